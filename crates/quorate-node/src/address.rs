@@ -1,4 +1,5 @@
-//! What an address is. Members' addresses enter the log, and each later change of the members repeats them.
+//! Validates addresses and limits their length, because members' addresses enter the log, and each later change of the members repeats
+//! them.
 
 use std::net::Ipv6Addr;
 

@@ -1,4 +1,7 @@
-//! Files and directories that are complete, or not there.
+//! Creates and replaces files and directories atomically: after a crash, each has its old content or its new one.
+//!
+//! These functions are for the small files of a data directory, and for new directories. `storage/replace.rs` builds on them to replace
+//! many files together.
 
 use std::ffi::OsStr;
 use std::io::{self, Write as _};
@@ -95,6 +98,9 @@ fn open_unfinished(dir: &Path) -> Result<FileLock, StartError> {
 }
 
 /// Replaces a small file atomically and durably.
+///
+/// Both syncs are needed. Without the first, the rename can reach the disk before the content, and a power failure leaves an empty file
+/// under the final name. Without the second, a power failure can undo the rename after the caller has acted on the new content.
 pub(crate) fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let new = dir.join(format!("{name}.new"));
     let mut file = File::create(&new)?;
@@ -105,6 +111,9 @@ pub(crate) fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result
 }
 
 /// As [`replace_file`], also on a full disk: the file `name.new` stays, and reserves the space for the next time.
+///
+/// Each start rewrites the identity. If that needed a new block, a node with a full disk could not start, and so could not apply the
+/// commands that free space. The spare file also serves as a copy if the first one is damaged.
 pub(crate) fn replace_file_in_place(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let new = dir.join(format!("{name}.new"));
     overwrite(&new, content)?;

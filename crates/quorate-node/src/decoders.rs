@@ -74,10 +74,10 @@ pub fn envelope<T: Serialize>(command: &T) -> Result<Bytes, String> {
 /// Why the snapshot cannot be installed.
 pub fn snapshot<S: StateMachine>(machine: S, bytes: &[u8]) -> io::Result<Vec<u8>> {
     let position = read_header::<NodeConfig>(&mut &*bytes)?;
-    let shared: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(machine));
-    shared.install(position.applied, &mut &*bytes)?;
+    let replicated: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(machine));
+    replicated.install(position.applied, &mut &*bytes)?;
     let mut written = Vec::new();
-    shared.freeze().write(&mut written)?;
+    replicated.freeze().write(&mut written)?;
     Ok(written)
 }
 
@@ -89,15 +89,15 @@ pub fn apply<'a, S: StateMachine>(
     machine: S,
     entries: impl IntoIterator<Item = &'a [u8]>,
 ) -> io::Result<Vec<u8>> {
-    let shared: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(machine));
+    let replicated: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(machine));
     for bytes in entries {
         let entry = EntryCodec::decode_shared(&Bytes::copy_from_slice(bytes));
-        if entry.and_then(|entry| shared.apply(entry, false)).is_err() {
+        if entry.and_then(|entry| replicated.apply(entry, false)).is_err() {
             break;
         }
     }
     let mut written = Vec::new();
-    shared.freeze().write(&mut written)?;
+    replicated.freeze().write(&mut written)?;
     Ok(written)
 }
 

@@ -1,4 +1,16 @@
-//! What all members hold alike: commands, the application's state, and its snapshots.
+//! The replicated state of the main group: everything that results from applying its log, and the snapshots of it.
+//!
+//! A committed entry goes from the library to `apply`, which batches it; to `replicated`, which drops duplicate requests and tracks the
+//! position in the log; and to the application's state machine, through `application` (in memory) or `on_disk` (in a storage engine).
+//!
+//! | subject | modules |
+//! |---|---|
+//! | the traits that applications implement, and a check for them | `state_machine`, `disk_state_machine`, `check` |
+//! | log entries and their encoding | `raft_types`, `entry`, `command`, `fingerprint`, `old_formats` |
+//! | what the node replicates for itself | `settings`, `quorums`, `replicated_metadata` |
+//! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead` |
+//! | snapshots | `snapshots`, `header`, `transfers`, `stream` |
+//! | events for subscribers | `feed`, `evicted_keys` |
 
 pub(crate) mod application;
 pub(crate) mod apply;

@@ -1,20 +1,23 @@
-//! The data directory: identity, log and snapshots, their repair, and backup files.
+//! The data directory: identity, log and snapshots, disk space, and backup files.
 //!
 //! | name | holds |
 //! |---|---|
-//! | `identity`, `lock` | who the node is; locked while a process uses the directory |
+//! | `identity`, `lock` | node id, uid, incarnation and cluster id; locked while a process uses the directory |
 //! | `log/`, `snapshots/`, `state/` | the log, snapshot files, and a state on disk. Each may be on a disk of its own |
 //! | `groups/`, `fleet` | the shared log and the snapshots of a fleet's replicas; how often that log was opened |
 //! | `parts`, `log/owner` | what the last start found, and to which directory the log belongs |
 //! | `vote` | a copy of the vote in the log |
-//! | `voters`, `starts` | the other voters; the latest start of each other member |
+//! | `voters`, `starts` | the other voters; the latest incarnation of each other member |
 //! | `clock`, `clock.copy` | the cluster's time at a recent reading of this machine's clocks |
 //! | `log-only` | exists if the node holds no state |
 //! | `joining`, `replaced` | exists until a new node votes; names a node that its machine has replaced |
 //! | `repair`, `retired` | why a repair runs; why the directory must not be started again |
-//! | `change`, `recovered` | a decided change of the directory; the result of a recovery |
+//! | `change`, `recovered` | a committed replacement of the log or the snapshots; the result of a recovery |
 //!
 //! Of these small files, only `identity` is binary. Versions that do not know one of the others ignore it.
+//!
+//! A start opens `identity` first, which completes an interrupted `replace` and checks the `folders`. Then `open` opens the log, the
+//! snapshots and the state.
 
 pub(crate) mod backup_file;
 pub(crate) mod disk_state_check;

@@ -85,7 +85,7 @@ fn provider() -> Arc<CryptoProvider> {
     installed.unwrap_or_else(|| Arc::new(rustls::crypto::ring::default_provider()))
 }
 
-/// The calendar of the site, for rustls.
+/// The wall clock of the host, for rustls.
 #[derive(Debug)]
 struct HostClock;
 

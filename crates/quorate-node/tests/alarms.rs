@@ -1,4 +1,4 @@
-//! What an operator is told: alarms, and the status of all members.
+//! What a node reports to operators: alarms, and the status of all members.
 
 use quorate_node::{AlarmKind, Member, Node, Role, Status, Uid};
 

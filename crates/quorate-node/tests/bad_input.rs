@@ -68,7 +68,7 @@ async fn a_copied_data_directory_is_fenced_off_wherever_it_is_started() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_joins_itself_under_another_name_is_told_so() {
+async fn a_node_that_joins_itself_under_another_name_gets_an_error() {
     let place = Place::new();
     let node = place.start(place.builder(1).uninitialized()).await;
     let alias = place.addr(1).replace("127.0.0.1", "localhost");
@@ -80,12 +80,12 @@ async fn a_node_that_joins_itself_under_another_name_is_told_so() {
 async fn an_address_where_another_node_answers_gets_no_raft_message() {
     let place = Place::new();
     let nodes = place.cluster(1).await;
-    let stranger = place.start(place.builder(5).uninitialized()).await;
+    let foreign = place.start(place.builder(5).uninitialized()).await;
     let wrong = Member::new(Uid(77), place.addr(5));
     within(nodes[0].add_learner(4, wrong)).await.unwrap();
     let error = within(nodes[0].promote(4)).await.unwrap_err();
     assert!(matches!(error, MembershipError::LearnerNotReady { id: 4, lag: None, .. }), "{error}");
-    assert_eq!((stranger.status().cluster_id, stranger.status().term), (None, 0));
+    assert_eq!((foreign.status().cluster_id, foreign.status().term), (None, 0));
 }
 
 #[tokio::test(crate = "world")]
@@ -216,7 +216,7 @@ async fn a_change_whose_leader_dies_half_way_is_ended_by_the_next_leader() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_removed_node_that_comes_back_is_told_and_keeps_its_data() {
+async fn a_removed_node_that_comes_back_is_notified_and_keeps_its_data() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
     within(nodes[0].transfer_leader(1)).await.unwrap();
@@ -228,7 +228,7 @@ async fn a_removed_node_that_comes_back_is_told_and_keeps_its_data() {
     let back = place.restart(3).await;
     assert_eq!(within(back.stopped()).await, StopReason::Removed { index });
     assert!(fs::exists(place.dir(3).join("identity")) && fs::exists(place.dir(3).join("log")));
-    assert_eq!(nodes[0].status().term, term, "it disturbed nobody");
+    assert_eq!(nodes[0].status().term, term, "it disturbed no member");
 }
 
 #[tokio::test(crate = "world")]
@@ -244,14 +244,14 @@ async fn a_removed_id_is_never_accepted_again_also_after_snapshots_and_restarts(
     words(&nodes[0]).await;
     let reborn = Node::builder(3, place.dir(7), place.addr(7)).join(place.addr(1));
     let error = refused(reborn).await;
-    let told = matches!(
+    let is_expected = matches!(
         error,
         StartError::Join(
             JoinError::Refused(MembershipError::IdReused { id: 3, .. })
                 | JoinError::Stopped(StopReason::Removed { .. })
         )
     );
-    assert!(told, "{error}");
+    assert!(is_expected, "{error}");
 }
 
 #[tokio::test(crate = "world")]
@@ -264,14 +264,14 @@ async fn a_voter_with_a_wiped_disk_is_turned_away_and_can_be_replaced() {
     fs::remove_dir_all(place.dir(3)).unwrap();
     let error = refused(place.builder(3).join(place.addr(1))).await;
     // Either the leader rejects the request to join, or it first notices that another node answers at this address.
-    let told = matches!(
+    let is_expected = matches!(
         error,
         StartError::Join(
             JoinError::Refused(MembershipError::DuplicateNode { id: 3, .. })
                 | JoinError::Stopped(StopReason::UnknownNode { .. })
         )
     );
-    assert!(told, "{error}");
+    assert!(is_expected, "{error}");
     assert!(error.to_string().contains("replace the member"), "{error}");
     let fresh = place.start(place.builder(4).uninitialized()).await;
     within(nodes[0].replace_with(3, 4, fresh.member().clone())).await.unwrap();
@@ -292,8 +292,8 @@ async fn one_directory_serves_one_node_at_a_time() {
 async fn a_node_may_be_shut_down_in_any_phase_and_by_many_at_once() {
     let place = Place::new();
     let fresh = place.start(place.builder(2).uninitialized()).await;
-    let nobody = [place.addr(1)];
-    let (joined, ()) = within(async { tokio::join!(fresh.join(&nobody), fresh.shutdown()) }).await;
+    let unreachable = [place.addr(1)];
+    let (joined, ()) = within(async { tokio::join!(fresh.join(&unreachable), fresh.shutdown()) }).await;
     assert_eq!(joined, Err(JoinError::Stopped(StopReason::Shutdown)));
     let node = place.cluster(1).await.remove(0);
     within(async { tokio::join!(node.shutdown(), node.shutdown(), node.abort()) }).await;
@@ -413,7 +413,7 @@ async fn proposals_whose_callers_gave_up_count_until_they_are_applied() {
     let error = within(nodes[0].propose("one too many".into())).await.unwrap_err();
     assert!(matches!(error, ProposeError::Overloaded { .. }), "{error}");
     let _back = place.start(with(place.builder(2))).await;
-    let again = async || nodes[0].propose("room again".into()).await;
+    let again = async || nodes[0].propose("space again".into()).await;
     let answered = repeat(again, |answer| !matches!(answer, Err(ProposeError::Overloaded { .. })));
     assert_eq!(answered.await, Ok(5));
 }

@@ -89,7 +89,7 @@ async fn a_node_that_was_away_catches_up_by_snapshot_while_writes_go_on() {
     assert!(covered > at + 100);
 
     let back = place.start(with(place.builder(3))).await;
-    acknowledged.extend(add(&nodes[1], numbered("meanwhile", 30)).await);
+    acknowledged.extend(add(&nodes[1], numbered("during", 30)).await);
     assert!(words(&back).await.is_superset(&acknowledged));
     assert_eq!(acknowledged.len(), 150);
     // It must have come by snapshot.
@@ -106,7 +106,7 @@ async fn a_node_that_was_away_catches_up_by_snapshot_while_writes_go_on() {
 }
 
 #[tokio::test(crate = "world")]
-async fn shutdown_hands_leadership_over_and_frees_everything() {
+async fn shutdown_transfers_leadership_and_frees_everything() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
     let old = leader_of(&nodes[1], |_| true).await;
@@ -164,7 +164,10 @@ async fn a_cluster_grows_from_one_to_five_and_shrinks_to_one_while_it_is_written
     while let Some(last) = nodes.pop().filter(|node| node.status().id != 1) {
         within(first.remove(last.status().id)).await.unwrap();
         let reason = within(last.stopped()).await;
-        assert!(matches!(reason, StopReason::Removed { .. }), "a removed node is told, and stops: {reason}");
+        assert!(
+            matches!(reason, StopReason::Removed { .. }),
+            "a removed node is notified, and stops: {reason}"
+        );
     }
     let members = within(first.fetch_members()).await.unwrap();
     assert_eq!((members.members.len(), members.tombstones.len()), (1, 4));
@@ -219,7 +222,7 @@ async fn members_that_swap_their_addresses_are_listed_with_the_new_ones() {
 }
 
 #[tokio::test(crate = "world")]
-async fn leadership_moves_where_it_is_told_to_go_from_any_node() {
+async fn leadership_moves_to_the_requested_voter_from_any_node() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
     for to in [3, 1, 2] {

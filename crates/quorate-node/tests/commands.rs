@@ -278,7 +278,7 @@ async fn a_new_variant_waits_for_the_last_member_to_be_upgraded() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_node_with_an_older_program_is_told_so_when_it_joins() {
+async fn a_node_with_an_older_program_is_refused_when_it_joins() {
     let place = Place::new();
     let _one = start::<New>(place.builder(1).bootstrap()).await;
     let refused = within(place.builder(2).join(place.addr(1)).start(Kept::<Old>(Vec::new()))).await;

@@ -1,4 +1,4 @@
-//! Members and strangers: nodes that lost their disk, run on an older copy of it, or moved.
+//! Members and foreign nodes: nodes that lost their disk, run on an older copy of it, or moved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -25,7 +25,7 @@ fn put_back(copy_of: &Path, dir: &Path) {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_founder_that_lost_its_disk_does_not_found_a_second_cluster() {
+async fn a_bootstrapping_node_that_lost_its_disk_does_not_create_a_second_cluster() {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
     let acknowledged = add(&nodes[0], numbered("w", 3)).await;
@@ -43,14 +43,14 @@ async fn a_founder_that_lost_its_disk_does_not_found_a_second_cluster() {
 
     fs::remove_dir_all(place.dir(1)).unwrap();
     let error = refused(place.builder(1).bootstrap().join(place.addr(2)).join(place.addr(3))).await;
-    let told = matches!(
+    let is_expected = matches!(
         error,
         StartError::Join(
             JoinError::Refused(MembershipError::DuplicateNode { id: 1, .. })
                 | JoinError::Stopped(StopReason::UnknownNode { .. })
         ) | StartError::Init(BootstrapError::Stopped(StopReason::UnknownNode { .. }))
     );
-    assert!(told, "{error}");
+    assert!(is_expected, "{error}");
     assert_eq!(words(&nodes[0]).await, acknowledged);
 }
 
@@ -72,7 +72,7 @@ async fn the_same_call_on_every_node_founds_one_cluster() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_founder_waits_for_the_others_to_answer() {
+async fn a_bootstrapping_node_waits_for_the_others_to_answer() {
     let place = Place::new();
     let mut missing = [place.addr(2), place.addr(3)];
     missing.sort();
@@ -148,7 +148,7 @@ async fn a_node_whose_cluster_went_on_without_it_says_so() {
     let cluster = others[0].status().cluster_id.unwrap();
     let left = place.restart(3).await;
     assert_eq!(within(left.stopped()).await, StopReason::LeftBehind { cluster });
-    assert!(within(others[0].propose("on".into())).await.is_ok(), "they vouch for each other");
+    assert!(within(others[0].propose("on".into())).await.is_ok(), "the new cluster keeps running");
 }
 
 #[tokio::test(crate = "world")]

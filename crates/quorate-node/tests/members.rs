@@ -168,10 +168,10 @@ async fn an_old_member_does_not_stop_a_restored_cluster() {
     expected.extend(add(&restored, numbered("new", 3)).await);
 
     let old = place.restart(3).await;
-    let is_told = |alarm: &quorate_node::Alarm| {
+    let is_expected = |alarm: &quorate_node::Alarm| {
         alarm.kind == AlarmKind::OtherCluster && alarm.text.contains(&cluster.to_string())
     };
-    until(|| old.status().alarms.iter().any(is_told)).await;
+    until(|| old.status().alarms.iter().any(is_expected)).await;
     // A new node, which the old member also knows with another data directory, joins all the same.
     let second = place.start(place.builder(2).join(place.addr(1))).await;
     expected.extend(add(&second, numbered("on", 3)).await);
@@ -242,7 +242,7 @@ async fn led_by_first(place: &Place, priorities: &[u8]) -> Vec<Node<Words>> {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_leader_that_stops_hands_over_to_the_preferred_voter() {
+async fn a_leader_that_stops_transfers_leadership_to_the_preferred_voter() {
     let place = Place::new();
     let nodes = led_by_first(&place, &[2, 1, 0]).await;
     within(nodes[0].shutdown()).await;

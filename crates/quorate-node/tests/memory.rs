@@ -20,7 +20,7 @@ static MEMORY: Cap<System> = Cap::new(System, usize::MAX);
 const SNAPSHOT_BYTES: usize = 96 << 20;
 
 /// Maximum number of bytes that two nodes may allocate in addition to what they use when idle.
-const ROOM_BYTES: usize = 24 << 20;
+const HEADROOM_BYTES: usize = 24 << 20;
 
 const PIECE_BYTES: usize = 64 << 10;
 
@@ -77,7 +77,7 @@ async fn a_snapshot_larger_than_memory_is_built_sent_installed_and_read_back() {
     let one = start(builder(&place, 1).bootstrap()).await;
     within(one.propose(7)).await.unwrap();
     let two = start(builder(&place, 2).uninitialized()).await;
-    MEMORY.set_limit(MEMORY.allocated() + ROOM_BYTES).unwrap();
+    MEMORY.set_limit(MEMORY.allocated() + HEADROOM_BYTES).unwrap();
     within(one.snapshot()).await.unwrap();
     // As long as the log is whole, a member needs no snapshot. Each write lets the node go on.
     within(async {

@@ -1,4 +1,4 @@
-//! Nodes whose state is in an engine on disk.
+//! Nodes whose state is in a storage engine on disk.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -87,12 +87,12 @@ async fn a_power_failure_loses_nothing_that_was_acknowledged() {
         let applied = Arc::default();
         node = start(place.builder(1), &applied).await;
         assert_eq!(words(&node).await, all);
-        assert_eq!(applied.load(Ordering::Relaxed), 10, "what the engine has lost");
+        assert_eq!(applied.load(Ordering::Relaxed), 10, "what the store has lost");
     }
 }
 
 #[tokio::test(crate = "world")]
-async fn a_slow_engine_reads_ahead() {
+async fn a_slow_store_reads_ahead() {
     let place = Place::new();
     let node = cluster(&place, 1).await.remove(0);
     assert_eq!(node.read_stale(|book| book.read_ahead.load(Ordering::Relaxed)), 0);
@@ -137,7 +137,7 @@ async fn nodes_move_from_memory_to_disk_one_by_one_and_send_their_state() {
     }
     assert_eq!(words(&on_disk).await, all);
     assert!(applied.load(Ordering::Relaxed) < 50, "the snapshot was read");
-    // Node 2 fetches the whole state from the engine of node 1.
+    // Node 2 fetches the whole state from the storage engine of node 1.
     within(on_disk.transfer_leader(1)).await.unwrap();
     within(in_memory[0].abort()).await;
     fs::remove_dir_all(place.dir(2)).unwrap();
@@ -302,7 +302,7 @@ async fn a_command_that_fails_stops_the_node_and_leaves_nothing_behind() {
         assert!(reason.to_string().contains(&format!("asked to {fails}")), "{reason}");
         let entry = match &reason {
             StopReason::CannotApply { entry, .. } if fails == "panic" => *entry,
-            // The engine of this node may be at fault, so nobody is advised to skip the entry.
+            // The storage engine of this node may be at fault, so the error does not advise to skip the entry.
             StopReason::Fatal { cause } if fails == "fail" => {
                 let name = cause.split("log entry ").nth(1).unwrap().split(' ').next().unwrap();
                 name.parse().unwrap()

@@ -1,4 +1,4 @@
-//! What operators do with many groups: find the ill ones, back up, restore and recover.
+//! What operators do with many groups: find the unhealthy ones, back up, restore and recover.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -51,7 +51,7 @@ fn has_alarm(fleet: &Fleet<Words>) -> bool {
 }
 
 #[tokio::test(crate = "world")]
-async fn any_node_finds_the_ill_groups_of_the_cluster() {
+async fn any_node_finds_the_unhealthy_groups_of_the_cluster() {
     let place = Place::new();
     let [a, b, c] = cluster(&place, [1, 2, 3]).await;
     create(&a, 1, &[1, 2]).await;
@@ -66,8 +66,9 @@ async fn any_node_finds_the_ill_groups_of_the_cluster() {
     c.abort().await;
     until(|| has_alarm(&b)).await;
     let survey = a.survey().await;
-    let ill: Vec<_> = survey.nodes[&2].ill.iter().map(|group| (group.id, group.illness.clone())).collect();
-    assert_eq!((ill, survey.unseen), (vec![(2, Some(HealthProblem::NoLeader))], vec![3]));
+    let unhealthy: Vec<_> =
+        survey.nodes[&2].ill.iter().map(|group| (group.id, group.illness.clone())).collect();
+    assert_eq!((unhealthy, survey.unseen), (vec![(2, Some(HealthProblem::NoLeader))], vec![3]));
     let group = a.survey_group(2).await.unwrap();
     assert!(group.replicas[&2].is_ok() && group.replicas[&3].is_err(), "{group:?}");
     assert_eq!(a.survey_group(4).await, Err(GroupError::NotFound { group: 4 }));

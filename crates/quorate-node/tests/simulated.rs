@@ -201,7 +201,7 @@ fn a_backup_is_restored_on_another_machine_whenever_its_power_fails() {
 }
 
 #[test]
-fn tls_uses_the_files_and_the_calendar_of_its_machine() {
+fn tls_uses_the_files_and_the_wall_clock_of_its_machine() {
     const DAY_MS: i64 = 24 * 3600 * 1000;
     let world = World::new(1);
     let authority = machine(&world, 1).with(Authority::create).unwrap();

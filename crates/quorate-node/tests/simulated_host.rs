@@ -1,4 +1,4 @@
-//! The simulated site itself: its files, processes and connections.
+//! The simulated host itself: its files, processes and connections.
 
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
@@ -111,7 +111,7 @@ fn a_killed_process_changes_nothing_in_its_destructors() {
     struct Remover;
     impl Drop for Remover {
         fn drop(&mut self) {
-            assert!(Host::default().is_simulated() && fs::remove_file("/kept").is_err());
+            assert!(!Host::default().has_threads() && fs::remove_file("/kept").is_err());
         }
     }
     let world = World::new(1);

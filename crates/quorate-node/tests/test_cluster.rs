@@ -24,7 +24,7 @@ struct Bank {
     unsaved: u64,
     openings: u64,
     now: Time,
-    /// Some time after a payment, a timer notes the total.
+    /// Some time after a payment, a timer records the total.
     audit_at: Option<Time>,
     audits: Vec<(Time, u64)>,
     feed: Feed<u64>,
@@ -323,7 +323,7 @@ fn new_commands_wait_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
     Ok(cluster.settle()?)
 }
 
-/// A sum and its notes in a real file. As some engines do, it refuses to open a file twice.
+/// A sum and its Raft metadata in a real file. As some storage engines do, it refuses to open a file twice.
 struct Ledger(PathBuf, Mutex<(u64, BTreeMap<Vec<u8>, Vec<u8>>)>);
 
 impl Ledger {
@@ -352,18 +352,18 @@ impl DiskStateMachine for Ledger {
     type View = u64;
 
     fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
-        let (sum, notes) = &mut *self.1.lock().unwrap();
+        let (sum, raft_metadata) = &mut *self.1.lock().unwrap();
         let changed = batch.run(|_, add| {
             *sum += add;
             Ok(())
         })?;
         for (key, value) in changed {
             match value {
-                Some(value) => notes.insert(key, value),
-                None => notes.remove(&key),
+                Some(value) => raft_metadata.insert(key, value),
+                None => raft_metadata.remove(&key),
             };
         }
-        Ok(std::fs::write(&self.0, postcard::to_stdvec(&(sum, notes))?)?)
+        Ok(std::fs::write(&self.0, postcard::to_stdvec(&(sum, raft_metadata))?)?)
     }
 
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {

@@ -1,4 +1,4 @@
-//! The cluster's time, timers, and the annex.
+//! The cluster's time, timers, and the replicated metadata.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -105,7 +105,7 @@ fn the_time_follows_a_majority_slowly_and_never_goes_back() {
         "a known offset is no elapsed time"
     );
 
-    // Only snapshots know the last stamp.
+    // Only snapshots know the last timestamp.
     cluster.settle().unwrap();
     for id in cluster.ids() {
         cluster.run(id, async |node| node.snapshot().await).unwrap();
@@ -232,7 +232,7 @@ fn the_checks_of_states_give_time_and_wake() {
 }
 
 #[test]
-fn the_annex_changes_only_at_its_revision_and_reaches_all_members() {
+fn the_metadata_changes_only_at_its_revision_and_reaches_all_members() {
     let program = Timers::program().options(|id, builder| if id == 3 { builder.log_only() } else { builder });
     let mut cluster = TestCluster::start(1, 3, program);
     let set = |cluster: &mut TestCluster<Timers>, revision, bytes: Vec<u8>| {
@@ -254,11 +254,11 @@ fn the_annex_changes_only_at_its_revision_and_reaches_all_members() {
 }
 
 #[tokio::test(crate = "world")]
-async fn time_and_annex_continue_after_a_restore_and_a_recovery() {
+async fn time_and_metadata_continue_after_a_restore_and_a_recovery() {
     let place = Place::new();
     let node = place.builder(1).bootstrap().start(Timers::default()).await.unwrap();
     let (_, before) = node.propose(u64::MAX).await.unwrap();
-    node.set_metadata(0, "annex").await.unwrap();
+    node.set_metadata(0, "metadata").await.unwrap();
     node.backup_to(place.path("backup")).await.unwrap();
     node.shutdown().await;
     world::machine().set_wall_clock_offset(-YEAR_MS);
@@ -266,7 +266,7 @@ async fn time_and_annex_continue_after_a_restore_and_a_recovery() {
     quorate_node::restore(place.path("backup"), place.dir(2), 2, Timers::default()).unwrap();
     for id in [1, 2] {
         let node = place.builder(id).start(Timers::default()).await.unwrap();
-        assert_eq!(node.metadata().bytes, b"annex"[..]);
+        assert_eq!(node.metadata().bytes, b"metadata"[..]);
         assert!((before..before + SECOND).contains(&node.time().unwrap()));
         assert!(node.propose(1).await.unwrap().1 >= before);
     }
@@ -274,25 +274,25 @@ async fn time_and_annex_continue_after_a_restore_and_a_recovery() {
 
 /// On the real machine, where the files of the state are.
 #[tokio::test]
-async fn time_and_annex_continue_after_a_restore_and_a_recovery_on_disk() {
+async fn time_and_metadata_continue_after_a_restore_and_a_recovery_on_disk() {
     let place = Place::new();
     let node = place.builder(1).bootstrap().start_on_disk(FiledTimers::open).await.unwrap();
     let (_, before) = node.propose(u64::MAX).await.unwrap();
-    node.set_metadata(0, "annex").await.unwrap();
+    node.set_metadata(0, "metadata").await.unwrap();
     node.backup_to(place.path("backup")).await.unwrap();
     node.shutdown().await;
     quorate_node::recover_on_disk(place.dir(1), &[], 0, FiledTimers::open).unwrap();
     quorate_node::restore_on_disk(place.path("backup"), place.dir(2), 2, FiledTimers::open).unwrap();
     for id in [1, 2] {
         let node = place.builder(id).start_on_disk(FiledTimers::open).await.unwrap();
-        assert!(node.metadata().bytes == "annex" && node.time() >= Some(before));
+        assert!(node.metadata().bytes == "metadata" && node.time() >= Some(before));
         node.shutdown().await;
     }
 }
 
 #[tokio::test(crate = "world")]
 async fn a_state_on_disk_takes_its_snapshot_later_if_there_are_no_file_descriptors() {
-    // This engine has its file on the real machine.
+    // This storage engine has its file on the real machine.
     let (place, real) = (Place::new(), tempfile::tempdir().unwrap());
     let open = move |_: &std::path::Path| FiledTimers::open(real.path());
     let node = place.builder(1).bootstrap().start_on_disk(open).await.unwrap();

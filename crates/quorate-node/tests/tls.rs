@@ -84,22 +84,22 @@ async fn members_replicate_over_real_sockets() {
 }
 
 #[tokio::test(crate = "world")]
-async fn strangers_get_nothing() {
+async fn foreign_nodes_get_nothing() {
     let (place, certificates) = (Place::new(), Certificates::new());
     let node = place.start(certificates.node(&place, 1).bootstrap()).await;
     node.propose("secret".to_owned()).await.unwrap();
     // Lets a node try to join until both ends have counted the reason.
     let refused = async |builder: Builder, reason: &str| {
         let before = refusals(&node, reason);
-        let stranger = place.start(builder.uninitialized()).await;
+        let foreign = place.start(builder.uninitialized()).await;
         let joining = tokio::spawn({
-            let (stranger, members) = (stranger.clone(), [place.addr(1)]);
-            async move { stranger.join(&members).await }
+            let (foreign, members) = (foreign.clone(), [place.addr(1)]);
+            async move { foreign.join(&members).await }
         });
-        until(|| refusals(&stranger, reason) > 0 && refusals(&node, reason) > before).await;
+        until(|| refusals(&foreign, reason) > 0 && refusals(&node, reason) > before).await;
         assert!(!joining.is_finished());
-        assert_eq!(stranger.status().cluster_id, None);
-        stranger.abort().await;
+        assert_eq!(foreign.status().cluster_id, None);
+        foreign.abort().await;
     };
 
     refused(place.builder(2), "untrusted").await;
@@ -193,11 +193,11 @@ async fn a_revoked_member_gets_no_more_entries() {
     assert!(!nodes[2].read_stale(|words| words.0.contains("after")));
 }
 
-/// The calendar of the simulated machine.
+/// The wall clock of the simulated machine.
 #[derive(Debug)]
-struct Calendar;
+struct WallClock;
 
-impl TimeProvider for Calendar {
+impl TimeProvider for WallClock {
     fn current_time(&self) -> Option<UnixTime> {
         Host::default().now().duration_since(UNIX_EPOCH).ok().map(UnixTime::since_unix_epoch)
     }
@@ -217,7 +217,7 @@ async fn a_revoked_certificate_does_not_get_in_with_an_old_session() {
     let key = PrivateKeyDer::from_pem_slice(text_of(&certificates.path("2.key")).as_bytes()).unwrap();
     let config = ClientConfig::builder().with_root_certificates(roots);
     let mut config = config.with_client_auth_cert(vec![pem("2.pem")], key).unwrap();
-    config.time_provider = Arc::new(Calendar);
+    config.time_provider = Arc::new(WallClock);
     let connector = TlsConnector::from(Arc::new(config));
     // The first bytes of an HTTP/2 connection, to which the node responds.
     let greet = async || {

@@ -46,11 +46,11 @@ pub enum AlarmKind {
     Backup,
     /// A node of another cluster answers at the address of a member.
     OtherCluster,
-    /// A sync on a disk of this node takes seconds. The node is not ready, and hands leadership over.
+    /// A sync on a disk of this node takes seconds. The node is not ready, and transfers leadership.
     DiskHangs,
     /// A part of the state on disk of this node cannot be read. The node fetches the state from another member, if one has it.
     DamagedState,
-    /// A replica of one of the node's [many groups](crate::fleet) has been ill for five to ten seconds. The leader of the catalog
+    /// A replica of one of the node's [many groups](crate::fleet) has been unhealthy for five to ten seconds. The leader of the catalog
     /// raises it for all groups of the cluster, also for those without a running replica.
     IllGroups,
     /// More than 70 % of a [limit](crate::Node::watch_limit) that all clients share is used.

@@ -26,6 +26,7 @@ pub struct Attributes {
     /// The greater, the more the member should lead. 0 by default.
     pub priority: u8,
     /// Whether the member only stores the log, and no state.
+    #[doc(alias = "witness")]
     pub log_only: bool,
 }
 
@@ -39,6 +40,7 @@ pub struct AttributesChange {
     /// The new [priority](Attributes::priority).
     pub priority: Option<u8>,
     /// The new value of [`log_only`](Attributes::log_only).
+    #[doc(alias = "witness")]
     pub log_only: Option<bool>,
 }
 

@@ -57,7 +57,7 @@ pub struct Builder {
     pub(crate) client_tls: Option<crate::tls::ServerTls>,
 }
 
-/// The times of a group. The methods of [`Builder`] explain them.
+/// The timeouts of a group. The methods of [`Builder`] explain them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeouts {
     pub(crate) heartbeat: Duration,
@@ -208,19 +208,20 @@ impl Builder {
 
     /// How much this node should lead: the greater, the more. 0 by default.
     ///
-    /// This never decides an election. But other voters wait a little longer before they campaign, and another leader hands over
-    /// to this node after a while. The node tells its priority to the cluster at each start.
+    /// This never decides an election. But other voters wait a little longer before they campaign, and another leader transfers
+    /// leadership to this node after a while. The node tells its priority to the cluster at each start.
     pub fn priority(mut self, priority: u8) -> Self {
         self.attributes.priority = Some(priority);
         self
     }
 
-    /// Makes this a log-only node: it votes, but holds no state. For a small third machine beside two others.
+    /// Makes this a log-only node (a witness): it votes, but holds no state. For a small third machine beside two others.
     ///
     /// It keeps the log until all members with a state have it, and brings one of them up to date if the other one fails. It
     /// forwards commands, but [reads](crate::Node::read) and backups fail with
     /// [`ReadError::LogOnly`](crate::ReadError::LogOnly). This is decided at the first start, with a fresh directory, and later
     /// starts need not repeat it.
+    #[doc(alias = "witness")]
     pub fn log_only(mut self) -> Self {
         self.attributes.log_only = Some(true);
         self
@@ -271,7 +272,7 @@ impl Builder {
     }
 
     /// Maximum time to wait while another process uses the address or the data directory, or while the name to listen
-    /// on does not resolve. 10 s by default: a node that was told to stop needs some time, and its successor may
+    /// on does not resolve. 10 s by default: a node that was asked to stop needs some time, and its successor may
     /// start at once.
     pub fn bind_timeout(mut self, timeout: Duration) -> Self {
         self.bind_timeout = timeout;

@@ -248,6 +248,7 @@ pub enum ReadError {
     Stopped(StopReason),
     /// The node is log-only: it holds no state that could be read or saved.
     #[error("this node only stores the log, and holds no data; ask another member")]
+    #[doc(alias = "witness")]
     LogOnly,
     /// The requested snapshot cannot be written, for example because the disk is full.
     #[error(
@@ -274,7 +275,7 @@ impl ReadError {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Error)]
 #[non_exhaustive]
 pub enum StopReason {
-    /// The node was told to stop, or its last handle was dropped.
+    /// The node was asked to stop, or its last handle was dropped.
     #[error("the node was shut down")]
     Shutdown,
     /// The node was removed from the cluster, as its peers report. Its data is kept.
@@ -781,7 +782,7 @@ pub enum StartError {
     State {
         /// The folder of the state.
         dir: PathBuf,
-        /// The error of the state machine, or what is wrong with the notes.
+        /// The error of the state machine, or what is wrong with the Raft metadata.
         cause: String,
     },
     /// The node has its state on disk, and was to be used with a state machine in memory.
@@ -1051,7 +1052,7 @@ impl From<Unanswered> for ReadError {
     fn from(unanswered: Unanswered) -> Self {
         match unanswered {
             Unanswered::NotAccepted(reason) => Self::NoLeader(reason),
-            // The outcome of a read is never unknown, see `Request::is_change`.
+            // The outcome of a read is never unknown, because it changes nothing.
             Unanswered::OutcomeUnknown(_) => Self::NoLeader(NotAccepted::NoLeader { waited: Duration::ZERO }),
             Unanswered::Uninitialized => Self::Uninitialized,
             Unanswered::Stopped(reason) => Self::Stopped(reason),

@@ -1,6 +1,6 @@
 //! The recent past of a cluster: load, latency, lag and events.
 //!
-//! Each process of a node records its own run, with times since its start. Runs are merged by their age, so calendars do not matter.
+//! Each process of a node records its own run, with times since its start. Runs are merged by their age, so wall clocks do not matter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -133,10 +133,10 @@ impl History {
         Self { now_ms: self.now_ms, runs: runs.collect(), resources: BTreeMap::new() }
     }
 
-    /// Adds what another node has just told.
-    pub(crate) fn merge(&mut self, told: Self) {
-        let shift = signed(self.now_ms).saturating_sub(signed(told.now_ms));
-        for mut run in told.runs {
+    /// Adds the history that another node has just reported.
+    pub(crate) fn merge(&mut self, reported: Self) {
+        let shift = signed(self.now_ms).saturating_sub(signed(reported.now_ms));
+        for mut run in reported.runs {
             run.start_ms = run.start_ms.saturating_add(shift);
             let is_same =
                 |known: &&mut ProcessHistory| (known.node, known.incarnation) == (run.node, run.incarnation);
@@ -145,7 +145,7 @@ impl History {
                 None => self.runs.push(run),
             }
         }
-        self.resources.extend(told.resources);
+        self.resources.extend(reported.resources);
         self.trim();
     }
 
@@ -295,9 +295,9 @@ mod tests {
             r#"{{"node":2,"incarnation":1,"start_ms":{},"samples":[],"events":[{event}]}}"#,
             i64::MIN
         );
-        let told = format!(r#"{{"now_ms":{},"runs":[{run}],"resources":{{"2":{{}}}}}}"#, u64::MAX);
+        let reported = format!(r#"{{"now_ms":{},"runs":[{run}],"resources":{{"2":{{}}}}}}"#, u64::MAX);
         let mut history = History::default();
-        history.merge(serde_json::from_str(&told).unwrap());
+        history.merge(serde_json::from_str(&reported).unwrap());
         assert_eq!(history.last(Duration::MAX).runs[0].events[0].what, EventKind::Unknown);
     }
 }

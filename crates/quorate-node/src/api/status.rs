@@ -15,7 +15,7 @@ use crate::api::member::{ClusterId, Member, NodeId, Uid};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Belongs to no cluster yet, and waits for `init` or `join`.
+    /// Belongs to no cluster yet, and waits for `bootstrap` or `join`.
     Uninitialized,
     /// Receives the log, but does not vote.
     Learner,

@@ -1,5 +1,8 @@
-//! The application's state machine behind an interface of bytes. So the rest of this crate is compiled once, and not
-//! again for each application.
+//! Erases the types of the application's state machine, so that the rest of this crate is compiled once for all applications.
+//!
+//! `ReplicatedState` passes encoded commands to an [`UntypedStateMachine`]. [`ApplicationState`] implements it: it decodes the command,
+//! applies it under the lock that readers share, and turns a panic into an error. [`LogOnly`] takes its place on a log-only member (a
+//! witness). A state on disk is also read through an `ApplicationState`, but its commands go through `on_disk.rs`.
 
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -67,7 +70,7 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// Errors of `input`, and those of the state machine.
     fn install(&self, input: &mut dyn Read) -> io::Result<()>;
 
-    /// Checks without blocking that the state is whole: no command is being applied, and none has panicked.
+    /// Checks without blocking that the state is consistent: no command is being applied, and none has panicked.
     fn check_whole(&self) -> TryLockResult<()> {
         Ok(())
     }
@@ -300,7 +303,7 @@ impl LogCommand {
 }
 
 impl EntryId {
-    /// The name of an entry.
+    /// The index and the checksum by which an operator identifies an entry.
     pub(crate) fn of<C: NodeTypes>(entry: &C::Entry) -> Self {
         // An entry that was read from the log can be encoded.
         let encoded = entry.bytes().cloned().unwrap_or_else(|| encode(entry).unwrap_or_default());

@@ -1,4 +1,10 @@
-//! The application's state machine as the Raft library sees it.
+//! Implements the library's `RaftStateMachine` for a node: applies committed entries, and builds and installs snapshots.
+//!
+//! [`ReplicatedState`] decides what an entry does. This module decides where it runs. A state in memory is updated on the library's task,
+//! which yields now and then. A state on disk, or one that may block, is updated in batches on a blocking thread.
+//!
+//! A damaged state on disk does not stop the node. Entries that cannot be applied are deferred: they stay in the log, and
+//! [`NodeApplier::resume`] applies them after `repair/state_refill.rs` has fetched an intact state.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -42,20 +48,20 @@ const TURN_TIME: Duration = Duration::from_millis(2);
 /// Approximate overhead of a command in the log, in bytes.
 const ENTRY_OVERHEAD: u64 = 100;
 
-/// Applies entries to the shared state, and keeps its snapshots in files.
+/// Applies entries to the replicated state, and keeps its snapshots in files.
 pub struct NodeApplier<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> {
-    shared: Arc<ReplicatedState<C>>,
+    replicated: Arc<ReplicatedState<C>>,
     snapshots: Arc<NodeSnapshots<C, D>>,
     read_ahead: ReadAhead,
-    /// The index of the last entry that the library has passed, if the state lacks it because it is damaged. The library counts
-    /// such entries as applied, but purges none of them: snapshots end where the state does.
-    passed: Option<u64>,
+    /// The index of the last entry that was deferred because the state is damaged. The library counts such entries as applied. It purges
+    /// none of them, because a snapshot ends at the last entry that the state really contains.
+    last_deferred: Option<u64>,
 }
 
 impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
-    /// Applies to `shared`, and keeps snapshots of it in `snapshots`.
-    pub fn new(shared: Arc<ReplicatedState<C>>, snapshots: Arc<NodeSnapshots<C, D>>) -> Self {
-        Self { shared, snapshots, read_ahead: ReadAhead::default(), passed: None }
+    /// Applies to `replicated`, and keeps snapshots of it in `snapshots`.
+    pub fn new(replicated: Arc<ReplicatedState<C>>, snapshots: Arc<NodeSnapshots<C, D>>) -> Self {
+        Self { replicated, snapshots, read_ahead: ReadAhead::default(), last_deferred: None }
     }
 }
 
@@ -64,7 +70,7 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
     type SnapshotBuilder = NodeSnapshotBuilder<C, D>;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId<C>>, StoredMembership<C>)> {
-        let position = self.shared.position();
+        let position = self.replicated.position();
         Ok((position.applied, position.members.membership.clone()))
     }
 
@@ -73,9 +79,9 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
         Strm: Stream<Item = io::Result<EntryResponder<C>>> + Unpin + OptionalSend,
     {
         let begun = C::now();
-        if let Some(on_disk) = self.shared.on_disk.clone() {
+        if let Some(on_disk) = self.replicated.on_disk.clone() {
             while self.apply_batch(&on_disk, &mut entries).await? {}
-        } else if self.shared.may_block() {
+        } else if self.replicated.may_block() {
             while self.apply_on_thread(&mut entries).await? {}
         } else {
             let (mut bytes, mut turn) = (0_u64, begun);
@@ -84,10 +90,10 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
                     let_others_run().await;
                     (bytes, turn) = (0, C::now());
                 }
-                bytes = bytes.saturating_add(apply_in_memory(&self.shared, &self.snapshots, next?)?);
+                bytes = bytes.saturating_add(apply_in_memory(&self.replicated, &self.snapshots, next?)?);
             }
         }
-        self.shared.applies.record(begun.elapsed());
+        self.replicated.applies.record(begun.elapsed());
         Ok(())
     }
 
@@ -98,9 +104,9 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         self.snapshots.begin_build();
-        let source = match &self.shared.on_disk {
-            Some(on_disk) => SnapshotContent::Disk(on_disk.clone(), self.shared.position()),
-            None => SnapshotContent::Memory(self.shared.freeze()),
+        let source = match &self.replicated.on_disk {
+            Some(on_disk) => SnapshotContent::Disk(on_disk.clone(), self.replicated.position()),
+            None => SnapshotContent::Memory(self.replicated.freeze()),
         };
         NodeSnapshotBuilder { source: Mutex::new(Some(source)), snapshots: self.snapshots.clone() }
     }
@@ -110,23 +116,23 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
         meta: &SnapshotMetaOf<C>,
         snapshot: SnapshotFile<C, D>,
     ) -> io::Result<()> {
-        let (shared, snapshots) = (self.shared.clone(), self.snapshots.clone());
+        let (replicated, snapshots) = (self.replicated.clone(), self.snapshots.clone());
         let expected = meta.last_log_id.clone();
-        self.passed = None;
+        self.last_deferred = None;
         let installed = C::spawn_blocking(move || {
-            if let Some(on_disk) = &shared.on_disk {
+            if let Some(on_disk) = &replicated.on_disk {
                 let state = match snapshot {
                     SnapshotFile::Prepared(state) => *state,
                     // The node had its state in memory, or its directory was created with a snapshot.
                     stored => on_disk.read(&mut snapshots.keep(stored)?.read())?,
                 };
-                shared.replace(on_disk, expected, state)?;
+                replicated.replace(on_disk, expected, state)?;
                 snapshots.forget_growth();
                 return snapshots.clear();
             }
             // Store the snapshot first: once this returns, the library deletes the log entries that it covers.
             let stored = snapshots.keep(snapshot)?;
-            shared.install(expected, &mut stored.read())?;
+            replicated.install(expected, &mut stored.read())?;
             snapshots.forget_growth();
             Ok(())
         });
@@ -134,8 +140,8 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<SnapshotFile<C, D>, C>>> {
-        let position = self.shared.position();
-        if self.shared.on_disk.is_none() || position.applied.is_none() {
+        let position = self.replicated.position();
+        if self.replicated.on_disk.is_none() || position.applied.is_none() {
             return Ok(self.snapshots.newest().map(snapshot_of));
         }
         let newer = self.snapshots.newest().filter(|stored| stored.position.applied > position.applied);
@@ -149,19 +155,19 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
 impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
     /// Takes a view of the present state.
     pub(crate) fn view(&self) -> FrozenState<C> {
-        self.shared.freeze()
+        self.replicated.freeze()
     }
 
     /// Takes a view of the present state, as a snapshot for another member.
     pub(crate) fn view_to_send(&self) -> SnapshotOf<SnapshotFile<C, D>, C> {
         let data = SnapshotFile::View(Mutex::new(Some(self.view())));
-        Snapshot { meta: meta_of(&self.shared.position()), snapshot: data }
+        Snapshot { meta: meta_of(&self.replicated.position()), snapshot: data }
     }
 
     /// Applies nothing to a damaged state until [`resume`](Self::resume). Returns its last index; `None` if it is intact.
     pub(crate) fn pause(&self) -> Option<u64> {
-        self.shared.damage()?.set_paused(true);
-        Some(self.shared.applied().unwrap_or(0))
+        self.replicated.damage()?.set_paused(true);
+        Some(self.replicated.applied().unwrap_or(0))
     }
 
     /// Puts a state that was fetched, if any, in place of the damaged one. Then applies the entries that the state lacks.
@@ -179,18 +185,18 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
         {
             tracing::warn!(%error, "cannot use the state that was fetched");
         }
-        self.shared.damage().inspect(|damage| damage.set_paused(false));
-        let Some(last) = self.passed.take_if(|_| !self.shared.is_halted()) else { return Ok(()) };
-        let first = self.shared.applied().map_or(0, |applied| applied.saturating_add(1));
+        self.replicated.damage().inspect(|damage| damage.set_paused(false));
+        let Some(last) = self.last_deferred.take_if(|_| !self.replicated.is_halted()) else { return Ok(()) };
+        let first = self.replicated.applied().map_or(0, |applied| applied.saturating_add(1));
         let entries = log.entries_stream(first..last.saturating_add(1)).await;
         let applied = self.apply(Box::pin(entries.map(|entry| Ok((entry?, None))))).await;
-        if self.shared.applied() == Some(last) {
+        if self.replicated.applied() == Some(last) {
             return applied;
         }
         // Later entries must not be applied after a gap.
-        self.passed = Some(last);
+        self.last_deferred = Some(last);
         applied?;
-        if self.shared.is_halted() {
+        if self.replicated.is_halted() {
             Ok(())
         } else {
             Err(invalid(format!("entries up to {last} are missing")))
@@ -198,11 +204,12 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
     }
 
     async fn replace_damaged(&self, state: Prepared<C>) -> io::Result<()> {
-        let (shared, applied) = (self.shared.clone(), self.shared.applied());
+        let (replicated, applied) = (self.replicated.clone(), self.replicated.applied());
         let expected = state.position().applied.clone();
-        let fits = (applied..=self.passed.or(applied)).contains(&expected.as_ref().map(|last| last.index));
-        let replaced = C::spawn_blocking(move || match &shared.on_disk {
-            Some(on_disk) if fits => shared.replace(on_disk, expected, state),
+        let fits =
+            (applied..=self.last_deferred.or(applied)).contains(&expected.as_ref().map(|last| last.index));
+        let replaced = C::spawn_blocking(move || match &replicated.on_disk {
+            Some(on_disk) if fits => replicated.replace(on_disk, expected, state),
             _ => Err(invalid("it is older than the present state, or newer than the log")),
         });
         replaced.await?.map(|()| self.snapshots.forget_growth())
@@ -217,14 +224,14 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
         if batch.is_empty() {
             return Ok(false);
         }
-        let (shared, snapshots) = (self.shared.clone(), self.snapshots.clone());
-        let apply = move |next| apply_in_memory(&shared, &snapshots, next).map(drop);
+        let (replicated, snapshots) = (self.replicated.clone(), self.snapshots.clone());
+        let apply = move |next| apply_in_memory(&replicated, &snapshots, next).map(drop);
         C::spawn_blocking(move || batch.into_iter().try_for_each(apply)).await?.map(|()| true)
     }
 
     /// Applies the next entries to a state on disk. Returns false if there were none.
     ///
-    /// Leaves them out if the state is too damaged. Their callers then propose them again, to the next leader.
+    /// Defers them while the state is halted by damage. Their callers then propose them again, to the next leader.
     async fn apply_batch<Strm>(&mut self, on_disk: &Arc<DiskState>, entries: &mut Strm) -> io::Result<bool>
     where
         Strm: Stream<Item = io::Result<EntryResponder<C>>> + Unpin + OptionalSend,
@@ -233,21 +240,21 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
         let split = |(entry, responder): EntryResponder<C>| ((entry, responder.is_some()), responder);
         let (batch, responders): (Vec<_>, Vec<_>) = batch.into_iter().map(split).unzip();
         let Some(last) = batch.last().map(|(entry, _)| entry.log_id.index) else { return Ok(false) };
-        if self.passed.is_some() || self.shared.is_halted() {
-            self.passed = Some(last);
+        if self.last_deferred.is_some() || self.replicated.is_halted() {
+            self.last_deferred = Some(last);
             return Ok(true);
         }
         let (batch, mut responders) = (Arc::new(batch), responders.into_iter());
         let has_read = self.read_ahead.read::<C>(on_disk, &batch).await;
         let (begun, mut applied) = (C::now(), 0);
         while applied < batch.len() {
-            let (shared, on_disk, batch) = (self.shared.clone(), on_disk.clone(), batch.clone());
+            let (replicated, on_disk, batch) = (self.replicated.clone(), on_disk.clone(), batch.clone());
             let apply = move || {
-                shared.apply_batch(&on_disk, batch.get(applied..).unwrap_or_default(), TRANSACTION_TIME)
+                replicated.apply_batch(&on_disk, batch.get(applied..).unwrap_or_default(), TRANSACTION_TIME)
             };
             let replies = C::spawn_blocking(apply).await?;
-            if replies.is_err() && self.shared.is_halted() && self.shared.failure().is_none() {
-                self.passed = Some(last);
+            if replies.is_err() && self.replicated.is_halted() && self.replicated.failure().is_none() {
+                self.last_deferred = Some(last);
                 return Ok(true);
             }
             for (reply, responder) in replies?.into_iter().zip(&mut responders) {
@@ -283,12 +290,12 @@ async fn next_batch<C: NodeTypes>(
 
 /// Applies an entry to a state in memory, and responds to its caller. Returns its size in bytes.
 fn apply_in_memory<C: NodeTypes, D: Directory>(
-    shared: &ReplicatedState<C>,
+    replicated: &ReplicatedState<C>,
     snapshots: &NodeSnapshots<C, D>,
     (entry, responder): EntryResponder<C>,
 ) -> io::Result<u64> {
     let size = entry_size::<C>(&entry);
-    let reply = shared.apply(entry, responder.is_some())?;
+    let reply = replicated.apply(entry, responder.is_some())?;
     snapshots.grow(size);
     if let Some(responder) = responder {
         responder.send(reply);

@@ -1,4 +1,6 @@
-//! A check for tests of an application: can its state machine be replicated?
+//! A test helper for applications: checks that a state machine in memory is deterministic, and that its snapshots are complete.
+//!
+//! `storage/disk_state_check.rs` does the same for a state on disk.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
-//! The trait of states that an application keeps in an engine on disk.
+//! The trait of states that an application keeps in a storage engine on disk.
+//!
+//! This is the public side. `on_disk.rs` calls the trait, and `raft_metadata.rs` encodes the rows that the node stores with the data.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -15,7 +17,7 @@ use crate::state::command::{Format, LogCommand, SessionReply};
 use crate::state::replicated_metadata::At;
 use crate::state::state_machine::{Snapshot, StateMachine};
 
-/// Any error. `?` turns the errors of an engine into it.
+/// Any error. `?` turns the errors of a storage engine into it.
 pub type Failed = Box<dyn std::error::Error + Send + Sync>;
 
 /// The error of a [`sync`](DiskStateMachine::sync) that found no space on the disk, and has lost nothing.
@@ -33,10 +35,10 @@ impl NoSpaceYet {
     }
 }
 
-/// What the node stores beside the data: keys with the value to set, or `None` to delete the key.
+/// Changes of the Raft metadata that the node stores beside the data: keys with the value to set, or `None` to delete the key.
 pub type RaftMetadataChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
-/// A replicated state that lives in an engine on disk, such as SQLite, redb, RocksDB or LMDB.
+/// A replicated state that lives in a storage engine on disk, such as SQLite, redb, RocksDB or LMDB.
 ///
 /// It can be much larger than the memory, and is there at once after a restart. To keep a state in memory, implement
 /// [`StateMachine`] instead. What holds for its commands holds here too: they must have the same effect on every node, and
@@ -47,7 +49,7 @@ pub type RaftMetadataChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 ///
 /// # Transactions
 ///
-/// The node hands over commands in batches, with *notes*: a few small rows for its own position in the log, the members and
+/// The node passes commands in batches, with *Raft metadata*: a few small rows for its own position in the log, the members and
 /// the sessions of clients. Store them **in the same transaction**. Then they can never disagree with the data, and after a
 /// crash, the node continues exactly where the data ends.
 ///
@@ -60,19 +62,19 @@ pub type RaftMetadataChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 /// - Change the data outside of `apply`, or commit in the middle of a batch.
 /// - Fill caches or tell watchers before the transaction is committed. A [`Feed`](crate::Feed) may be filled at once, because
 ///   [subscriptions](crate::Node::subscribe) wait for the transaction.
-/// - Keep a read transaction open for long. Most engines keep all older versions of the data until it ends.
+/// - Keep a read transaction open for long. Most storage engines keep all older versions of the data until it ends.
 ///
 /// # Errors and panics
 ///
 /// An error or a panic stops the node, and nothing of the batch may be stored. The next start continues after the last
-/// transaction. So an error is for engines that fail. To refuse a command, say so in its `Response`: the same command would
+/// transaction. So an error is for storage engines that fail. To refuse a command, say so in its `Response`: the same command would
 /// otherwise stop every member.
 ///
 /// # Damage
 ///
 /// If the data is damaged, return an [`io::Error`] of the kind [`InvalidData`](io::ErrorKind::InvalidData), from any method or when
-/// the state is opened. Report what reads and threads of the engine find with [`damage`](Self::damage). A running node does not
-/// stop then. It raises an [alarm](crate::AlarmKind::DamagedState), hands leadership over, and fetches the state from another member.
+/// the state is opened. Report what reads and threads of the storage engine find with [`damage`](Self::damage). A running node does not
+/// stop then. It raises an [alarm](crate::AlarmKind::DamagedState), transfers leadership, and fetches the state from another member.
 /// It keeps the damaged state until that is complete.
 pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     /// As [`StateMachine::Command`].
@@ -111,12 +113,12 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Those of the engine. The node logs them, and asks again.
+    /// Those of the storage engine. The node logs them, and asks again.
     fn next_wake(&self) -> Result<Option<Time>, Failed> {
         Ok(None)
     }
 
-    /// Runs a batch of commands, and stores its notes, in one transaction. On a thread where blocking is allowed.
+    /// Runs a batch of commands, and stores its Raft metadata, in one transaction. On a thread where blocking is allowed.
     ///
     /// # Errors
     ///
@@ -129,11 +131,12 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     /// memory, the node calls this for a whole batch first, on several threads.
     fn read_ahead(&self, _command: &Self::Command) {}
 
-    /// All notes that are stored, in any order.
+    /// All stored rows of Raft metadata, as keys and values in any order. They result from the [`RaftMetadataChanges`] of all batches.
     ///
     /// # Errors
     ///
     /// See [above](Self#errors-and-panics).
+    #[doc(alias = "raft_metadata")]
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed>;
 
     /// Makes everything durable that is committed, also by an earlier process. May run beside [`apply`](Self::apply).
@@ -151,31 +154,31 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     /// See [above](Self#errors-and-panics).
     fn view(&self) -> Result<Self::View, Failed>;
 
-    /// Writes the data of a view without the notes, for another member or a backup. On a thread where blocking is allowed.
+    /// Writes the data of a view without the Raft metadata, for another member or a backup. On a thread where blocking is allowed.
     ///
     /// Equal data must give equal bytes. So write it in the order of its keys. On a disk without space for a copy, the node
     /// writes a view more than once, and as slowly as its receiver reads.
     ///
     /// # Errors
     ///
-    /// Those of `out` and of the engine. The transfer or the backup then fails, and the node continues.
+    /// Those of `out` and of the storage engine. The transfer or the backup then fails, and the node continues.
     fn write_snapshot(view: &Self::View, out: &mut dyn Write) -> Result<(), Failed>;
 
     /// Reads what [`write_snapshot`](Self::write_snapshot) wrote into this state, which is new and empty. On a thread where
     /// blocking is allowed.
     ///
-    /// This may take several transactions: until the node has stored its notes, a crash removes the whole folder.
+    /// This may take several transactions: until the node has stored its Raft metadata, a crash removes the whole folder.
     ///
     /// # Errors
     ///
-    /// Those of `input` and of the engine, and `InvalidData` for bytes that are not a snapshot.
+    /// Those of `input` and of the storage engine, and `InvalidData` for bytes that are not a snapshot.
     fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed>;
 
     /// As [`StateMachine::restored`]: a new state, which was just read from a backup, continues in a new cluster.
     ///
     /// # Errors
     ///
-    /// Those of the engine.
+    /// Those of the storage engine.
     fn restored(&self, _index: u64) -> Result<(), Failed> {
         Ok(())
     }
@@ -186,7 +189,7 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     /// For what the application keeps in memory beside the data, such as caches and watchers. By default, this does nothing.
     fn shown(&self) {}
 
-    /// Free disk space in bytes that the engine needs for its own work, such as merging files. By default, this is 0.
+    /// Free disk space in bytes that the storage engine needs for its own work, such as merging files. By default, this is 0.
     ///
     /// The node counts it as used, and accepts only commands that [free space](Self::frees_space) when nothing else is left. It calls
     /// this often, so it must be fast.
@@ -194,7 +197,7 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
         0
     }
 
-    /// What is [damaged](Self#damage), if a read or a thread of the engine has found something. By default, this is `None`.
+    /// What is [damaged](Self#damage), if a read or a thread of the storage engine has found something. By default, this is `None`.
     ///
     /// The node calls this often, so it must be fast.
     fn damage(&self) -> Option<String> {
@@ -212,21 +215,21 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     }
 }
 
-/// An error of the engine while it applied a command. Unlike a panic, it says nothing about the command: on other members, it
+/// An error of the storage engine while it applied a command. Unlike a panic, it says nothing about the command: on other members, it
 /// may succeed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct EngineFailed(pub(crate) io::Error);
+pub(crate) struct StoreFailed(pub(crate) io::Error);
 
 /// Applies a command within the transaction of a batch: its place in the log, the command, and whether a caller waits for the
 /// response.
 pub(crate) type ApplyCommand<'a> = &'a mut dyn FnMut(At, &LogCommand, bool) -> Result<SessionReply, Failed>;
 
-/// Applies the commands of a batch, and returns its notes.
+/// Applies the commands of a batch, and returns its Raft metadata.
 pub(crate) type Run<'a> = Box<dyn FnOnce(ApplyCommand<'_>) -> Result<RaftMetadataChanges, Failed> + 'a>;
 
 /// Commands to apply in one transaction, from [`DiskStateMachine::apply`].
-#[must_use = "the commands must be run, and the notes stored"]
+#[must_use = "the commands must be run, and the Raft metadata stored"]
 pub struct Batch<'a, S> {
     run: Run<'a>,
     state: PhantomData<fn(S)>,
@@ -237,7 +240,7 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
         Self { run, state: PhantomData }
     }
 
-    /// Calls `apply` with each command and its [index](StateMachine::apply), in order. Returns the notes, to be stored in the
+    /// Calls `apply` with each command and its [index](StateMachine::apply), in order. Returns the Raft metadata, to be stored in the
     /// same transaction.
     ///
     /// Copies of requests that were applied before are left out, so a batch may contain no command.
@@ -277,7 +280,7 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
         mut step: impl FnMut(At, Option<S::Command>) -> Result<Option<S::Response>, Failed>,
     ) -> Result<RaftMetadataChanges, Failed> {
         (self.run)(&mut |at, command, is_awaited| {
-            let apply = |command| step(at, command).map_err(|error| EngineFailed(io_error(error)).into());
+            let apply = |command| step(at, command).map_err(|error| StoreFailed(io_error(error)).into());
             answer::<Disk<S>, Failed>(command, is_awaited, apply)
         })
     }
@@ -338,7 +341,7 @@ impl<S> fmt::Debug for Disk<S> {
     }
 }
 
-/// Gives `Node<Disk<S>>` the methods of all nodes. The node itself applies batches to `S`, with their notes.
+/// Gives `Node<Disk<S>>` the methods of all nodes. The node itself applies batches to `S`, with their Raft metadata.
 impl<S: DiskStateMachine> StateMachine for Disk<S> {
     type Command = S::Command;
     type Response = S::Response;

@@ -1,4 +1,4 @@
-//! The newest events of a state, for those who react to them.
+//! The change feed of a state: its newest events, in memory, for subscriptions and watches. `apply` pushes them on each member.
 //!
 //! All readers share one bounded buffer; each stores only its position. A reader that has seen all events waits under its prefix.
 //! Events with other keys do not wake it, and it never looks at them. Nor can they push its own events out before it has read them:
@@ -22,13 +22,13 @@ const EVENTS_BYTES_MAX: usize = 16 * 1024 * 1024;
 const BATCH_EVENTS: usize = 1024;
 /// Size at which a batch is complete, in bytes.
 const BATCH_BYTES: usize = 16 * 1024;
-/// All backlogs together may add one part in so many to the limits.
+/// Maximum size of all backlogs together: the limits of the feed, divided by this.
 const BACKLOG_PARTS: usize = 4;
 
 /// The newest events of a state: a field to which `apply` pushes, and to which callers [subscribe](crate::Node::subscribe).
 ///
-/// Each member keeps them in memory, by default up to 65,536 events and 16 MiB, and a quarter more for [readers](Self::reader) that are behind. They are not part of the state: a clone is empty,
-/// and so is the feed of a state that was read from a snapshot.
+/// Each member keeps them in memory, by default up to 65,536 events and 16 MiB, and a quarter more for [readers](Self::reader) that are
+/// behind. They are not part of the state: a clone is empty, and so is the feed of a state that was read from a snapshot.
 ///
 /// ```
 /// use quorate_node::{Feed, Node, StateMachine};
@@ -77,7 +77,7 @@ pub struct FeedItem<E> {
 pub struct FeedReader<E> {
     recent: Arc<Mutex<RecentEvents<E>>>,
     prefix: String,
-    /// Tells it from other readers at the same position.
+    /// Distinguishes it from other readers at the same position.
     id: u64,
     after: u64,
     /// Its place in [`RecentEvents::waiting`], since it has seen all events.
@@ -104,6 +104,7 @@ pub enum FeedError {
     Stopped,
     /// The node is [log-only](crate::Builder::log_only).
     #[error("this node is log-only, and has no events: use a member with a state")]
+    #[doc(alias = "witness")]
     LogOnly,
 }
 

@@ -1,4 +1,7 @@
 //! A digest of any serde value, to compare values of a type without `PartialEq`.
+//!
+//! It checks that a command decodes to the same value before it is proposed, detects a request id that is reused for another command, and
+//! compares responses in tests. It is not cryptographic.
 
 use serde::ser::{self, Error as _};
 use serde::{Serialize, Serializer};

@@ -37,7 +37,7 @@ impl Codec<NodeConfig> for EntryCodec {
 
     fn decode_entry(bytes: &[u8]) -> io::Result<StoredEntry> {
         <Postcard as Codec<NodeConfig>>::decode_entry(bytes)
-            .or_else(|error| decode::<LegacyEntry>(bytes).and_then(LegacyEntry::renewed).map_err(|_| error))
+            .or_else(|error| decode::<LegacyEntry>(bytes).and_then(LegacyEntry::upgraded).map_err(|_| error))
     }
 
     fn decode_shared(bytes: &Bytes) -> io::Result<StoredEntry> {
@@ -80,12 +80,12 @@ struct LegacyEntry {
 #[derive(Debug, Serialize, Deserialize)]
 enum LegacyPayload {
     Blank,
-    Normal(OldCommand),
-    Membership(OldMembership),
+    Normal(LegacyCommand),
+    Membership(LegacyMembership),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct OldCommand {
+struct LegacyCommand {
     /// Always 1.
     envelope: u8,
     /// Always `None`.
@@ -94,13 +94,13 @@ struct OldCommand {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct OldMembership {
+struct LegacyMembership {
     configs: Vec<BTreeSet<NodeId>>,
-    nodes: BTreeMap<NodeId, OldMember>,
+    nodes: BTreeMap<NodeId, LegacyMember>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct OldMember {
+struct LegacyMember {
     uid: Uid,
     peer_addr: String,
     client_addr: String,
@@ -108,34 +108,34 @@ struct OldMember {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
-struct OldPosition<C: NodeTypes> {
+struct LegacyPosition<C: NodeTypes> {
     applied: Option<LogId<C>>,
     membership_at: Option<LogId<C>>,
-    membership: OldMembership,
+    membership: LegacyMembership,
     tombstones: BTreeMap<NodeId, Tombstone>,
 }
 
 impl LegacyEntry {
-    fn renewed(self) -> Result<StoredEntry, String> {
+    fn upgraded(self) -> Result<StoredEntry, String> {
         let payload = match self.payload {
             LegacyPayload::Blank => EntryPayload::Blank,
-            LegacyPayload::Normal(OldCommand { envelope: 1, session: None, payload }) => {
+            LegacyPayload::Normal(LegacyCommand { envelope: 1, session: None, payload }) => {
                 EntryPayload::Normal(LogCommand::without_request(payload))
             }
             LegacyPayload::Normal(_) => return Err("no version wrote such a command".to_owned()),
-            LegacyPayload::Membership(membership) => EntryPayload::Membership(membership.renewed()?),
+            LegacyPayload::Membership(membership) => EntryPayload::Membership(membership.upgraded()?),
         };
         Ok(StoredEntry::new(self.log_id, payload))
     }
 }
 
-impl OldMembership {
-    fn renewed(self) -> Result<Membership<NodeId, Member>, String> {
-        let renewed = |(id, member): (NodeId, OldMember)| {
-            let OldMember { uid, peer_addr, client_addr } = member;
+impl LegacyMembership {
+    fn upgraded(self) -> Result<Membership<NodeId, Member>, String> {
+        let upgraded = |(id, member): (NodeId, LegacyMember)| {
+            let LegacyMember { uid, peer_addr, client_addr } = member;
             (id, Member { client_addr, ..Member::new(uid, peer_addr) })
         };
-        let nodes: BTreeMap<NodeId, Member> = self.nodes.into_iter().map(renewed).collect();
+        let nodes: BTreeMap<NodeId, Member> = self.nodes.into_iter().map(upgraded).collect();
         if self.configs.is_empty() && nodes.is_empty() {
             return Ok(Membership::default());
         }
@@ -145,9 +145,9 @@ impl OldMembership {
 
 /// Reads the position in a snapshot of the first version.
 pub(crate) fn position<C: NodeTypes>(header: &[u8]) -> io::Result<AppliedPosition<C>> {
-    let old: OldPosition<C> = decode(header).map_err(invalid)?;
+    let old: LegacyPosition<C> = decode(header).map_err(invalid)?;
     let membership =
-        StoredMembership::<C>::new(old.membership_at, old.membership.renewed().map_err(invalid)?);
+        StoredMembership::<C>::new(old.membership_at, old.membership.upgraded().map_err(invalid)?);
     let members = KnownMembers { membership, tombstones: old.tombstones, ..KnownMembers::default() };
     Ok(AppliedPosition { applied: old.applied, members: members.into(), ..AppliedPosition::default() })
 }
@@ -157,9 +157,9 @@ mod tests {
     use super::*;
     use crate::state::command::encode;
 
-    fn member(id: NodeId) -> (NodeId, OldMember) {
+    fn member(id: NodeId) -> (NodeId, LegacyMember) {
         let (peer_addr, client_addr) = (format!("host{id}:1"), format!("host{id}:2"));
-        (id, OldMember { uid: Uid(u128::MAX / u128::from(id)), peer_addr, client_addr })
+        (id, LegacyMember { uid: Uid(u128::MAX / u128::from(id)), peer_addr, client_addr })
     }
 
     fn log_id(index: u64) -> LogId {
@@ -175,7 +175,7 @@ mod tests {
     fn commands_of_any_length_are_read() {
         for length in 0..300 {
             let payload = Bytes::from(vec![1; length]);
-            let command = OldCommand { envelope: 1, session: None, payload: payload.clone() };
+            let command = LegacyCommand { envelope: 1, session: None, payload: payload.clone() };
             let read = entry(LegacyPayload::Normal(command)).payload.clone();
             assert_eq!(read, EntryPayload::Normal(LogCommand::without_request(payload)), "{length}");
         }
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn members_are_read_from_entries_and_snapshots() {
         for ids in [vec![1], vec![1, 2, 3], vec![5, 127, 128, 129, 300]] {
-            let membership = || OldMembership {
+            let membership = || LegacyMembership {
                 configs: vec![ids.iter().copied().collect()],
                 nodes: ids.iter().copied().map(member).collect(),
             };
@@ -195,7 +195,7 @@ mod tests {
             assert_eq!(found.get_node(last).unwrap().client_addr, format!("host{last}:2"));
             for removed in [None, Some(1), Some(400)] {
                 let tombstone = |id| (id, Tombstone { id, uid: Uid(u128::MAX / 3), index: 5 });
-                let old = OldPosition::<NodeConfig> {
+                let old = LegacyPosition::<NodeConfig> {
                     applied: Some(log_id(9)),
                     membership_at: Some(log_id(7)),
                     membership: membership(),

@@ -1,10 +1,13 @@
-//! The state of a node in an engine on disk: which folder holds it, and how another one takes its place.
+//! Runs an application's [`DiskStateMachine`]: opens its store, applies batches to it, syncs it, and replaces it by a snapshot.
 //!
-//! A state is filled in a new folder, beside the one in use. It counts when its folder is marked as whole, after everything
-//! in it is durable. So a crash at any point leaves the old state or the new one.
+//! A *store* is one instance of the application's storage engine, in a folder of its own (`storage/state_folders.rs`). [`StoreLocation`]
+//! opens or creates one, which is then [`Prepared`]. [`DiskState`] owns the store in use.
 //!
-//! The engine itself is the snapshot: to take one is to sync it. The position of a state is what its own notes say, never what a file
-//! beside it says.
+//! A received snapshot is loaded into a new store, beside the one in use. After everything in it is durable, a marker file declares it
+//! complete, and a start opens the newest complete store. So a crash at any point leaves the old state or the new one.
+//!
+//! The store also serves as the Raft snapshot: taking a snapshot only syncs it, after which the log may be purged. The applied position
+//! is read from the Raft metadata in the store. The position in the marker is only a lower bound, as of the last sync.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Write};
@@ -23,12 +26,12 @@ use crate::state::disk_state_machine::{
     ApplyCommand, Batch, Disk, DiskStateMachine, Failed, NoSpaceYet, RaftMetadataChanges, Run, io_error,
 };
 use crate::state::header::{FrozenState, read_whole_header};
-use crate::state::raft_metadata::{MetadataRows, Noted, encode_row};
+use crate::state::raft_metadata::{MetadataRows, RaftMetadata, encode_row};
 use crate::state::raft_types::{AppliedPosition, NodeTypes};
 
-/// The folders of states.
+/// Creates, marks and removes the folders of stores.
 pub trait StoreFolders: Send + Sync + 'static {
-    /// The newest folder that is marked as whole. Removes all others.
+    /// The newest folder that is marked as complete. Removes all others.
     ///
     /// # Errors
     ///
@@ -42,12 +45,12 @@ pub trait StoreFolders: Send + Sync + 'static {
     /// Errors of the disk.
     fn create(&self) -> io::Result<PathBuf>;
 
-    /// Makes the names in a folder durable, and marks it as whole, with a note that says up to where it is durable.
+    /// Makes the names in a folder durable, and marks it as complete, with a `marker` that records up to where it is durable.
     ///
     /// # Errors
     ///
     /// Errors of the disk.
-    fn mark(&self, folder: &Path, note: &[u8]) -> io::Result<()>;
+    fn mark(&self, folder: &Path, marker: &[u8]) -> io::Result<()>;
 
     /// Removes a folder and its mark.
     ///
@@ -94,7 +97,7 @@ pub(crate) trait StateStore: Send + Sync {
     fn next_wake(&self) -> Result<Option<Time>, Failed>;
 
     /// See [`DiskStateMachine::notes`].
-    fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed>;
+    fn raft_metadata(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed>;
 
     /// See [`DiskStateMachine::sync`].
     fn sync(&self) -> Result<(), Failed>;
@@ -111,7 +114,7 @@ pub(crate) trait StateStore: Send + Sync {
     /// See [`DiskStateMachine::damage`].
     fn damage(&self) -> Option<String>;
 
-    /// Shows this state to callers, instead of the one before.
+    /// Makes this the state that callers read, in place of the previous one.
     fn show(&self) -> Arc<dyn UntypedStateMachine>;
 
     /// Whether callers still have references to this state.
@@ -183,12 +186,12 @@ impl<S: DiskStateMachine> StateStore for TypedStore<S> {
 
     fn read_ahead(&self, command: &LogCommand) {
         if let Ok(command) = command.decode() {
-            // Whatever happens here happens again when the command is applied.
+            // A panic can be ignored here: the same read is repeated when the command is applied.
             drop(unpanicked(|| S::read_ahead(&self.state, &command)));
         }
     }
 
-    fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
+    fn raft_metadata(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
         self.state.notes()
     }
 
@@ -228,7 +231,7 @@ impl<S: DiskStateMachine> StateStore for TypedStore<S> {
     }
 }
 
-/// The place of a node's states.
+/// Where a node's stores are, and how to open them.
 #[derive(Clone)]
 pub(crate) struct StoreLocation {
     /// Opens the states.
@@ -239,15 +242,15 @@ pub(crate) struct StoreLocation {
     pub(crate) owner: Uid,
 }
 
-/// An open state that is not in use yet. Its folder is removed with it, unless it is marked as whole.
+/// An open state that is not in use yet. Its folder is removed with it, unless it is marked as complete.
 pub struct Prepared<C: NodeTypes> {
-    held: StoreInFolder,
-    noted: Noted<C>,
+    opened: StoreInFolder,
+    metadata: RaftMetadata<C>,
 }
 
 /// An open state and its folder, which are closed and removed in this order.
 struct StoreInFolder {
-    engine: Box<dyn StateStore>,
+    store: Box<dyn StateStore>,
     folder: StoreFolder,
     damage: Arc<Damage>,
 }
@@ -274,14 +277,17 @@ impl StoreLocation {
     ///
     /// # Errors
     ///
-    /// `InvalidData` if it is damaged, and errors of the engine.
+    /// `InvalidData` if it is damaged, and errors of the storage engine.
     pub(crate) fn open<C: NodeTypes>(&self) -> io::Result<Option<Prepared<C>>> {
         let Some(path) = self.folders.newest()? else { return Ok(None) };
-        let held = self.hold(path, true)?;
-        let noted = call(|| held.engine.notes()).and_then(|notes| MetadataRows::read(notes, self.owner))?;
-        // After a kill, the engine also shows what only the memory of the system has. The log must not be purged up to there.
-        call(|| held.engine.sync())?;
-        Ok(Some(Prepared { held, noted }))
+        let opened = self.open_folder(path, true)?;
+        let metadata = call(|| opened.store.raft_metadata())
+            .and_then(|stored| MetadataRows::read(stored, self.owner))?;
+        // After the process was killed, the store may show transactions that exist only in the page cache. The library takes the position
+        // of the store for that of a durable snapshot, and may purge the log up to it. Without this sync, a power failure would then lose
+        // entries from both the store and the log.
+        call(|| opened.store.sync())?;
+        Ok(Some(Prepared { opened, metadata }))
     }
 
     /// As [`open`](Self::open), or creates an empty state with this table of sessions. Blocks.
@@ -304,50 +310,50 @@ impl StoreLocation {
     ///
     /// # Errors
     ///
-    /// Those of the engine.
+    /// Those of the storage engine.
     pub(crate) fn create<C: NodeTypes>(
         &self,
         position: AppliedPosition<C>,
         sessions: Sessions<SessionReply>,
         fill: impl FnOnce(&dyn StateStore) -> Result<(), Failed>,
     ) -> io::Result<Prepared<C>> {
-        let held = self.hold(self.folders.create()?, false)?;
-        call(|| fill(&*held.engine))?;
+        let opened = self.open_folder(self.folders.create()?, false)?;
+        call(|| fill(&*opened.store))?;
         let mut rows = MetadataRows::new(self.owner);
-        let notes = rows.add(&position, &sessions, sessions.keys().collect()).map_err(io_error)?;
+        let changes = rows.add(&position, &sessions, sessions.keys().collect()).map_err(io_error)?;
         let expected: Vec<_> =
-            notes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
-        call(|| held.engine.apply(Box::new(move |_: ApplyCommand<'_>| Ok(notes))))?;
-        if call(|| held.engine.notes())? != expected {
+            changes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
+        call(|| opened.store.apply(Box::new(move |_: ApplyCommand<'_>| Ok(changes))))?;
+        if call(|| opened.store.raft_metadata())? != expected {
             return Err(io::Error::other(
-                "`DiskStateMachine::apply` must store the notes of its batch, and `notes` must return them",
+                "`DiskStateMachine::apply` must store the Raft metadata of its batch, and `notes` must return it",
             ));
         }
-        call(|| held.engine.sync())?;
-        Ok(Prepared { held, noted: Noted { position, sessions, rows } })
+        call(|| opened.store.sync())?;
+        Ok(Prepared { opened, metadata: RaftMetadata { position, sessions, rows } })
     }
 
     /// As [`create`](Self::create), from a snapshot. Blocks.
     ///
     /// # Errors
     ///
-    /// Those of the engine and of `input`.
+    /// Those of the storage engine and of `input`.
     pub(crate) fn read<C: NodeTypes>(&self, input: &mut dyn Read) -> io::Result<Prepared<C>> {
         let input = &mut BufReader::new(input);
         let (position, sessions) = read_whole_header::<C>(input)?;
-        self.create(position, sessions, |engine| read_all(engine, input))
+        self.create(position, sessions, |store| read_all(store, input))
     }
 
-    fn hold(&self, path: PathBuf, is_kept: bool) -> io::Result<StoreInFolder> {
+    fn open_folder(&self, path: PathBuf, is_kept: bool) -> io::Result<StoreInFolder> {
         let folder = StoreFolder { path, folders: self.folders.clone(), is_kept: AtomicBool::new(is_kept) };
-        let engine = call(|| self.engines.open(&folder.path))?;
-        Ok(StoreInFolder { engine, folder, damage: Arc::default() })
+        let store = call(|| self.engines.open(&folder.path))?;
+        Ok(StoreInFolder { store, folder, damage: Arc::default() })
     }
 }
 
 /// Reads a snapshot to its end, where its checksum is verified.
-pub(crate) fn read_all(engine: &dyn StateStore, input: &mut dyn Read) -> Result<(), Failed> {
-    engine.read_snapshot(input)?;
+pub(crate) fn read_all(store: &dyn StateStore, input: &mut dyn Read) -> Result<(), Failed> {
+    store.read_snapshot(input)?;
     match io::copy(input, &mut io::sink())? {
         0 => Ok(()),
         rest => Err(invalid(format!("`read_snapshot` left {rest} bytes of the snapshot")).into()),
@@ -357,37 +363,37 @@ pub(crate) fn read_all(engine: &dyn StateStore, input: &mut dyn Read) -> Result<
 impl<C: NodeTypes> Prepared<C> {
     /// The log position of the state.
     pub(crate) fn position(&self) -> &AppliedPosition<C> {
-        &self.noted.position
+        &self.metadata.position
     }
 
-    /// Marks the state as whole. From now on, a start uses it. Blocks.
+    /// Marks the state as complete. From now on, a start uses it. Blocks.
     ///
     /// # Errors
     ///
     /// Errors of the disk.
     pub(crate) fn keep(&self) -> io::Result<()> {
-        self.held.mark(self.noted.rows.owner(), &self.noted.position)?;
-        self.held.folder.is_kept.store(true, Ordering::Relaxed);
+        self.opened.mark(self.metadata.rows.owner(), &self.metadata.position)?;
+        self.opened.folder.is_kept.store(true, Ordering::Relaxed);
         Ok(())
     }
 }
 
 impl StoreInFolder {
     fn mark<C: NodeTypes>(&self, owner: Uid, position: &AppliedPosition<C>) -> io::Result<()> {
-        self.folder.folders.mark(&self.folder.path, &note_of(owner, position)?)
+        self.folder.folders.mark(&self.folder.path, &marker_of(owner, position)?)
     }
 }
 
-/// The content of the file that marks a state as whole.
-fn note_of<C: NodeTypes>(owner: Uid, position: &AppliedPosition<C>) -> io::Result<Vec<u8>> {
+/// The content of the file that marks a state as complete.
+fn marker_of<C: NodeTypes>(owner: Uid, position: &AppliedPosition<C>) -> io::Result<Vec<u8>> {
     encode_row(owner, position, &Sessions::default()).map_err(invalid)
 }
 
 /// The state in use.
 pub(crate) struct DiskState {
-    place: StoreLocation,
-    held: RwLock<Arc<StoreInFolder>>,
-    /// The notes in the engine; `None` once the state is closed. Locked while a batch is applied.
+    location: StoreLocation,
+    opened: RwLock<Arc<StoreInFolder>>,
+    /// The Raft metadata in the storage engine; `None` once the state is closed. Locked while a batch is applied.
     rows: Mutex<Option<MetadataRows>>,
     /// Former states that callers may still read.
     replaced: Mutex<Vec<Arc<StoreInFolder>>>,
@@ -425,34 +431,41 @@ impl Write for UntilClosed<'_, dyn Write + '_> {
 }
 
 impl DiskState {
-    /// Uses a state that is marked as whole, and shows it to callers.
+    /// Uses a state that is marked as complete, and shows it to callers.
     pub(crate) fn new<C: NodeTypes>(
-        place: StoreLocation,
+        location: StoreLocation,
         prepared: Prepared<C>,
     ) -> (Arc<Self>, Arc<dyn UntypedStateMachine>, AppliedPosition<C>, Sessions<SessionReply>) {
-        let Prepared { held, noted: Noted { position, sessions, rows } } = prepared;
-        let application = held.engine.show();
-        let bytes = AtomicU64::new(place.folders.size(&held.folder.path));
-        let (held, rows) = (RwLock::new(Arc::new(held)), Mutex::new(Some(rows)));
+        let Prepared { opened, metadata: RaftMetadata { position, sessions, rows } } = prepared;
+        let application = opened.store.show();
+        let bytes = AtomicU64::new(location.folders.size(&opened.folder.path));
+        let (opened, rows) = (RwLock::new(Arc::new(opened)), Mutex::new(Some(rows)));
         let (replaced, is_closed) = (Mutex::default(), AtomicBool::new(false));
-        let on_disk = Self { place, held, rows, replaced, bytes, is_closed };
+        let on_disk = Self { location, opened, rows, replaced, bytes, is_closed };
         (Arc::new(on_disk), application, position, sessions)
     }
 
-    /// Runs a batch in one transaction. `run` applies its commands, and returns the notes. Blocks.
+    /// Runs a batch in one transaction. `run` applies its commands, and returns the Raft metadata. Blocks.
+    ///
+    /// The Raft metadata holds the last applied log id and the sessions, and must be committed with the data. Suppose it had a
+    /// transaction of its own. If the data of entries 11 to 20 were committed first, a crash in between would leave the position at 10.
+    /// The next start would apply these entries again, and the sessions, which are just as old, would not recognize them. If the metadata
+    /// were committed first, the start would continue at 21, and never apply them. Either way, this member would differ from the others
+    /// without any error. With one transaction, a crash only takes the store back to an earlier, consistent position, from which the log
+    /// is replayed. So the transaction needs no sync of its own.
     pub(crate) fn apply(
         &self,
         run: impl FnOnce(ApplyCommand<'_>, &mut MetadataRows) -> Result<RaftMetadataChanges, Failed>,
     ) -> io::Result<()> {
         let mut rows = self.rows();
         let rows = rows.as_mut().ok_or_else(stopped)?;
-        let (held, mut has_run) = (self.held(), false);
+        let (opened, mut has_run) = (self.current(), false);
         let run = |apply: ApplyCommand<'_>| {
-            let notes = run(apply, rows)?;
+            let changes = run(apply, rows)?;
             has_run = true;
-            Ok(notes)
+            Ok(changes)
         };
-        call(|| held.engine.apply(Box::new(run)))?;
+        call(|| opened.store.apply(Box::new(run)))?;
         match has_run {
             true => Ok(()),
             false => {
@@ -463,38 +476,38 @@ impl DiskState {
 
     /// The sessions after the last transaction. Blocks.
     pub(crate) fn stored_sessions<C: NodeTypes>(&self) -> io::Result<Sessions<SessionReply>> {
-        let notes = call(|| self.held().engine.notes())?;
-        Ok(MetadataRows::read::<C>(notes, self.place.owner)?.sessions)
+        let stored = call(|| self.current().store.raft_metadata())?;
+        Ok(MetadataRows::read::<C>(stored, self.location.owner)?.sessions)
     }
 
     /// See [`DiskStateMachine::next_wake`]. Blocks.
     pub(crate) fn next_wake(&self) -> io::Result<Option<Time>> {
-        call(|| self.held().engine.next_wake())
+        call(|| self.current().store.next_wake())
     }
 
     /// Lets the state read what commands will need. Blocks.
     pub(crate) fn read_ahead<'a>(&self, commands: impl Iterator<Item = &'a LogCommand>) {
-        let held = self.held();
-        commands.for_each(|command| held.engine.read_ahead(command));
+        let opened = self.current();
+        commands.for_each(|command| opened.store.read_ahead(command));
     }
 
     /// Makes the state durable, at least up to `position`, which it had before the call. Blocks.
     pub(crate) fn sync<C: NodeTypes>(&self, position: &AppliedPosition<C>) -> io::Result<()> {
-        let held = self.held();
-        // An engine that cannot open a file may fail permanently. The snapshot can wait instead.
-        self.place.folders.check_descriptors()?;
-        call(|| held.engine.sync())?;
-        held.mark(self.place.owner, position).map_err(|error| match error.kind() {
+        let opened = self.current();
+        // A storage engine that cannot open a file may fail permanently. The snapshot can wait instead.
+        self.location.folders.check_descriptors()?;
+        call(|| opened.store.sync())?;
+        opened.mark(self.location.owner, position).map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => io_error(NoSpaceYet.into()),
             _ => error,
         })?;
-        self.bytes.store(self.place.folders.size(&held.folder.path), Ordering::Relaxed);
-        drop(held);
+        self.bytes.store(self.location.folders.size(&opened.folder.path), Ordering::Relaxed);
+        drop(opened);
         self.remove_replaced();
         Ok(())
     }
 
-    /// Lets the state continue at the beginning of another log, and marks it as whole with `mark`. For a copy that is not
+    /// Lets the state continue at the beginning of another log, and marks it as complete with `mark`. For a copy that is not
     /// marked yet. Blocks.
     pub(crate) fn restart<C: NodeTypes>(
         &self,
@@ -502,18 +515,18 @@ impl DiskState {
         index: u64,
         mark: impl FnOnce(&Path, &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let held = self.held();
-        call(|| held.engine.restored(index))?;
+        let opened = self.current();
+        call(|| opened.store.restored(index))?;
         self.apply(|_, rows| rows.add(position, &position.first_sessions(), BTreeSet::new()))?;
-        call(|| held.engine.sync())?;
-        mark(&held.folder.path, &note_of(self.place.owner, position)?)?;
-        held.folder.is_kept.store(true, Ordering::Relaxed);
+        call(|| opened.store.sync())?;
+        mark(&opened.folder.path, &marker_of(self.location.owner, position)?)?;
+        opened.folder.is_kept.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     /// Reads a snapshot into a new state, beside the one in use. Blocks.
     pub(crate) fn read<C: NodeTypes>(&self, input: &mut dyn Read) -> io::Result<Prepared<C>> {
-        self.place.read(&mut UntilClosed { inner: input, on_disk: self })
+        self.location.read(&mut UntilClosed { inner: input, on_disk: self })
     }
 
     /// Calls `freeze` between two batches. Blocks.
@@ -524,9 +537,9 @@ impl DiskState {
 
     /// Writes a view of the state, as often as the result is called. The files of the state stay until that is dropped.
     pub(crate) fn writer<C: NodeTypes>(self: &Arc<Self>, mut view: FrozenState<C>) -> WriteSnapshot {
-        let (on_disk, held) = (self.clone(), self.held());
+        let (on_disk, opened) = (self.clone(), self.current());
         Box::new(move |out| {
-            let _kept = &held;
+            let _kept = &opened;
             view.write_and_keep(&mut UntilClosed { inner: out, on_disk: &on_disk })
         })
     }
@@ -539,13 +552,13 @@ impl DiskState {
         let mut present = self.rows();
         let present = present.as_mut().ok_or_else(stopped)?;
         prepared.keep()?;
-        let Prepared { held, noted: Noted { position, sessions, rows } } = prepared;
-        self.bytes.store(self.place.folders.size(&held.folder.path), Ordering::Relaxed);
+        let Prepared { opened, metadata: RaftMetadata { position, sessions, rows } } = prepared;
+        self.bytes.store(self.location.folders.size(&opened.folder.path), Ordering::Relaxed);
         // In this order, an alarm about damage ends only after readers have the intact state.
-        held.engine.show();
+        opened.store.show();
         let replaced = std::mem::replace(
-            &mut *self.held.write().unwrap_or_else(PoisonError::into_inner),
-            Arc::new(held),
+            &mut *self.opened.write().unwrap_or_else(PoisonError::into_inner),
+            Arc::new(opened),
         );
         replaced.folder.is_kept.store(false, Ordering::Relaxed);
         *present = rows;
@@ -561,18 +574,18 @@ impl DiskState {
 
     /// See [`DiskStateMachine::spare_bytes`].
     pub(crate) fn spare_bytes(&self) -> u64 {
-        self.held().engine.spare_bytes()
+        self.current().store.spare_bytes()
     }
 
     /// What is known about damage of the state in use.
     pub(crate) fn damage(&self) -> Arc<Damage> {
-        let held = self.held();
-        if held.damage.cause().is_none()
-            && let Some(cause) = held.engine.damage()
+        let opened = self.current();
+        if opened.damage.cause().is_none()
+            && let Some(cause) = opened.store.damage()
         {
-            held.damage.found(cause);
+            opened.damage.found(cause);
         }
-        held.damage.clone()
+        opened.damage.clone()
     }
 
     /// Waits for the end of the present batch. No other one is applied after that. Blocks.
@@ -581,18 +594,19 @@ impl DiskState {
         *self.rows() = None;
     }
 
-    /// Closes and removes the former states that nobody reads any more.
+    /// Closes and removes the former states that have no readers left.
     fn remove_replaced(&self) {
         let mut replaced = self.replaced.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_in_use = |held: &Arc<StoreInFolder>| Arc::strong_count(held) > 1 || held.engine.is_in_use();
+        let is_in_use =
+            |opened: &Arc<StoreInFolder>| Arc::strong_count(opened) > 1 || opened.store.is_in_use();
         let (kept, unused) = std::mem::take(&mut *replaced).into_iter().partition(is_in_use);
         *replaced = kept;
         drop(replaced);
         drop::<Vec<_>>(unused);
     }
 
-    fn held(&self) -> Arc<StoreInFolder> {
-        self.held.read().unwrap_or_else(PoisonError::into_inner).clone()
+    fn current(&self) -> Arc<StoreInFolder> {
+        self.opened.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn rows(&self) -> MutexGuard<'_, Option<MetadataRows>> {

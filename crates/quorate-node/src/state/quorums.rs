@@ -1,4 +1,7 @@
 //! Which voters are a quorum: asks the rules of the library, and derives them from what the operator has set.
+//!
+//! [`Quorums`] wraps the core's `Membership`, so that the node need not count voters itself: with flexible quorums or zones, a majority
+//! is not always a quorum. [`ClusterSettings::rule_for`] turns the configured kind of rule into the rule for a set of voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,8 +77,8 @@ impl ClusterSettings {
     /// [`MembershipError::Invalid`] if several of them are log-only.
     pub(crate) fn rule_for(&self, voters: &BTreeSet<NodeId>) -> Result<Rule, MembershipError> {
         let is_log_only = |id: &NodeId| self.of(*id).log_only;
-        // One that lags far behind gets a snapshot instead of entries, and drops those that it has. If several did so, too few voters
-        // might be left with them.
+        // A log-only voter that lags far behind gets a snapshot instead of entries, and drops those that it has. If several did so, too
+        // few voters might be left with them.
         if voters.iter().filter(|id| is_log_only(id)).count() > 1 {
             let cause =
                 "only one voter may be log-only; replace it instead of adding another one (member replace)";

@@ -1,8 +1,9 @@
-//! The rows in which a state on disk holds what belongs to the node: its position in the log, the members, and the sessions.
+//! Encodes the Raft metadata of a state on disk as rows: the applied position, the members, and the sessions of clients. The application
+//! stores them in the transaction of their batch; `DiskState::apply` says why.
 //!
 //! Each batch of commands adds a row with the position after it, and with the sessions that it changed. So a small command
-//! writes little, however many sessions there are. When most sessions in the rows are outdated, a batch also moves the others
-//! of the oldest rows into its own, and deletes those rows.
+//! writes little, however many sessions there are. When most sessions in the rows are outdated, a batch also copies the live sessions of
+//! the oldest rows into its own row, and deletes those rows.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -17,32 +18,32 @@ use crate::state::replicated_metadata::Extras;
 use crate::state::settings::ClusterSettings;
 
 /// The newest format version of a row.
-pub(crate) const NOTE_FORMAT: u32 = 3;
+pub(crate) const ROW_FORMAT: u32 = 3;
 
 /// The format version of a row with settings of the cluster, but without extras.
-const NOTE_FORMAT_SETTINGS: u32 = 2;
+const ROW_FORMAT_SETTINGS: u32 = 2;
 
 /// The format version of a row without settings of the cluster.
-const NOTE_FORMAT_PLAIN: u32 = 1;
+const ROW_FORMAT_PLAIN: u32 = 1;
 
 /// The client and the number of a session.
 pub(crate) type SessionKey = (u64, u32);
 
-/// What the rows hold.
-pub(crate) struct Noted<C: NodeTypes> {
+/// The Raft metadata of a store, decoded from all its rows.
+pub(crate) struct RaftMetadata<C: NodeTypes> {
     pub(crate) position: AppliedPosition<C>,
     pub(crate) sessions: Sessions<SessionReply>,
     pub(crate) rows: MetadataRows,
 }
 
-/// The rows in the engine, without their content.
+/// The rows in the storage engine, without their content.
 #[derive(Debug)]
 pub(crate) struct MetadataRows {
     /// The data directory to which the state belongs.
     owner: Uid,
     /// From the oldest to the newest.
     rows: VecDeque<MetadataRow>,
-    /// The weight of all rows.
+    /// The number of rows plus the number of sessions in them. Old rows are compacted at about twice the size of the session table.
     weight: usize,
 }
 
@@ -68,7 +69,7 @@ impl MetadataRows {
         self.owner
     }
 
-    /// The notes of a batch that ends at `position` and has changed these sessions of the table.
+    /// The Raft metadata of a batch that ends at `position` and has changed these sessions of the table.
     pub(crate) fn add<C: NodeTypes>(
         &mut self,
         position: &AppliedPosition<C>,
@@ -77,7 +78,7 @@ impl MetadataRows {
     ) -> Result<RaftMetadataChanges, Failed> {
         let end = position.applied.as_ref().map_or(0, |applied| applied.index.saturating_add(1));
         let weight_max = table.len().saturating_add(1).saturating_mul(2);
-        let mut notes = RaftMetadataChanges::new();
+        let mut changes = RaftMetadataChanges::new();
         while self.weight.saturating_add(sessions.len()) >= weight_max
             && let Some(oldest) = self.rows.pop_front()
         {
@@ -85,15 +86,15 @@ impl MetadataRows {
             let is_latest = |(client, session): &SessionKey| {
                 table.applied_at(*client, *session).is_some_and(|index| index < oldest.end)
             };
-            notes.push((key(oldest.end), None));
+            changes.push((key(oldest.end), None));
             sessions.extend(oldest.sessions.into_iter().filter(is_latest));
         }
-        notes
+        changes
             .push((key(end), Some(encode_row(self.owner, position, &table.part(sessions.iter().copied()))?)));
         let row = MetadataRow { end, sessions };
         self.weight = self.weight.saturating_add(row.weight());
         self.rows.push_back(row);
-        Ok(notes)
+        Ok(changes)
     }
 
     /// Reads all rows of a state. It belongs to the data directory `owner`.
@@ -101,12 +102,17 @@ impl MetadataRows {
     /// # Errors
     ///
     /// `InvalidData` if rows are missing or damaged.
-    pub(crate) fn read<C: NodeTypes>(mut notes: Vec<(Vec<u8>, Vec<u8>)>, owner: Uid) -> io::Result<Noted<C>> {
-        notes.sort_unstable();
-        let mut noted: Option<Noted<C>> = None;
-        for (key, value) in notes {
-            let end =
-                key.try_into().map(u64::from_be_bytes).map_err(|_| invalid("a note has a wrong key"))?;
+    pub(crate) fn read<C: NodeTypes>(
+        mut stored: Vec<(Vec<u8>, Vec<u8>)>,
+        owner: Uid,
+    ) -> io::Result<RaftMetadata<C>> {
+        stored.sort_unstable();
+        let mut metadata: Option<RaftMetadata<C>> = None;
+        for (key, value) in stored {
+            let end = key
+                .try_into()
+                .map(u64::from_be_bytes)
+                .map_err(|_| invalid("a row of Raft metadata has a wrong key"))?;
             let (found, position, sessions) = decode_row::<C>(&value)?;
             if found != owner {
                 return Err(io::Error::other(format!(
@@ -114,22 +120,22 @@ impl MetadataRows {
                 )));
             }
             let row = MetadataRow { end, sessions: sessions.keys().collect() };
-            let noted = match &mut noted {
-                Some(noted) => {
-                    noted.sessions.absorb(sessions);
-                    noted.position = position;
-                    noted
+            let metadata = match &mut metadata {
+                Some(metadata) => {
+                    metadata.sessions.absorb(sessions);
+                    metadata.position = position;
+                    metadata
                 }
-                None => noted.insert(Noted { position, sessions, rows: Self::new(owner) }),
+                None => metadata.insert(RaftMetadata { position, sessions, rows: Self::new(owner) }),
             };
-            noted.rows.weight = noted.rows.weight.saturating_add(row.weight());
-            noted.rows.rows.push_back(row);
+            metadata.rows.weight = metadata.rows.weight.saturating_add(row.weight());
+            metadata.rows.rows.push_back(row);
         }
-        noted.ok_or_else(|| invalid("the state has lost its notes"))
+        metadata.ok_or_else(|| invalid("the state has lost its Raft metadata"))
     }
 }
 
-/// Sorts like the indexes.
+/// The key of a row. Big-endian, so that keys sort by log index.
 fn key(end: u64) -> Vec<u8> {
     end.to_be_bytes().to_vec()
 }
@@ -142,11 +148,11 @@ pub(crate) fn encode_row<C: NodeTypes>(
 ) -> Result<Vec<u8>, String> {
     let (settings, extras) = (&position.members.settings, &position.extras);
     let (format, row) = if *extras != Extras::default() {
-        (NOTE_FORMAT, encode(&(owner, position, settings, extras, sessions))?)
+        (ROW_FORMAT, encode(&(owner, position, settings, extras, sessions))?)
     } else if settings.is_default() {
-        (NOTE_FORMAT_PLAIN, encode(&(owner, position, sessions))?)
+        (ROW_FORMAT_PLAIN, encode(&(owner, position, sessions))?)
     } else {
-        (NOTE_FORMAT_SETTINGS, encode(&(owner, position, settings, sessions))?)
+        (ROW_FORMAT_SETTINGS, encode(&(owner, position, settings, sessions))?)
     };
     Ok([&format.to_le_bytes()[..], &row].concat())
 }
@@ -154,28 +160,29 @@ pub(crate) fn encode_row<C: NodeTypes>(
 pub(crate) fn decode_row<C: NodeTypes>(
     row: &[u8],
 ) -> io::Result<(Uid, AppliedPosition<C>, Sessions<SessionReply>)> {
-    let (format, row) = row.split_first_chunk().ok_or_else(|| invalid("a note is too short"))?;
+    let (format, row) =
+        row.split_first_chunk().ok_or_else(|| invalid("a row of Raft metadata is too short"))?;
     let format = u32::from_le_bytes(*format);
     let decoded = match format {
-        NOTE_FORMAT_PLAIN => decode(row),
-        NOTE_FORMAT => decode::<(Uid, AppliedPosition<C>, ClusterSettings, Extras, Sessions<SessionReply>)>(
+        ROW_FORMAT_PLAIN => decode(row),
+        ROW_FORMAT => decode::<(Uid, AppliedPosition<C>, ClusterSettings, Extras, Sessions<SessionReply>)>(
             row,
         )
         .map(|(owner, position, settings, extras, sessions)| {
             (owner, position.with_settings(settings).with_extras(extras), sessions)
         }),
-        NOTE_FORMAT_SETTINGS => decode::<(Uid, AppliedPosition<C>, ClusterSettings, Sessions<SessionReply>)>(
+        ROW_FORMAT_SETTINGS => decode::<(Uid, AppliedPosition<C>, ClusterSettings, Sessions<SessionReply>)>(
             row,
         )
         .map(|(owner, position, settings, sessions)| (owner, position.with_settings(settings), sessions)),
         _ => {
             return Err(io::Error::other(format!(
-                "the notes have format {format}, this version reads up to {NOTE_FORMAT}; run the version that wrote them, or a \
+                "the Raft metadata has format {format}, this version reads up to {ROW_FORMAT}; run the version that wrote it, or a \
                  newer one"
             )));
         }
     };
-    decoded.map_err(|cause| invalid(format!("a note cannot be read: {cause}")))
+    decoded.map_err(|cause| invalid(format!("a row of Raft metadata cannot be read: {cause}")))
 }
 
 #[cfg(test)]
@@ -201,8 +208,8 @@ mod tests {
         }
     }
 
-    fn store(stored: &mut BTreeMap<Vec<u8>, Vec<u8>>, notes: RaftMetadataChanges) {
-        for (key, value) in notes {
+    fn store(stored: &mut BTreeMap<Vec<u8>, Vec<u8>>, changes: RaftMetadataChanges) {
+        for (key, value) in changes {
             match value {
                 Some(value) => stored.insert(key, value),
                 None => stored.remove(&key),
@@ -210,7 +217,7 @@ mod tests {
         }
     }
 
-    fn read(stored: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<Noted<NodeConfig>> {
+    fn read(stored: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<RaftMetadata<NodeConfig>> {
         MetadataRows::read(stored.clone().into_iter().collect(), OWNER)
     }
 
@@ -237,24 +244,24 @@ mod tests {
             let changed = changed.collect();
             index += 1;
             store(&mut stored, rows.add(&position(index), &table, changed).unwrap());
-            let noted = read(&stored).unwrap();
-            assert_eq!((noted.position, &noted.sessions), (position(index), &table), "{batch}");
-            assert_eq!((noted.rows.weight, noted.rows.rows.len()), (rows.weight, rows.rows.len()));
+            let metadata = read(&stored).unwrap();
+            assert_eq!((metadata.position, &metadata.sessions), (position(index), &table), "{batch}");
+            assert_eq!((metadata.rows.weight, metadata.rows.rows.len()), (rows.weight, rows.rows.len()));
             assert!(rows.weight <= 2 * (table.len() + 1) + 5, "{} for {}", rows.weight, table.len());
             if batch % 100 == 0 {
-                rows = noted.rows;
+                rows = metadata.rows;
             }
         }
     }
 
     #[test]
-    fn lost_damaged_and_foreign_notes_are_not_taken_for_an_empty_state() {
+    fn lost_damaged_and_foreign_rows_are_not_taken_for_an_empty_state() {
         let lost = read(&BTreeMap::new()).err().unwrap();
         assert_eq!(lost.kind(), io::ErrorKind::InvalidData);
         let mut stored = BTreeMap::new();
-        let notes =
+        let changes =
             MetadataRows::new(Uid(8)).add(&position(5), &Sessions::default(), BTreeSet::new()).unwrap();
-        store(&mut stored, notes);
+        store(&mut stored, changes);
         let foreign = read(&stored).err().unwrap();
         assert!(foreign.kind() != io::ErrorKind::InvalidData && foreign.to_string().contains("belongs to"));
         for value in stored.values_mut() {
@@ -267,19 +274,19 @@ mod tests {
     }
 
     #[test]
-    fn the_notes_of_every_version_are_read() {
+    fn the_rows_of_every_version_are_read() {
         let (mut rows, mut table) = (MetadataRows::new(OWNER), Sessions::default());
         let session = request(&mut table, 3, 6);
         let zone = Attributes { zone: "b".to_owned(), ..Attributes::default() };
         let set = position(6).with_settings(ClusterSettings::default().with(2, zone));
         let timed = set.clone().with_extras(golden_tests::used_extras());
         for (format, position) in
-            [(NOTE_FORMAT_PLAIN, position(6)), (NOTE_FORMAT_SETTINGS, set), (NOTE_FORMAT, timed)]
+            [(ROW_FORMAT_PLAIN, position(6)), (ROW_FORMAT_SETTINGS, set), (ROW_FORMAT, timed)]
         {
-            let notes = rows.add(&position, &table, [session].into()).unwrap();
-            let note = notes.into_iter().find_map(|(_, value)| value).unwrap();
+            let changes = rows.add(&position, &table, [session].into()).unwrap();
+            let row = changes.into_iter().find_map(|(_, value)| value).unwrap();
             let folder = golden_tests::folder(&format!("note-{format}"));
-            golden::check(&folder, &[("note".to_owned(), note)].into()).unwrap();
+            golden::check(&folder, &[("note".to_owned(), row)].into()).unwrap();
             let golden = golden::read(&folder).unwrap();
             let (owner, found, sessions) = decode_row::<NodeConfig>(&golden["note"]).unwrap();
             assert_eq!((owner, found, &sessions), (OWNER, position, &table));

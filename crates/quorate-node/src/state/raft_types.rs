@@ -1,4 +1,6 @@
 //! The types with which this crate configures the Raft library.
+//!
+//! Also defines [`AppliedPosition`]: what the node itself derives from the applied entries, and stores with each snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -84,13 +86,17 @@ pub struct AppliedPosition<C: NodeTypes = NodeConfig> {
     pub applied: Option<LogId<C>>,
     /// The members and the removed members as of that entry.
     pub members: Arc<KnownMembers<C>>,
-    /// Stored apart from the rest, because earlier versions do not know them.
+    /// The cluster time and the replicated metadata. Encoded separately, because earlier versions do not know them.
     #[serde(skip)]
     pub(crate) extras: Extras,
 }
 
 impl<C: NodeTypes> AppliedPosition<C> {
-    /// The sessions of a state that begins here. Requests from before are not applied to it.
+    /// The empty session table of a state that begins at this position, as after a restore. It treats earlier requests as expired.
+    ///
+    /// A client may still retry a request that the old cluster has applied, and whose effect is in the backup. A table that was merely
+    /// empty would take it for a new request, and apply it twice. Each request id contains a log index from before its first proposal
+    /// (`RequestId::after`). The new log begins far beyond the indexes of the old one, so the table recognizes the old requests by it.
     pub(crate) fn first_sessions(&self) -> Sessions<SessionReply> {
         let mut sessions = Sessions::default();
         sessions.restart(self.applied.as_ref().map_or(0, |applied| applied.index));
@@ -143,8 +149,8 @@ impl<C: NodeTypes> KnownMembers<C> {
         let index = membership.log_id().as_ref().map_or(0, |log_id| log_id.index);
         let present: BTreeSet<NodeId> = membership.nodes().map(|(id, _)| *id).collect();
         let gone = self.membership.nodes().filter(|(id, _)| !present.contains(id));
-        let buried = gone.map(|(id, member)| (*id, Tombstone { id: *id, uid: member.uid, index }));
-        let tombstones = self.tombstones.clone().into_iter().chain(buried).collect();
+        let removed = gone.map(|(id, member)| (*id, Tombstone { id: *id, uid: member.uid, index }));
+        let tombstones = self.tombstones.clone().into_iter().chain(removed).collect();
         Self { membership, tombstones, settings: self.settings.retained(&present) }
     }
 }

@@ -1,5 +1,7 @@
-//! Lets a state on disk read what a batch of commands needs, on several threads. Otherwise, they would wait for the disk one after the
-//! other.
+//! Prefetches the data for a batch of commands on several threads, before `apply.rs` applies the batch to a state on disk.
+//!
+//! Commands are applied in sequence, so each cache miss would wait for the disk alone. Prefetching only costs time while the data is
+//! cached. So it begins after several slow batches, and pauses now and then to measure again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,17 +13,16 @@ use quorate::type_config::TypeConfigExt as _;
 use crate::state::on_disk::DiskState;
 use crate::state::raft_types::{EntryPayload, NodeTypes};
 
-/// Time for each command from which a batch may have waited for the disk. If it has only waited for the processors, more threads do not
-/// help.
+/// Average time per command above which a batch counts as slow: it has probably waited for the disk.
 const SLOW_COMMAND: Duration = Duration::from_micros(100);
 
-/// Batches with fewer commands may take as long as one with this number. They gain little by more threads.
+/// Smaller batches are judged as if they had this many commands, because they gain little from more threads.
 const COMMANDS_MIN: usize = 20;
 
 /// Number of slow batches in a row after which the next ones are read ahead.
 const SLOW_BATCHES: u32 = 3;
 
-/// Number of batches that are. The one after them shows whether the disk is still slow.
+/// Number of batches that are then read ahead. The one after them shows whether the disk is still slow.
 const BATCHES: u32 = 32;
 
 /// Number of threads that read.
@@ -60,12 +61,12 @@ impl ReadAhead {
                 on_disk.read_ahead(commands);
             })
         });
-        // Without it, commands only take longer.
+        // Errors are ignored: without the prefetch, commands only take longer.
         drop(join_all(readers).await);
         true
     }
 
-    /// Notes how long a batch took that was not read ahead.
+    /// Records how long a batch took that was not read ahead.
     pub(crate) fn took(&self, time: Duration, commands: usize) {
         let count = u32::try_from(commands.max(COMMANDS_MIN)).unwrap_or(u32::MAX);
         if time > SLOW_COMMAND.saturating_mul(count) {

@@ -1,4 +1,8 @@
 //! The replicated state: the application's state machine, the membership, and the sessions of callers.
+//!
+//! `apply.rs` passes each committed entry to [`ReplicatedState`]. Memberships, cluster settings and replicated metadata only change its
+//! [`AppliedPosition`]. A command of the application reaches the state machine unless it is a duplicate (`apply_once`). Reads wait here
+//! until their read index is applied. After an entry has failed, no later one is applied.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read};
@@ -20,7 +24,7 @@ use crate::repair::damage::{Damage, is_damage};
 use crate::state::application::ApplicationState;
 use crate::state::application::UntypedStateMachine;
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
-use crate::state::disk_state_machine::{ApplyCommand, EngineFailed};
+use crate::state::disk_state_machine::{ApplyCommand, StoreFailed};
 #[cfg(feature = "testing")]
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::header::{FrozenState, read_whole_header};
@@ -35,7 +39,7 @@ use quorate_host::hand_tasks_over;
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
 pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     pub(crate) application: Arc<dyn UntypedStateMachine>,
-    /// The same state, if it is in an engine on disk.
+    /// The same state, if it is in a storage engine on disk.
     pub(crate) on_disk: Option<Arc<DiskState>>,
     position: RwLock<AppliedPosition<C>>,
     /// The latest requests of callers. Only the task that applies entries changes them.
@@ -65,11 +69,11 @@ impl<C: NodeTypes> ReplicatedState<C> {
         Arc::new(Self::at(AppliedPosition::default(), application, sessions))
     }
 
-    /// A state in an engine on disk, which is marked as whole.
-    pub(crate) fn on_disk(place: StoreLocation, state: Prepared<C>) -> (Arc<DiskState>, Arc<Self>) {
-        let (on_disk, application, position, sessions) = DiskState::new(place, state);
-        let shared = Self::at(position, application, sessions);
-        (on_disk.clone(), Arc::new(Self { on_disk: Some(on_disk), ..shared }))
+    /// A state in a storage engine on disk, which is marked as complete.
+    pub(crate) fn on_disk(location: StoreLocation, state: Prepared<C>) -> (Arc<DiskState>, Arc<Self>) {
+        let (on_disk, application, position, sessions) = DiskState::new(location, state);
+        let replicated = Self::at(position, application, sessions);
+        (on_disk.clone(), Arc::new(Self { on_disk: Some(on_disk), ..replicated }))
     }
 
     /// Opens the newest state on disk, or creates one. Returns it together with what callers see. For the simulator.
@@ -80,10 +84,10 @@ impl<C: NodeTypes> ReplicatedState<C> {
         sessions: Sessions<SessionReply>,
     ) -> io::Result<(Arc<Self>, Arc<ApplicationState<Disk<S>>>)> {
         let states = Opener::new(open);
-        let place = StoreLocation { engines: states.clone(), folders, owner: crate::api::member::Uid(1) };
-        let state = place.open_or_create(sessions)?;
-        let (_, shared) = Self::on_disk(place, state);
-        Ok((shared, states.shown().ok_or_else(|| invalid("no state is open"))?))
+        let location = StoreLocation { engines: states.clone(), folders, owner: crate::api::member::Uid(1) };
+        let state = location.open_or_create(sessions)?;
+        let (_, replicated) = Self::on_disk(location, state);
+        Ok((replicated, states.shown().ok_or_else(|| invalid("no state is open"))?))
     }
 
     fn at(
@@ -146,12 +150,12 @@ impl<C: NodeTypes> ReplicatedState<C> {
         self.position.read().unwrap_or_else(PoisonError::into_inner).members.clone()
     }
 
-    /// The newest stamp that was applied.
+    /// The newest timestamp that was applied.
     pub(crate) fn time(&self) -> Option<Time> {
         self.position.read().unwrap_or_else(PoisonError::into_inner).extras.time
     }
 
-    /// The annex, as of the last applied entry.
+    /// The replicated metadata, as of the last applied entry.
     pub(crate) fn metadata(&self) -> ReplicatedMetadata {
         self.position.read().unwrap_or_else(PoisonError::into_inner).extras.metadata.clone()
     }
@@ -161,7 +165,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         self.loaded.load(Ordering::SeqCst)
     }
 
-    fn will_load(&self, last: Option<&LogId<C>>) {
+    fn restart_feeds_after(&self, last: Option<&LogId<C>>) {
         self.loaded.fetch_max(index_of(last), Ordering::SeqCst);
     }
 
@@ -190,13 +194,14 @@ impl<C: NodeTypes> ReplicatedState<C> {
     pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
         let id = command.request.as_ref()?.id;
         let answer = self.sessions().response(id).cloned();
-        answer.map(|answer| self.reply_to_copy(&answer, command))
+        answer.map(|answer| self.reply_to_duplicate(&answer, command))
     }
 
     /// The reply to a command whose request id was answered before.
     ///
-    /// Members may know more or less of earlier requests, so only the reply depends on it, and never the state.
-    fn reply_to_copy(&self, answer: &SessionReply, command: &LogCommand) -> ApplyReply {
+    /// Only a member that has applied the first request itself has its digest, and can detect a reused id. So the comparison may change
+    /// the reply, but never the state.
+    fn reply_to_duplicate(&self, answer: &SessionReply, command: &LogCommand) -> ApplyReply {
         let requested = || self.application.requested(command);
         let is_other = answer.requested.is_some_and(|first| requested().is_some_and(|this| this != first));
         if is_other { ApplyReply::Reused } else { answer.reply.clone() }
@@ -245,7 +250,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         if let Err(error) = applied {
             on_disk.damage().failed(&error);
             // The feeds hold events of commands that were rolled back.
-            self.will_load(entries.last().map(|(entry, _)| &entry.log_id));
+            self.restart_feeds_after(entries.last().map(|(entry, _)| &entry.log_id));
             if on_disk.damage().is_stuck() {
                 // The entries before the failed one may have been acknowledged before a restart, so readers must see them.
                 if (1..entries.len()).contains(&replies.len())
@@ -260,7 +265,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
                 }
                 return Err(error);
             }
-            // The error of a command is known already.
+            // If a command has failed, its more specific reason is set already, and stays.
             self.failure
                 .get_or_init(|| StopReason::Fatal { cause: format!("cannot store the state: {error}") });
         }
@@ -304,7 +309,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
                         apply,
                     ),
                 },
-                // They take effect when the position moves to this entry.
+                // The settings take effect when the position moves to this entry.
                 Some(Ok(_)) => Ok(ApplyReply::EMPTY),
                 Some(Err(cause)) => {
                     let cause = format!("log entry {} cannot be read: {cause}", entry.log_id.index);
@@ -316,6 +321,18 @@ impl<C: NodeTypes> ReplicatedState<C> {
     }
 
     /// Applies a command, unless an earlier entry holds the same request. Then the reply is the same as before.
+    ///
+    /// The log can hold a request twice (thesis §6.3). A leader replicates "add 10" at index 6, and crashes before it responds. The
+    /// caller's node cannot know whether the entry survives, so it proposes the request to the next leader, which has entry 6 and appends
+    /// the duplicate at index 8. Both are committed. Without the session table, the state would grow by 20.
+    ///
+    /// A check on the leader is not enough: it may not have applied entry 6 when the duplicate arrives. So each member decides here, and
+    /// all must decide alike. The table therefore changes only with the log, and is stored in each snapshot and in the Raft metadata.
+    /// Otherwise a member that installed a snapshot at index 7 would apply entry 8, while the others skip it. For the same reason, each
+    /// member encodes and stores the response, also if no caller waits there: its size decides which sessions are evicted. A request
+    /// whose session may have been evicted is answered as expired, and not applied.
+    ///
+    /// A refusal for the wrong leader is stored like a response, so that a duplicate cannot take effect after the caller was refused.
     fn apply_once(
         &self,
         entry: &C::Entry,
@@ -331,7 +348,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let _span = tracing::debug_span!(parent: None, "apply", request = %request.id, index);
         match self.sessions().look_up(index, request.id) {
             Lookup::New(_) => {}
-            Lookup::Repeated(answer) if is_awaited => return Ok(self.reply_to_copy(answer, command)),
+            Lookup::Repeated(answer) if is_awaited => return Ok(self.reply_to_duplicate(answer, command)),
             Lookup::Repeated(_) => return Ok(ApplyReply::EMPTY),
             Lookup::Expired => return Ok(ApplyReply::Expired(index)),
         }
@@ -364,9 +381,9 @@ impl<C: NodeTypes> ReplicatedState<C> {
         } else {
             match apply(at, command, is_awaited) {
                 Ok(answer) => return Ok(answer),
-                Err(cause) if cause.is::<EngineFailed>() => {
+                Err(cause) if cause.is::<StoreFailed>() => {
                     let entry = EntryId::of::<C>(entry);
-                    if let (Some(on_disk), Some(EngineFailed(error))) = (&self.on_disk, cause.downcast_ref())
+                    if let (Some(on_disk), Some(StoreFailed(error))) = (&self.on_disk, cause.downcast_ref())
                         && is_damage(error)
                     {
                         on_disk.damage().found_by(entry, error.to_string());
@@ -422,7 +439,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let input = &mut BufReader::new(input);
         let (position, sessions) = read_whole_header::<C>(input)?;
         check_announced(&position, expected)?;
-        self.will_load(position.applied.as_ref());
+        self.restart_feeds_after(position.applied.as_ref());
         self.application.install(input)?;
         let sessions = if self.application.holds_state() { sessions } else { position.first_sessions() };
         self.set(position, sessions);
@@ -437,7 +454,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         state: Prepared<C>,
     ) -> io::Result<()> {
         check_announced(state.position(), expected)?;
-        self.will_load(state.position().applied.as_ref());
+        self.restart_feeds_after(state.position().applied.as_ref());
         let (position, sessions) = on_disk.replace(state)?;
         self.set(position, sessions);
         Ok(())
@@ -529,38 +546,38 @@ mod tests {
         entry(index, EntryPayload::Membership(Membership::from(nodes)))
     }
 
-    fn apply(shared: &ReplicatedState, entry: Entry) -> io::Result<ApplyReply> {
-        shared.apply(entry, true)
+    fn apply(replicated: &ReplicatedState, entry: Entry) -> io::Result<ApplyReply> {
+        replicated.apply(entry, true)
     }
 
     /// Members 1, 2 and 3, of which 3 was removed at index 4; the sum is 12 at index 5.
     fn used() -> Arc<ReplicatedState> {
-        let shared = ReplicatedState::new(ApplicationState::new(Sum::default()));
+        let replicated = ReplicatedState::new(ApplicationState::new(Sum::default()));
         for entry in
             [members(1, &[1, 2, 3]), add(2, 5), entry(3, EntryPayload::Blank), members(4, &[1, 2]), add(5, 7)]
         {
-            apply(&shared, entry).unwrap();
+            apply(&replicated, entry).unwrap();
         }
-        shared
+        replicated
     }
 
-    fn snapshot(shared: &ReplicatedState) -> Vec<u8> {
+    fn snapshot(replicated: &ReplicatedState) -> Vec<u8> {
         let mut bytes = Vec::new();
-        shared.freeze().write(&mut bytes).unwrap();
+        replicated.freeze().write(&mut bytes).unwrap();
         bytes
     }
 
     #[test]
     fn members_that_leave_are_remembered_in_snapshots() {
-        let shared = used();
+        let replicated = used();
         let tombstone = Tombstone { id: 3, uid: Uid(103), index: 4 };
-        assert_eq!(shared.members().tombstones, [(3, tombstone)].into());
+        assert_eq!(replicated.members().tombstones, [(3, tombstone)].into());
         let state = ApplicationState::new(Sum::default());
         let other = ReplicatedState::new(state.clone());
-        other.install(shared.position().applied, &mut snapshot(&shared).as_slice()).unwrap();
-        assert_eq!(other.members(), shared.members());
+        other.install(replicated.position().applied, &mut snapshot(&replicated).as_slice()).unwrap();
+        assert_eq!(other.members(), replicated.members());
         assert_eq!((state.read().0, other.applied()), (12, Some(5)));
-        assert_eq!(snapshot(&other), snapshot(&shared), "equal states give equal bytes");
+        assert_eq!(snapshot(&other), snapshot(&replicated), "equal states give equal bytes");
     }
 
     /// Member 2 is in zone b, and member 9 is unknown.
@@ -571,8 +588,8 @@ mod tests {
             .with(9, attributes("c"))
     }
 
-    fn set(shared: &ReplicatedState, index: u64, settings: &ClusterSettings) {
-        apply(shared, entry(index, EntryPayload::Normal(settings.to_command().unwrap()))).unwrap();
+    fn set(replicated: &ReplicatedState, index: u64, settings: &ClusterSettings) {
+        apply(replicated, entry(index, EntryPayload::Normal(settings.to_command().unwrap()))).unwrap();
     }
 
     #[test]
@@ -596,22 +613,22 @@ mod tests {
         for version in SNAPSHOT_FORMAT_MIN..=SNAPSHOT_FORMAT_PLAIN {
             let golden = golden::read(&golden_tests::folder(&format!("snapshot-{version}"))).unwrap();
             let state = ApplicationState::new(Sum::default());
-            let shared: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
-            shared.install(used().position().applied, &mut golden["snapshot"].as_slice()).unwrap();
-            assert_eq!((shared.position(), state.read().0), (used().position(), 12));
+            let replicated: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
+            replicated.install(used().position().applied, &mut golden["snapshot"].as_slice()).unwrap();
+            assert_eq!((replicated.position(), state.read().0), (used().position(), 12));
         }
     }
 
     #[test]
     fn settings_are_in_snapshots_until_they_are_the_default_again() {
-        let shared = used();
-        let before = snapshot(&shared);
-        set(&shared, 6, &settings());
+        let replicated = used();
+        let before = snapshot(&replicated);
+        set(&replicated, 6, &settings());
         let other: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(Sum::default()));
-        other.install(shared.position().applied, &mut snapshot(&shared).as_slice()).unwrap();
-        assert_eq!((&other.members().settings, other.members()), (&settings(), shared.members()));
-        let position = read_header::<NodeConfig>(&mut snapshot(&shared).as_slice()).unwrap();
-        assert_eq!(position, shared.position());
+        other.install(replicated.position().applied, &mut snapshot(&replicated).as_slice()).unwrap();
+        assert_eq!((&other.members().settings, other.members()), (&settings(), replicated.members()));
+        let position = read_header::<NodeConfig>(&mut snapshot(&replicated).as_slice()).unwrap();
+        assert_eq!(position, replicated.position());
         apply(&other, members(7, &[1])).unwrap();
         assert_eq!(other.members().settings.members, BTreeMap::new(), "members that leave are forgotten");
         set(&other, 8, &ClusterSettings::default());
@@ -620,48 +637,48 @@ mod tests {
 
     #[test]
     fn settings_of_a_later_version_stop_the_node() {
-        let shared = used();
+        let replicated = used();
         let command = settings().to_command().unwrap();
         let later = LogCommand { envelope: command.envelope + 1, ..command };
-        let error = apply(&shared, entry(6, EntryPayload::Normal(later))).unwrap_err().to_string();
+        let error = apply(&replicated, entry(6, EntryPayload::Normal(later))).unwrap_err().to_string();
         assert!(error.contains("log entry 6") && error.contains("format 129"), "{error}");
-        assert!(apply(&shared, add(7, 1)).is_err());
+        assert!(apply(&replicated, add(7, 1)).is_err());
     }
 
     #[test]
     fn a_command_is_applied_once_also_after_a_snapshot() {
-        let (shared, state) = (used(), ApplicationState::new(Sum::default()));
-        let first = apply(&shared, repeated(6, 10, None)).unwrap();
-        assert_eq!(apply(&shared, repeated(7, 10, None)).unwrap(), first);
+        let (replicated, state) = (used(), ApplicationState::new(Sum::default()));
+        let first = apply(&replicated, repeated(6, 10, None)).unwrap();
+        assert_eq!(apply(&replicated, repeated(7, 10, None)).unwrap(), first);
         let other = ReplicatedState::new(state.clone());
-        other.install(shared.position().applied, &mut snapshot(&shared).as_slice()).unwrap();
+        other.install(replicated.position().applied, &mut snapshot(&replicated).as_slice()).unwrap();
         assert_eq!(apply(&other, repeated(8, 10, None)).unwrap(), first);
         assert_eq!((state.read().0, other.applied()), (22, Some(8)));
     }
 
     #[test]
     fn an_id_of_another_command_is_refused_and_the_state_does_not_depend_on_it() {
-        let shared = used();
-        let first = apply(&shared, repeated(6, 10, None)).unwrap();
-        let before = snapshot(&shared);
-        assert_eq!(apply(&shared, repeated(7, 11, None)).unwrap(), ApplyReply::Reused);
-        assert_eq!(apply(&shared, repeated(8, 10, None)).unwrap(), first);
+        let replicated = used();
+        let first = apply(&replicated, repeated(6, 10, None)).unwrap();
+        let before = snapshot(&replicated);
+        assert_eq!(apply(&replicated, repeated(7, 11, None)).unwrap(), ApplyReply::Reused);
+        assert_eq!(apply(&replicated, repeated(8, 10, None)).unwrap(), first);
         // A member that read the first request from a snapshot cannot tell.
         let other: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(Sum::default()));
         other.install(Some(entry(6, EntryPayload::Blank).log_id), &mut before.as_slice()).unwrap();
         assert_eq!(apply(&other, repeated(7, 11, None)).unwrap(), first);
         apply(&other, repeated(8, 10, None)).unwrap();
-        assert_eq!(snapshot(&other), snapshot(&shared));
+        assert_eq!(snapshot(&other), snapshot(&replicated));
     }
 
     #[test]
     fn a_command_for_one_leader_is_not_applied_for_another() {
-        let shared = used();
-        let refused = apply(&shared, repeated(6, 10, Some((1, 2)))).unwrap();
+        let replicated = used();
+        let refused = apply(&replicated, repeated(6, 10, Some((1, 2)))).unwrap();
         assert_eq!(refused, ApplyReply::NotLeader(1));
-        let again = apply(&shared, repeated(7, 10, Some((1, 1)))).unwrap();
+        let again = apply(&replicated, repeated(7, 10, Some((1, 1)))).unwrap();
         assert_eq!(again, refused, "the answer holds for all copies");
-        assert_eq!(apply(&shared, add(8, 1)).unwrap(), ApplyReply::Response(encode(&13u64).unwrap()));
+        assert_eq!(apply(&replicated, add(8, 1)).unwrap(), ApplyReply::Response(encode(&13u64).unwrap()));
     }
 
     #[test]
@@ -669,16 +686,16 @@ mod tests {
         let frozen = FrozenState::new(used().position(), ApplicationState::new(Sum(12)).freeze());
         let mut bytes = Vec::new();
         frozen.write(&mut bytes).unwrap();
-        let shared: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(Sum::default()));
-        shared.install(used().position().applied, &mut bytes.as_slice()).unwrap();
-        assert_eq!(apply(&shared, repeated(6, 10, None)).unwrap(), ApplyReply::Expired(6));
+        let replicated: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(Sum::default()));
+        replicated.install(used().position().applied, &mut bytes.as_slice()).unwrap();
+        assert_eq!(apply(&replicated, repeated(6, 10, None)).unwrap(), ApplyReply::Expired(6));
     }
 
     #[test]
     fn a_snapshot_shows_the_state_when_it_was_frozen() {
-        let shared = used();
-        let frozen = shared.freeze();
-        apply(&shared, add(6, 100)).unwrap();
+        let replicated = used();
+        let frozen = replicated.freeze();
+        apply(&replicated, add(6, 100)).unwrap();
         let mut bytes = Vec::new();
         frozen.write(&mut bytes).unwrap();
         let state = ApplicationState::new(Sum::default());
@@ -691,11 +708,11 @@ mod tests {
 
     #[test]
     fn a_damaged_snapshot_is_an_error_and_changes_nothing() {
-        let shared = used();
-        let bytes = snapshot(&shared);
+        let replicated = used();
+        let bytes = snapshot(&replicated);
         let state = ApplicationState::new(Sum(1));
         let target: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
-        let expected = shared.position().applied;
+        let expected = replicated.position().applied;
         // Without its last byte, the state still decodes, to 1 instead of 12. The checksum of the file covers
         // that case.
         for length in 0..bytes.len() - 1 {
@@ -718,11 +735,11 @@ mod tests {
 
     #[test]
     fn a_panic_and_an_unknown_command_are_errors_that_name_the_index() {
-        let shared = used();
-        let panicked = apply(&shared, add(6, 13)).unwrap_err().to_string();
+        let replicated = used();
+        let panicked = apply(&replicated, add(6, 13)).unwrap_err().to_string();
         assert!(panicked.contains("entry 6") && panicked.contains("unlucky"), "{panicked}");
-        assert!(apply(&shared, add(7, 1)).is_err(), "nothing is applied to what a panic left");
-        assert_eq!(shared.applied(), Some(5));
+        assert!(apply(&replicated, add(7, 1)).is_err(), "nothing is applied to what a panic left");
+        assert_eq!(replicated.applied(), Some(5));
         let unknown = EntryPayload::Normal(LogCommand::new(Bytes::from_static(&[0xff])));
         let unknown = apply(&used(), entry(6, unknown)).unwrap_err().to_string();
         assert!(unknown.contains("entry 6") && unknown.contains("cannot be read"), "{unknown}");

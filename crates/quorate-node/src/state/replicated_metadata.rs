@@ -1,6 +1,11 @@
-//! What members hold alike beside the application's state: the newest time, and the annex.
+//! Two values that the node replicates beside the application's state: the cluster time, and the replicated metadata.
 //!
-//! Both come with envelopes of their own, which earlier versions cannot read. Snapshots and notes hold them only once they are used.
+//! The cluster time is the greatest timestamp (*stamp*) that a leader has put into an applied entry. A *wake* entry has only a timestamp,
+//! and fires the timers of the state. [`ReplicatedMetadata`] is a small value that is changed by compare-and-set; `quorate-service` keeps
+//! access tokens in it.
+//!
+//! These entries have envelopes of their own (`command.rs`), which earlier versions cannot read. Snapshots and the Raft metadata contain
+//! the two values only once they are used.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,15 +13,15 @@ use serde::{Deserialize, Serialize};
 use crate::api::time::Time;
 use crate::state::command::{ApplyReply, ENVELOPE_STAMPED, LogCommand, STAMP_BYTES};
 
-/// The envelope of an entry that wakes the state. Its payload is only the stamp.
+/// The envelope of an entry that wakes the state. Its payload is only the timestamp.
 const ENVELOPE_WAKE: u8 = 5;
-/// The envelope of a new annex. Its payload is the revision that it replaces, in eight bytes, and then its content.
+/// The envelope of a change of the replicated metadata. Its payload is the revision that it replaces, in eight bytes, and then its content.
 const ENVELOPE_METADATA: u8 = 6;
 
-/// Maximum size of commands that never wait for room in the leader's log, in bytes.
+/// Maximum size of commands that never wait for space in the leader's log, in bytes.
 pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
 
-/// The newest stamp and the annex, as of an entry.
+/// The newest timestamp and the replicated metadata, as of an entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Extras {
     pub(crate) time: Option<Time>,
@@ -37,7 +42,7 @@ pub struct ReplicatedMetadata {
 #[derive(Debug, Clone, Copy)]
 pub struct At {
     pub(crate) index: u64,
-    /// The newest stamp up to this entry.
+    /// The newest timestamp up to this entry.
     pub(crate) time: Option<Time>,
 }
 
@@ -47,12 +52,13 @@ impl ReplicatedMetadata {
 }
 
 impl Extras {
-    /// Where and when a command is applied that follows. Stamps may enter the log out of order, but the time never goes back.
+    /// The index and the time at which the next command is applied. Timestamps may enter the log out of order, but the time never goes
+    /// back.
     pub(crate) fn at(&self, index: u64, command: &LogCommand) -> At {
         At { index, time: self.time.max(command.stamp()) }
     }
 
-    /// Moves past a command.
+    /// Applies the timestamp of a command, and its change of the replicated metadata.
     pub(crate) fn advance(&mut self, index: u64, command: &LogCommand) {
         self.time = self.at(index, command).time;
         if let Some((replaced, bytes)) = command.metadata()
@@ -62,7 +68,8 @@ impl Extras {
         }
     }
 
-    /// The reply to a new annex that follows: whether the annex has its content afterwards. So a second copy gets the same reply.
+    /// The reply to the next command, if it sets the replicated metadata: whether the metadata has the requested content afterwards. So a
+    /// duplicate of a successful change succeeds too, without a session.
     pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
         let (replaced, bytes) = command.metadata()?;
         let is_set = replaced == self.metadata.revision || bytes == self.metadata.bytes;
@@ -71,23 +78,23 @@ impl Extras {
 }
 
 impl LogCommand {
-    /// The same command of an application, with room for a stamp.
+    /// The same command of an application, with space for a timestamp.
     pub(crate) fn with_room_for_stamp(self) -> Self {
         let payload = [&[0; STAMP_BYTES], &self.payload[..]].concat().into();
         Self { envelope: ENVELOPE_STAMPED, payload, ..self }
     }
 
-    /// An entry that wakes states with this command version, with room for a stamp.
+    /// An entry that wakes states with this command version, with space for a timestamp.
     pub(crate) fn wake(version: u32) -> Self {
         Self { envelope: ENVELOPE_WAKE, version, ..Self::new(Bytes::from_static(&[0; STAMP_BYTES])) }
     }
 
-    /// Replaces the annex, if it has this revision.
+    /// Replaces the replicated metadata, if it has this revision.
     pub(crate) fn set_metadata(replaced: u64, bytes: &[u8]) -> Self {
         Self { envelope: ENVELOPE_METADATA, ..Self::new([&replaced.to_le_bytes(), bytes].concat().into()) }
     }
 
-    /// Whether the command is small and depends on the time, as the renewal of a lease does. It passes other commands that wait.
+    /// Whether the command is small and depends on the time, as the renewal of a lease does. It overtakes other commands that wait.
     pub(crate) fn is_urgent(&self) -> bool {
         self.payload.len() <= SMALL_BYTES_MAX && self.stamp().is_some()
     }
@@ -96,21 +103,21 @@ impl LogCommand {
         self.envelope == ENVELOPE_WAKE
     }
 
-    /// `None` if the command has no room for one.
+    /// The timestamp of the command; `None` if its envelope has none.
     pub(crate) fn stamp(&self) -> Option<Time> {
-        let has_room = matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE);
-        let stamp = self.payload.first_chunk().filter(|_| has_room)?;
+        let is_stamped = matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE);
+        let stamp = self.payload.first_chunk().filter(|_| is_stamped)?;
         Some(Time::from_millis(u64::from_le_bytes(*stamp)))
     }
 
-    /// Sets the stamp, if the command has room for one.
+    /// Sets the timestamp, if the command has space for one.
     pub(crate) fn set_stamp(&mut self, time: Time) {
         if let Some(rest) = self.stamp().and(self.payload.get(STAMP_BYTES..)) {
             self.payload = [&time.as_millis().to_le_bytes(), rest].concat().into();
         }
     }
 
-    /// The revision that a new annex replaces, and its content.
+    /// The revision that a change of the replicated metadata replaces, and its content.
     pub(crate) fn metadata(&self) -> Option<(u64, &[u8])> {
         let (replaced, bytes) =
             self.payload.split_first_chunk().filter(|_| self.envelope == ENVELOPE_METADATA)?;
@@ -143,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_annex_is_replaced_only_at_its_revision() {
+    fn the_metadata_is_replaced_only_at_its_revision() {
         let mut extras = Extras::default();
         let changes: [(u64, u64, &[u8]); 4] = [(5, 0, b"a"), (6, 0, b"a"), (7, 0, b"b"), (8, 5, b"c")];
         let results = changes.map(|(index, replaced, bytes)| {

@@ -2,13 +2,13 @@
 //!
 //! They are neither in the membership nor in [`Member`](crate::Member), whose bytes earlier versions read. A command of the node
 //! itself replaces them as a whole. Only the leader writes one, after it has seen all earlier ones, so members need not agree on
-//! how to combine two. Snapshots and notes hold the settings only if they are not the default.
+//! how to combine two. Snapshots and Raft metadata hold the settings only if they are not the default.
 //!
 //! Members of earlier versions cannot read any of that. So the first settings are written only once all members have confirmed that
 //! they understand them. A member of an earlier version that joins later stops at the command with
 //! [`StopReason::TooOld`](crate::StopReason::TooOld).
 //!
-//! To give an attribute a meaning, read it with [`ClusterSettings::of`] from `Shared::members().settings`.
+//! To give an attribute a meaning, read it with [`ClusterSettings::of`] from `ReplicatedState::members().settings`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use crate::state::command::{LogCommand, decode, encode};
 /// change, they get the next number, and a member that does not know it stops.
 const ENVELOPE: u8 = 128;
 
-/// What operators have set for the whole cluster. All members hold it alike.
+/// What operators have set for the whole cluster. It is replicated through the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterSettings {
     /// The kind of the quorum rule. Each change of the voters derives the rule itself from it.

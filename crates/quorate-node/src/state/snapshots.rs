@@ -1,4 +1,12 @@
 //! Snapshot files: written from the state, received from a leader, or sent to a follower.
+//!
+//! [`NodeSnapshots`] connects the snapshot store of `quorate-log` with the transport (`SnapshotFiles`). It also counts the growth of the
+//! log since the last snapshot, from which `storage/space.rs` decides when the next is due. What a snapshot is depends on the state:
+//!
+//! - In memory: a durable file, from which a start loads the state.
+//! - On disk: the store itself. To send it, a *view* (such as a read transaction) is serialized to an unnamed file, or streamed if there
+//!   is no space for one. The receiver loads it into a new store.
+//! - Log-only: a file with only the header.
 
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
@@ -32,39 +40,38 @@ const HEADER_START_BYTES: usize = 2 * size_of::<u32>();
 /// Size in bytes from which a snapshot counts as large. Large snapshots are taken less often.
 const LARGE_BYTES: u64 = 64 * 1024 * 1024;
 /// Before another large snapshot is taken, the log must grow by the size of the newest one, divided by this.
-const WORTHWHILE_PART: u64 = 4;
+const GROWTH_DIVISOR: u64 = 4;
 
 /// Free space in bytes that files for transfers leave to the log, if the state is on another disk.
-const LOG_ROOM_BYTES: u64 = 64 * 1024 * 1024;
+const LOG_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The snapshots of a node, in a directory of their own.
 pub struct NodeSnapshots<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> {
     store: SnapshotStore<D>,
-    /// The newest snapshot. The lock is held while a snapshot is published. So a snapshot that took long to write
-    /// cannot replace a later one, whose log entries are purged already.
-    /// Tasks of the node read this, so it is not locked while the disk works.
+    /// The newest snapshot. Tasks of the node read this, so it is not locked during disk I/O.
     newest: Mutex<Option<DurableSnapshot<C, D>>>,
-    /// Held while the newest snapshot changes.
+    /// Locked while a snapshot is compared with the newest one and published. So a snapshot that took long to write cannot replace a
+    /// later one that was installed in the meantime, and whose log entries are purged already.
     changing: Mutex<()>,
     /// The errors of damaged snapshots that are newer than the newest intact one, when the directory was opened.
     damaged: Vec<LogError>,
     growth: Mutex<LogGrowth>,
     /// Whether only the headers of received snapshots are stored, because the node holds no state.
     headers_only: bool,
-    /// What differs if the state is in an engine on disk. Then files are written only to send them.
-    engine: Option<EngineFiles<C, D>>,
+    /// Set if the state is in a storage engine on disk. Then files are written only to send them.
+    disk: Option<DiskStateFiles<C, D>>,
     transfer_failure: Arc<TransferFailure>,
 }
 
-struct EngineFiles<C: NodeTypes, D: Directory> {
+struct DiskStateFiles<C: NodeTypes, D: Directory> {
     on_disk: Arc<DiskState>,
     /// The state that callers see.
     application: Arc<dyn UntypedStateMachine>,
     directory: D,
     /// The folder of the states, if it is on another disk than `directory`.
-    apart: Option<D>,
+    separate_states: Option<D>,
     views: SerializedViews<C, D>,
-    /// `None` in the simulator, which has no threads.
+    /// Whether a view may be sent without a file. That needs a thread.
     streams: bool,
 }
 
@@ -75,7 +82,7 @@ struct LogGrowth {
     /// The bytes that the snapshot in progress covers, if there is one.
     in_build: Option<u64>,
     /// The next snapshot was requested, and is taken even if little has changed.
-    is_asked: bool,
+    is_requested: bool,
     /// Why the last snapshot was not taken.
     failure: Option<String>,
     /// A state on disk has found no space for it.
@@ -100,7 +107,7 @@ pub enum SnapshotFile<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> {
     View(Mutex<Option<FrozenState<C>>>),
     /// A view that was sent before, without a file.
     Streamed(Arc<ViewStream>),
-    /// A received state in an engine. It has no effect until the library accepts it.
+    /// A received state in a storage engine. It has no effect until the library accepts it.
     Prepared(Box<Prepared<C>>),
     /// No file: the first snapshot could not be written, or the state is on disk.
     Missing,
@@ -123,7 +130,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
             damaged,
             growth: Mutex::default(),
             headers_only: false,
-            engine: None,
+            disk: None,
             transfer_failure: Arc::default(),
         })
     }
@@ -131,20 +138,26 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     /// The snapshots of this state, which may be on disk. `reaches` tells whether the log holds all entries after an index.
     pub fn of(
         self,
-        shared: &ReplicatedState<C>,
+        replicated: &ReplicatedState<C>,
         directory: D,
         reaches: impl Fn(u64) -> bool + Send + Sync + 'static,
     ) -> Self {
-        let headers_only = !shared.application.holds_state();
-        let (application, views) = (shared.application.clone(), SerializedViews::new(reaches));
-        let files =
-            |on_disk| EngineFiles { on_disk, application, directory, apart: None, views, streams: false };
-        Self { headers_only, engine: shared.on_disk.clone().map(files), ..self }
+        let headers_only = !replicated.application.holds_state();
+        let (application, views) = (replicated.application.clone(), SerializedViews::new(reaches));
+        let files = |on_disk| DiskStateFiles {
+            on_disk,
+            application,
+            directory,
+            separate_states: None,
+            views,
+            streams: false,
+        };
+        Self { headers_only, disk: replicated.on_disk.clone().map(files), ..self }
     }
 
-    /// Lets a state on disk be sent without a file, on threads. `apart` is the folder of the states, if it is on another disk.
-    pub(crate) fn with_streams(self, apart: Option<D>) -> Self {
-        Self { engine: self.engine.map(|engine| EngineFiles { apart, streams: true, ..engine }), ..self }
+    /// Lets a state on disk be sent without a file, on threads. `separate_states` is the folder of the states, if it is on another disk.
+    pub(crate) fn with_streams(self, separate_states: Option<D>) -> Self {
+        Self { disk: self.disk.map(|disk| DiskStateFiles { separate_states, streams: true, ..disk }), ..self }
     }
 
     /// Checks that no entry is missing between the newest snapshot and a log that begins after `purged`.
@@ -187,17 +200,17 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// Requests the next snapshot, even if little has changed.
     pub(crate) fn request(&self) {
-        self.growth().is_asked = true;
+        self.growth().is_requested = true;
     }
 
     /// Whether enough has changed for a snapshot, or one was requested.
     pub(crate) fn is_worthwhile(&self) -> bool {
         let newest = self.store.sizes().newest;
         let mut growth = self.growth();
-        std::mem::take(&mut growth.is_asked)
+        std::mem::take(&mut growth.is_requested)
             || self.is_of_engine()
             || newest < LARGE_BYTES
-            || growth.bytes >= newest / WORTHWHILE_PART
+            || growth.bytes >= newest / GROWTH_DIVISOR
     }
 
     pub(crate) fn begin_build(&self) {
@@ -234,19 +247,19 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         self.growth().bytes = 0;
     }
 
-    /// The size of the state on disk: that of the newest snapshot, or of the folder of an engine.
+    /// The size of the state on disk: that of the newest snapshot, or of the folder of a storage engine.
     pub(crate) fn state_bytes(&self) -> u64 {
-        self.engine.as_ref().map_or_else(|| self.store.sizes().newest, |engine| engine.on_disk.bytes())
+        self.disk.as_ref().map_or_else(|| self.store.sizes().newest, |disk| disk.on_disk.bytes())
     }
 
-    /// Whether the state is in an engine on disk.
+    /// Whether the state is in a storage engine on disk.
     pub(crate) fn is_of_engine(&self) -> bool {
-        self.engine.is_some()
+        self.disk.is_some()
     }
 
     /// The last snapshot of a state on disk that was written to be sent, if it is still of use.
     pub(crate) fn sent(&self) -> Option<SerializedView<C, D>> {
-        self.engine.as_ref()?.views.sent()
+        self.disk.as_ref()?.views.sent()
     }
 
     /// Why this node cannot send or receive a snapshot, if it has just tried.
@@ -254,15 +267,15 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         self.transfer_failure.text()
     }
 
-    /// Notes that time has passed. Frees the space of views that are not read, and forgets old failures.
+    /// Records that time has passed. Frees the space of views that are not read, and forgets old failures.
     pub(crate) fn age(&self, passed: Duration, is_disk_full: bool) {
         self.transfer_failure.age(passed);
-        self.engine.iter().for_each(|engine| engine.views.age(passed, is_disk_full));
+        self.disk.iter().for_each(|disk| disk.views.age(passed, is_disk_full));
     }
 
     /// Closes the views that are still read, when the node stops.
     pub(crate) fn close_views(&self) {
-        self.engine.iter().for_each(|engine| engine.views.close());
+        self.disk.iter().for_each(|disk| disk.views.close());
     }
 
     /// Removes all files. Blocks.
@@ -273,11 +286,11 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     }
 
     /// Maximum number of free bytes that the next snapshot needs. It may be larger than the newest by everything that
-    /// was applied since. Older snapshots are deleted to make room.
+    /// was applied since. Older snapshots are deleted to make space.
     pub fn needs(&self) -> u64 {
-        if let Some(engine) = &self.engine {
-            // An engine may write everything twice: to its own log, and to its place.
-            return self.growth().bytes.saturating_mul(2).saturating_add(engine.on_disk.spare_bytes());
+        if let Some(disk) = &self.disk {
+            // A storage engine may write everything twice: to its own log, and to its place.
+            return self.growth().bytes.saturating_mul(2).saturating_add(disk.on_disk.spare_bytes());
         }
         let SnapshotSizes { newest, older, unfinished, .. } = self.store.sizes();
         let next = newest.saturating_add(self.growth().bytes);
@@ -319,17 +332,17 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         }
     }
 
-    /// Writes a view to a file without a name, whose space is free again when nobody reads it. Blocks.
+    /// Writes a view to a file without a name, whose space is free again when its last reader is dropped. Blocks.
     pub(crate) fn write_unnamed(&self, view: FrozenState<C>) -> io::Result<DurableSnapshot<C, D>> {
         self.write_file(&mut self.writer(view))
     }
 
     /// As [`write_unnamed`](Self::write_unnamed) if there is space. Otherwise, the view is written while it is read. A file is better:
-    /// the engine need not keep old data for a slow reader. Blocks.
+    /// the storage engine need not keep old data for a slow reader. Blocks.
     pub(crate) fn write_view(&self, view: FrozenState<C>) -> io::Result<SerializedView<C, D>> {
         let (position, mut write) = (view.position.clone(), self.writer(view));
-        match (self.write_file(&mut write), &self.engine) {
-            (Err(error), Some(EngineFiles { streams: true, views, .. })) if is_lack_of_space(&error) => {
+        match (self.write_file(&mut write), &self.disk) {
+            (Err(error), Some(DiskStateFiles { streams: true, views, .. })) if is_lack_of_space(&error) => {
                 let stream = Arc::new(ViewStream::new(write)?);
                 views.add(&stream);
                 Ok(SerializedView::Stream(position, stream))
@@ -339,8 +352,8 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     }
 
     fn writer(&self, mut view: FrozenState<C>) -> WriteSnapshot {
-        match &self.engine {
-            Some(engine) => engine.on_disk.writer(view),
+        match &self.disk {
+            Some(disk) => disk.on_disk.writer(view),
             None => Box::new(move |out| view.write_and_keep(out)),
         }
     }
@@ -354,7 +367,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// Checks that a state on disk and its log still have enough space when files and another state of these sizes are written.
     fn check_free(&self, files: u64, state: u64) -> io::Result<()> {
-        let Some(engine) = &self.engine else { return Ok(()) };
+        let Some(disk) = &self.disk else { return Ok(()) };
         let check = |directory: &D, needed: u64| {
             let free = directory.free()?;
             if free >= needed {
@@ -367,9 +380,9 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
             );
             Err(io::Error::new(io::ErrorKind::StorageFull, cause))
         };
-        match &engine.apart {
-            None => check(&engine.directory, files.saturating_add(state).saturating_add(self.needs())),
-            Some(_) if state == 0 => check(&engine.directory, files.saturating_add(LOG_ROOM_BYTES)),
+        match &disk.separate_states {
+            None => check(&disk.directory, files.saturating_add(state).saturating_add(self.needs())),
+            Some(_) if state == 0 => check(&disk.directory, files.saturating_add(LOG_RESERVE_BYTES)),
             Some(states) => {
                 self.check_free(files, 0).and_then(|()| check(states, state.saturating_add(self.needs())))
             }
@@ -383,8 +396,8 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
             SnapshotFile::View(view) => {
                 let view = view.lock().unwrap_or_else(PoisonError::into_inner).take();
                 let written = self.write_view(view.ok_or_else(|| invalid("this view was sent already"))?)?;
-                if let Some(engine) = &self.engine {
-                    engine.views.set_sent(written.clone());
+                if let Some(disk) = &self.disk {
+                    disk.views.set_sent(written.clone());
                 }
                 self.open_to_send(&written.into_file())
             }
@@ -423,7 +436,8 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 impl<C: NodeTypes, D: Directory> DurableSnapshot<C, D> {
     fn of(reader: SnapshotReader<D>) -> io::Result<Self> {
         let reader = Arc::new(reader);
-        let position = read_header(&mut SnapshotRead { reader: reader.clone(), offset: 0, running: 0 })?;
+        let position =
+            read_header(&mut SnapshotRead { reader: reader.clone(), offset: 0, running_checksum: 0 })?;
         Ok(Self { position, reader })
     }
 
@@ -434,7 +448,7 @@ impl<C: NodeTypes, D: Directory> DurableSnapshot<C, D> {
 
     /// Reads the snapshot from its beginning.
     pub fn read(&self) -> SnapshotRead<D> {
-        SnapshotRead { reader: self.reader.clone(), offset: 0, running: 0 }
+        SnapshotRead { reader: self.reader.clone(), offset: 0, running_checksum: 0 }
     }
 }
 
@@ -444,17 +458,18 @@ pub struct SnapshotRead<D: Directory> {
     reader: Arc<SnapshotReader<D>>,
     offset: u64,
     /// The checksum of what was read.
-    running: u32,
+    running_checksum: u32,
 }
 
 impl<D: Directory> Read for SnapshotRead<D> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.reader.read_at(buffer, self.offset)?;
         self.offset = self.offset.saturating_add(read as u64);
-        self.running = crc32c::crc32c_append(self.running, buffer.get(..read).unwrap_or_default());
+        self.running_checksum =
+            crc32c::crc32c_append(self.running_checksum, buffer.get(..read).unwrap_or_default());
         let ended = read > 0 && self.offset == self.reader.data_len();
         let checksum = self.reader.checksum();
-        if ended && checksum.is_some_and(|checksum| checksum != self.running) {
+        if ended && checksum.is_some_and(|checksum| checksum != self.running_checksum) {
             return Err(invalid(format!("snapshot {} changed since it was checked", self.reader.name())));
         }
         Ok(read)
@@ -468,15 +483,17 @@ impl<C: NodeTypes, D: Directory> SnapshotFiles for NodeSnapshots<C, D> {
 
     fn open(&self, data: &SnapshotFile<C, D>) -> io::Result<SnapshotSend<D>> {
         let failure = &self.transfer_failure;
-        self.open_to_send(data).inspect(|_| failure.forget()).inspect_err(|error| failure.note("send", error))
+        self.open_to_send(data)
+            .inspect(|_| failure.forget())
+            .inspect_err(|error| failure.record("send", error))
     }
 
     fn create(&self, _from: &str, length: u64) -> io::Result<Receiving<C, D>> {
         // The file, and the state that is read from it.
         let writer = self.check_free(length, length).and_then(|()| self.begin());
-        let on_disk = self.engine.as_ref().map(|engine| engine.on_disk.clone());
+        let on_disk = self.disk.as_ref().map(|disk| disk.on_disk.clone());
         Ok(Receiving {
-            writer: writer.inspect_err(|error| self.transfer_failure.note("receive", error))?,
+            writer: writer.inspect_err(|error| self.transfer_failure.record("receive", error))?,
             failure: self.transfer_failure.clone(),
             start: Vec::new(),
             written: 0,
@@ -492,13 +509,13 @@ impl<C: NodeTypes, D: Directory> SnapshotFiles for NodeSnapshots<C, D> {
     }
 
     fn own(&self, length: u64) -> io::Result<Option<SnapshotSend<D>>> {
-        let Some(engine) = &self.engine else {
+        let Some(disk) = &self.disk else {
             return Ok(self.newest().map(|stored| SnapshotSend::File(stored.reader)));
         };
-        // Leave room for what is received.
+        // Leave space for what is received.
         self.check_free(length.saturating_add(self.state_bytes()), length)?;
-        // Only the bytes count, and not the position.
-        let write = engine.on_disk.between_batches(|| engine.application.freeze())?;
+        // The transport only looks for chunks that it need not fetch, so the position does not matter.
+        let write = disk.on_disk.between_batches(|| disk.application.freeze())?;
         self.write_unnamed(FrozenState::new(AppliedPosition::default(), write))
             .map(|stored| Some(SnapshotSend::File(stored.reader)))
     }
@@ -555,7 +572,7 @@ pub struct Receiving<C, D: Directory> {
     written: u64,
     /// Whether everything after the header is dropped.
     header_only: bool,
-    /// The state to replace, if it is in an engine on disk.
+    /// The state to replace, if it is in a storage engine on disk.
     on_disk: Option<Arc<DiskState>>,
     types: PhantomData<C>,
 }
@@ -579,12 +596,12 @@ impl<C: NodeTypes, D: Directory> SnapshotSink for Receiving<C, D> {
         };
         self.written = self.written.saturating_add(kept as u64);
         let written = self.writer.write_all(bytes.get(..kept).unwrap_or_default());
-        written.inspect_err(|error| self.failure.note("receive", error))
+        written.inspect_err(|error| self.failure.record("receive", error))
     }
 
     fn finish(self) -> io::Result<SnapshotFile<C, D>> {
         let failure = self.failure.clone();
-        self.store().inspect(|_| failure.forget()).inspect_err(|error| failure.note("receive", error))
+        self.store().inspect(|_| failure.forget()).inspect_err(|error| failure.record("receive", error))
     }
 }
 

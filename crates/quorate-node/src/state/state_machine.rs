@@ -1,4 +1,6 @@
 //! The traits that an application implements: its state, and how a command changes it.
+//!
+//! They are for a state in memory, and `application.rs` calls them. `disk_state_machine.rs` has the trait for a state on disk.
 
 use std::io;
 
@@ -175,7 +177,7 @@ pub trait StateMachine: Snapshot {
 
     /// Whether the leader stamps a command with its time, if the state has a [`clock`](Self::clock). By default, it stamps all.
     ///
-    /// Other commands see the time of the last stamp, which may be long ago. Programs without a clock can read them.
+    /// Other commands see the time of the last timestamp, which may be long ago. Programs without a clock can read them.
     fn needs_time(_command: &Self::Command) -> bool {
         true
     }

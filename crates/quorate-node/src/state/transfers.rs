@@ -1,4 +1,7 @@
-//! The snapshots of a state on disk that are being sent, and why the last transfer failed.
+//! Tracks the snapshots of a state on disk that are being sent, for `snapshots.rs`.
+//!
+//! Serializing a large state is expensive, so the last serialized view is reused for further transfers. It occupies disk space, so it is
+//! released when the log no longer continues it, or the disk is full. [`TransferFailure`] keeps the last error for an alarm.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -13,7 +16,7 @@ use crate::state::stream::ViewStream;
 /// Time without a read after which a view is not kept for another transfer.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// Time without a read after which a view is closed on a full disk. The engine may not free any space while the view is open.
+/// Time without a read after which a view is closed on a full disk. The storage engine may not free any space while the view is open.
 const IDLE_ON_FULL_DISK_MAX: Duration = Duration::from_secs(10);
 
 /// Time after which a failure is forgotten. While a member needs a snapshot, the leader tries much more often.
@@ -81,7 +84,7 @@ impl<C: NodeTypes, D: Directory> SerializedViews<C, D> {
         }
     }
 
-    /// Notes that time has passed, and frees the space of views that are not read.
+    /// Records that time has passed, and frees the space of views that are not read.
     pub(crate) fn age(&self, passed: Duration, is_disk_full: bool) {
         let mut streams = lock(&self.streams);
         streams.retain(|stream| stream.strong_count() > 0);
@@ -103,8 +106,8 @@ impl<C: NodeTypes, D: Directory> SerializedViews<C, D> {
 }
 
 impl TransferFailure {
-    /// Notes why this node cannot do that with a snapshot.
-    pub(crate) fn note(&self, action: &str, error: &io::Error) {
+    /// Records why this node cannot send or receive a snapshot; `action` is that verb. Repeated failures are logged once.
+    pub(crate) fn record(&self, action: &str, error: &io::Error) {
         let text = format!("this node cannot {action} a snapshot ({error}), so a member cannot catch up");
         if lock(&self.0).replace((text.clone(), Duration::ZERO)).is_none() {
             tracing::error!("{text}");
@@ -115,7 +118,7 @@ impl TransferFailure {
         *lock(&self.0) = None;
     }
 
-    /// Notes that time has passed.
+    /// Records that time has passed.
     pub(crate) fn age(&self, passed: Duration) {
         lock(&self.0).take_if(|(_, age)| {
             *age = age.saturating_add(passed);

@@ -117,7 +117,7 @@ pub enum BackupError {
     /// A part of a backup of many groups was not restored. Others may have been; restore the same file again.
     #[error("{what} was not restored: {cause}")]
     NotRestored {
-        /// The group, or the annex.
+        /// The group, or the replicated metadata.
         what: String,
         /// Why.
         cause: String,

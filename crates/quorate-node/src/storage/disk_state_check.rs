@@ -1,4 +1,5 @@
-//! A check for tests of an application: can its state on disk be replicated?
+//! A test helper for applications: checks that a state on disk is deterministic, rolls a failed batch back, and survives a kill and a
+//! snapshot transfer. It runs the code of a node (`state/on_disk.rs`) on real files, without a cluster.
 
 use std::fs;
 use std::io;
@@ -77,7 +78,7 @@ fn check(
         if is_checked {
             moved.check_failure(next).map_err(failed)?;
         }
-        let view = is_checked.then(|| (moved.snapshot(), moved.shared.freeze()));
+        let view = is_checked.then(|| (moved.snapshot(), moved.replicated.freeze()));
         let replies = [&plain, &moved].map(|copy| copy.apply(next).map_err(|error| error.to_string()));
         let [left, right] = replies.map(|reply| digest(reply?));
         if left.map_err(failed)? != right.map_err(failed)? {
@@ -103,14 +104,14 @@ fn check(
 struct CheckedCopy {
     dir: PathBuf,
     on_disk: Arc<DiskState>,
-    shared: Arc<ReplicatedState>,
+    replicated: Arc<ReplicatedState>,
 }
 
 impl CheckedCopy {
     fn open(dir: PathBuf, engines: Arc<dyn Engines>) -> io::Result<Self> {
-        Self::of(dir, engines, |place| match place.open()? {
+        Self::of(dir, engines, |location| match location.open()? {
             Some(state) => Ok(state),
-            None => place.create(AppliedPosition::default(), Sessions::default(), |_| Ok(())),
+            None => location.create(AppliedPosition::default(), Sessions::default(), |_| Ok(())),
         })
     }
 
@@ -119,11 +120,11 @@ impl CheckedCopy {
         engines: Arc<dyn Engines>,
         open: impl FnOnce(&StoreLocation) -> io::Result<Prepared<NodeConfig>>,
     ) -> io::Result<Self> {
-        let place = StoreLocation { engines, folders: Arc::new(StateFolders::of(&dir)), owner: Uid(1) };
-        let state = open(&place)?;
+        let location = StoreLocation { engines, folders: Arc::new(StateFolders::of(&dir)), owner: Uid(1) };
+        let state = open(&location)?;
         state.keep()?;
-        let (on_disk, shared) = ReplicatedState::on_disk(place, state);
-        Ok(Self { dir, on_disk, shared })
+        let (on_disk, replicated) = ReplicatedState::on_disk(location, state);
+        Ok(Self { dir, on_disk, replicated })
     }
 
     /// The copy of a state that is open, as a killed process would leave it. What it has lost is applied again.
@@ -136,25 +137,25 @@ impl CheckedCopy {
         copy_all(&present.dir, &dir)?;
         let copy = Self::open(dir, engines)?;
         let applied =
-            copy.shared.applied().map_or(0, |applied| usize::try_from(applied).unwrap_or(usize::MAX));
-        copy.shared.apply_batch(&copy.on_disk, log.get(applied..).unwrap_or_default(), Duration::MAX)?;
+            copy.replicated.applied().map_or(0, |applied| usize::try_from(applied).unwrap_or(usize::MAX));
+        copy.replicated.apply_batch(&copy.on_disk, log.get(applied..).unwrap_or_default(), Duration::MAX)?;
         Ok(copy)
     }
 
     /// A copy that was read from a snapshot.
     fn received(present: &Self, dir: PathBuf, engines: Arc<dyn Engines>) -> io::Result<Self> {
         let snapshot = present.snapshot()?;
-        Self::of(dir, engines, |place| place.read(&mut snapshot.as_slice()))
+        Self::of(dir, engines, |location| location.read(&mut snapshot.as_slice()))
     }
 
     fn apply(&self, entry: &[(StoredEntry, bool)]) -> io::Result<ApplyReply> {
-        let replies = self.shared.apply_batch(&self.on_disk, entry, Duration::MAX)?;
+        let replies = self.replicated.apply_batch(&self.on_disk, entry, Duration::MAX)?;
         Ok(replies.into_iter().next_back().unwrap_or(ApplyReply::EMPTY))
     }
 
     fn snapshot(&self) -> io::Result<Vec<u8>> {
         let mut snapshot = Vec::new();
-        self.shared.freeze().write(&mut snapshot).map(|()| snapshot)
+        self.replicated.freeze().write(&mut snapshot).map(|()| snapshot)
     }
 
     /// Lets a batch fail after its command was applied.
@@ -165,7 +166,7 @@ impl CheckedCopy {
             for (entry, is_awaited) in entry {
                 if let EntryPayload::Normal(command) = &entry.payload {
                     apply(
-                        self.shared.position().extras.at(entry.log_id.index, command),
+                        self.replicated.position().extras.at(entry.log_id.index, command),
                         command,
                         *is_awaited,
                     )?;

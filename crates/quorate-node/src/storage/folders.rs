@@ -1,10 +1,12 @@
-//! The folders of a data directory, `log` and `snapshots`. Each may be on a disk of its own, behind a mount or a link.
+//! Checks at a start that the folders `log`, `snapshots` and `state` are present, and that the log belongs to this data directory. Each
+//! may be on a disk of its own, behind a mount or a link.
 //!
-//! The log holds the vote. A node that starts without its log, because a disk is not mounted yet, could vote twice in a
-//! term, or elect a leader that lacks acknowledged entries. So an empty folder, or a link without a target, is never used:
-//! the start fails, and changes nothing. The disk may come back. Only if there is no folder at all, nothing can be mounted
-//! there, and the node is [repaired](crate::repair::quarantine). The folder `state` holds no vote, so an empty one is filled again if
-//! another voter has a state.
+//! The log holds the vote. Suppose a node votes for A in term 7 and reboots, and its process starts before the disk of the log is
+//! mounted. The log store would create a new log in the empty mount point. The identity is intact, so the other members would accept the
+//! node. It could then vote for B in term 7, or elect a leader that lacks entries which it has acknowledged. So an empty folder, or a
+//! link without a target, is never used: the start fails, and changes nothing. The disk may come back. Only if there is no folder at all,
+//! nothing can be mounted there, and the node is [repaired](crate::repair::quarantine). The folder `state` holds no vote, so an empty one
+//! is filled again if another voter has a state.
 //!
 //! An identity that belongs to a cluster proves that there was a log, because the log is created first. Two small files
 //! show more. `log/owner` names the data directory to which the log belongs, and its last start with this log. `parts` says
@@ -51,7 +53,7 @@ const FOUND_FILE: &str = "parts";
 /// The folder that some file systems have in their root.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// A data directory, and one of its starts.
+/// The data directory that owns a folder, and the incarnation (`start`) that has last used it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FolderOwner {
     pub(crate) node: NodeId,
@@ -59,7 +61,7 @@ pub(crate) struct FolderOwner {
     pub(crate) start: u64,
 }
 
-/// What a start found.
+/// The content of the file `parts`: which folders held data at the last start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct FoundFolders {
     /// The last start of any kind.
@@ -150,17 +152,17 @@ pub(crate) fn last_marked(dir: &Path, last: &FolderOwner) -> Option<u64> {
     (found.start >= last.start).then_some(found.log)
 }
 
-/// Notes the next start, if the files are up to date, and returns its number. Call this before the identity counts it.
+/// Records the next start, if the files are up to date, and returns its number. Call this before the identity counts it.
 ///
 /// The number is greater than that of any earlier start, also if the identity was restored from an older copy.
-pub(crate) fn note_start(dir: &Path, last: &FolderOwner) -> u64 {
+pub(crate) fn record_start(dir: &Path, last: &FolderOwner) -> u64 {
     let found = read::<FoundFolders>(&dir.join(FOUND_FILE)).ok().flatten();
     let Some(found) = found.filter(|found| found.start >= last.start) else {
         return last.start.saturating_add(1);
     };
     let start = found.start.saturating_add(1);
     if let Err(error) = write(dir, FOUND_FILE, &FoundFolders { start, ..found }) {
-        tracing::warn!(dir = %dir.display(), %error, "cannot note the start of the node");
+        tracing::warn!(dir = %dir.display(), %error, "cannot record the start of the node");
     }
     start
 }
@@ -185,14 +187,14 @@ pub(crate) fn last_start(dir: &Path) -> Result<u64, StartError> {
     Ok(read::<FoundFolders>(&dir.join(FOUND_FILE))?.map_or(0, |found| found.start))
 }
 
-/// Notes that there is a folder of the groups, whose log is durable.
+/// Records that there is a folder of the groups, whose log is durable.
 pub(crate) fn note_groups(dir: &Path) -> io::Result<()> {
     let found =
         read::<FoundFolders>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?.filter(|found| !found.groups);
     found.map_or(Ok(()), |found| write(dir, FOUND_FILE, &FoundFolders { groups: true, ..found }))
 }
 
-/// Notes that there is no snapshot any more.
+/// Records that there is no snapshot any more.
 pub(crate) fn forget_snapshots(dir: &Path) -> io::Result<()> {
     let found = read::<FoundFolders>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?;
     found.map_or(Ok(()), |found| write(dir, FOUND_FILE, &FoundFolders { snapshots: false, ..found }))

@@ -1,8 +1,21 @@
 //! The identity of a data directory: one small file, which is replaced atomically.
+//! Raft assumes that a node never forgets its vote or the entries that it has acknowledged. A node id cannot ensure that, because an
+//! operator can start it on any directory. Suppose A and B have committed an entry that C lacks. B loses its disk, and restarts empty
+//! under the same id. If A fails now, B votes for C, and the committed entry is lost. So the handshake between members compares more:
+//!
+//! - The **uid** is random, and created when the directory is formatted. The membership stores it with the node id. The empty B has
+//!   another uid, so the others refuse it. It must join as a new member.
+//! - The **incarnation** counts the starts. An older copy of the directory has the right uid, but a number that the others have seen
+//!   before (`incarnations.rs`). It is durable before the node connects, or a restart after a crash would look like such a copy.
+//! - The **cluster id** separates clusters that use the same node ids and addresses, such as a restored cluster and its original.
+//!
+//! An intact identity does not prove that the log is there, because that may be on another disk. `folders.rs` checks it.
+//!
+//! # Format
 //!
 //! `identity` holds, in this order: the magic `QRNI`, the format version (u32), the length of the body (u32), the body
 //! in postcard, and the CRC-32C of everything before it. Numbers are little-endian. Every later version keeps the
-//! magic, the version and the trailing checksum in these places, so that a newer format can be told from damage.
+//! magic, the version and the trailing checksum in these places, so that a newer format can be distinguished from damage.
 //!
 //! Format 2 is written only for a node that skips log entries, so that older versions can start with all other directories.
 
@@ -70,9 +83,9 @@ struct Body {
     /// The cluster without the effect of `skipped`; see [`cluster`](Self::cluster).
     cluster_id: Option<ClusterId>,
     /// Whether this node bootstrapped its cluster, and so must write the first log entry.
-    founder: bool,
+    has_bootstrapped: bool,
     /// The log entries that an older version skipped. `cluster_id` includes their effect.
-    settled: Vec<EntryId>,
+    legacy_skipped: Vec<EntryId>,
     /// The other log entries that this node skips, in order. Format 1 does not have them.
     skipped: Vec<Skipped>,
 }
@@ -81,10 +94,11 @@ struct Body {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Skipped {
     pub(crate) entry: EntryId,
-    /// Term and index of the last entry in the log when this one was named, if the log did not hold it. The name may be a
-    /// mistake then, with which no other member can be reached. So a start without it takes it back, unless the log has
-    /// grown since: then others skip it too.
-    pub(crate) unmet_at: Option<(u64, u64)>,
+    /// Set if the log did not hold the entry when the operator asked to skip it: the term and index of the last entry at that time.
+    ///
+    /// The operator may have mistyped the entry, which gives this node a cluster id that no other member accepts. So a start without the
+    /// option undoes the skip. If the log has grown since, a leader has accepted that cluster id, and the skip is permanent.
+    pub(crate) unseen_at: Option<(u64, u64)>,
 }
 
 /// Number of ids for the nodes of one machine, as many as `quorate_grpc::machine_name` expects.
@@ -164,8 +178,12 @@ impl DirectoryIdentity {
         if is_renamed {
             join_file::set_joining(dir, true).map_err(|error| StartError::io("write", dir, &error))?;
         }
-        let body =
-            Body { node_id, incarnation, founder: file.body.founder && !is_renamed, ..file.body.clone() };
+        let body = Body {
+            node_id,
+            incarnation,
+            has_bootstrapped: file.body.has_bootstrapped && !is_renamed,
+            ..file.body.clone()
+        };
         file.store(body).map_err(|error| StartError::io("write", &dir.join(FILE), &error))?;
         let (uid, cluster_id) = (file.body.uid, file.body.cluster());
         Ok(Self {
@@ -206,20 +224,21 @@ impl DirectoryIdentity {
     }
 
     pub(crate) fn is_founder(&self) -> bool {
-        self.file().body.founder
+        self.file().body.has_bootstrapped
     }
 
-    /// Stores the cluster of this directory, permanently. `founder` tells whether this node bootstrapped the
+    /// Stores the cluster of this directory, permanently. `has_bootstrapped` tells whether this node bootstrapped the
     /// cluster. Blocks.
     ///
     /// Returns the stored cluster id. If the directory belonged to a cluster before, that one is kept.
-    pub(crate) fn adopt(&self, cluster_id: ClusterId, founder: bool) -> io::Result<ClusterId> {
+    pub(crate) fn adopt(&self, cluster_id: ClusterId, has_bootstrapped: bool) -> io::Result<ClusterId> {
         let mut file = self.file();
         if let Some(present) = file.body.cluster() {
             return Ok(present);
         }
         // The cluster skips its entries already, and a new cluster has none.
-        let body = Body { cluster_id: Some(cluster_id), founder, skipped: Vec::new(), ..file.body.clone() };
+        let body =
+            Body { cluster_id: Some(cluster_id), has_bootstrapped, skipped: Vec::new(), ..file.body.clone() };
         self.store(&mut file, body)?;
         Ok(cluster_id)
     }
@@ -230,7 +249,7 @@ impl DirectoryIdentity {
         replace_file(&file.dir, RETIRED_FILE, format!("{reason}\n").as_bytes())
     }
 
-    /// Replaces parts of this directory by their new files, which are [complete](Part::next). With a recovery, also moves
+    /// Replaces parts of this directory by their new files, which are [complete](DirectoryPart::next). With a recovery, also moves
     /// it to another cluster, in which its node leads alone. If this is interrupted, the next opening completes it. Blocks.
     ///
     /// Nothing has changed after an error, or the next opening completes the change.
@@ -275,31 +294,31 @@ impl DirectoryIdentity {
         self.file().body.skipped.clone()
     }
 
-    /// The log entries that an older version skipped. They cannot be taken back, unless they are [renewed](Self::renew).
-    pub(crate) fn settled(&self) -> Vec<EntryId> {
-        self.file().body.settled.clone()
+    /// The log entries that an older version skipped. They cannot be taken back, unless they are [upgraded](Self::upgrade_legacy_skipped).
+    pub(crate) fn legacy_skipped(&self) -> Vec<EntryId> {
+        self.file().body.legacy_skipped.clone()
     }
 
     /// Stores the entries that an older version skipped like all others. That version stored only the resulting cluster id.
     /// One of the `members` has bootstrapped the cluster, and so its first id follows from that member. Blocks.
     ///
     /// Without that member, or if the entries were skipped in another order, nothing changes.
-    pub(crate) fn renew(
+    pub(crate) fn upgrade_legacy_skipped(
         &self,
         members: impl IntoIterator<Item = (NodeId, Uid)>,
         mut skipped: Vec<Skipped>,
     ) -> io::Result<()> {
         skipped.sort_unstable_by_key(|skipped| (skipped.entry.index, skipped.entry.checksum));
         let mut file = self.file();
-        let renewed = |(node_id, uid)| {
-            let (cluster_id, skipped) = (Some(founded_by(node_id, uid)), skipped.clone());
-            Body { cluster_id, settled: Vec::new(), skipped, ..file.body.clone() }
+        let upgraded = |(node_id, uid)| {
+            let (cluster_id, skipped) = (Some(cluster_id_from(node_id, uid)), skipped.clone());
+            Body { cluster_id, legacy_skipped: Vec::new(), skipped, ..file.body.clone() }
         };
-        let same = members.into_iter().map(renewed).find(|body| body.cluster() == file.body.cluster());
+        let same = members.into_iter().map(upgraded).find(|body| body.cluster() == file.body.cluster());
         same.map_or(Ok(()), |body| self.store(&mut file, body))
     }
 
-    /// Stores the log entries that this node skips. This changes its cluster id; see [`skip`](crate::skip). Blocks.
+    /// Stores the log entries that this node skips. This changes its cluster id; see [`skip`](crate::storage::skip). Blocks.
     pub(crate) fn set_skipped(&self, mut skipped: Vec<Skipped>) -> io::Result<()> {
         skipped.sort_unstable_by_key(|skipped| (skipped.entry.index, skipped.entry.checksum));
         let mut file = self.file();
@@ -322,7 +341,7 @@ impl DirectoryIdentity {
             fs::symlink_metadata(part).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
         let parts = [dir.join(LOCK_FILE), dir.join(folders::LOG)];
-        if is_missing(&dir) || is_covered(&dir, locked) {
+        if is_missing(&dir) || is_shadowed(&dir, locked) {
             Some(dir)
         } else {
             parts.into_iter().find(is_missing)
@@ -345,8 +364,8 @@ impl DirectoryIdentity {
     /// The uid is random, so two directories never bootstrap the same cluster. If one directory bootstraps twice, the
     /// id is the same.
     pub(crate) fn founding_cluster_id(&self) -> ClusterId {
-        let founded = founded_by(self.node_id, self.uid);
-        self.file().body.skipped_entries().fold(founded, cluster_id_after)
+        let first = cluster_id_from(self.node_id, self.uid);
+        self.file().body.skipped_entries().fold(first, cluster_id_after)
     }
 
     fn store(&self, file: &mut IdentityFile, body: Body) -> io::Result<()> {
@@ -368,8 +387,16 @@ impl Body {
     /// The identity of a new directory.
     fn new(node_id: NodeId) -> Self {
         let uid = Uid(Host::default().random_id());
-        let (settled, skipped) = (Vec::new(), Vec::new());
-        Self { node_id, uid, incarnation: 0, cluster_id: None, founder: false, settled, skipped }
+        let (legacy_skipped, skipped) = (Vec::new(), Vec::new());
+        Self {
+            node_id,
+            uid,
+            incarnation: 0,
+            cluster_id: None,
+            has_bootstrapped: false,
+            legacy_skipped,
+            skipped,
+        }
     }
 
     /// The cluster of the node. The order in which entries were named does not matter, because they are sorted.
@@ -379,7 +406,7 @@ impl Body {
     }
 
     fn skipped_entries(&self) -> impl Iterator<Item = EntryId> {
-        self.settled.iter().copied().chain(self.skipped.iter().map(|skipped| skipped.entry))
+        self.legacy_skipped.iter().copied().chain(self.skipped.iter().map(|skipped| skipped.entry))
     }
 
     fn owner(&self) -> FolderOwner {
@@ -404,7 +431,7 @@ impl IdentityFile {
         if let Err(error) = replace::tidy(&self.dir, quarantine::is_running(&self.dir)) {
             tracing::warn!(dir = %self.dir.display(), %error, "cannot remove the files of an earlier change");
         }
-        Ok(folders::note_start(&self.dir, &last))
+        Ok(folders::record_start(&self.dir, &last))
     }
 
     /// Completes a decided change, the identity last.
@@ -416,10 +443,16 @@ impl IdentityFile {
                 quarantine::forget(&self.dir)?;
                 StateFolders::of(&self.dir).complete_recovery()?;
                 let cluster_id = Some(recovery.result.cluster_id);
-                let (settled, skipped) = (Vec::new(), Vec::new());
-                self.store(Body { cluster_id, founder: false, settled, skipped, ..self.body.clone() })?;
+                let (legacy_skipped, skipped) = (Vec::new(), Vec::new());
+                self.store(Body {
+                    cluster_id,
+                    has_bootstrapped: false,
+                    legacy_skipped,
+                    skipped,
+                    ..self.body.clone()
+                })?;
             }
-            // On a full disk, forget what was there. Then there is nothing to compare.
+            // On a full disk, remove the outdated file `parts` instead. The next start then skips the comparison with it.
             folders::mark(&self.dir, &self.body.owner()).or_else(|_| folders::forget(&self.dir))?;
             replace::finish(&self.dir, &change, quarantine::is_running(&self.dir))
         })();
@@ -429,7 +462,7 @@ impl IdentityFile {
     fn ensure_locked(&self) -> io::Result<()> {
         match self.locked() {
             None => Err(io::Error::other("the node has stopped")),
-            locked if is_covered(&self.dir, locked) => {
+            locked if is_shadowed(&self.dir, locked) => {
                 Err(io::Error::other("another directory has its name now"))
             }
             Some(_) => Ok(()),
@@ -454,8 +487,8 @@ impl IdentityFile {
 
 fn encode(body: &Body) -> io::Result<Vec<u8>> {
     let (format, body) = if body.skipped.is_empty() {
-        let Body { node_id, uid, incarnation, cluster_id, founder, settled, .. } = body;
-        (1, postcard::to_stdvec(&(node_id, uid, incarnation, cluster_id, founder, settled)))
+        let Body { node_id, uid, incarnation, cluster_id, has_bootstrapped, legacy_skipped, .. } = body;
+        (1, postcard::to_stdvec(&(node_id, uid, incarnation, cluster_id, has_bootstrapped, legacy_skipped)))
     } else {
         (FORMAT, postcard::to_stdvec(body))
     };
@@ -475,10 +508,10 @@ fn decode_body(format: u32, bytes: &[u8]) -> postcard::Result<Body> {
     if format > 1 {
         return postcard::from_bytes(bytes);
     }
-    let ((node_id, uid, incarnation, cluster_id, founder), rest) = postcard::take_from_bytes(bytes)?;
+    let ((node_id, uid, incarnation, cluster_id, has_bootstrapped), rest) = postcard::take_from_bytes(bytes)?;
     // The first version could not skip entries, and its identities end here.
-    let settled = if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
-    Ok(Body { node_id, uid, incarnation, cluster_id, founder, settled, skipped: Vec::new() })
+    let legacy_skipped = if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
+    Ok(Body { node_id, uid, incarnation, cluster_id, has_bootstrapped, legacy_skipped, skipped: Vec::new() })
 }
 
 /// Reads the identity, or its copy if it is damaged: the space that is reserved for the next start holds the same bytes.
@@ -551,7 +584,7 @@ fn refuse_retired(dir: &Path) -> Result<(), StartError> {
 }
 
 /// The first id of the cluster that a node bootstraps.
-fn founded_by(node_id: NodeId, uid: Uid) -> ClusterId {
+fn cluster_id_from(node_id: NodeId, uid: Uid) -> ClusterId {
     let record = [&node_id.to_le_bytes()[..], &uid.0.to_le_bytes()[..]].concat();
     ClusterId(fnv1a(b"quorate founding record 1", &record))
 }
@@ -580,7 +613,10 @@ struct DirLock {
 type Inode = (u64, u64);
 
 /// Whether the name of a directory leads to another data directory than the locked one.
-fn is_covered(dir: &Path, locked: Option<Inode>) -> bool {
+///
+/// This happens if a disk is mounted late, over a directory that the node has formatted on the bare mount point. Files are replaced by
+/// path, so the node would overwrite the identity on that disk with its own.
+fn is_shadowed(dir: &Path, locked: Option<Inode>) -> bool {
     let found = fs::metadata(dir.join(LOCK_FILE)).ok().map(|found| (found.device, found.inode));
     found.zip(locked).is_some_and(|(found, locked)| found != locked)
 }
@@ -667,7 +703,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_directory_says_why_until_the_note_is_removed() {
+    fn a_retired_directory_says_why_until_the_file_is_removed() {
         let dir = dir();
         DirectoryIdentity::open(dir.path(), 7, true).unwrap().retire("an older copy").unwrap();
         let file = dir.path().join(RETIRED_FILE);
@@ -678,28 +714,32 @@ mod tests {
     }
 
     fn skipped(index: u64) -> Skipped {
-        Skipped { entry: EntryId { index, checksum: 1 }, unmet_at: None }
+        Skipped { entry: EntryId { index, checksum: 1 }, unseen_at: None }
     }
 
     #[test]
     fn skipped_entries_make_the_same_other_cluster_of_every_member_in_any_order() {
         let (one, two) = (dir(), dir());
-        let founder = DirectoryIdentity::open(one.path(), 7, true).unwrap();
+        let initial_voter = DirectoryIdentity::open(one.path(), 7, true).unwrap();
         create_parts(one.path());
-        let cluster = founder.founding_cluster_id();
-        founder.adopt(cluster, true).unwrap();
+        let cluster = initial_voter.founding_cluster_id();
+        initial_voter.adopt(cluster, true).unwrap();
         let member = DirectoryIdentity::open(two.path(), 8, true).unwrap();
         member.adopt(cluster, false).unwrap();
-        founder.set_skipped(vec![skipped(5)]).unwrap();
-        founder.set_skipped(vec![skipped(5), skipped(9)]).unwrap();
+        initial_voter.set_skipped(vec![skipped(5)]).unwrap();
+        initial_voter.set_skipped(vec![skipped(5), skipped(9)]).unwrap();
         member.set_skipped(vec![skipped(9)]).unwrap();
-        assert!(![Some(cluster), founder.cluster_id()].contains(&member.cluster_id()));
+        assert!(![Some(cluster), initial_voter.cluster_id()].contains(&member.cluster_id()));
         member.set_skipped(vec![skipped(9), skipped(5)]).unwrap();
-        assert_eq!(founder.cluster_id(), member.cluster_id());
-        assert_eq!(founder.cluster_id(), Some(founder.founding_cluster_id()), "it founds no other");
+        assert_eq!(initial_voter.cluster_id(), member.cluster_id());
+        assert_eq!(
+            initial_voter.cluster_id(),
+            Some(initial_voter.founding_cluster_id()),
+            "it bootstraps no other"
+        );
         member.set_skipped(Vec::new()).unwrap();
         assert_eq!(member.cluster_id(), Some(cluster), "what is taken back leaves no trace");
-        drop(founder);
+        drop(initial_voter);
         assert_eq!(
             DirectoryIdentity::open(one.path(), 7, false).unwrap().skipped(),
             [skipped(5), skipped(9)]
@@ -713,7 +753,7 @@ mod tests {
         let body = Body { cluster_id: Some(base), skipped: vec![skipped(5)], ..Body::new(7) };
         let older = ClusterId(0x182b_72be_16bb_5fb3_f329_833f_54f1_e919);
         assert_eq!(body.cluster(), Some(older));
-        let older = Body { cluster_id: Some(older), settled: vec![skipped(5).entry], ..Body::new(8) };
+        let older = Body { cluster_id: Some(older), legacy_skipped: vec![skipped(5).entry], ..Body::new(8) };
         assert_eq!(older.cluster(), body.cluster());
         let next = |body: Body| Body { skipped: [body.skipped, vec![skipped(9)]].concat(), ..body }.cluster();
         assert_eq!(next(older), next(body));
@@ -768,19 +808,19 @@ mod tests {
     fn an_entry_that_an_older_version_skipped_can_be_taken_back() {
         let dir = dir();
         let identity = DirectoryIdentity::open(dir.path(), 7, true).unwrap();
-        let founder = (3, Uid(0xab));
-        let cluster = founded_by(founder.0, founder.1);
-        let wrong = Skipped { unmet_at: Some((1, 5)), ..skipped(99_999) };
-        let (cluster_id, settled) = (Some(cluster_id_after(cluster, wrong.entry)), vec![wrong.entry]);
-        let body = Body { cluster_id, settled, ..identity.file().body.clone() };
+        let initial_voter = (3, Uid(0xab));
+        let cluster = cluster_id_from(initial_voter.0, initial_voter.1);
+        let wrong = Skipped { unseen_at: Some((1, 5)), ..skipped(99_999) };
+        let (cluster_id, legacy_skipped) = (Some(cluster_id_after(cluster, wrong.entry)), vec![wrong.entry]);
+        let body = Body { cluster_id, legacy_skipped, ..identity.file().body.clone() };
         identity.store(&mut identity.file(), body).unwrap();
-        identity.renew([(1, Uid(1))], vec![wrong]).unwrap();
+        identity.upgrade_legacy_skipped([(1, Uid(1))], vec![wrong]).unwrap();
         assert_eq!(
-            (identity.settled(), identity.cluster_id()),
+            (identity.legacy_skipped(), identity.cluster_id()),
             (vec![wrong.entry], cluster_id),
-            "no founder"
+            "no initial voter"
         );
-        identity.renew([(1, Uid(1)), founder], vec![wrong]).unwrap();
+        identity.upgrade_legacy_skipped([(1, Uid(1)), initial_voter], vec![wrong]).unwrap();
         assert_eq!((identity.skipped(), identity.cluster_id()), (vec![wrong], cluster_id));
         identity.set_skipped(Vec::new()).unwrap();
         assert_eq!((identity.skipped_entries(), identity.cluster_id()), (Vec::new(), Some(cluster)));
@@ -792,8 +832,8 @@ mod tests {
             uid: Uid(0xab),
             incarnation: 3,
             cluster_id: Some(ClusterId(0xc1)),
-            founder: true,
-            settled: vec![EntryId { index: 512, checksum: 7 }],
+            has_bootstrapped: true,
+            legacy_skipped: vec![EntryId { index: 512, checksum: 7 }],
             skipped: Vec::new(),
         }
     }
@@ -808,19 +848,19 @@ mod tests {
     #[test]
     fn both_versions_are_read_and_written() {
         check_format(1, stored());
-        let unmet = Skipped { unmet_at: Some((2, 600)), ..skipped(700) };
-        check_format(2, Body { skipped: vec![skipped(513), unmet], ..stored() });
+        let unseen = Skipped { unseen_at: Some((2, 600)), ..skipped(700) };
+        check_format(2, Body { skipped: vec![skipped(513), unseen], ..stored() });
     }
 
     /// The first identities of version 1 have no skipped entries.
     #[test]
     fn the_first_identities_are_read() {
-        let whole = encode(&Body { settled: Vec::new(), ..stored() }).unwrap();
+        let whole = encode(&Body { legacy_skipped: Vec::new(), ..stored() }).unwrap();
         let mut first = whole[..whole.len() - CRC_BYTES - 1].to_vec();
         first[8] -= 1;
         let crc = crc32c::crc32c(&first);
         first.extend_from_slice(&crc.to_le_bytes());
-        assert_eq!(decode(&first, Path::new(FILE)), Ok(Body { settled: Vec::new(), ..stored() }));
+        assert_eq!(decode(&first, Path::new(FILE)), Ok(Body { legacy_skipped: Vec::new(), ..stored() }));
     }
 
     #[test]

@@ -1,11 +1,12 @@
-//! The latest start of each other member, on disk.
+//! Stores the latest incarnation of each other member, to detect one that runs on an older copy of its data directory.
 //!
-//! Each start of a member has a number, which grows. A member that presents an older number than before runs on an older copy
-//! of its data directory. It may lack votes and entries that the later start has acknowledged, so it is refused. If the others
-//! knew the numbers only in memory, they would accept such a copy after they were restarted too.
+//! The incarnation counts the starts of a member (`identity.rs`). Suppose the disk of B is copied after start 4. In start 5, B votes and
+//! acknowledges entries. Then an operator restores the copy. B has its old uid, but could vote again in the same term, or elect a leader
+//! that lacks those entries. It presents incarnation 5 a second time, with another random process id, so the handshake refuses it, as it
+//! does any lower number. If the others knew the numbers only in memory, they would accept such a copy after they were restarted too.
 //!
 //! Followers exchange no messages of the protocol, and yet one of them may have to recognize the copy of another. So each node
-//! connects to all members when it starts. A copy is accepted only if no running member has met a later start: they were all
+//! connects to all members when it starts. A copy is accepted only if no running member has seen a later start: they were all
 //! down, or cut off, while it ran. If a majority has gone on with such a copy, members that come later accept it too, and log
 //! an error. A copy that was made since the latest start presents itself as the next one, and cannot be recognized at all.
 //!
@@ -27,7 +28,7 @@ const FILE: &str = "starts";
 const FILE_NEW: &str = "starts.new";
 const HEAD: &str = "quorate starts 1\n";
 
-/// The latest start of each other member that this node has met.
+/// The latest start of each other member that this node has seen.
 #[derive(Debug)]
 pub(crate) struct Starts {
     dir: PathBuf,
@@ -56,7 +57,7 @@ impl Starts {
         Self { dir: dir.to_owned(), latest, first_term: OnceLock::new() }
     }
 
-    /// Notes the term in which this node starts.
+    /// Records the term in which this node starts.
     pub(crate) fn begin(&self, term: u64) {
         // Only the first call counts.
         let _ = self.first_term.set(term);
@@ -71,7 +72,7 @@ impl Starts {
         self.latest.read().unwrap_or_else(PoisonError::into_inner).get(&uid).copied()
     }
 
-    /// Whether a start takes the place of the one that is stored. An established one always does.
+    /// Whether a start takes the place of the one that is stored. It always does if it `is_established`: the cluster has continued with it.
     pub(crate) fn is_newer(&self, uid: Uid, start: NodeStart, is_established: bool) -> bool {
         self.latest(uid).is_none_or(|latest| {
             latest != start && (is_established || latest.incarnation < start.incarnation)

@@ -1,4 +1,4 @@
-//! What a data directory remembers about a join that is not complete.
+//! Marker files with which a node continues an interrupted join after a restart.
 //!
 //! A learner looks the same in the log, whether an operator added it or its own join was interrupted. Only the latter may ask
 //! for its promotion after a restart. So the file `joining` exists from before a node asks to join as a voter until it is one.
@@ -42,9 +42,9 @@ pub(crate) fn note_replaced(dir: &Path, id: NodeId) -> io::Result<()> {
     replace_file(dir, REPLACED, format!("{id}\n").as_bytes())
 }
 
-/// Whether this node was replaced. The note means nothing once the directory has another id.
+/// Whether this node was replaced. The file means nothing once the directory has another id.
 pub(crate) fn is_replaced(dir: &Path, id: NodeId) -> bool {
-    read_text(&dir.join(REPLACED)).is_ok_and(|noted| noted.trim().parse() == Ok(id))
+    read_text(&dir.join(REPLACED)).is_ok_and(|stored| stored.trim().parse() == Ok(id))
 }
 
 /// Stores that a node is about to be recovered, or to join with its replicas, if it has groups.

@@ -1,4 +1,5 @@
-//! The log of a data directory: its options, its errors, and how a new one is created.
+//! Helpers around the log store of `quorate-log`, for a start, a repair and the offline commands: chooses the segment size, converts
+//! errors to [`StartError`], and writes a new log or snapshot.
 
 use std::io;
 use std::path::{Path, PathBuf};

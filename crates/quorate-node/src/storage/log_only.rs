@@ -1,4 +1,4 @@
-//! Whether a data directory is that of a log-only member, which holds no state.
+//! Whether a data directory is that of a log-only member (a witness), which holds no state.
 //!
 //! This is decided when the directory is formatted. If a node with a state became log-only, it would drop its state. If a log-only
 //! node were started with a state, that would lack everything before its log.
@@ -49,17 +49,16 @@ fn settle_in(dir: &Path, wanted: bool, is_fresh: bool) -> Result<bool, StartErro
     }
 }
 
-/// Shows callers the state before any command, as with a state in memory. It is created at each start, so its damage does no harm.
+/// Opens an empty store, because the handle of a node needs a state even if the node is log-only. It is created at each start, so its
+/// damage does no harm.
 pub(crate) async fn show_empty_state(options: &Builder, machines: &StoreFactory) -> Result<(), StartError> {
     let StoreFactory::Disk(engines) = machines.clone() else { return Ok(()) };
     let dir = options.data_dir.join(EMPTY_STATE);
     let shown = TokioRuntime::spawn_blocking(move || {
         remove_all(&dir).map_err(|error| StartError::io("remove", &dir, &error))?;
         create_private_dir(&dir)?;
-        let engine = engines.open(&dir);
-        engine
-            .map(|engine| drop(engine.show()))
-            .map_err(|error| StartError::io("open", &dir, &io_error(error)))
+        let store = engines.open(&dir);
+        store.map(|store| drop(store.show())).map_err(|error| StartError::io("open", &dir, &io_error(error)))
     });
     shown.await.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }))
 }

@@ -1,5 +1,8 @@
 //! Opens the log, the snapshots and the state of a data directory. If they are damaged, begins to
 //! [repair](crate::repair::quarantine) them.
+//!
+//! This is the step "Storage" of a start, after the identity is locked. Damaged data is set aside only if another voter has a copy: any
+//! voter for the log, and one with a state for the snapshots and the state. Otherwise the start fails.
 
 use std::io;
 use std::path::Path;
@@ -77,16 +80,16 @@ impl NodeStorage {
         machines: &StoreFactory,
     ) -> Result<Self, StartError> {
         let dir = &options.data_dir;
-        let fault = match Self::open_parts(options, identity, machines) {
-            Err(fault) if fault.is_damage && fault.is_held_by_others(dir) => fault,
+        let failure = match Self::open_parts(options, identity, machines) {
+            Err(failure) if failure.is_damage && failure.others_have_copy(dir) => failure,
             opened => {
                 let storage = opened.map_err(StartError::from)?;
                 return storage.check_identity(dir, identity).map(|()| storage);
             }
         };
         let is_log_only = log_only::is_log_only(dir).map_err(|error| unusable(&error))?;
-        let (are_snapshots, is_state) = (fault.are_snapshots || is_log_only, fault.is_state);
-        let cause = StartError::from(fault).to_string();
+        let (are_snapshots, is_state) = (failure.are_snapshots || is_log_only, failure.is_state);
+        let cause = StartError::from(failure).to_string();
         tracing::error!(%cause, "the data is damaged; fetching it again from the other members");
         set_aside(dir, identity, &cause, are_snapshots)?;
         if is_state {
@@ -147,7 +150,7 @@ impl NodeStorage {
                 ReplicatedState::new(application.clone())
             }
             StoreFactory::Disk(engines) => {
-                let (place, state) = open_state(&options.data_dir, identity, engines.clone())?;
+                let (location, state) = open_state(&options.data_dir, identity, engines.clone())?;
                 let applied = state.position().applied;
                 if applied < purged && snapshots.check_reach(purged.as_ref()).is_err() {
                     return Err(behind(&options.data_dir, applied, purged));
@@ -155,7 +158,7 @@ impl NodeStorage {
                 if snapshots.newest().is_some_and(|newest| newest.position.applied <= applied) {
                     snapshots.clear().map_err(|error| OpenFailure::other(unusable(&error)))?;
                 }
-                ReplicatedState::on_disk(place, state).1
+                ReplicatedState::on_disk(location, state).1
             }
         };
         let reached = log.log().clone();
@@ -193,10 +196,10 @@ fn open_state(
     identity: &DirectoryIdentity,
     engines: Arc<dyn Engines>,
 ) -> Result<(StoreLocation, Prepared<NodeConfig>), OpenFailure> {
-    let place =
+    let location =
         StoreLocation { engines, folders: Arc::new(StateFolders::of(data_dir)), owner: identity.uid() };
-    match place.open_or_create(Sessions::default()) {
-        Ok(state) => Ok((place, state)),
+    match location.open_or_create(Sessions::default()) {
+        Ok(state) => Ok((location, state)),
         Err(error) if is_lack_of_space(&error) => {
             Err(OpenFailure::other(unwritten(&data_dir.join(STATE), &error)))
         }
@@ -239,14 +242,14 @@ impl OpenFailure {
         Self { error, is_damage: false, is_log: false, are_snapshots: false, is_state: false }
     }
 
-    fn is_held_by_others(&self, dir: &Path) -> bool {
+    fn others_have_copy(&self, dir: &Path) -> bool {
         if self.is_log { quarantine::has_others(dir) } else { quarantine::others_hold_state(dir) }
     }
 }
 
 impl From<OpenFailure> for StartError {
-    fn from(fault: OpenFailure) -> Self {
-        fault.error
+    fn from(failure: OpenFailure) -> Self {
+        failure.error
     }
 }
 

@@ -1,4 +1,11 @@
-//! Replacing the content of a data directory: its log, and also its snapshots and its cluster.
+//! Replaces the log of a data directory, and optionally its snapshots and its cluster id, atomically across a crash.
+//!
+//! A repair replaces a damaged log, and a recovery all three. That takes many renames, and no mix of old and new files is safe to start
+//! from. If a recovery crashed after it had moved the new snapshot in, but before it changed the identity, the node would be the only
+//! voter in its membership, and still have the id of the old cluster. If a repair crashed after it had moved the old log out, the folder
+//! would have no vote, and look like a disk that is not mounted. So the change has a commit record, and is redone from it.
+//!
+//! A *part* is the folder `log` or `snapshots`.
 //!
 //! The new content is written to the folder `next` in each part that it replaces. One atomic rename then decides the
 //! change: that of the file `change`, which says what is to be done. Until then, nothing has changed. After that, each
@@ -10,6 +17,9 @@
 //! 4. Remove `change`, and then what is left over.
 //!
 //! Files only move within a part, because a part may be a mount or a link. No step needs space on the disk.
+//!
+//! The rename to `ready` records which step a part is in. Without it, a start after a crash in step 2 would take the new files that are
+//! in place already for old ones, and move them away.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -70,7 +80,7 @@ pub struct Recovered {
     pub cluster_id: ClusterId,
     /// The last entry that the state holds.
     pub last_log: LogPosition,
-    /// Number of entries that this node did not know to be committed. Their clients may have been told that the outcome is
+    /// Number of entries that this node did not know to be committed. Their clients may have received the error that the outcome is
     /// unknown. They are part of the state now.
     pub unconfirmed: u64,
     /// Number of entries that other survivors hold, and that are lost.

@@ -1,4 +1,4 @@
-//! Skipping a log entry that no member can apply.
+//! Skips a committed entry that no member can apply, at a start with [`Builder::skip_entry`](crate::Builder::skip_entry).
 //!
 //! A node that skips an entry reads it as blank from its own log. So it applies nothing, and sends a blank entry to
 //! members that lack it.
@@ -38,14 +38,14 @@ pub(crate) async fn skip(
         let known = identity.skipped_entries();
         let mut added: Vec<Skipped> = Vec::new();
         for entry in named.iter().filter(|entry| !known.contains(entry)) {
-            if let Some(unmet_at) = is_to_skip(entry, storage, end).await?
+            if let Some(unseen_at) = is_to_skip(entry, storage, end).await?
                 && added.iter().all(|added| added.entry != *entry)
             {
                 tracing::warn!(%entry, "skipping a log entry; every member must skip it");
-                added.push(Skipped { entry: *entry, unmet_at });
+                added.push(Skipped { entry: *entry, unseen_at });
             }
         }
-        renew_settled(identity, storage, end, !added.is_empty()).await?;
+        upgrade_legacy_skipped(identity, storage, end, !added.is_empty()).await?;
         let before = identity.skipped();
         let skipped = [kept(&before, named, end), added].concat();
         if skipped != before {
@@ -56,24 +56,24 @@ pub(crate) async fn skip(
     Ok(())
 }
 
-/// Handles the entries that an older version skipped like all others, if this node has not met one of them, or is about to
+/// Handles the entries that an older version skipped like all others, if this node has not seen one of them, or is about to
 /// skip others. Older versions cannot start with the directory after that.
-async fn renew_settled(
+async fn upgrade_legacy_skipped(
     identity: &Arc<DirectoryIdentity>,
     storage: &mut NodeStorage,
     end: (u64, u64),
     is_due: bool,
 ) -> Result<(), StartError> {
     let mut skipped = Vec::new();
-    for entry in identity.settled() {
-        let is_met = has_met(&entry, storage).await?;
-        skipped.push(Skipped { entry, unmet_at: (!is_met).then_some(end) });
+    for entry in identity.legacy_skipped() {
+        let is_seen = has_seen(&entry, storage).await?;
+        skipped.push(Skipped { entry, unseen_at: (!is_seen).then_some(end) });
     }
-    if skipped.is_empty() || !is_due && skipped.iter().all(|skipped| skipped.unmet_at.is_none()) {
+    if skipped.is_empty() || !is_due && skipped.iter().all(|skipped| skipped.unseen_at.is_none()) {
         return Ok(());
     }
     let members = members_of(storage).await?;
-    change(identity, move |identity| identity.renew(members, skipped)).await
+    change(identity, move |identity| identity.upgrade_legacy_skipped(members, skipped)).await
 }
 
 async fn change(
@@ -86,7 +86,7 @@ async fn change(
 }
 
 /// Whether a node holds an entry, or a blank one in its place, or a snapshot that covers it.
-async fn has_met(entry: &EntryId, storage: &mut NodeStorage) -> Result<bool, StartError> {
+async fn has_seen(entry: &EntryId, storage: &mut NodeStorage) -> Result<bool, StartError> {
     let applied = storage.position().and_then(|newest| newest.applied);
     if applied.is_some_and(|applied| applied.index >= entry.index) {
         return Ok(true);
@@ -124,16 +124,16 @@ async fn members_of(storage: &mut NodeStorage) -> Result<BTreeSet<(NodeId, Uid)>
     Ok(members)
 }
 
-/// The entries that stay skipped, when a node with a log up to `end` starts with these names.
+/// The entries that stay skipped, when a node with a log up to `end` starts with the option to skip `named`.
 fn kept(before: &[Skipped], named: &[EntryId], end: (u64, u64)) -> Vec<Skipped> {
     let keep = |skipped: &Skipped| {
-        let Skipped { entry, unmet_at } = *skipped;
-        let unmet_at = unmet_at.filter(|then| end <= *then);
-        if unmet_at.is_some() && !named.contains(&entry) {
+        let Skipped { entry, unseen_at } = *skipped;
+        let unseen_at = unseen_at.filter(|then| end <= *then);
+        if unseen_at.is_some() && !named.contains(&entry) {
             tracing::warn!(%entry, "no longer skipping a log entry that this node has not met and that is not named again");
             return None;
         }
-        Some(Skipped { entry, unmet_at })
+        Some(Skipped { entry, unseen_at })
     };
     before.iter().filter_map(keep).collect()
 }
@@ -145,7 +145,7 @@ async fn end_of(storage: &mut NodeStorage) -> Result<(u64, u64), StartError> {
     Ok(state.last_log_id.max(applied).map_or((0, 0), |last| (last.leader_id.term, last.index)))
 }
 
-/// Whether to skip an entry, and [from where on](Skipped::unmet_at) it is unmet.
+/// `None` if the entry is not to be skipped. Otherwise, the value for [`Skipped::unseen_at`].
 async fn is_to_skip(
     entry: &EntryId,
     storage: &mut NodeStorage,

@@ -1,4 +1,18 @@
-//! Disk space: how much there is, and which writes to accept.
+//! Admission control by disk space: which writes to accept, when a snapshot is due, and how much of the log to keep.
+//!
+//! A Raft node needs space in order to free space. A deletion is a log entry, and the log can be purged only after a snapshot is written.
+//! If ordinary commands could fill the disk, the snapshot would fail, the log could not be purged, and no deletion could be appended. The
+//! members store the same data, so those with equal disks would all be stuck at once. Three reserves prevent that:
+//!
+//! | reserve | who may use it |
+//! |---|---|
+//! | the size of the next snapshot (`NodeSnapshots::needs`) | the snapshot, commands that free space, and entries from the leader |
+//! | `RESERVED_BYTES` | commands that free space, membership changes, and entries from the leader |
+//! | `LOG_RECORDS_BYTES` | the log's own records, but no command |
+//!
+//! The check comes before the append, because the log writes in order. An entry that waits there for space also blocks later votes, and
+//! the purge that would free the space. A leader checks in [`Space::admit`], and a follower in [`Space::arrive`]. `cluster/compaction.rs`
+//! polls [`DiskUsage`], and triggers snapshots and purges.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,27 +29,27 @@ use crate::state::raft_types::NodeConfig;
 use crate::state::snapshots::NodeSnapshots;
 use quorate_host::HostDirectory;
 
-/// Interval between checks whether there is room for a waiting write.
-const ROOM_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval between checks whether there is space for a waiting write.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Log space in bytes that ordinary commands cannot use. It is reserved for commands that free space, for membership
 /// changes, and for followers with a little less space than their leader.
 const RESERVED_BYTES: u64 = 1024 * 1024;
 
 /// Log space in bytes that no command can use. It is reserved for the log's own records.
-const LOG_BYTES: u64 = 128 * 1024;
+const LOG_RECORDS_BYTES: u64 = 128 * 1024;
 
 /// Maximum log for a member that catches up after a snapshot, as a multiple of the log between two snapshots. While that
 /// much space is not free, space counts as short, and nothing is kept for such a member.
 const CATCH_UP_LOGS_MAX: u64 = 2;
 
 /// Maximum log for members that lag behind a state on disk. Each start reads the whole log.
-const ENGINE_LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+const DISK_STATE_LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
 /// If space is short, minimum log growth in bytes before another snapshot.
 const GROWTH_MIN: u64 = 1024 * 1024;
 
-/// Maximum log in bytes that a state on disk has applied, but has no space for. Its engine may keep all of that in memory.
+/// Maximum log in bytes that a state on disk has applied, but has no space for. Its storage engine may keep all of that in memory.
 const UNSTORED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The folders of a node. Each may be on a disk of its own.
@@ -50,7 +64,7 @@ pub(crate) struct NodeFolders {
 pub(crate) struct Space {
     log: Log<HostDirectory>,
     snapshots: Arc<NodeSnapshots>,
-    /// Where the state is stored: in an engine, or as snapshots.
+    /// Where the state is stored: in a storage engine, or as snapshots.
     directory: HostDirectory,
     /// The folder of the log, if it is on another disk.
     log_apart: Option<HostDirectory>,
@@ -74,7 +88,7 @@ pub(crate) struct DiskUsage {
     log_free: Option<u64>,
     /// The size of the newest snapshot, or of a state on disk.
     state: u64,
-    /// Whether the state is in an engine on disk. A snapshot of it writes only what has changed.
+    /// Whether the state is in a storage engine on disk. A snapshot of it writes only what has changed.
     pub(crate) is_of_engine: bool,
     /// Bytes of the log that were applied since.
     pub(crate) grown: u64,
@@ -126,8 +140,8 @@ impl DiskUsage {
         if self.is_of_engine {
             // Such a state can be larger than the free space. Even a short log is worth much: without it, a member that was
             // away for a moment would need the whole state.
-            let room = self.log_free.unwrap_or(self.left()) / 2;
-            return (usual.min(ENGINE_LOG_BYTES_MAX).min(room), most.min(room));
+            let budget = self.log_free.unwrap_or(self.left()) / 2;
+            return (usual.min(DISK_STATE_LOG_BYTES_MAX).min(budget), most.min(budget));
         }
         match self.is_tight() || self.log_free.is_some_and(|free| free < most) {
             true => (0, 0),
@@ -256,8 +270,8 @@ impl Space {
         self.fits(GROWTH_MIN, RESERVED_BYTES)
     }
 
-    /// Whether the log has room for this many bytes of commands, including those in flight, and the disk then still has
-    /// room for a snapshot.
+    /// Whether the log has space for this many bytes of commands, including those in flight, and the disk then still has
+    /// space for a snapshot.
     fn fits(&self, bytes: u64, reserved: u64) -> bool {
         let needed = bytes.saturating_add(reserved);
         let is_tight = self.is_tight.load(Ordering::Relaxed);
@@ -267,7 +281,7 @@ impl Space {
     }
 
     /// Admits a command on the leader. `in_flight` returns the bytes of all proposals in flight, including this one. If
-    /// there is no room, this waits while a snapshot may free some.
+    /// there is no space, this waits while a snapshot may free some.
     pub(crate) async fn admit(
         &self,
         in_flight: impl Fn() -> u64,
@@ -275,7 +289,9 @@ impl Space {
         within: Duration,
     ) -> Result<(), NotAccepted> {
         let fits = || !self.is_quorum_full() && self.fits(in_flight(), RESERVED_BYTES);
-        if fits() || (frees_space() && self.available_bytes_max() >= in_flight().saturating_add(LOG_BYTES)) {
+        if fits()
+            || (frees_space() && self.available_bytes_max() >= in_flight().saturating_add(LOG_RECORDS_BYTES))
+        {
             return Ok(());
         }
         let waited = timeout(within, async {
@@ -283,14 +299,14 @@ impl Space {
                 if self.is_full() || self.is_quorum_full() {
                     return false;
                 }
-                sleep(ROOM_INTERVAL).await;
+                sleep(SPACE_POLL_INTERVAL).await;
             }
             true
         });
         if waited.await == Ok(true) { Ok(()) } else { Err(NotAccepted::NoSpace) }
     }
 
-    /// Admits entries from the leader as soon as there is room for them, also in the space that is reserved for the next
+    /// Admits entries from the leader as soon as there is space for them, also in the space that is reserved for the next
     /// snapshot: a command that frees space may come after them. Until then, they wait here, so that votes and
     /// heartbeats continue. In the log, they would block everything after them.
     ///
@@ -300,9 +316,10 @@ impl Space {
         request: &AppendEntriesRequest<NodeConfig>,
     ) -> ArrivingEntries {
         let bytes = request.entries.iter().map(entry_size::<NodeConfig>).sum();
-        let needed = || self.arriving.load(Ordering::Relaxed).saturating_add(bytes).saturating_add(LOG_BYTES);
+        let needed =
+            || self.arriving.load(Ordering::Relaxed).saturating_add(bytes).saturating_add(LOG_RECORDS_BYTES);
         while bytes > 0 && self.available_bytes_max() < needed() {
-            sleep(ROOM_INTERVAL).await;
+            sleep(SPACE_POLL_INTERVAL).await;
         }
         self.arriving.fetch_add(bytes, Ordering::Relaxed);
         ArrivingEntries { space: self.clone(), bytes }

@@ -1,6 +1,6 @@
-//! The folders of a state on disk.
+//! Manages the numbered folders in which `state/on_disk.rs` opens its stores.
 //!
-//! The folder `state/7` belongs to the application. The file `state/7.whole` says that it is complete, and up to which log
+//! The folder `state/7` belongs to the application. The marker file `state/7.whole` says that it is complete, and up to which log
 //! entry it is durable. The greatest number with such a file is the state. All other folders are left over from a crash, or
 //! were replaced.
 
@@ -21,9 +21,9 @@ const FLUSH_DESCRIPTORS: usize = 16;
 
 /// The folder of the states.
 pub(crate) const STATE: &str = "state";
-/// The ending of the file that marks a state as whole.
+/// The ending of the file that marks a state as complete.
 const WHOLE: &str = ".whole";
-/// The ending of the file that marks a state as whole once a recovery is decided.
+/// The ending of the file that marks a state as complete once a recovery is decided.
 const RECOVERED: &str = ".recovered";
 /// A damaged state, until the repair is complete.
 const DAMAGED: &str = "damaged";
@@ -34,7 +34,7 @@ pub(crate) struct StateFolders {
     host: Host,
     dir: PathBuf,
     /// The greatest number that was used when the directory was opened. It is not used again: a process that is ending may
-    /// still close a state in such a folder, and its engine would remove files of the new one.
+    /// still close a state in such a folder, and its storage engine would remove files of the new one.
     used: AtomicU64,
 }
 
@@ -47,7 +47,7 @@ impl StateFolders {
     pub(crate) fn set_aside(&self) -> io::Result<()> {
         let Some(number) = self.newest_number()? else { return Ok(()) };
         self.forget_damaged()?;
-        remove_file(&self.mark_of(number))?;
+        remove_file(&self.marker_file(number))?;
         sync(&self.dir)?;
         match fs::rename(self.folder_of(number), self.dir.join(DAMAGED)) {
             // The folder itself is lost.
@@ -64,13 +64,13 @@ impl StateFolders {
     /// The position up to which the newest state is durable at least. `None` if there is no state on disk. Blocks.
     pub(crate) fn noted_position(&self) -> io::Result<Option<AppliedPosition>> {
         let Some(number) = self.newest_number()? else { return Ok(None) };
-        let (_, position, _) = decode_row(&fs::read(self.mark_of(number))?)?;
+        let (_, position, _) = decode_row(&fs::read(self.marker_file(number))?)?;
         Ok(Some(position))
     }
 
     /// Marks a state that is to take the place of the present one when a [recovery](crate::recover_on_disk) is decided. Blocks.
-    pub(crate) fn mark_recovered(&self, folder: &Path, note: &[u8]) -> io::Result<()> {
-        self.mark_as(folder, RECOVERED, note)
+    pub(crate) fn mark_recovered(&self, folder: &Path, marker: &[u8]) -> io::Result<()> {
+        self.mark_as(folder, RECOVERED, marker)
     }
 
     /// Puts the state of a decided recovery in place of the present one. Can be repeated. Blocks.
@@ -84,11 +84,11 @@ impl StateFolders {
         Ok(())
     }
 
-    fn mark_as(&self, folder: &Path, ending: &str, note: &[u8]) -> io::Result<()> {
+    fn mark_as(&self, folder: &Path, ending: &str, marker: &[u8]) -> io::Result<()> {
         sync_folders(folder)?;
         sync(&self.dir)?;
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
-        replace_file(&self.dir, &format!("{name}{ending}"), note)
+        replace_file(&self.dir, &format!("{name}{ending}"), marker)
     }
 
     fn newest_number(&self) -> io::Result<Option<u64>> {
@@ -108,7 +108,7 @@ impl StateFolders {
         self.dir.join(number.to_string())
     }
 
-    fn mark_of(&self, number: u64) -> PathBuf {
+    fn marker_file(&self, number: u64) -> PathBuf {
         self.dir.join(format!("{number}{WHOLE}"))
     }
 }
@@ -150,14 +150,14 @@ impl StoreFolders for StateFolders {
         Ok(folder)
     }
 
-    fn mark(&self, folder: &Path, note: &[u8]) -> io::Result<()> {
-        self.mark_as(folder, WHOLE, note)
+    fn mark(&self, folder: &Path, marker: &[u8]) -> io::Result<()> {
+        self.mark_as(folder, WHOLE, marker)
     }
 
     fn remove(&self, folder: &Path) -> io::Result<()> {
         // Destructors call this, and a simulated node may be dropped outside of its process.
         self.host.ensure_current()?;
-        // Without its mark, the next start removes what is left.
+        // Without its marker, the next start removes what is left.
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         for ending in [WHOLE, RECOVERED] {
             remove_file(&self.dir.join(format!("{name}{ending}")))?;
@@ -168,14 +168,14 @@ impl StoreFolders for StateFolders {
     fn size(&self, folder: &Path) -> u64 {
         let size = |entry: fs::DirEntry| match entry.is_dir {
             true => self.size(&entry.path),
-            // An engine may remove a file at any time.
+            // A storage engine may remove a file at any time.
             false => fs::symlink_metadata(&entry.path).map_or(0, |metadata| metadata.len),
         };
         fs::list(folder).into_iter().flatten().map(size).fold(0, u64::saturating_add)
     }
 }
 
-/// The number of a state in the name of its folder or of its mark.
+/// The number of a state in the name of its folder or of its marker.
 fn number_of(name: &str) -> Option<u64> {
     name.strip_suffix(WHOLE).or_else(|| name.strip_suffix(RECOVERED)).unwrap_or(name).parse().ok()
 }
@@ -234,7 +234,7 @@ mod tests {
         assert!(first.with_file_name(DAMAGED).exists());
         folders.forget_damaged().unwrap();
         assert_eq!(folders.names().unwrap(), [""; 0]);
-        // The folder was removed, but not its mark.
+        // The folder was removed, but not its marker.
         fs::write(first.with_extension("whole"), "").unwrap();
         assert_eq!(folders.newest().unwrap_err().kind(), io::ErrorKind::InvalidData);
         folders.set_aside().unwrap();

@@ -1,4 +1,5 @@
-//! What a member remembers of the cluster's time, so that the time goes on while all members are stopped.
+//! Stores the cluster time with a reading of this host's clocks. After a restart, `cluster/time.rs` derives from it how much time has
+//! passed, so that leases and timers also advance while all members are stopped.
 //!
 //! The file is JSON with a checksum. It is rewritten every few seconds, and must be on a full disk too. So it has a fixed size, and is
 //! overwritten in place. A crash can tear only one of its two copies.
@@ -22,7 +23,7 @@ const JSON_BYTES: usize = 480;
 /// The least change of the wall clock against the monotonic one that counts as a step.
 pub(crate) const WALL_STEP_MIN: Duration = Duration::from_millis(50);
 
-/// What a leader has last told a member. Times are cluster times, since 1970.
+/// The last time broadcast that a member has received from a leader. Times are cluster times, since 1970.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TimeRecord {
     /// The term of that leader.

@@ -1,11 +1,15 @@
-//! A copy of the vote outside of the folder `log`.
+//! Keeps a copy of the vote outside of the folder `log`, so that a member with a lost log can be repaired under its own id.
 //!
-//! All entries of a lost log can be fetched from the other members, but not the vote: only this node knows what it has
-//! promised. So each vote is written to the file `vote` before the log stores it. The copy may be newer than the vote in the
-//! log, which is harmless, and never older. If it cannot be written, it is emptied or removed.
+//! Entries can be fetched from the other members, but the vote cannot: only this node knows what it has promised. Suppose it grants its
+//! vote to B in term 8, loses its log, and restarts with no vote, or with that of term 7. It would accept entries from A, the deposed
+//! leader of term 7. A could count that acknowledgement for a commit, although B is elected and lacks these entries.
 //!
-//! Older versions do not write the copy, and a change of the log by [`replace`](crate::storage::replace) does not either. So
-//! the copy names the start that wrote it, and is valid only if no later start has marked the log.
+//! So each vote is durable in the file `vote` before the log stores it. In the other order, a crash between the two writes would leave a
+//! valid copy of an older vote. In this order, it leaves a newer one, which the node was about to store anyway. For the same reason, a
+//! copy that cannot be updated is emptied or removed: without a copy, the repair of a lost vote is refused.
+//!
+//! Older versions do not write the copy, and a change of the log by [`replace`](crate::storage::replace) does not either. So the copy
+//! names the incarnation that wrote it, and is valid only if no later one has opened the log (`folders::last_marked`).
 
 use std::io;
 use std::path::Path;
@@ -57,7 +61,7 @@ fn write(file: &File, copy: VoteRecord) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Needs neither space nor a file descriptor.
+/// Invalidates the copy. Needs neither space nor a file descriptor.
 fn empty(file: &File, path: &Path, error: &io::Error) -> io::Result<()> {
     file.set_len(0)?;
     file.sync_data()?;

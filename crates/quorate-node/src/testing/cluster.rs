@@ -29,7 +29,7 @@ pub(super) const DISK_BYTES: u64 = 64 * 1024 * 1024;
 /// Maximum virtual time of a call. Without it, a future that never ends would hang the test.
 const CALL_MAX: Duration = Duration::from_secs(3600);
 /// Maximum time for an election, or for a member to catch up, in election timeouts.
-const PATIENCE: u32 = 30;
+const WAIT_ELECTION_TIMEOUTS: u32 = 30;
 /// The heartbeat for which the intervals of background checks are chosen, in milliseconds.
 const USUAL_HEARTBEAT_MS: u64 = 100;
 
@@ -57,7 +57,7 @@ pub(super) struct TestMachines {
     pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
     /// The first panic of a task.
     panic: Arc<OnceLock<String>>,
-    /// Dropped after the engines, which the members and the world hold.
+    /// Dropped after the storage engines, which the members and the world hold.
     real_folders: RealFolders,
 }
 
@@ -280,8 +280,8 @@ impl<S: StateMachine> TestCluster<S> {
         for id in cluster.ids() {
             cluster.shutdown(id);
             cluster.restart(id);
-            let patience = cluster.patience();
-            if let Err(error) = cluster.run(id, async |node| node.ready(patience).await) {
+            let wait_timeout = cluster.wait_timeout();
+            if let Err(error) = cluster.run(id, async |node| node.ready(wait_timeout).await) {
                 fail(cluster.failure(format_args!("node {id} is not ready after its upgrade: {error}")));
             }
         }
@@ -290,13 +290,13 @@ impl<S: StateMachine> TestCluster<S> {
 
     pub(super) fn find_leader(&mut self) -> Result<NodeId, TestFailure> {
         let within = self.timeouts().heartbeat;
-        let found = self.poll(self.patience(), |cluster| {
+        let found = self.poll(self.wait_timeout(), |cluster| {
             let (id, running) = cluster.machines.leading()?;
             cluster.machines.call(id, &running.process, running.node.ready(within)).ok()?;
             cluster.machines.leading().map(|(id, _)| id).filter(|still| *still == id)
         });
         found.ok_or_else(|| {
-            self.failure(format_args!("no leader after {:?}{}", self.patience(), self.machines.report()))
+            self.failure(format_args!("no leader after {:?}{}", self.wait_timeout(), self.machines.report()))
         })
     }
 
@@ -357,8 +357,8 @@ impl<S: StateMachine> TestCluster<S> {
         self.program.timeouts()
     }
 
-    pub(super) fn patience(&self) -> Duration {
-        self.timeouts().election_max.saturating_mul(PATIENCE)
+    pub(super) fn wait_timeout(&self) -> Duration {
+        self.timeouts().election_max.saturating_mul(WAIT_ELECTION_TIMEOUTS)
     }
 
     pub(super) fn failure(&self, cause: impl fmt::Display) -> TestFailure {

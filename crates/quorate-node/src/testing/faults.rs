@@ -1,4 +1,4 @@
-//! The faults of a test cluster, by hand and by seed.
+//! The faults of a test cluster, injected by a test, or generated from a seed.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use crate::api::builder::millis;
 use crate::api::member::NodeId;
 use crate::state::state_machine::StateMachine;
 
-/// Maximum error of a calendar that is drawn, in milliseconds: a year.
+/// Maximum random offset of a wall clock, in milliseconds: a year.
 const CLOCK_ERROR_MAX_MS: u64 = 365 * 24 * 3600 * 1000;
 
-/// A part of a drawn sequence. Each can follow any other, so a sequence stays valid if parts are left out.
+/// A part of a generated sequence. Each can follow any other, so a sequence stays valid if parts are left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SequenceStep {
     Fault(MemberFault, FaultTarget),
@@ -35,7 +35,7 @@ pub(super) enum MemberFault {
 pub(super) enum FaultTarget {
     /// The member that leads at that moment, if any.
     Leader,
-    /// The member at this position, counted around.
+    /// The member at this position, modulo the number of members.
     Member(u64),
     All,
 }
@@ -118,7 +118,7 @@ impl<S: StateMachine> TestCluster<S> {
         self.machines.member(id).machine.disk(DATA).set_capacity(Some(DISK_BYTES));
     }
 
-    /// Sets how far the calendar of a member's machine is ahead, in milliseconds; behind, if negative. Timers do not notice.
+    /// Sets how far the wall clock of a member's machine is ahead, in milliseconds; behind, if negative. Timers do not notice.
     #[track_caller]
     pub fn set_clock(&mut self, id: NodeId, offset_ms: i64) {
         self.machines.member(id).machine.set_wall_clock_offset(offset_ms);
@@ -136,7 +136,7 @@ impl<S: StateMachine> TestCluster<S> {
         self.machines.member(id).machine.advance_monotonic_clock(by);
     }
 
-    /// Ends all faults of network, disks and calendars, resumes halted members, and starts those that are down.
+    /// Ends all faults of network, disks and wall clocks, resumes halted members, and starts those that are down.
     ///
     /// A node that has stopped by itself stays so, for [`settle`](Self::settle) to report.
     #[track_caller]
@@ -157,8 +157,8 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Lets time pass with faults that the seed chooses, and ends with a [`repair`](Self::repair).
     ///
-    /// All faults above occur, at least half of them on the leader. Most meet one member, some two at once, and some power failures all.
-    /// Each lasts up to three election timeouts, and a calm of up to twelve follows.
+    /// All faults above occur, at least half of them on the leader. Most affect one member, and some two at once. Some power failures
+    /// affect all. Each lasts up to three election timeouts, and up to twelve without a fault follow.
     #[track_caller]
     pub fn pass_with_faults(&mut self, time: Duration) {
         let (end, election) = (self.elapsed().saturating_add(time), self.timeouts().election_max);
@@ -181,7 +181,7 @@ impl<S: StateMachine> TestCluster<S> {
         self.repair();
     }
 
-    /// Takes a step. Notes each call in `calls` before it is made, as code.
+    /// Takes a step. Records each call in `calls` before it is made, as code.
     #[track_caller]
     pub(super) fn play(&mut self, step: SequenceStep, calls: &mut Vec<String>) {
         match step {
@@ -249,7 +249,7 @@ pub(super) fn draw_faults(random: &mut Random, size: u64, election: Duration) ->
         let target = random.pick([FaultTarget::Leader, member]);
         steps.push(match random.below(10) {
             0 => SequenceStep::Fault(MemberFault::FailPower, FaultTarget::All),
-            // A majority of wrong calendars would be the cluster's time.
+            // A majority of wrong wall clocks would be the cluster's time.
             1 if is_first && size >= 3 => {
                 let offset_ms = random.below(2 * CLOCK_ERROR_MAX_MS) as i64 - CLOCK_ERROR_MAX_MS as i64;
                 SequenceStep::Fault(MemberFault::SetClock { offset_ms }, target)

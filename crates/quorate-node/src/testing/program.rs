@@ -92,13 +92,13 @@ impl<S: StateMachine> Program<S> {
 
     /// The options of a node.
     pub(super) fn builder(&self, id: NodeId, addr: String) -> Builder {
-        let beats = |count| self.heartbeat.saturating_mul(count);
+        let heartbeats = |count| self.heartbeat.saturating_mul(count);
         let builder = Node::builder(id, DATA, addr)
             .insecure_peers()
-            .heartbeat(beats(1))
-            .election_timeout(beats(5), beats(10))
-            .request_timeout(beats(100))
-            .join_timeout(beats(300))
+            .heartbeat(heartbeats(1))
+            .election_timeout(heartbeats(5), heartbeats(10))
+            .request_timeout(heartbeats(100))
+            .join_timeout(heartbeats(300))
             .snapshot_every(100)
             .snapshot_keep(10);
         self.options.iter().fold(builder, |builder, options| options(id, builder))
@@ -108,8 +108,8 @@ impl<S: StateMachine> Program<S> {
 impl<S: DiskStateMachine> Program<Disk<S>> {
     /// A program with a state on disk. `open` is that of [`Builder::start_on_disk`].
     ///
-    /// The log and the node's own files are simulated. The engine gets real folders in the system's temporary directory, which are
-    /// removed with the cluster. So faults do not reach the engine: a kill or a power failure closes it in order, with all its
+    /// The log and the node's own files are simulated. The storage engine gets real folders in the system's temporary directory, which are
+    /// removed with the cluster. So faults do not reach the storage engine: a kill or a power failure closes it in order, with all its
     /// transactions, and its disk is never full.
     pub fn on_disk(open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static) -> Self {
         let open = Arc::new(open);

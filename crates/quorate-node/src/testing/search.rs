@@ -32,7 +32,7 @@ pub struct Search<S: StateMachine> {
     commands: usize,
 }
 
-/// A command that a [`Search`] has submitted, and what its caller was told.
+/// A command that a [`Search`] has submitted, and the result that its caller got.
 #[non_exhaustive]
 pub struct Outcome<S: StateMachine> {
     /// The command.
@@ -43,7 +43,7 @@ pub struct Outcome<S: StateMachine> {
 
 #[derive(Clone, Copy)]
 enum Act {
-    /// Submits the command of this seed to the running member at this position, counted around.
+    /// Submits the command of this seed to the running member at this position, modulo their number.
     Submit {
         seed: u64,
         position: u64,
@@ -172,7 +172,7 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
         played.map_err(|TestFailure(cause)| FailedRun { rule, cause, calls })
     }
 
-    /// Notes each call in `calls` before it is made, and the rule that is checked in `rule`, because both may panic.
+    /// Records each call in `calls` before it is made, and the rule that is checked in `rule`, because both may panic.
     fn play(
         &self,
         seed: u64,

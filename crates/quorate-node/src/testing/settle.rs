@@ -60,7 +60,7 @@ impl<S: StateMachine> TestCluster<S> {
         )))
     }
 
-    /// Fails if a node has stopped, and was neither told to nor removed.
+    /// Fails if a node has stopped, and was neither shut down nor removed.
     pub(super) fn check_none_stopped(&self) -> Result<(), TestFailure> {
         for (id, member) in &self.machines.members {
             match member.running.as_ref().and_then(|running| running.node.stop_reason()) {
@@ -75,14 +75,18 @@ impl<S: StateMachine> TestCluster<S> {
     fn catch_up(&mut self) -> Result<u64, TestFailure> {
         self.check_none_stopped()?;
         self.find_leader()?;
-        let applied = self.poll(self.patience(), |cluster| {
+        let applied = self.poll(self.wait_timeout(), |cluster| {
             let mut all = cluster.machines.running().map(|(_, running)| running.node.applied());
             let first = all.next()??;
             all.all(|applied| applied == Some(first)).then_some(first)
         });
         let report = || self.machines.report();
         applied.ok_or_else(|| {
-            self.failure(format_args!("a member does not catch up within {:?}{}", self.patience(), report()))
+            self.failure(format_args!(
+                "a member does not catch up within {:?}{}",
+                self.wait_timeout(),
+                report()
+            ))
         })
     }
 

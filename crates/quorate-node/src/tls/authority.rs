@@ -21,7 +21,7 @@ const AUTHORITY_DAYS: u32 = 3650;
 
 /// A certificate authority (CA), which issues certificates for the nodes of a cluster.
 ///
-/// Whoever has its key can add nodes to the cluster, so keep it away from them.
+/// Anyone with its key can add nodes to the cluster, so do not store the key on the nodes.
 pub struct Authority {
     key: KeyPair,
 }

@@ -16,7 +16,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use super::files::{CertificateExpiry, Reloaded, TlsError, decode_chain, decode_key};
 use super::{describe, explain, invalid, provider};
 
-/// Many proxies use only TLS 1.2 unless they are told otherwise.
+/// Many proxies use only TLS 1.2 unless they are configured otherwise.
 const VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13, &rustls::version::TLS12];
 
 /// TLS for a listener that serves clients. Reads its files again when they change, at most every five seconds.

@@ -1,4 +1,4 @@
-//! A small engine: words in one file, which each transaction replaces.
+//! A small storage engine: words in one file, which each transaction replaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -30,7 +30,7 @@ pub struct Book {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Pages {
     words: BTreeSet<String>,
-    notes: BTreeMap<Vec<u8>, Vec<u8>>,
+    raft_metadata: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Book {
@@ -84,7 +84,7 @@ impl DiskStateMachine for Book {
     fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
         let mut pages = self.pages.lock().unwrap();
         let mut changed = pages.clone();
-        let notes = batch.run(|_index, word| {
+        let raft_metadata = batch.run(|_index, word| {
             match &*word {
                 "fail" => return Err("asked to fail".into()),
                 "panic" => panic!("asked to panic"),
@@ -96,10 +96,10 @@ impl DiskStateMachine for Book {
             changed.words.insert(word);
             Ok(changed.words.len())
         })?;
-        for (key, value) in notes {
+        for (key, value) in raft_metadata {
             match value {
-                Some(value) => changed.notes.insert(key, value),
-                None => changed.notes.remove(&key),
+                Some(value) => changed.raft_metadata.insert(key, value),
+                None => changed.raft_metadata.remove(&key),
             };
         }
         self.commit(&mut pages, changed)
@@ -110,7 +110,7 @@ impl DiskStateMachine for Book {
     }
 
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
-        Ok(self.pages.lock().unwrap().notes.clone().into_iter().collect())
+        Ok(self.pages.lock().unwrap().raft_metadata.clone().into_iter().collect())
     }
 
     fn sync(&self) -> Result<(), Failed> {
@@ -137,7 +137,7 @@ impl DiskStateMachine for Book {
         input.read_exact(&mut [0])?;
         let words = serde_json::from_reader(input)?;
         let mut pages = self.pages.lock().unwrap();
-        let changed = Pages { words, notes: BTreeMap::new() };
+        let changed = Pages { words, raft_metadata: BTreeMap::new() };
         self.commit(&mut pages, changed)
     }
 

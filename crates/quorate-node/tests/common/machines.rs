@@ -32,8 +32,8 @@ pub fn id(fleet: &Fleet<Lines>) -> NodeId {
 
 pub async fn until_three_voters(fleet: &Fleet<Lines>) {
     let voters = async || {
-        let listed = fleet.node().fetch_members().await.ok().filter(|listed| !listed.joint)?;
-        listed
+        let membership = fleet.node().fetch_members().await.ok().filter(|membership| !membership.joint)?;
+        membership
             .members
             .iter()
             .map(|it| (it.kind == MemberKind::Voter).then_some(it.id))

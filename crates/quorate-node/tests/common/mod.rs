@@ -61,16 +61,16 @@ impl Place {
             )
             .with_test_writer()
             .try_init();
-        if Host::default().is_simulated() {
+        if !Host::default().has_threads() {
             static NEXT_PORT: AtomicU16 = AtomicU16::new(10_000);
             let first = NEXT_PORT.fetch_add(8, Ordering::Relaxed);
             let dir = PathBuf::from(format!("/place{first}"));
             fs::create_dir(&dir).unwrap();
             return Self { dir, ports: (first..first + 8).collect(), _real: None };
         }
-        let (dir, held): (_, Vec<_>) = (TempDir::new().unwrap(), (0..8).map(|_| hold_port()).collect());
-        let ports = held.iter().map(|socket| socket.local_addr().unwrap().port()).collect();
-        Self { dir: dir.path().to_owned(), ports, _real: Some((dir, held)) }
+        let (dir, sockets): (_, Vec<_>) = (TempDir::new().unwrap(), (0..8).map(|_| hold_port()).collect());
+        let ports = sockets.iter().map(|socket| socket.local_addr().unwrap().port()).collect();
+        Self { dir: dir.path().to_owned(), ports, _real: Some((dir, sockets)) }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

@@ -84,7 +84,7 @@ impl DiskStateMachine for FiledTimers {
 
     fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
         let (mut timers, mut stored) = self.stored.lock().unwrap().clone();
-        let notes = batch.run_with_time(
+        let raft_metadata = batch.run_with_time(
             &mut timers,
             |timers, index, now, seconds| {
                 timers.now = now;
@@ -97,7 +97,7 @@ impl DiskStateMachine for FiledTimers {
                 Ok(())
             },
         )?;
-        for (key, value) in notes {
+        for (key, value) in raft_metadata {
             match value {
                 Some(value) => stored.insert(key, value),
                 None => stored.remove(&key),

@@ -1,4 +1,4 @@
-//! Edge cases: a node before it belongs to a cluster and after it has stopped, a transfer to a node that cannot lead,
+//! Requests that cannot succeed: to a node before it belongs to a cluster and after it has stopped, a transfer to a node that cannot lead,
 //! and snapshots that cannot be written.
 
 use std::io::{self, Read, Write};
@@ -35,7 +35,7 @@ async fn every_request_to_a_node_without_a_cluster_says_so() {
     let other = place.start(place.builder(2).join_timeout(short).uninitialized()).await;
     let error = within(other.join(&[place.addr(1)])).await.unwrap_err();
     assert!(matches!(error, JoinError::Unreachable { waited, .. } if waited == short), "{error}");
-    assert_eq!(other.status().role, Role::Uninitialized, "nobody took it in");
+    assert_eq!(other.status().role, Role::Uninitialized, "no cluster added it");
     assert!(node.read_stale(|words| words.0.is_empty()));
 }
 
@@ -54,7 +54,7 @@ async fn every_request_to_a_stopped_node_says_so() {
     assert_eq!(within(node.remove(1)).await, Err(MembershipError::Stopped(why())));
     assert_eq!(within(node.bootstrap()).await, Err(BootstrapError::Stopped(why())));
     assert_eq!(within(node.join(&[place.addr(2)])).await, Err(JoinError::Stopped(why())));
-    assert!(node.read_stale(|words| words.0.contains("kept")), "what it held can still be looked at");
+    assert!(node.read_stale(|words| words.0.contains("kept")), "its state can still be read");
 }
 
 #[tokio::test(crate = "world")]
@@ -67,7 +67,7 @@ async fn leadership_goes_to_voters_alone() {
         assert_eq!(within(node.transfer_leader(9)).await, Err(MembershipError::UnknownNode { id: 9 }));
         assert_eq!(within(node.transfer_leader(2)).await, Err(MembershipError::NotVoter { id: 2 }));
         within(node.transfer_leader(1)).await.unwrap();
-        assert_eq!(node.status().leader, Some(1), "who leads has nothing to hand over");
+        assert_eq!(node.status().leader, Some(1), "a transfer to the leader changes nothing");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Each command is applied exactly once, whatever happens to the leader.
+//! Each command is applied exactly once, also when the leader fails.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
