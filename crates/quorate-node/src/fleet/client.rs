@@ -341,7 +341,7 @@ impl FleetClient {
                 Some(_) if !has_time => break GroupError::NoLeader { group, waited: budget.waited() },
                 Some(current) => plan = current,
             }
-            // A node has two replicas while it replaces a replica, and either may lead.
+            // A node has two replicas of a group while it replaces one, and either may lead.
             let named = plan
                 .replica_ids
                 .iter()

@@ -96,7 +96,7 @@ impl FleetDriver {
                         self.take_part(requester, to, (vote, offset), &bytes, is_last);
                     }
                     request => {
-                        drop(self.wake(to, |replica, context| replica.receive(context, requester, request)))
+                        self.wake(to, |replica, context| replica.receive(context, requester, request));
                     }
                 }
             }
