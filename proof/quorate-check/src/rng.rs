@@ -1,6 +1,6 @@
 //! Random numbers, repeatable from a seed.
 
-/// A small random number generator (splitmix64): good enough for schedules, and the same on every machine.
+/// A small random number generator (SplitMix64). Unlike that of `rand_xoshiro`, it shows its state, which the digests of runs include.
 #[derive(Clone, Debug)]
 pub struct SeededRng(pub u64);
 

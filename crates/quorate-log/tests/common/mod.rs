@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+pub use quorate_check::rng::SeededRng;
 use quorate_log::sim_disk::SimDisk;
 use quorate_log::{Completion, EntryBatch, Log, LogError, Opened, Options, Writer};
 use serde::{Deserialize, Serialize};
@@ -36,19 +37,6 @@ pub fn open(disk: &SimDisk) -> Result<Opened<SimDisk>, LogError> {
 
 pub fn ignore() -> Completion {
     Box::new(|_| {})
-}
-
-/// Random number generator (splitmix64).
-pub struct SeededRng(pub u64);
-
-impl SeededRng {
-    pub fn below(&mut self, sides: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % sides
-    }
 }
 
 /// A payload that identifies its index and write.

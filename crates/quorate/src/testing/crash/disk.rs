@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::{fmt, io};
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
+
 /// Parent directory of all simulated disks. No real file system can contain it.
 const ROOT: &str = "/dev/null/quorate-disk";
 
@@ -253,10 +256,10 @@ impl Platter {
     }
 
     fn settle(mut self, loss: Loss) -> FileTree {
-        let mut rng = Rng(match loss {
+        let mut rng = Rng(SplitMix64::seed_from_u64(match loss {
             Loss::Some { seed, .. } => seed,
             Loss::All | Loss::Nothing => 0,
-        });
+        }));
         let kept = match loss {
             Loss::All => 0,
             Loss::Nothing => self.names.len(),
@@ -513,16 +516,11 @@ fn put(content: &mut Vec<u8>, at: u64, bytes: &[u8]) {
     content.extend_from_slice(beyond);
 }
 
-/// Random number generator with a seed (splitmix64).
-struct Rng(u64);
+/// Random number generator with a seed.
+struct Rng(SplitMix64);
 
 impl Rng {
     fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^= z >> 31;
-        usize::try_from(z.checked_rem(bound.max(1) as u64).unwrap_or(0)).unwrap_or(0)
+        usize::try_from(self.0.next_u64().checked_rem(bound.max(1) as u64).unwrap_or(0)).unwrap_or(0)
     }
 }
