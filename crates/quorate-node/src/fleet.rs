@@ -167,7 +167,7 @@ impl<S: StateMachine> Fleet<S> {
             Ok(client) => {
                 let fleet = Self { client: Arc::new(client), timeout, state: PhantomData };
                 fleet.untyped().serve_queries();
-                fleet.untyped().watch_illness();
+                fleet.untyped().watch_health();
                 fleet.untyped().watch_start(started);
                 fleet.untyped().repair_replicas();
                 fleet.untyped().save_superseded(dir);

@@ -26,7 +26,7 @@ use crate::cluster::wire::{CALL_KIND, CommandOutcome, PeerCall, PeerRequest, Pee
 use crate::state::command::{CallerRequest as Once, ENVELOPE, Format, LogCommand, decode, encode};
 use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
-use crate::state::replicated_metadata::{Extras, ReplicatedMetadata};
+use crate::state::replicated_metadata::{ReplicatedMetadata, TimeAndMetadata};
 use crate::state::settings::ClusterSettings;
 
 /// The folder of the golden files of a version, such as `identity-1`.
@@ -275,9 +275,9 @@ fn settings_are_written_and_read_as_their_golden_files() {
 }
 
 /// A cluster time and replicated metadata.
-pub(crate) fn used_extras() -> Extras {
+pub(crate) fn used_extras() -> TimeAndMetadata {
     let metadata = ReplicatedMetadata { revision: 5, bytes: Bytes::from_static(b"annex") };
-    Extras { time: Some(Time::from_millis(1_800_000_000_250)), metadata }
+    TimeAndMetadata { time: Some(Time::from_millis(1_800_000_000_250)), metadata }
 }
 
 /// Entries and calls for cluster time and replicated metadata.
@@ -289,7 +289,7 @@ fn extras() -> Vec<Value> {
     };
     let broadcast = Some(TimeBroadcast { term: 2, time });
     vec![
-        value("stamped", entry(command(Format::Postcard).with_room_for_stamp())),
+        value("stamped", entry(command(Format::Postcard).with_empty_stamp())),
         value("wake", entry(LogCommand::wake(3))),
         value("annex", entry(LogCommand::set_metadata(5, b"annex"))),
         value(

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 use self::call_handler::{PeerCallHandler, Reporter};
 use self::raft_handler::RaftRequests;
-use crate::api::alarm::Checks;
+use crate::api::alarm::AlarmChecks;
 use crate::api::attributes::AttributesChange;
 use crate::api::builder::Builder;
 use crate::api::error::StopReason;
@@ -27,7 +27,7 @@ use crate::cluster::backups::BackupTaker;
 use crate::cluster::compaction::SpaceKeeper;
 use crate::cluster::eligibility::Eligibility;
 use crate::cluster::foreign_nodes::ForeignNodes;
-use crate::cluster::history_store::Records;
+use crate::cluster::history_store::HistoryStore;
 use crate::cluster::joining::Joining;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::leadership::transfer::LeadershipTransfer;
@@ -88,8 +88,8 @@ pub(crate) struct MainGroup {
     pub(crate) state_repair: Arc<StateRepair>,
     pub(crate) clock_drift: ClockDriftMonitor,
     pub(crate) queries: ApplicationQueries,
-    pub(crate) checks: Checks,
-    pub(crate) records: Arc<Records>,
+    pub(crate) checks: AlarmChecks,
+    pub(crate) history_store: Arc<HistoryStore>,
 }
 
 impl MainGroup {
@@ -115,7 +115,7 @@ impl MainGroup {
         let leadership = Arc::new(Leadership::new(local.clone(), limits.learner_lag));
         let (me, leader, others) = (|| local.clone(), || leadership.clone(), || peers.clone());
         let foreign_nodes = Arc::new(ForeignNodes::new(me(), others(), reports, seed_addrs()));
-        let records = Arc::new(Records::new(me(), others(), space.clone()));
+        let history_store = Arc::new(HistoryStore::new(me(), others(), space.clone()));
         let eligibility = Arc::new(Eligibility::new(
             me(),
             leader(),
@@ -124,7 +124,7 @@ impl MainGroup {
             space.clone(),
             repair.clone(),
             certificates,
-            records.clone(),
+            history_store.clone(),
         ));
         let transfer = Arc::new(LeadershipTransfer::new(me(), leader(), others(), eligibility.clone()));
         let reads = Arc::new(Reads::new(me(), leader(), others()));
@@ -166,7 +166,7 @@ impl MainGroup {
             queries: ApplicationQueries::new(me(), leader(), others(), repair.clone()),
             log_repair: Arc::new(LogRepair::new(me(), leader(), members.clone(), watermarks.clone(), repair)),
             timers: Timers::new(me(), leader(), time.clone(), proposals.clone()),
-            checks: Checks::default(),
+            checks: AlarmChecks::default(),
             local,
             peers,
             leadership,
@@ -179,7 +179,7 @@ impl MainGroup {
             members,
             backups,
             watermarks,
-            records,
+            history_store,
         })
     }
 

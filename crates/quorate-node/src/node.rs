@@ -39,7 +39,7 @@ use crate::observe::{node_status, prometheus, quorum};
 use crate::state::application::ApplicationState;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::feed::Feed;
-use crate::state::on_disk::{Opener, StoreFactory};
+use crate::state::on_disk::{StoreFactory, StoreOpener};
 use crate::state::replicated_metadata::ReplicatedMetadata;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{Backup, BackupError, BackupInfo};
@@ -343,6 +343,7 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// Whether this node is [log-only](Builder::log_only): it votes, but holds no state.
+    #[doc(alias = "witness")]
     pub fn is_log_only(&self) -> bool {
         self.inner.local.is_log_only()
     }
@@ -454,7 +455,7 @@ impl<S: StateMachine> Node<S> {
     /// Tells this node that a [`backup`](Self::backup) was stored `age` ago, for its [`history`](Self::history).
     /// [`backup_to`](Self::backup_to) does this itself.
     pub fn note_backup(&self, age: Duration) {
-        self.inner.records.note_backup(age);
+        self.inner.history_store.note_backup(age);
     }
 
     /// Which voters must agree, as known to this node. Only the leader knows whether enough of them respond.
@@ -855,7 +856,7 @@ impl Builder {
         open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
     ) -> Result<Node<Disk<S>>, StartError> {
         self.check()?;
-        let states = Opener::new(open);
+        let states = StoreOpener::new(open);
         let running = UntypedNode::start(self, StoreFactory::Disk(states.clone())).await?;
         let unopened = || StartError::Storage { cause: "the state is not open".to_owned() };
         Ok(Node::new(running, states.shown().ok_or_else(unopened)?))

@@ -103,13 +103,13 @@ type Gauge = Arc<dyn Fn() -> LimitUsage + Send + Sync>;
 
 /// The conditions and the limits that the application checks. Its code never runs under a lock.
 #[derive(Default)]
-pub(crate) struct Checks {
+pub(crate) struct AlarmChecks {
     conditions: Mutex<Vec<(AlarmKind, Check)>>,
     /// By their names, so that a server which is opened again replaces its own.
     limits: Mutex<BTreeMap<&'static str, Gauge>>,
 }
 
-impl Checks {
+impl AlarmChecks {
     pub(crate) fn add(&self, kind: AlarmKind, check: Check) {
         self.conditions.lock().unwrap_or_else(PoisonError::into_inner).push((kind, check));
     }

@@ -102,8 +102,9 @@ impl SpaceKeeper {
 
     async fn check_space(&self, attempts: &mut CompactionAttempts) {
         let (space, now) = (&self.space, Instant::now());
-        let (usage, has_room, is_building) = (space.usage(), space.has_room(), space.is_building_snapshot());
-        if has_room {
+        let (usage, has_free_space, is_building) =
+            (space.usage(), space.has_free_space(), space.is_building_snapshot());
+        if has_free_space {
             attempts.failed_checks = 0;
             if !is_building && usage.grown < attempts.grown {
                 (attempts.next, attempts.pause, attempts.grown) = (now, PAUSE_MIN, 0);
@@ -111,12 +112,12 @@ impl SpaceKeeper {
         } else if !is_building || space.is_unstored() {
             attempts.failed_checks = attempts.failed_checks.saturating_add(1);
         }
-        let is_due = usage.is_snapshot_due() || (!has_room && usage.grown > 0);
-        let must_retry = usage.is_of_engine && self.snapshots.failure().is_some();
+        let is_due = usage.is_snapshot_due() || (!has_free_space && usage.grown > 0);
+        let must_retry = usage.is_on_disk && self.snapshots.failure().is_some();
         if !is_building && ((is_due && now >= attempts.next) || must_retry) {
             (attempts.next, attempts.grown) = (now + attempts.pause, usage.grown);
             // A state on disk writes only what has changed, and deletions free space only after that write. So do not back off.
-            let pause_max = if usage.is_of_engine { PAUSE_MIN } else { PAUSE_MAX };
+            let pause_max = if usage.is_on_disk { PAUSE_MIN } else { PAUSE_MAX };
             attempts.pause = attempts.pause.saturating_mul(2).min(pause_max);
             space.ask_for_snapshot();
             // An error means that the node is stopping.
@@ -163,7 +164,7 @@ impl SpaceKeeper {
     /// Whether a voter has space for commands; `None` if it does not respond.
     async fn has_space(&self, id: NodeId, member: &Member) -> Option<bool> {
         if id == self.local.id() {
-            return Some(self.space.has_room());
+            return Some(self.space.has_free_space());
         }
         self.peers.has_space((id, member), self.local.timeouts().election_max).await
     }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 pub(crate) use self::conditions::{HealthCondition, HealthConditions, HealthGrade};
 use crate::api::member::NodeId;
-use crate::cluster::history_store::Records;
+use crate::cluster::history_store::HistoryStore;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
@@ -39,7 +39,7 @@ pub(crate) struct Eligibility {
     space: Arc<Space>,
     repair: Arc<RepairMarker>,
     certificates: Arc<Certificates>,
-    records: Arc<Records>,
+    history_store: Arc<HistoryStore>,
     marks: Mutex<HealthConditions>,
     /// The last answer of each member.
     others: Mutex<BTreeMap<NodeId, HealthConditions>>,
@@ -55,7 +55,7 @@ impl Eligibility {
         space: Arc<Space>,
         repair: Arc<RepairMarker>,
         certificates: Arc<Certificates>,
-        records: Arc<Records>,
+        history_store: Arc<HistoryStore>,
     ) -> Self {
         Self {
             local,
@@ -65,7 +65,7 @@ impl Eligibility {
             space,
             repair,
             certificates,
-            records,
+            history_store,
             marks: Mutex::default(),
             others: Mutex::default(),
         }
@@ -112,7 +112,7 @@ impl Eligibility {
         let mut conditions = self.own();
         conditions.set(
             HealthCondition::DiskFull,
-            conditions.has(HealthCondition::DiskFull) || !self.space.has_room(),
+            conditions.has(HealthCondition::DiskFull) || !self.space.has_free_space(),
         );
         conditions
     }
@@ -193,7 +193,8 @@ impl Eligibility {
         to: Recipient<'_>,
         within: Duration,
     ) -> Result<HealthConditions, PeerCallError> {
-        let conditions = match self.peers.ask_with(to, Topic::Health, self.records.news(), within).await {
+        let conditions = match self.peers.ask_with(to, Topic::Health, self.history_store.news(), within).await
+        {
             // An earlier version tells at most whether its disk is full.
             Err(PeerCallError::Unsupported(_)) => {
                 let is_full = self.peers.has_space(to, within).await == Some(false);

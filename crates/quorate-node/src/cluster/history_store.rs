@@ -22,7 +22,7 @@ use quorate_host::{Host, fs};
 const NEWS_SPAN: Duration = Duration::from_secs(3);
 
 /// The history on this node.
-pub(crate) struct Records {
+pub(crate) struct HistoryStore {
     local: Arc<LocalMember>,
     peers: Arc<Peers>,
     space: Arc<Space>,
@@ -41,7 +41,7 @@ struct Kept {
     backup: Option<(Duration, Instant)>,
 }
 
-impl Records {
+impl HistoryStore {
     pub(crate) fn new(local: Arc<LocalMember>, peers: Arc<Peers>, space: Arc<Space>) -> Self {
         let mut own = ProcessHistory {
             node: local.id(),

@@ -285,7 +285,7 @@ impl Joining {
     pub(crate) async fn note_replacement(&self) {
         let Some(StopReason::Replaced { .. }) = self.local.lifecycle().stop_reason() else { return };
         let (dir, id) = (self.data_dir.clone(), self.local.id());
-        if let Err(error) = self.local.change_directory(move || join_file::note_replaced(&dir, id)).await {
+        if let Err(error) = self.local.change_directory(move || join_file::record_replaced(&dir, id)).await {
             tracing::warn!(%error, "cannot store that this node was replaced");
         }
     }

@@ -185,7 +185,11 @@ impl Peers {
     }
 
     /// Opens a frame stream for one query about the groups.
-    pub(crate) async fn open_question(&self, id: NodeId, member: &Member) -> Result<FrameStream, CallError> {
+    pub(crate) async fn open_query_stream(
+        &self,
+        id: NodeId,
+        member: &Member,
+    ) -> Result<FrameStream, CallError> {
         self.transport
             .open_frame_stream::<NodeConfig>(
                 &id,
@@ -198,7 +202,7 @@ impl Peers {
     }
 
     /// Returns the frame streams that members open from now on. They are refused before, and after the result is dropped.
-    pub(crate) fn accept_pipes(&self) -> mpsc::Receiver<AcceptedStream> {
+    pub(crate) fn accept_frame_streams(&self) -> mpsc::Receiver<AcceptedStream> {
         self.accept(StreamPurpose::Groups)
     }
 

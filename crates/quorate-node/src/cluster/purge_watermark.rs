@@ -88,7 +88,7 @@ impl PurgeWatermarks {
         // A successor may continue with the committed membership.
         let memberships = [metrics.membership_config.membership(), members.membership.membership()];
         let quorums = Quorums::with(memberships.into_iter().flat_map(|membership| membership.rules()));
-        Ok(PurgeWatermark { vote: metrics.vote, end: quorums.held(end) })
+        Ok(PurgeWatermark { vote: metrics.vote, end: quorums.quorum_end(end) })
     }
 }
 

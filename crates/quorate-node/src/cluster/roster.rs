@@ -18,7 +18,7 @@ use crate::api::member::{ClusterId, Member, NodeId, Uid};
 use crate::lifecycle::Lifecycle;
 use crate::state::replicated::ReplicatedState;
 use crate::storage::identity::{DirectoryIdentity, is_same_machine};
-use crate::storage::incarnations::Starts;
+use crate::storage::incarnations::Incarnations;
 use quorate_host::Host;
 
 impl PeerAddress for Member {
@@ -38,7 +38,7 @@ const REPORT_COUNTS_FOR: Duration = Duration::from_secs(10);
 pub(crate) struct NodeRoster {
     identity: Arc<DirectoryIdentity>,
     shared: Arc<ReplicatedState>,
-    starts: Arc<Starts>,
+    starts: Arc<Incarnations>,
     reports: Arc<ForeignHandshakes>,
     lifecycle: Lifecycle,
     /// Whether this node was given members to join. These decide whether it may.
@@ -49,7 +49,7 @@ impl NodeRoster {
     pub(crate) fn new(
         identity: Arc<DirectoryIdentity>,
         shared: Arc<ReplicatedState>,
-        starts: Arc<Starts>,
+        starts: Arc<Incarnations>,
         reports: Arc<ForeignHandshakes>,
         lifecycle: Lifecycle,
         is_joining: bool,

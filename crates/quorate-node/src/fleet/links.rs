@@ -140,7 +140,7 @@ pub(crate) enum NetworkEvent {
 impl Links {
     pub(crate) fn new(inner: UntypedNode) -> Self {
         Self {
-            accepted: inner.peers.accept_pipes(),
+            accepted: inner.peers.accept_frame_streams(),
             inner,
             renamed: BTreeMap::new(),
             outbound: BTreeMap::new(),

@@ -19,7 +19,7 @@ use super::types::{GroupId, GroupSnapshot};
 use super::wire::CallOutcome;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
 use crate::state::command::{ApplyReply, decode, decode_first, unpanicked};
-use crate::state::replicated_metadata::At;
+use crate::state::replicated_metadata::ApplyPoint;
 
 /// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -199,13 +199,14 @@ impl ReplicaState {
         if version > reads {
             return Err(format!("its command has version {version}, and this program reads up to {reads}"));
         }
-        let outcome = match self.application.apply(At { index, time: None }, &proposal.command, true)?.reply {
-            ApplyReply::Response(response) if response.len() <= RESPONSE_BYTES_MAX => {
-                CallOutcome::Response(response)
-            }
-            ApplyReply::NoResponse(cause) => CallOutcome::NoResponse(cause),
-            _ => CallOutcome::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes")),
-        };
+        let outcome =
+            match self.application.apply(ApplyPoint { index, time: None }, &proposal.command, true)?.reply {
+                ApplyReply::Response(response) if response.len() <= RESPONSE_BYTES_MAX => {
+                    CallOutcome::Response(response)
+                }
+                ApplyReply::NoResponse(cause) => CallOutcome::NoResponse(cause),
+                _ => CallOutcome::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes")),
+            };
         session.outcomes.insert(proposal.number, outcome.clone());
         Ok(outcome)
     }

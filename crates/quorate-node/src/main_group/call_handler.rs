@@ -41,14 +41,14 @@ impl PeerCallHandler {
         let json = match topic {
             Topic::Report => (self.report)(group),
             Topic::Health => {
-                group.records.hear(body);
+                group.history_store.hear(body);
                 serde_json::to_vec(&group.eligibility.reported())
             }
             Topic::Clocks => match serde_json::from_slice(body) {
                 Ok(record) => serde_json::to_vec(&group.time.receive(record).await),
                 Err(error) => Err(error),
             },
-            Topic::History => group.records.answer(body),
+            Topic::History => group.history_store.answer(body),
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),
             Topic::Application => {
                 return group.queries.answer(body).ok_or(CallRefusal::UnknownKind { kind: topic as u32 });
@@ -125,7 +125,7 @@ async fn respond(
             Err(error) => PeerResponse::Changed(Err(error)),
         },
         PeerRequest::Bootstrap { id } => PeerResponse::MayBootstrap(group.joining.agree_to_bootstrap(id)),
-        PeerRequest::HasSpace => PeerResponse::HasSpace(group.space.disk().has_room()),
+        PeerRequest::HasSpace => PeerResponse::HasSpace(group.space.disk().has_free_space()),
         PeerRequest::Clock => PeerResponse::Clock(group.peers.listening_since().elapsed()),
         PeerRequest::Time(broadcast) => PeerResponse::Time(group.time.receive_broadcast(broadcast)),
         PeerRequest::ReadsSettings => PeerResponse::Changed(group.members.check_log_only_is_recorded()),

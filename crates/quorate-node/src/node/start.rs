@@ -30,7 +30,7 @@ use crate::state::on_disk::StoreFactory;
 use crate::state::raft_types::NodeConfig;
 use crate::storage::folders::FOLDERS;
 use crate::storage::identity::DirectoryIdentity;
-use crate::storage::incarnations::Starts;
+use crate::storage::incarnations::Incarnations;
 use crate::storage::open::NodeStorage;
 use crate::storage::skip::skip;
 use crate::storage::time_file::TimeRecord;
@@ -59,11 +59,11 @@ pub(crate) struct RunningNode {
 pub(crate) async fn start(options: Builder, machines: StoreFactory) -> Result<RunningNode, StartError> {
     let identity = Arc::new(when_free(&options, open_identity).await?);
     let (options, machines) = keep_log_only(options, machines, &identity).await?;
-    let (is_fresh, is_founder) = (identity.cluster_id().is_none(), identity.is_founder());
+    let (is_fresh, has_bootstrapped) = (identity.cluster_id().is_none(), identity.has_bootstrapped());
     let mut running = open(&options, machines, identity).await?;
     running.group.start_work();
     running.group.local.lifecycle().spawn(recorder::record(running.group.clone()));
-    let entered = enter(&running.group, &options, is_fresh, is_founder).await;
+    let entered = enter(&running.group, &options, is_fresh, has_bootstrapped).await;
     if entered.is_err() {
         running.group.local.lifecycle().stop(StopReason::Shutdown);
         // An error means that the node's task has ended, and so has the node.
@@ -89,15 +89,15 @@ pub(crate) async fn open(
     let mut storage =
         when_free(options, |options| NodeStorage::open(options, identity.clone(), machines.clone())).await?;
     skip(&options.skipped, &identity, &mut storage).await?;
-    let NodeStorage { shared, mut log, snapshots, space, .. } = storage;
-    shared.set_may_block(options.state_may_block);
+    let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
+    replicated.set_may_block(options.state_may_block);
 
     let (lifecycle, reports) = (Lifecycle::default(), Arc::new(ForeignHandshakes::default()));
-    let starts = Arc::new(Starts::open(&options.data_dir));
+    let starts = Arc::new(Incarnations::open(&options.data_dir));
     let is_joining = !options.members.is_empty();
     let roster = NodeRoster::new(
         identity.clone(),
-        shared.clone(),
+        replicated.clone(),
         starts.clone(),
         reports.clone(),
         lifecycle.clone(),
@@ -114,15 +114,15 @@ pub(crate) async fn open(
         Arc::new(Config { enable_elect: !repair.is_running(), ..library_config(options, &machines) }),
         transport.network::<NodeConfig, _>(options.id, snapshots.clone()).with_entry_bytes(NodeEntry::bytes),
         log,
-        NodeApplier::new(shared.clone(), snapshots.clone()),
+        NodeApplier::new(replicated.clone(), snapshots.clone()),
     );
-    let raft = raft.await.map_err(|error| shared.start_error(&error))?;
+    let raft = raft.await.map_err(|error| replicated.start_error(&error))?;
     starts.begin(raft.metrics().borrow_watched().current_term);
     let local = LocalMember::new(
         member,
         identity,
         raft,
-        shared,
+        replicated,
         options.timeouts,
         lifecycle,
         FleetRole::new(options.has_groups),
@@ -240,7 +240,7 @@ async fn enter(
     group: &Arc<MainGroup>,
     options: &Builder,
     is_fresh: bool,
-    is_founder: bool,
+    has_bootstrapped: bool,
 ) -> Result<(), StartError> {
     let joining = &group.joining;
     match &options.fresh {
@@ -255,7 +255,7 @@ async fn enter(
             bootstrapped => bootstrapped?,
         },
         Fresh::Join if is_fresh => joining.join(&options.members, Duration::MAX).await?,
-        _ if is_founder && !group.log_repair.is_running() => joining.complete_bootstrap().await?,
+        _ if has_bootstrapped && !group.log_repair.is_running() => joining.complete_bootstrap().await?,
         _ => {}
     }
     group.start_work_of_member(options.attributes.clone());

@@ -55,7 +55,7 @@ impl UntypedNode {
     pub(crate) fn history(&self, span: Duration) -> BoxFuture<'_, History> {
         // A longer span has larger responses.
         let within = (span / 20).clamp(Duration::from_millis(500), Duration::from_secs(2));
-        Box::pin(self.0.records.gather(span, within))
+        Box::pin(self.0.history_store.gather(span, within))
     }
 
     pub(crate) fn propose(

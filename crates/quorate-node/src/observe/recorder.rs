@@ -54,7 +54,7 @@ pub(crate) async fn record(group: Arc<MainGroup>) {
         // A node that joins knows the members only then.
         drop(group.leadership.watch().wait_for(Option::is_some).await);
         sleep(INTERVAL).await;
-        group.records.inherit(INHERIT_MAX).await;
+        group.history_store.inherit(INHERIT_MAX).await;
     };
     let _: (Infallible, (), ()) = tokio::join!(biased; sampling, elections(&group), inherit);
 }
@@ -65,7 +65,7 @@ async fn elections(group: &MainGroup) {
     loop {
         let leader = leaders.borrow_and_update().as_ref().map(|leader| (leader.term, leader.id));
         if let Some((term, member)) = leader.filter(|_| leader != last) {
-            group.records.note(EventKind::Elected { member, term });
+            group.history_store.note(EventKind::Elected { member, term });
             last = leader;
         }
         if leaders.changed().await.is_err() {
@@ -76,8 +76,9 @@ async fn elections(group: &MainGroup) {
 
 impl HistoryRecorder {
     fn take_sample(&mut self, group: &MainGroup) {
-        let (status, members, records) = (status(group), group.leadership.members(), &group.records);
-        let (now_ms, metrics) = (records.now_ms(), operations(group));
+        let (status, members, history_store) =
+            (status(group), group.leadership.members(), &group.history_store);
+        let (now_ms, metrics) = (history_store.now_ms(), operations(group));
         let silent = match status.role {
             Role::Leader => group.leadership.silent(&group.local.metrics()),
             _ => BTreeSet::new(),
@@ -85,7 +86,7 @@ impl HistoryRecorder {
         let mut events = self.of_members(&status, &members);
         events.extend(self.of_silence(&status, &members, &silent));
         events.extend(self.of_alarms(&status.alarms));
-        events.into_iter().for_each(|what| records.note(what));
+        events.into_iter().for_each(|what| history_store.note(what));
 
         let failures = |metrics: &Metrics| metrics.failed_writes.saturating_add(metrics.failed_reads);
         let responding = members.members.iter().filter(|member| !silent.contains(&member.id));
@@ -102,7 +103,7 @@ impl HistoryRecorder {
             silent,
         };
         if now_ms.saturating_sub(self.at_ms) <= millis(Host::default().paced(SAMPLE_MAX)) {
-            records.sample(sample);
+            history_store.sample(sample);
         }
         self.committed = status.committed.filter(|_| self.committed.or(status.leader).is_some());
         (self.at_ms, self.metrics) = (now_ms, metrics);

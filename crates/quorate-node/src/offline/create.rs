@@ -82,7 +82,7 @@ fn create_in<S: StateMachine>(
     let Some((first, _)) = identities.first() else {
         return Err(StartError::Storage { cause: "a cluster needs a member".to_owned() });
     };
-    let cluster = first.founding_cluster_id();
+    let cluster = first.bootstrap_cluster_id();
     // Every node of the new cluster leads in a later term.
     let last = LogId::new(LeaderId { term: 1, node_id: first.node_id() }, index);
     let nodes: BTreeMap<NodeId, Member> = identities

@@ -88,7 +88,7 @@ impl Stopped {
             let of_snapshot = snapshots.newest().map(|newest| newest.position);
             // A state on disk may be ahead of its recorded position, but only its state machine could read that. The log has those entries
             // too.
-            let of_state = StateFolders::of(dir).noted_position()?;
+            let of_state = StateFolders::of(dir).marked_position()?;
             let newest = of_snapshot.into_iter().chain(of_state).max_by_key(|position| position.applied);
             let (newest, state) = (newest.unwrap_or_default(), at_once(log.get_log_state())?);
             if newest.applied < state.last_purged_log_id {

@@ -21,7 +21,7 @@ use crate::offline::restore::{begin_new_log, position_beyond};
 use crate::state::application::ApplicationState;
 use crate::state::apply::BATCH_ENTRIES_MAX;
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
-use crate::state::on_disk::{Engines, Opener, Prepared, StoreLocation};
+use crate::state::on_disk::{Prepared, StoreLocation, StoreOpener, UntypedStoreOpener};
 use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig};
 use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
@@ -177,21 +177,21 @@ pub fn recover_on_disk<S: DiskStateMachine>(
     lose_entries: u64,
     open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
 ) -> Result<Recovered, RecoverError> {
-    recover_state(dir.as_ref(), others, lose_entries, Opener::new(open))
+    recover_state(dir.as_ref(), others, lose_entries, StoreOpener::new(open))
 }
 
 fn recover_state(
     dir: &Path,
     others: &[Survivor],
     lose_entries: u64,
-    engines: Arc<dyn Engines>,
+    opener: Arc<dyn UntypedStoreOpener>,
 ) -> Result<Recovered, RecoverError> {
     log_only::refuse(dir)?;
     let stopped = Stopped::open(dir)?;
     if let Some(result) = earlier(dir, &stopped, others) {
         return Ok(result);
     }
-    let (identity, recovery) = prepare_state(dir, stopped, others, lose_entries, engines)?;
+    let (identity, recovery) = prepare_state(dir, stopped, others, lose_entries, opener)?;
     let result = recovery.result.clone();
     identity.replace(vec![DirectoryPart::Log], Some(recovery))?;
     Ok(result)
@@ -227,12 +227,12 @@ fn prepare_state(
     mut stopped: Stopped,
     others: &[Survivor],
     lose_entries: u64,
-    engines: Arc<dyn Engines>,
+    opener: Arc<dyn UntypedStoreOpener>,
 ) -> Result<(DirectoryIdentity, Recovery), RecoverError> {
     let plan = RecoveryPlan::of(dir, &stopped, others, lose_entries)?;
     let (last, position) = position_beyond(plan.id, plan.member.clone(), plan.end)?;
     let folders = Arc::new(StateFolders::of(dir));
-    let place = StoreLocation { engines, folders: folders.clone(), owner: stopped.identity.uid() };
+    let place = StoreLocation { opener, folders: folders.clone(), owner: stopped.identity.uid() };
     let copied = copy_state(&place, &stopped).and_then(|copy| {
         let (on_disk, replicated) = ReplicatedState::on_disk(place, copy);
         let applied = replicated.position().applied;
@@ -461,7 +461,7 @@ mod tests {
         for round in ["snapshot", "disk"] {
             let stopped = Stopped::open(&dir).unwrap();
             let (identity, recovery) =
-                prepare_state(&dir, stopped, &others, 0, Opener::new(Sum::open)).unwrap();
+                prepare_state(&dir, stopped, &others, 0, StoreOpener::new(Sum::open)).unwrap();
             let states =
                 replace::interrupted(&dir, &[DirectoryPart::Log], Some(&recovery), &states.join(round));
             assert!(states.len() > 5, "{}", states.len());
@@ -469,9 +469,9 @@ mod tests {
                 let result = recover_on_disk(state, &others, 0, Sum::open).unwrap();
                 assert_eq!(result == recovery.result, at > 0, "{at}");
                 assert_eq!(inspect(state).unwrap().cluster_id, Some(result.cluster_id));
-                let sums = Opener::new(Sum::open);
+                let sums = StoreOpener::new(Sum::open);
                 let folders = Arc::new(StateFolders::of(state));
-                let place = StoreLocation { engines: sums.clone(), folders, owner: identity.uid() };
+                let place = StoreLocation { opener: sums.clone(), folders, owner: identity.uid() };
                 let (_, replicated) =
                     ReplicatedState::on_disk(place.clone(), place.open::<NodeConfig>().unwrap().unwrap());
                 assert!(replicated.applied().unwrap() > 1_000_000_000);

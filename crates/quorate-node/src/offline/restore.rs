@@ -18,7 +18,7 @@ use crate::atomic_files::create_whole;
 use crate::state::application::{ApplicationState, UntypedStateMachine as _};
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::header::read_header;
-use crate::state::on_disk::{Engines, Opener, StoreLocation, read_all};
+use crate::state::on_disk::{StoreLocation, StoreOpener, UntypedStoreOpener, read_all};
 use crate::state::raft_types::{AppliedPosition, KnownMembers, LogId, NodeConfig, StoredMembership};
 use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
@@ -98,7 +98,7 @@ pub fn restore<S: StateMachine>(
         write_snapshot(&dir.join(SNAPSHOTS), replicated.freeze()).map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
-        identity.adopt(identity.founding_cluster_id(), false).map_err(failed)
+        identity.adopt(identity.bootstrap_cluster_id(), false).map_err(failed)
     })?;
     Ok((cluster_id, info))
 }
@@ -149,14 +149,14 @@ pub fn restore_on_disk<S: DiskStateMachine>(
     id: NodeId,
     open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
-    restore_state(file.as_ref(), dir.as_ref(), id, Opener::new(open))
+    restore_state(file.as_ref(), dir.as_ref(), id, StoreOpener::new(open))
 }
 
 fn restore_state(
     file: &Path,
     dir: &Path,
     id: NodeId,
-    engines: Arc<dyn Engines>,
+    opener: Arc<dyn UntypedStoreOpener>,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
     let (mut content, AppliedPosition { applied, extras, .. }, info) = open(file)?;
     let last = applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
@@ -165,8 +165,7 @@ fn restore_state(
         let identity = DirectoryIdentity::open(dir, id, true)?;
         let failed = |error: io::Error| StartError::io("write", dir, &error);
         let (last, position) = position_beyond(id, Member::new(identity.uid(), ""), last)?;
-        let place =
-            StoreLocation { engines, folders: Arc::new(StateFolders::of(dir)), owner: identity.uid() };
+        let place = StoreLocation { opener, folders: Arc::new(StateFolders::of(dir)), owner: identity.uid() };
         let sessions = position.first_sessions();
         let state = read_header::<NodeConfig>(&mut content).and_then(|_| {
             place.create(position.with_extras(extras), sessions, |engine| {
@@ -184,7 +183,7 @@ fn restore_state(
         HostDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
-        identity.adopt(identity.founding_cluster_id(), false).map_err(failed)
+        identity.adopt(identity.bootstrap_cluster_id(), false).map_err(failed)
     });
     match (created, damage) {
         (Ok(cluster_id), _) => Ok((cluster_id, info)),

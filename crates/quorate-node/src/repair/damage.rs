@@ -12,7 +12,7 @@ use crate::state::application::WriteSnapshot;
 
 /// The damage of one state. A state that takes its place begins without any.
 #[derive(Debug, Default)]
-pub(crate) struct Damage {
+pub(crate) struct StateDamage {
     cause: OnceLock<String>,
     /// Set when a transaction or a sync has failed. The sessions may then contain a part of a batch.
     is_stuck: AtomicBool,
@@ -22,7 +22,7 @@ pub(crate) struct Damage {
     is_paused: AtomicBool,
 }
 
-impl Damage {
+impl StateDamage {
     /// What was found first.
     pub(crate) fn cause(&self) -> Option<&str> {
         self.cause.get().map(String::as_str)
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn only_invalid_data_of_the_storage_engine_is_damage() {
-        let damage = Arc::new(Damage::default());
+        let damage = Arc::new(StateDamage::default());
         let failing = |kind: io::ErrorKind| damage.clone().watch(Box::new(move |_| Err(kind.into())));
         damage.clone().watch(Box::new(|out| out.write_all(b"data")))(&mut Refusing).unwrap_err();
         failing(io::ErrorKind::StorageFull)(&mut Vec::new()).unwrap_err();

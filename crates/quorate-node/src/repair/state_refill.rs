@@ -226,13 +226,13 @@ impl StateRepair {
 #[cfg(test)]
 mod tests {
     use crate::DiskStateMachine as _;
-    use crate::state::on_disk::{Opener, StoreFactory};
+    use crate::state::on_disk::{StoreFactory, StoreOpener};
     use crate::test_group::{LONG, Sum, TestGroup, assert_causes, builder, run};
 
     #[test]
     fn a_damaged_state_is_replaced_by_that_of_another_member() {
         run(async |_| {
-            let ([leader], sums) = (TestGroup::voters().await, Opener::new(Sum::open));
+            let ([leader], sums) = (TestGroup::voters().await, StoreOpener::new(Sum::open));
             let second = TestGroup::with(builder(2), StoreFactory::Disk(sums.clone())).await.joined().await;
             leader.add(7).await;
             second.reads.catch_up(LONG).await.unwrap();

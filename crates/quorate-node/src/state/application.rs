@@ -13,7 +13,7 @@ use crate::api::time::Time;
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, encode, unpanicked};
 use crate::state::fingerprint::fingerprint;
 use crate::state::raft_types::NodeTypes;
-use crate::state::replicated_metadata::At;
+use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
 
 /// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
@@ -41,7 +41,7 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// # Errors
     ///
     /// Why the command cannot be read, or the panic message of the state machine.
-    fn apply(&self, at: At, command: &LogCommand, is_awaited: bool) -> Result<SessionReply, String>;
+    fn apply(&self, at: ApplyPoint, command: &LogCommand, is_awaited: bool) -> Result<SessionReply, String>;
 
     /// The command version that members need to wake the state. `None` if it uses no time.
     fn wake_version(&self) -> Option<u32> {
@@ -103,7 +103,12 @@ impl UntypedStateMachine for LogOnly {
         false
     }
 
-    fn apply(&self, _at: At, _command: &LogCommand, _is_awaited: bool) -> Result<SessionReply, String> {
+    fn apply(
+        &self,
+        _at: ApplyPoint,
+        _command: &LogCommand,
+        _is_awaited: bool,
+    ) -> Result<SessionReply, String> {
         Ok(ApplyReply::EMPTY.into())
     }
 
@@ -208,7 +213,7 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
 
     fn apply(
         &self,
-        At { index, time }: At,
+        ApplyPoint { index, time }: ApplyPoint,
         command: &LogCommand,
         is_awaited: bool,
     ) -> Result<SessionReply, String> {
@@ -298,7 +303,7 @@ impl LogCommand {
     pub(crate) fn of<S: StateMachine>(command: &S::Command, uses_time: bool) -> Result<Self, String> {
         let payload = S::FORMAT.encode_checked(command)?;
         let encoded = Self { format: S::FORMAT, version: S::command_version(command), ..Self::new(payload) };
-        Ok(if uses_time && S::needs_time(command) { encoded.with_room_for_stamp() } else { encoded })
+        Ok(if uses_time && S::needs_time(command) { encoded.with_empty_stamp() } else { encoded })
     }
 }
 

@@ -8,7 +8,7 @@ use crate::api::time::Time;
 use crate::state::application::{ApplicationState, UntypedStateMachine};
 use crate::state::command::{ApplyReply, LogCommand};
 use crate::state::fingerprint::fingerprint;
-use crate::state::replicated_metadata::At;
+use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
 
 /// Checks that a state machine can be replicated. For the tests of an application.
@@ -52,11 +52,12 @@ pub fn check_state_machine<S: StateMachine>(
         if plain.wake_version().is_some() && due?.is_some_and(|due| Some(due) <= time) {
             index += 1;
             for state in [&plain, &restored] {
-                state.apply(At { index, time }, &LogCommand::wake(0), false).map_err(failed)?;
+                state.apply(ApplyPoint { index, time }, &LogCommand::wake(0), false).map_err(failed)?;
             }
         }
         index += 1;
-        let [left, right] = [&plain, &restored].map(|state| respond(state, At { index, time }, &command));
+        let [left, right] =
+            [&plain, &restored].map(|state| respond(state, ApplyPoint { index, time }, &command));
         if left.map_err(failed)? != right.map_err(failed)? {
             return Err(failed("its responses differ between two copies of the state".to_owned()));
         }
@@ -78,7 +79,7 @@ pub(crate) fn time_of(number: u64) -> Time {
 /// The digest of the response to a command.
 fn respond<S: StateMachine>(
     state: &ApplicationState<S>,
-    at: At,
+    at: ApplyPoint,
     command: &LogCommand,
 ) -> Result<u64, String> {
     digest::<S>(state.apply(at, command, true)?.reply)

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::api::time::Time;
 use crate::state::application::answer;
 use crate::state::command::{Format, LogCommand, SessionReply};
-use crate::state::replicated_metadata::At;
+use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::{Snapshot, StateMachine};
 
 /// Any error. `?` turns the errors of a storage engine into it.
@@ -223,7 +223,8 @@ pub(crate) struct StoreFailed(pub(crate) io::Error);
 
 /// Applies a command within the transaction of a batch: its place in the log, the command, and whether a caller waits for the
 /// response.
-pub(crate) type ApplyCommand<'a> = &'a mut dyn FnMut(At, &LogCommand, bool) -> Result<SessionReply, Failed>;
+pub(crate) type ApplyCommand<'a> =
+    &'a mut dyn FnMut(ApplyPoint, &LogCommand, bool) -> Result<SessionReply, Failed>;
 
 /// Applies the commands of a batch, and returns its Raft metadata.
 pub(crate) type Run<'a> = Box<dyn FnOnce(ApplyCommand<'_>) -> Result<RaftMetadataChanges, Failed> + 'a>;
@@ -269,7 +270,7 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
         mut wake: impl FnMut(&mut T, u64, Time) -> Result<(), Failed>,
     ) -> Result<RaftMetadataChanges, Failed> {
         const { assert!(S::USES_TIME, "set `DiskStateMachine::USES_TIME` to true, or call `Batch::run`") };
-        self.run_steps(|At { index, time }, command| match command {
+        self.run_steps(|ApplyPoint { index, time }, command| match command {
             Some(command) => apply(transaction, index, time.unwrap_or_default(), command).map(Some),
             None => wake(transaction, index, time.unwrap_or_default()).map(|()| None),
         })
@@ -277,7 +278,7 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
 
     fn run_steps(
         self,
-        mut step: impl FnMut(At, Option<S::Command>) -> Result<Option<S::Response>, Failed>,
+        mut step: impl FnMut(ApplyPoint, Option<S::Command>) -> Result<Option<S::Response>, Failed>,
     ) -> Result<RaftMetadataChanges, Failed> {
         (self.run)(&mut |at, command, is_awaited| {
             let apply = |command| step(at, command).map_err(|error| StoreFailed(io_error(error)).into());

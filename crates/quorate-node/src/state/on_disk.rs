@@ -19,7 +19,7 @@ use quorate::sessions::Sessions;
 
 use crate::api::member::Uid;
 use crate::api::time::Time;
-use crate::repair::damage::Damage;
+use crate::repair::damage::StateDamage;
 use crate::state::application::{ApplicationState, LogOnly, UntypedStateMachine, WriteSnapshot};
 use crate::state::command::{LogCommand, SessionReply, invalid, unpanicked};
 use crate::state::disk_state_machine::{
@@ -73,7 +73,7 @@ pub trait StoreFolders: Send + Sync + 'static {
 }
 
 /// Opens the states of an application, behind an interface of bytes.
-pub(crate) trait Engines: Send + Sync + 'static {
+pub(crate) trait UntypedStoreOpener: Send + Sync + 'static {
     /// As [`UntypedStateMachine::command_version`].
     fn command_version(&self) -> u32;
 
@@ -127,7 +127,7 @@ pub(crate) enum StoreFactory {
     /// The state before any command.
     Memory(Arc<dyn UntypedStateMachine>),
     /// The states on disk.
-    Disk(Arc<dyn Engines>),
+    Disk(Arc<dyn UntypedStoreOpener>),
 }
 
 impl StoreFactory {
@@ -140,18 +140,18 @@ impl StoreFactory {
     pub(crate) fn command_version(&self) -> u32 {
         match self {
             Self::Memory(application) => application.command_version(),
-            Self::Disk(engines) => engines.command_version(),
+            Self::Disk(opener) => opener.command_version(),
         }
     }
 }
 
 /// The states of an application, and the one that callers see.
-pub(crate) struct Opener<S> {
+pub(crate) struct StoreOpener<S> {
     open: Box<dyn Fn(&Path) -> Result<S, Failed> + Send + Sync>,
     shown: Arc<OnceLock<Arc<ApplicationState<Disk<S>>>>>,
 }
 
-impl<S: DiskStateMachine> Opener<S> {
+impl<S: DiskStateMachine> StoreOpener<S> {
     /// Opens states with this function.
     pub(crate) fn new(open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self { open: Box::new(open), shown: Arc::default() })
@@ -163,7 +163,7 @@ impl<S: DiskStateMachine> Opener<S> {
     }
 }
 
-impl<S: DiskStateMachine> Engines for Opener<S> {
+impl<S: DiskStateMachine> UntypedStoreOpener for StoreOpener<S> {
     fn command_version(&self) -> u32 {
         S::COMMAND_VERSION
     }
@@ -235,7 +235,7 @@ impl<S: DiskStateMachine> StateStore for TypedStore<S> {
 #[derive(Clone)]
 pub(crate) struct StoreLocation {
     /// Opens the states.
-    pub(crate) engines: Arc<dyn Engines>,
+    pub(crate) opener: Arc<dyn UntypedStoreOpener>,
     /// Where they are.
     pub(crate) folders: Arc<dyn StoreFolders>,
     /// The data directory to which they belong.
@@ -252,7 +252,7 @@ pub struct Prepared<C: NodeTypes> {
 struct StoreInFolder {
     store: Box<dyn StateStore>,
     folder: StoreFolder,
-    damage: Arc<Damage>,
+    damage: Arc<StateDamage>,
 }
 
 struct StoreFolder {
@@ -346,7 +346,7 @@ impl StoreLocation {
 
     fn open_folder(&self, path: PathBuf, is_kept: bool) -> io::Result<StoreInFolder> {
         let folder = StoreFolder { path, folders: self.folders.clone(), is_kept: AtomicBool::new(is_kept) };
-        let store = call(|| self.engines.open(&folder.path))?;
+        let store = call(|| self.opener.open(&folder.path))?;
         Ok(StoreInFolder { store, folder, damage: Arc::default() })
     }
 }
@@ -578,7 +578,7 @@ impl DiskState {
     }
 
     /// What is known about damage of the state in use.
-    pub(crate) fn damage(&self) -> Arc<Damage> {
+    pub(crate) fn damage(&self) -> Arc<StateDamage> {
         let opened = self.current();
         if opened.damage.cause().is_none()
             && let Some(cause) = opened.store.damage()

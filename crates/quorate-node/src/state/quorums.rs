@@ -47,7 +47,7 @@ impl Quorums {
     }
 
     /// The end of the log entries that a quorum for commits holds; `end` returns that of each voter.
-    pub(crate) fn held(&self, end: impl Fn(&NodeId) -> u64) -> u64 {
+    pub(crate) fn quorum_end(&self, end: impl Fn(&NodeId) -> u64) -> u64 {
         self.0.reached(end).unwrap_or(0)
     }
 

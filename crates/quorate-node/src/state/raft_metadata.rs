@@ -14,7 +14,7 @@ use crate::api::member::Uid;
 use crate::state::command::{SessionReply, decode, encode, invalid};
 use crate::state::disk_state_machine::{Failed, RaftMetadataChanges};
 use crate::state::raft_types::{AppliedPosition, NodeTypes};
-use crate::state::replicated_metadata::Extras;
+use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::settings::ClusterSettings;
 
 /// The newest format version of a row.
@@ -147,7 +147,7 @@ pub(crate) fn encode_row<C: NodeTypes>(
     sessions: &Sessions<SessionReply>,
 ) -> Result<Vec<u8>, String> {
     let (settings, extras) = (&position.members.settings, &position.extras);
-    let (format, row) = if *extras != Extras::default() {
+    let (format, row) = if *extras != TimeAndMetadata::default() {
         (ROW_FORMAT, encode(&(owner, position, settings, extras, sessions))?)
     } else if settings.is_default() {
         (ROW_FORMAT_PLAIN, encode(&(owner, position, sessions))?)
@@ -165,12 +165,12 @@ pub(crate) fn decode_row<C: NodeTypes>(
     let format = u32::from_le_bytes(*format);
     let decoded = match format {
         ROW_FORMAT_PLAIN => decode(row),
-        ROW_FORMAT => decode::<(Uid, AppliedPosition<C>, ClusterSettings, Extras, Sessions<SessionReply>)>(
-            row,
-        )
-        .map(|(owner, position, settings, extras, sessions)| {
-            (owner, position.with_settings(settings).with_extras(extras), sessions)
-        }),
+        ROW_FORMAT => {
+            decode::<(Uid, AppliedPosition<C>, ClusterSettings, TimeAndMetadata, Sessions<SessionReply>)>(row)
+                .map(|(owner, position, settings, extras, sessions)| {
+                    (owner, position.with_settings(settings).with_extras(extras), sessions)
+                })
+        }
         ROW_FORMAT_SETTINGS => decode::<(Uid, AppliedPosition<C>, ClusterSettings, Sessions<SessionReply>)>(
             row,
         )

@@ -15,7 +15,7 @@ use crate::api::status::{LogPosition, Tombstone};
 use crate::requests::admission::ProposalResponder;
 use crate::state::command::{ApplyReply, LogCommand, SessionReply};
 use crate::state::entry::NodeEntry;
-use crate::state::replicated_metadata::Extras;
+use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::settings::ClusterSettings;
 
 /// Encoded commands, members with a uid and addresses, and leaders ordered by term and node.
@@ -88,7 +88,7 @@ pub struct AppliedPosition<C: NodeTypes = NodeConfig> {
     pub members: Arc<KnownMembers<C>>,
     /// The cluster time and the replicated metadata. Encoded separately, because earlier versions do not know them.
     #[serde(skip)]
-    pub(crate) extras: Extras,
+    pub(crate) extras: TimeAndMetadata,
 }
 
 impl<C: NodeTypes> AppliedPosition<C> {
@@ -110,7 +110,7 @@ impl<C: NodeTypes> AppliedPosition<C> {
     }
 
     /// The same position, with these extras.
-    pub(crate) fn with_extras(self, extras: Extras) -> Self {
+    pub(crate) fn with_extras(self, extras: TimeAndMetadata) -> Self {
         Self { extras, ..self }
     }
 

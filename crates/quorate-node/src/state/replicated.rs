@@ -19,7 +19,7 @@ use quorate::{Instant as _, watch};
 use crate::api::error::{StartError, StopReason};
 use crate::api::member::EntryId;
 use crate::api::time::Time;
-use crate::repair::damage::{Damage, is_damage};
+use crate::repair::damage::{StateDamage, is_damage};
 #[cfg(feature = "testing")]
 use crate::state::application::ApplicationState;
 use crate::state::application::UntypedStateMachine;
@@ -30,9 +30,9 @@ use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::header::{FrozenState, read_whole_header};
 use crate::state::on_disk::{DiskState, Prepared, StoreLocation};
 #[cfg(feature = "testing")]
-use crate::state::on_disk::{Opener, StoreFolders};
+use crate::state::on_disk::{StoreFolders, StoreOpener};
 use crate::state::raft_types::{AppliedPosition, EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes};
-use crate::state::replicated_metadata::{At, Extras, ReplicatedMetadata};
+use crate::state::replicated_metadata::{ApplyPoint, ReplicatedMetadata, TimeAndMetadata};
 use crate::state::settings::ClusterSettings;
 use quorate_host::hand_tasks_over;
 
@@ -83,8 +83,8 @@ impl<C: NodeTypes> ReplicatedState<C> {
         folders: Arc<dyn StoreFolders>,
         sessions: Sessions<SessionReply>,
     ) -> io::Result<(Arc<Self>, Arc<ApplicationState<Disk<S>>>)> {
-        let states = Opener::new(open);
-        let location = StoreLocation { engines: states.clone(), folders, owner: crate::api::member::Uid(1) };
+        let states = StoreOpener::new(open);
+        let location = StoreLocation { opener: states.clone(), folders, owner: crate::api::member::Uid(1) };
         let state = location.open_or_create(sessions)?;
         let (_, replicated) = Self::on_disk(location, state);
         Ok((replicated, states.shown().ok_or_else(|| invalid("no state is open"))?))
@@ -123,7 +123,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     }
 
     /// The damage of a state on disk, if any was found.
-    pub(crate) fn damage(&self) -> Option<Arc<Damage>> {
+    pub(crate) fn damage(&self) -> Option<Arc<StateDamage>> {
         Some(self.on_disk.as_ref()?.damage()).filter(|damage| damage.cause().is_some())
     }
 
@@ -292,7 +292,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     fn reply_to_entry(
         &self,
         entry: &C::Entry,
-        extras: &Extras,
+        extras: &TimeAndMetadata,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
     ) -> io::Result<ApplyReply> {
@@ -336,7 +336,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     fn apply_once(
         &self,
         entry: &C::Entry,
-        at: At,
+        at: ApplyPoint,
         command: &LogCommand,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
@@ -369,7 +369,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     fn apply_command(
         &self,
         entry: &C::Entry,
-        at: At,
+        at: ApplyPoint,
         command: &LogCommand,
         is_awaited: bool,
         apply: ApplyCommand<'_>,

@@ -23,7 +23,7 @@ pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
 
 /// The newest timestamp and the replicated metadata, as of an entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Extras {
+pub(crate) struct TimeAndMetadata {
     pub(crate) time: Option<Time>,
     pub(crate) metadata: ReplicatedMetadata,
 }
@@ -40,7 +40,7 @@ pub struct ReplicatedMetadata {
 
 /// Where in the log a command is applied, and when.
 #[derive(Debug, Clone, Copy)]
-pub struct At {
+pub struct ApplyPoint {
     pub(crate) index: u64,
     /// The newest timestamp up to this entry.
     pub(crate) time: Option<Time>,
@@ -51,11 +51,11 @@ impl ReplicatedMetadata {
     pub const BYTES_MAX: usize = 16 * 1024;
 }
 
-impl Extras {
+impl TimeAndMetadata {
     /// The index and the time at which the next command is applied. Timestamps may enter the log out of order, but the time never goes
     /// back.
-    pub(crate) fn at(&self, index: u64, command: &LogCommand) -> At {
-        At { index, time: self.time.max(command.stamp()) }
+    pub(crate) fn at(&self, index: u64, command: &LogCommand) -> ApplyPoint {
+        ApplyPoint { index, time: self.time.max(command.stamp()) }
     }
 
     /// Applies the timestamp of a command, and its change of the replicated metadata.
@@ -79,7 +79,7 @@ impl Extras {
 
 impl LogCommand {
     /// The same command of an application, with space for a timestamp.
-    pub(crate) fn with_room_for_stamp(self) -> Self {
+    pub(crate) fn with_empty_stamp(self) -> Self {
         let payload = [&[0; STAMP_BYTES], &self.payload[..]].concat().into();
         Self { envelope: ENVELOPE_STAMPED, payload, ..self }
     }
@@ -131,14 +131,14 @@ mod tests {
     use crate::state::command::encode;
 
     fn stamped(millis: u64) -> LogCommand {
-        let mut command = LogCommand::new(encode(&7_u64).unwrap()).with_room_for_stamp();
+        let mut command = LogCommand::new(encode(&7_u64).unwrap()).with_empty_stamp();
         command.set_stamp(Time::from_millis(millis));
         command
     }
 
     #[test]
     fn the_time_is_the_newest_stamp() {
-        let mut extras = Extras::default();
+        let mut extras = TimeAndMetadata::default();
         let mut plain = LogCommand::new(encode(&u64::MAX).unwrap());
         plain.set_stamp(Time::from_millis(99));
         let times = [plain.clone(), stamped(20), stamped(10), plain, stamped(30)].map(|command| {
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn the_metadata_is_replaced_only_at_its_revision() {
-        let mut extras = Extras::default();
+        let mut extras = TimeAndMetadata::default();
         let changes: [(u64, u64, &[u8]); 4] = [(5, 0, b"a"), (6, 0, b"a"), (7, 0, b"b"), (8, 5, b"c")];
         let results = changes.map(|(index, replaced, bytes)| {
             let command = LogCommand::set_metadata(replaced, bytes);

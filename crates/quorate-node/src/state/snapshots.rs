@@ -208,7 +208,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         let newest = self.store.sizes().newest;
         let mut growth = self.growth();
         std::mem::take(&mut growth.is_requested)
-            || self.is_of_engine()
+            || self.is_on_disk()
             || newest < LARGE_BYTES
             || growth.bytes >= newest / GROWTH_DIVISOR
     }
@@ -253,7 +253,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     }
 
     /// Whether the state is in a storage engine on disk.
-    pub(crate) fn is_of_engine(&self) -> bool {
+    pub(crate) fn is_on_disk(&self) -> bool {
         self.disk.is_some()
     }
 

@@ -17,7 +17,7 @@ use crate::state::check::{digest, time_of};
 use crate::state::command::{ApplyReply, LogCommand};
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::old_formats::StoredEntry;
-use crate::state::on_disk::{DiskState, Engines, Opener, Prepared, StoreLocation};
+use crate::state::on_disk::{DiskState, Prepared, StoreLocation, StoreOpener, UntypedStoreOpener};
 use crate::state::raft_types::{AppliedPosition, EntryPayload, NodeConfig};
 use crate::state::replicated::ReplicatedState;
 use crate::storage::state_folders::StateFolders;
@@ -46,22 +46,22 @@ pub fn check_disk_state_machine<S: DiskStateMachine>(
 ) -> Result<(), String> {
     let open = Arc::new(open);
     // Each copy has an opener of its own, which closes the state when it is dropped.
-    let engines = move || -> Arc<dyn Engines> {
+    let opener = move || -> Arc<dyn UntypedStoreOpener> {
         let open = open.clone();
-        Opener::new(move |folder: &Path| open(folder))
+        StoreOpener::new(move |folder: &Path| open(folder))
     };
     let commands = commands.into_iter().map(|command| LogCommand::of::<Disk<S>>(&command, S::USES_TIME));
-    check(&engines, commands, digest::<Disk<S>>)
+    check(&opener, commands, digest::<Disk<S>>)
 }
 
 fn check(
-    engines: &dyn Fn() -> Arc<dyn Engines>,
+    opener: &dyn Fn() -> Arc<dyn UntypedStoreOpener>,
     commands: impl Iterator<Item = Result<LogCommand, String>>,
     digest: impl Fn(ApplyReply) -> Result<u64, String>,
 ) -> Result<(), String> {
     let folder = Temporary::new().map_err(|error| format!("cannot create a temporary folder: {error}"))?;
     let opened =
-        |name: &str| CheckedCopy::open(folder.0.join(name), engines()).map_err(|error| error.to_string());
+        |name: &str| CheckedCopy::open(folder.0.join(name), opener()).map_err(|error| error.to_string());
     let (plain, mut moved, mut log) = (opened("plain")?, opened("0")?, Vec::new());
     for (index, command) in (1_u64..).zip(commands) {
         let (failed, time) = (|cause: String| format!("command {index}: {cause}"), time_of(index));
@@ -90,10 +90,10 @@ fn check(
         if !written.map_err(|error| failed(error.to_string()))? {
             return Err(failed("it changes a view that was taken before".to_owned()));
         }
-        let killed = CheckedCopy::after_kill(&moved, folder.0.join(index.to_string()), engines(), &log);
+        let killed = CheckedCopy::after_kill(&moved, folder.0.join(index.to_string()), opener(), &log);
         let killed = killed.map_err(|error| failed(format!("the state after a kill: {error}")))?;
         plain.compare(&killed, "after a kill").map_err(failed)?;
-        let received = CheckedCopy::received(&killed, folder.0.join(format!("{index}-sent")), engines());
+        let received = CheckedCopy::received(&killed, folder.0.join(format!("{index}-sent")), opener());
         moved = received.map_err(|error| failed(format!("the snapshot: {error}")))?;
         plain.compare(&moved, "after it was read from a snapshot").map_err(failed)?;
     }
@@ -108,8 +108,8 @@ struct CheckedCopy {
 }
 
 impl CheckedCopy {
-    fn open(dir: PathBuf, engines: Arc<dyn Engines>) -> io::Result<Self> {
-        Self::of(dir, engines, |location| match location.open()? {
+    fn open(dir: PathBuf, opener: Arc<dyn UntypedStoreOpener>) -> io::Result<Self> {
+        Self::of(dir, opener, |location| match location.open()? {
             Some(state) => Ok(state),
             None => location.create(AppliedPosition::default(), Sessions::default(), |_| Ok(())),
         })
@@ -117,10 +117,10 @@ impl CheckedCopy {
 
     fn of(
         dir: PathBuf,
-        engines: Arc<dyn Engines>,
+        opener: Arc<dyn UntypedStoreOpener>,
         open: impl FnOnce(&StoreLocation) -> io::Result<Prepared<NodeConfig>>,
     ) -> io::Result<Self> {
-        let location = StoreLocation { engines, folders: Arc::new(StateFolders::of(&dir)), owner: Uid(1) };
+        let location = StoreLocation { opener, folders: Arc::new(StateFolders::of(&dir)), owner: Uid(1) };
         let state = open(&location)?;
         state.keep()?;
         let (on_disk, replicated) = ReplicatedState::on_disk(location, state);
@@ -131,11 +131,11 @@ impl CheckedCopy {
     fn after_kill(
         present: &Self,
         dir: PathBuf,
-        engines: Arc<dyn Engines>,
+        opener: Arc<dyn UntypedStoreOpener>,
         log: &[(StoredEntry, bool)],
     ) -> io::Result<Self> {
         copy_all(&present.dir, &dir)?;
-        let copy = Self::open(dir, engines)?;
+        let copy = Self::open(dir, opener)?;
         let applied =
             copy.replicated.applied().map_or(0, |applied| usize::try_from(applied).unwrap_or(usize::MAX));
         copy.replicated.apply_batch(&copy.on_disk, log.get(applied..).unwrap_or_default(), Duration::MAX)?;
@@ -143,9 +143,9 @@ impl CheckedCopy {
     }
 
     /// A copy that was read from a snapshot.
-    fn received(present: &Self, dir: PathBuf, engines: Arc<dyn Engines>) -> io::Result<Self> {
+    fn received(present: &Self, dir: PathBuf, opener: Arc<dyn UntypedStoreOpener>) -> io::Result<Self> {
         let snapshot = present.snapshot()?;
-        Self::of(dir, engines, |location| location.read(&mut snapshot.as_slice()))
+        Self::of(dir, opener, |location| location.read(&mut snapshot.as_slice()))
     }
 
     fn apply(&self, entry: &[(StoredEntry, bool)]) -> io::Result<ApplyReply> {

@@ -188,7 +188,7 @@ pub(crate) fn last_start(dir: &Path) -> Result<u64, StartError> {
 }
 
 /// Records that there is a folder of the groups, whose log is durable.
-pub(crate) fn note_groups(dir: &Path) -> io::Result<()> {
+pub(crate) fn record_groups(dir: &Path) -> io::Result<()> {
     let found =
         read::<FoundFolders>(&dir.join(FOUND_FILE)).map_err(io::Error::other)?.filter(|found| !found.groups);
     found.map_or(Ok(()), |found| write(dir, FOUND_FILE, &FoundFolders { groups: true, ..found }))

@@ -105,7 +105,7 @@ impl GroupStorage {
             }
             Ok(()) => {}
         }
-        if let Err(error) = folders::note_groups(data_dir) {
+        if let Err(error) = folders::record_groups(data_dir) {
             tracing::warn!(dir = %data_dir.display(), %error, "cannot note that the node has groups");
         }
         Ok(Self { log, snapshots, _runner: directory.run(writer).map_err(failed)? })

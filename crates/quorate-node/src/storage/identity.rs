@@ -223,7 +223,7 @@ impl DirectoryIdentity {
         *self.cluster_id.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn is_founder(&self) -> bool {
+    pub(crate) fn has_bootstrapped(&self) -> bool {
         self.file().body.has_bootstrapped
     }
 
@@ -363,7 +363,7 @@ impl DirectoryIdentity {
     ///
     /// The uid is random, so two directories never bootstrap the same cluster. If one directory bootstraps twice, the
     /// id is the same.
-    pub(crate) fn founding_cluster_id(&self) -> ClusterId {
+    pub(crate) fn bootstrap_cluster_id(&self) -> ClusterId {
         let first = cluster_id_from(self.node_id, self.uid);
         self.file().body.skipped_entries().fold(first, cluster_id_after)
     }
@@ -671,7 +671,7 @@ mod tests {
         create_parts(dir.path());
         drop(identity);
         let identity = DirectoryIdentity::open(dir.path(), 7, false).unwrap();
-        assert_eq!((identity.cluster_id(), identity.is_founder()), (Some(ClusterId(1)), true));
+        assert_eq!((identity.cluster_id(), identity.has_bootstrapped()), (Some(ClusterId(1)), true));
     }
 
     /// A node that stopped while it stored the ids of the voters replaced that file under its successor.
@@ -722,7 +722,7 @@ mod tests {
         let (one, two) = (dir(), dir());
         let initial_voter = DirectoryIdentity::open(one.path(), 7, true).unwrap();
         create_parts(one.path());
-        let cluster = initial_voter.founding_cluster_id();
+        let cluster = initial_voter.bootstrap_cluster_id();
         initial_voter.adopt(cluster, true).unwrap();
         let member = DirectoryIdentity::open(two.path(), 8, true).unwrap();
         member.adopt(cluster, false).unwrap();
@@ -734,7 +734,7 @@ mod tests {
         assert_eq!(initial_voter.cluster_id(), member.cluster_id());
         assert_eq!(
             initial_voter.cluster_id(),
-            Some(initial_voter.founding_cluster_id()),
+            Some(initial_voter.bootstrap_cluster_id()),
             "it bootstraps no other"
         );
         member.set_skipped(Vec::new()).unwrap();

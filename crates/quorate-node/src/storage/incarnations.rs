@@ -8,7 +8,8 @@
 //! Followers exchange no messages of the protocol, and yet one of them may have to recognize the copy of another. So each node
 //! connects to all members when it starts. A copy is accepted only if no running member has seen a later start: they were all
 //! down, or cut off, while it ran. If a majority has gone on with such a copy, members that come later accept it too, and log
-//! an error. A copy that was made since the latest start presents itself as the next one, and cannot be recognized at all.
+//! an error. A copy that was made since the latest start presents itself as the next one, and cannot be recognized at all. Neither is one
+//! that restarts without contact to any member until its number has passed the stored one.
 //!
 //! The file has a line for each member: the uid of its data directory, the number of the start, and the random id of the
 //! process. A checksum of these lines follows. Later versions may add fields at the end of a line.
@@ -30,14 +31,14 @@ const HEAD: &str = "quorate starts 1\n";
 
 /// The latest start of each other member that this node has seen.
 #[derive(Debug)]
-pub(crate) struct Starts {
+pub(crate) struct Incarnations {
     dir: PathBuf,
     latest: RwLock<BTreeMap<Uid, NodeStart>>,
     /// The term in which this node started.
     first_term: OnceLock<u64>,
 }
 
-impl Starts {
+impl Incarnations {
     /// Reads the file of a data directory. Blocks.
     ///
     /// If it is damaged, the node starts all the same, because the file only protects from the mistakes of others.
@@ -135,12 +136,12 @@ mod tests {
     fn the_latest_start_of_each_member_stays() {
         let dir = tempfile::tempdir().unwrap();
         let members = BTreeSet::from([Uid(1), Uid(2)]);
-        let starts = Starts::open(dir.path());
+        let starts = Incarnations::open(dir.path());
         for (uid, incarnation) in [(1, 3), (2, 7), (1, 4), (2, 6)] {
             starts.note(Uid(uid), start(incarnation), false, &members).unwrap();
         }
-        let known = |starts: &Starts| [1, 2].map(|uid| starts.latest(Uid(uid)));
-        assert_eq!(known(&Starts::open(dir.path())), [Some(start(4)), Some(start(7))]);
+        let known = |starts: &Incarnations| [1, 2].map(|uid| starts.latest(Uid(uid)));
+        assert_eq!(known(&Incarnations::open(dir.path())), [Some(start(4)), Some(start(7))]);
         // Another process with the same number runs on a copy, and does not replace the first.
         starts.note(Uid(1), NodeStart { boot: 1, ..start(4) }, false, &members).unwrap();
         assert_eq!(known(&starts), [Some(start(4)), Some(start(7))]);
@@ -149,13 +150,13 @@ mod tests {
         assert_eq!(known(&starts), [Some(start(2)), Some(start(7))]);
         // Node 1 was removed.
         starts.note(Uid(2), start(8), false, &[Uid(2)].into()).unwrap();
-        assert_eq!(known(&Starts::open(dir.path())), [None, Some(start(8))]);
+        assert_eq!(known(&Incarnations::open(dir.path())), [None, Some(start(8))]);
     }
 
     #[test]
     fn a_damaged_file_is_replaced_by_its_copy_and_never_believed() {
         let dir = tempfile::tempdir().unwrap();
-        Starts::open(dir.path()).note(Uid(1), start(3), false, &[Uid(1)].into()).unwrap();
+        Incarnations::open(dir.path()).note(Uid(1), start(3), false, &[Uid(1)].into()).unwrap();
         let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
         assert_eq!(decode(&text), Some([(Uid(1), start(3))].into()));
         for at in 0..text.len() {
@@ -165,6 +166,6 @@ mod tests {
             assert_eq!(decode(&text[..at]), None, "cut at {at}");
         }
         fs::write(dir.path().join(FILE), "").unwrap();
-        assert_eq!(Starts::open(dir.path()).latest(Uid(1)), Some(start(3)));
+        assert_eq!(Incarnations::open(dir.path()).latest(Uid(1)), Some(start(3)));
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn set_joining(dir: &Path, wanted: bool) -> io::Result<()> {
 }
 
 /// Stores that another node of the same machine has replaced this one.
-pub(crate) fn note_replaced(dir: &Path, id: NodeId) -> io::Result<()> {
+pub(crate) fn record_replaced(dir: &Path, id: NodeId) -> io::Result<()> {
     begin_return(dir)?;
     replace_file(dir, REPLACED, format!("{id}\n").as_bytes())
 }

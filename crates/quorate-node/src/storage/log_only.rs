@@ -52,12 +52,12 @@ fn settle_in(dir: &Path, wanted: bool, is_fresh: bool) -> Result<bool, StartErro
 /// Opens an empty store, because the handle of a node needs a state even if the node is log-only. It is created at each start, so its
 /// damage does no harm.
 pub(crate) async fn show_empty_state(options: &Builder, machines: &StoreFactory) -> Result<(), StartError> {
-    let StoreFactory::Disk(engines) = machines.clone() else { return Ok(()) };
+    let StoreFactory::Disk(opener) = machines.clone() else { return Ok(()) };
     let dir = options.data_dir.join(EMPTY_STATE);
     let shown = TokioRuntime::spawn_blocking(move || {
         remove_all(&dir).map_err(|error| StartError::io("remove", &dir, &error))?;
         create_private_dir(&dir)?;
-        let store = engines.open(&dir);
+        let store = opener.open(&dir);
         store.map(|store| drop(store.show())).map_err(|error| StartError::io("open", &dir, &io_error(error)))
     });
     shown.await.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }))

@@ -20,7 +20,7 @@ use crate::atomic_files::replace_file;
 use crate::repair::quarantine;
 use crate::repair::quarantine::REPAIR_FILE;
 use crate::state::old_formats::EntryCodec;
-use crate::state::on_disk::{Engines, Prepared, StoreFactory, StoreLocation};
+use crate::state::on_disk::{Prepared, StoreFactory, StoreLocation, UntypedStoreOpener};
 use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig};
 use crate::state::replicated::ReplicatedState;
 use crate::state::snapshots::NodeSnapshots;
@@ -37,7 +37,7 @@ use quorate_host::HostDirectory;
 /// The open log, snapshots and state.
 pub(crate) struct NodeStorage {
     /// Holds nothing yet, unless it is on disk.
-    pub(crate) shared: Arc<ReplicatedState>,
+    pub(crate) replicated: Arc<ReplicatedState>,
     pub(crate) log: LogStore<NodeConfig, EntryCodec, HostDirectory>,
     pub(crate) snapshots: Arc<NodeSnapshots>,
     pub(crate) space: Arc<Space>,
@@ -69,7 +69,7 @@ impl NodeStorage {
 
     /// The position of the newest state that is stored; `None` if there is none.
     pub(crate) fn position(&self) -> Option<AppliedPosition> {
-        let present = Some(self.shared.position()).filter(|position| position.applied.is_some());
+        let present = Some(self.replicated.position()).filter(|position| position.applied.is_some());
         let newest = self.snapshots.newest().map(|newest| newest.position);
         present.into_iter().chain(newest).max_by_key(|position| position.applied)
     }
@@ -143,14 +143,14 @@ impl NodeStorage {
         }
         let state = at_once(log.get_log_state()).map_err(|error| OpenFailure::other(unusable(&error)))?;
         let purged = state.last_purged_log_id;
-        let shared = match machines {
+        let replicated = match machines {
             StoreFactory::Memory(application) => {
                 state_folders::refuse(&options.data_dir).map_err(OpenFailure::other)?;
                 check_reach(&options.data_dir, &snapshots, purged)?;
                 ReplicatedState::new(application.clone())
             }
-            StoreFactory::Disk(engines) => {
-                let (location, state) = open_state(&options.data_dir, identity, engines.clone())?;
+            StoreFactory::Disk(opener) => {
+                let (location, state) = open_state(&options.data_dir, identity, opener.clone())?;
                 let applied = state.position().applied;
                 if applied < purged && snapshots.check_reach(purged.as_ref()).is_err() {
                     return Err(behind(&options.data_dir, applied, purged));
@@ -165,12 +165,12 @@ impl NodeStorage {
         let reaches = move |index| {
             reached.bounds().is_ok_and(|bounds| bounds.purged.is_none_or(|(purged, _)| purged <= index))
         };
-        let states = shared.on_disk.as_ref().map(|_| open(&options.data_dir.join(STATE))).transpose()?;
-        let snapshots = snapshots.of(&shared, directory.clone(), reaches);
+        let states = replicated.on_disk.as_ref().map(|_| open(&options.data_dir.join(STATE))).transpose()?;
+        let snapshots = snapshots.of(&replicated, directory.clone(), reaches);
         let folders = NodeFolders { log: log_folder, snapshots: directory, states };
         let (space, snapshots) = Space::new(log.log().clone(), folders, snapshots, options.log_bytes_min);
         let is_only_voter = quarantine::others(&options.data_dir).is_some_and(|others| others.is_empty());
-        Ok(Self { shared, log, snapshots, space: Arc::new(space), is_only_voter })
+        Ok(Self { replicated, log, snapshots, space: Arc::new(space), is_only_voter })
     }
 }
 
@@ -194,10 +194,10 @@ fn check_reach(data_dir: &Path, snapshots: &NodeSnapshots, purged: Option<LogId>
 fn open_state(
     data_dir: &Path,
     identity: &DirectoryIdentity,
-    engines: Arc<dyn Engines>,
+    opener: Arc<dyn UntypedStoreOpener>,
 ) -> Result<(StoreLocation, Prepared<NodeConfig>), OpenFailure> {
     let location =
-        StoreLocation { engines, folders: Arc::new(StateFolders::of(data_dir)), owner: identity.uid() };
+        StoreLocation { opener, folders: Arc::new(StateFolders::of(data_dir)), owner: identity.uid() };
     match location.open_or_create(Sessions::default()) {
         Ok(state) => Ok((location, state)),
         Err(error) if is_lack_of_space(&error) => {

@@ -89,7 +89,7 @@ pub(crate) struct DiskUsage {
     /// The size of the newest snapshot, or of a state on disk.
     state: u64,
     /// Whether the state is in a storage engine on disk. A snapshot of it writes only what has changed.
-    pub(crate) is_of_engine: bool,
+    pub(crate) is_on_disk: bool,
     /// Bytes of the log that were applied since.
     pub(crate) grown: u64,
     /// Free space that the next snapshot needs.
@@ -128,7 +128,7 @@ impl DiskUsage {
     /// so that it can still finish.
     pub(crate) fn is_snapshot_due(&self) -> bool {
         let before_end = (self.left() / 2).max(GROWTH_MIN);
-        let usual = if self.is_of_engine { self.log_bytes_min } else { self.log_bytes() };
+        let usual = if self.is_on_disk { self.log_bytes_min } else { self.log_bytes() };
         self.grown >= usual.min(before_end)
     }
 
@@ -137,7 +137,7 @@ impl DiskUsage {
     /// theirs, or they would need another one.
     pub(crate) fn kept(&self) -> (u64, u64) {
         let (usual, most) = (self.log_bytes() / 2, self.log_bytes().saturating_mul(CATCH_UP_LOGS_MAX));
-        if self.is_of_engine {
+        if self.is_on_disk {
             // Such a state can be larger than the free space. Even a short log is worth much: without it, a member that was
             // away for a moment would need the whole state.
             let budget = self.log_free.unwrap_or(self.left()) / 2;
@@ -196,7 +196,7 @@ impl Space {
             free: self.directory.free().unwrap_or(u64::MAX),
             log_free: self.log_apart.as_ref().map(|log| log.free().unwrap_or(u64::MAX)),
             state: self.snapshots.state_bytes(),
-            is_of_engine: self.snapshots.is_of_engine(),
+            is_on_disk: self.snapshots.is_on_disk(),
             grown: self.snapshots.grown(),
             needed: self.snapshots.needs(),
             log_bytes_min: self.log_bytes_min,
@@ -205,12 +205,12 @@ impl Space {
 
     /// Whether the state is on disk, and found no space for its newest changes.
     pub(crate) fn is_unstored(&self) -> bool {
-        self.snapshots.is_of_engine() && self.snapshots.lacks_space()
+        self.snapshots.is_on_disk() && self.snapshots.lacks_space()
     }
 
     /// Bytes of entries that the log can take at all, also in the space that is reserved.
     fn available_bytes_max(&self) -> u64 {
-        let has_failed = self.snapshots.is_of_engine() && self.snapshots.failure().is_some();
+        let has_failed = self.snapshots.is_on_disk() && self.snapshots.failure().is_some();
         let is_behind = has_failed && self.snapshots.grown() >= UNSTORED_BYTES_MAX;
         if is_behind { 0 } else { self.log.available_bytes_max() }
     }
@@ -266,7 +266,7 @@ impl Space {
     }
 
     /// Whether a leader with this disk could accept commands.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_free_space(&self) -> bool {
         self.fits(GROWTH_MIN, RESERVED_BYTES)
     }
 
@@ -352,7 +352,7 @@ mod tests {
             free,
             log_free: None,
             state,
-            is_of_engine: false,
+            is_on_disk: false,
             grown,
             needed: grown,
             log_bytes_min: 64 * MIB,
@@ -380,7 +380,7 @@ mod tests {
         let on_disk = |total, state, grown| DiskUsage {
             free: total * MIB,
             needed: 2 * grown * MIB,
-            is_of_engine: true,
+            is_on_disk: true,
             ..usage(0, state, grown)
         };
         assert!(

@@ -62,7 +62,7 @@ impl StateFolders {
     }
 
     /// The position up to which the newest state is durable at least. `None` if there is no state on disk. Blocks.
-    pub(crate) fn noted_position(&self) -> io::Result<Option<AppliedPosition>> {
+    pub(crate) fn marked_position(&self) -> io::Result<Option<AppliedPosition>> {
         let Some(number) = self.newest_number()? else { return Ok(None) };
         let (_, position, _) = decode_row(&fs::read(self.marker_file(number))?)?;
         Ok(Some(position))

@@ -180,7 +180,7 @@ impl Joining {
 
 #[cfg(test)]
 mod tests {
-    use crate::storage::incarnations::Starts;
+    use crate::storage::incarnations::Incarnations;
     use crate::test_group::{TestGroup, assert_causes, builder, dir, run};
 
     #[test]
@@ -199,7 +199,7 @@ mod tests {
     fn followers_learn_of_the_starts_of_each_other() {
         run(async |_| {
             let [_leader, second, third] = TestGroup::voters().await;
-            let is_known = || Starts::open(&dir(3)).latest(second.local.member().uid).is_some();
+            let is_known = || Incarnations::open(&dir(3)).latest(second.local.member().uid).is_some();
             assert_causes(second.joining.greet_members(), is_known).await;
             drop(third);
         });

@@ -86,7 +86,7 @@ impl Joining {
             return Err(BootstrapError::Io { cause: cause.to_owned() });
         }
         let _turn = self.members.lock_changes().await;
-        let ours = self.local.identity().founding_cluster_id();
+        let ours = self.local.identity().bootstrap_cluster_id();
         if self.local.cluster_id().is_none() {
             let agreed = self.agree_with_others(within.min(self.local.timeouts().join)).await;
             let adopted = match agreed {
@@ -113,7 +113,7 @@ impl Joining {
         let members: BTreeMap<NodeId, Member> = [(self.local.id(), self.local.member().clone())].into();
         match self.local.raft().initialize(members).await {
             Ok(()) => {
-                tracing::info!(cluster = %self.local.identity().founding_cluster_id(), "bootstrapped a cluster")
+                tracing::info!(cluster = %self.local.identity().bootstrap_cluster_id(), "bootstrapped a cluster")
             }
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => return Ok(()),
             Err(error) => {

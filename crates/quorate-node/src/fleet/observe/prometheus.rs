@@ -32,8 +32,8 @@ impl<S: StateMachine> Fleet<S> {
 }
 
 impl Fleet<()> {
-    /// Raises an alarm while a group is ill at two checks in a row. An election or a start is over sooner.
-    pub(crate) fn watch_illness(&self) {
+    /// Raises an alarm while a group is unhealthy at two checks in a row. An election or a start is over sooner.
+    pub(crate) fn watch_health(&self) {
         let (fleet, text) = (self.downgrade(), Arc::new(Mutex::new(None::<String>)));
         let shown = text.clone();
         self.node().raise_while(AlarmKind::IllGroups, move || {
@@ -48,33 +48,33 @@ impl Fleet<()> {
             loop {
                 sleep(CHECK_EVERY).await;
                 let Some(fleet) = fleet.upgrade() else { return };
-                let Some((ill, mut phrases)) = fleet.ill_groups().await else { continue };
-                // Each new text is an event in the history, so keep the group while it is ill.
-                worst = worst.filter(|group| ill.contains(group));
-                worst = worst.or_else(|| ill.iter().copied().find(|group| before.contains(group)));
+                let Some((unhealthy, mut phrases)) = fleet.ill_groups().await else { continue };
+                // Each new text is an event in the history, so keep the group while it is unhealthy.
+                worst = worst.filter(|group| unhealthy.contains(group));
+                worst = worst.or_else(|| unhealthy.iter().copied().find(|group| before.contains(group)));
                 *text.lock().unwrap_or_else(PoisonError::into_inner) = worst.map(|group| {
                     phrases.push(format!(
-                        "group {group} is ill, and others may be: the status lists them with their causes"
+                        "group {group} is unhealthy, and others may be: the status lists them with their causes"
                     ));
                     phrases.join("; ")
                 });
-                before = ill.into_iter().collect();
+                before = unhealthy.into_iter().collect();
             }
         });
     }
 
-    /// The ill groups that this node watches, and phrases with their counts.
+    /// The unhealthy groups that this node watches, and phrases with their counts.
     ///
     /// Each node watches its own replicas. That misses a group whose replicas are all on stopped or removed nodes, so the leader of the
     /// catalog watches the whole cluster. One node is enough: a survey by each would grow with the square of the members.
-    async fn ill_groups(&self) -> Option<(Vec<GroupId>, Vec<String>)> {
+    async fn unhealthy_groups(&self) -> Option<(Vec<GroupId>, Vec<String>)> {
         let ids = |status: &FleetStatus| status.ill.iter().map(|group| group.id).collect::<Vec<_>>();
         if self.node().role() != Role::Leader || self.catalog().lock().plans.groups.is_empty() {
             return Some((ids(&self.status().await.ok()?), Vec::new()));
         }
         let survey = self.survey().await;
-        let ill = survey.unseen.iter().copied().chain(survey.nodes.values().flat_map(ids));
-        Some((ill.collect(), survey.problems()))
+        let unhealthy = survey.unseen.iter().copied().chain(survey.nodes.values().flat_map(ids));
+        Some((unhealthy.collect(), survey.problems()))
     }
 }
 

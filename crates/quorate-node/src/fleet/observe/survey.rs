@@ -288,7 +288,7 @@ impl Fleet<()> {
         let mut stream = self
             .inner()
             .peers
-            .open_question(node, &member)
+            .open_query_stream(node, &member)
             .await
             .map_err(|error| unreachable(error.reason()))?;
         send(&stream, &query)?;
