@@ -103,7 +103,7 @@ impl LocalMember {
         Host::default().blocking(move || identity.while_locked(change)).await?
     }
 
-    /// Why the node has stopped, or is stopping.
+    /// Why the node has stopped, or is stopping. If no reason is recorded yet, a fatal error with `cause`.
     pub(crate) fn cause_of_stop(&self, cause: &str) -> StopReason {
         let reason = self.lifecycle.stop_reason().or_else(|| self.state.failure().cloned());
         reason.unwrap_or_else(|| StopReason::Fatal { cause: cause.to_owned() })
@@ -127,7 +127,7 @@ impl LocalMember {
 
     /// Closes the state and the data directory of a node that has stopped. Another process may open them after that.
     pub(crate) async fn close(&self) {
-        // A restarted node could otherwise serve requests until a member rejects it again.
+        // Make later starts with this directory fail. A restarted node could otherwise serve requests until a member rejects it again.
         if let Some(reason @ (StopReason::Outdated { .. } | StopReason::UnknownNode { .. })) =
             self.lifecycle.stop_reason()
         {

@@ -4,8 +4,9 @@
 //! purge destroys its copy. Suppose that A and B have a state, W is log-only, and B is down. A and W commit entries, W purges them, and
 //! A loses its disk. B and W are a quorum, but neither has the acknowledged writes.
 //!
-//! So W keeps each entry until all voters with a state hold it durably. Only the leader knows their progress, so W polls it here, and
-//! passes the result to the library, which limits the purge. The price is that W's log grows while B is down.
+//! So W purges no entry until all voters with a state hold it durably. Only the leader knows their progress, so W polls it here, and
+//! passes the result to the library, which limits the purge. The price is that W's log grows while B is down. The watermark does not
+//! apply to a snapshot from the leader: if W lags so far that it needs one, it drops its entries.
 //!
 //! The [repair](crate::repair::log_refill) of a log-only voter needs less: a quorum of voters with a state, not all of them.
 

@@ -87,7 +87,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// The backup is incomplete, and names the groups concerned, if:
     ///
-    /// - a group cannot be read within the timeout, for example because it has no quorum. Further groups do not wait again;
+    /// - a group cannot be read within the timeout, for example because it has no quorum. The backup waits only once for each outage;
     /// - a group is removed before it is read, and an older one has changed since it was read;
     /// - a group is removed after it is read, and its id is used again;
     /// - new groups appear and get commands faster than they are read.
@@ -138,13 +138,16 @@ impl<S: StateMachine> Fleet<S> {
 }
 
 impl Fleet<()> {
-    /// As [`backup`](Self::backup), of the groups that have lost their quorum. Not a stable API.
+    /// As [`backup`](Self::backup), of the groups that have lost their quorum, for a recovery. It is unrelated to the salvage of a
+    /// damaged shared log. Not a stable API.
     #[doc(hidden)]
     pub async fn salvage(&self) -> Result<BoxStream<'static, Bytes>, BackupError> {
         self.save(Saving::Survivors, BackupCompletion::WhenStored).await
     }
 
     /// The first record of a file. Brings this node's catalog up to date.
+    ///
+    /// `is_stale` marks states that are read without a quorum, and so may lack acknowledged commands.
     pub(crate) async fn file_header(&self, is_stale: bool) -> Result<BackupHeader, BackupError> {
         let ((), index) = self.node().read_at(|()| ()).await?;
         let cluster_id = self.node().cluster_id().ok_or(ReadError::Uninitialized)?;
@@ -157,7 +160,7 @@ impl Fleet<()> {
     async fn save(
         &self,
         saving: Saving,
-        counts: BackupCompletion,
+        completion: BackupCompletion,
     ) -> Result<BoxStream<'static, Bytes>, BackupError> {
         let head = self.file_header(saving == Saving::Survivors).await?;
         let (fleet, (mut writer, bytes)) = (self.clone(), BackupWriter::new());
@@ -165,7 +168,7 @@ impl Fleet<()> {
             let last =
                 fleet.write_groups(saving, head, &mut writer).await.unwrap_or_else(BackupRecord::Failed);
             let is_sent = writer.write(&last, Bytes::new()).await.is_ok();
-            if is_sent && counts == BackupCompletion::WhenSent && matches!(last, BackupRecord::End(_)) {
+            if is_sent && completion == BackupCompletion::WhenSent && matches!(last, BackupRecord::End(_)) {
                 fleet.node().note_backup(Duration::ZERO);
             }
         });

@@ -30,7 +30,7 @@ const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 /// Maximum heartbeats of single groups in flight to one node. They share their stream with the coalesced heartbeats, which must not wait
 /// long.
 const HEARTBEATS_IN_FLIGHT_MAX: u64 = 512;
-/// Leases after which a link ends whose coalesced heartbeats are missing, although other frames arrive.
+/// Maximum time without coalesced heartbeats, in lease durations. A link then ends, even if other frames arrive.
 const HEARTBEATS_LATE_LEASES_MAX: u32 = 4;
 /// Bytes of responses that may wait for a frame stream before its requests are left unread.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -40,7 +40,7 @@ pub(crate) type StreamId = u64;
 
 pub(crate) struct Links {
     inner: UntypedNode,
-    /// The removed nodes whose replicas run on a member, with that member.
+    /// Maps a removed node id to the member that has its data directory now, and runs its replicas (`catalog/locations.rs`).
     pub(crate) renamed: BTreeMap<NodeId, NodeId>,
     /// The nodes that this one sends requests to.
     outbound: BTreeMap<NodeId, OutboundStream>,
@@ -196,7 +196,7 @@ impl Links {
         self.renamed.get(&node).copied().unwrap_or(node)
     }
 
-    /// The link to the host of a node, if it is up. From the first call on, this node keeps trying to have one.
+    /// The link to the [hosting node](Self::hosting_node), if it is up. From the first call on, this node keeps trying to have one.
     pub(crate) fn to(&mut self, node: NodeId) -> Option<&mut Link> {
         let node = self.hosting_node(node);
         if !self.outbound.contains_key(&node) {
@@ -208,7 +208,7 @@ impl Links {
         }
     }
 
-    /// Whether the host of a node has said that its disk is full.
+    /// Whether the [hosting node](Self::hosting_node) has said that its disk is full.
     pub(crate) fn is_full(&self, node: NodeId) -> bool {
         matches!(self.outbound.get(&self.hosting_node(node)), Some(OutboundStream::Up(link)) if link.is_full)
     }
@@ -315,6 +315,8 @@ impl Links {
     /// that adds the most work at the worst time. So a link that is only slow must last: any frame shows that its node is alive. Silence is
     /// counted in ticks, not in time, because this node may be the one that was not running. Leases are not affected: they depend on the
     /// times of the heartbeats.
+    ///
+    /// A link or a stream also ends, despite other frames, when its heartbeats are late by [`HEARTBEATS_LATE_LEASES_MAX`] leases.
     pub(crate) fn silent(&self, ticks_max: u32) -> (Vec<NodeId>, Vec<StreamId>) {
         let is_dead = |silent: u32, late: u32| {
             silent >= ticks_max || late >= ticks_max.saturating_mul(HEARTBEATS_LATE_LEASES_MAX)

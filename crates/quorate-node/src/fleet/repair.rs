@@ -1,6 +1,9 @@
 //! Replaces the damaged replicas of a node by new ones, without an operator.
 //!
-//! A damaged replica may have lost a vote or an entry that it has acknowledged, so it never takes part again. Suppose that A and B of the
+//! If its state in memory covers the damage, a replica only writes a new snapshot (`GroupReplica::repair`). Otherwise it stops. Each start
+//! tries to open it again, which succeeds only if its vote and its entries are intact, or its snapshot covers the lost entries.
+//!
+//! A replica that may have lost a vote or an entry that it has acknowledged must not take part again. Suppose that A and B of the
 //! voters {A, B, C} commit an entry, and B loses it. If B continued under the same replica id, it could vote for C, which would overwrite
 //! the entry. If B lost its vote, it could vote twice in one term.
 //!

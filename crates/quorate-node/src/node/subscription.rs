@@ -45,7 +45,8 @@ impl<E> Subscription<E> {
             // Later events may belong to a command that is still running, or to a transaction that will fail.
             let applied = self.state.applied().unwrap_or(0);
             let batch = (self.batches)(self.after, applied);
-            // Read this after the batch, because a snapshot may have replaced the state just before the batch was taken.
+            // The feeds are complete only after `loaded`: the index at which the state was opened, or last replaced by a snapshot.
+            // Read it after the batch, because a snapshot may have replaced the state just before the batch was taken.
             let loaded = self.state.loaded();
             if self.after < loaded {
                 return Err(FeedError::Missed { after: self.after, oldest: loaded });

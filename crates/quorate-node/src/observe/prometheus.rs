@@ -1,4 +1,4 @@
-//! The state of a node in the text format of Prometheus.
+//! The status and the metrics of a node in the text format of Prometheus.
 //!
 //! `prometheus-client` does not fit: it writes OpenMetrics, whose `# TYPE` lines for counters differ from those of our releases.
 
@@ -150,8 +150,8 @@ impl MetricsText {
         values: impl IntoIterator<Item = (L, V)>,
     ) {
         self.header(name, kind, help);
-        for (value_of, value) in values {
-            let _ = writeln!(self.0, "quorate_{name}{{{label}=\"{value_of}\"}} {value}");
+        for (label_value, value) in values {
+            let _ = writeln!(self.0, "quorate_{name}{{{label}=\"{label_value}\"}} {value}");
         }
     }
 

@@ -1,4 +1,5 @@
 //! The identity of a data directory: one small file, which is replaced atomically.
+//!
 //! Raft assumes that a node never forgets its vote or the entries that it has acknowledged. A node id cannot ensure that, because an
 //! operator can start it on any directory. Suppose A and B have committed an entry that C lacks. B loses its disk, and restarts empty
 //! under the same id. If A fails now, B votes for C, and the committed entry is lost. So the handshake between members compares more:
@@ -8,6 +9,8 @@
 //! - The **incarnation** counts the starts. An older copy of the directory has the right uid, but a number that the others have seen
 //!   before (`incarnations.rs`). It is durable before the node connects, or a restart after a crash would look like such a copy.
 //! - The **cluster id** separates clusters that use the same node ids and addresses, such as a restored cluster and its original.
+//!
+//! The file also lists the committed entries that an operator has told the node to skip (`skip.rs`). Each changes the cluster id.
 //!
 //! An intact identity does not prove that the log is there, because that may be on another disk. `folders.rs` checks it.
 //!
@@ -96,8 +99,8 @@ pub(crate) struct Skipped {
     pub(crate) entry: EntryId,
     /// Set if the log did not hold the entry when the operator asked to skip it: the term and index of the last entry at that time.
     ///
-    /// The operator may have mistyped the entry, which gives this node a cluster id that no other member accepts. So a start without the
-    /// option undoes the skip. If the log has grown since, a leader has accepted that cluster id, and the skip is permanent.
+    /// The operator may have mistyped the entry, which gives this node a cluster id that no other member accepts. So a start without
+    /// `Builder::skip_entry` undoes the skip. If the log has grown since, a leader has accepted that cluster id, and the skip is permanent.
     pub(crate) unseen_at: Option<(u64, u64)>,
 }
 
@@ -148,6 +151,7 @@ impl DirectoryIdentity {
         Self::open_to(true, dir, node_id, format)
     }
 
+    /// As [`open`](Self::open). Without `repair`, a removed folder is an error.
     fn open_to(repair: bool, dir: &Path, node_id: NodeId, format: bool) -> Result<Self, StartError> {
         if !format && !Self::exists(dir) {
             refuse_orphaned_data(dir)?;
@@ -514,7 +518,7 @@ fn decode_body(format: u32, bytes: &[u8]) -> postcard::Result<Body> {
     Ok(Body { node_id, uid, incarnation, cluster_id, has_bootstrapped, legacy_skipped, skipped: Vec::new() })
 }
 
-/// Reads the identity, or its copy if it is damaged: the space that is reserved for the next start holds the same bytes.
+/// Reads the identity, or its copy if it is damaged: `identity.new` reserves space for the next write, and holds the same bytes.
 fn load_either(dir: &Path) -> Result<Option<Body>, StartError> {
     match load(&dir.join(FILE)) {
         Err(error @ StartError::CorruptIdentity { .. }) => match load(&dir.join(FILE_NEW)) {

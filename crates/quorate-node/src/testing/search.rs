@@ -19,7 +19,7 @@ const COMMANDS_PER_FAULT: u64 = 6;
 /// A search for commands and faults that break an application. See [`docs::testing`](crate::docs::testing#a-search).
 ///
 /// Each seed starts a [`TestCluster`], and submits commands to its members while [faults](TestCluster::pass_with_faults) come and go.
-/// Then it repairs the cluster, and [settles](TestCluster::settle) it. A seed fails if that fails, if a rule is broken, or if a task
+/// Then it ends all faults, and [settles](TestCluster::settle) the cluster. A seed fails if that fails, if a rule is broken, or if a task
 /// or the state machine panics.
 #[must_use = "a search does nothing until it is run"]
 pub struct Search<S: StateMachine> {
@@ -242,7 +242,8 @@ fn check<S: StateMachine>(
     Ok(())
 }
 
-/// Leaves out halves of a sequence, then quarters, and so on, as long as it fails in the same way.
+/// Leaves out halves of a sequence, then quarters, and so on, as long as it breaks the same rule.
+/// All failures outside a rule, such as a panic of the state machine, count as the same.
 fn shrink(
     mut acts: Vec<Act>,
     mut found: FailedRun,

@@ -38,7 +38,7 @@ pub(crate) struct LogEnd {
     pub(crate) last: Option<LogId>,
     /// The newest membership up to that entry.
     pub(crate) members: GroupMembership,
-    /// The last entry whose id is known, also behind a gap or in a damaged snapshot.
+    /// The last entry whose id is known, also after a gap or in a damaged snapshot.
     pub(crate) stored_last: Option<LogId>,
     /// The index after the last entry in its log, readable or not.
     pub(crate) stored_end: u64,
@@ -120,7 +120,7 @@ impl StoredReplica {
         })
     }
 
-    /// All that can be read, also behind damage.
+    /// All that can be read, including the entries after a damaged one.
     pub(crate) fn remains(&self) -> Result<Remains, String> {
         self.read_stable(|stored| {
             let snapshots = self.stored_snapshot()?.into_iter().chain(self.running_snapshot()).collect();
@@ -131,7 +131,7 @@ impl StoredReplica {
                     entries.push(entry.clone());
                     true
                 })?;
-                // Continue behind the entry that cannot be read.
+                // Continue after the entry that cannot be read.
                 next = next.saturating_add(entries.len().saturating_sub(count) as u64).saturating_add(1);
             }
             let vote =
@@ -187,8 +187,9 @@ impl StoredReplica {
         let header = snapshot.map(ReplicaHeader::of).transpose()?.map(|(header, _)| header);
         let (mut last, mut members) =
             header.map_or((None, self.initial_members.clone()), |header| (header.applied, header.members));
-        // A snapshot of the leader can be durable before the log is truncated. Entries that follow another entry in the place of its
-        // last one were never committed. If that entry is unreadable, only a successor from the same leader is known to fit.
+        // A snapshot of the leader can be durable before the log is truncated. If the log has a different id at the snapshot's last
+        // index, it conflicts with the snapshot, and its later entries were never committed. If the entry at that index is unreadable,
+        // the next one is known to fit only if it has the same leader as the snapshot's last entry.
         let mut is_linked = true;
         if let Some(covered) = last.filter(|last| (stored.first..stored.end).contains(&last.index)) {
             let found = self.id_at(covered.index)?;
@@ -279,7 +280,7 @@ impl StoredReplica {
     }
 }
 
-/// Damage to the shared log may have taken the last entries, or the whole replica. An empty vote marks the former.
+/// Whether damage to the shared log may have destroyed the last entries (the vote is empty), or the whole replica (it has no label).
 fn has_lost_records(stored: &StoredGroup) -> bool {
     stored.label.is_empty() || stored.vote.as_ref().is_some_and(Bytes::is_empty)
 }

@@ -24,7 +24,7 @@ const RESPONSES_WAITING_MAX: usize = 64;
 impl GroupReplica {
     // --- Sending.
 
-    /// Sends the requests that are ready, and of the entries one request for each peer.
+    /// Sends the requests that are ready, with at most one append for each peer.
     pub(super) fn send(&mut self, context: &mut DriverContext) {
         self.campaign(context);
         for at in 0..self.peers.len() {
@@ -98,6 +98,7 @@ impl GroupReplica {
         }
         let Some(heartbeat) = self.core.next_heartbeat(context.now, &replica_id) else { return };
         if is_coalesced {
+            // The coalesced heartbeat replaces this one. Tell the core that none is in flight, or it would wait for a response.
             self.core.heartbeats_lost(&replica_id, false);
             return;
         }
@@ -168,8 +169,8 @@ impl GroupReplica {
         entries: Vec<Bytes>,
     ) {
         let SendAppend { ticket, vote, prev, first, commit, .. } = *append;
-        // A follower without space uses its reserve only for entries that it takes to be uncommitted. If the group waits for this one,
-        // it needs all entries that it lacks.
+        // A follower without space uses its reserve only for entries that it takes to be uncommitted. If the group cannot commit without
+        // such a follower, that follower needs the committed entries too. So send a commit index that covers none of these entries.
         let commit = if self.is_blocked_by_space(context) { commit.min(prev) } else { commit };
         let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
         if !self.core.sent(&peer, &ticket, first + entries.len() as u64, bytes) {
@@ -237,9 +238,9 @@ impl GroupReplica {
         }
     }
 
-    /// Gives up the requests in flight to a peer, and waits before the next one.
+    /// Gives up the requests in flight to a peer, and sends it no entries or snapshots until the replica's timer fires.
     ///
-    /// Space does not come back soon, and each attempt may send a whole snapshot. So the wait for it doubles.
+    /// If the peer lacks disk space, the pause doubles with each refusal: space returns slowly, and each attempt may send a whole snapshot.
     pub(super) fn pause(
         &mut self,
         context: &DriverContext,

@@ -1,8 +1,8 @@
 //! Moves: a leader changes the membership of its group to the placement in the catalog, and reports when that is committed.
 //!
 //! New members first catch up as learners. As voters, they could block commits until they have received a snapshot. Then the voters change
-//! through a joint configuration. Each step is computed from the plan and the current membership alone, so any later leader can continue a
-//! move, and a new placement can replace it at any point.
+//! through a joint configuration. Each step is computed from the plan, the current membership and the progress of the members. So any later
+//! leader can continue a move, and a new placement can replace it at any point.
 //!
 //! The catalog keeps the old replicas until the leader reports [`CatalogCommand::Settle`] for the newest revision of the plan. In a move
 //! from {A, B, C} to {A, D, E}, the joint configuration needs a majority of the old voters. If B and C were deleted when the move begins,

@@ -1,4 +1,6 @@
 //! The status and the health problem of one replica. Both are computed on request, so an idle replica does no work for them.
+//!
+//! The driver asks within a step, which first replays the coalesced heartbeats. Otherwise a quiesced replica would seem to have no leader.
 
 use quorate_core::Time;
 use quorate_core::log::next_index;
@@ -20,7 +22,7 @@ impl GroupReplica {
             let has_quorum = self.core.lease_is_valid(context.now);
             status.leading += 1;
             status.leading_without_quorum += usize::from(!has_quorum);
-            status.under_replicated += usize::from(has_quorum && self.lacks_copy(context.now));
+            status.under_replicated += usize::from(has_quorum && self.is_under_replicated(context.now));
         }
         status.without_leader += usize::from(self.leader(context.now).is_none());
         status.moving += usize::from(self.is_moving());
@@ -51,6 +53,7 @@ impl GroupReplica {
         self.plan.as_ref().is_some_and(|plan| plan.is_moving)
     }
 
+    /// Whether `time` is less than one lease ago.
     pub(super) fn is_recent(&self, now: Time, time: Option<Time>) -> bool {
         time.is_some_and(|time| now < time + self.core.options().lease)
     }
@@ -78,7 +81,7 @@ impl GroupReplica {
         }
     }
 
-    fn lacks_copy(&self, now: Time) -> bool {
+    fn is_under_replicated(&self, now: Time) -> bool {
         self.member_away(now).is_some() || self.peers.iter().any(|peer| peer.lacks_space)
     }
 
