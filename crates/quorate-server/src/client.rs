@@ -26,7 +26,7 @@ use crate::api::{
 };
 use crate::machine::{Command, Expect, KEY_BYTES_MAX, KeyError, Value};
 
-/// Maximum size of the parameters in a URL, in bytes. It leaves room for headers in the head of a request.
+/// Maximum size of the parameters in a URL, in bytes. It leaves space for headers in the head of a request.
 const QUERY_BYTES_MAX: usize = 62 * 1024;
 
 /// The error codes with which the state machine rejects a write. They hold for all attempts of that write.

@@ -232,7 +232,7 @@ impl Leases {
     }
 
     pub(crate) fn add_lease(&mut self, id: u64, lease: Lease) -> Result<(), Rejection> {
-        self.check_room(&lease.prefix, self.leases.contains_key(&id))?;
+        self.check_capacity(&lease.prefix, self.leases.contains_key(&id))?;
         self.charge(&lease.prefix, lease.owner);
         self.due.insert((lease.end, id));
         self.leases.insert(id, lease);
@@ -240,7 +240,7 @@ impl Leases {
     }
 
     pub(crate) fn add_key(&mut self, key: &str, expiring: ExpiringKey) -> Result<(), Rejection> {
-        self.check_room(key, self.expires(key))?;
+        self.check_capacity(key, self.expires(key))?;
         if let KeyLifetime::Lease(id) = expiring.end {
             let lease = self.leases.get_mut(&id).ok_or(Rejection::NoLease)?;
             if !key.starts_with(&*lease.prefix) {
@@ -260,7 +260,7 @@ impl Leases {
     }
 
     /// Checks that a further key or prefix can be added.
-    fn check_room(&self, text: &str, is_duplicate: bool) -> Result<(), Rejection> {
+    fn check_capacity(&self, text: &str, is_duplicate: bool) -> Result<(), Rejection> {
         if is_duplicate || text.len() > KEY_BYTES_MAX {
             return Err(Rejection::Invalid);
         }

@@ -76,7 +76,7 @@ impl ChangeFeed {
         Self(Arc::new(feed))
     }
 
-    /// Continues after this revision, for a state that was read from a snapshot. Watchers that are behind it are told that
+    /// Continues after this revision, for a state that was read from a snapshot. Watchers that are behind it learn that
     /// changes are missing.
     pub(crate) fn restart(&self, revision: u64) {
         self.0.restart(revision);

@@ -46,7 +46,7 @@ struct BackupProgress {
     /// When the newest backup was taken, or else when the first one was due.
     since: Instant,
     /// Time without a new backup after which an operator should know.
-    patience: Duration,
+    overdue_after: Duration,
     /// Why the last attempt failed.
     failure: Option<String>,
 }
@@ -74,12 +74,12 @@ impl Backups {
 
     fn alarm_at(&self, now: Instant) -> Option<String> {
         let progress = self.progress();
-        let BackupProgress { since, patience, failure } = progress.as_ref()?;
+        let BackupProgress { since, overdue_after, failure } = progress.as_ref()?;
         if let Some(cause) = failure {
             return Some(format!("the last scheduled backup failed: {cause}"));
         }
         let waited = now.saturating_duration_since(*since);
-        (waited > *patience).then(|| {
+        (waited > *overdue_after).then(|| {
             let minutes = waited.as_secs() / 60;
             format!("no scheduled backup was completed for {minutes} minutes: check that the directory for backups responds")
         })
@@ -110,8 +110,8 @@ impl Backups {
                 None => sleep(CLUSTER_PAUSE).await,
             }
         };
-        let patience = schedule.every.saturating_mul(2).saturating_add(RETRY_MAX);
-        *self.progress() = Some(BackupProgress { since: Instant::now(), patience, failure: None });
+        let overdue_after = schedule.every.saturating_mul(2).saturating_add(RETRY_MAX);
+        *self.progress() = Some(BackupProgress { since: Instant::now(), overdue_after, failure: None });
         let dir = schedule.to.clone();
         // The directory may be on a file system that does not respond. Nothing else must wait for it.
         let newest = TokioRuntime::spawn_blocking(move || newest_in(&dir, cluster)).await.ok().flatten();

@@ -155,7 +155,7 @@ struct AttemptResults {
     /// Whether a server was reached.
     reached: bool,
     /// Error of the server that tried the longest. It is more useful than the missing response of another.
-    told: Option<(Duration, String)>,
+    longest_error: Option<(Duration, String)>,
 }
 
 impl<S> Client<S> {
@@ -288,7 +288,7 @@ impl<S> Client<S> {
             .await
     }
 
-    /// Returns the totals of an application with [many groups](crate::Service::fleet), and the ill groups of the whole cluster.
+    /// Returns the totals of an application with [many groups](crate::Service::fleet), and the unhealthy groups of the whole cluster.
     ///
     /// # Errors
     ///
@@ -623,9 +623,9 @@ impl AttemptResults {
             _ => {}
         }
         if matches!(stage, AttemptStage::Answered { .. })
-            && self.told.as_ref().is_none_or(|(longest, _)| took >= *longest)
+            && self.longest_error.as_ref().is_none_or(|(longest, _)| took >= *longest)
         {
-            self.told = Some((took, cause.to_owned()));
+            self.longest_error = Some((took, cause.to_owned()));
         }
     }
 
@@ -636,7 +636,7 @@ impl AttemptResults {
 
     /// Returns the error to report if there is no time for another attempt.
     fn error(self, is_in_doubt: bool, server: String, waited: Duration, cause: String) -> ClientError {
-        match (self.doubt, self.told) {
+        match (self.doubt, self.longest_error) {
             (Some(cause), _) if is_in_doubt => ClientError::OutcomeUnknown { cause },
             (_, Some((_, cause))) => ClientError::NotAccepted { attempts: self.count, waited, cause },
             (_, None) => match self.foreign.first_key_value() {

@@ -6,7 +6,7 @@ use quorate_node::NodeId;
 use quorate_node::fleet::{FleetStatus, FleetSurvey, GroupId, Origin, Placement, SavedGroup};
 use serde::{Deserialize, Serialize};
 
-/// Maximum ill groups in a reply.
+/// Maximum unhealthy groups in a reply.
 const ILL_MAX: usize = 100;
 
 /// Maximum size of a piece of a state, in bytes.
@@ -24,9 +24,9 @@ pub struct GroupsReply {
     /// Groups that have a quorum, and lack a copy.
     #[serde(default)]
     pub under_replicated: usize,
-    /// The totals of each member that responded. Their lists of ill groups are empty.
+    /// The totals of each member that responded. Their lists of unhealthy groups are empty.
     pub nodes: BTreeMap<NodeId, FleetStatus>,
-    /// Up to 100 ill groups of the whole cluster, worst first.
+    /// Up to 100 unhealthy groups of the whole cluster, worst first.
     pub ill: Vec<UnhealthyGroup>,
     /// Whether there are more.
     pub has_more: bool,
@@ -105,20 +105,20 @@ impl From<FleetSurvey> for GroupsReply {
         let (without_quorum, under_replicated) = (survey.without_quorum(), survey.under_replicated());
         let FleetSurvey { groups, mut nodes, unseen_count, unseen, .. } = survey;
         let mut has_more = unseen_count > unseen.len();
-        // No illness is the worst: no replica responds.
-        let mut ill: BTreeMap<_, Vec<NodeId>> =
+        // `None` sorts first, as the worst problem: no replica responds.
+        let mut unhealthy: BTreeMap<_, Vec<NodeId>> =
             unseen.into_iter().map(|id| ((None, id), Vec::new())).collect();
         for (node, status) in &mut nodes {
             has_more |= status.ill_count > status.ill.len();
             for group in std::mem::take(&mut status.ill) {
-                ill.entry((group.illness, group.id)).or_default().push(*node);
+                unhealthy.entry((group.illness, group.id)).or_default().push(*node);
             }
         }
-        has_more |= ill.len() > ILL_MAX;
-        let ill = ill.into_iter().take(ILL_MAX).map(|((illness, id), nodes)| {
+        has_more |= unhealthy.len() > ILL_MAX;
+        let unhealthy = unhealthy.into_iter().take(ILL_MAX).map(|((problem, id), nodes)| {
             let unseen = || "no node with a replica responds; start one, or if all are lost, see \"Recovery\" in the guide".to_owned();
-            UnhealthyGroup { id, nodes, text: illness.map_or_else(unseen, |illness| illness.to_string()) }
+            UnhealthyGroup { id, nodes, text: problem.map_or_else(unseen, |problem| problem.to_string()) }
         });
-        Self { groups, without_quorum, under_replicated, nodes, ill: ill.collect(), has_more }
+        Self { groups, without_quorum, under_replicated, nodes, ill: unhealthy.collect(), has_more }
     }
 }

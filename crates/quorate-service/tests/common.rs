@@ -60,7 +60,7 @@ impl Summing for Sum {
     }
 }
 
-/// The total and the notes in one file.
+/// The total and the Raft metadata in one file.
 pub(crate) struct SumFile {
     file: PathBuf,
     content: Mutex<(u64, BTreeMap<Vec<u8>, Vec<u8>>)>,
@@ -82,7 +82,7 @@ impl DiskStateMachine for SumFile {
     type View = u64;
 
     fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
-        let (total, notes) = &mut *self.content.lock().unwrap();
+        let (total, metadata) = &mut *self.content.lock().unwrap();
         let changed = batch.run(|index, add| {
             *total += add;
             self.totals.push(index, *total);
@@ -90,8 +90,8 @@ impl DiskStateMachine for SumFile {
         })?;
         for (key, value) in changed {
             match value {
-                Some(value) => notes.insert(key, value),
-                None => notes.remove(&key),
+                Some(value) => metadata.insert(key, value),
+                None => metadata.remove(&key),
             };
         }
         Ok(())

@@ -166,7 +166,7 @@ async fn a_partial_backup_holds_the_groups_that_can_be_read() {
 }
 
 #[tokio::test]
-async fn ill_groups_are_named_and_those_without_a_quorum_are_recovered() {
+async fn unhealthy_groups_are_named_and_those_without_a_quorum_are_recovered() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().display();
     let (a, b) = (Member::serve(folder.path(), 1, "").await, Member::serve(folder.path(), 2, "").await);

@@ -76,10 +76,10 @@ impl LocalCluster {
         for process in &mut self.processes {
             process.ready(&self.client).await?;
         }
-        let Some((founder, others)) = self.processes.split_first() else { return Ok(()) };
-        let Done { .. } = self.client.pinned(&founder.client_addr).admin("init", &json!({})).await?;
+        let Some((first, others)) = self.processes.split_first() else { return Ok(()) };
+        let Done { .. } = self.client.pinned(&first.client_addr).admin("init", &json!({})).await?;
         for process in others {
-            let request = JoinRequest { member: founder.peer_addr.clone() };
+            let request = JoinRequest { member: first.peer_addr.clone() };
             let Done { .. } = self.client.pinned(&process.client_addr).admin("join", &request).await?;
             promote_when_ready(self.client.service(), process.id, PROMOTE_TIMEOUT).await?;
         }

@@ -149,17 +149,17 @@ pub(crate) async fn load(global: &ServerGlobal, args: LoadArgs) -> Result<(), Fa
     let mut loading =
         pin!(load::run(&client, CLIENTS, global.timeout(WAIT_MAX), Arc::new(source), progress.clone()));
     line.step("loading");
-    let mut is_told = false;
+    let mut is_reported = false;
     loop {
         line.count(progress.acknowledged(), Some(count), "keys");
         tokio::select! {
             biased;
             loaded = &mut loading => break loaded.map(drop)?,
-            cause = progress.refused(), if !is_told => {
+            cause = progress.refused(), if !is_reported => {
                 let [set, all] = [progress.acknowledged(), count].map(output::thousands);
                 line.erase();
                 output::note(&format!("waiting after {set} of {all} keys: {cause}"));
-                is_told = true;
+                is_reported = true;
             }
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }

@@ -85,19 +85,19 @@ impl LoadProgress {
 
 /// Writes the pairs of `source` with this number of clients. Returns the latencies in microseconds.
 ///
-/// Fails if a write is not acknowledged within `patience`.
+/// Fails if a write is not acknowledged within `timeout`.
 ///
 /// Dropping the future stops the clients.
 pub(crate) async fn run(
     client: &Client,
     clients: usize,
-    patience: Duration,
+    timeout: Duration,
     source: Source,
     progress: Arc<LoadProgress>,
 ) -> Result<Histogram<u64>, Failure> {
     let mut workers = JoinSet::new();
     for _ in 0..clients {
-        workers.spawn(work(client.clone(), patience, source.clone(), progress.clone()));
+        workers.spawn(work(client.clone(), timeout, source.clone(), progress.clone()));
     }
     let mut all = histogram()?;
     while let Some(done) = workers.join_next().await {
@@ -108,7 +108,7 @@ pub(crate) async fn run(
 
 async fn work(
     client: Client,
-    patience: Duration,
+    timeout: Duration,
     source: Source,
     progress: Arc<LoadProgress>,
 ) -> Result<Histogram<u64>, Failure> {
@@ -125,7 +125,7 @@ async fn work(
                 }
                 ClientError::Refused(_) | ClientError::Protocol { .. } => return Err(error.into()),
             };
-            if started.elapsed() > patience {
+            if started.elapsed() > timeout {
                 return Err(error.into());
             }
             tokio::time::sleep(RETRY_PAUSE).await;

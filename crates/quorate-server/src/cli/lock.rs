@@ -45,7 +45,7 @@ const NOT_RUNNABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 const SIGNALED: u8 = 128;
 
-/// The program is told to end one part in so many of the time to live before the lock is lost.
+/// The program is asked to end one part in so many of the time to live before the lock is lost.
 const WARNING_PARTS: u32 = 12;
 
 /// Wait after which the command says what it waits for, and the interval at which it looks whether that has changed.
@@ -85,7 +85,7 @@ pub(crate) struct LockArgs {
     program: Vec<OsString>,
 }
 
-/// Why the program was told to end.
+/// Why the program was asked to end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Interruption {
     Signal(Signal),

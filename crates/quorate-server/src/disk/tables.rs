@@ -35,7 +35,7 @@ const LEASES: &[u8] = b"l";
 const LEASE: &[u8] = b"l\x00";
 /// A key that expires follows.
 const EXPIRY: &[u8] = b"l\x01";
-/// The key of a note follows, which the node stores with the data.
+/// A key of the Raft metadata follows, which the node stores with the data.
 const RAFT_METADATA: u8 = b'n';
 /// The [format](FORMAT), the newest revision, the number of keys, and the size of the pairs.
 const NUMBERS: &[u8] = b"s";
@@ -67,7 +67,8 @@ pub(super) trait Store: Any + Send + Sync {
     /// Records the size of all rows, after the files were opened.
     fn set_size(&self, _size: u64) {}
 
-    /// See [`Merger::merge`](crate::disk::merges::Merger::merge). After each step, `move_readers` replaces the [`StoredPairs`] that are kept.
+    /// See [`Merger::merge`](crate::disk::merges::Merger::merge). After each step, `move_readers` replaces the
+    /// [`StoredPairs`] that are kept.
     fn merge(&self, _move_readers: &dyn Fn()) -> io::Result<bool> {
         Ok(false)
     }
@@ -350,7 +351,7 @@ impl StoredPairs {
 }
 
 impl Row {
-    /// The key of a pair or of a note.
+    /// The key of a pair or of the Raft metadata.
     pub(super) fn key(&self) -> &[u8] {
         self.key.get(1..).unwrap_or_default()
     }

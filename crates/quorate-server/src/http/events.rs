@@ -318,14 +318,14 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_watch_makes_room_for_the_others() {
+    fn the_slowest_watch_frees_memory_for_the_others() {
         let unread = Arc::new(UnreadEvents::default());
         let page = || unread.keep("x".repeat(UNREAD_BYTES_MAX / 4).into());
         let (mut slowest, quick) = (page(), page());
         assert_eq!(slowest.piece().unwrap().unwrap().len(), PIECE_BYTES);
         drop(quick);
         let mut others = [page(), page(), page()];
-        assert!(slowest.piece().is_ok(), "there is room for four");
+        assert!(slowest.piece().is_ok(), "there is memory for four");
         let mut last = page();
         assert_eq!(slowest.piece(), Err(WatchError::TooSlow));
         assert!(others.iter_mut().chain([&mut last]).all(|page| page.piece().is_ok()));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_event_always_has_room() {
+    fn a_single_event_always_fits() {
         let unread = Arc::new(UnreadEvents::default());
         let mut page = unread.keep("x".repeat(UNREAD_BYTES_MAX + 1).into());
         assert!(page.piece().is_ok());

@@ -278,10 +278,10 @@ fn read_next(view: &View<'_>, key: &str, bytes: &mut usize) -> Result<Option<Val
     check_key(key)?;
     let with_key = bytes.saturating_add(key.len());
     // The first value is returned even if it is larger, so that each can be read in a request of its own.
-    let room = if *bytes == 0 { Some(usize::MAX) } else { RANGE_BYTES_MAX.checked_sub(with_key) };
-    match view.get_within(key, room.unwrap_or(0))? {
+    let bytes_left = if *bytes == 0 { Some(usize::MAX) } else { RANGE_BYTES_MAX.checked_sub(with_key) };
+    match view.get_within(key, bytes_left.unwrap_or(0))? {
         None => Ok(None),
-        Some(Ok(value)) if room.is_some() => {
+        Some(Ok(value)) if bytes_left.is_some() => {
             *bytes = with_key.saturating_add(value.bytes.len());
             Ok(Some(value))
         }

@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_token_finds_room_beside_the_others() {
+    fn each_token_finds_capacity_beside_the_others() {
         let watches = KeyWatches::default();
         let fill = |token| std::iter::from_fn(|| watches.admit(token).ok()).collect::<Vec<_>>();
         let held = [Some(TokenId(1)), Some(TokenId(2)), None].map(fill);

@@ -23,8 +23,8 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(12);
 /// Timeout of commands that wait until other nodes have started or caught up.
 pub(super) const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum time that a new member needs to tell its zone.
-const ZONE_TOLD_WITHIN: Duration = Duration::from_secs(3);
+/// Maximum time that a new member needs to report its zone.
+const ZONE_REPORTED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Pause between two attempts to promote a learner, or to remove a member whose replicas are moving.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -268,8 +268,8 @@ pub async fn promote_when_ready(client: &Client, id: NodeId, timeout: Duration) 
             Err(ClientError::Refused(body))
                 if matches!(body.code.as_str(), "learner_not_ready" | "change_in_progress")
                     && Instant::now() < deadline
-                    // A new member tells its zone a moment after it was added.
-                    || body.code == "rule_mismatch" && begun.elapsed() < ZONE_TOLD_WITHIN =>
+                    // A new member reports its zone a moment after it was added.
+                    || body.code == "rule_mismatch" && begun.elapsed() < ZONE_REPORTED_WITHIN =>
             {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }

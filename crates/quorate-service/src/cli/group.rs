@@ -113,16 +113,17 @@ pub(super) fn print_status(reply: &GroupsReply) -> Result<(), Failure> {
         let numbers = counts.map(|count| count as u64).into_iter().chain([status.log_bytes]);
         [node.to_string()].into_iter().chain(numbers.map(thousands)).collect()
     };
-    let verdict = if reply.ill.is_empty() && reply.problems().is_empty() { ", none is ill" } else { "" };
+    let verdict =
+        if reply.ill.is_empty() && reply.problems().is_empty() { ", none is unhealthy" } else { "" };
     output::lines(["", &format!("groups: {}{verdict}", thousands(reply.groups as u64))])?;
-    let head = ["node", "replicas", "leads", "no leader", "moving", "ill", "log bytes"];
+    let head = ["node", "replicas", "leads", "no leader", "moving", "unhealthy", "log bytes"];
     output::bytes(output::table(&head, &reply.nodes.iter().map(row).collect::<Vec<_>>()).as_bytes())?;
     output::lines(reply.ill.iter().map(|UnhealthyGroup { id, nodes, text }| match &nodes[..] {
         [] => format!("group {id}: {text}"),
         [node] => format!("group {id} on node {node}: {text}"),
         nodes => format!("group {id} on nodes {}: {text}", list(nodes)),
     }))?;
-    if reply.has_more { output::line("further groups are ill") } else { Ok(()) }
+    if reply.has_more { output::line("further groups are unhealthy") } else { Ok(()) }
 }
 
 fn show(id: GroupId, group: &GroupSurvey) -> Result<(), Failure> {

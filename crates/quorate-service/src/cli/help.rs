@@ -47,16 +47,16 @@ pub(super) fn grouped(command: Command) -> Command {
             })
         })
         .collect();
-    let own_notes = command.get_after_help().map(|notes| notes.ansi().to_string());
-    let notes: Vec<_> =
-        own_notes.into_iter().chain([VARIABLES, CODES].map(|text| section(&command, text))).collect();
+    let own_footer = command.get_after_help().map(|footer| footer.ansi().to_string());
+    let footer: Vec<_> =
+        own_footer.into_iter().chain([VARIABLES, CODES].map(|text| section(&command, text))).collect();
     let options = section(&command, "Options:\n{options}");
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{{before-help}}{options}{{after-help}}"
     );
     command
         .before_help(StyledStr::from(sections.join("\n\n")))
-        .after_help(StyledStr::from(notes.join("\n\n")))
+        .after_help(StyledStr::from(footer.join("\n\n")))
         .help_template(template)
 }
 

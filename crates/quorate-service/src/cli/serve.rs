@@ -1,4 +1,4 @@
-//! `serve`: runs a node until it is told to stop.
+//! `serve`: runs a node until it is asked to stop.
 
 use std::future::Future;
 use std::io::{ErrorKind, Read as _};
@@ -106,7 +106,7 @@ type End<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 /// Has an item each time that the certificates should be read again.
 type Hangups<'a> = &'a mut (dyn Stream<Item = ()> + Send + Unpin);
 
-/// The part of the command that uses only the site.
+/// The part of the command that uses only the host.
 async fn run_until(
     application: &dyn Application,
     options: &Options,

@@ -22,8 +22,8 @@ const GROUPS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub struct StatusArgs {
-    /// Exit with 1 if a member cannot be reached or has an alarm, if a group is ill or lacks a quorum or a copy, or if there is no
-    /// cluster yet
+    /// Exit with 1 if a member cannot be reached or has an alarm, if a group is unhealthy or lacks a quorum or a copy, or if there
+    /// is no cluster yet
     #[arg(long)]
     check: bool,
 }
@@ -147,12 +147,12 @@ pub(crate) async fn list(global: &Global) -> Result<(), Failure> {
 
 /// Fails unless every member responds, none has an alarm, and each group is healthy.
 fn check_all(ClusterOverview { nodes, groups, .. }: &ClusterOverview) -> Result<(), Failure> {
-    let ill = groups
+    let group = groups
         .as_ref()
         .and_then(|groups| groups.ill.first())
-        .map(|group| format!("group {} is ill", group.id));
+        .map(|group| format!("group {} is unhealthy", group.id));
     let counts = groups.iter().flat_map(GroupsReply::problems);
-    let problems: Vec<String> = counts.chain(nodes.iter().filter_map(problem)).chain(ill).collect();
+    let problems: Vec<String> = counts.chain(nodes.iter().filter_map(problem)).chain(group).collect();
     if problems.is_empty() { Ok(()) } else { Err(unhealthy(&problems.join("; "))) }
 }
 

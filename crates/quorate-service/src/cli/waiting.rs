@@ -10,7 +10,7 @@ use crate::cli::Global;
 /// Time without a response after which a command prints what it is waiting for.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// Time that a node has to tell its status.
+/// Time that a node has to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Waits until a command has taken long, and returns what it is waiting for.

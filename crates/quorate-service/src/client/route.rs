@@ -102,7 +102,7 @@ impl Route {
         }
     }
 
-    /// Whether the caller should learn the members again. Only one of the callers in each interval is told so.
+    /// Whether the caller should learn the members again. True for only one caller in each interval.
     pub(super) fn take_members_due(&mut self) -> bool {
         let next = Instant::now() + MEMBERS_INTERVAL;
         let due = self.members_due.get_or_insert(next);
@@ -123,7 +123,7 @@ impl Route {
         self.current = self.servers.iter().position(|known| *known == current).unwrap_or(0);
     }
 
-    /// Notes that a server has responded.
+    /// Records that a server has responded.
     pub(super) fn note_response(&mut self, server: &str) {
         if self.responding.as_deref() != Some(server) {
             self.responding = Some(server.to_owned());

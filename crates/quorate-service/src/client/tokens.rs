@@ -18,8 +18,8 @@ impl<S> Client<S> {
 
     /// Creates an access token. Keep the returned secret: the cluster knows only its digest.
     ///
-    /// `prefix` is empty, except to limit a token to a part of the state, if the application supports that. The first token of a cluster must have the
-    /// role [`TokenRole::Admin`]. From then on, each request needs a token.
+    /// `prefix` is empty, except to limit a token to a part of the state, if the application supports that.
+    /// The first token of a cluster must have the role [`TokenRole::Admin`]. From then on, each request needs a token.
     ///
     /// # Errors
     ///

@@ -31,7 +31,7 @@ pub struct AppInner {
     pub(super) hosted: Arc<dyn Hosted>,
     pub(super) profile: &'static Profile,
     pub(crate) authorizer: Authorizer,
-    pub(super) vouchers: DelegatedAuthorization,
+    pub(super) delegated: DelegatedAuthorization,
     pub(super) leadership: LeadershipWatch,
     pub(super) memory: Arc<Memory>,
     pub(super) live: Live,
@@ -51,7 +51,7 @@ impl App {
         let node = hosted.node().clone();
         Self(Arc::new(AppInner {
             authorizer,
-            vouchers: DelegatedAuthorization::new(&node, hosted.tokens()),
+            delegated: DelegatedAuthorization::new(&node, hosted.tokens()),
             leadership: node.leadership(),
             node,
             hosted,

@@ -31,7 +31,7 @@ const ASK_MAX: Duration = Duration::from_millis(800);
 const QUESTIONS_MAX: usize = 16;
 
 /// Maximum time for which a health check of a log-only node asks others about its client. Probes often give up after a second.
-const VOUCH_MAX: Duration = Duration::from_millis(150);
+const DELEGATED_MAX: Duration = Duration::from_millis(150);
 
 /// Checks the tokens of requests.
 pub(crate) struct Authorizer {
@@ -66,7 +66,7 @@ pub(super) async fn authorize(
             if !["/metrics", "/v1/status"].contains(&request.uri().path()) {
                 return app.with_leader(ApiError::from(ReadError::LogOnly).into_response());
             }
-            return match app.vouchers.admit(&app.node, presented(request.headers())).await {
+            return match app.delegated.admit(&app.node, presented(request.headers())).await {
                 Ok(()) => next.run(request).await,
                 Err(error) => app.with_leader(error.into_response()),
             };
@@ -93,7 +93,7 @@ pub(super) async fn authorize(
 pub(super) async fn may_see_details(app: &App, headers: &HeaderMap) -> bool {
     let digest = presented(headers);
     if app.node.is_log_only() && app.node.cluster_id().is_some() {
-        return matches!(timeout(VOUCH_MAX, app.vouchers.admit(&app.node, digest)).await, Ok(Ok(())));
+        return matches!(timeout(DELEGATED_MAX, app.delegated.admit(&app.node, digest)).await, Ok(Ok(())));
     }
     let tokens = app.authorizer.tokens();
     tokens.is_empty() || digest.is_some_and(|digest| find(&tokens, &digest).is_some())

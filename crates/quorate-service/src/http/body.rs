@@ -19,7 +19,7 @@ type Next = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 /// Request body that fails if the client stops sending it, or takes too long for all of it.
 pub(super) struct TimedBody {
     body: Body,
-    patience: BodyTimeouts,
+    timeouts: BodyTimeouts,
     begun: Instant,
     /// Ends when the client has sent nothing for too long, or when the time for the whole body is over.
     deadline: Pin<Box<Sleep>>,
@@ -57,15 +57,15 @@ struct UnwrittenBytes {
 
 impl TimedBody {
     /// `has_rest` is true until the body was read to its end.
-    pub(super) fn body(body: Body, patience: BodyTimeouts, has_rest: &Arc<AtomicBool>) -> Body {
+    pub(super) fn body(body: Body, timeouts: BodyTimeouts, has_rest: &Arc<AtomicBool>) -> Body {
         let is_complete = body.is_end_stream();
         has_rest.store(!is_complete, Ordering::Relaxed);
         if is_complete {
             body
         } else {
             let begun = Instant::now();
-            let deadline = Box::pin(sleep_until(patience.deadline(begun)));
-            Body::new(Self { body, patience, begun, deadline, has_rest: has_rest.clone() })
+            let deadline = Box::pin(sleep_until(timeouts.deadline(begun)));
+            Body::new(Self { body, timeouts, begun, deadline, has_rest: has_rest.clone() })
         }
     }
 }
@@ -101,14 +101,14 @@ impl HttpBody for TimedBody {
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Next {
-        let BodyTimeouts { silence_max, upload_max } = self.patience;
+        let BodyTimeouts { silence_max, upload_max } = self.timeouts;
         let is_late = self.begun.elapsed() >= upload_max;
         let next = Pin::new(&mut self.body).poll_frame(context);
         if next.is_ready() && !is_late {
             if matches!(next, Poll::Ready(None)) || self.body.is_end_stream() {
                 self.has_rest.store(false, Ordering::Relaxed);
             }
-            let deadline = self.patience.deadline(self.begun);
+            let deadline = self.timeouts.deadline(self.begun);
             self.deadline.as_mut().reset(deadline);
             return next;
         }

@@ -1,4 +1,4 @@
-//! Access to the status and metrics of a log-only node. It holds no tokens, so a voter with a state vouches for its clients.
+//! Access to the status and metrics of a log-only node. It holds no tokens, so a voter with a state authorizes its clients.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};

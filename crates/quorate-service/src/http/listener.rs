@@ -74,7 +74,7 @@ pub(super) struct ConnectionLimits {
     connections: Connections,
     idle_max: Duration,
     head_max: Duration,
-    patience: BodyTimeouts,
+    timeouts: BodyTimeouts,
     handshake_max: Duration,
 }
 
@@ -84,7 +84,7 @@ impl Default for ConnectionLimits {
             connections: Connections::allowed(),
             idle_max: CONNECTION_IDLE_MAX,
             head_max: HEAD_MAX,
-            patience: BodyTimeouts { silence_max: UPLOAD_PAUSE_MAX, upload_max: UPLOAD_MAX },
+            timeouts: BodyTimeouts { silence_max: UPLOAD_PAUSE_MAX, upload_max: UPLOAD_MAX },
             handshake_max: HANDSHAKE_MAX,
         }
     }
@@ -171,7 +171,7 @@ pub(super) async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// Completes the TLS handshake, if the server uses TLS. A client without TLS is told to use it.
+/// Completes the TLS handshake, if the server uses TLS. A client without TLS gets an error that says so.
 async fn secure(
     tcp: io::Result<Box<dyn Duplex>>,
     tls: Option<&ServerTls>,
@@ -239,13 +239,13 @@ async fn answer(
     has_rest: &Arc<AtomicBool>,
     closing: watch::Receiver<bool>,
 ) -> hyper::Result<()> {
-    let (patience, client, turn) = (limits.patience, stream.client, stream.turn.clone());
+    let (timeouts, client, turn) = (limits.timeouts, stream.client, stream.turn.clone());
     let answer = service_fn(move |mut request: hyper::Request<Incoming>| {
         turn.fetch_add(1, Ordering::Relaxed);
         request.extensions_mut().insert(client);
         let (routes, has_rest, turn) = (routes.of(&request, is_served), has_rest.clone(), turn.clone());
         async move {
-            let request = request.map(|body| TimedBody::body(Body::new(body), patience, &has_rest));
+            let request = request.map(|body| TimedBody::body(Body::new(body), timeouts, &has_rest));
             let mut response = TowerToHyperService::new(routes).call(request).await?;
             let has_rest = has_rest.load(Ordering::Relaxed);
             complete_head(&mut response, has_rest);
@@ -432,11 +432,11 @@ mod tests {
     const NEVER: Duration = Duration::from_secs(3600);
     const BRIEF: Duration = Duration::from_millis(50);
 
-    const PATIENT: ConnectionLimits = ConnectionLimits {
+    const NO_TIMEOUTS: ConnectionLimits = ConnectionLimits {
         connections: Connections { served: 8, refused: 1 },
         idle_max: NEVER,
         head_max: NEVER,
-        patience: BodyTimeouts { silence_max: NEVER, upload_max: NEVER },
+        timeouts: BodyTimeouts { silence_max: NEVER, upload_max: NEVER },
         handshake_max: NEVER,
     };
 
@@ -479,9 +479,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_beyond_the_maximum_is_told_so_and_can_still_probe() {
+    async fn a_connection_beyond_the_maximum_gets_an_error_and_can_still_probe() {
         let connections = Connections { served: 2, refused: 3 };
-        let limits = ConnectionLimits { connections, ..PATIENT };
+        let limits = ConnectionLimits { connections, ..NO_TIMEOUTS };
         let (address, _closing) = start(limits).await;
         let mut served = Vec::new();
         for _ in 0..2 {
@@ -509,8 +509,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_head_that_is_too_large_is_told_the_limit() {
-        let (address, _closing) = start(PATIENT).await;
+    async fn a_head_that_is_too_large_gets_the_limit() {
+        let (address, _closing) = start(NO_TIMEOUTS).await;
         let long = "a".repeat(1_000_000);
         for (request, status, limit) in [
             (format!("GET /{long} HTTP/1.1\r\n\r\n"), 414, "65534 bytes with the headers: send long"),
@@ -535,7 +535,7 @@ mod tests {
 
     #[tokio::test]
     async fn idle_connections_are_closed() {
-        let limits = ConnectionLimits { idle_max: Duration::from_secs(1), ..PATIENT };
+        let limits = ConnectionLimits { idle_max: Duration::from_secs(1), ..NO_TIMEOUTS };
         let (address, _closing) = start(limits).await;
         let mut silent = TcpStream::connect(address).await.unwrap();
         assert_eq!(silent.read(&mut [0; 64]).await.unwrap(), 0, "without a request");
@@ -546,7 +546,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_does_not_complete_the_head_of_a_request_loses_its_connection() {
-        let (address, _closing) = start(ConnectionLimits { head_max: BRIEF, ..PATIENT }).await;
+        let (address, _closing) = start(ConnectionLimits { head_max: BRIEF, ..NO_TIMEOUTS }).await;
         for requests in 0..2 {
             let mut tcp = TcpStream::connect(address).await.unwrap();
             for _ in 0..requests {
@@ -559,14 +559,15 @@ mod tests {
 
     /// The client continues after a pause, and reads the response at the end, as most do.
     #[tokio::test]
-    async fn a_client_whose_upload_stalled_is_told_so() {
+    async fn a_client_whose_upload_stalled_gets_an_error() {
         let upload = async |body: Result<Bytes, BytesRejection>| match body {
             Ok(_) => "complete".into_response(),
             Err(error) => ApiError::from(error).into_response(),
         };
         let routes = Routes { starting: Router::new().fallback(upload), ..Routes::new(&Profile::PLAIN) };
-        let patience = BodyTimeouts { silence_max: Duration::from_secs(1), ..PATIENT.patience };
-        let (address, _closing) = start_routes(ConnectionLimits { patience, ..PATIENT }, None, routes).await;
+        let timeouts = BodyTimeouts { silence_max: Duration::from_secs(1), ..NO_TIMEOUTS.timeouts };
+        let (address, _closing) =
+            start_routes(ConnectionLimits { timeouts, ..NO_TIMEOUTS }, None, routes).await;
         let mut tcp = TcpStream::connect(address).await.unwrap();
         tcp.write_all(b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 1000\r\n\r\nbegin").await.unwrap();
         // The response is there, and the client is still sending.
@@ -579,11 +580,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_takes_too_long_for_its_upload_is_told_so() {
+    async fn a_client_that_takes_too_long_for_its_upload_gets_an_error() {
         let upload = async |body: Result<Bytes, BytesRejection>| body.map_err(ApiError::from);
         let routes = Routes { starting: Router::new().fallback(upload), ..Routes::new(&Profile::PLAIN) };
-        let patience = BodyTimeouts { upload_max: BRIEF, ..PATIENT.patience };
-        let (address, _closing) = start_routes(ConnectionLimits { patience, ..PATIENT }, None, routes).await;
+        let timeouts = BodyTimeouts { upload_max: BRIEF, ..NO_TIMEOUTS.timeouts };
+        let (address, _closing) =
+            start_routes(ConnectionLimits { timeouts, ..NO_TIMEOUTS }, None, routes).await;
         let mut tcp = TcpStream::connect(address).await.unwrap();
         tcp.write_all(b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n").await.unwrap();
         let (mut reader, mut writer) = tcp.split();
@@ -610,7 +612,7 @@ mod tests {
         std::fs::write(&cert, issued.certificate).unwrap();
         std::fs::write(&key, issued.key).unwrap();
         let connections = Connections { served: 1, refused: 1 };
-        let limits = ConnectionLimits { connections, handshake_max: BRIEF, ..PATIENT };
+        let limits = ConnectionLimits { connections, handshake_max: BRIEF, ..NO_TIMEOUTS };
         let (address, _closing) = start_with(limits, Some(ServerTls::open(&cert, &key).unwrap())).await;
         // More than the limit: each gives its place back.
         for _ in 0..4 {
@@ -633,7 +635,7 @@ mod tests {
     async fn a_client_that_reads_nothing_loses_its_connection() {
         let ((stream, _client), pace) = (tokio::io::duplex(1024), ClientPace::new(Memory::allowed()));
         let mut connection =
-            ClientConnection::new(Box::new(stream), [127, 0, 0, 1].into(), &PATIENT, pace, "");
+            ClientConnection::new(Box::new(stream), [127, 0, 0, 1].into(), &NO_TIMEOUTS, pace, "");
         assert_eq!(connection.write_all(&[0; 2048]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -1,7 +1,7 @@
 //! The memory of all requests in progress and their responses, and the share of each client.
 //!
 //! A request reserves memory for its body as that arrives, and then for its response. So a client that announces large
-//! bodies, but sends little, keeps nobody out. A client may use as much as is still free. Alone, it gets half of the memory;
+//! bodies, but sends little, blocks no other. A client may use as much as is still free. Alone, it gets half of the memory;
 //! while `n` clients use all that they can, each has one part of `n + 1`, and the last part is free for the next client.
 //!
 //! Large requests leave some of each share to small ones. And while requests are rejected, the listener closes the
@@ -43,7 +43,7 @@ pub(super) struct Memory {
 struct Used {
     bytes: usize,
     clients: BTreeMap<ClientId, usize>,
-    /// When a client last found no room.
+    /// When a client last found no free memory.
     rejected: Option<Instant>,
 }
 
@@ -56,7 +56,7 @@ pub(super) enum ClientId {
 
 /// The memory of one request. It is released when the last reference is dropped.
 ///
-/// A handler behind [`guard`](crate::extension::http::guard) extracts it as `Extension<Arc<Reserved>>`.
+/// The handler of a POST behind [`guard`](crate::extension::http::guard) extracts it as `Extension<Arc<Reserved>>`.
 #[derive(Debug)]
 pub struct Reserved {
     memory: Arc<Memory>,
@@ -86,12 +86,12 @@ impl Memory {
         (self.lock().bytes, self.bytes_max)
     }
 
-    /// Notes that a client found no room.
+    /// Records that a client found no free memory.
     pub(super) fn note_rejection(&self) {
         self.lock().rejected = Some(Instant::now());
     }
 
-    /// Whether a client found no room a moment ago.
+    /// Whether a client found no free memory a moment ago.
     pub(super) fn is_short(&self) -> bool {
         self.lock().rejected.is_some_and(|rejected| rejected.elapsed() < SHORTAGE)
     }
@@ -128,12 +128,13 @@ impl Reserved {
     /// Reserves more memory. Returns false if the client has used its share.
     pub fn grow(&self, bytes: usize) -> bool {
         let is_small = self.bytes.load(Ordering::Relaxed).saturating_add(bytes) <= SMALL_BYTES_MAX;
-        let has_room = self.take(bytes, Some(if is_small { 0 } else { self.memory.bytes_max / SMALL_PARTS }));
-        if !has_room {
+        let is_reserved =
+            self.take(bytes, Some(if is_small { 0 } else { self.memory.bytes_max / SMALL_PARTS }));
+        if !is_reserved {
             self.has_failed.store(true, Ordering::Relaxed);
             self.memory.note_rejection();
         }
-        has_room
+        is_reserved
     }
 
     /// Grows to this size, if it is smaller: a response takes the place of its request. Returns false as [`grow`](Self::grow).
@@ -175,11 +176,11 @@ impl Reserved {
     }
 
     fn take(&self, bytes: usize, kept: Option<usize>) -> bool {
-        let has_room = self.memory.take(self.client, bytes, kept);
-        if has_room {
+        let is_reserved = self.memory.take(self.client, bytes, kept);
+        if is_reserved {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
         }
-        has_room
+        is_reserved
     }
 }
 
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn each_client_finds_room_beside_the_others() {
+    fn each_client_finds_memory_beside_the_others() {
         let memory = Memory::new(120);
         let mut held = Vec::new();
         for (address, share) in [("10.0.0.1", 60), ("10.0.0.2", 30), ("10.0.0.3", 15)] {
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn large_requests_leave_room_for_small_ones() {
+    fn large_requests_leave_memory_for_small_ones() {
         let (memory, client) = (Memory::new(32 << 20), client("10.0.0.1"));
         let fill = |bytes| std::iter::from_fn(|| memory.reserve(client, bytes)).collect::<Vec<_>>();
         let large = fill(SMALL_BYTES_MAX + 1);

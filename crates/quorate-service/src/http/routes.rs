@@ -202,14 +202,16 @@ async fn readyz(State(app): State<App>, headers: HeaderMap) -> Response {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{role}\n")).into_response();
     }
     let (ready, alarms) = (app.node.ready(READY_WITHIN).await, app.node.status().alarms);
-    let is_told = (ready.is_err() || !alarms.is_empty()) && may_see_details(&app, &headers).await;
+    let shows_details = (ready.is_err() || !alarms.is_empty()) && may_see_details(&app, &headers).await;
     let (status, verdict) = match ready {
         Ok(()) => (StatusCode::OK, "ok".to_owned()),
-        Err(error) if is_told => (StatusCode::SERVICE_UNAVAILABLE, escaped(&error.to_string()).into_owned()),
+        Err(error) if shows_details => {
+            (StatusCode::SERVICE_UNAVAILABLE, escaped(&error.to_string()).into_owned())
+        }
         Err(_) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {NO_DETAILS}")),
     };
     let line = |alarm: &Alarm| {
-        format!("{}: {}\n", alarm.kind, escaped(if is_told { &alarm.text } else { NO_DETAILS }))
+        format!("{}: {}\n", alarm.kind, escaped(if shows_details { &alarm.text } else { NO_DETAILS }))
     };
     (status, format!("{verdict}\n{}", alarms.iter().map(line).collect::<String>())).into_response()
 }

@@ -2,9 +2,9 @@
 //!
 //! Such requests come from a trusted machine, but not from its user. Browsers tell where they come from. There are two kinds:
 //!
-//! - A page of another site sends a form to this node. The browser names that site as the origin.
-//! - A site changes the address of its own name to that of this node (DNS rebinding). The browser then takes this node for the
-//!   site, and lets the page read everything. Only the name in the request shows that it was not meant for this node.
+//! - A page of another website sends a form to this node. The browser names that website as the origin.
+//! - A website changes the address of its own name to that of this node (DNS rebinding). The browser then takes this node for the
+//!   website, and lets the page read everything. Only the name in the request shows that it was not meant for this node.
 
 use std::net::IpAddr;
 
@@ -25,9 +25,9 @@ impl OriginGuard {
         Self { local_name: is_local.then(|| without_port(client_addr).to_owned()) }
     }
 
-    /// Fails if the request comes from a page of another site.
+    /// Fails if the request comes from a page of another website.
     pub(super) fn check(&self, method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
-        if changes(method) && is_of_another_site(headers) {
+        if changes(method) && is_of_another_origin(headers) {
             return Err(refused(
                 "a page of another site must not change anything here; a proxy in between must keep the header Host",
             ));
@@ -53,10 +53,10 @@ fn changes(method: &Method) -> bool {
 }
 
 /// Whether the page that sent the request came from another address. Programs other than browsers name no origin.
-fn is_of_another_site(headers: &HeaderMap) -> bool {
+fn is_of_another_origin(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(header::ORIGIN) else { return false };
-    let site = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-    site.map(|(_, site)| site.as_bytes()) != headers.get(header::HOST).map(|host| host.as_bytes())
+    let parts = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+    parts.map(|(_, host)| host.as_bytes()) != headers.get(header::HOST).map(|host| host.as_bytes())
 }
 
 fn without_port(address: &str) -> &str {
@@ -66,7 +66,7 @@ fn without_port(address: &str) -> &str {
     }
 }
 
-/// Whether no site can have this name: it is an address, or reserved for the machine itself.
+/// Whether no website can have this name: it is an address, or reserved for the machine itself.
 fn is_local_name(name: &str) -> bool {
     let address = name.trim_start_matches('[').trim_end_matches(']');
     let last = name.rsplit('.').next().unwrap_or_default();

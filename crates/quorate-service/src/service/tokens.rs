@@ -1,4 +1,4 @@
-//! The access tokens of an application whose state knows nothing of them. They are in the annex of its nodes.
+//! The access tokens of an application whose state knows nothing of them. They are in the replicated metadata of its nodes.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,10 +10,10 @@ use crate::application::{TokenChange, TokenRequest, TokenSource};
 use crate::http::RETRY_AFTER_MS;
 use crate::http::error::ApiError;
 
-/// The first bytes of the annex, with the version of its format.
+/// The first bytes of the replicated metadata, with the version of its format.
 const MARK: &[u8] = b"tokens\x01";
 
-/// Maximum number of tokens. They fit into the annex.
+/// Maximum number of tokens. They fit into the replicated metadata.
 pub(crate) const TOKENS_MAX: usize = 400;
 
 /// Number of times that a change is tried while others change the tokens too.
@@ -21,7 +21,7 @@ const ATTEMPTS: u32 = 16;
 
 pub(super) struct MetadataTokens {
     node: Node<()>,
-    /// The revision of the annex that was last decoded, and its tokens.
+    /// The revision of the replicated metadata that was last decoded, and its tokens.
     decoded: Mutex<(u64, Tokens)>,
 }
 
@@ -32,7 +32,7 @@ impl MetadataTokens {
 
     pub(super) fn source(self: &Arc<Self>) -> TokenSource {
         let this = Arc::downgrade(self);
-        Arc::new(move || this.upgrade().map_or_else(for_nobody, |this| this.current()))
+        Arc::new(move || this.upgrade().map_or_else(deny_all, |this| this.current()))
     }
 
     /// Changes the newest tokens, by compare-and-set. So the token of the client is valid at the log index of the change.
@@ -67,7 +67,7 @@ impl MetadataTokens {
         if decoded.0 != metadata.revision {
             let tokens = decode(&metadata.bytes).unwrap_or_else(|error| {
                 tracing::error!(%error, "all clients are refused");
-                for_nobody()
+                deny_all()
             });
             *decoded = (metadata.revision, tokens);
         }
@@ -89,7 +89,7 @@ fn admin(digest: Digest) -> Token {
 }
 
 /// Tokens that admit no client, in place of unknown ones. No tokens at all would admit every client.
-fn for_nobody() -> Tokens {
+fn deny_all() -> Tokens {
     let mut tokens = Tokens::default();
     // The first admin is always accepted, and no secret with this digest is known.
     let _ = tokens.create(admin(Digest([0; 32])));
@@ -107,7 +107,7 @@ pub(crate) fn decode(metadata: &[u8]) -> io::Result<Tokens> {
     }
     let tokens = metadata.strip_prefix(MARK).and_then(|mut bytes| Tokens::read(&mut bytes).ok());
     tokens.ok_or_else(|| {
-        invalid("the annex holds no access tokens that this version reads: upgrade this node, and do not call set_annex")
+        invalid("the replicated metadata holds no access tokens that this version reads: upgrade this node, and do not call set_metadata")
     })
 }
 

@@ -166,7 +166,7 @@ function remember({ node, incarnation, samples, events, isObserved = false }, st
   run.end = Math.max(run.end ?? 0, samples.at(-1)?.until_ms ?? 0, events.at(-1)?.at_ms ?? 0);
 }
 
-/** Notes a report. Members of earlier versions record nothing, so the page makes their samples while it is open. */
+/** Records a report. Members of earlier versions record nothing, so the page makes their samples while it is open. */
 function observe(report, known, at) {
   const { id, incarnation, role, leader, committed } = report.status;
   const before = seen.get(id);
@@ -401,8 +401,8 @@ function groupCounts({ groups, without_quorum, under_replicated }) {
 /** The heading of the alarms. An alarm follows its cause by a moment, so their absence alone does not mean that all is well. */
 function advice(headline, known, alarms) {
   if (alarms.length > 0) return "What to do";
-  const isWell = headline === "The cluster works" && known.every(({ role }) => role !== "silent");
-  return isWell ? "No alarms: there is nothing to do." : "";
+  const isHealthy = headline === "The cluster works" && known.every(({ role }) => role !== "silent");
+  return isHealthy ? "No alarms: there is nothing to do." : "";
 }
 
 /** The texts of all alarms, each once. */
@@ -611,12 +611,12 @@ function drawNode(row, { id, node, role, kind, attributes, resources, member, ma
 function drawGroups(groups) {
   $("#groups").hidden = !groups;
   if (!groups) return;
-  const isWell = groups.ill.length === 0 && groupCounts(groups).length === 0;
-  say("#groups h2", `Groups: ${number(groups.groups)}${isWell ? ", none is ill" : ""}`);
+  const isHealthy = groups.ill.length === 0 && groupCounts(groups).length === 0;
+  say("#groups h2", `Groups: ${number(groups.groups)}${isHealthy ? ", none is unhealthy" : ""}`);
   const where = (nodes) => (nodes.length === 0 ? "" : ` on node${nodes.length > 1 ? "s" : ""} ${nodes.join(", ")}`);
-  const ill = groups.ill.map(({ id, nodes, text }) => `Group ${id}${where(nodes)}: ${text}`);
-  if (groups.has_more) ill.push("Further groups are ill.");
-  keep($("#groups ul"), ill, (text) => text, () => document.createElement("li"), say);
+  const unhealthy = groups.ill.map(({ id, nodes, text }) => `Group ${id}${where(nodes)}: ${text}`);
+  if (groups.has_more) unhealthy.push("Further groups are unhealthy.");
+  keep($("#groups ul"), unhealthy, (text) => text, () => document.createElement("li"), say);
   keep($("#groups tbody"), Object.entries(groups.nodes), ([id]) => id, () => copy("#replicas"), (row, [id, node]) => {
     say(row.querySelector("b"), `Node ${id}`);
     const counts = [node.replicas, node.leading, node.without_leader, node.moving, node.ill_count];
