@@ -173,16 +173,21 @@ impl Eligibility {
     /// The other voters that answer this node, and would vote.
     pub(crate) async fn voters_in_reach(&self) -> BTreeSet<NodeId> {
         let membership = self.local.metrics().membership_config;
-        self.would_vote(membership.voter_ids().filter(|id| *id != self.local.id()).collect()).await
+        self.would_vote(membership.voter_ids().filter(|id| *id != self.local.id()).collect(), false).await
     }
 
     /// Those of `members` that answer this node, and would vote.
-    pub(crate) async fn would_vote(&self, members: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    /// With `counts_silent`, also those that do not answer.
+    pub(crate) async fn would_vote(
+        &self,
+        members: BTreeSet<NodeId>,
+        counts_silent: bool,
+    ) -> BTreeSet<NodeId> {
         let membership = self.local.metrics().membership_config;
         let answers = join_all(members.into_iter().map(async |id| {
             let conditions =
                 self.ask((id, membership.get_node(&id)?), self.local.timeouts().election_min).await;
-            conditions.is_ok_and(|conditions| conditions.votes()).then_some(id)
+            conditions.map_or(counts_silent, |conditions| conditions.votes()).then_some(id)
         }));
         answers.await.into_iter().flatten().collect()
     }

@@ -108,7 +108,15 @@ impl MembershipChanger {
                 (changed, _) => changed,
             }
         };
-        with_total_wait(self.leadership.ask(&mut attempts, here, there).await?, &attempts)
+        loop {
+            match self.leadership.ask(&mut attempts, here, there).await? {
+                // It may be this very change, from an attempt whose response was lost. A refusal would promise that it is not made.
+                Err(MembershipError::ChangeInProgress { .. }) if attempts.is_in_doubt() => {
+                    self.leadership.pause(&mut attempts).await?
+                }
+                changed => return with_total_wait(changed, &attempts),
+            }
+        }
     }
 
     /// Lets the leader make a change once the replicas of a fleet have left the members that it removes. Fails if no group finishes its

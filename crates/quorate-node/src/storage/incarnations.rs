@@ -8,7 +8,7 @@
 //! Followers exchange no messages of the protocol, and yet one of them may have to recognize the copy of another. So each node
 //! connects to all members when it starts. A copy is accepted only if no running member has seen a later start: they were all
 //! down, or cut off, while it ran. If a majority has gone on with such a copy, members that come later accept it too, and log
-//! an error. A copy that was made since the latest start presents itself as the next one, and cannot be recognized at all. Neither is one
+//! an error. A copy that was made since the latest start presents itself as the next one, and cannot be recognized at all. Nor can one
 //! that restarts without contact to any member until its number has passed the stored one.
 //!
 //! The file has a line for each member: the uid of its data directory, the number of the start, and the random id of the

@@ -147,6 +147,11 @@ impl RequestAttempts {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
+    /// Whether an attempt may have changed something.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.is_in_doubt
+    }
+
     /// Whether an attempt since the last call of this function may have changed something.
     pub(crate) fn take_doubt(&mut self) -> bool {
         std::mem::take(&mut self.is_in_doubt)

@@ -59,17 +59,21 @@ impl MembershipChanger {
         };
         let drained = self.await_moves(deadline, self.drain(&view, &change, step.as_ref())).await?;
         let (Ok(()), Some(step)) = (&drained, step) else { return Ok(drained) };
+        let is_late = |_| self.leadership.redirect("it waits for the voters that must elect its successor");
+        // A successor stays, so it would not check. Voters that are only slow to answer must not prevent the transfer, which is an
+        // election itself.
+        if let Err(refusal) =
+            timeout_at(deadline, self.check_successor(&step, true)).await.map_err(is_late)?
+        {
+            return Ok(Err(refusal));
+        }
         if timeout_at(deadline, self.leaves_to_successor(&step)).await.unwrap_or(true) {
             return Err(self.leadership.redirect("it transfers leadership before it is removed"));
         }
-        match timeout_at(deadline, self.check_successor(&step)).await {
-            Ok(Ok(())) => {}
-            Ok(refusal) => return Ok(refusal),
-            Err(_) => {
-                return Err(self
-                    .leadership
-                    .redirect("it waits for the voters that must elect its successor"));
-            }
+        if let Err(refusal) =
+            timeout_at(deadline, self.check_successor(&step, false)).await.map_err(is_late)?
+        {
+            return Ok(Err(refusal));
         }
         tracing::info!(?change, ?step, "changing the membership");
         let sets = matches!(step, MembershipStep::Settings(_));
@@ -149,12 +153,12 @@ impl MembershipChanger {
     /// A commit proves less than that. With `copies=2`, it takes two of five voters, and an election four. Voters whose certificates
     /// have expired still acknowledge entries on their old connections. The core lets a removed leader stay until it can be replaced,
     /// but the members refuse a removed node. The voters are asked now, because one that has just died still counts as live.
-    async fn check_successor(&self, step: &MembershipStep) -> Changed {
+    async fn check_successor(&self, step: &MembershipStep, counts_silent: bool) -> Changed {
         let (MembershipStep::Voters(rule), leader) = (step, self.local.id()) else { return Ok(()) };
         if rule.voters().contains(&leader) {
             return Ok(());
         }
-        let electors = self.eligibility.would_vote(rule.voters()).await;
+        let electors = self.eligibility.would_vote(rule.voters(), counts_silent).await;
         if Quorums::with([rule.clone()]).can_elect(|id| electors.contains(id)) {
             return Ok(());
         }

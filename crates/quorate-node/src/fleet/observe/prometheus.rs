@@ -48,7 +48,7 @@ impl Fleet<()> {
             loop {
                 sleep(CHECK_EVERY).await;
                 let Some(fleet) = fleet.upgrade() else { return };
-                let Some((unhealthy, mut phrases)) = fleet.ill_groups().await else { continue };
+                let Some((unhealthy, mut phrases)) = fleet.unhealthy_groups().await else { continue };
                 // Each new text is an event in the history, so keep the group while it is unhealthy.
                 worst = worst.filter(|group| unhealthy.contains(group));
                 worst = worst.or_else(|| unhealthy.iter().copied().find(|group| before.contains(group)));
