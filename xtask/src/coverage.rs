@@ -50,17 +50,11 @@ const LEFT_OUT: &[&str] = &[
     "proof/quorate-kit/",
 ];
 
-/// The minimum coverage of all counted files below a path, in tenths of a percent.
-struct Floor {
-    name: &'static str,
-    below: &'static str,
-    tenths: usize,
-}
-
-const FLOORS: &[Floor] = &[
-    Floor { name: "the core", below: "crates/quorate-core/", tenths: 950 },
-    Floor { name: "the log", below: "crates/quorate-log/", tenths: 950 },
-    Floor { name: "the whole", below: "", tenths: 910 },
+/// A name, a path, and the minimum coverage of all counted files below it, in tenths of a percent.
+const FLOORS: &[(&str, &str, usize)] = &[
+    ("the core", "crates/quorate-core/", 950),
+    ("the log", "crates/quorate-log/", 950),
+    ("the whole", "", 910),
 ];
 
 /// For each file, the lines that tests could reach, and whether one did. Lines count from 1.
@@ -156,12 +150,12 @@ fn table(lines: &Lines) -> (String, bool) {
         text.push_str(&format!("{}\n", row(each.trim_end_matches('/'), count(lines, each))));
     }
     let mut is_enough = true;
-    for floor in FLOORS {
-        let (covered, all) = count(lines, floor.below);
-        let holds = all > 0 && covered * 1000 >= floor.tenths * all;
+    for (name, below, tenths) in FLOORS {
+        let (covered, all) = count(lines, below);
+        let holds = all > 0 && covered * 1000 >= tenths * all;
         is_enough &= holds;
         let word = if holds { "reaches" } else { "IS BELOW" };
-        text.push_str(&format!("{}, {word} {} %\n", row(floor.name, (covered, all)), floor.tenths / 10));
+        text.push_str(&format!("{}, {word} {} %\n", row(name, (covered, all)), tenths / 10));
     }
     (text, is_enough)
 }

@@ -11,8 +11,22 @@ pub(crate) const OUTSIDE: &[&str] =
     &["bench/", "crates/quorate-grpc/proto/quorate.peer.v1.rs", "proof/quorate-fuzz/fuzzer/"];
 
 /// Endings of text files.
-const TEXT_ENDINGS: &[&str] =
-    &["rs", "md", "toml", "proto", "sh", "yml", "yaml", "json", "html", "txt", "script", ".ci/run"];
+const TEXT_ENDINGS: &[&str] = &[
+    "rs",
+    "md",
+    "toml",
+    "proto",
+    "sh",
+    "yml",
+    "yaml",
+    "json",
+    "html",
+    "txt",
+    "script",
+    ".ci/run",
+    ".ci/steps",
+    ".ci/release",
+];
 
 /// All files tracked by git, except those in [`OUTSIDE`].
 pub(crate) struct Repo {

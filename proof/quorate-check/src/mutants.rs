@@ -12,7 +12,7 @@ const LIST: &str = include_str!("../../mutants.txt");
 /// Maximum seeds with which a fixed case is played. Many cases depend on the moment of a crash.
 const CASE_SEEDS_MAX: usize = 20;
 
-/// The stages of the search for a seeded bug. Only the first one shows that a search which knows nothing of the bug finds it.
+/// The stages of the search for a seeded bug. Only the first one shows that the ordinary search, with its scenarios, finds it.
 const STAGES: [&str; 2] = ["seed", "its case, with seed"];
 
 /// A seeded bug.

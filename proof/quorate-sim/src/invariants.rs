@@ -4,29 +4,10 @@
 //! panics with its number on a violation. Invariants know nodes, votes, log ids and fingerprints of payloads, so that
 //! they do not depend on a layer. The simulation of the library has an observer of its own (`library::observer`).
 //!
-//! | | rule | file | layers |
-//! |---|---|---|---|
-//! | I1 | a node votes once per term | `i01_vote_once.rs` | core, library |
-//! | I2 | a term has one leader | `i02_one_leader.rs` | core, library |
-//! | I3 | a leader's log only grows | `i03_append_only.rs` | core |
-//! | I4 | equal log ids mean equal entries, and equal previous entries | `i04_log_matching.rs` | core, library |
-//! | I5 | committed entries never change | `i05_committed_log.rs` | core, library |
-//! | I6 | a leader has all entries that earlier leaders committed | `i06_leader_complete.rs` | core, library |
-//! | I7 | entries that a leader counts as committed are on the disks of a quorum | `i07_durable_quorum.rs` | core, library |
-//! | I8 | a leader counts copies of its own entries only | `i08_own_entries.rs` | core |
-//! | I9 | a node's durable vote, and its commit and applied indexes, never decrease | `i09_monotonic.rs` | core, library |
-//! | I10 | each entry is applied once, in order | `i10_apply_once.rs` | core, library |
-//! | I11 | purged ≤ snapshot ≤ applied ≤ committed ≤ last | `i11_order.rs` | core, library |
-//! | I12 | quorums of adjacent memberships overlap; the last one in the log is in force | `i12_membership.rs` | core, library |
-//! | I13 | acknowledged entries survive in every quorum | `i13_durable_acks.rs` | core, library |
-//! | I14 | a read sees everything that anyone saw before it began | `i14_fresh_reads.rs` | core, library |
-//! | I15 | while a leader can read by its lease, no later leader commits | `i15_lease.rs` | core, library |
-//! | I16 | nodes receive entries and snapshots exactly as proposed and built | `i16_true_bytes.rs` | core, library |
-//! | I17 | after the same entries, all snapshots and states are equal; a snapshot never moves a state back | `i17_snapshot.rs` | core, library |
-//! | I18 | after faults end, the cluster recovers without help and stays stable | `i18_liveness.rs` | core, library |
-//! | I19 | queues and windows stay within their configured limits | `i19_resources.rs` | core |
-//! | I20 | the same seed repeats exactly; nothing panics | [`runner`](quorate_check::runner), [`run`](crate::run) | core, library |
-//! | I21 | a request of a client is applied once, however often it is proposed | `storage/sessions.rs`, `library/once.rs` | library, storage |
+//! The head of each file states its rule. I3, I8 and I19 are checked on the core, the others also on the library. Two have no file:
+//!
+//! - I20: the same seed repeats exactly, and nothing panics ([`runner`](quorate_check::runner), [`run`](crate::run)).
+//! - I21: a request of a client is applied once, however often it is proposed (`storage/sessions.rs`, `library/once.rs`).
 //!
 //! Where a layer has client histories, these are checked as well.
 

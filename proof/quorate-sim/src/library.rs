@@ -33,7 +33,7 @@ use crate::trace::Trace;
 use quorate_check::rng::SeededRng;
 
 /// Ends the simulated world of a run, even after a panic.
-struct WorldGuard;
+pub struct WorldGuard;
 
 impl Drop for WorldGuard {
     fn drop(&mut self) {

@@ -7,10 +7,7 @@
 //! Each seed also runs a history of the table of client sessions, which is a part of the stored state. Every eighth seed
 //! begins with a schedule of [many groups in one log](groups).
 
-use std::cell::Cell;
-
-use crate::library::world;
-use crate::library::world::World;
+use crate::library::world::{self, World};
 use crate::plan::Plan;
 use crate::run::Outcome;
 use crate::storage::chaos::Chaos;
@@ -31,7 +28,7 @@ pub fn run_seed(seed: u64, plan: &Plan, trace: Option<Trace>) -> Outcome {
     let before = (seed % 8 == 7).then(|| groups::run_seed(seed, plan, trace.clone()));
     let first = before.as_ref().map_or(0, |before| before.steps);
     world::install(World::new(seed, false));
-    let _ended = Ended(Cell::new(()));
+    let _ended = crate::library::WorldGuard;
     let mut rng = SeededRng(seed);
     let steps = plan.steps(first + 20 + rng.below(150));
     let mut chaos = Chaos::new(seed, rng, trace);
@@ -54,13 +51,4 @@ pub fn run_seed(seed: u64, plan: &Plan, trace: Option<Trace>) -> Outcome {
         outcome.hash ^= before.hash;
     }
     outcome
-}
-
-/// Ends the simulated world of this thread, even after a panic.
-struct Ended(Cell<()>);
-
-impl Drop for Ended {
-    fn drop(&mut self) {
-        world::end();
-    }
 }

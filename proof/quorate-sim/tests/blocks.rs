@@ -10,8 +10,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use quorate::{ChangeMembers, Config, SnapshotPolicy};
-use quorate_check::linearizability;
-use quorate_check::linearizability::Verdict;
+use quorate_check::linearizability::{self, Verdict};
 use quorate_check::rng::SeededRng;
 use quorate_log::sim_disk::{PowerCut, SimDisk};
 use quorate_log::{Directory, Options};
@@ -43,15 +42,6 @@ const EVERY_WAY: [Bad; 5] = [Bad::Zero, Bad::Garbage, Bad::Read, Bad::Write, Bad
 enum Role {
     Leader,
     Follower,
-}
-
-/// Ends the simulated world of a case, even after a panic.
-struct WorldGuard;
-
-impl Drop for WorldGuard {
-    fn drop(&mut self) {
-        world::end();
-    }
 }
 
 /// A cluster with several log segments, snapshots, and clients that keep running.
@@ -157,7 +147,7 @@ enum End {
 fn one(role: Role, name: &str, block: u64, bad: Bad) -> Option<End> {
     let what = format!("{role:?}: {name}, block {block}, {bad:?}");
     world::install(World::new(7, false));
-    let _guard = WorldGuard;
+    let _guard = quorate_sim::library::WorldGuard;
     let mut cluster = in_use();
     let id = victim(&cluster, role);
     cluster.machine(id).failing = true;
@@ -230,7 +220,7 @@ fn catches_up(cluster: &mut Cluster<Std>, id: u64) -> bool {
 /// The files and blocks of the node at the start of a case.
 fn found(role: Role) -> Vec<(String, u64)> {
     world::install(World::new(7, false));
-    let _guard = WorldGuard;
+    let _guard = quorate_sim::library::WorldGuard;
     let mut cluster = in_use();
     let id = victim(&cluster, role);
     blocks(&cluster.machine(id).disk)

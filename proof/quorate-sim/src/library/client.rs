@@ -11,8 +11,7 @@ use quorate::sessions::RequestId;
 use quorate::{RaftState, ReadPolicy};
 use quorate_node::testing::{ApplyReply, CallerRequest as Once, LogCommand, decode, encode};
 use quorate_rt::AsyncRuntime;
-use quorate_server::machine;
-use quorate_server::machine::{Expect, Response};
+use quorate_server::machine::{self, Expect, Response};
 use serde::{Deserialize, Serialize};
 
 use crate::invariants::quorum;
@@ -195,8 +194,6 @@ pub struct ClientTally {
     pub writes: u64,
     pub reads: u64,
     pub leased: u64,
-    pub elsewhere: u64,
-    pub unknown: u64,
     pub refused: u64,
 }
 
@@ -354,10 +351,7 @@ impl<C: Types> Client<C> {
                 record.operations[place] = None;
                 false
             }
-            _ => {
-                record.tally.unknown += 1;
-                false
-            }
+            _ => false,
         })
     }
 
@@ -419,7 +413,6 @@ impl<C: Types> Client<C> {
             self.leader = Some(to);
             match answer {
                 Ok(Answer::Elsewhere(leader)) => {
-                    self.history.with(|record| record.tally.elsewhere += 1);
                     self.leader = leader.filter(|leader| *leader != to);
                     if only.is_some() {
                         return Ended::NotDone;

@@ -81,7 +81,6 @@ pub struct Cluster<C: Types> {
     pub slow_ns: u64,
     pub keeps: Keeps,
     pub crashes: u64,
-    pub stops: u64,
     pub retired: u64,
     /// Nodes that detected and reported damage on their disk.
     pub refused: u64,
@@ -121,7 +120,6 @@ impl<C: Types> Cluster<C> {
                 preferred: 0,
             },
             crashes: 0,
-            stops: 0,
             retired: 0,
             refused: 0,
             undetected: 0,
@@ -349,7 +347,6 @@ impl<C: Types> Cluster<C> {
             drop(running);
             let what = if refused { "refuses to start" } else { "stopped" };
             self.say(Some(id), || format!("{id} {what}: {why}"));
-            self.stops += 1;
             // A failing disk does not excuse a panic or a broken invariant.
             let is_bug = why == Fatal::<C>::Panicked.to_string() || why.contains("invariant");
             assert!(!is_bug, "I20: node {id} {what}: {why}");

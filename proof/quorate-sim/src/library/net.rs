@@ -44,14 +44,12 @@ pub struct NetFaults {
 /// Counts of frames and faults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetTally {
-    pub frames: u64,
     pub lost: u64,
     pub duplicated: u64,
     pub late: u64,
     pub flipped: u64,
     pub spoiled: u64,
     pub hung: u64,
-    pub unreachable: u64,
     pub half_open: u64,
 }
 
@@ -205,7 +203,6 @@ impl<C: Types> Net<C> {
         }
         let mut state = self.lock();
         let state = &mut *state;
-        state.tally.frames += 1;
         world::mix(u64::from(crc32c::crc32c(&frame)) << 16 | from << 8 | to);
         let happens = |rate: u64| state.storm && rate > 0 && world::chance(rate, 10_000);
         // Requests and responses of clients may be lost, but are never duplicated or spoiled.
@@ -301,7 +298,6 @@ impl<C: Types> Net<C> {
 
     /// Handles a request to a node that is not there. Half of the time, its machine refuses the connection.
     fn refuse(&self, from: u64, to: u64, tx: Option<AnswerTx>) {
-        self.lock().tally.unreachable += 1;
         if !self.is_cut(from, to) && world::chance(1, 2) {
             self.reply(from, to, Err(Broken::Refused), tx);
         }
@@ -340,7 +336,6 @@ impl<C: Types> Net<C> {
         world::call_after(latency, move || match net.server(to).filter(|_| !cut) {
             Some(server) => world::spawn_on(to, server::serve(net, server, up_rx, down)),
             None => {
-                net.lock().tally.unreachable += 1;
                 if !cut && world::chance(1, 2) {
                     down.end(Broken::Refused);
                 } else {

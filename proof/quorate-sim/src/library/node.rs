@@ -23,8 +23,7 @@ use tokio::sync::Notify;
 
 use crate::library::cluster::Damage;
 use crate::library::engine::{Engine, SimFolders};
-use crate::library::frames;
-use crate::library::frames::Kind;
+use crate::library::frames::{self, Kind};
 use crate::library::net::Net;
 use crate::library::network::Factory;
 use crate::library::observer::Watch;

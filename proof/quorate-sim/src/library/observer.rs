@@ -104,7 +104,6 @@ pub struct SeenTally {
     pub built: u64,
     pub installed: u64,
     pub appended: u64,
-    pub truncated: u64,
     pub purged: u64,
     pub probes: u64,
 }
@@ -416,7 +415,6 @@ impl<C: Types> Watch<C> {
     /// A node is about to remove all entries at or after an index.
     pub fn truncates(&self, node: u64, from: u64) {
         let mut observer = self.lock();
-        observer.tally.truncated += 1;
         observer.added.truncates(node, from);
         observer.durable.entry(node).or_default().split_off(&from);
         let committed = observer.applied.get(&node).copied().flatten();

@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 use quorate::sessions;
-use quorate_server::machine;
-use quorate_server::machine::{Expect, Response};
+use quorate_server::machine::{self, Expect, Response};
 
 use crate::library::client::{Answer, Client, Ended, Request};
 use crate::library::types::Types;

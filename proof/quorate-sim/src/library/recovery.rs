@@ -18,8 +18,7 @@ use crate::library::runtime::SimRuntime;
 use crate::library::swarm::{MS, Swarm};
 use crate::library::types::Types;
 use crate::library::world;
-use quorate_check::linearizability;
-use quorate_check::linearizability::Verdict;
+use quorate_check::linearizability::{self, Verdict};
 
 /// The number of the client that writes during the recovery, greater than those of all others.
 const JUDGE: u64 = 99;

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::fmt::{Debug, Display, Formatter};
-use std::future::poll_fn;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
@@ -19,8 +18,7 @@ use quorate_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot, TokioWatch};
 use rand::TryRng;
 use tokio::sync::oneshot;
 
-use crate::library::world;
-use crate::library::world::World;
+use crate::library::world::{self, World};
 use quorate_check::rng::SeededRng;
 
 /// Maximum duration of a closure that may block.
@@ -329,19 +327,6 @@ impl Instant for SimInstant {
     fn now() -> Self {
         Self(world::local_now_ns())
     }
-}
-
-/// Lets other ready tasks run first, more or less.
-pub async fn yield_now() {
-    let mut yielded = false;
-    poll_fn(|cx| {
-        if std::mem::replace(&mut yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! The real log store and state machine, wrapped to report to the observer.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 

@@ -419,11 +419,6 @@ pub fn set_paused(node: u64, paused: bool) {
     });
 }
 
-/// Whether a node is paused.
-pub fn is_paused(node: u64) -> bool {
-    with(|world| world.nodes.get(&node).is_some_and(|node| node.paused)).unwrap_or_default()
-}
-
 /// Immediately ends all tasks of a node, wherever they are.
 pub fn kill(node: u64) {
     for node in [node, LIMBO] {

@@ -1,27 +1,14 @@
 //! The types of this simulation, and a state machine that reveals any wrong command.
 
-use std::io;
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 
 use quorate::type_config::alias;
 use quorate_log::sim_disk::SimDisk;
 use quorate_log::{LogStore, Postcard};
-use quorate_node::testing::{ApplyReply, LogCommand};
-use quorate_node::{Member, Snapshot, StateMachine, testing};
+use quorate_node::{Snapshot, StateMachine, testing};
 
-use crate::library::runtime::SimRuntime;
+pub use crate::library::types::Adv as Types;
 use quorate_check::rng::SeededRng;
-
-quorate::declare_raft_types!(
-    /// The types of the server on the simulated runtime.
-    pub Types:
-        D = LogCommand,
-        R = ApplyReply,
-        NodeId = u64,
-        Node = Member,
-        Entry = testing::NodeEntry<alias::CommittedLeaderIdOf<Self>>,
-        AsyncRuntime = SimRuntime,
-);
 
 pub type LogId = alias::LogIdOf<Types>;
 pub type Entry = alias::EntryOf<Types>;
