@@ -383,6 +383,15 @@ impl<S> Client<S> {
                         || self.servers().iter().all(|known| attempts.foreign.contains_key(known));
                     (stage, cause)
                 }
+                // The change in progress may be this one, from an attempt without a response. A refusal would promise that it is not made.
+                Err(AttemptFailure::Final(ClientError::Refused(body)))
+                    if body.code == "change_in_progress" && attempts.doubt.is_some() =>
+                {
+                    (
+                        AttemptStage::Answered { in_doubt: false, uninitialized: false, pause: None },
+                        body.error,
+                    )
+                }
                 Err(AttemptFailure::Final(error)) => {
                     return Err(error.after(write.as_ref(), self.final_codes));
                 }

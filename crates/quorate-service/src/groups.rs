@@ -7,7 +7,7 @@ use quorate_node::fleet::{FleetStatus, FleetSurvey, GroupId, Origin, Placement, 
 use serde::{Deserialize, Serialize};
 
 /// Maximum unhealthy groups in a reply.
-const ILL_MAX: usize = 100;
+const UNHEALTHY_MAX: usize = 100;
 
 /// Maximum size of a piece of a state, in bytes.
 pub(crate) const PIECE_BYTES: usize = 1024 * 1024;
@@ -114,8 +114,8 @@ impl From<FleetSurvey> for GroupsReply {
                 unhealthy.entry((group.illness, group.id)).or_default().push(*node);
             }
         }
-        has_more |= unhealthy.len() > ILL_MAX;
-        let unhealthy = unhealthy.into_iter().take(ILL_MAX).map(|((problem, id), nodes)| {
+        has_more |= unhealthy.len() > UNHEALTHY_MAX;
+        let unhealthy = unhealthy.into_iter().take(UNHEALTHY_MAX).map(|((problem, id), nodes)| {
             let unseen = || "no node with a replica responds; start one, or if all are lost, see \"Recovery\" in the guide".to_owned();
             UnhealthyGroup { id, nodes, text: problem.map_or_else(unseen, |problem| problem.to_string()) }
         });

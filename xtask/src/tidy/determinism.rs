@@ -49,6 +49,7 @@ const LIBRARY: Ban = Ban {
         "crates/quorate-node/src/requests/window.rs",
         "crates/quorate-node/src/api/member.rs",
         "crates/quorate-server/src/access.rs",
+        "crates/quorate-server/src/encoding.rs",
         "crates/quorate-server/src/machine.rs",
         "crates/quorate-server/src/rules.rs",
         "crates/quorate-server/src/snapshot.rs",

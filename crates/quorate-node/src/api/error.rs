@@ -901,7 +901,7 @@ pub enum ConfigError {
         min_ratio: u32,
     },
     /// The range of election timeouts is empty.
-    #[error("election timeouts from {} ms to {} ms leave no room for randomness; the longest must exceed the shortest", min.as_millis(), max.as_millis())]
+    #[error("election timeouts from {} ms to {} ms leave no range for randomness; the longest must exceed the shortest", min.as_millis(), max.as_millis())]
     ElectionRange {
         /// The shortest.
         min: Duration,

@@ -125,7 +125,7 @@ async fn the_page_counts_groups_that_lack_a_quorum_or_a_copy() {
         [undefined, {}, { without_quorum: 0, under_replicated: 3 }, { without_quorum: 2, under_replicated: 0 }].forEach(print);
     "#;
     let expected = "The cluster works|Fine.\nThe cluster works|Catalog of the groups: Fine.\n\
-                    Some groups are ill|Groups that lack a copy: 3 of 9. Catalog of the groups: Fine.\n\
+                    Some groups are unhealthy|Groups that lack a copy: 3 of 9. Catalog of the groups: Fine.\n\
                     Some groups have no quorum|Groups without a quorum: 2 of 9. Catalog of the groups: Fine.\n";
     prints(cases, expected).await;
 }

@@ -388,7 +388,7 @@ function withGroups([headline, summary], groups) {
   if (!groups) return [headline, summary];
   const counts = groupCounts(groups);
   if (headline === "The cluster works" && groups.without_quorum > 0) headline = "Some groups have no quorum";
-  if (headline === "The cluster works" && (counts.length > 0 || groups.ill.length > 0)) headline = "Some groups are ill";
+  if (headline === "The cluster works" && (counts.length > 0 || groups.ill.length > 0)) headline = "Some groups are unhealthy";
   return [headline, [...counts, `Catalog of the groups: ${summary}`].join(" ")];
 }
 
