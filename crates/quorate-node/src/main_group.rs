@@ -95,18 +95,7 @@ pub(crate) struct MainGroup {
 impl MainGroup {
     /// Builds the components, and starts the library.
     pub(crate) fn new(parts: OpenedResources, options: &Builder) -> Arc<Self> {
-        let OpenedResources {
-            local,
-            log,
-            snapshots,
-            space,
-            repair,
-            probes,
-            transport,
-            reports,
-            certificates,
-            clock,
-        } = parts;
+        let OpenedResources { local, log, snapshots, space, repair, probes, transport, clock, .. } = parts;
         let (local, limits, dir) = (Arc::new(local), options.limits, &options.data_dir);
         let seed_addrs =
             || options.members.iter().filter(|addr| **addr != local.member().peer_addr).cloned().collect();
@@ -114,7 +103,7 @@ impl MainGroup {
         let peers = Arc::new(Peers::new(transport, local.timeouts().election_max));
         let leadership = Arc::new(Leadership::new(local.clone(), limits.learner_lag));
         let (me, leader, others) = (|| local.clone(), || leadership.clone(), || peers.clone());
-        let foreign_nodes = Arc::new(ForeignNodes::new(me(), others(), reports, seed_addrs()));
+        let foreign_nodes = Arc::new(ForeignNodes::new(me(), others(), parts.reports, seed_addrs()));
         let history_store = Arc::new(HistoryStore::new(me(), others(), space.clone()));
         let eligibility = Arc::new(Eligibility::new(
             me(),
@@ -123,7 +112,7 @@ impl MainGroup {
             probes,
             space.clone(),
             repair.clone(),
-            certificates,
+            parts.certificates,
             history_store.clone(),
         ));
         let transfer = Arc::new(LeadershipTransfer::new(me(), leader(), others(), eligibility.clone()));
@@ -132,14 +121,15 @@ impl MainGroup {
         let proposals =
             Proposals::new(me(), leader(), others(), reads.clone(), time.clone(), space.clone(), limits);
         let proposals = Arc::new(proposals);
-        let members = Arc::new(MembershipChanger::new(
+        let members = MembershipChanger::new(
             me(),
             leader(),
             others(),
             eligibility.clone(),
             transfer.clone(),
             reads.clone(),
-        ));
+        );
+        let members = Arc::new(members);
         let joining = Joining::new(
             me(),
             leader(),

@@ -365,11 +365,8 @@ impl<S> Client<S> {
             if !attempts.tried.contains(&server) {
                 attempts.tried.push(server.clone());
             }
-            let attempt = Attempt {
-                id,
-                server: server.clone(),
-                deadline: self.end_of_attempt(call, deadline, &attempts),
-            };
+            let end = self.end_of_attempt(call, deadline, &attempts);
+            let attempt = Attempt { id, server: server.clone(), deadline: end };
             let delivered = match call.kind {
                 CallKind::Change => Box::pin(self.unless_silent(&server, deliver(attempt))).await,
                 _ => deliver(attempt).await,
@@ -387,10 +384,8 @@ impl<S> Client<S> {
                 Err(AttemptFailure::Final(ClientError::Refused(body)))
                     if body.code == "change_in_progress" && attempts.doubt.is_some() =>
                 {
-                    (
-                        AttemptStage::Answered { in_doubt: false, uninitialized: false, pause: None },
-                        body.error,
-                    )
+                    let stage = AttemptStage::Answered { in_doubt: false, uninitialized: false, pause: None };
+                    (stage, body.error)
                 }
                 Err(AttemptFailure::Final(error)) => {
                     return Err(error.after(write.as_ref(), self.final_codes));

@@ -181,7 +181,7 @@ mod request_id_serde {
 /// be a field of the state in a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[cfg_attr(feature = "serde", serde(into = "StoredSessions<R>", from = "StoredSessions<R>"))]
+#[cfg_attr(feature = "serde", serde(into = "Stored<R>", from = "Stored<R>"))]
 #[cfg_attr(feature = "serde", serde(bound(serialize = "R: Clone + serde::Serialize")))]
 pub struct Sessions<R> {
     sessions: BTreeMap<(u64, u32), Session<R>>,
@@ -213,7 +213,7 @@ struct SessionLimits {
 /// The stored form of a table. Formats such as JSON have no maps whose keys are pairs.
 #[cfg(feature = "serde")]
 #[derive(serde::Serialize, serde::Deserialize)]
-struct StoredSessions<R> {
+struct Stored<R> {
     sessions: Vec<(u64, u32, Session<R>)>,
     removed: u64,
     limits: SessionLimits,
@@ -389,7 +389,7 @@ impl<R> New<'_, R> {
 }
 
 #[cfg(feature = "serde")]
-impl<R> From<Sessions<R>> for StoredSessions<R> {
+impl<R> From<Sessions<R>> for Stored<R> {
     fn from(table: Sessions<R>) -> Self {
         let sessions =
             table.sessions.into_iter().map(|((client, session), latest)| (client, session, latest));
@@ -398,8 +398,8 @@ impl<R> From<Sessions<R>> for StoredSessions<R> {
 }
 
 #[cfg(feature = "serde")]
-impl<R> From<StoredSessions<R>> for Sessions<R> {
-    fn from(StoredSessions { sessions, removed, limits }: StoredSessions<R>) -> Self {
+impl<R> From<Stored<R>> for Sessions<R> {
+    fn from(Stored { sessions, removed, limits }: Stored<R>) -> Self {
         let sessions: BTreeMap<_, _> =
             sessions.into_iter().map(|(client, session, latest)| ((client, session), latest)).collect();
         let bytes = sessions.values().fold(0_usize, |sum, session| sum.saturating_add(session.bytes));

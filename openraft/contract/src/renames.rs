@@ -58,7 +58,14 @@ fn path_of_target(alias: &str, today: &Forms) -> Option<String> {
     let passes_on = words.enumerate().all(|(number, word)| word == format!("T{number}"));
     let mut types =
         today.iter().filter(|(_, form)| passes_on && matches!(form.kind, Kind::Struct | Kind::Type));
-    types.find(|(key, _)| name(key) == target).map(|(key, _)| key.clone())
+    types
+        .find(|(key, form)| name(key) == target && parameters(&form.text) == parameters(alias))
+        .map(|(key, _)| key.clone())
+}
+
+/// The number of parameters in a form such as `struct<2> where …`.
+fn parameters(form: &str) -> Option<&str> {
+    form.split([' ', '>']).next()?.split('<').nth(1)
 }
 
 fn name(path: &str) -> &str {
@@ -81,8 +88,13 @@ mod tests {
         let list = "a::Old  struct\na::Old::x  field = u64\nOld::f  fn(&Old) -> ()";
         let today = "a::Old  type = New\na::New  struct\na::New::x  field = u64\nNew::f  fn(&New) -> ()";
         assert!(is_kept(list, today));
-        for (part, broken) in [("a::Old", "a::Other"), ("u64", "u32"), ("::f", "::g"), ("= New", "= New<u8>")]
-        {
+        for (part, broken) in [
+            ("a::Old", "a::Other"),
+            ("u64", "u32"),
+            ("::f", "::g"),
+            ("type =", "type<1> ="),
+            ("= New", "= New<u8>"),
+        ] {
             assert!(!is_kept(list, &today.replace(part, broken)), "{broken}");
         }
     }

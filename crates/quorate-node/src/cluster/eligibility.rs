@@ -173,21 +173,25 @@ impl Eligibility {
     /// The other voters that answer this node, and would vote.
     pub(crate) async fn voters_in_reach(&self) -> BTreeSet<NodeId> {
         let membership = self.local.metrics().membership_config;
-        self.would_vote(membership.voter_ids().filter(|id| *id != self.local.id()).collect(), false).await
+        self.would_vote(
+            membership.voter_ids().filter(|id| *id != self.local.id()).collect(),
+            &BTreeSet::new(),
+        )
+        .await
     }
 
     /// Those of `members` that answer this node, and would vote.
-    /// With `counts_silent`, also those that do not answer.
+    /// Those in `presumed` also count if they do not answer.
     pub(crate) async fn would_vote(
         &self,
         members: BTreeSet<NodeId>,
-        counts_silent: bool,
+        presumed: &BTreeSet<NodeId>,
     ) -> BTreeSet<NodeId> {
         let membership = self.local.metrics().membership_config;
         let answers = join_all(members.into_iter().map(async |id| {
             let conditions =
                 self.ask((id, membership.get_node(&id)?), self.local.timeouts().election_min).await;
-            conditions.map_or(counts_silent, |conditions| conditions.votes()).then_some(id)
+            conditions.map_or(presumed.contains(&id), |conditions| conditions.votes()).then_some(id)
         }));
         answers.await.into_iter().flatten().collect()
     }

@@ -84,7 +84,7 @@ pub(crate) struct Model {
     /// The latest version of other directories that the node of each directory has met.
     met: BTreeMap<Uid, BTreeMap<Uid, u64>>,
     /// The version with which each start of a directory began.
-    starts: BTreeSet<(Uid, u64)>,
+    pub(crate) starts: BTreeSet<(Uid, u64)>,
     /// The leader of each term of a family.
     leaders: BTreeMap<(ClusterId, u64), (ClusterId, Uid)>,
     /// All directories that have ever been seen as voters.

@@ -360,8 +360,9 @@ impl World {
         let disk = self.disk(number);
         if let Some(version) = disk.unproven.take() {
             // It refused to start, and has promised nothing to anyone.
-            disk.version = version;
+            let refused = std::mem::replace(&mut disk.version, version);
             if let (Some(uid), latest) = (disk.uid.clone(), disk.latest_before) {
+                self.model.starts.remove(&(uid.clone(), refused));
                 self.latest.insert(uid, latest.unwrap_or(version));
             }
         }

@@ -60,10 +60,10 @@ impl MembershipChanger {
         let drained = self.await_moves(deadline, self.drain(&view, &change, step.as_ref())).await?;
         let (Ok(()), Some(step)) = (&drained, step) else { return Ok(drained) };
         let is_late = |_| self.leadership.redirect("it waits for the voters that must elect its successor");
-        // A successor stays, so it would not check. Voters that are only slow to answer must not prevent the transfer, which is an
+        // A successor stays, so it would not check. Live voters that are only slow to answer must not prevent the transfer, which is an
         // election itself.
         if let Err(refusal) =
-            timeout_at(deadline, self.check_successor(&step, true)).await.map_err(is_late)?
+            timeout_at(deadline, self.check_successor(&step, &view.live)).await.map_err(is_late)?
         {
             return Ok(Err(refusal));
         }
@@ -71,7 +71,7 @@ impl MembershipChanger {
             return Err(self.leadership.redirect("it transfers leadership before it is removed"));
         }
         if let Err(refusal) =
-            timeout_at(deadline, self.check_successor(&step, false)).await.map_err(is_late)?
+            timeout_at(deadline, self.check_successor(&step, &BTreeSet::new())).await.map_err(is_late)?
         {
             return Ok(Err(refusal));
         }
@@ -153,12 +153,12 @@ impl MembershipChanger {
     /// A commit proves less than that. With `copies=2`, it takes two of five voters, and an election four. Voters whose certificates
     /// have expired still acknowledge entries on their old connections. The core lets a removed leader stay until it can be replaced,
     /// but the members refuse a removed node. The voters are asked now, because one that has just died still counts as live.
-    async fn check_successor(&self, step: &MembershipStep, counts_silent: bool) -> Changed {
+    async fn check_successor(&self, step: &MembershipStep, presumed: &BTreeSet<NodeId>) -> Changed {
         let (MembershipStep::Voters(rule), leader) = (step, self.local.id()) else { return Ok(()) };
         if rule.voters().contains(&leader) {
             return Ok(());
         }
-        let electors = self.eligibility.would_vote(rule.voters(), counts_silent).await;
+        let electors = self.eligibility.would_vote(rule.voters(), presumed).await;
         if Quorums::with([rule.clone()]).can_elect(|id| electors.contains(id)) {
             return Ok(());
         }

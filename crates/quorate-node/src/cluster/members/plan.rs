@@ -221,9 +221,10 @@ impl MembershipView {
         if self.is_removed(id) {
             return Ok(None);
         }
-        self.known(id)?;
         if !self.voters().contains(&id) {
+            // Between the entry that removes a node and its tombstone, the node is not known. A retry must not call it so.
             self.check_no_change_in_progress()?;
+            self.known(id)?;
             return Ok(Some(MembershipStep::RemoveLearner { id }));
         }
         self.set_voters(self.voters().into_iter().filter(|voter| *voter != id).collect())
@@ -238,6 +239,7 @@ impl MembershipView {
             return Err(MembershipError::Invalid { cause });
         }
         if !self.nodes.contains_key(&old) {
+            self.check_no_change_in_progress()?;
             return Err(MembershipError::UnknownNode { id: old });
         }
         self.known(new)?;
@@ -535,6 +537,8 @@ mod tests {
         let busy = Err(MembershipError::ChangeInProgress { index: Some(42) });
         assert_eq!(view.plan(&MembershipChange::Promote { id: 4 }), busy);
         assert_eq!(view.plan(&MembershipChange::Remove { id: 4 }), busy);
+        assert_eq!(view.plan(&MembershipChange::Remove { id: 77 }), busy, "that change may remove it");
+        assert_eq!(view.plan(&MembershipChange::Swap { old: 77, new: 3 }), busy);
         assert_eq!(view.plan(&add(6, member(6))), busy);
         assert_eq!(view.plan(&add(5, member(5))), Ok(None));
         view.in_progress = None;
