@@ -394,7 +394,8 @@ async fn a_client_gives_up_early_if_no_server_listens() {
 async fn a_change_that_may_meet_its_own_first_attempt_is_not_refused() {
     let fake = Fake::new(|number, _| match number {
         0 | 2 => error(409, "change_in_progress", "not_accepted"),
-        1 => error(504, "timeout", "unknown"),
+        1 | 4 => error(504, "timeout", "unknown"),
+        5 => error(401, "unauthorized", "not_accepted"),
         _ => json!({"ok": true}).to_string().into_response(),
     })
     .await;
@@ -402,4 +403,8 @@ async fn a_change_that_may_meet_its_own_first_attempt_is_not_refused() {
     let remove = async || client.admin::<Value>("remove", &json!({"id": 1})).await;
     assert!(matches!(remove().await, Err(ClientError::Refused(_))), "no attempt is in doubt");
     assert_eq!(remove().await, Ok(json!({"ok": true})));
+    assert!(
+        matches!(remove().await, Err(ClientError::OutcomeUnknown { .. })),
+        "the token was revoked in between"
+    );
 }

@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(6);
 const SOON: Duration = Duration::from_millis(500);
 
 /// The machine of the client that holds a lock first.
-const HOLDER: [u8; 4] = [10, 0, 0, 9];
+const HOLDER: [u8; 4] = [127, 0, 1, 9];
 
 struct Cluster {
     nodes: Vec<Process>,
@@ -27,14 +27,14 @@ struct Cluster {
 }
 
 fn client() -> Client {
-    Client::new((1..=3).map(|id| format!("10.0.0.{id}:7400")), Duration::from_secs(30))
+    Client::new((1..=3).map(|id| format!("127.0.1.{id}:7400")), Duration::from_secs(30))
 }
 
 impl Cluster {
     fn start(seed: u64) -> Self {
         let mut cluster = Self { nodes: Vec::new(), client: client(), world: World::new(seed) };
         cluster.nodes = (1..=3)
-            .map(|id| cluster.serve(id, if id == 1 { "--init" } else { "--join 10.0.0.1:7500" }))
+            .map(|id| cluster.serve(id, if id == 1 { "--init" } else { "--join 127.0.1.1:7500" }))
             .collect();
         let voters = |members: Vec<MemberStatus>| {
             members.iter().filter(|member| member.kind == MemberKind::Voter).count()
@@ -47,8 +47,9 @@ impl Cluster {
 
     fn serve(&self, id: u8, flags: &str) -> Process {
         let state = if id == 1 { "memory" } else { "disk" };
-        let addresses = format!("--listen 10.0.0.{id}:7400 --peer-listen 10.0.0.{id}:7500 --insecure-peers");
-        let process = self.world.machine([10, 0, 0, id]).start();
+        let addresses =
+            format!("--listen 127.0.1.{id}:7400 --peer-listen 127.0.1.{id}:7500 --insecure-peers");
+        let process = self.world.machine([127, 0, 1, id]).start();
         drop(
             process
                 .run(command(&format!("serve --id {id} --data /data --state {state} {addresses} {flags}"))),
@@ -120,7 +121,7 @@ fn a_holder_learns_of_its_loss_before_another_client_gets_the_lock() {
     let cluster = Cluster::start(2);
     let (Cluster { world, client, .. }, (holder, first)) = (&cluster, cluster.hold());
     cluster.pass(TTL / 2);
-    (1..=3).for_each(|id| world.cut(HOLDER, [10, 0, 0, id]));
+    (1..=3).for_each(|id| world.cut(HOLDER, [127, 0, 1, id]));
     let lost = holder.run(async move { (first.lost().await, first.lease().is_lost()) });
     assert_eq!(world.block_on(lost), Some(((), true)));
     assert!(cluster.has("lock"));
@@ -141,22 +142,22 @@ fn a_holder_learns_of_its_loss_before_another_client_gets_the_lock() {
 #[test]
 fn keys_expire_on_time_after_a_power_failure_of_all_nodes() {
     let mut cluster = Cluster::start(3);
-    let run = |line: &str| cluster.world.block_on(command(&format!("-s 10.0.0.2:7400 {line}")));
+    let run = |line: &str| cluster.world.block_on(command(&format!("-s 127.0.1.2:7400 {line}")));
     let begun = cluster.world.elapsed();
     let lease = run("lease grant 12");
     run(&format!("put a 1 --lease {lease}"));
     run(&format!("cas b 1 --absent --lease {lease}"));
     assert!(run(&format!("lease show {lease}")).ends_with("of 12 seconds left; keys: 2\na\nb\n"));
     run("put short 1 --ttl 2");
-    (1..=2).for_each(|id| drop(cluster.world.block_on(command(&format!("-s 10.0.0.{id}:7400 snapshot")))));
-    (1..=3).for_each(|id| cluster.world.machine([10, 0, 0, id]).fail_power());
+    (1..=2).for_each(|id| drop(cluster.world.block_on(command(&format!("-s 127.0.1.{id}:7400 snapshot")))));
+    (1..=3).for_each(|id| cluster.world.machine([127, 0, 1, id]).fail_power());
     cluster.pass(Duration::from_secs(3));
     cluster.nodes = (1..=3).map(|id| cluster.serve(id, "")).collect();
     assert!(cluster.has("a"));
     cluster.pass(2 * SOON);
     assert!(!cluster.has("short"));
 
-    let clients = [1, 2, 3].map(|id| cluster.client.pinned(&format!("10.0.0.{id}:7400")));
+    let clients = [1, 2, 3].map(|id| cluster.client.pinned(&format!("127.0.1.{id}:7400")));
     let mut watches = clients.map(|client| client.watch("", None));
     watches.iter_mut().for_each(|watch| cluster.world.block_on(watch.started()).unwrap());
     let seen = watches.map(|mut watch| [(); 2].map(|()| cluster.world.block_on(watch.next()).unwrap()));
@@ -172,15 +173,15 @@ fn a_key_of_a_backup_still_expires() {
     let cluster = Cluster::start(4);
     let expiry = Expiry::AfterMs(TTL.as_millis() as u64);
     cluster.world.block_on(cluster.client.put_expiring("a", "1".into(), expiry)).unwrap();
-    let operator = cluster.world.machine([10, 0, 0, 4]).start();
+    let operator = cluster.world.machine([127, 0, 1, 4]).start();
     for line in
-        ["-s 10.0.0.1:7400 backup --to /backup", "restore --from /backup --id 4 --data /data --state disk"]
+        ["-s 127.0.1.1:7400 backup --to /backup", "restore --from /backup --id 4 --data /data --state disk"]
     {
         cluster.world.block_on(operator.run(command(line))).unwrap();
     }
     cluster.nodes.iter().for_each(Process::kill);
     let nodes = vec![cluster.serve(4, "")];
-    let restored = Cluster { nodes, client: cluster.client.pinned("10.0.0.4:7400"), world: cluster.world };
+    let restored = Cluster { nodes, client: cluster.client.pinned("127.0.1.4:7400"), world: cluster.world };
     assert!(restored.has("a"));
     restored.pass(TTL + SOON);
     assert!(!restored.has("a"));
@@ -194,7 +195,7 @@ fn keys_expire_and_are_deleted_while_the_disks_are_full() {
     let puts =
         TransactionRequest::default().put("prefix/a", b"1").put_expiring("short", b"1", Expiry::Lease(short));
     world.block_on(client.transaction(&puts.put_expiring("long", b"1", Expiry::Lease(long)))).unwrap();
-    (1..=3).for_each(|id| world.machine([10, 0, 0, id]).disk("/data").set_capacity(Some(0)));
+    (1..=3).for_each(|id| world.machine([127, 0, 1, id]).disk("/data").set_capacity(Some(0)));
     cluster.pass(TTL + SOON);
     // The client pauses at random. Its time may end during an attempt, and leave the outcome unknown.
     let refusal = world.block_on(client.with_timeout(SOON).renew_lease(long)).unwrap_err();
@@ -259,8 +260,8 @@ fn a_lock_that_took_long_is_renewed_before_it_is_returned() {
 fn a_client_tries_each_address_that_it_was_given() {
     let cluster = Cluster::start(8);
     // Machines that are off, and then nodes that hang.
-    let off = (20..25).map(|host| format!("10.0.0.{host}:7400"));
-    let servers: Vec<_> = off.chain(["10.0.0.3:7400", "10.0.0.2:7400"].map(str::to_owned)).collect();
+    let off = (20..25).map(|host| format!("127.0.1.{host}:7400"));
+    let servers: Vec<_> = off.chain(["127.0.1.3:7400", "127.0.1.2:7400"].map(str::to_owned)).collect();
     cluster.nodes[2].halt();
     for line in ["put a 1", "get a --timeout 2", "transfer-leader 2"] {
         cluster.world.block_on(command(&format!("-s {} {line}", servers.join(","))));
@@ -274,13 +275,13 @@ fn a_watch_asks_every_member_and_continues_within_a_revision() {
     let revision = cluster.world.block_on(cluster.client.transaction(&both)).unwrap().revision.unwrap();
     for id in [1, 2] {
         cluster.pass(SOON);
-        cluster.world.block_on(command(&format!("-s 10.0.0.{id}:7400 snapshot")));
+        cluster.world.block_on(command(&format!("-s 127.0.1.{id}:7400 snapshot")));
         cluster.nodes[usize::from(id) - 1].kill();
         cluster.nodes[usize::from(id) - 1] = cluster.serve(id, "");
     }
-    cluster.world.block_on(command("-s 10.0.0.3:7400 transfer-leader 1"));
+    cluster.world.block_on(command("-s 127.0.1.3:7400 transfer-leader 1"));
     let (client, id) =
-        (Client::new(["10.0.0.1:7400".to_owned()], TTL), EventId { revision: revision - 1, further: 1 });
+        (Client::new(["127.0.1.1:7400".to_owned()], TTL), EventId { revision: revision - 1, further: 1 });
     let event = cluster.world.block_on(client.watch_after_event("", id).next()).unwrap();
     assert!(matches!(event, WatchEvent::Put(pair) if pair.key == "b"));
 }
@@ -321,22 +322,22 @@ fn an_operator_finds_and_revokes_the_leases_of_a_revoked_token() {
 fn a_restored_cluster_knows_that_its_time_is_not_the_date() {
     let cluster = Cluster::start(11);
     let set_clocks =
-        |offset| (1..=4).for_each(|id| cluster.world.machine([10, 0, 0, id]).set_wall_clock_offset(offset));
+        |offset| (1..=4).for_each(|id| cluster.world.machine([127, 0, 1, id]).set_wall_clock_offset(offset));
     set_clocks(-7_200_000);
     cluster.world.block_on(cluster.client.grant_lease(TTL)).unwrap();
     set_clocks(0);
     cluster.world.block_on(cluster.client.put_expiring("a", "1".into(), Expiry::AfterMs(30_000))).unwrap();
     cluster.pass(2 * SOON);
-    let operator = cluster.world.machine([10, 0, 0, 4]).start();
+    let operator = cluster.world.machine([127, 0, 1, 4]).start();
     for line in
-        ["-s 10.0.0.1:7400 backup --to /backup", "restore --from /backup --id 4 --data /data --state disk"]
+        ["-s 127.0.1.1:7400 backup --to /backup", "restore --from /backup --id 4 --data /data --state disk"]
     {
         cluster.world.block_on(operator.run(command(line))).unwrap();
     }
     cluster.nodes.iter().for_each(Process::kill);
     cluster.pass(Duration::from_secs(20));
     let nodes = vec![cluster.serve(4, "")];
-    let restored = Cluster { nodes, client: cluster.client.pinned("10.0.0.4:7400"), world: cluster.world };
+    let restored = Cluster { nodes, client: cluster.client.pinned("127.0.1.4:7400"), world: cluster.world };
     restored.pass(TTL);
     assert!(restored.has("a"));
     restored.pass(TTL);
@@ -347,16 +348,16 @@ fn a_restored_cluster_knows_that_its_time_is_not_the_date() {
 fn a_holder_does_not_continue_in_a_restored_cluster_but_a_waiter_does() {
     let cluster = Cluster::start(12);
     let (_holder, first) = cluster.hold();
-    let waiter = cluster.world.machine([10, 0, 0, 8]).start();
+    let waiter = cluster.world.machine([127, 0, 1, 8]).start();
     let second = waiter.run(async { client().lock("lock", b"second", TTL).await.unwrap().revision() });
     cluster.pass(SOON);
-    let operator = cluster.world.machine([10, 0, 0, 1]).start();
-    for line in ["-s 10.0.0.1:7400 backup --to /backup", "restore --from /backup --id 1 --data /new"] {
+    let operator = cluster.world.machine([127, 0, 1, 1]).start();
+    for line in ["-s 127.0.1.1:7400 backup --to /backup", "restore --from /backup --id 1 --data /new"] {
         cluster.world.block_on(operator.run(command(line))).unwrap();
     }
     cluster.nodes.iter().for_each(Process::kill);
     drop(operator.run(command(
-        "serve --id 1 --data /new --listen 10.0.0.1:7400 --peer-listen 10.0.0.1:7500 --insecure-peers",
+        "serve --id 1 --data /new --listen 127.0.1.1:7400 --peer-listen 127.0.1.1:7500 --insecure-peers",
     )));
     cluster.pass(TTL);
     assert!(first.lease().is_lost());
@@ -367,17 +368,17 @@ fn a_holder_does_not_continue_in_a_restored_cluster_but_a_waiter_does() {
 fn a_holder_and_a_watch_outlast_all_members_that_they_were_given() {
     let cluster = Cluster::start(13);
     let (_holder, lock) = cluster.hold();
-    let watcher = cluster.world.machine([10, 0, 0, 8]).start();
+    let watcher = cluster.world.machine([127, 0, 1, 8]).start();
     let event = watcher.run(async { client().watch("last", None).next().await });
-    let _new = [4, 5, 6].map(|id| cluster.serve(id, "--join 10.0.0.1:7500"));
+    let _new = [4, 5, 6].map(|id| cluster.serve(id, "--join 127.0.1.1:7500"));
     cluster.pass(2 * TTL);
     // The old members never name a new one as their leader.
     cluster.nodes[2].kill();
-    cluster.world.block_on(command("-s 10.0.0.1:7400 member remove 3"));
+    cluster.world.block_on(command("-s 127.0.1.1:7400 member remove 3"));
     cluster.nodes[..2].iter().for_each(Process::kill);
     cluster.pass(2 * TTL);
     assert!(!lock.lease().is_lost());
-    cluster.world.block_on(command("-s 10.0.0.4:7400 put last 1"));
+    cluster.world.block_on(command("-s 127.0.1.4:7400 put last 1"));
     assert!(matches!(cluster.world.block_on(event), Some(Ok(WatchEvent::Put(_)))));
 }
 

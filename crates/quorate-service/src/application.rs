@@ -72,15 +72,19 @@ pub trait Hosted: Send + Sync + 'static {
     /// The routes of the application, each behind a [`guard`](crate::http::routes::guard).
     fn routes(&self, app: &App) -> Router;
 
-    /// The source of the access tokens. It must not keep the node running, because the node holds it.
+    /// The source of the access tokens. It must not keep the node running, because the node holds it: capture a `Weak`.
+    /// Never fall back to an empty [`Tokens`], which admits every client.
+    /// [`MetadataTokens`](crate::extension::MetadataTokens) implements this method and [`change_tokens`](Self::change_tokens).
     fn tokens(&self) -> TokenSource;
 
-    /// Maximum number of access tokens.
+    /// Maximum number of access tokens, for the metric and the alarm. [`change_tokens`](Self::change_tokens) must enforce it. The
+    /// default is that of [`MetadataTokens`](crate::extension::MetadataTokens).
     fn tokens_max(&self) -> usize {
         crate::service::METADATA_TOKENS_MAX
     }
 
-    /// Changes the access tokens, if the tokens of that moment allow it.
+    /// Changes the access tokens, if the tokens of that moment allow it: except for [`TokenChange::AddAdmin`], first check with
+    /// [`Tokens::permit`] that the client is an admin.
     /// The inner error is their refusal. The outer one is any other failure, such as a missing leader.
     fn change_tokens(
         &self,
@@ -128,6 +132,8 @@ pub type TokenSource = Arc<dyn Fn() -> Tokens + Send + Sync>;
 pub struct Profile {
     /// Heading of the column in which the command `status` shows the number of [items](Hosted::size). `None` omits the column.
     pub size_heading: Option<&'static str>,
+    /// Whether the application enforces the [prefix](Token::prefix) of a token. The service does not, so without this it creates none.
+    pub checks_prefixes: bool,
     /// The routes of the application, in the error for an unknown path.
     pub paths: &'static str,
     /// Its routes with server-sent events.
@@ -143,15 +149,22 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// The profile of a [`Service`](crate::Service).
+    /// A profile without anything specific.
     pub const PLAIN: Self = Self {
         size_heading: None,
-        paths: "beside the routes of the application, there are /v1/command, /v1/query, /v1/feed",
+        checks_prefixes: false,
+        paths: "there are the routes of the application",
         event_paths: &[],
         url_advice: ": send long parameters in the body",
         condition_advice: "remove it",
         header: None,
         description: None,
+    };
+
+    /// The profile of a [`Service`](crate::Service).
+    pub(crate) const SERVICE: Self = Self {
+        paths: "beside the routes of the application, there are /v1/command, /v1/query, /v1/feed",
+        ..Self::PLAIN
     };
 
     /// The profile of an application with many groups.

@@ -388,7 +388,7 @@ impl<S> Client<S> {
                     (stage, body.error)
                 }
                 Err(AttemptFailure::Final(error)) => {
-                    return Err(error.after(write.as_ref(), self.final_codes));
+                    return Err(attempts.qualify(call.kind, error).after(write.as_ref(), self.final_codes));
                 }
                 Err(AttemptFailure::Expired { index, cause }) => {
                     self.applied.fetch_max(index, Ordering::Relaxed);
@@ -616,6 +616,20 @@ impl AttemptStage {
 }
 
 impl AttemptResults {
+    /// A token may be revoked between two attempts of a change. Its rejection then says nothing about the first one.
+    fn qualify(&self, kind: CallKind, error: ClientError) -> ClientError {
+        match (error, &self.doubt) {
+            (ClientError::Refused(body), Some(doubt))
+                if kind == CallKind::Change && body.code == "unauthorized" =>
+            {
+                ClientError::OutcomeUnknown {
+                    cause: format!("{doubt}; the next attempt was rejected: {}", body.error),
+                }
+            }
+            (error, _) => error,
+        }
+    }
+
     fn note(&mut self, kind: CallKind, server: &str, stage: AttemptStage, took: Duration, cause: &str) {
         self.count = self.count.saturating_add(1);
         self.reached |= stage != AttemptStage::Unreachable;

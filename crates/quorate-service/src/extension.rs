@@ -15,7 +15,10 @@
 //! The command `serve` connects them. It opens the client port, calls `Application::start`, and serves the routes of the returned
 //! `Hosted` beside its own. A program without that command calls `Server::start_with` and `Server::host` instead.
 //!
-//! Each submodule has an example. Everything except [`MemoryShare`] needs the feature `http`.
+//! Each submodule has an example, and `MetadataTokens` one of a `Hosted`. Everything except [`MemoryShare`] needs the feature `http`.
+
+#[cfg(feature = "http")]
+pub use futures_util::future::BoxFuture;
 
 pub use crate::budget::MemoryShare;
 #[cfg(feature = "http")]
@@ -23,6 +26,7 @@ pub use crate::{
     application::{Application, Gauge, Hosted, Profile, TokenChange, TokenRequest, TokenSource},
     backups::Backups,
     descriptors::raise_descriptor_limit,
+    service::tokens::MetadataTokens,
 };
 
 #[cfg(feature = "http")]
@@ -31,7 +35,8 @@ pub mod http {
     //!
     //! Put them behind [`guard`]: without it, a route needs no access token. The guard checks each request against its [`Terms`].
     //! A handler then extracts the token as a [`Grant`], and the id of a write as [`Requested`]. It passes that id to
-    //! [`Node::propose_for_client`](quorate_node::Node::propose_for_client), so that a retry is not applied twice.
+    //! [`Node::propose_for_client`](quorate_node::Node::propose_for_client), so that a retry is not applied twice. [`Requested`] needs the
+    //! [`App`] from the state of the router: implement `FromRef<YourState>` for it.
     //!
     //! ```
     //! use quorate_service::access::TokenRole;
@@ -40,12 +45,7 @@ pub mod http {
     //!
     //! fn routes(app: &App) -> Router {
     //!     let routes = Router::new().route("/v1/total", get(async || Json(7)));
-    //!     guard(routes, app, |method, _route| {
-    //!         let mut terms = Terms::new(method, Some(TokenRole::Read));
-    //!         // The handler does not check the token again.
-    //!         terms.is_checked_once = true;
-    //!         terms
-    //!     })
+    //!     guard(routes, app, |method, _route| Terms::new(method, Some(TokenRole::Read)))
     //! }
     //! ```
 

@@ -91,12 +91,12 @@ struct Routes {
 impl Server {
     /// Serves clients on this socket, over HTTP.
     pub fn start(listener: TcpListener) -> Self {
-        Self::start_with(listener, None, &Profile::PLAIN)
+        Self::start_with(listener, None, &Profile::SERVICE)
     }
 
     /// Serves clients on this socket, over HTTPS.
     pub fn start_secure(listener: TcpListener, tls: ServerTls) -> Self {
-        Self::start_with(listener, Some(tls), &Profile::PLAIN)
+        Self::start_with(listener, Some(tls), &Profile::SERVICE)
     }
 
     /// Serves the clients of an [extension](crate::extension) on this socket, over HTTPS if `tls` is given. Pass the node to
@@ -222,7 +222,7 @@ impl Routes {
     fn refusing(error: fn() -> ApiError) -> Self {
         let router = Router::new().fallback(async move || ([(header::CONNECTION, "close")], error()));
         Self {
-            profile: &Profile::PLAIN,
+            profile: &Profile::SERVICE,
             node: OnceLock::new(),
             thread: OnceLock::new(),
             connections: OnceLock::new(),

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::FromRequestParts;
+use axum::extract::{FromRef, FromRequestParts};
 use axum::http::request::Parts;
 use futures_util::future::BoxFuture;
 use quorate_node::Node;
@@ -124,10 +124,8 @@ impl FromRequestParts<KvApp> for KvCaller {
     }
 }
 
-impl FromRequestParts<KvApp> for Requested {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, app: &KvApp) -> Result<Self, ApiError> {
-        Self::from_request_parts(parts, &app.service).await
+impl FromRef<KvApp> for service::App {
+    fn from_ref(app: &KvApp) -> Self {
+        app.service.clone()
     }
 }

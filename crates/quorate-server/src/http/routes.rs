@@ -1,7 +1,6 @@
 //! The routes for keys: their handlers, and what each needs.
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
 use axum::http::Method;
 use axum::routing::{get, post};
 use quorate_service::extension::Profile;
@@ -17,6 +16,7 @@ use crate::machine::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 pub(crate) static PROFILE: Profile = {
     let mut profile = Profile::PLAIN;
     profile.size_heading = Some("keys");
+    profile.checks_prefixes = true;
     profile.paths = "keys are under /v1/kv/, the rest is /v1/range, /v1/cas, /v1/batch, /v1/read, /v1/transaction, /v1/delete-prefix, \
             /v1/leases, /v1/lease-usage, /v1/watch";
     profile.event_paths = &["/v1/watch"];
@@ -46,6 +46,8 @@ pub(super) fn terms(method: &Method, route: &str) -> Terms {
         _ => TokenRole::Admin,
     };
     let mut terms = Terms::new(method, Some(role));
+    // Each command names its token, and the state machine checks it.
+    terms.is_checked_once = false;
     terms.body_max = if route.starts_with("/v1/kv") { VALUE_BYTES_MAX } else { JSON_BYTES_MAX };
     terms.is_read = is_read || ["/v1/read", "/v1/range"].contains(&route);
     terms
@@ -62,12 +64,12 @@ pub(super) fn router(app: KvApp) -> Router {
         .route("/v1/lease-usage", get(leases::usage))
         .route("/v1/leases/{id}", get(leases::inspect).delete(leases::revoke))
         .route("/v1/leases/{id}/renew", post(leases::renew));
-    let keys = get(kv::get).put(kv::put).delete(kv::delete).layer(DefaultBodyLimit::max(VALUE_BYTES_MAX));
+    let keys = get(kv::get).put(kv::put).delete(kv::delete);
     let routes = Router::new()
         .route("/v1/kv", keys.clone())
         .route("/v1/kv/", keys.clone())
         .route("/v1/kv/{*key}", keys)
-        .route("/v1/range", get(kv::range).post(kv::range).layer(DefaultBodyLimit::max(JSON_BYTES_MAX)))
+        .route("/v1/range", get(kv::range).post(kv::range))
         .route("/v1/leases", get(leases::list))
         .route("/v1/watch", get(watch::watch))
         .merge(strict(without_parameters, &app.service));

@@ -59,7 +59,7 @@ impl<S> Client<S> {
     ///
     /// As [`status`](Self::status).
     pub async fn tokens(&self) -> Result<Vec<TokenInfo>, ClientError> {
-        let TokenList { tokens } = self.admin("list-tokens", &json!({})).await?;
+        let TokenList { tokens } = self.post("/v1/admin/list-tokens", &json!({}), CallKind::Read).await?;
         Ok(tokens)
     }
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use axum::body::HttpBody as _;
-use axum::extract::{Request, State};
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
@@ -35,6 +35,8 @@ pub(super) async fn admit(State(gate): State<MiddlewareState>, mut request: Requ
         return memory.refusal().into_response();
     }
     if !request.body().is_end_stream() {
+        // A body in chunks announces no length.
+        DefaultBodyLimit::max(terms.body_max).apply(&mut request);
         request = request.map(|body| Counted::body(body, memory.clone()));
     }
     if request.method() == Method::POST {

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::FromRequestParts;
+use axum::extract::{FromRef, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::Response;
@@ -121,12 +121,15 @@ pub fn time_limit(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
 /// Extracts the id that the client gave to a write, with [`request_id`].
 pub struct Requested(pub Option<RequestId>);
 
-impl FromRequestParts<App> for Requested {
+impl<S: Sync> FromRequestParts<S> for Requested
+where
+    App: FromRef<S>,
+{
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let Some(value) = parts.headers.get(REQUEST_HEADER) else { return Ok(Self(None)) };
-        Ok(Self(Some(request_id(&app.node, value.to_str().unwrap_or_default()).await?)))
+        Ok(Self(Some(request_id(&App::from_ref(state).node, value.to_str().unwrap_or_default()).await?)))
     }
 }
 

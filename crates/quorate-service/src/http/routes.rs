@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, MatchedPath, Request, State};
+use axum::extract::{MatchedPath, Request, State};
 use axum::handler::Handler as _;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
@@ -38,7 +38,8 @@ pub struct Terms {
     pub role: Option<TokenRole>,
     /// Whether it is served while clients wait for the first access token: it forms a cluster, or shows how it is.
     pub is_served_locked: bool,
-    /// Whether the state machine does not check the token again, so that this node must know the newest tokens.
+    /// Whether the state machine does not check the token again, so that this node must know the newest tokens. This is the
+    /// default. Turn it off only if `apply` checks the token: a follower that lags would admit the write of a revoked one.
     pub is_checked_once: bool,
     /// Maximum size of the body, in bytes.
     pub body_max: usize,
@@ -65,7 +66,7 @@ impl Terms {
         Self {
             role,
             is_served_locked: false,
-            is_checked_once: false,
+            is_checked_once: true,
             body_max: JSON_BYTES_MAX,
             is_read,
             piece_bytes: 0,
@@ -83,6 +84,7 @@ impl Terms {
         };
         Self {
             is_served_locked: ["/v1/admin/init", "/v1/admin/join", "/v1/status", "/metrics"].contains(&route),
+            is_checked_once: false,
             piece_bytes: if route == "/v1/backup" { backup::PIECE_BYTES } else { 0 },
             ..Self::new(method, role)
         }
@@ -116,8 +118,10 @@ pub(super) fn router(app: App) -> Router {
             authorize,
         ));
     // An unknown path needs any token.
-    let unknown =
-        MiddlewareState { app: app.clone(), table: |method, _| Terms::new(method, Some(TokenRole::Read)) };
+    let unknown = MiddlewareState {
+        app: app.clone(),
+        table: |method, _| Terms { is_checked_once: false, ..Terms::new(method, Some(TokenRole::Read)) },
+    };
     guard(admitted, &app, Terms::of_operators)
         .merge(metrics)
         .merge(files(app.profile))
@@ -146,11 +150,9 @@ pub(crate) fn public(routes: Router, app: &App) -> Router {
     ))
 }
 
-/// For routes that take JSON: limits the body to [`JSON_BYTES_MAX`], and rejects query parameters, and conditional headers in a POST.
+/// For routes that take JSON: rejects query parameters, and conditional headers in a POST.
 pub fn strict<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App) -> Router<S> {
-    routes
-        .layer(DefaultBodyLimit::max(JSON_BYTES_MAX))
-        .route_layer(from_fn_with_state(app.profile, refuse_parameters))
+    routes.route_layer(from_fn_with_state(app.profile, refuse_parameters))
 }
 
 /// The files of the page, and the description of the interface. They contain no data, so they need no token.

@@ -153,7 +153,7 @@ impl<S: StateMachine> Application for Service<S> {
     }
 
     fn profile(&self) -> &'static Profile {
-        if self.has_groups() { &Profile::GROUPS } else { &Profile::PLAIN }
+        if self.has_groups() { &Profile::GROUPS } else { &Profile::SERVICE }
     }
 
     fn has_groups(&self) -> bool {

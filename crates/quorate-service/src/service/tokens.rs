@@ -19,27 +19,55 @@ pub(crate) const TOKENS_MAX: usize = 400;
 /// Number of times that a change is tried while others change the tokens too.
 const ATTEMPTS: u32 = 16;
 
-pub(super) struct MetadataTokens {
+/// Keeps the access tokens in the replicated metadata of the nodes, as [`Service`](crate::Service) does.
+///
+/// ```
+/// use std::sync::Arc;
+///
+/// use quorate_node::Node;
+/// use quorate_service::ApiError;
+/// use quorate_service::access::{AccessError, TokenRole};
+/// use quorate_service::axum::{Router, routing::get};
+/// use quorate_service::extension::http::{App, Terms, guard};
+/// use quorate_service::extension::{BoxFuture, Hosted, MetadataTokens, TokenRequest, TokenSource};
+///
+/// struct Running(Node<()>, Arc<MetadataTokens>);
+///
+/// impl Hosted for Running {
+///     fn node(&self) -> &Node<()> {
+///         &self.0
+///     }
+///     fn routes(&self, app: &App) -> Router {
+///         guard(Router::new().route("/hello", get("hello")), app, |method, _| Terms::new(method, Some(TokenRole::Read)))
+///     }
+///     fn tokens(&self) -> TokenSource {
+///         self.1.source()
+///     }
+///     fn change_tokens(&self, request: TokenRequest) -> BoxFuture<'_, Result<Result<(), AccessError>, ApiError>> {
+///         Box::pin(self.1.change(request))
+///     }
+/// }
+/// ```
+pub struct MetadataTokens {
     node: Node<()>,
     /// The revision of the replicated metadata that was last decoded, and its tokens.
     decoded: Mutex<(u64, Tokens)>,
 }
 
 impl MetadataTokens {
-    pub(super) fn new(node: Node<()>) -> Arc<Self> {
+    /// The tokens of the cluster of this node.
+    pub fn new(node: Node<()>) -> Arc<Self> {
         Arc::new(Self { node, decoded: Mutex::default() })
     }
 
-    pub(super) fn source(self: &Arc<Self>) -> TokenSource {
+    /// The tokens as they are applied here. Once this value is dropped, they admit no client.
+    pub fn source(self: &Arc<Self>) -> TokenSource {
         let this = Arc::downgrade(self);
         Arc::new(move || this.upgrade().map_or_else(deny_all, |this| this.current()))
     }
 
     /// Changes the newest tokens, by compare-and-set. So the token of the client is valid at the log index of the change.
-    pub(super) async fn change(&self, request: TokenRequest) -> Result<Result<(), AccessError>, ApiError> {
-        if matches!(&request.change, TokenChange::Create(token) if !token.prefix.is_empty()) {
-            return Err(ApiError::invalid("this application has no keys: leave out the prefix"));
-        }
+    pub async fn change(&self, request: TokenRequest) -> Result<Result<(), AccessError>, ApiError> {
         let node = self.node.with_timeout(request.within);
         for _ in 0..ATTEMPTS {
             node.read(|()| ()).await?;
