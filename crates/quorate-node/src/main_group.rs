@@ -130,15 +130,8 @@ impl MainGroup {
             reads.clone(),
         );
         let members = Arc::new(members);
-        let joining = Joining::new(
-            me(),
-            leader(),
-            others(),
-            members.clone(),
-            foreign_nodes.clone(),
-            dir.clone(),
-            seed_addrs(),
-        );
+        let (changer, foreign) = (members.clone(), foreign_nodes.clone());
+        let joining = Joining::new(me(), leader(), others(), changer, foreign, dir.clone(), seed_addrs());
         let backups =
             Arc::new(BackupTaker::new(me(), reads.clone(), time.clone(), snapshots.clone(), dir.clone()));
         let watermarks = Arc::new(PurgeWatermarks::new(me(), leader(), others()));

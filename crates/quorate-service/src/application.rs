@@ -77,6 +77,11 @@ pub trait Hosted: Send + Sync + 'static {
     /// [`MetadataTokens`](crate::extension::MetadataTokens) implements this method and [`change_tokens`](Self::change_tokens).
     fn tokens(&self) -> TokenSource;
 
+    /// Whether the application enforces the [prefix](Token::prefix) of a token. The service does not, so without this it accepts none.
+    fn checks_prefixes(&self) -> bool {
+        false
+    }
+
     /// Maximum number of access tokens, for the metric and the alarm. [`change_tokens`](Self::change_tokens) must enforce it. The
     /// default is that of [`MetadataTokens`](crate::extension::MetadataTokens).
     fn tokens_max(&self) -> usize {
@@ -132,8 +137,6 @@ pub type TokenSource = Arc<dyn Fn() -> Tokens + Send + Sync>;
 pub struct Profile {
     /// Heading of the column in which the command `status` shows the number of [items](Hosted::size). `None` omits the column.
     pub size_heading: Option<&'static str>,
-    /// Whether the application enforces the [prefix](Token::prefix) of a token. The service does not, so without this it creates none.
-    pub checks_prefixes: bool,
     /// The routes of the application, in the error for an unknown path.
     pub paths: &'static str,
     /// Its routes with server-sent events.
@@ -152,7 +155,6 @@ impl Profile {
     /// A profile without anything specific.
     pub const PLAIN: Self = Self {
         size_heading: None,
-        checks_prefixes: false,
         paths: "there are the routes of the application",
         event_paths: &[],
         url_advice: ": send long parameters in the body",

@@ -306,7 +306,8 @@ impl<S> Client<S> {
         self.json(&backup::get(&format!("/v1/groups/{id}"), CallKind::Read)).await
     }
 
-    /// Sends the admin request with this name under `/v1/admin/`. Admin requests are idempotent, so they are retried.
+    /// Sends the admin request with this name under `/v1/admin/`. Admin requests are idempotent, so they are retried. They have no
+    /// request id: an attempt that is held up on its way may still take effect after a later one was refused.
     ///
     /// # Errors
     ///

@@ -196,6 +196,10 @@ impl MembershipChanger {
             match view.plan(&MembershipChange::Swap { old, new }) {
                 Err(MembershipError::WouldLoseQuorum { .. } | MembershipError::NoQuorum { .. })
                     if Instant::now() < settled => {}
+                // An earlier attempt may be removing `old` right now. The leader can tell, and no learner is added by asking it.
+                Err(MembershipError::UnknownNode { .. }) if members.members.iter().any(|it| it.id == new) => {
+                    return Ok(());
+                }
                 planned => return planned.map(drop),
             }
             tokio::time::sleep(READY_POLL_INTERVAL).await;

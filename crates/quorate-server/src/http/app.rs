@@ -57,6 +57,10 @@ impl Hosted for KeyValueNode {
         Arc::new(move || tokens.borrow().clone())
     }
 
+    fn checks_prefixes(&self) -> bool {
+        true
+    }
+
     fn tokens_max(&self) -> usize {
         TOKENS_MAX
     }

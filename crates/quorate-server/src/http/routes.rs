@@ -16,7 +16,6 @@ use crate::machine::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 pub(crate) static PROFILE: Profile = {
     let mut profile = Profile::PLAIN;
     profile.size_heading = Some("keys");
-    profile.checks_prefixes = true;
     profile.paths = "keys are under /v1/kv/, the rest is /v1/range, /v1/cas, /v1/batch, /v1/read, /v1/transaction, /v1/delete-prefix, \
             /v1/leases, /v1/lease-usage, /v1/watch";
     profile.event_paths = &["/v1/watch"];

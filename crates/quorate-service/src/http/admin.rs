@@ -181,7 +181,7 @@ async fn create_token(
     JsonBody(NewToken { digest, role, prefix }): JsonBody<NewToken>,
 ) -> Answer<Done> {
     let digest: Digest = digest.parse().map_err(ApiError::invalid)?;
-    if !prefix.is_empty() && !app.profile.checks_prefixes {
+    if !prefix.is_empty() && !app.hosted.checks_prefixes() {
         return Err(ApiError::invalid("this application has no keys: leave out the prefix"));
     }
     change_tokens(&app, &headers, &grant, id, TokenChange::Create(Token { digest, role, prefix })).await

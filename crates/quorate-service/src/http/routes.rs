@@ -41,7 +41,7 @@ pub struct Terms {
     /// Whether the state machine does not check the token again, so that this node must know the newest tokens. This is the
     /// default. Turn it off only if `apply` checks the token: a follower that lags would admit the write of a revoked one.
     pub is_checked_once: bool,
-    /// Maximum size of the body, in bytes.
+    /// Maximum size of the body, in bytes. A handler that streams a body without a length must limit it itself.
     pub body_max: usize,
     /// Whether it changes nothing, so that it can still be rejected if there is no memory for its response.
     pub is_read: bool,

@@ -57,16 +57,17 @@ impl MembershipChanger {
             (view, Ok(step)) => (view, step),
             (_, Err(error)) => return Ok(Err(error)),
         };
-        let drained = self.await_moves(deadline, self.drain(&view, &change, step.as_ref())).await?;
-        let (Ok(()), Some(step)) = (&drained, step) else { return Ok(drained) };
         let is_late = |_| self.leadership.redirect("it waits for the voters that must elect its successor");
         // A successor stays, so it would not check. Live voters that are only slow to answer must not prevent the transfer, which is an
         // election itself.
-        if let Err(refusal) =
-            timeout_at(deadline, self.check_successor(&step, &view.live)).await.map_err(is_late)?
+        if let Some(step) = &step
+            && let Err(refusal) =
+                timeout_at(deadline, self.check_successor(step, &view.live)).await.map_err(is_late)?
         {
             return Ok(Err(refusal));
         }
+        let drained = self.await_moves(deadline, self.drain(&view, &change, step.as_ref())).await?;
+        let (Ok(()), Some(step)) = (&drained, step) else { return Ok(drained) };
         if timeout_at(deadline, self.leaves_to_successor(&step)).await.unwrap_or(true) {
             return Err(self.leadership.redirect("it transfers leadership before it is removed"));
         }
