@@ -610,6 +610,7 @@ impl<S: StateMachine> Node<S> {
     /// leader can remove itself: it transfers leadership first. Idempotent.
     ///
     /// In a [fleet](crate::fleet), the node's replicas first move to other members, and this waits for as long as the moves make progress.
+    /// Replicas do not move back if the removal then fails.
     ///
     /// # Errors
     ///

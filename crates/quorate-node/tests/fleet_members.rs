@@ -330,3 +330,21 @@ async fn readiness_counts_a_voter_that_waits_to_move_away_and_ignores_a_target_t
         Err(NotReady::Groups { count: 1, groups: vec![7] })
     );
 }
+
+#[tokio::test(crate = "world")]
+async fn a_leader_without_a_successor_keeps_its_replicas() {
+    let place = Place::new();
+    let [one, _two, _three, four, five] = fleets(&place).await;
+    one.node().set_quorum_rule(quorate_node::QuorumRule::Copies(2)).await.unwrap();
+    // Node 3 is the only spare member, and the group keeps a quorum.
+    one.create(1, Placement::voters([1, 2]).with_learners([4, 5])).await.unwrap();
+    write(&one, 1, "acknowledged").await;
+    assert!(one.node().leader().is_some_and(|leader| leader.here));
+    let placed = one.fetch_groups().await.unwrap();
+    four.abort().await;
+    five.abort().await;
+    // They still count as live, so only the check of the successor can refuse this.
+    let refusal = within(one.node().remove(1)).await.unwrap_err();
+    assert_eq!(one.fetch_groups().await.unwrap(), placed, "{refusal}");
+    assert!(refusal.to_string().contains("no successor"), "{refusal}");
+}

@@ -181,7 +181,7 @@ impl Eligibility {
     }
 
     /// Those of `members` that answer this node, and would vote.
-    /// Those in `presumed` also count if they do not answer.
+    /// Those in `presumed` also count if they are silent, unless the request certainly did not reach them.
     pub(crate) async fn would_vote(
         &self,
         members: BTreeSet<NodeId>,
@@ -189,11 +189,32 @@ impl Eligibility {
     ) -> BTreeSet<NodeId> {
         let membership = self.local.metrics().membership_config;
         let answers = join_all(members.into_iter().map(async |id| {
-            let conditions =
-                self.ask((id, membership.get_node(&id)?), self.local.timeouts().election_min).await;
-            conditions.map_or(presumed.contains(&id), |conditions| conditions.votes()).then_some(id)
+            let (to, within) = ((id, membership.get_node(&id)?), self.local.timeouts().election_min);
+            let votes = match presumed.contains(&id) {
+                true => self.may_vote(to, within).await,
+                false => self.ask(to, within).await.is_ok_and(|conditions| conditions.votes()),
+            };
+            votes.then_some(id)
         }));
         answers.await.into_iter().flatten().collect()
+    }
+
+    /// Whether a member would vote, or is too slow to tell.
+    async fn may_vote(&self, to: Recipient<'_>, within: Duration) -> bool {
+        // The transport would report a connection that is only slow as one that failed.
+        let ask = || self.ask(to, within.saturating_mul(2));
+        let answer = timeout(within, async {
+            match ask().await {
+                // The connection broke. A new one shows whether the member has died.
+                Err(failure) if failure.is_in_doubt() => ask().await,
+                answer => answer,
+            }
+        });
+        match answer.await {
+            Ok(Ok(conditions)) => conditions.votes(),
+            Ok(Err(failure)) => failure.is_in_doubt(),
+            Err(_) => true,
+        }
     }
 
     /// Asks a member for its health conditions, and caches them. The request also carries the newest history of this node.

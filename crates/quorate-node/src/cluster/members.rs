@@ -26,7 +26,7 @@ use crate::cluster::eligibility::Eligibility;
 use crate::cluster::leadership::transfer::LeadershipTransfer;
 use crate::cluster::leadership::{Leadership, RequestAttempts, RequestEffect};
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{Changed, PeerCallError, Peers};
+use crate::cluster::peers::{Changed, PeerCallError, Peers, Redirect};
 use crate::requests::reads::Reads;
 
 /// Interval at which to check whether a learner has caught up.
@@ -94,7 +94,7 @@ impl MembershipChanger {
     pub(crate) async fn change(&self, change: MembershipChange, within: Duration) -> Changed {
         // The leader may be of an earlier version, which does not check.
         change.check()?;
-        let (change, mut attempts) = (&change, RequestAttempts::new(RequestEffect::Change, within));
+        let change = &change;
         let here = |within| self.change_here(change.clone(), within);
         let there = |id, member, within| async move {
             if let Err(error) = self.check_leader_drains((id, &member), change, within).await? {
@@ -108,6 +108,21 @@ impl MembershipChanger {
                 (changed, _) => changed,
             }
         };
+        self.ask_until_decided(within, here, there).await
+    }
+
+    /// As [`Leadership::ask`], but waits for a change in progress while an attempt is in doubt.
+    async fn ask_until_decided<H, E>(
+        &self,
+        within: Duration,
+        here: impl Fn(Duration) -> H + Copy,
+        there: impl Fn(NodeId, Member, Duration) -> E + Copy,
+    ) -> Changed
+    where
+        H: Future<Output = Result<Changed, Redirect>>,
+        E: Future<Output = Result<Changed, PeerCallError>>,
+    {
+        let mut attempts = RequestAttempts::new(RequestEffect::Change, within);
         loop {
             match self.leadership.ask(&mut attempts, here, there).await? {
                 // It may be this very change, from an attempt whose response was lost. A refusal would promise that it is not made.
@@ -196,8 +211,10 @@ impl MembershipChanger {
             match view.plan(&MembershipChange::Swap { old, new }) {
                 Err(MembershipError::WouldLoseQuorum { .. } | MembershipError::NoQuorum { .. })
                     if Instant::now() < settled => {}
-                // An earlier attempt may be removing `old` right now. The leader can tell, and no learner is added by asking it.
-                Err(MembershipError::UnknownNode { .. }) if members.members.iter().any(|it| it.id == new) => {
+                // An earlier attempt may be removing `old` right now. The leader can tell, and adding `new` again changes nothing.
+                Err(MembershipError::UnknownNode { .. })
+                    if members.members.iter().any(|it| it.id == new && it.member == *member) =>
+                {
                     return Ok(());
                 }
                 planned => return planned.map(drop),
@@ -248,4 +265,89 @@ fn with_total_wait(mut changed: Changed, attempts: &RequestAttempts) -> Changed 
         _ => {}
     }
     changed
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::future::{pending, ready};
+
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::cluster::eligibility::HealthCondition;
+    use crate::test_group::{LONG, TestGroup, builder, run};
+
+    #[test]
+    fn a_leader_stays_if_no_other_voter_can_lead() {
+        run(async |_| {
+            let [first, second] = TestGroup::voters().await;
+            second.eligibility.mark(HealthCondition::StateHalted, true);
+            let removed = first.members.change(MembershipChange::Remove { id: 1 }, LONG).await;
+            assert!(matches!(removed, Err(MembershipError::Invalid { .. })), "{removed:?}");
+        });
+    }
+
+    #[test]
+    fn a_change_that_was_sent_has_an_unknown_outcome_when_its_node_stops() {
+        run(async |_| {
+            let [first, second, _third] = TestGroup::voters().await;
+            // Holds back the response of the leader.
+            let _turn = first.members.lock_changes().await;
+            let members = second.members.clone();
+            let stop = async {
+                sleep(Duration::from_millis(200)).await;
+                second.close().await;
+            };
+            let (removed, ()) = tokio::join!(members.change(MembershipChange::Remove { id: 3 }, LONG), stop);
+            assert!(matches!(removed, Err(MembershipError::OutcomeUnknown(_))), "{removed:?}");
+        });
+    }
+
+    #[test]
+    fn a_refused_replacement_does_not_change_the_new_member() {
+        run(async |_| {
+            let [first, _second] = TestGroup::voters().await;
+            let stored = || first.local.state().members().membership.get_node(&2).cloned().unwrap();
+            let before = stored();
+            let other = Member { client_addr: "127.0.0.1:8002".to_owned(), ..before.clone() };
+            let replaced = first.members.replace(99, 2, Some(other), LONG).await;
+            assert!(matches!(replaced, Err(MembershipError::UnknownNode { id: 99 })), "{replaced:?}");
+            assert_eq!(stored(), before);
+        });
+    }
+
+    #[test]
+    fn a_change_is_not_refused_while_an_attempt_is_in_doubt() {
+        run(async |_| {
+            let [_first, second] = TestGroup::voters().await;
+            let outcome = async |responses: Vec<Result<Changed, PeerCallError>>| {
+                let responses = RefCell::new(responses);
+                let there = |_, _, _| ready(responses.borrow_mut().remove(0));
+                second.members.ask_until_decided(LONG, |_| pending(), there).await
+            };
+            let busy = || Err(MembershipError::ChangeInProgress { index: None });
+            let lost = || Err(PeerCallError::Unanswered(String::new()));
+            assert_eq!(
+                outcome(vec![Err(PeerCallError::Undelivered(String::new())), Ok(busy())]).await,
+                busy()
+            );
+            assert_eq!(outcome(vec![lost(), Ok(busy()), Ok(busy()), Ok(Ok(()))]).await, Ok(()));
+            assert_eq!(outcome(vec![lost(), Err(PeerCallError::Unexpected), Ok(Ok(()))]).await, Ok(()));
+        });
+    }
+
+    #[test]
+    fn a_replacement_can_be_repeated() {
+        run(async |_| {
+            let [first, _second, _third] = TestGroup::voters().await;
+            let fourth = TestGroup::open(builder(4)).await.joined().await;
+            let member = fourth.local.member().clone();
+            // While an earlier attempt removes the old node, that is neither a member nor a tombstone, like node 99.
+            assert_eq!(first.members.check_swap(99, 4, &member, LONG).await, Ok(()));
+            for _ in 0..2 {
+                assert_eq!(first.members.replace(3, 4, Some(member.clone()), LONG).await, Ok(()));
+            }
+        });
+    }
 }

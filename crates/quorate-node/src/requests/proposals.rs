@@ -358,7 +358,9 @@ impl Proposal<'_> {
     /// Gives up.
     fn fail(&mut self, unanswered: &Unanswered, waited: Duration) {
         let error = match unanswered {
-            Unanswered::Stopped(reason) if self.is_in_doubt() => {
+            Unanswered::Stopped(reason) | Unanswered::OutcomeUnknown(OutcomeUnknown::Stopped(reason))
+                if self.is_in_doubt() =>
+            {
                 OutcomeUnknown::Stopped(reason.clone()).into()
             }
             _ if self.is_in_doubt() => OutcomeUnknown::Timeout { waited }.into(),

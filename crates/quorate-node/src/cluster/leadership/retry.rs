@@ -50,7 +50,10 @@ impl Leadership {
         loop {
             let leaders = self.watch();
             if let Some(reason) = self.local.lifecycle().stop_reason() {
-                return Err(Unanswered::Stopped(reason));
+                return Err(match attempts.is_in_doubt {
+                    true => Unanswered::OutcomeUnknown(OutcomeUnknown::Stopped(reason)),
+                    false => Unanswered::Stopped(reason),
+                });
             }
             if self.local.cluster_id().is_none() {
                 return Err(Unanswered::Uninitialized);
@@ -82,7 +85,7 @@ impl Leadership {
                 PeerCallError::Redirect(next) => {
                     hint = next.leader.map(|next| *next).filter(|(id, _)| *id != leader)
                 }
-                PeerCallError::Unexpected => {
+                PeerCallError::Unexpected if !attempts.is_in_doubt => {
                     return Err(Unanswered::NotAccepted(NotAccepted::Invalid { cause: failure.to_string() }));
                 }
                 _ => {}

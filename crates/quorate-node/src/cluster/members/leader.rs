@@ -18,6 +18,7 @@ use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
+use crate::cluster::eligibility::HealthGrade;
 use crate::cluster::leadership::{MemberProgress, UNCONFIRMED, forward_to};
 use crate::cluster::members::MembershipChanger;
 use crate::cluster::members::plan::{MembershipStep, MembershipView, must_catch_up};
@@ -149,7 +150,7 @@ impl MembershipChanger {
         has_left
     }
 
-    /// Refuses a step that removes this leader if the next voters could not elect another one.
+    /// Refuses a step that removes this leader if the next voters could not elect another one that can serve.
     ///
     /// A commit proves less than that. With `copies=2`, it takes two of five voters, and an election four. Voters whose certificates
     /// have expired still acknowledge entries on their old connections. The core lets a removed leader stay until it can be replaced,
@@ -160,14 +161,23 @@ impl MembershipChanger {
             return Ok(());
         }
         let electors = self.eligibility.would_vote(rule.voters(), presumed).await;
-        if Quorums::with([rule.clone()]).can_elect(|id| electors.contains(id)) {
+        let conditions_of = |id: &NodeId| self.eligibility.conditions_of(*id);
+        let cause = if !Quorums::with([rule.clone()]).can_elect(|id| electors.contains(id)) {
+            format!(
+                "node {leader} is the leader, and no successor could be elected without the votes of {:?}; start, repair or remove \
+                 those nodes first",
+                &rule.voters() - &electors
+            )
+        } else if electors.iter().all(|id| conditions_of(id).grade() == HealthGrade::Unable) {
+            let reasons: Vec<_> =
+                electors.iter().map(|id| format!("node {id}: {}", conditions_of(id))).collect();
+            format!(
+                "node {leader} is the leader, and no successor could serve ({}); repair or add a voter first",
+                reasons.join("; ")
+            )
+        } else {
             return Ok(());
-        }
-        let cause = format!(
-            "node {leader} is the leader, and no successor could be elected without the votes of {:?}; start, repair or remove \
-             those nodes first",
-            &rule.voters() - &electors
-        );
+        };
         Err(MembershipError::Invalid { cause })
     }
 
