@@ -23,6 +23,7 @@ mod pace;
 mod page;
 pub(crate) mod query;
 mod reconnect;
+mod revocable;
 pub(crate) mod routes;
 mod websites;
 

@@ -3,5 +3,6 @@
 
 mod clients;
 mod common;
+mod extension;
 mod groups;
 mod operators;

@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use axum::body::HttpBody as _;
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use http_body_util::Limited;
 use tracing::Instrument as _;
 
 use super::app::App;
@@ -14,6 +15,7 @@ use super::authorize::Grant;
 use super::body::{Counted, ReservedBody};
 use super::error::ApiError;
 use super::headers::check_whole;
+use super::json::BodyLimit;
 use super::memory::ClientId;
 use super::routes::MiddlewareState;
 use crate::api::CLUSTER_HEADER;
@@ -35,9 +37,13 @@ pub(super) async fn admit(State(gate): State<MiddlewareState>, mut request: Requ
         return memory.refusal().into_response();
     }
     if !request.body().is_end_stream() {
-        // A body in chunks announces no length.
         DefaultBodyLimit::max(terms.body_max).apply(&mut request);
         request = request.map(|body| Counted::body(body, memory.clone()));
+        // A body in chunks announces no length, and `DefaultBodyLimit` binds only the extractors that buffer it.
+        if !terms.may_raise_limit && request.body().size_hint().exact().is_none() {
+            request.extensions_mut().insert(BodyLimit(terms.body_max));
+            request = request.map(|body| Body::new(Limited::new(body, terms.body_max)));
+        }
     }
     if request.method() == Method::POST {
         request.extensions_mut().insert(memory.clone());

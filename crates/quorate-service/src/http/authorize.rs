@@ -1,6 +1,7 @@
 //! Whether the access token of a client has the role that its request needs.
 //!
-//! A request is checked when it arrives. An application with prefixes checks those later, against the tokens that exist then.
+//! A request is checked when it arrives, and [again](super::revocable) while its body does. An application with prefixes checks those
+//! later, against the tokens that exist then.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use quorate_node::{Node, ReadError, Role};
@@ -19,6 +20,7 @@ use tokio::time::{Instant, timeout};
 use super::RETRY_AFTER_MS;
 use super::app::{App, TimedNode, time_limit};
 use super::error::ApiError;
+use super::revocable::RevocableBody;
 use super::routes::MiddlewareState;
 use crate::access::{AccessError, Digest, Token, TokenId, TokenRole, Tokens};
 use crate::application::TokenSource;
@@ -82,7 +84,17 @@ pub(super) async fn authorize(
             Ok(Grant(None)) if !terms.is_served_locked && app.authorizer.is_locked.load(Ordering::SeqCst) => {
                 return ApiError::locked().into_response();
             }
-            Ok(grant) => request.extensions_mut().insert(grant),
+            Ok(Grant(Some(token))) if !token.prefix.is_empty() && !app.hosted.checks_prefixes() => {
+                let error = "this application does not enforce prefixes: use a token without one";
+                return ApiError::new(StatusCode::FORBIDDEN, "forbidden", error).into_response();
+            }
+            Ok(grant) => {
+                // The extractor `Admin` also runs before the body is read.
+                if terms.is_checked_once || role == TokenRole::Admin {
+                    request = request.map(|body| RevocableBody::body(body, app, &grant));
+                }
+                request.extensions_mut().insert(grant)
+            }
             Err(error) => return error.into_response(),
         };
     }

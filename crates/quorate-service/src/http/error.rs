@@ -1,5 +1,8 @@
 //! Error responses: a status for HTTP, a code for programs, cause and remedy for people.
 
+use std::error::Error as _;
+use std::iter::successors;
+
 use axum::Json;
 use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::http::{HeaderValue, StatusCode, header};
@@ -8,7 +11,6 @@ use quorate_node::{
     BootstrapError, ClusterId, JoinError, MembershipError, NodeId, NotAccepted, ProposeError, ReadError, show,
 };
 
-use super::routes::JSON_BYTES_MAX;
 use crate::access::AccessError;
 use crate::api::{ErrorBody, Outcome, REPLICAS_MOVING};
 use crate::descriptors::Connections;
@@ -299,8 +301,13 @@ impl From<AccessError> for ApiError {
 
 impl From<BytesRejection> for ApiError {
     fn from(rejection: BytesRejection) -> Self {
-        if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE {
-            Self::too_large("too many", JSON_BYTES_MAX)
+        let mut causes = successors(rejection.source(), |&cause| cause.source());
+        if let Some(error) = causes.find_map(|cause| cause.downcast_ref::<AccessError>()) {
+            error.clone().into()
+        } else if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE {
+            let error =
+                "the request body exceeds the limit of its route: split the request into smaller ones";
+            Self::new(rejection.status(), "too_large", error)
         } else {
             Self::invalid(rejection.body_text())
         }

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{DefaultBodyLimit, FromRequest, Request};
+use axum::http::StatusCode;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use serde::de::DeserializeOwned;
@@ -11,6 +12,10 @@ use super::error::ApiError;
 
 /// The byte-order mark in UTF-8. Editors and shells on Windows put it in front of a text.
 const MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// The limit that the guard has put on a body in chunks, in bytes. The rejections of axum do not name it.
+#[derive(Clone, Copy)]
+pub(super) struct BodyLimit(pub(super) usize);
 
 /// A request body in JSON. A byte-order mark in front of it is ignored, as RFC 8259 (section 8.1) allows.
 pub struct JsonBody<T>(pub T);
@@ -37,7 +42,11 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
 
 /// Reads a body.
 pub(crate) async fn whole_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes, ApiError> {
-    Ok(Bytes::from_request(request, state).await?)
+    let limit = request.extensions().get::<BodyLimit>().copied();
+    Bytes::from_request(request, state).await.map_err(|rejection| match (rejection.status(), limit) {
+        (StatusCode::PAYLOAD_TOO_LARGE, Some(BodyLimit(max))) => ApiError::too_large("too many", max),
+        _ => rejection.into(),
+    })
 }
 
 /// Removes a UTF-8 byte-order mark from the start of a text.

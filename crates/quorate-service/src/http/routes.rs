@@ -40,9 +40,12 @@ pub struct Terms {
     pub is_served_locked: bool,
     /// Whether the state machine does not check the token again, so that this node must know the newest tokens. This is the
     /// default. Turn it off only if `apply` checks the token: a follower that lags would admit the write of a revoked one.
+    /// While it is on, reading the body fails once this node has applied a revocation. A write in flight may still take effect.
     pub is_checked_once: bool,
-    /// Maximum size of the body, in bytes. A handler that streams a body without a length must limit it itself.
+    /// Maximum size of the body, in bytes. A body in chunks fails when its handler reads more.
     pub body_max: usize,
+    /// Whether a handler may read a body in chunks beyond `body_max`. Released applications of `Service` can rely on that.
+    pub(crate) may_raise_limit: bool,
     /// Whether it changes nothing, so that it can still be rejected if there is no memory for its response.
     pub is_read: bool,
     /// Memory to reserve for a stream, in bytes: the piece that it prepares.
@@ -68,6 +71,7 @@ impl Terms {
             is_served_locked: false,
             is_checked_once: true,
             body_max: JSON_BYTES_MAX,
+            may_raise_limit: false,
             is_read,
             piece_bytes: 0,
         }
@@ -145,7 +149,10 @@ pub fn guard<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App, tab
 /// Puts the admission in front of routes that need no token.
 pub(crate) fn public(routes: Router, app: &App) -> Router {
     routes.layer(from_fn_with_state(
-        MiddlewareState { app: app.clone(), table: |method, _| Terms::new(method, None) },
+        MiddlewareState {
+            app: app.clone(),
+            table: |method, _| Terms { may_raise_limit: true, ..Terms::new(method, None) },
+        },
         admit,
     ))
 }

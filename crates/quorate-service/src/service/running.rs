@@ -114,5 +114,5 @@ impl<S: StateMachine> Hosted for RunningService<S> {
 fn terms(method: &Method, route: &str) -> Terms {
     let is_read = [Method::GET, Method::HEAD].contains(method) || route == "/v1/query";
     let role = if is_read { TokenRole::Read } else { TokenRole::Write };
-    Terms { is_read, is_checked_once: true, ..Terms::new(method, Some(role)) }
+    Terms { is_read, is_checked_once: true, may_raise_limit: true, ..Terms::new(method, Some(role)) }
 }
