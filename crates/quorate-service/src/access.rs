@@ -46,7 +46,7 @@ pub struct Token {
     pub digest: Digest,
     /// What the token allows.
     pub role: TokenRole,
-    /// The token covers only keys with this prefix; empty for all keys.
+    /// The token covers only resources whose names have this prefix; empty for all. The application defines and checks these names.
     pub prefix: String,
 }
 
@@ -74,8 +74,8 @@ pub enum AccessError {
         /// The role of the token.
         role: TokenRole,
     },
-    /// The token does not cover the key.
-    #[error("this token covers only keys that begin with {prefix:?}: use such a key, or another token")]
+    /// The token does not cover the resource.
+    #[error("this token covers only names that begin with {prefix:?}: use such a name, or another token")]
     Prefix {
         /// The prefix of the token.
         prefix: String,
@@ -84,7 +84,7 @@ pub enum AccessError {
     #[error("the first token must have the role admin: create that one first")]
     FirstNotAdmin,
     /// An admin can read everything in a backup.
-    #[error("a token with the role admin covers all keys: leave out the prefix, or give it the role write")]
+    #[error("a token with the role admin covers everything: leave out the prefix, or give it the role write")]
     AdminPrefix,
     /// Without an admin, no token could be created or revoked.
     #[error(
@@ -122,15 +122,15 @@ impl Digest {
 }
 
 impl Token {
-    /// Checks that the token allows this with a key.
+    /// Checks that the token allows this with the named resource.
     ///
     /// # Errors
     ///
     /// [`AccessError::Role`] or [`AccessError::Prefix`].
-    pub fn permits(&self, needed: TokenRole, key: &str) -> Result<(), AccessError> {
+    pub fn permits(&self, needed: TokenRole, name: &str) -> Result<(), AccessError> {
         if self.role < needed {
             Err(AccessError::Role { needed, role: self.role })
-        } else if !key.starts_with(&self.prefix) {
+        } else if !name.starts_with(&self.prefix) {
             Err(AccessError::Prefix { prefix: self.prefix.clone() })
         } else {
             Ok(())
@@ -172,13 +172,13 @@ impl Tokens {
         }
     }
 
-    /// Checks that a client may do this with a key.
+    /// Checks that a client may do this with the named resource.
     ///
     /// # Errors
     ///
     /// As [`of_client`](Self::of_client) and [`Token::permits`].
-    pub fn permit(&self, id: Option<TokenId>, needed: TokenRole, key: &str) -> Result<(), AccessError> {
-        self.of_client(id)?.map_or(Ok(()), |token| token.permits(needed, key))
+    pub fn permit(&self, id: Option<TokenId>, needed: TokenRole, name: &str) -> Result<(), AccessError> {
+        self.of_client(id)?.map_or(Ok(()), |token| token.permits(needed, name))
     }
 
     /// Adds a token.

@@ -43,9 +43,9 @@ pub struct StatusReply {
     pub node: Status,
     /// Members known to this node, or to the leader if the request has `leader=true`.
     pub members: Members,
-    /// Number of keys on this node; 0 for an application without keys.
+    /// Number of items in the state on this node; 0 if the application does not count them.
     pub keys: u64,
-    /// Revision of the state on this node; for an application without keys, the last applied log index.
+    /// Revision of the state on this node; for an application without revisions, the last applied log index.
     pub revision: u64,
 }
 
@@ -134,7 +134,7 @@ pub struct NewToken {
     pub digest: String,
     /// What the token allows.
     pub role: TokenRole,
-    /// The token covers only keys with this prefix; empty for all keys.
+    /// The token covers only resources whose names have this prefix; empty for all.
     #[serde(default)]
     pub prefix: String,
 }
@@ -154,7 +154,7 @@ pub struct TokenInfo {
     pub id: String,
     /// What the token allows.
     pub role: TokenRole,
-    /// The token covers only keys with this prefix.
+    /// The token covers only resources whose names have this prefix.
     pub prefix: String,
 }
 

@@ -279,7 +279,7 @@ impl Peers {
         joined(self.ask_leader(leader, PeerRequest::Join { id, member: member.clone() }, within).await?)
     }
 
-    /// As [`join`](Self::join), for a node of which only the address is known.
+    /// As [`join`](Self::join), for a node that is known only by its address.
     pub(crate) async fn join_at(
         &self,
         addr: &str,

@@ -62,8 +62,11 @@ pub(crate) struct DriverContext {
     pub(crate) ready: ReplicaQueue,
     /// Writes that are not durable yet, oldest first.
     pub(crate) unsynced: VecDeque<(Position, Key, Synced)>,
+    /// Permits to build a snapshot.
     pub(crate) building: ReplicaSemaphore,
+    /// Permits to send a snapshot.
     pub(crate) sending: ReplicaSemaphore,
+    /// Permits to campaign. They limit the concurrent elections after the failure of a node that led many groups.
     pub(crate) campaigning: ReplicaSemaphore,
     /// The states of replicas that have ended. A reader may still hold one, and would free it on a thread of the runtime if it held the
     /// last reference. So they are [disposed of](Self::dispose) only when no other reference is left.
@@ -133,7 +136,7 @@ pub(crate) enum CallOrigin {
 pub(crate) type Reader = oneshot::Sender<Result<Arc<ReplicaState>, String>>;
 
 impl Setup {
-    /// The wait before work is repeated that has failed this often in a row before.
+    /// Exponential backoff: 0, 1, 3, 7, … heartbeat intervals for 0, 1, 2, 3, … consecutive `failures`, up to a limit.
     pub(crate) fn backoff(&self, failures: u32) -> std::time::Duration {
         let wait = self.options.heartbeat_interval.saturating_mul(2_u32.saturating_pow(failures) - 1);
         wait.min(self.options.election_timeout_max.saturating_mul(BACKOFF_TIMEOUTS_MAX))

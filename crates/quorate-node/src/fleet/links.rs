@@ -219,6 +219,8 @@ impl Links {
             return;
         };
         self.outbound.insert(node, OutboundStream::Dialing);
+        // A node that joined again under a new id also runs the replicas of its old id. While a group moves from one id to the other,
+        // two of its replicas are on this node, and exchange the usual messages.
         if node == self.inner.local.id() {
             let ((control, control_end), (bulk, bulk_end)) = (Framed::local(), Framed::local());
             let events = [
@@ -246,7 +248,8 @@ impl Links {
         self.outbound.insert(node, OutboundStream::Down);
     }
 
-    /// Ends the link of this node to itself, if there is one, until a replica asks for it again.
+    /// Drops a link, and does not dial it again until a replica asks for it. The driver does this with the link of this node to itself,
+    /// once no group has two replicas here.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.outbound.remove(&node);
     }
@@ -317,6 +320,8 @@ impl Links {
     /// times of the heartbeats.
     ///
     /// A link or a stream also ends, despite other frames, when its heartbeats are late by [`HEARTBEATS_LATE_LEASES_MAX`] leases.
+    /// The control stream can stall while the bulk stream works. Leaders then lose their leases, but quiesced followers have no timer, and
+    /// would wait for the end of the stream. The factor does not affect safety: it weighs that outage against ending a link that is slow.
     pub(crate) fn silent(&self, ticks_max: u32) -> (Vec<NodeId>, Vec<StreamId>) {
         let is_dead = |silent: u32, late: u32| {
             silent >= ticks_max || late >= ticks_max.saturating_mul(HEARTBEATS_LATE_LEASES_MAX)

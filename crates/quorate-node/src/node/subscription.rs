@@ -1,4 +1,5 @@
-//! Subscriptions to the events in a [`Feed`](crate::Feed) of the state.
+//! Subscriptions to the events in a [`Feed`](crate::Feed) of the state. Applications get one from
+//! [`Node::subscribe`](crate::Node::subscribe), and call [`Subscription::next`]; no task of the node drives it.
 //!
 //! A subscription is only a cursor, a log index, and buffers nothing. If an installed snapshot skips past the cursor, the subscriber
 //! gets an error instead of a gap.

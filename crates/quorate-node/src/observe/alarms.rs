@@ -14,7 +14,7 @@ use crate::observe::quorum::{can_commit, has_successor};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
 
-/// The present alarms, the most urgent first.
+/// The present alarms, in the order of the checks.
 pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     let mut raise = |kind, text: String| alarms.push(Alarm { kind, text });

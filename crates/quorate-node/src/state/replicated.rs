@@ -550,7 +550,7 @@ mod tests {
         replicated.apply(entry, true)
     }
 
-    /// Members 1, 2 and 3, of which 3 was removed at index 4; the sum is 12 at index 5.
+    /// Members 1 and 2. Node 3 was removed at index 4; the sum is 12 at index 5.
     fn used() -> Arc<ReplicatedState> {
         let replicated = ReplicatedState::new(ApplicationState::new(Sum::default()));
         for entry in

@@ -88,7 +88,8 @@ impl<T> Reloaded<T> {
         self.made().changed_at.elapsed()
     }
 
-    /// What the operator should know about these files, and the certificate in them that expires then.
+    /// The alarm for an expired certificate, else for new files that cannot be used, else for a certificate that expires soon.
+    /// `whose` names the certificate in the text, such as "HTTPS".
     pub(crate) fn alarm(&self, whose: &str, expiry: Option<CertificateExpiry>) -> Option<String> {
         let problem = self.made().problem.clone();
         let problem = problem.map(|problem| format!("the new certificates are not in use: {problem}"));
@@ -103,7 +104,8 @@ impl<T> Reloaded<T> {
         Some(format!("the {whose} certificate expires in {} days; issue a new one", expiry.days_left()))
     }
 
-    /// Returns the current value. Reads the files first if that was a while ago. For users without a task that reloads.
+    /// Returns the current value, and reloads the files first once per [`RELOAD_INTERVAL`]. The HTTPS server and its clients call this
+    /// for each new connection.
     pub(super) async fn fresh(self: &Arc<Self>) -> Arc<T>
     where
         T: Send + Sync + 'static,
@@ -190,7 +192,8 @@ impl CertificateExpiry {
     }
 
     fn of_one(certificate: &EndEntityCert<'_>) -> Option<Self> {
-        // The verifier looks at the lifetime first, and its errors name the two ends.
+        // webpki has no accessor for the validity period, but checks it first, and names the violated bound in its error. So verifying
+        // at a time far too early and one far too late yields both bounds, without a second X.509 parser.
         let verify = |at| {
             let at = UnixTime::since_unix_epoch(at);
             certificate.verify_for_usage(&[], &[], &[], at, KeyUsage::server_auth(), None, None).err()

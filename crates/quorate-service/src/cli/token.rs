@@ -24,7 +24,7 @@ pub enum TokenCommand {
         /// What the token allows; the first one must be an admin
         #[arg(long)]
         role: TokenRole,
-        /// Allow only keys with this prefix
+        /// Allow only names with this prefix, if the application supports it
         #[arg(long, default_value = "")]
         prefix: String,
         /// Write the token to this file, which only its owner can read, instead of printing it. Nothing is created if that is

@@ -62,9 +62,9 @@ pub(super) async fn status(
         let (version, revision) = (report.status.version.clone(), report.status.applied.unwrap_or(0));
         return Ok(Json(StatusReply { version, node: report.status, members, keys: 0, revision }));
     }
-    let (keys, revision) = app.hosted.size().unwrap_or_else(|| (0, node.applied().unwrap_or(0)));
+    let (items, revision) = app.hosted.size().unwrap_or_else(|| (0, node.applied().unwrap_or(0)));
     let version = env!("CARGO_PKG_VERSION").to_owned();
-    Ok(Json(StatusReply { version, node: node.status(), members, keys, revision }))
+    Ok(Json(StatusReply { version, node: node.status(), members, keys: items, revision }))
 }
 
 /// Returns which voters must agree, as the leader knows it. With `explain=true`, also which losses they survive.
@@ -182,7 +182,7 @@ async fn create_token(
 ) -> Answer<Done> {
     let digest: Digest = digest.parse().map_err(ApiError::invalid)?;
     if !prefix.is_empty() && !app.hosted.checks_prefixes() {
-        return Err(ApiError::invalid("this application has no keys: leave out the prefix"));
+        return Err(ApiError::invalid("this application does not enforce prefixes: leave out the prefix"));
     }
     change_tokens(&app, &headers, &grant, id, TokenChange::Create(Token { digest, role, prefix })).await
 }

@@ -49,7 +49,7 @@ const UPLOAD_MAX: Duration = Duration::from_secs(300);
 /// Maximum time of a TLS handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of bytes buffered per connection and direction. Fits a request head with the longest key, escaped.
+/// Maximum number of bytes buffered per connection and direction. Fits a request head with a name of 16 KiB in its URL, escaped.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum size of the rest of a request that is read and dropped after an early response, in bytes.

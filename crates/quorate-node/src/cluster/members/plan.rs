@@ -354,7 +354,7 @@ mod tests {
         Member::new(Uid(u128::from(id) + 100), peer_addr)
     }
 
-    /// Members 1 to 5, of which `voters` vote, all alive and caught up; 9 was removed at index 90.
+    /// Members 1 to 5, all alive and caught up. Only `voters` vote; 9 was removed at index 90.
     fn view<const N: usize>(voters: [NodeId; N]) -> MembershipView {
         MembershipView {
             rule: Rule::Majority(voters.into()),

@@ -106,7 +106,9 @@ impl<'a> TimeRounds<'a> {
         if !round.has_quorum {
             return false;
         }
-        // The first round has sent no records. If this leader failed after a stamp, its successor would not know the slip.
+        // The first round only collects records, so the members do not know the slip with which this leader resumes. It must not
+        // stamp yet: if it granted a lease and failed, its successor could use the old anchors without that deduction, and the time
+        // would jump past the end of the lease.
         let has_sent_records = self.stopwatch.is_some();
         if !has_sent_records {
             self.stopwatch = self.resume(&round, stamped.unwrap_or_default());
@@ -124,7 +126,7 @@ impl<'a> TimeRounds<'a> {
 
     /// Continues the time of earlier leaders. Returns `None` to wait for absent voters, for at most two election timeouts.
     ///
-    /// After a stop of all three voters, two may be back, of which one has measured an hour and the other nothing. The time would
+    /// After a stop of all three voters, two may be back: one has measured an hour and the other nothing. The time would
     /// follow the slower one, and lose the whole stop, although the third voter is about to start and could decide. No lease expires or
     /// is renewed during the wait, so the leader waits only if the possible loss is longer than the wait.
     fn resume(&mut self, round: &Round, stamped: Time) -> Option<Stopwatch> {
@@ -180,6 +182,8 @@ impl<'a> TimeRounds<'a> {
                 Err(PeerCallError::Unsupported(_)) => round.too_old = Some(id),
                 Err(_) => {}
             }
+            // The leader reads its own clocks first, so that reading is older than the others by the network delay. A slow response
+            // would look like a clock that is ahead, and add slip. A second reading puts the others between the leader's two.
             if let Some((_, last)) = round.readings.members.get_mut(&self.time.local.id()) {
                 *last = Host::default().clocks();
             }
