@@ -30,6 +30,7 @@ pub(crate) mod raft_types;
 pub(crate) mod read_ahead;
 pub(crate) mod replicated;
 pub(crate) mod replicated_metadata;
+pub(crate) mod schema;
 pub(crate) mod settings;
 pub(crate) mod snapshots;
 pub(crate) mod state_machine;
