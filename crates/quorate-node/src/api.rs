@@ -11,3 +11,4 @@ pub(crate) mod membership_change;
 pub(crate) mod metrics;
 pub(crate) mod status;
 pub(crate) mod time;
+pub(crate) mod verification;

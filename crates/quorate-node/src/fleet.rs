@@ -58,6 +58,7 @@ mod replica_state;
 mod scheduling;
 mod start;
 mod types;
+mod verify;
 mod wire;
 
 use std::collections::BTreeSet;
@@ -167,6 +168,7 @@ impl<S: StateMachine> Fleet<S> {
             Ok(client) => {
                 let fleet = Self { client: Arc::new(client), timeout, state: PhantomData };
                 fleet.untyped().serve_queries();
+                node.inner().verifier.set_groups(Box::new(fleet.downgrade()));
                 fleet.untyped().watch_health();
                 fleet.untyped().watch_start(started);
                 fleet.untyped().repair_replicas();

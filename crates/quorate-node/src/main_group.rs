@@ -51,6 +51,7 @@ use crate::state::raft_types::NodeConfig;
 use crate::state::snapshots::NodeSnapshots;
 use crate::storage::space::Space;
 use crate::storage::time_file::TimeRecord;
+use crate::verify::Verifier;
 use quorate_host::probe::Probes;
 
 /// The resources that [`start`](crate::node::start) has opened for the group. The library does not run yet.
@@ -86,6 +87,7 @@ pub(crate) struct MainGroup {
     pub(crate) watermarks: Arc<PurgeWatermarks>,
     pub(crate) log_repair: Arc<LogRepair>,
     pub(crate) state_repair: Arc<StateRepair>,
+    pub(crate) verifier: Arc<Verifier>,
     pub(crate) clock_drift: ClockDriftMonitor,
     pub(crate) queries: ApplicationQueries,
     pub(crate) checks: AlarmChecks,
@@ -138,13 +140,17 @@ impl MainGroup {
         let state_repair =
             StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots.clone(), log);
 
+        let state_repair = Arc::new(state_repair);
+        let verifier =
+            Verifier::new(me(), others(), transfer.clone(), backups.clone(), state_repair.clone(), options);
         // The library must know whether this node is log-only before it runs.
         eligibility.update_voter_attributes();
         local.raft().run();
         Arc::new(Self {
             joining: Arc::new(joining),
             space: SpaceKeeper::new(me(), others(), space, snapshots),
-            state_repair: Arc::new(state_repair),
+            verifier,
+            state_repair,
             clock_drift: ClockDriftMonitor::new(me(), others()),
             queries: ApplicationQueries::new(me(), leader(), others(), repair.clone()),
             log_repair: Arc::new(LogRepair::new(me(), leader(), members.clone(), watermarks.clone(), repair)),
@@ -233,6 +239,7 @@ impl MainGroup {
         self.spawn(|group| async move { group.joining.announce().await });
         self.spawn(|group| async move { group.joining.announce_attributes(attributes).await });
         self.spawn(|group| async move { group.log_repair.keep_voters().await });
+        self.spawn(|group| async move { group.verifier.keep_comparing().await });
     }
 
     fn spawn<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) {

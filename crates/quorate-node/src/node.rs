@@ -29,6 +29,7 @@ use crate::api::membership_change::MembershipChange;
 use crate::api::metrics::Metrics;
 use crate::api::status::{Members, PeerCounters, QuorumStatus, Role, Status};
 use crate::api::time::Time;
+use crate::api::verification::{Divergence, RefillError, Refilled, Verification};
 use crate::node::start::RunningNode;
 use crate::node::subscription::Subscription;
 use crate::node::untyped::UntypedNode;
@@ -38,6 +39,7 @@ use crate::observe::survey::{ClusterStatus, survey};
 use crate::observe::{node_status, prometheus, quorum};
 use crate::state::application::ApplicationState;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
+use crate::state::divergences::MAIN;
 use crate::state::feed::Feed;
 use crate::state::on_disk::{StoreFactory, StoreOpener};
 use crate::state::replicated_metadata::ReplicatedMetadata;
@@ -506,7 +508,7 @@ impl<S: StateMachine> Node<S> {
             &self.metrics(),
             &self.peer_counters(),
             &limits(&self.inner),
-        )
+        ) + &prometheus::render_divergences(&self.divergences())
     }
 
     /// Reads the files for [TLS](crate::tls) again now, instead of within five seconds. Does nothing without TLS.
@@ -764,6 +766,36 @@ impl<S: StateMachine> Node<S> {
         let info =
             written.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }.into()));
         info.inspect(|_| self.note_backup(Duration::ZERO))
+    }
+
+    /// [Compares](crate::docs::divergence) the recent responses and the states of all members, while commands go on. A member that differs
+    /// raises an alarm, and one that agrees again ends it. In a fleet, this covers the catalog; see [`Fleet::verify`](crate::fleet::Fleet::verify).
+    ///
+    /// Works on any node, also without a leader. Takes as long as the members need to read their states. Cancellation safe.
+    pub async fn verify(&self) -> Verification {
+        self.inner.verify(None).await
+    }
+
+    /// Replaces the state of a member that differs by that of the majority. If no majority agrees, name the right member in `from`.
+    ///
+    /// The member first saves its state as a backup in its data directory. It goes on voting. Works on any node, and takes as long as the
+    /// transfer and two verifications. If the future is dropped, the refill may continue.
+    ///
+    /// # Errors
+    ///
+    /// [`RefillError`], also if the member does not differ.
+    pub async fn refill(&self, member: NodeId, from: Option<NodeId>) -> Result<Refilled, RefillError> {
+        self.inner.refill(None, member, from).await
+    }
+
+    /// How this node is known to differ from other members, or from what it had computed before its restart. In a fleet, for all its groups.
+    pub fn divergences(&self) -> Vec<Divergence> {
+        self.inner.verifier.divergences()
+    }
+
+    /// False while this node has [stopped serving](Builder::stop_serving_if_diverged), because it differs from the majority.
+    pub fn is_serving(&self) -> bool {
+        self.inner.local.state().divergences.serves(MAIN)
     }
 
     /// Waits until the node has stopped, and returns the reason. Cancellation safe.

@@ -10,13 +10,16 @@
 //! | what the node replicates for itself | `settings`, `quorums`, `replicated_metadata` |
 //! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead` |
 //! | snapshots | `snapshots`, `header`, `transfers`, `stream` |
+//! | what members compare, and the result | `audit`, `divergences` |
 //! | events for subscribers | `feed`, `evicted_keys` |
 
 pub(crate) mod application;
 pub(crate) mod apply;
+pub(crate) mod audit;
 pub(crate) mod check;
 pub(crate) mod command;
 pub(crate) mod disk_state_machine;
+pub(crate) mod divergences;
 pub(crate) mod entry;
 mod evicted_keys;
 pub(crate) mod feed;

@@ -9,6 +9,7 @@ mod cluster;
 mod commands;
 mod common;
 mod damage;
+mod divergence;
 mod exactly_once;
 mod failed_requests;
 mod feed;

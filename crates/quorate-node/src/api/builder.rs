@@ -49,6 +49,8 @@ pub struct Builder {
     pub(crate) skipped: Vec<EntryId>,
     pub(crate) insecure_peers: bool,
     pub(crate) state_may_block: bool,
+    pub(crate) verify_every: Option<Duration>,
+    pub(crate) stops_serving_if_diverged: bool,
     /// Whether the state is the catalog of a fleet.
     pub(crate) has_groups: bool,
     #[cfg(feature = "tls")]
@@ -109,6 +111,8 @@ impl Builder {
             skipped: Vec::new(),
             insecure_peers: false,
             state_may_block: false,
+            verify_every: Some(Duration::from_secs(3600)),
+            stops_serving_if_diverged: false,
             has_groups: false,
             #[cfg(feature = "tls")]
             tls: None,
@@ -329,6 +333,26 @@ impl Builder {
         self
     }
 
+    /// Interval at which the members [compare their states](crate::docs::divergence). One hour by default, and longer by 50 times what the
+    /// last comparison took.
+    ///
+    /// With `None`, this node starts no comparison of states or responses, also none with its own past. It still takes part in those of other
+    /// members, and [`Node::verify`](crate::Node::verify) works.
+    pub fn verify_every(mut self, interval: Option<Duration>) -> Self {
+        self.verify_every = interval;
+        self
+    }
+
+    /// Lets a replica that differs from the majority stop serving, until it agrees again. By default, it only raises an alarm.
+    ///
+    /// Its reads, backups and subscriptions fail, and the node is not [ready](crate::Node::ready); in a fleet, only the reads of that group fail.
+    /// It still votes, stores entries and forwards commands. [`Node::read_stale`](crate::Node::read_stale) cannot fail, so ask
+    /// [`Node::is_serving`](crate::Node::is_serving) before it.
+    pub fn stop_serving_if_diverged(mut self) -> Self {
+        self.stops_serving_if_diverged = true;
+        self
+    }
+
     /// Skips a log entry that no member can apply. Its command then has no effect. Members that stop at such an entry
     /// name it in [`StopReason::CannotApply`](crate::StopReason::CannotApply).
     ///
@@ -374,6 +398,7 @@ impl Builder {
                 min_ratio: ELECTION_HEARTBEATS_MIN,
             });
         }
+        in_range("verify_every (ms)", self.verify_every.map_or(u64::MAX, millis), 100, u64::MAX)?;
         in_range("id", self.id, 1, u64::MAX)?;
         in_range("snapshot_every", self.snapshot_every, 1, u64::MAX)?;
         in_range("command_bytes_max", self.limits.command_bytes as u64, 1, 4 * 1024 * 1024)?;

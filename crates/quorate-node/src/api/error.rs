@@ -258,6 +258,11 @@ pub enum ReadError {
         /// The error of the last attempt.
         cause: String,
     },
+    /// The node has [stopped serving](crate::Builder::stop_serving_if_diverged).
+    #[error(
+        "the state of this node differs from that of the majority; use another member, and refill this one"
+    )]
+    Diverged,
 }
 
 impl ReadError {

@@ -64,7 +64,7 @@ impl BackupTaker {
             return Err(ReadError::Uninitialized.into());
         };
         if self.local.state().on_disk.is_some() {
-            return self.backup_from_disk(cluster_id).await;
+            return self.backup_of_view(cluster_id).await;
         }
         loop {
             let newest = self.snapshots.newest();
@@ -81,8 +81,15 @@ impl BackupTaker {
         }
     }
 
-    /// Takes a view of a state on disk, and writes it.
-    async fn backup_from_disk(&self, cluster_id: ClusterId) -> Result<Backup, BackupError> {
+    /// Writes the state as it is in this process to a backup file. A stored snapshot of the same index may differ from it.
+    pub(crate) async fn save_present_state(&self, file: PathBuf) -> Result<(), BackupError> {
+        let backup = self.backup_of_view(self.local.cluster_id().ok_or(ReadError::Uninitialized)?).await?;
+        let written = Host::default().blocking(move || backup.write_to(file)).await;
+        written.map_err(|error| BackupError::unreadable(&error))?.map(drop)
+    }
+
+    /// Takes a view of the state, and writes it.
+    async fn backup_of_view(&self, cluster_id: ClusterId) -> Result<Backup, BackupError> {
         let view = self.local.raft().with_state_machine(|machine| Box::pin(async { machine.view() })).await;
         let view = view.map_err(|error| ReadError::Stopped(self.local.cause_of_stop(&error.to_string())))?;
         let snapshots = self.snapshots.clone();

@@ -68,6 +68,8 @@ pub(crate) enum Topic {
     Reach = 103,
     /// Its clocks. The request has the cluster's time.
     Clocks = 104,
+    /// What a replica has computed.
+    Verify = 106,
     /// Its history of load and events.
     History = 110,
 }

@@ -18,6 +18,7 @@ use super::entry::{
 use super::types::{GroupId, GroupSnapshot};
 use super::wire::CallOutcome;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
+use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
 use crate::state::command::{ApplyReply, decode, decode_first, unpanicked};
 use crate::state::replicated_metadata::ApplyPoint;
 
@@ -43,6 +44,17 @@ pub(crate) struct ReplicaState {
     is_sealed: AtomicBool,
     /// Notified after a change, for readers that found the state locked.
     pub(crate) changed: Notify,
+    audit: Audit,
+}
+
+impl Audited for ReplicaState {
+    fn audit(&self) -> &Audit {
+        &self.audit
+    }
+
+    fn application(&self) -> &dyn UntypedStateMachine {
+        &*self.application
+    }
 }
 
 /// What a snapshot holds before the application's state.
@@ -107,6 +119,7 @@ impl ReplicaState {
             header: Mutex::new(header),
             is_sealed: AtomicBool::new(false),
             changed: Notify::new(),
+            audit: Audit::new(0, GROUP_ENTRIES),
         })
     }
 
@@ -118,6 +131,7 @@ impl ReplicaState {
     pub(crate) fn begin(&self, last: LogId, initial_members: GroupMembership) {
         let mut header = self.header();
         (header.applied, header.members) = (Some(last), initial_members);
+        Applying::begin(self).replaced(Some(last.index));
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
@@ -152,13 +166,16 @@ impl ReplicaState {
         if id.index != index {
             return Err(format!("the log holds entry {id} in its place"));
         }
+        let mut applying = Applying::begin(self);
         let outcome = match kind {
             EntryKind::Blank => None,
             EntryKind::Members(members) => {
                 (header.members_at, header.members) = (Some(id), members);
                 None
             }
-            EntryKind::Command { .. } => Some(self.apply_once(header, index, &decode(proposal)?)?),
+            EntryKind::Command { .. } => {
+                Some(self.apply_once(header, index, &decode(proposal)?, &mut applying)?)
+            }
             EntryKind::Seal => {
                 header.is_sealed = true;
                 self.is_sealed.store(true, Ordering::Release);
@@ -166,6 +183,7 @@ impl ReplicaState {
             }
         };
         header.applied = Some(id);
+        applying.finish(index);
         Ok(outcome)
     }
 
@@ -174,6 +192,7 @@ impl ReplicaState {
         header: &mut ReplicaHeader,
         index: u64,
         proposal: &GroupProposal,
+        applying: &mut Applying<'_>,
     ) -> Result<CallOutcome, String> {
         let session = header.sessions.entry(proposal.node).or_default();
         if proposal.start > session.start {
@@ -199,14 +218,15 @@ impl ReplicaState {
         if version > reads {
             return Err(format!("its command has version {version}, and this program reads up to {reads}"));
         }
-        let outcome =
-            match self.application.apply(ApplyPoint { index, time: None }, &proposal.command, true)?.reply {
-                ApplyReply::Response(response) if response.len() <= RESPONSE_BYTES_MAX => {
-                    CallOutcome::Response(response)
-                }
-                ApplyReply::NoResponse(cause) => CallOutcome::NoResponse(cause),
-                _ => CallOutcome::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes")),
-            };
+        let applied = self.application.apply(ApplyPoint { index, time: None }, &proposal.command, true)?;
+        applying.responded(index, &applied);
+        let outcome = match applied.reply {
+            ApplyReply::Response(response) if response.len() <= RESPONSE_BYTES_MAX => {
+                CallOutcome::Response(response)
+            }
+            ApplyReply::NoResponse(cause) => CallOutcome::NoResponse(cause),
+            _ => CallOutcome::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes")),
+        };
         session.outcomes.insert(proposal.number, outcome.clone());
         Ok(outcome)
     }
@@ -237,7 +257,9 @@ impl ReplicaState {
         let (installed, state) = ReplicaHeader::of(snapshot)?;
         let mut header = self.header();
         self.is_sealed.store(installed.is_sealed, Ordering::Release);
+        let applying = Applying::begin(self);
         self.install_state(state)?;
+        applying.replaced(installed.applied.map(|last| last.index));
         *header = installed;
         Ok(())
     }

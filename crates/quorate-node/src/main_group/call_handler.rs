@@ -49,6 +49,7 @@ impl PeerCallHandler {
                 Err(error) => Err(error),
             },
             Topic::History => group.history_store.answer(body),
+            Topic::Verify => group.verifier.respond(body).await,
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),
             Topic::Application => {
                 return group.queries.answer(body).ok_or(CallRefusal::UnknownKind { kind: topic as u32 });
@@ -66,6 +67,7 @@ impl CallHandler for PeerCallHandler {
                 Topic::Health,
                 Topic::Application,
                 Topic::Reach,
+                Topic::Verify,
                 Topic::Clocks,
                 Topic::History,
             ];

@@ -137,7 +137,7 @@ impl PeerService<NodeConfig> for RaftRequests {
     ) -> Result<SnapshotResponse<NodeConfig>, Fatal<NodeConfig>> {
         // A leader's vote is committed. So this is a state that this node has requested, to replace its damaged one.
         if !vote.is_committed() {
-            self.state_repair.receive_state(snapshot.snapshot);
+            self.state_repair.receive_state(snapshot);
             return Ok(SnapshotResponse::new(vote));
         }
         self.leadership.heard(&vote);

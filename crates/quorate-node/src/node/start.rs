@@ -25,9 +25,13 @@ use crate::network::security::Security;
 use crate::observe::{recorder, survey};
 use crate::repair::quarantine::RepairMarker;
 use crate::state::apply::{NodeApplier, Raft};
+use crate::state::audit::Audited;
+use crate::state::divergences::MAIN;
 use crate::state::entry::NodeEntry;
 use crate::state::on_disk::StoreFactory;
 use crate::state::raft_types::NodeConfig;
+use crate::state::replicated::ReplicatedState;
+use crate::storage::audit_files::{CHECKSUMS, DIVERGED};
 use crate::storage::folders::FOLDERS;
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::incarnations::Incarnations;
@@ -90,7 +94,7 @@ pub(crate) async fn open(
         when_free(options, |options| NodeStorage::open(options, identity.clone(), machines.clone())).await?;
     skip(&options.skipped, &identity, &mut storage).await?;
     let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
-    replicated.set_may_block(options.state_may_block);
+    prepare_state(options, &identity, &replicated).await;
 
     let (lifecycle, reports) = (Lifecycle::default(), Arc::new(ForeignHandshakes::default()));
     let starts = Arc::new(Incarnations::open(&options.data_dir));
@@ -142,6 +146,24 @@ pub(crate) async fn open(
     let (group, (handles, last_handle)) = (MainGroup::new(parts, options), watch::channel(()));
     let down = group.serve(security.incoming(listener), last_handle, survey::encoded_report);
     Ok(RunningNode { group, handles, down })
+}
+
+#[cfg(feature = "testing")]
+tokio::task_local! {
+    /// Set by a test cluster around the start of a node.
+    pub(crate) static OBSERVER: crate::state::replicated::ApplyObserver;
+}
+
+/// Gives the state its options, and what the last run has left for comparisons. This must precede the replay of the log.
+async fn prepare_state(options: &Builder, identity: &DirectoryIdentity, state: &ReplicatedState) {
+    state.set_may_block(options.state_may_block);
+    let (dir, cluster) = (options.data_dir.clone(), identity.cluster_id());
+    let read = move || (CHECKSUMS.read(&dir, cluster).remove(&MAIN), DIVERGED.read(&dir, cluster));
+    let (checkpoint, diverged) = Host::default().blocking(read).await.unwrap_or_default();
+    state.audit().compare_with(options.verify_every.and(checkpoint));
+    state.divergences.load(diverged, options.stops_serving_if_diverged);
+    #[cfg(feature = "testing")]
+    drop(OBSERVER.try_with(|observer| state.observer.set(observer.clone())));
 }
 
 async fn time_record(options: &Builder) -> Option<TimeRecord> {

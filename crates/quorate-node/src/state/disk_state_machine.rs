@@ -164,6 +164,11 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     /// Those of `out` and of the storage engine. The transfer or the backup then fails, and the node continues.
     fn write_snapshot(view: &Self::View, out: &mut dyn Write) -> Result<(), Failed>;
 
+    /// As [`Snapshot::compared_version`]: change it with the format of the snapshots, by which members compare their states.
+    fn compared_version() -> u64 {
+        0
+    }
+
     /// Reads what [`write_snapshot`](Self::write_snapshot) wrote into this state, which is new and empty. On a thread where
     /// blocking is allowed.
     ///
@@ -379,6 +384,12 @@ impl<S: DiskStateMachine> StateMachine for Disk<S> {
 
 impl<S: DiskStateMachine> Snapshot for Disk<S> {
     type Frozen = Result<S::View, Failed>;
+
+    const IS_CANONICAL: bool = true;
+
+    fn compared_version() -> u64 {
+        S::compared_version()
+    }
 
     fn freeze(&self) -> Self::Frozen {
         self.view()

@@ -537,10 +537,15 @@ impl DiskState {
 
     /// Writes a view of the state, as often as the result is called. The files of the state stay until that is dropped.
     pub(crate) fn writer<C: NodeTypes>(self: &Arc<Self>, mut view: FrozenState<C>) -> WriteSnapshot {
+        self.while_open(Box::new(move |out| view.write_and_keep(out)))
+    }
+
+    /// As [`writer`](Self::writer), for any bytes of a view.
+    pub(crate) fn while_open(self: &Arc<Self>, mut write: WriteSnapshot) -> WriteSnapshot {
         let (on_disk, opened) = (self.clone(), self.current());
         Box::new(move |out| {
             let _kept = &opened;
-            view.write_and_keep(&mut UntilClosed { inner: out, on_disk: &on_disk })
+            write(&mut UntilClosed { inner: out, on_disk: &on_disk })
         })
     }
 

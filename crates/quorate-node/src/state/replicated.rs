@@ -23,10 +23,13 @@ use crate::repair::damage::{StateDamage, is_damage};
 #[cfg(feature = "testing")]
 use crate::state::application::ApplicationState;
 use crate::state::application::UntypedStateMachine;
+use crate::state::application::WriteSnapshot;
+use crate::state::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
-use crate::state::disk_state_machine::{ApplyCommand, StoreFailed};
+use crate::state::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
 #[cfg(feature = "testing")]
-use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
+use crate::state::disk_state_machine::{Disk, DiskStateMachine};
+use crate::state::divergences::{Divergences, MAIN};
 use crate::state::header::{FrozenState, read_whole_header};
 use crate::state::on_disk::{DiskState, Prepared, StoreLocation};
 #[cfg(feature = "testing")]
@@ -35,6 +38,10 @@ use crate::state::raft_types::{AppliedPosition, EntryPayload, KnownMembers, LogI
 use crate::state::replicated_metadata::{ApplyPoint, ReplicatedMetadata, TimeAndMetadata};
 use crate::state::settings::ClusterSettings;
 use quorate_host::hand_tasks_over;
+
+/// Sees each command right after it was applied. For the test cluster.
+pub(crate) type ApplyObserver =
+    Arc<dyn Fn(&dyn Audited, ApplyPoint, &LogCommand, &SessionReply) + Send + Sync>;
 
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
 pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
@@ -53,6 +60,30 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     /// Times to apply the entries that were committed together.
     pub(crate) applies: LatencyHistogram,
     may_block: AtomicBool,
+    audit: Audit,
+    /// Of this state, and of the replicas of a fleet.
+    pub(crate) divergences: Divergences,
+    /// Set while a state that differs from other members is replaced. The new one must not be older.
+    is_refilling: AtomicBool,
+    pub(crate) observer: OnceLock<ApplyObserver>,
+}
+
+impl<C: NodeTypes> Audited for ReplicatedState<C> {
+    fn audit(&self) -> &Audit {
+        &self.audit
+    }
+
+    fn application(&self) -> &dyn UntypedStateMachine {
+        &*self.application
+    }
+
+    fn view(&self) -> WriteSnapshot {
+        let write = self.application.freeze_compared();
+        match &self.on_disk {
+            Some(on_disk) => on_disk.while_open(on_disk.damage().watch(write)),
+            None => write,
+        }
+    }
 }
 
 impl<C: NodeTypes> ReplicatedState<C> {
@@ -96,10 +127,28 @@ impl<C: NodeTypes> ReplicatedState<C> {
         sessions: Sessions<SessionReply>,
     ) -> Self {
         let (applied, failure) = (watch::Sender::new(position.applied.clone()), OnceLock::new());
+        let audit = Audit::new(
+            position.applied.as_ref().map_or(0, |last| last.index.saturating_add(1)),
+            MAIN_ENTRIES,
+        );
         let loaded = index_of(position.applied.as_ref()).into();
         let (position, sessions) = (RwLock::new(position), Mutex::new(sessions));
-        let (applies, may_block) = Default::default();
-        Self { application, on_disk: None, position, sessions, applied, loaded, failure, applies, may_block }
+        let (applies, may_block, divergences, is_refilling, observer) = Default::default();
+        Self {
+            application,
+            on_disk: None,
+            position,
+            sessions,
+            applied,
+            loaded,
+            failure,
+            applies,
+            may_block,
+            audit,
+            divergences,
+            is_refilling,
+            observer,
+        }
     }
 
     /// See [`Builder::state_may_block`](crate::Builder::state_may_block).
@@ -127,9 +176,13 @@ impl<C: NodeTypes> ReplicatedState<C> {
         Some(self.on_disk.as_ref()?.damage()).filter(|damage| damage.cause().is_some())
     }
 
-    /// Whether no entries are applied now, because the state is damaged.
+    /// Whether no entries are applied now, because the state is damaged, or is being refilled.
     pub(crate) fn is_halted(&self) -> bool {
-        self.damage().is_some_and(|damage| damage.is_halted())
+        self.is_refilling.load(Ordering::Acquire) || self.damage().is_some_and(|damage| damage.is_halted())
+    }
+
+    pub(crate) fn set_refilling(&self, is_refilling: bool) {
+        self.is_refilling.store(is_refilling, Ordering::Release);
     }
 
     /// The error of a node whose library did not start on this state.
@@ -192,7 +245,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// The reply to the request of a command, if it was applied here.
     pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
-        let id = command.request.as_ref()?.id;
+        let id = command.request.as_ref().filter(|_| self.divergences.serves(MAIN))?.id;
         let answer = self.sessions().response(id).cloned();
         answer.map(|answer| self.reply_to_duplicate(&answer, command))
     }
@@ -214,7 +267,10 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let apply: ApplyCommand<'_> =
             &mut |at, command, is_awaited| Ok(self.application.apply(at, command, is_awaited)?);
         let extras = self.position.read().unwrap_or_else(PoisonError::into_inner).extras.clone();
-        let reply = self.reply_to_entry(&entry, &extras, is_awaited, apply)?;
+        let mut applying = Applying::begin(self);
+        let reply =
+            self.reply_to_entry(&entry, &extras, is_awaited, &mut self.audited(apply, &mut applying))?;
+        applying.finish(entry.log_id.index);
         self.position.write().unwrap_or_else(PoisonError::into_inner).advance(&entry);
         self.notify(entry.log_id.clone());
         Ok(reply)
@@ -233,20 +289,31 @@ impl<C: NodeTypes> ReplicatedState<C> {
             return Ok(Vec::new());
         }
         let (mut position, mut replies) = (self.position(), Vec::with_capacity(entries.len()));
+        let mut applying = Applying::begin(self);
         let applied = on_disk.apply(|apply, rows| {
             let (mut changed, begun) = (BTreeSet::new(), C::now());
             for (entry, is_awaited) in entries {
-                replies.push(self.reply_to_entry(entry, &position.extras, *is_awaited, apply)?);
+                replies.push(self.reply_to_entry(
+                    entry,
+                    &position.extras,
+                    *is_awaited,
+                    &mut self.audited(apply, &mut applying),
+                )?);
                 if let EntryPayload::Normal(LogCommand { request: Some(request), .. }) = &entry.payload {
                     changed.insert((request.id.client, request.id.session));
                 }
                 position.advance(entry);
-                if begun.elapsed() >= time_max {
+                if begun.elapsed() >= time_max || applying.is_wanted_after(entry.log_id.index) {
                     break;
                 }
             }
             rows.add(&position, &self.sessions(), changed)
         });
+        if applied.is_ok() {
+            applying.finish(index_of(position.applied.as_ref()));
+        } else {
+            drop(applying);
+        }
         if let Err(error) = applied {
             on_disk.damage().failed(&error);
             // The feeds hold events of commands that were rolled back.
@@ -274,6 +341,20 @@ impl<C: NodeTypes> ReplicatedState<C> {
         *self.position.write().unwrap_or_else(PoisonError::into_inner) = position;
         last.into_iter().for_each(|last| self.notify(last));
         Ok(replies)
+    }
+
+    /// Wraps `apply`, to record its responses.
+    fn audited(
+        &self,
+        apply: ApplyCommand<'_>,
+        applying: &mut Applying<'_>,
+    ) -> impl FnMut(ApplyPoint, &LogCommand, bool) -> Result<SessionReply, Failed> {
+        move |at, command, is_awaited| {
+            let reply = apply(at, command, is_awaited)?;
+            applying.responded(at.index, &reply);
+            self.observer.get().inspect(|observe| observe(self, at, command, &reply));
+            Ok(reply)
+        }
     }
 
     fn check_failure(&self) -> io::Result<()> {
@@ -424,13 +505,14 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// Moves the state to the beginning of another log, with other members. Requests from before are not applied to it.
     pub(crate) fn move_to(&self, position: AppliedPosition<C>) {
         let sessions = position.first_sessions();
-        self.set(position, sessions);
+        self.set(Applying::begin(self), position, sessions);
     }
 
-    fn set(&self, position: AppliedPosition<C>, sessions: Sessions<SessionReply>) {
+    fn set(&self, applying: Applying<'_>, position: AppliedPosition<C>, sessions: Sessions<SessionReply>) {
         let applied = position.applied.clone();
         *self.position.write().unwrap_or_else(PoisonError::into_inner) = position;
         *self.sessions() = sessions;
+        applying.replaced(applied.as_ref().map(|last| last.index));
         self.applied.send_replace(applied);
     }
 
@@ -440,9 +522,10 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let (position, sessions) = read_whole_header::<C>(input)?;
         check_announced(&position, expected)?;
         self.restart_feeds_after(position.applied.as_ref());
+        let applying = Applying::begin(self);
         self.application.install(input)?;
         let sessions = if self.application.holds_state() { sessions } else { position.first_sessions() };
-        self.set(position, sessions);
+        self.set(applying, position, sessions);
         Ok(())
     }
 
@@ -455,8 +538,9 @@ impl<C: NodeTypes> ReplicatedState<C> {
     ) -> io::Result<()> {
         check_announced(state.position(), expected)?;
         self.restart_feeds_after(state.position().applied.as_ref());
+        let applying = Applying::begin(self);
         let (position, sessions) = on_disk.replace(state)?;
-        self.set(position, sessions);
+        self.set(applying, position, sessions);
         Ok(())
     }
 }

@@ -9,11 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::time::Time;
 use crate::state::command::{Format, invalid};
+use crate::state::fingerprint::value_digest;
+use crate::state::schema::type_digest;
 
 /// A state that is replicated by applying the same commands in the same order on every node.
 ///
 /// [`apply`](Self::apply) must depend on the state and the command alone: no clocks, no random numbers, no iteration
-/// order of a hash map, no external input. Once the states of two nodes differ, they stay different. For leases, retries and schedules,
+/// order of a hash map, no external input. Members that differ raise an [alarm](crate::docs::divergence).
+/// For leases, retries and schedules,
 /// the cluster has a [time](Self::clock) and [timers](Self::next_wake).
 ///
 /// The state is kept in memory, behind a lock that readers share. On disk, it consists of the newest snapshot and the
@@ -314,10 +317,42 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
     /// Errors of `input`, and `InvalidData` for bytes that are not a snapshot. The node then stops with
     /// [`StopReason::Fatal`](crate::StopReason::Fatal) instead of continuing with an empty state.
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self>;
+
+    /// Writes the bytes by which members [compare their states](crate::docs::divergence). By default, that is the snapshot.
+    ///
+    /// Implement this if the snapshots of equal states differ by more than their order, for example by a date or by compression.
+    ///
+    /// # Errors
+    ///
+    /// Errors of `out`. The state is then not compared.
+    fn write_compared(frozen: Self::Frozen, out: &mut dyn io::Write) -> io::Result<()> {
+        Self::write_snapshot(frozen, out)
+    }
+
+    /// Whether [`write_compared`](Self::write_compared) gives equal states equal bytes, in the same order.
+    ///
+    /// By default, the order of the bytes is ignored, so a snapshot may list a hash map. That misses values that have changed places.
+    const IS_CANONICAL: bool = false;
+
+    /// The version of these bytes. Change it with their format: states are compared only if this and the
+    /// [command version](StateMachine::COMMAND_VERSION) are equal. For a state with serde's traits, it is derived from the type.
+    fn compared_version() -> u64 {
+        0
+    }
 }
 
 impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot for S {
     type Frozen = S;
+
+    const IS_CANONICAL: bool = true;
+
+    fn compared_version() -> u64 {
+        type_digest::<S>(Format::Json)
+    }
+
+    fn write_compared(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
+        out.write_all(&value_digest(&frozen).map_err(invalid)?.to_le_bytes())
+    }
 
     fn freeze(&self) -> S {
         self.clone()

@@ -19,6 +19,7 @@ use crate::fleet::entry::{
 };
 use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::replica_state::ReplicaState;
+use crate::state::audit::Audited;
 use crate::state::command::decode;
 
 /// What the log and the snapshot hold, besides the state.
@@ -64,6 +65,7 @@ impl GroupReplica {
             return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
         }
         let machine = ReplicaState::new(&setup.new_state, label.group, label.initial_members.clone())?;
+        machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
         let mut found =
             RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
         let loaded = match setup.snapshots.load(stored.key) {

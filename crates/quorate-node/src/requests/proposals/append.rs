@@ -22,6 +22,7 @@ use crate::requests::admission::{ProposalPermit, ProposalResponder, RETRY_AFTER}
 use crate::requests::proposals::Proposals;
 use crate::requests::window::{ApplyWindow, WindowSlot};
 use crate::state::command::{ApplyReply, LogCommand};
+use crate::state::divergences::MAIN;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated_metadata::SMALL_BYTES_MAX;
 
@@ -175,6 +176,9 @@ impl Proposals {
         &self,
         command: &LogCommand,
     ) -> Result<Result<ProposalPermit, ProposeError>, Redirect> {
+        if !self.local.state().divergences.serves(MAIN) {
+            return Err(self.leadership.redirect("its state differs from that of the majority"));
+        }
         if self.local.state().is_halted() {
             return Err(self.leadership.redirect("its state is damaged, and it applies no commands"));
         }

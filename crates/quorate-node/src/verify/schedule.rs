@@ -1,0 +1,116 @@
+//! Starts comparisons in the background. Each replica is responsible for itself, and a verdict from any coordinator resets its timer.
+//!
+//! | what | when |
+//! |---|---|
+//! | responses | every few seconds, if commands were applied |
+//! | a state in memory | soon after its first commands since the start, because the start may have brought another program |
+//! | each state | in each interval of [`Builder::verify_every`](crate::Builder::verify_every); in a fleet, only if commands were applied |
+//! | a state that differs | twice a minute, so that the alarm ends with its cause |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_host::Host;
+use tokio::time::{Instant, sleep};
+
+use super::compare::Comparison;
+use super::{ReplicaFilter, Verifier, from_replay};
+use crate::api::verification::DivergenceKind;
+use crate::state::audit::Audited;
+use crate::state::divergences::MAIN;
+
+/// Interval between the looks for new responses.
+const RESPONSES_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum interval between the looks for states that are due.
+const STATES_INTERVAL: Duration = Duration::from_secs(20);
+/// Pause after each comparison, which limits the load of a fleet.
+const GROUP_PAUSE: Duration = Duration::from_millis(50);
+
+impl Verifier {
+    /// Background task. A digest may take hours, so each kind of work has a loop of its own.
+    pub(crate) async fn keep_comparing(self: &Arc<Self>) {
+        let Some(interval) = self.interval else { return self.keep_findings().await };
+        tokio::join!(biased; self.keep_findings(), self.keep_comparing_responses(), self.keep_comparing_states(interval));
+    }
+
+    /// Keeps the alarms and the file `diverged` current, and the outvoted replicas of a fleet from leading.
+    async fn keep_findings(&self) {
+        loop {
+            sleep(Host::default().paced(RESPONSES_INTERVAL)).await;
+            if let Some(groups) = self.groups.get() {
+                let keys = Vec::from_iter(
+                    self.local.state().divergences.lock().keys().copied().filter(|key| *key != MAIN),
+                );
+                for key in keys {
+                    if !groups.sideline(key).await {
+                        self.local.state().divergences.lock().remove(&key);
+                    }
+                }
+                let mismatch = |state: &dyn Audited| state.audit().record().replay_mismatch;
+                let replicas = groups.replicas(Box::new(move |_, state| mismatch(state).is_some())).await;
+                let found = replicas
+                    .iter()
+                    .filter_map(|it| Some(from_replay(self.local.id(), it.group, mismatch(&*it.state)?)));
+                *self.replay_mismatches() = found.collect();
+            }
+            self.store_divergences().await;
+        }
+    }
+
+    async fn keep_comparing_responses(self: &Arc<Self>) {
+        let is_due = |_, state: &dyn Audited| {
+            let record = state.audit().record();
+            record.changed > record.responses_compared
+        };
+        loop {
+            sleep(Host::default().paced(RESPONSES_INTERVAL)).await;
+            for (group, key) in self.due(Box::new(is_due)).await {
+                let Some(state) = self.replica(key).await else { continue };
+                let end = state.audit().range().end;
+                Comparison::of_responses(self, group).await.conclude().await;
+                // A member that lags or is down compares these entries when it applies them.
+                state.audit().record().responses_compared = end;
+                sleep(GROUP_PAUSE).await;
+            }
+        }
+    }
+
+    async fn keep_comparing_states(self: &Arc<Self>, interval: Duration) {
+        let (host, started, main) = (Host::default(), Instant::now(), self.local.state().clone());
+        let is_due = move |key, state: &dyn Audited| {
+            let differs = main.divergences.lock().contains_key(&key);
+            let record = state.audit().record();
+            let has_changed = record.changed > record.state_compared;
+            let is_first = record.verified_at.is_none() && has_changed && main.on_disk.is_none();
+            let is_urgent = is_first || differs || record.replay_mismatch.is_some();
+            let wait = if is_urgent { Duration::ZERO } else { interval };
+            (is_urgent || has_changed || key == MAIN)
+                && record.verified_at.unwrap_or(started).elapsed() > wait
+        };
+        // Members that were started together should not coordinate together.
+        let offset = 1.0 + (self.local.id() % 8) as f64 / 8.0;
+        loop {
+            sleep(host.paced(STATES_INTERVAL).min(interval).mul_f64(offset)).await;
+            for (group, key) in self.due(Box::new(is_due.clone())).await {
+                let Some(state) = self.replica(key).await.filter(|state| is_due(key, &**state)) else {
+                    continue;
+                };
+                let mut comparison = Comparison::of_responses(self, group).await;
+                let (evidence, own) = (&comparison.evidence, self.local.id());
+                let is_partner =
+                    |other: &_| *other != own && evidence.is_comparable(DivergenceKind::State, own, *other);
+                if evidence.summaries.keys().any(is_partner) || evidence.known(own).is_some() {
+                    comparison.add_states().await;
+                }
+                comparison.conclude().await;
+                state.audit().record().verified_at = Instant::now().checked_add(comparison.pause());
+                sleep(GROUP_PAUSE).await;
+            }
+        }
+    }
+
+    /// The groups and keys of some replicas. Holding their states for a whole pass would keep the memory of removed ones.
+    async fn due(&self, filter: ReplicaFilter) -> Vec<(Option<u64>, u64)> {
+        self.local_replicas(filter).await.into_iter().map(|replica| (replica.group, replica.key)).collect()
+    }
+}
