@@ -123,14 +123,8 @@ impl MainGroup {
         let proposals =
             Proposals::new(me(), leader(), others(), reads.clone(), time.clone(), space.clone(), limits);
         let proposals = Arc::new(proposals);
-        let members = MembershipChanger::new(
-            me(),
-            leader(),
-            others(),
-            eligibility.clone(),
-            transfer.clone(),
-            reads.clone(),
-        );
+        let (health, successors) = (eligibility.clone(), transfer.clone());
+        let members = MembershipChanger::new(me(), leader(), others(), health, successors, reads.clone());
         let members = Arc::new(members);
         let (changer, foreign) = (members.clone(), foreign_nodes.clone());
         let joining = Joining::new(me(), leader(), others(), changer, foreign, dir.clone(), seed_addrs());
@@ -139,10 +133,10 @@ impl MainGroup {
         let watermarks = Arc::new(PurgeWatermarks::new(me(), leader(), others()));
         let state_repair =
             StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots.clone(), log);
-
         let state_repair = Arc::new(state_repair);
         let verifier =
             Verifier::new(me(), others(), transfer.clone(), backups.clone(), state_repair.clone(), options);
+
         // The library must know whether this node is log-only before it runs.
         eligibility.update_voter_attributes();
         local.raft().run();

@@ -90,7 +90,7 @@ pub(crate) struct Verifier {
     digests: Arc<Semaphore>,
     /// Held during a refill.
     refilling: tokio::sync::Mutex<()>,
-    /// The content of the file `diverged`.
+    /// The content of the file `diverged`. Locked while that or `checksums` is written.
     stored: tokio::sync::Mutex<BTreeMap<u64, Divergence>>,
     /// The replicas of the fleet that differ from their checkpoints, as of the last look.
     replay_mismatches: Mutex<Vec<Divergence>>,
@@ -136,7 +136,7 @@ impl Verifier {
     }
 
     /// Stores the checkpoints with which the next start compares its replay. Gives up after an election timeout.
-    pub(crate) async fn prepare_stop(&self) {
+    pub(crate) async fn store_checkpoints(&self) {
         if self.interval.is_none() || self.local.lifecycle().stop_reason().is_some() {
             return;
         }
@@ -144,7 +144,13 @@ impl Verifier {
             (self.dir.clone(), self.local.cluster_id(), self.local.timeouts().election_max);
         let digests_until = Instant::now() + within / 2;
         let stored = timeout(within, async {
-            let replicas = self.local_replicas(Box::new(|_, state| state.audit().record().changed > 0)).await;
+            let _writing = self.stored.lock().await;
+            let replicas = self
+                .local_replicas(Box::new(|_, state| {
+                    let record = state.audit().record();
+                    record.changed > 0 || record.is_checkpoint_due
+                }))
+                .await;
             if replicas.is_empty() {
                 return Ok(());
             }

@@ -151,7 +151,8 @@ fn a_changed_apply_is_outvoted_at_its_first_response_and_going_back_ends_the_ala
     cluster.shutdown(3);
     cluster.restart(3);
     assert_eq!(alarm(&mut cluster, 1), "");
-    assert!(verify(&mut cluster, 1).all_agree());
+    let verification = verify(&mut cluster, 1);
+    assert!(verification.all_agree(), "{verification:?}");
     assert_eq!(alarm(&mut cluster, 3), "");
 }
 
@@ -357,4 +358,238 @@ async fn groups_are_compared_while_they_rest_and_refilled_one_by_one() {
     // Each group differs from its own past, and from the others.
     let found = eventually(async || three.node().divergences(), |found| found.len() == 4).await;
     assert!(found.iter().all(|it| it.kind == DivergenceKind::Response), "{found:?}");
+}
+
+/// `luck` stands for a random number, or for the order of a small hash map.
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+struct Lottery {
+    drawn: Vec<u64>,
+    #[serde(skip)]
+    luck: Flippable,
+}
+
+impl StateMachine for Lottery {
+    type Command = u8;
+    type Response = u64;
+
+    fn apply(&mut self, _: u64, _: u8) -> u64 {
+        self.drawn.push(self.luck.get());
+        self.luck.get()
+    }
+}
+
+#[test]
+fn there_is_a_way_out_after_each_member_was_outvoted_once() {
+    let mut cluster = TestCluster::start(1, 3, Lottery::default);
+    for id in 1..=3 {
+        cluster.read_stale(id, |it| it.luck.flip());
+        cluster.propose(0).unwrap();
+        cluster.pass(Duration::from_secs(5));
+        verify(&mut cluster, id);
+        if id < 3 {
+            // Drops its checksums, as further commands would.
+            cluster.run(id, async |node| node.snapshot().await.unwrap());
+            cluster.shutdown(id);
+            cluster.restart(id);
+            cluster.leader();
+        }
+    }
+    cluster.run(1, async |node| node.refill(1, Some(3)).await).unwrap();
+}
+
+#[test]
+fn members_that_differ_from_their_past_do_not_replace_the_last_good_state() {
+    let (cluster, _) = cluster_after(3, [Order::Pay(10)]);
+    let mut cluster = cluster.deploy(Account::<1>::default);
+    for id in [3, 2] {
+        cluster.shutdown(id);
+        cluster.restart(id);
+        cluster.run(id, async |node| node.ready(MINUTE).await.unwrap());
+        assert_contains(alarm(&mut cluster, id), "than before its restart");
+    }
+    let refilled = cluster.run(2, async |node| node.refill(1, None).await);
+    assert_contains(refilled.unwrap_err(), "no majority");
+}
+
+#[test]
+fn a_snapshot_and_a_restart_do_not_end_the_alarm_of_a_replay() {
+    let (cluster, _) = cluster_after(1, [Order::Pay(10)]);
+    let mut cluster = cluster.deploy(Account::<1>::default);
+    cluster.shutdown(1);
+    cluster.restart(1);
+    cluster.propose(Order::Tag).unwrap();
+    assert_contains(alarm(&mut cluster, 1), "Go back to the former program");
+    cluster.run(1, async |node| drop(node.snapshot().await));
+    let mut cluster = cluster.deploy(<Account>::default);
+    cluster.shutdown(1);
+    cluster.restart(1);
+    let balance = cluster.read(|it| it.balance).unwrap();
+    assert!(balance == 10 || !alarm(&mut cluster, 1).is_empty(), "{balance}, and no alarm");
+}
+
+/// Reads snapshots up to its own format.
+struct Formatted<const F: u8>(u8);
+
+impl<const F: u8> StateMachine for Formatted<F> {
+    type Command = u8;
+    type Response = ();
+
+    fn apply(&mut self, _: u64, value: u8) {
+        self.0 = value;
+    }
+}
+
+impl<const F: u8> quorate_node::Snapshot for Formatted<F> {
+    type Frozen = u8;
+
+    fn freeze(&self) -> u8 {
+        self.0
+    }
+
+    fn write_snapshot(value: u8, out: &mut dyn std::io::Write) -> std::io::Result<()> {
+        out.write_all(&[F, value])
+    }
+
+    fn read_snapshot(&self, input: &mut dyn std::io::Read) -> std::io::Result<Self> {
+        let mut bytes = [0; 2];
+        input.read_exact(&mut bytes)?;
+        if bytes[0] > F { Err(std::io::ErrorKind::InvalidData.into()) } else { Ok(Self(bytes[1])) }
+    }
+}
+
+#[test]
+fn a_member_starts_after_a_refill_that_it_could_not_read() {
+    let mut cluster = TestCluster::start(1, 3, || Formatted::<0>(0));
+    cluster.propose(9).unwrap();
+    let mut cluster = cluster.deploy(|| Formatted::<1>(0));
+    for id in [1, 2] {
+        cluster.kill(id);
+        cluster.restart(id);
+        cluster.run(id, async |node| node.ready(MINUTE).await.unwrap());
+    }
+    assert_contains(cluster.run(1, async |node| node.refill(3, None).await).unwrap_err(), "cannot be used");
+    let mut cluster = cluster.deploy(|| Formatted::<0>(0));
+    cluster.shutdown(3);
+    cluster.try_restart(3).unwrap();
+    assert_eq!(cluster.run(3, async |node| node.read(|it| it.0).await), Ok(9));
+}
+
+#[derive(Default, Clone, Serialize, Deserialize)]
+#[serde(into = "Versioned", from = "Versioned")]
+struct Labels(HashSet<u64>);
+
+#[derive(Serialize, Deserialize)]
+enum Versioned {
+    V1(Vec<u64>),
+}
+
+impl From<Labels> for Versioned {
+    fn from(labels: Labels) -> Self {
+        Self::V1(labels.0.into_iter().collect())
+    }
+}
+
+impl From<Versioned> for Labels {
+    fn from(Versioned::V1(list): Versioned) -> Self {
+        Self(list.into_iter().collect())
+    }
+}
+
+impl StateMachine for Labels {
+    type Command = u64;
+    type Response = ();
+
+    fn apply(&mut self, _: u64, count: u64) {
+        self.0.extend(0..count);
+    }
+}
+
+#[test]
+fn a_hash_set_that_is_stored_in_a_versioned_enum_raises_no_alarm() {
+    let mut cluster = TestCluster::start(1, 3, Labels::default);
+    cluster.propose(30).unwrap();
+    let verification = verify(&mut cluster, 1);
+    assert!(verification.all_agree(), "{verification:?}");
+}
+
+#[test]
+fn a_renamed_response_type_raises_no_alarm() {
+    #[derive(Serialize, Deserialize)]
+    struct Receipt(Vec<u64>);
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename = "Receipt")]
+    struct Invoice(Vec<u64>);
+    #[derive(Default, Clone, Serialize, Deserialize)]
+    struct Till<const IS_NEW: bool>(u8);
+    impl StateMachine for Till<false> {
+        type Command = u64;
+        type Response = Receipt;
+        fn apply(&mut self, _: u64, item: u64) -> Receipt {
+            Receipt(vec![item])
+        }
+    }
+    impl StateMachine for Till<true> {
+        type Command = u64;
+        type Response = Invoice;
+        fn apply(&mut self, _: u64, item: u64) -> Invoice {
+            Invoice(vec![item])
+        }
+    }
+    let mut cluster = TestCluster::start(1, 1, Till::<false>::default);
+    cluster.propose(7).unwrap();
+    cluster.upgrade(Till::<true>::default);
+}
+
+#[tokio::test(crate = "world")]
+async fn an_outvoted_preferred_leader_gives_up_the_leadership() {
+    let (place, mut nodes) = (Place::new(), Vec::new());
+    for id in 1..=3 {
+        nodes.push(Fleet::start(member(&place, id), |_| <Account>::default()).await.unwrap());
+    }
+    let mut placement = Placement::voters([1, 2, 3]);
+    placement.preferred = Some(1);
+    nodes[0].create(7, placement).await.unwrap().propose(Order::Pay(10)).await.unwrap();
+    World::pass(Duration::from_secs(2)).await;
+    nodes[0].group(7).read_stale(|it| it.memory.flip()).await.unwrap();
+    assert_eq!(outvoted(&nodes[1].verify(7).await.unwrap()), [1]);
+    crate::common::fleet::replica(&nodes[1], 7, |status| status.leader > Some(1)).await;
+}
+
+/// Only node 3 has a schedule.
+async fn scheduled_on_three(place: &Place, id: NodeId) -> Node<Account> {
+    let builder = member(place, id).verify_every((id == 3).then_some(60 * MINUTE));
+    builder.start(<Account>::default()).await.unwrap()
+}
+
+async fn with_third_flipped(place: &Place) -> Vec<Node<Account>> {
+    let mut nodes = Vec::new();
+    for id in 1..=3 {
+        nodes.push(scheduled_on_three(place, id).await);
+    }
+    nodes[0].propose(Order::Pay(10)).await.unwrap();
+    nodes[2].read(|it| it.memory.flip()).await.unwrap();
+    nodes
+}
+
+#[tokio::test(crate = "world")]
+async fn a_comparison_without_partners_is_repeated_soon() {
+    let place = Place::new();
+    let nodes = with_third_flipped(&place).await;
+    nodes[0].abort().await;
+    nodes[1].abort().await;
+    World::pass(Duration::from_secs(35)).await;
+    let _back = tokio::join!(biased; scheduled_on_three(&place, 1), scheduled_on_three(&place, 2));
+    World::pass(MINUTE / 2).await;
+    assert_ne!(alarm_of(&nodes[2]), "");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_state_from_a_snapshot_is_compared_within_a_minute_of_the_start() {
+    let place = Place::new();
+    let nodes = with_third_flipped(&place).await;
+    nodes[2].snapshot().await.unwrap();
+    nodes[2].shutdown().await;
+    let three = scheduled_on_three(&place, 3).await;
+    World::pass(MINUTE / 2).await;
+    assert_ne!(alarm_of(&three), "");
 }

@@ -126,7 +126,7 @@ impl fmt::Display for Divergence {
         if self.differs_from.is_empty() {
             return f.write_str(
                 " than before its restart: `apply` has changed, or does not depend on the state and the command alone. Go back to the \
-                 former program. To accept the new result, stop the node, and remove the file `checksums` from its data directory",
+                 former program; if the alarm stays, restore a backup. To accept the new result, stop the node, and remove the file `checksums` from its data directory",
             );
         }
         let others: Vec<_> = self.differs_from.iter().map(|other| format!("node {other}")).collect();

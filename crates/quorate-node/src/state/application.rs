@@ -12,7 +12,7 @@ use crate::api::member::EntryId;
 use crate::api::time::Time;
 use crate::state::audit::Schemes;
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, encode, unpanicked};
-use crate::state::fingerprint::value_digest;
+use crate::state::fingerprint::{response_digest, value_digest};
 use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
@@ -304,7 +304,7 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
     let requested = command.as_ref().filter(|_| has_request).and_then(digest_of_request::<S>);
     let response = unpanicked(|| apply(command));
     let response = response.map_err(|panic| format!("the state machine panicked: {panic}"))??;
-    let checksum = unpanicked(|| value_digest(&response).unwrap_or(0)).unwrap_or(0);
+    let checksum = unpanicked(|| response_digest(&response)).unwrap_or(0);
     let reply = response
         .filter(|_| is_awaited)
         .map_or(ApplyReply::EMPTY, |response| ApplyReply::of(&response, format));

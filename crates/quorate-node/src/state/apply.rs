@@ -223,7 +223,9 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
             (Some(on_disk), SnapshotFile::Prepared(state)) if fits => {
                 replicated.replace(on_disk, expected, *state)
             }
-            (None, received) if fits => replicated.install(expected, &mut snapshots.keep(received)?.read()),
+            (None, SnapshotFile::Received(file)) if fits => {
+                snapshots.keep_if(*file, |input| replicated.install(expected, input))
+            }
             _ => Err(invalid("it is older than the present state, or newer than the log")),
         });
         replaced.await??;

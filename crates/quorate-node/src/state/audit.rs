@@ -70,13 +70,17 @@ pub(crate) struct AuditRecord {
     earlier: Option<Box<Checkpoint>>,
     /// What the replay has first computed differently, and at which index.
     pub(crate) replay_mismatch: Option<(DivergenceKind, u64)>,
-    /// The end after the last command that this process has applied.
+    /// The end after the last command or snapshot that has changed the state in this process.
     pub(crate) changed: u64,
     /// The ends up to which the responses and the state were compared.
     pub(crate) responses_compared: u64,
     pub(crate) state_compared: u64,
     /// The time of the last verification, plus the pause that its cost calls for.
     pub(crate) verified_at: Option<Instant>,
+    /// Number of scheduled verifications in a row that gave no verdict.
+    pub(crate) undecided: u32,
+    /// Whether a mismatch was found or has ended since the checkpoint was stored.
+    pub(crate) is_checkpoint_due: bool,
 }
 
 /// What a replica had computed when its node stopped.
@@ -89,6 +93,8 @@ pub(crate) struct Checkpoint {
     pub(crate) responses: ResponseSums,
     /// The digest of the state after the last of these entries.
     pub(crate) state: Option<u64>,
+    /// What a later replay has computed differently. Once a snapshot covers it, no replay could find it again.
+    mismatch: Option<(DivergenceKind, u64)>,
 }
 
 /// A change of the state in progress. Unless it is finished, the state is not compared until the next one is.
@@ -116,7 +122,9 @@ impl Audit {
 
     /// Compares the entries that are applied from now on with a checkpoint.
     pub(crate) fn compare_with(&self, checkpoint: Option<Checkpoint>) {
-        self.record().earlier = checkpoint.map(Box::new);
+        let mut record = self.record();
+        record.earlier = checkpoint.map(Box::new);
+        record.recall_mismatch();
     }
 
     fn gate(&self) -> MutexGuard<'_, ApplyGate> {
@@ -128,7 +136,7 @@ impl Checkpoint {
     /// An upper bound of its size in postcard.
     pub(crate) fn bytes_max(&self) -> u64 {
         let entries = self.responses.range();
-        80 + 5 * (entries.end - entries.start)
+        100 + 5 * (entries.end - entries.start)
     }
 }
 
@@ -136,8 +144,23 @@ impl AuditRecord {
     /// Accepts the replay, because the checkpoint was wrong or belongs to a state that is replaced.
     pub(crate) fn forget_replay_mismatch(&mut self) {
         if self.replay_mismatch.take().is_some() {
-            self.earlier = None;
+            (self.earlier, self.is_checkpoint_due) = (None, true);
         }
+    }
+
+    /// Takes over the mismatch of an earlier run, if the state that was loaded contains its entry.
+    fn recall_mismatch(&mut self) {
+        let mismatch = self.earlier.as_ref().and_then(|earlier| earlier.mismatch);
+        self.replay_mismatch = mismatch.filter(|(_, index)| *index < self.responses.range().end);
+    }
+
+    fn found(&mut self, kind: DivergenceKind, index: u64) {
+        tracing::error!(
+            ?kind,
+            index,
+            "the replay of the log gives another result than before the restart; see the alarm `diverged`"
+        );
+        (self.replay_mismatch, self.is_checkpoint_due) = (Some((kind, index)), true);
     }
 }
 
@@ -152,10 +175,14 @@ impl dyn Audited {
 
     /// The checkpoint for the next start. Blocks.
     pub(crate) fn checkpoint(&self, with_state: bool) -> Checkpoint {
-        let (gate, record) = (self.audit().gate(), self.audit().record());
+        let (gate, mut record) = (self.audit().gate(), self.audit().record());
+        record.is_checkpoint_due = false;
         // The former program must find its own results when the operator goes back to it.
-        if let Some(earlier) = &record.earlier {
-            return Checkpoint::clone(earlier);
+        let is_open = |earlier: &&Checkpoint| {
+            record.replay_mismatch.is_some() || earlier.responses.range().end >= record.responses.range().end
+        };
+        if let Some(earlier) = record.earlier.as_deref().filter(is_open) {
+            return Checkpoint { mismatch: record.replay_mismatch, ..earlier.clone() };
         }
         let responses = record.responses.clone();
         drop(record);
@@ -163,7 +190,7 @@ impl dyn Audited {
         drop(gate);
         let schemes = self.schemes();
         let state = view.and_then(|view| schemes.state.digest(view.ok()?, &|| true).ok());
-        Checkpoint { schemes, responses, state }
+        Checkpoint { schemes, responses, state, mismatch: None }
     }
 
     /// The digest of a state that does not change during the call. Blocks.
@@ -194,14 +221,15 @@ impl dyn Audited {
             earlier.schemes.responses == schemes.responses && both.is_some_and(|(before, now)| before != now)
         };
         if let Some(index) = applied.find(differs) {
-            record.replay_mismatch = Some((DivergenceKind::Response, index));
-            return;
+            return record.found(DivergenceKind::Response, index);
         }
         drop(record);
         if state.is_some_and(|before| self.digest().is_ok_and(|now| now != before)) {
-            self.audit().record().replay_mismatch = Some((DivergenceKind::State, end.saturating_sub(1)));
+            self.audit().record().found(DivergenceKind::State, end.saturating_sub(1));
         } else if end >= earlier_end {
-            self.audit().record().earlier = None;
+            let mut record = self.audit().record();
+            record.is_checkpoint_due =
+                record.earlier.take().is_some_and(|earlier| earlier.mismatch.is_some());
         }
     }
 }
@@ -255,9 +283,16 @@ impl<'a> Applying<'a> {
             (self.replica.audit().record(), last.map_or(0, |last| last.saturating_add(1)));
         record.responses = ResponseSums::starting_at(end);
         record.loads += 1;
+        (record.changed, record.state_compared, record.verified_at) = (end, 0, None);
         record.forget_replay_mismatch();
+        record.recall_mismatch();
         drop(record);
         self.release(end);
+    }
+
+    /// Ends a change that has failed before it touched the state.
+    pub(crate) fn cancel(mut self) {
+        self.gate.is_torn = false;
     }
 
     fn release(&mut self, end: u64) {

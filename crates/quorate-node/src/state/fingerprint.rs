@@ -40,6 +40,15 @@ pub(crate) fn value_digest<T: Serialize + ?Sized>(value: &T) -> Result<u64, Stri
         .map_err(|error| error.to_string())
 }
 
+/// As [`value_digest`], without the order of lists, and so without any dependence on the names of Rust types. 0 after an error.
+///
+/// Responses are compared across versions, in which a sorted `Vec` may become a `BTreeSet`.
+pub(crate) fn response_digest<T: Serialize>(response: &T) -> u64 {
+    DigestSerializer { human_readable: false, depth: 0, mode: DigestMode::Neither, type_name: "" }
+        .digest(response)
+        .unwrap_or(0)
+}
+
 /// What counts besides the values.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DigestMode {
@@ -52,12 +61,17 @@ enum DigestMode {
 ///
 /// Serde describes a `HashSet` and a `Vec` alike, so only the name of the type tells them apart. In doubt, the order does not count: that
 /// can miss a difference, but raises no false alarm.
-fn is_list(type_name: &str) -> bool {
+pub(crate) fn is_list(type_name: &str) -> bool {
+    let outermost = short_name(type_name);
+    matches!(outermost, Some("Vec" | "VecDeque" | "LinkedList" | "SmallVec" | "Vector" | "GenericVector"))
+}
+
+/// The name of a type without its path, its parameters, and the pointers around it.
+fn short_name(type_name: &str) -> Option<&str> {
     let paths = type_name.split('<').map(|path| path.trim_start_matches('&'));
     let mut names =
         paths.map(|path| if path.starts_with('[') { "Vec" } else { path.rsplit(':').next().unwrap_or(path) });
-    let outermost = names.find(|name| !matches!(*name, "Box" | "Arc" | "Rc"));
-    matches!(outermost, Some("Vec" | "VecDeque" | "LinkedList" | "SmallVec" | "Vector" | "GenericVector"))
+    names.find(|name| !matches!(*name, "Box" | "Arc" | "Rc"))
 }
 
 type Error = serde::de::value::Error;
@@ -88,9 +102,9 @@ impl DigestSerializer {
         value.serialize(Self { type_name: std::any::type_name::<T>(), ..self })
     }
 
-    /// For a struct with this name. If the value has another type, it was converted (`serde(into)`), and a list may stand for a hash map.
-    fn in_struct(self, name: &str) -> Self {
-        let is_converted = self.mode == DigestMode::Order && !self.type_name.contains(name);
+    /// For a struct or an enum with this name. If the value has another type, it was converted (`serde(into)`), and a list may stand for a hash map.
+    fn named(self, name: &str) -> Self {
+        let is_converted = self.mode == DigestMode::Order && short_name(self.type_name) != Some(name);
         if is_converted { Self { mode: DigestMode::Neither, ..self } } else { self }
     }
 
@@ -194,17 +208,17 @@ impl Serializer for DigestSerializer {
         name: &'static str,
         value: &T,
     ) -> Result<u64, Error> {
-        self.in_struct(name).inner()?.digest(value)
+        self.named(name).inner()?.digest(value)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        _name: &'static str,
+        name: &'static str,
         index: u32,
         _variant: &'static str,
         value: &T,
     ) -> Result<u64, Error> {
-        Ok(mix(mix(7, u64::from(index)), self.inner()?.digest(value)?))
+        Ok(mix(mix(7, u64::from(index)), self.named(name).inner()?.digest(value)?))
     }
 
     fn serialize_seq(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
@@ -219,17 +233,17 @@ impl Serializer for DigestSerializer {
     }
 
     fn serialize_tuple_struct(self, name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
-        self.in_struct(name).parts(9)
+        self.named(name).parts(9)
     }
 
     fn serialize_tuple_variant(
         self,
-        _name: &'static str,
+        name: &'static str,
         index: u32,
         _variant: &'static str,
         _length: usize,
     ) -> Result<CompoundDigest, Error> {
-        self.parts(mix(10, u64::from(index)))
+        self.named(name).parts(mix(10, u64::from(index)))
     }
 
     fn serialize_map(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
@@ -237,17 +251,17 @@ impl Serializer for DigestSerializer {
     }
 
     fn serialize_struct(self, name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
-        self.in_struct(name).parts(9)
+        self.named(name).parts(9)
     }
 
     fn serialize_struct_variant(
         self,
-        _name: &'static str,
+        name: &'static str,
         index: u32,
         _variant: &'static str,
         _length: usize,
     ) -> Result<CompoundDigest, Error> {
-        self.parts(mix(10, u64::from(index)))
+        self.named(name).parts(mix(10, u64::from(index)))
     }
 
     fn is_human_readable(&self) -> bool {

@@ -523,7 +523,10 @@ impl<C: NodeTypes> ReplicatedState<C> {
         check_announced(&position, expected)?;
         self.restart_feeds_after(position.applied.as_ref());
         let applying = Applying::begin(self);
-        self.application.install(input)?;
+        if let Err(error) = self.application.install(input) {
+            applying.cancel();
+            return Err(error);
+        }
         let sessions = if self.application.holds_state() { sessions } else { position.first_sessions() };
         self.set(applying, position, sessions);
         Ok(())

@@ -347,6 +347,20 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         }
     }
 
+    /// As [`keep`](Self::keep), but only after `install` has read the snapshot. If this program cannot, it could not start again. Blocks.
+    pub(crate) fn keep_if(
+        &self,
+        received: SnapshotWriter<D>,
+        install: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let received = DurableSnapshot::<C, D>::of(received.finish_unnamed().map_err(io::Error::other)?)?;
+        let mut copy = self.begin()?;
+        io::copy(&mut received.read(), &mut copy)?;
+        copy.sync()?;
+        install(&mut received.read())?;
+        self.keep(SnapshotFile::Received(Box::new(copy))).map(drop)
+    }
+
     /// Writes a view to a file without a name, whose space is free again when its last reader is dropped. Blocks.
     pub(crate) fn write_unnamed(&self, view: FrozenState<C>) -> io::Result<DurableSnapshot<C, D>> {
         self.write_file(&mut self.writer(view))

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 
 use crate::api::member::ClusterId;
 use crate::api::verification::Divergence;
-use crate::atomic_files::{read_small, remove_file, replace_file};
+use crate::atomic_files::{read_small, remove_file, replace_file, sync};
 use crate::state::audit::Checkpoint;
 use crate::state::command::{decode, encode, invalid};
 
@@ -45,7 +45,7 @@ impl<T: Serialize + DeserializeOwned> AuditFile<T> {
         values: &BTreeMap<u64, T>,
     ) -> io::Result<()> {
         if values.is_empty() {
-            return remove_file(&dir.join(self.0));
+            return remove_file(&dir.join(self.0)).and_then(|()| sync(dir));
         }
         let content = encode(&(AUDIT_FORMAT, cluster, values)).map_err(invalid)?;
         // The unfinished file must not keep the last free space.

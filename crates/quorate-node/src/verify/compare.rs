@@ -167,7 +167,7 @@ impl<'a> Comparison<'a> {
 
     async fn notify(&self, node: NodeId, key: u64) -> Verdict {
         let evidence = &self.evidence;
-        let (verdict, confirms_replay) = (evidence.verdict(node), evidence.confirms_replay(node));
+        let (verdict, confirms_replay) = (evidence.verdict(node), evidence.has_state_of_majority(node));
         let Some(summary) = evidence.summaries.get(&node) else { return verdict };
         let is_decided = !matches!(verdict, Verdict::NotCompared { .. });
         let states = evidence.states.as_ref().filter(|at| is_decided && at.values.contains_key(&node));

@@ -61,25 +61,15 @@ impl Evidence {
         }
     }
 
-    /// Whether a majority has the state of a member, without counting those whose own replay has differed.
-    pub(super) fn confirms_replay(&self, node: NodeId) -> bool {
-        let is_unchanged =
-            |other: &NodeId| self.summaries.get(other).is_some_and(|it| it.replay_mismatch.is_none());
-        self.states
-            .as_ref()
-            .is_some_and(|at| self.is_majority(self.others(at, node, true).filter(is_unchanged)))
-    }
-
     /// The members that differ from another one here, and are not in a majority.
     pub(super) fn suspects(&self, at: &ChecksumsAt) -> BTreeSet<NodeId> {
-        let is_suspect = |node: &NodeId| {
-            self.others(at, *node, false).next().is_some() && !self.is_majority(self.others(at, *node, true))
-        };
+        let is_suspect =
+            |node: &NodeId| self.others(at, *node, false).next().is_some() && !self.has_majority(at, *node);
         at.values.keys().copied().filter(is_suspect).collect()
     }
 
     pub(super) fn has_state_of_majority(&self, node: NodeId) -> bool {
-        self.states.as_ref().is_some_and(|at| self.is_majority(self.others(at, node, true)))
+        self.states.as_ref().is_some_and(|at| self.has_majority(at, node))
     }
 
     pub(super) fn is_comparable(&self, kind: DivergenceKind, node: NodeId, other: NodeId) -> bool {
@@ -95,9 +85,8 @@ impl Evidence {
     }
 
     pub(super) fn is_outvoted(&self, node: NodeId) -> bool {
-        let outvotes = |at: &ChecksumsAt| {
-            self.others(at, node, false).any(|other| self.is_majority(self.others(at, other, true)))
-        };
+        let outvotes =
+            |at: &ChecksumsAt| self.others(at, node, false).any(|other| self.has_majority(at, other));
         self.responses.iter().chain(&self.states).any(outvotes)
             || !self.has_state_of_majority(node) && self.known(node).is_some_and(|known| known.is_outvoted)
     }
@@ -115,10 +104,20 @@ impl Evidence {
         matching.map(|(other, _)| *other).filter(move |other| self.is_comparable(at.kind, node, *other))
     }
 
-    /// Whether these are a majority of all voters with a state. Those that did not respond count too, so there is only one majority.
-    fn is_majority(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
+    /// Whether a majority of all voters with a state has the checksum of `node`. There is only one such majority, whichever respond.
+    ///
+    /// A member whose own replay has differed does not count. Otherwise a rolling upgrade to a faulty program would outvote the last
+    /// good state. Nor does the response of an outvoted member count: with an `apply` that has two random results, changing pairs would
+    /// outvote one member after the other, until none is left to serve or to refill from.
+    fn has_majority(&self, at: &ChecksumsAt, node: NodeId) -> bool {
         let is_voter = |node: &NodeId| self.participants.get(node).is_some_and(|it| it.is_voter);
-        nodes.filter(is_voter).count() >= majority(self.participants.keys().copied().filter(is_voter).count())
+        let counts = |node: &NodeId| {
+            self.summaries.get(node).is_some_and(|it| it.replay_mismatch.is_none())
+                && (at.kind == DivergenceKind::State
+                    || self.known(*node).is_none_or(|known| !known.is_outvoted))
+        };
+        self.others(at, node, true).filter(is_voter).filter(counts).count()
+            >= majority(self.participants.keys().copied().filter(is_voter).count())
     }
 
     fn cause(&self, node: NodeId) -> String {

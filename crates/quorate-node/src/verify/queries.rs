@@ -95,13 +95,18 @@ impl Verifier {
         }
         let members = self.local.state().members();
         let member = members.membership.get_node(&node).ok_or("it is no member")?;
-        self.peers.ask_with((node, member), Topic::Verify, body.into(), within).await.map_err(|error| {
-            match error {
-                PeerCallError::Unsupported(_) => {
-                    "it runs a version of Quorate without verification; upgrade it".to_owned()
-                }
-                error => format!("it does not respond ({error})"),
+        let ask = || self.peers.ask_with((node, member), Topic::Verify, body.clone().into(), within);
+        let mut response = ask().await;
+        // The first query may meet a connection that a restart has broken.
+        if matches!((query, &response), (AuditQuery::Summary, Err(PeerCallError::Undelivered(_)))) {
+            tokio::time::sleep(self.local.timeouts().election_min).await;
+            response = ask().await;
+        }
+        response.map_err(|error| match error {
+            PeerCallError::Unsupported(_) => {
+                "it runs a version of Quorate without verification; upgrade it".to_owned()
             }
+            error => format!("it does not respond ({error})"),
         })?
     }
 
@@ -181,6 +186,7 @@ impl Verifier {
         }
         if let Some((end, pause)) = notice.compared {
             (record.state_compared, record.verified_at) = (end, Instant::now().checked_add(pause));
+            record.undecided = 0;
         }
         if notice.confirms_replay {
             record.forget_replay_mismatch();

@@ -3,7 +3,7 @@
 //! | what | when |
 //! |---|---|
 //! | responses | every few seconds, if commands were applied |
-//! | a state in memory | soon after its first commands since the start, because the start may have brought another program |
+//! | a state in memory | soon after a start or a received snapshot, because a start may have brought another program |
 //! | each state | in each interval of [`Builder::verify_every`](crate::Builder::verify_every); in a fleet, only if commands were applied |
 //! | a state that differs | twice a minute, so that the alarm ends with its cause |
 
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::compare::Comparison;
 use super::{ReplicaFilter, Verifier, from_replay};
-use crate::api::verification::DivergenceKind;
+use crate::api::verification::{DivergenceKind, Verdict};
 use crate::state::audit::Audited;
 use crate::state::divergences::MAIN;
 
@@ -23,6 +23,8 @@ use crate::state::divergences::MAIN;
 const RESPONSES_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between the looks for states that are due.
 const STATES_INTERVAL: Duration = Duration::from_secs(20);
+/// Time after a start until a state on disk is compared. A whole interval could be longer than the nodes ever run.
+const FIRST_WAIT: Duration = Duration::from_secs(600);
 /// Pause after each comparison, which limits the load of a fleet.
 const GROUP_PAUSE: Duration = Duration::from_millis(50);
 
@@ -54,6 +56,9 @@ impl Verifier {
                 *self.replay_mismatches() = found.collect();
             }
             self.store_divergences().await;
+            if !self.due(Box::new(|_, state| state.audit().record().is_checkpoint_due)).await.is_empty() {
+                self.store_checkpoints().await;
+            }
         }
     }
 
@@ -81,11 +86,17 @@ impl Verifier {
             let differs = main.divergences.lock().contains_key(&key);
             let record = state.audit().record();
             let has_changed = record.changed > record.state_compared;
-            let is_first = record.verified_at.is_none() && has_changed && main.on_disk.is_none();
-            let is_urgent = is_first || differs || record.replay_mismatch.is_some();
-            let wait = if is_urgent { Duration::ZERO } else { interval };
-            (is_urgent || has_changed || key == MAIN)
-                && record.verified_at.unwrap_or(started).elapsed() > wait
+            let wait = match record.verified_at {
+                _ if differs || record.replay_mismatch.is_some() => Duration::ZERO,
+                _ if key != MAIN && !has_changed => return false,
+                None if has_changed && main.on_disk.is_none() => Duration::ZERO,
+                None => FIRST_WAIT,
+                Some(_) if record.undecided > 0 => {
+                    (STATES_INTERVAL / 2).saturating_mul(2_u32.saturating_pow(record.undecided - 1))
+                }
+                Some(_) => interval,
+            };
+            record.verified_at.unwrap_or(started).elapsed() > wait.min(interval)
         };
         // Members that were started together should not coordinate together.
         let offset = 1.0 + (self.local.id() % 8) as f64 / 8.0;
@@ -103,8 +114,27 @@ impl Verifier {
                     comparison.add_states().await;
                 }
                 comparison.conclude().await;
-                state.audit().record().verified_at = Instant::now().checked_add(comparison.pause());
+                self.reschedule(&*state, &comparison);
                 sleep(GROUP_PAUSE).await;
+            }
+        }
+    }
+
+    /// Restarts the timer of a replica. If its comparison gave no verdict, the next one comes soon, with an exponential back-off.
+    fn reschedule(&self, state: &dyn Audited, comparison: &Comparison<'_>) {
+        let (evidence, mut record) = (&comparison.evidence, state.audit().record());
+        record.verified_at = Instant::now().checked_add(comparison.pause());
+        if evidence.participants.len() < 2 {
+            record.state_compared = record.changed;
+        } else if let Verdict::NotCompared { cause } = evidence.verdict(self.local.id()) {
+            record.undecided = record.undecided.saturating_add(1);
+            // A member that is down has an alarm already, and concerns thousands of groups.
+            if record.undecided == 2 && evidence.failures.contains_key(&self.local.id()) {
+                tracing::warn!(
+                    group = evidence.group,
+                    cause,
+                    "the state of this node cannot be compared with the others"
+                );
             }
         }
     }

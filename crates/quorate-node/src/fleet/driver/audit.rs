@@ -39,7 +39,7 @@ impl FleetDriver {
                 drop(caller.send(selected.collect()));
             }
             AuditRequest::Sideline(key, caller) => {
-                if self.should_not_lead(key) {
+                if self.context.inner.local.state().divergences.is_outvoted(key) {
                     self.wake(key, |replica, context| replica.transfer_leadership(context));
                 }
                 let _ = caller.send(self.replicas.contains_key(&key) || self.absent.contains_key(&key));
@@ -51,13 +51,5 @@ impl FleetDriver {
                 );
             }
         }
-    }
-
-    /// A preferred leader would get the leadership back each time, so it keeps it for as long as it serves.
-    fn should_not_lead(&self, key: Key) -> bool {
-        let Some(replica) = self.replicas.get(&key).filter(|replica| replica.leads()) else { return false };
-        let preferred = self.catalog.plan(replica.group).and_then(|plan| plan.placement.preferred);
-        let divergences = &self.context.inner.local.state().divergences;
-        !divergences.serves(key) || divergences.is_outvoted(key) && preferred != Some(self.context.setup.node)
     }
 }
