@@ -53,6 +53,7 @@ mod links;
 mod observe;
 mod recovery;
 mod repair;
+mod replay;
 mod replica;
 mod replica_state;
 mod scheduling;
@@ -80,6 +81,7 @@ use self::entry::{LeaderId, LogId, ReplicaId};
 pub use self::error::GroupError;
 pub use self::group::Group;
 pub use self::observe::survey::{FleetSurvey, GroupSurvey};
+pub use self::replay::replay;
 use self::replica_state::{NewState, ReplicaState};
 pub use self::types::{
     Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, HealthProblem, Limits, Placement,

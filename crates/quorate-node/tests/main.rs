@@ -35,6 +35,7 @@ mod on_disk;
 mod operators;
 mod quorums;
 mod repair;
+mod replay;
 mod simulated;
 mod simulated_host;
 mod space;
