@@ -14,7 +14,7 @@ use quorate::impls::TokioRuntime;
 use quorate_node::sessions::RequestId;
 use quorate_node::{
     BackupError, BackupInfo, Builder, ClusterId, Node, NodeId, ProposeError, ReadError, RecoverError,
-    Recovered, StartError, StateMachine as _, Survivor,
+    Recovered, Replay, ReplayError, StartError, StateMachine as _, Survivor,
 };
 #[cfg(feature = "disk")]
 use quorate_node::{Disk, DiskStateMachine as _, NotAccepted, recover_on_disk, restore_on_disk};
@@ -118,6 +118,15 @@ impl Application for KeyValueApplication {
             StatePlace::Disk => restore_on_disk(file, dir, id, KeyValueOnDisk::open),
             _ => quorate_node::restore(file, dir, id, KeyValue::default()),
         }
+    }
+
+    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+        let replay = match (StatePlace::of(dir), backup) {
+            #[cfg(feature = "disk")]
+            (StatePlace::Disk, _) => quorate_node::replay_on_disk(dir, backup, KeyValueOnDisk::open),
+            _ => quorate_node::replay(dir, KeyValue::default()),
+        };
+        Ok(vec![replay?])
     }
 
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
@@ -237,6 +246,9 @@ impl KeyValueNode {
         // A node without a cluster has no data yet. Say so, rather than that a key does not exist.
         if is_stale && self.cluster_id().is_none() {
             return Err(ReadError::Uninitialized.into());
+        }
+        if is_stale && !self.is_serving() {
+            return Err(ReadError::Diverged.into());
         }
         match &self.typed {
             Typed::Memory(node) if is_stale => Ok(node.read_stale(|state| read(state))),

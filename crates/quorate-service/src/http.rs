@@ -25,6 +25,7 @@ pub(crate) mod query;
 mod reconnect;
 mod revocable;
 pub(crate) mod routes;
+mod verify;
 mod websites;
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -217,6 +217,7 @@ impl From<ReadError> for ApiError {
             ReadError::SnapshotUnfinished { .. } => Self::conflict("snapshot_unfinished", error),
             ReadError::SnapshotFailed { .. } => Self::conflict("snapshot_failed", error),
             ReadError::Uninitialized => Self::unavailable("uninitialized", error),
+            ReadError::Diverged => Self::unavailable("diverged", error),
             ReadError::LogOnly => Self::unavailable("log_only", error),
             _ => Self::unavailable("stopped", error),
         }
@@ -373,6 +374,7 @@ mod tests {
             (ReadError::SnapshotUnfinished { waited: WAITED }, 409, "snapshot_unfinished", Nothing),
             (ReadError::SnapshotFailed { cause: "full".into() }, 409, "snapshot_failed", Nothing),
             (ReadError::Uninitialized, 503, "uninitialized", Nothing),
+            (ReadError::Diverged, 503, "diverged", Nothing),
             (ReadError::LogOnly, 503, "log_only", Nothing),
             (ReadError::Stopped(StopReason::Shutdown), 503, "stopped", Nothing),
         ]);

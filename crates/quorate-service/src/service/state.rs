@@ -148,6 +148,7 @@ impl From<FeedError> for ApiError {
     fn from(error: FeedError) -> Self {
         match error {
             FeedError::Missed { .. } => dropped(error),
+            FeedError::Diverged => Self::unavailable("diverged", error),
             FeedError::LogOnly => Self::unavailable("log_only", error),
             _ => Self::unavailable("stopped", error),
         }
