@@ -153,7 +153,7 @@ impl<'a> ReplayTrial<'a> {
     /// For a state that has loaded its snapshot.
     pub(crate) fn begin(state: &'a dyn Audited, checkpoint: Option<Checkpoint>) -> Self {
         let (mut comparable, mut known_end, mut expected) = (0..0, 0, Err(NO_CHECKPOINT));
-        if let Some(checkpoint) = checkpoint {
+        if let Some(mut checkpoint) = checkpoint {
             let (before, now) = (checkpoint.schemes, state.schemes());
             known_end = checkpoint.responses.range().end;
             expected = if before.state == now.state {
@@ -165,7 +165,8 @@ impl<'a> ReplayTrial<'a> {
                 comparable = checkpoint.responses.range();
             }
             // The audit does not report whether it has compared the state, so that is done here.
-            state.audit().compare_with(Some(Checkpoint { state: None, ..checkpoint }));
+            checkpoint.state = None;
+            state.audit().compare_with(Some(checkpoint));
         }
         let mut trial = Self {
             state,

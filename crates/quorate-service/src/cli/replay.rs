@@ -45,7 +45,7 @@ pub(super) async fn run(
         }
     }
     if replays.iter().any(|replay| matches!(replay.verdict, ReplayVerdict::Differs { .. })) {
-        let error = "this program computes other results from the same log; do not deploy it before `apply` treats the existing commands as \
+        let error = "this program computes other results from the same log; do not deploy it before `apply` treats old commands as \
                      before, and depends only on the state and the command";
         return Err(Failure::new(Exit::NotFound, "diverged", error));
     }
