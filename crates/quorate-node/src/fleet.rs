@@ -156,7 +156,8 @@ impl<S: StateMachine> Fleet<S> {
         });
         let machine = CatalogMachine::<S>::default();
         let (catalog, timeout) = (machine.catalog.clone(), builder.timeouts.request);
-        let node = Builder { has_groups: true, ..builder.clone() }.start(machine).await?.untyped();
+        let node =
+            Builder { has_groups: true, ..builder.clone() }.start_for::<_, S>(machine).await?.untyped();
         if builder.members.is_empty() && node.inner().is_rejoining() {
             node.shutdown().await;
             return Err(ConfigError::RejoinsWithoutAddress.into());

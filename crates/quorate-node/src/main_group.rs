@@ -39,6 +39,7 @@ use crate::cluster::roster::ForeignHandshakes;
 use crate::cluster::time::ClusterTime;
 use crate::cluster::time::drift::ClockDriftMonitor;
 use crate::cluster::time::timers::Timers;
+use crate::cluster::type_exchange;
 use crate::network::certificates::Certificates;
 use crate::repair::log_refill::LogRepair;
 use crate::repair::quarantine::RepairMarker;
@@ -215,6 +216,8 @@ impl MainGroup {
         self.spawn(|group| async move { group.members.keep_rule().await });
         self.spawn(|group| async move { group.watermarks.keep_current().await });
         self.spawn(|group| async move { group.joining.greet_members().await });
+        self.spawn(|group| async move { type_exchange::keep_exchanged(&group.local, &group.peers).await });
+        self.spawn(|group| async move { type_exchange::keep_stored(&group.local).await });
         self.spawn(|group| async move { group.time.keep_stored().await });
         if self.local.state().application.wake_version().is_some() {
             self.spawn(|group| async move { group.time.keep_time().await });

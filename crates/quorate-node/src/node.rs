@@ -38,6 +38,7 @@ use crate::observe::ready::NotReady;
 use crate::observe::survey::{ClusterStatus, survey};
 use crate::observe::{node_status, prometheus, quorum};
 use crate::state::application::ApplicationState;
+use crate::state::command_types::ProgramCommands;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::divergences::MAIN;
 use crate::state::feed::Feed;
@@ -858,9 +859,18 @@ impl Builder {
     ///
     /// [`StartError`]. No task keeps running after an error.
     pub async fn start<S: StateMachine>(self, machine: S) -> Result<Node<S>, StartError> {
+        self.start_for::<S, S>(machine).await
+    }
+
+    /// Starts a node whose members must agree on the command type of `App`. In a fleet, that is the state of the groups.
+    pub(crate) async fn start_for<S: StateMachine, App: StateMachine>(
+        self,
+        machine: S,
+    ) -> Result<Node<S>, StartError> {
+        let commands = ProgramCommands::of::<App>(self.has_groups, self.accepted_command_type.clone());
         self.check()?;
         let state = ApplicationState::new(machine);
-        let running = UntypedNode::start(self, StoreFactory::Memory(state.clone())).await?;
+        let running = UntypedNode::start(self, StoreFactory::Memory(state.clone()), commands).await?;
         Ok(Node::new(running, state))
     }
 
@@ -889,8 +899,9 @@ impl Builder {
         open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
     ) -> Result<Node<Disk<S>>, StartError> {
         self.check()?;
+        let commands = ProgramCommands::of::<Disk<S>>(false, self.accepted_command_type.clone());
         let states = StoreOpener::new(open);
-        let running = UntypedNode::start(self, StoreFactory::Disk(states.clone())).await?;
+        let running = UntypedNode::start(self, StoreFactory::Disk(states.clone()), commands).await?;
         let unopened = || StartError::Storage { cause: "the state is not open".to_owned() };
         Ok(Node::new(running, states.shown().ok_or_else(unopened)?))
     }

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | the traits that applications implement, and a check for them | `state_machine`, `disk_state_machine`, `check` |
 //! | log entries and their encoding | `raft_types`, `entry`, `command`, `fingerprint`, `old_formats` |
+//! | the command types of programs, and their comparison | `schema`, `command_types` |
 //! | what the node replicates for itself | `settings`, `quorums`, `replicated_metadata` |
 //! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead` |
 //! | snapshots | `snapshots`, `header`, `transfers`, `stream` |
@@ -18,6 +19,7 @@ pub(crate) mod apply;
 pub(crate) mod audit;
 pub(crate) mod check;
 pub(crate) mod command;
+pub(crate) mod command_types;
 pub(crate) mod disk_state_machine;
 pub(crate) mod divergences;
 pub(crate) mod entry;

@@ -6,6 +6,7 @@ mod backup;
 mod bad_input;
 mod batch_proposals;
 mod cluster;
+mod command_types;
 mod commands;
 mod common;
 mod damage;

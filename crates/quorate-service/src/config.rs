@@ -145,6 +145,11 @@ pub struct Options {
     #[arg(long, value_name = "INDEX:CHECKSUM,...", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub skip_entry: Option<String>,
+    /// Start although the command type of this program does not match the data, with the code from that error; only if you are sure
+    /// that the change is safe
+    #[arg(long, value_name = "CODE", help_heading = "Log and backups")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub accept_command_type: Option<String>,
     /// Take a backup of this node at this interval, such as 1h or 30m; needs --backup-to
     #[arg(long, value_name = "INTERVAL", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -434,6 +439,7 @@ impl Options {
             given(builder, self.request_timeout_ms.map(Duration::from_millis), Builder::request_timeout);
         builder = given(builder, self.snapshot_every, Builder::snapshot_every);
         builder = given(builder, self.snapshot_keep, Builder::snapshot_keep);
+        builder = given(builder, self.accept_command_type.clone(), Builder::accept_command_type);
         let learn = if self.learner { Builder::join_as_learner } else { Builder::join };
         builder = join.iter().fold(builder, learn);
         for entry in self.skip_entry.iter().flat_map(|entries| input::list(entries)) {
@@ -568,7 +574,7 @@ fn default_peer_listen(data: &Path) -> String {
 }
 
 /// Names of all options in the file.
-const NAMES: [&str; 34] = [
+const NAMES: [&str; 35] = [
     "id",
     "machine",
     "data",
@@ -590,6 +596,7 @@ const NAMES: [&str; 34] = [
     "snapshot-every",
     "snapshot-keep",
     "skip-entry",
+    "accept-command-type",
     "backup-every",
     "backup-keep",
     "backup-to",

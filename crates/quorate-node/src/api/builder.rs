@@ -47,6 +47,7 @@ pub struct Builder {
     pub(crate) snapshot_keep: u64,
     pub(crate) log_bytes_min: u64,
     pub(crate) skipped: Vec<EntryId>,
+    pub(crate) accepted_command_type: Option<String>,
     pub(crate) insecure_peers: bool,
     pub(crate) state_may_block: bool,
     pub(crate) verify_every: Option<Duration>,
@@ -109,6 +110,7 @@ impl Builder {
             snapshot_keep: 10_000,
             log_bytes_min: 64 * 1024 * 1024,
             skipped: Vec::new(),
+            accepted_command_type: None,
             insecure_peers: false,
             state_may_block: false,
             verify_every: Some(Duration::from_secs(3600)),
@@ -368,6 +370,16 @@ impl Builder {
     /// back, unless the node has received entries since.
     pub fn skip_entry(mut self, entry: EntryId) -> Self {
         self.skipped.push(entry);
+        self
+    }
+
+    /// Starts a program that was refused with [`StopReason::IncompatibleCommands`](crate::StopReason::IncompatibleCommands).
+    ///
+    /// Use it only if the refusal is wrong, for example for a removed last variant that no log holds any more. Otherwise the states of the
+    /// members come to differ. `code` is in the error, and stands for this command type alone. Keep the option until all members run the
+    /// program.
+    pub fn accept_command_type(mut self, code: impl Into<String>) -> Self {
+        self.accepted_command_type = Some(code.into());
         self
     }
 

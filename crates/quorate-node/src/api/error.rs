@@ -151,14 +151,15 @@ pub enum ProposeError {
     Stopped(StopReason),
     /// A member cannot read the command yet. The command was not accepted.
     #[error(
-        "not accepted: the command has version {version}, and member {member} reads up to version {reads}; start node {member} with the new program, or remove the member"
+        "not accepted: {}; start node {member} with the new program, or remove the member",
+        too_new(*version, "member", *member, *reads)
     )]
     TooNew {
         /// The version of the command.
         version: u32,
         /// A member that cannot read it.
         member: NodeId,
-        /// The newest version that this member reads.
+        /// The newest version that this member reads. If that suffices, its command type lacks a variant or field of the command.
         reads: u32,
     },
     /// The command was applied, but its response cannot be encoded or decoded. Proposing it again would apply it twice.
@@ -375,6 +376,29 @@ pub enum StopReason {
         /// The member that has its place.
         by: NodeId,
     },
+    /// This program would read commands differently than they were written, or is older than the state. See
+    /// [`StateMachine`](crate::StateMachine#what-the-node-checks).
+    #[error(
+        "the command type of this program does not match {}: {cause}. If you are sure that the change is safe, start with --accept-command-type {code} (Builder::accept_command_type)",
+        member.map_or("the data directory".to_owned(), |id| format!("the data of node {id}"))
+    )]
+    IncompatibleCommands {
+        /// The member whose data it was compared with; `None` for this node's data directory.
+        member: Option<NodeId>,
+        /// The difference, and the remedy.
+        cause: String,
+        /// For [`Builder::accept_command_type`](crate::Builder::accept_command_type).
+        code: String,
+    },
+}
+
+/// Why a member cannot read a command.
+pub(crate) fn too_new(version: u32, noun: &str, member: NodeId, reads: u32) -> String {
+    if reads < version {
+        format!("the command has version {version}, and {noun} {member} reads up to version {reads}")
+    } else {
+        format!("the command has a variant or field that {noun} {member} does not know")
+    }
 }
 
 impl StopReason {
@@ -390,6 +414,7 @@ impl StopReason {
         match self {
             Self::Shutdown => 0,
             Self::CannotApply { .. } | Self::TooOld { .. } | Self::Fatal { .. } => 1,
+            Self::IncompatibleCommands { .. } => 1,
             Self::Fenced { .. } | Self::Outdated { .. } => 3,
             Self::Removed { .. }
             | Self::Replaced { .. }
@@ -815,7 +840,7 @@ pub enum StartError {
         /// The file or directory.
         path: PathBuf,
     },
-    /// The node cannot apply an entry of its log.
+    /// The node cannot apply an entry of its log, or its command type does not match the data.
     #[error(transparent)]
     Stopped(#[from] StopReason),
     /// This node's log holds another entry at the index of the entry to skip.

@@ -17,6 +17,7 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::time::ClusterTime;
 use crate::repair::damage::is_damage;
 use crate::requests::reads::Reads;
+use crate::state::command_types::record::TypeRecord;
 use crate::state::snapshots::{DurableSnapshot, NodeSnapshots};
 use crate::state::transfers::SerializedView;
 use crate::storage::backup_file::{Backup, BackupError};
@@ -71,7 +72,12 @@ impl BackupTaker {
             let covers =
                 |stored: &DurableSnapshot| stored.position.applied.is_some_and(|last| last.index >= wanted);
             if let Some(stored) = newest.filter(covers) {
-                return Backup::of(&SerializedView::File(stored), cluster_id, self.time.dated());
+                return Backup::of(
+                    &SerializedView::File(stored),
+                    cluster_id,
+                    self.time.dated(),
+                    self.type_record(),
+                );
             }
             match self.snapshot(within).await {
                 // A large state takes longer.
@@ -79,6 +85,10 @@ impl BackupTaker {
                 taken => drop(taken?),
             }
         }
+    }
+
+    fn type_record(&self) -> Option<TypeRecord> {
+        self.local.state().own_command_types()?.report()
     }
 
     /// Writes the state as it is in this process to a backup file. A stored snapshot of the same index may differ from it.
@@ -98,7 +108,12 @@ impl BackupTaker {
             true => BackupError::unreadable(&error),
             false => BackupError::io("write a copy of the state in", &self.data_dir, &error),
         };
-        Backup::of(&written.and_then(|written| written).map_err(failed)?, cluster_id, self.time.dated())
+        Backup::of(
+            &written.and_then(|written| written).map_err(failed)?,
+            cluster_id,
+            self.time.dated(),
+            self.type_record(),
+        )
     }
 
     /// Takes a snapshot on this node, and returns the index that it covers.

@@ -142,6 +142,11 @@ impl LocalMember {
         {
             tracing::warn!(%error, "the state was not closed in order");
         }
+        if let Some(types) = self.state.command_types().filter(|types| types.has_new_usage()).cloned()
+            && self.cluster_id().is_some()
+        {
+            drop(Host::default().blocking(move || types.store_usage()).await);
+        }
         self.identity.release();
     }
 }

@@ -24,6 +24,7 @@ use crate::api::member::NodeId;
 use crate::node::untyped::UntypedNode;
 use crate::state::audit::Checkpoint;
 use crate::state::command::unpanicked;
+use crate::state::command_types::CommandTypes;
 use crate::storage::groups_folder::GroupSnapshots;
 use quorate_host::{Host, HostDirectory};
 
@@ -44,6 +45,7 @@ pub(crate) struct Setup {
     pub(crate) options: Options,
     pub(crate) limits: Limits,
     pub(crate) new_state: NewState,
+    pub(crate) command_types: Option<Arc<CommandTypes>>,
     pub(crate) log: SharedLog<HostDirectory>,
     pub(crate) snapshots: GroupSnapshots,
     /// Whether the node may have [superseded](super::recovery::superseded) replicas.

@@ -20,6 +20,7 @@ use super::wire::CallOutcome;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
 use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
 use crate::state::command::{ApplyReply, decode, decode_first, unpanicked};
+use crate::state::command_types::CommandTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 
 /// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.
@@ -37,6 +38,7 @@ pub(crate) type NewState = Arc<dyn Fn(GroupId) -> Typed + Send + Sync>;
 
 pub(crate) struct ReplicaState {
     application: Arc<dyn UntypedStateMachine>,
+    command_types: Option<Arc<CommandTypes>>,
     pub(crate) typed: Arc<dyn Any + Send + Sync>,
     /// Locked while the application's state changes.
     header: Mutex<ReplicaHeader>,
@@ -115,12 +117,18 @@ impl ReplicaState {
         };
         Ok(Self {
             application,
+            command_types: None,
             typed,
             header: Mutex::new(header),
             is_sealed: AtomicBool::new(false),
             changed: Notify::new(),
             audit: Audit::new(0, GROUP_ENTRIES),
         })
+    }
+
+    /// Notes in `command_types` what the commands of this replica use.
+    pub(crate) fn with_command_types(self, command_types: Option<Arc<CommandTypes>>) -> Self {
+        Self { command_types, ..self }
     }
 
     pub(crate) fn header(&self) -> MutexGuard<'_, ReplicaHeader> {
@@ -217,6 +225,10 @@ impl ReplicaState {
         let (version, reads) = (proposal.command.version, self.application.command_version());
         if version > reads {
             return Err(format!("its command has version {version}, and this program reads up to {reads}"));
+        }
+        if let Some(types) = &self.command_types {
+            types.note(&proposal.command);
+            types.store_usage();
         }
         let applied = self.application.apply(ApplyPoint { index, time: None }, &proposal.command, true)?;
         applying.responded(index, &applied);

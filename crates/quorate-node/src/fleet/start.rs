@@ -54,6 +54,7 @@ pub(crate) async fn start(
         options,
         limits,
         new_state,
+        command_types: inner.local.state().command_types().cloned(),
         log,
         snapshots,
         is_returning,

@@ -17,6 +17,7 @@ use crate::api::member::Member;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::members::fleet_hooks::FleetRole;
 use crate::cluster::roster::{ForeignHandshakes, NodeRoster};
+use crate::cluster::type_exchange;
 use crate::lifecycle::Lifecycle;
 use crate::main_group::{MainGroup, OpenedResources};
 use crate::network::certificates::Certificates;
@@ -26,6 +27,7 @@ use crate::observe::{recorder, survey};
 use crate::repair::quarantine::RepairMarker;
 use crate::state::apply::{NodeApplier, Raft};
 use crate::state::audit::Audited;
+use crate::state::command_types::{CommandTypes, ProgramCommands};
 use crate::state::divergences::MAIN;
 use crate::state::entry::NodeEntry;
 use crate::state::on_disk::StoreFactory;
@@ -60,11 +62,18 @@ pub(crate) struct RunningNode {
 }
 
 /// Starts a node with the options of its builder. Returns when it has entered its cluster, and stops it if that fails.
-pub(crate) async fn start(options: Builder, machines: StoreFactory) -> Result<RunningNode, StartError> {
+pub(crate) async fn start(
+    options: Builder,
+    machines: StoreFactory,
+    commands: ProgramCommands,
+) -> Result<RunningNode, StartError> {
+    // Before the identity counts this start, so that a refusal changes nothing.
+    type_exchange::check_directory(&options, &commands).await?;
     let identity = Arc::new(when_free(&options, open_identity).await?);
+    let types = type_exchange::open(&options, commands, identity.clone()).await?;
     let (options, machines) = keep_log_only(options, machines, &identity).await?;
     let (is_fresh, has_bootstrapped) = (identity.cluster_id().is_none(), identity.has_bootstrapped());
-    let mut running = open(&options, machines, identity).await?;
+    let mut running = open(&options, machines, identity, types).await?;
     running.group.start_work();
     running.group.local.lifecycle().spawn(recorder::record(running.group.clone()));
     let entered = enter(&running.group, &options, is_fresh, has_bootstrapped).await;
@@ -81,6 +90,7 @@ pub(crate) async fn open(
     options: &Builder,
     machines: StoreFactory,
     identity: Arc<DirectoryIdentity>,
+    types: Option<Arc<CommandTypes>>,
 ) -> Result<RunningNode, StartError> {
     let security = Security::open(options)?;
     let (listener, peer_addr) = listen(options, &security).await?;
@@ -95,6 +105,7 @@ pub(crate) async fn open(
     skip(&options.skipped, &identity, &mut storage).await?;
     let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
     prepare_state(options, &identity, &replicated).await;
+    types.into_iter().for_each(|types| replicated.set_command_types(types));
 
     let (lifecycle, reports) = (Lifecycle::default(), Arc::new(ForeignHandshakes::default()));
     let starts = Arc::new(Incarnations::open(&options.data_dir));
@@ -280,6 +291,7 @@ async fn enter(
         _ if has_bootstrapped && !group.log_repair.is_running() => joining.complete_bootstrap().await?,
         _ => {}
     }
+    type_exchange::finish_start(&group.local).await?;
     group.start_work_of_member(options.attributes.clone());
     if options.votes && group.local.cluster_id().is_some() && joining.is_joining().await {
         // A node that restarts serves at once. A new node counts only when it votes.

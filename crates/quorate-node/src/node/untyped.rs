@@ -23,6 +23,7 @@ use crate::node::start::{RunningNode, start};
 use crate::observe::ready::{NotReady, ready};
 use crate::requests::proposals::Checked;
 use crate::state::command::LogCommand;
+use crate::state::command_types::ProgramCommands;
 use crate::state::on_disk::StoreFactory;
 use crate::storage::backup_file::{Backup, BackupError};
 
@@ -42,8 +43,9 @@ impl UntypedNode {
     pub(crate) fn start(
         options: Builder,
         machines: StoreFactory,
+        commands: ProgramCommands,
     ) -> BoxFuture<'static, Result<RunningNode, StartError>> {
-        Box::pin(start(options, machines))
+        Box::pin(start(options, machines, commands))
     }
 
     /// Whether the node has a state but no membership. That is the case only while it [rejoins](crate::fleet::rejoin) a recovered

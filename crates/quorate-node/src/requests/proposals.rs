@@ -202,7 +202,11 @@ impl Proposals {
 
     /// Admits a command of a caller, and gives it a request id.
     fn begin(&self, command: LogCommand, id: Option<RequestId>) -> Result<Proposal<'_>, ProposeError> {
-        let permit = self.check_size(&command).and_then(|()| self.in_flight.admit(&command));
+        // A leader with the older program cannot tell an unknown variant from garbage, so the caller's node checks too.
+        let permit = self
+            .check_size(&command)
+            .and_then(|()| self.check_types(&command))
+            .and_then(|()| self.in_flight.admit(&command));
         let permit = permit.inspect_err(|_| self.meter.count_failure())?;
         let (id, caller) = match id {
             Some(id) => (id, RequestOrigin::Remote { is_in_doubt: false }),

@@ -108,6 +108,11 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         self.snapshots.begin_build();
+        if let Some(types) =
+            self.replicated.own_command_types().filter(|types| types.has_new_usage()).cloned()
+        {
+            drop(C::spawn_blocking(move || types.store_usage()).await);
+        }
         let source = match &self.replicated.on_disk {
             Some(on_disk) => SnapshotContent::Disk(on_disk.clone(), self.replicated.position()),
             None => SnapshotContent::Memory(self.replicated.freeze()),

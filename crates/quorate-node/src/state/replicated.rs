@@ -26,6 +26,7 @@ use crate::state::application::UntypedStateMachine;
 use crate::state::application::WriteSnapshot;
 use crate::state::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
+use crate::state::command_types::CommandTypes;
 use crate::state::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
 #[cfg(feature = "testing")]
 use crate::state::disk_state_machine::{Disk, DiskStateMachine};
@@ -60,6 +61,7 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     /// Times to apply the entries that were committed together.
     pub(crate) applies: LatencyHistogram,
     may_block: AtomicBool,
+    command_types: OnceLock<Arc<CommandTypes>>,
     audit: Audit,
     /// Of this state, and of the replicas of a fleet.
     pub(crate) divergences: Divergences,
@@ -133,7 +135,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         );
         let loaded = index_of(position.applied.as_ref()).into();
         let (position, sessions) = (RwLock::new(position), Mutex::new(sessions));
-        let (applies, may_block, divergences, is_refilling, observer) = Default::default();
+        let (applies, may_block, divergences, is_refilling, observer, command_types) = Default::default();
         Self {
             application,
             on_disk: None,
@@ -144,6 +146,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
             failure,
             applies,
             may_block,
+            command_types,
             audit,
             divergences,
             is_refilling,
@@ -158,6 +161,20 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     pub(crate) fn may_block(&self) -> bool {
         self.may_block.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_command_types(&self, types: Arc<CommandTypes>) {
+        self.command_types.get_or_init(|| types);
+    }
+
+    /// The command types of a running node. In a fleet, they are those of the groups.
+    pub(crate) fn command_types(&self) -> Option<&Arc<CommandTypes>> {
+        self.command_types.get()
+    }
+
+    /// The command types, unless this state is the catalog of a fleet.
+    pub(crate) fn own_command_types(&self) -> Option<&Arc<CommandTypes>> {
+        self.command_types().filter(|types| !types.has_groups())
     }
 
     /// Calls the state machine from a task of the node.
@@ -307,6 +324,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
                     break;
                 }
             }
+            self.own_command_types().inspect(|types| types.store_usage());
             rows.add(&position, &self.sessions(), changed)
         });
         if applied.is_ok() {
@@ -377,6 +395,9 @@ impl<C: NodeTypes> ReplicatedState<C> {
         is_awaited: bool,
         apply: ApplyCommand<'_>,
     ) -> io::Result<ApplyReply> {
+        if let (EntryPayload::Normal(command), Some(types)) = (&entry.payload, self.own_command_types()) {
+            types.note(command);
+        }
         match &entry.payload {
             EntryPayload::Normal(command) => match ClusterSettings::of_command(command) {
                 None => match extras.reply_to(command) {

@@ -5,6 +5,8 @@
 
 pub(crate) mod compare;
 pub(crate) mod scan;
+#[cfg(test)]
+mod tests;
 mod trace;
 
 use serde::de::DeserializeOwned;

@@ -78,6 +78,33 @@ use crate::state::schema::type_digest;
 /// the old program. A snapshot may be sent to an old member, too: write what the old program can read until the state
 /// holds something new.
 ///
+/// # What the node checks
+///
+/// A node derives a description of `Command` from its `Deserialize`, keeps it in the data directory, and compares it with those of the
+/// other members. This needs no code, and also works if `COMMAND_VERSION` was not raised.
+///
+/// | mistake | result |
+/// |---|---|
+/// | a variant or field moved, vanished or changed its type | the start or the join fails, and names it |
+/// | the old program returns after a new command was applied | the same, also after a snapshot |
+/// | a command uses a variant or field that a member lacks | [`TooNew`](crate::ProposeError::TooNew), also while that member is down |
+///
+/// A new JSON field counts as used if the command would decode differently without it. Changes that keep the encoding are allowed, such as
+/// a `Box` or a newtype. To give the name of a postcard variant `Put` to a new one with the same fields, call the old one `OldPut`,
+/// `LegacyPut` or `PutV1`: otherwise it looks like an insertion. After a switch of `FORMAT`, the rules of both formats hold.
+///
+/// The error is [`IncompatibleCommands`](crate::StopReason::IncompatibleCommands). If it is wrong, for example because no log holds the old
+/// format any more, use [`Builder::accept_command_type`](crate::Builder::accept_command_type).
+///
+/// The node does not see:
+///
+/// - into `flatten`, `untagged`, `tag` and `serde_json::Value`.
+/// - the elements of a tuple after one that rejects the sample values with which the node calls `Deserialize`. With `panic = "abort"` it
+///   uses no samples, and so sees only the first element of a tuple, and no value of a map.
+/// - a swap of unnamed fields of one type, or a postcard variant that replaces another with the same fields.
+/// - the type of a program that was built with release acaaaa0 or earlier.
+/// - which program wrote a backup or an exported state of a fleet's groups.
+///
 /// # Example
 ///
 /// ```

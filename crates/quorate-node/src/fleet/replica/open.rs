@@ -36,6 +36,7 @@ impl GroupReplica {
     /// A replica without vote and entries.
     pub(crate) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, String> {
         let machine = ReplicaState::new(&setup.new_state, label.group, label.initial_members.clone())?;
+        let machine = machine.with_command_types(setup.command_types.clone());
         Ok(Self::new(setup, now, label, machine, RecoveredLog::default()))
     }
 
@@ -66,6 +67,7 @@ impl GroupReplica {
         }
         let machine = ReplicaState::new(&setup.new_state, label.group, label.initial_members.clone())?;
         machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
+        let machine = machine.with_command_types(setup.command_types.clone());
         let mut found =
             RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
         let loaded = match setup.snapshots.load(stored.key) {

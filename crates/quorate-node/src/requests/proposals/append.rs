@@ -192,6 +192,9 @@ impl Proposals {
                 return Ok(Err(error));
             }
         }
+        if let Err(error) = self.check_types(command) {
+            return Ok(Err(error));
+        }
         if let Some(node) = self.leaving_target(command) {
             let cause =
                 format!("node {node} is leaving the cluster, or has left it; place the group on other nodes");
@@ -269,6 +272,18 @@ impl Proposals {
     pub(crate) fn check_size(&self, command: &LogCommand) -> Result<(), ProposeError> {
         let (size, max) = (command.payload.len(), self.command_bytes_max);
         if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
+    }
+
+    /// Rejects a command with a variant or field that a member does not know.
+    pub(crate) fn check_types(&self, command: &LogCommand) -> Result<(), ProposeError> {
+        let Some(types) = self.local.state().own_command_types() else { return Ok(()) };
+        let is_member = |id| {
+            self.local.raft().server_metrics().borrow_watched().membership_config.get_node(&id).is_some()
+        };
+        match types.unable_member(command, is_member) {
+            Some((member, reads)) => Err(ProposeError::TooNew { version: command.version, member, reads }),
+            None => Ok(()),
+        }
     }
 
     /// Rejects a command that this node or one of these members cannot read.
