@@ -335,7 +335,8 @@ impl Scanners {
         let members = record.other_programs().map(|(id, program)| {
             let unreadable = own.map(|schema| {
                 let mut differences = compare(schema, in_format(&program.schemas, schema.format)).differences;
-                // A member that lacks an applied element is refused itself, and must not block the cluster. Nor does one block all commands.
+                // A member that lacks an applied element is refused itself, and must not block the cluster.
+                // Nor may one member block all commands.
                 differences.retain(|difference| {
                     difference.kind != DifferenceKind::Narrowed
                         && difference.element != schema.root()

@@ -1,7 +1,7 @@
 //! A description of a serde type, as one format encodes it.
 //!
-//! `trace` derives it from the type's `Deserialize`, `compare` finds what one type reads differently than another wrote it, and `scan` finds
-//! variants and fields in an encoded command. Descriptions also come from disks and peers, so a reference may dangle or form a cycle.
+//! `trace` derives it from the type's `Deserialize`, `compare` finds what one type reads differently than another wrote it, and `scan`
+//! finds variants and fields in an encoded command. Descriptions also come from disks and peers, so a reference may dangle or loop.
 
 pub(crate) mod compare;
 pub(crate) mod scan;

@@ -41,7 +41,12 @@ fn difference<Old: DeserializeOwned, New: DeserializeOwned>(format: Format) -> S
 #[test]
 fn changes_that_read_the_same_make_no_difference() {
     types! {
-        enum Renamed { #[serde(alias = "Add", alias = "Zz")] Plus(Box<u64>), Sub(Wrapped<u64>), #[serde(skip)] Local, #[serde(other)] Other }
+        enum Renamed {
+            #[serde(alias = "Add", alias = "Zz")] Plus(Box<u64>),
+            Sub(Wrapped<u64>),
+            #[serde(skip)] Local,
+            #[serde(other)] Other,
+        }
         enum Retired { Add { amount: u64 }, SubV1(u64), Sub(u64) }
         enum Succeeded { Add(u64), Minus(u64), Sub(u64, String) }
         struct Reordered { #[serde(default)] c: u8, d: Option<u8>, #[serde(alias = "b")] z: Option<u8>, a: u64 }
