@@ -14,7 +14,7 @@ use thiserror::Error;
 use crate::address::{ADDRESS_BYTES_MAX, CLIENT_ADDRESS_BYTES_MAX};
 use crate::api::member::{ClusterId, EntryId, NodeId};
 
-/// Why a command was not applied and never will be. Proposing it again is safe.
+/// Why a command was not applied and never will be. Proposing it again is safe, unless its id or key was [reused](Self::Reused).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Error)]
 #[non_exhaustive]
 pub enum NotAccepted {
@@ -53,8 +53,11 @@ pub enum NotAccepted {
         /// The term.
         term: u64,
     },
-    /// A remote client has used the id of this request for another command before.
-    #[error("the id of this request was used for another command; give each request an id of its own")]
+    /// A remote client has used the id of this request for another command before. That one was applied. So if this is a retry whose
+    /// content has [changed](crate::StateMachine::requested), a new id would apply it twice.
+    #[error(
+        "the id of this request was used for another command, which was applied; if this is a retry, do not send it with a new id; otherwise give each request an id of its own"
+    )]
     Reused,
     /// The command needs a part of this node's state on disk that is damaged.
     #[error(
@@ -183,11 +186,13 @@ impl ProposeError {
     /// Whether to propose the same command again: it was certainly not applied, and may be accepted later, or by another
     /// node.
     ///
-    /// False if the outcome is unknown, and for a command that no node ever accepts: [`NotAccepted::Invalid`] and
-    /// [`TooLarge`](Self::TooLarge).
+    /// False if the outcome is unknown, and for a command that no node ever accepts: [`NotAccepted::Invalid`],
+    /// [`TooLarge`](Self::TooLarge), and one with a [reused](NotAccepted::Reused) id or key.
     pub fn is_safe_to_retry(&self) -> bool {
-        let is_permanent =
-            matches!(self, Self::TooLarge { .. } | Self::NotAccepted(NotAccepted::Invalid { .. }));
+        let is_permanent = matches!(
+            self,
+            Self::TooLarge { .. } | Self::NotAccepted(NotAccepted::Invalid { .. } | NotAccepted::Reused)
+        );
         self.is_refusal() && !is_permanent
     }
 

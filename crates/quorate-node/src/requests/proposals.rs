@@ -261,7 +261,11 @@ impl Proposals {
             return;
         }
         for proposal in open.iter_mut() {
-            if let Some(reply) = self.local.state().reply_to(&proposal.command) {
+            let reply = match &proposal.caller {
+                RequestOrigin::Local(request) => self.local.state().reply_to_own(request.id()),
+                RequestOrigin::Remote { .. } => self.local.state().reply_to(&proposal.command),
+            };
+            if let Some(reply) = reply {
                 proposal.settle(reply.into_result());
             }
         }
@@ -332,7 +336,10 @@ impl Proposal<'_> {
     fn settle(&mut self, answer: Proposed) {
         let is_in_doubt = self.is_in_doubt();
         self.result = match (answer, &mut self.caller) {
-            (Err(ProposeError::OutcomeUnknown(_)), _) => {
+            // This node never reuses an id. But the digests of two copies differ if their type does not serialize the same way each time.
+            // The first copy was applied then, and `look_up` finds its response.
+            (Err(ProposeError::NotAccepted(NotAccepted::Reused)), RequestOrigin::Local(_))
+            | (Err(ProposeError::OutcomeUnknown(_)), _) => {
                 self.unanswered();
                 None
             }

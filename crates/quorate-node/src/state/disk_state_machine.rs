@@ -215,8 +215,8 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     }
 
     /// As [`StateMachine::requested`].
-    fn requested(_command: &Self::Command) -> Option<&Self::Command> {
-        None
+    fn requested(command: &Self::Command) -> Option<&Self::Command> {
+        Some(command)
     }
 }
 

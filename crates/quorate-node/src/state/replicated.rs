@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use quorate::metrics::LatencyHistogram;
-use quorate::sessions::{Lookup, Sessions};
+use quorate::sessions::{Lookup, RequestId, Sessions};
 use quorate::type_config::TypeConfigExt as _;
 use quorate::vote::RaftLeaderIdExt as _;
 use quorate::{Instant as _, watch};
@@ -265,6 +265,11 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let id = command.request.as_ref().filter(|_| self.divergences.serves(MAIN))?.id;
         let answer = self.sessions().response(id).cloned();
         answer.map(|answer| self.reply_to_duplicate(&answer, command))
+    }
+
+    /// The same for a request whose id this node has assigned, so that the commands need no comparison.
+    pub(crate) fn reply_to_own(&self, id: RequestId) -> Option<ApplyReply> {
+        self.sessions().response(id).map(|answer| answer.reply.clone())
     }
 
     /// The reply to a command whose request id was answered before.
@@ -591,7 +596,6 @@ mod tests {
 
     use bytes::Bytes;
     use quorate::Membership;
-    use quorate::sessions::RequestId;
     use quorate::type_config::alias::EntryOf;
     use quorate_log::golden;
 
@@ -622,10 +626,6 @@ mod tests {
             assert_ne!(add, 13, "unlucky");
             self.0 += add;
             self.0
-        }
-
-        fn requested(add: &u64) -> Option<&u64> {
-            Some(add)
         }
     }
 

@@ -254,14 +254,14 @@ pub trait StateMachine: Snapshot {
     /// one is then rejected with [`NotAccepted::Reused`](crate::NotAccepted::Reused), instead of answered with the response
     /// to the first one.
     ///
-    /// All copies of a request must ask for the same. So return only the part of the command that the client has given, or
-    /// `None` if a server adds something to it that can differ between copies, such as a time. By default, commands are not
-    /// compared.
+    /// By default, the whole command is compared. All copies of a request must ask for the same. So if your server adds something that
+    /// can differ between copies, such as a time, return only the part that the client has given, or `None` to compare nothing.
     ///
-    /// This finds mistakes of clients, but not all: snapshots do not hold what was asked for. A leader that loaded the first
-    /// request from a snapshot, for example after a restart, answers the second one with the old response.
-    fn requested(_command: &Self::Command) -> Option<&Self::Command> {
-        None
+    /// For request ids, this finds most mistakes, but not all: snapshots and states on disk do not hold what was asked for. A leader
+    /// that loaded the first request from one answers the second with the old response. The comparison for an
+    /// [idempotency key](crate::Node::propose_with_key) has no such gap.
+    fn requested(command: &Self::Command) -> Option<&Self::Command> {
+        Some(command)
     }
 }
 
