@@ -5,6 +5,7 @@ pub(crate) mod attributes;
 pub(crate) mod builder;
 pub(crate) mod error;
 pub(crate) mod history;
+pub(crate) mod idempotency_key;
 pub(crate) mod leadership_watch;
 pub(crate) mod member;
 pub(crate) mod membership_change;

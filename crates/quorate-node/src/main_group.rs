@@ -219,8 +219,11 @@ impl MainGroup {
         self.spawn(|group| async move { type_exchange::keep_exchanged(&group.local, &group.peers).await });
         self.spawn(|group| async move { type_exchange::keep_stored(&group.local).await });
         self.spawn(|group| async move { group.time.keep_stored().await });
-        if self.local.state().application.wake_version().is_some() {
+        // Idempotency keys need the time, also if the state does not.
+        if self.local.state().application.holds_state() {
             self.spawn(|group| async move { group.time.keep_time().await });
+        }
+        if self.local.state().application.wake_version().is_some() {
             self.spawn(|group| async move { group.timers.wake_state().await });
         }
         if self.log_repair.is_running() {

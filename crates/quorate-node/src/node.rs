@@ -3,6 +3,7 @@
 //! This layer knows the application's types: it encodes commands and decodes responses. The rest goes through [`untyped`] to the
 //! components of the [main group](crate::main_group).
 
+mod keyed;
 pub(crate) mod start;
 pub(crate) mod subscription;
 pub(crate) mod untyped;

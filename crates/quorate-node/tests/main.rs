@@ -28,6 +28,7 @@ mod fleet_rejoin;
 mod fleet_salvage;
 mod fleet_superseded;
 mod history;
+mod idempotency;
 mod identity;
 mod lifecycle;
 mod members;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::address::{ADDRESS_BYTES_MAX, CLIENT_ADDRESS_BYTES_MAX};
+use crate::api::idempotency_key::{KEPT_BYTES_MAX, KEYS_MAX};
 use crate::api::member::{ClusterId, EntryId, NodeId};
 
 /// Why a command was not applied and never will be. Proposing it again is safe, unless its id or key was [reused](Self::Reused).
@@ -67,16 +68,39 @@ pub enum NotAccepted {
         /// What is damaged.
         cause: String,
     },
+    /// As [`Reused`](Self::Reused), for an idempotency key.
+    #[error(
+        "the idempotency key was used for another request, which was applied; if this is a retry, do not send it with a new key; otherwise give each request a key of its own"
+    )]
+    KeyReused,
+    /// The idempotency keys of the last hour have reached their limit, or the share of this client.
+    #[error(
+        "the idempotency keys of the last hour have reached their limit ({KEYS_MAX} keys, {} MiB), or this client's share of it; try again later, or use request ids",
+        KEPT_BYTES_MAX >> 20
+    )]
+    TooManyKeys,
+    /// The cluster has used no idempotency key yet, and a member may be unable to read one.
+    #[error(
+        "every member must confirm that it reads idempotency keys before the first is used, and node {member} {cause}"
+    )]
+    KeysTooNew {
+        /// The member.
+        member: NodeId,
+        /// Why it has not confirmed, and what to do.
+        cause: String,
+    },
 }
 
 impl NotAccepted {
     fn http_status(&self) -> u16 {
         match self {
             Self::Invalid { .. } => 400,
-            Self::Reused => 422,
+            Self::Reused | Self::KeyReused => 422,
             Self::NoLeader { .. }
             | Self::LeaderUnreachable { .. }
             | Self::NoSpace
+            | Self::TooManyKeys
+            | Self::KeysTooNew { .. }
             | Self::DamagedState { .. }
             | Self::NotLeader { .. } => 503,
         }
@@ -191,7 +215,10 @@ impl ProposeError {
     pub fn is_safe_to_retry(&self) -> bool {
         let is_permanent = matches!(
             self,
-            Self::TooLarge { .. } | Self::NotAccepted(NotAccepted::Invalid { .. } | NotAccepted::Reused)
+            Self::TooLarge { .. }
+                | Self::NotAccepted(
+                    NotAccepted::Invalid { .. } | NotAccepted::Reused | NotAccepted::KeyReused
+                )
         );
         self.is_refusal() && !is_permanent
     }

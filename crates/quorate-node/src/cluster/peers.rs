@@ -73,6 +73,8 @@ pub(crate) enum Topic {
     CommandTypes = 105,
     /// What a replica has computed.
     Verify = 106,
+    /// Whether it reads commands with an idempotency key. Any response confirms that.
+    IdempotencyKeys = 109,
     /// Its history of load and events.
     History = 110,
 }

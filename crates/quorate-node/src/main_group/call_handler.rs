@@ -53,6 +53,7 @@ impl PeerCallHandler {
             Topic::History => group.history_store.answer(body),
             Topic::Verify => group.verifier.respond(body).await,
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),
+            Topic::IdempotencyKeys => serde_json::to_vec(&true),
             Topic::Application => {
                 return group.queries.answer(body).ok_or(CallRefusal::UnknownKind { kind: topic as u32 });
             }
@@ -68,6 +69,7 @@ impl CallHandler for PeerCallHandler {
                 Topic::Report,
                 Topic::Health,
                 Topic::Application,
+                Topic::IdempotencyKeys,
                 Topic::Reach,
                 Topic::Verify,
                 Topic::Clocks,

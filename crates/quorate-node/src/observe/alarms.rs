@@ -101,6 +101,8 @@ pub(crate) fn limits(group: &MainGroup) -> Vec<LimitUsage> {
         LimitUsage { name: "proposals", advice, used: used.0, max: max.0 },
         LimitUsage { name: "proposal_bytes", advice, used: used.1, max: max.1 },
     ];
+    limits
+        .extend(group.local.state().position().extras.keys.limits(group.time.estimate().unwrap_or_default()));
     limits.extend(group.checks.limits());
     limits
 }

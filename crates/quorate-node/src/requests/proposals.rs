@@ -11,6 +11,7 @@
 mod append;
 mod append_many;
 mod forward;
+mod keyed;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -357,7 +358,12 @@ impl Proposal<'_> {
             }
             // The state machine decided this, for all copies.
             (
-                result @ Err(ProposeError::NotAccepted(NotAccepted::NotLeader { .. } | NotAccepted::Reused)),
+                result @ Err(ProposeError::NotAccepted(
+                    NotAccepted::NotLeader { .. }
+                    | NotAccepted::Reused
+                    | NotAccepted::KeyReused
+                    | NotAccepted::TooManyKeys,
+                )),
                 _,
             ) => Some(result),
             // This copy was refused, but another one may be in the log.
@@ -434,6 +440,16 @@ mod tests {
             proposal.settle(Err(ProposeError::Expired { index: 7 }));
             assert_eq!(proposal.into_result(), Err(expected));
         }
+    }
+
+    #[test]
+    fn a_retry_of_this_node_is_never_rejected_as_reused() {
+        let (client, command) = (sessions::Client::new(1), LogCommand::new(Bytes::new()));
+        let permit = ProposalsInFlight::new(1, 1).admit(&command).unwrap();
+        let caller = RequestOrigin::Local(client.begin(1));
+        let mut proposal = Proposal { command, caller, result: None, _permit: permit };
+        proposal.settle(Err(NotAccepted::Reused.into()));
+        assert!(proposal.result.is_none() && proposal.is_in_doubt());
     }
 
     #[test]

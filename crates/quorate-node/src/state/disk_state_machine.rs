@@ -50,8 +50,8 @@ pub type RaftMetadataChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 /// # Transactions
 ///
 /// The node passes commands in batches, with *Raft metadata*: a few small rows for its own position in the log, the members and
-/// the sessions of clients. Store them **in the same transaction**. Then they can never disagree with the data, and after a
-/// crash, the node continues exactly where the data ends.
+/// the sessions of clients, and a row for each idempotency key. Store them **in the same transaction**. Then they can never disagree with
+/// the data, and after a crash, the node continues exactly where the data ends.
 ///
 /// A transaction need not be durable when [`apply`](Self::apply) returns, because a quorum has the commands in its logs.
 /// After a power failure, the newest transactions may be missing, but each as a whole, and none before one that is still

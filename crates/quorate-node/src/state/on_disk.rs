@@ -324,7 +324,9 @@ impl StoreLocation {
         let expected: Vec<_> =
             changes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
         call(|| opened.store.apply(Box::new(move |_: ApplyCommand<'_>| Ok(changes))))?;
-        if call(|| opened.store.raft_metadata())? != expected {
+        let mut stored = call(|| opened.store.raft_metadata())?;
+        stored.sort_unstable();
+        if stored != expected {
             return Err(io::Error::other(
                 "`DiskStateMachine::apply` must store the Raft metadata of its batch, and `notes` must return it",
             ));

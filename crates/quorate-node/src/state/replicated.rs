@@ -32,6 +32,7 @@ use crate::state::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
 use crate::state::disk_state_machine::{Disk, DiskStateMachine};
 use crate::state::divergences::{Divergences, MAIN};
 use crate::state::header::{FrozenState, read_whole_header};
+use crate::state::idempotency::IdempotencyTable;
 use crate::state::on_disk::{DiskState, Prepared, StoreLocation};
 #[cfg(feature = "testing")]
 use crate::state::on_disk::{StoreFolders, StoreOpener};
@@ -288,12 +289,15 @@ impl<C: NodeTypes> ReplicatedState<C> {
         self.check_failure()?;
         let apply: ApplyCommand<'_> =
             &mut |at, command, is_awaited| Ok(self.application.apply(at, command, is_awaited)?);
-        let extras = self.position.read().unwrap_or_else(PoisonError::into_inner).extras.clone();
+        let mut extras = self.position.read().unwrap_or_else(PoisonError::into_inner).extras.clone();
         let mut applying = Applying::begin(self);
         let reply =
-            self.reply_to_entry(&entry, &extras, is_awaited, &mut self.audited(apply, &mut applying))?;
+            self.reply_to_entry(&entry, &mut extras, is_awaited, &mut self.audited(apply, &mut applying))?;
         applying.finish(entry.log_id.index);
-        self.position.write().unwrap_or_else(PoisonError::into_inner).advance(&entry);
+        let mut position = self.position.write().unwrap_or_else(PoisonError::into_inner);
+        position.extras.keys = extras.keys;
+        position.advance(&entry);
+        drop(position);
         self.notify(entry.log_id.clone());
         Ok(reply)
     }
@@ -317,7 +321,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
             for (entry, is_awaited) in entries {
                 replies.push(self.reply_to_entry(
                     entry,
-                    &position.extras,
+                    &mut position.extras,
                     *is_awaited,
                     &mut self.audited(apply, &mut applying),
                 )?);
@@ -396,7 +400,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     fn reply_to_entry(
         &self,
         entry: &C::Entry,
-        extras: &TimeAndMetadata,
+        extras: &mut TimeAndMetadata,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
     ) -> io::Result<ApplyReply> {
@@ -407,10 +411,16 @@ impl<C: NodeTypes> ReplicatedState<C> {
             EntryPayload::Normal(command) => match ClusterSettings::of_command(command) {
                 None => match extras.reply_to(command) {
                     Some(reply) => Ok(reply),
-                    None if !self.application.holds_state() => Ok(ApplyReply::EMPTY),
+                    None if !self.application.holds_state() => {
+                        if command.keyed().is_some() {
+                            extras.keys = IdempotencyTable::log_only(true);
+                        }
+                        Ok(ApplyReply::EMPTY)
+                    }
                     None => self.apply_once(
                         entry,
                         extras.at(entry.log_id.index, command),
+                        &mut extras.keys,
                         command,
                         is_awaited,
                         apply,
@@ -444,6 +454,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         &self,
         entry: &C::Entry,
         at: ApplyPoint,
+        keys: &mut IdempotencyTable,
         command: &LogCommand,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
@@ -462,7 +473,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let is_other = |(term, id): &_| C::LeaderId::new_committed(*term, *id) != entry.log_id.leader_id;
         let answer = match request.leader.filter(is_other) {
             Some((term, _)) => ApplyReply::NotLeader(term).into(),
-            None => self.apply_command(entry, at, command, true, apply)?,
+            None => keys.apply_once(at, command, || self.apply_command(entry, at, command, true, apply))?,
         };
         let (size, reply) =
             (answer.reply.size(), if is_awaited { answer.reply.clone() } else { ApplyReply::EMPTY });
@@ -545,7 +556,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// Replaces the state with a snapshot, after the whole snapshot was read. Blocks.
     pub(crate) fn install(&self, expected: Option<LogId<C>>, input: &mut dyn Read) -> io::Result<()> {
         let input = &mut BufReader::new(input);
-        let (position, sessions) = read_whole_header::<C>(input)?;
+        let (mut position, sessions) = read_whole_header::<C>(input)?;
         check_announced(&position, expected)?;
         self.restart_feeds_after(position.applied.as_ref());
         let applying = Applying::begin(self);
@@ -554,6 +565,9 @@ impl<C: NodeTypes> ReplicatedState<C> {
             return Err(error);
         }
         let sessions = if self.application.holds_state() { sessions } else { position.first_sessions() };
+        if !self.application.holds_state() {
+            position.extras.keys = IdempotencyTable::log_only(position.extras.keys.is_used());
+        }
         self.set(applying, position, sessions);
         Ok(())
     }
@@ -609,7 +623,8 @@ mod tests {
     use crate::state::application::ApplicationState;
     use crate::state::command::{CallerRequest, encode};
     use crate::state::header::{
-        SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS, read_header,
+        SNAPSHOT_FORMAT_EXTRAS, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS,
+        read_header,
     };
     use crate::state::state_machine::StateMachine;
 
@@ -713,7 +728,7 @@ mod tests {
         for (version, written) in [
             (SNAPSHOT_FORMAT_PLAIN, plain.to_vec()),
             (SNAPSHOT_FORMAT_SETTINGS, vec![("snapshot-with-settings", with_settings)]),
-            (SNAPSHOT_FORMAT, vec![("snapshot-with-extras", timed)]),
+            (SNAPSHOT_FORMAT_EXTRAS, vec![("snapshot-with-extras", timed)]),
         ] {
             let written = written.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect();
             golden::check(&golden_tests::folder(&format!("snapshot-{version}")), &written).unwrap();

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::api::time::Time;
-use crate::state::command::{ApplyReply, ENVELOPE_STAMPED, LogCommand, STAMP_BYTES};
+use crate::state::command::{ApplyReply, ENVELOPE_KEYED, ENVELOPE_STAMPED, LogCommand, STAMP_BYTES};
+use crate::state::idempotency::IdempotencyTable;
 
 /// The envelope of an entry that wakes the state. Its payload is only the timestamp.
 const ENVELOPE_WAKE: u8 = 5;
@@ -26,6 +27,9 @@ pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
 pub(crate) struct TimeAndMetadata {
     pub(crate) time: Option<Time>,
     pub(crate) metadata: ReplicatedMetadata,
+    /// Encoded separately, because earlier versions do not know them.
+    #[serde(skip)]
+    pub(crate) keys: IdempotencyTable,
 }
 
 /// A few bytes that are replicated beside a state which knows nothing of them; see [`Node::metadata`](crate::Node::metadata).
@@ -96,7 +100,7 @@ impl LogCommand {
 
     /// Whether the command is small and depends on the time, as the renewal of a lease does. It overtakes other commands that wait.
     pub(crate) fn is_urgent(&self) -> bool {
-        self.payload.len() <= SMALL_BYTES_MAX && self.stamp().is_some()
+        self.payload.len() <= SMALL_BYTES_MAX && self.stamp().is_some() && self.envelope != ENVELOPE_KEYED
     }
 
     pub(crate) fn is_wake(&self) -> bool {
@@ -105,7 +109,7 @@ impl LogCommand {
 
     /// The timestamp of the command; `None` if its envelope has none.
     pub(crate) fn stamp(&self) -> Option<Time> {
-        let is_stamped = matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE);
+        let is_stamped = matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE | ENVELOPE_KEYED);
         let stamp = self.payload.first_chunk().filter(|_| is_stamped)?;
         Some(Time::from_millis(u64::from_le_bytes(*stamp)))
     }
