@@ -25,6 +25,10 @@ pub const TIMEOUT_HEADER: &str = "quorate-timeout-ms";
 /// write that is sent several times with the same id is applied once. Another write with that id is rejected (`request_reused`).
 pub const REQUEST_HEADER: &str = "quorate-request";
 
+/// Request header with any string that names a write, such as a UUID. Copies with the same key and access token are applied once within an
+/// hour. Another write with that key is rejected (`request_reused`).
+pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
+
 /// Response header of a linearizable query: the log index of the state that was read.
 pub const INDEX_HEADER: &str = "quorate-index";
 

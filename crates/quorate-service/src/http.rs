@@ -15,6 +15,7 @@ pub(crate) mod error;
 mod groups;
 mod head;
 pub(crate) mod headers;
+pub(crate) mod idempotency;
 pub(crate) mod json;
 mod listener;
 pub(crate) mod memory;

@@ -1,0 +1,64 @@
+//! The header `Idempotency-Key` (draft-ietf-httpapi-idempotency-key-header).
+
+use axum::extract::{FromRequestParts, Request};
+use axum::http::HeaderName;
+use axum::http::request::Parts;
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use quorate_node::IdempotencyKey;
+
+use super::authorize::Grant;
+use super::error::ApiError;
+use crate::api::{IDEMPOTENCY_HEADER, REQUEST_HEADER};
+
+/// Each write looks it up, and a string would be parsed each time.
+static HEADER: HeaderName = HeaderName::from_static(IDEMPOTENCY_HEADER);
+
+/// Extracts the `Idempotency-Key` of a write, scoped to its access token, for
+/// [`Node::propose_with_key`](quorate_node::Node::propose_with_key).
+#[derive(Debug)]
+pub struct Keyed(pub Option<IdempotencyKey>);
+
+impl<S: Sync> FromRequestParts<S> for Keyed {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        let Some(value) = parts.headers.get(&HEADER) else { return Ok(Self(None)) };
+        if parts.headers.get_all(&HEADER).iter().count() > 1 || parts.headers.contains_key(REQUEST_HEADER) {
+            return Err(ApiError::invalid(format!(
+                "the write has several ids: give one {HEADER}, or {REQUEST_HEADER}"
+            )));
+        }
+        let text = value.to_str().ok().and_then(unquoted).ok_or_else(|| {
+            ApiError::invalid(format!(
+                "{HEADER} is malformed: give printable ASCII such as a UUID, bare or in double quotes"
+            ))
+        })?;
+        let client = parts.extensions.get().and_then(Grant::id).map(|token| token.0);
+        Ok(Self(Some(IdempotencyKey::new(client, &text).map_err(ApiError::invalid)?)))
+    }
+}
+
+/// Rejects a change with a key, on a route that keeps none. Its client would believe that a retry has no effect.
+pub(super) async fn refuse_key(request: Request, next: Next) -> Response {
+    if request.method().is_safe() || !request.headers().contains_key(&HEADER) {
+        return next.run(request).await;
+    }
+    ApiError::invalid(format!(
+        "{HEADER} has no effect here: leave it out, and check the status before a retry"
+    ))
+    .into_response()
+}
+
+/// The content of a string in quotes (RFC 8941, section 3.3.3), or a bare one as it is.
+fn unquoted(value: &str) -> Option<String> {
+    let Some(quoted) = value.strip_prefix('"') else { return Some(value.to_owned()) };
+    let (mut rest, mut text) = (quoted.chars(), String::new());
+    loop {
+        match rest.next()? {
+            '"' => return rest.next().is_none().then_some(text),
+            '\\' => text.push(rest.next().filter(|escaped| matches!(escaped, '"' | '\\'))?),
+            other => text.push(other),
+        }
+    }
+}
