@@ -10,10 +10,10 @@ mod responses;
 
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 pub(crate) use self::digest::Schemes;
 use self::responses::ResponseSums;
@@ -75,8 +75,8 @@ pub(crate) struct AuditRecord {
     /// The ends up to which the responses and the state were compared.
     pub(crate) responses_compared: u64,
     pub(crate) state_compared: u64,
-    /// The time of the last verification, plus the pause that its cost calls for.
-    pub(crate) verified_at: Option<Instant>,
+    /// The node's uptime at the last verification, plus the pause that its cost calls for.
+    pub(crate) verified_at: Option<Duration>,
     /// Number of scheduled verifications in a row that gave no verdict.
     pub(crate) undecided: u32,
     /// Whether a mismatch was found or has ended since the checkpoint was stored.

@@ -8,7 +8,7 @@ use quorate_host::Host;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::Verifier;
 use crate::api::member::NodeId;
@@ -185,7 +185,8 @@ impl Verifier {
             return;
         }
         if let Some((end, pause)) = notice.compared {
-            (record.state_compared, record.verified_at) = (end, Instant::now().checked_add(pause));
+            (record.state_compared, record.verified_at) =
+                (end, self.peers.listening_since().elapsed().checked_add(pause));
             record.undecided = 0;
         }
         if notice.confirms_replay {

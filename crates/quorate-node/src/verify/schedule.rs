@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_host::Host;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::compare::Comparison;
 use super::{ReplicaFilter, Verifier, from_replay};
@@ -81,7 +81,8 @@ impl Verifier {
     }
 
     async fn keep_comparing_states(self: &Arc<Self>, interval: Duration) {
-        let (host, started, main) = (Host::default(), Instant::now(), self.local.state().clone());
+        let (host, started, main) =
+            (Host::default(), self.peers.listening_since(), self.local.state().clone());
         let is_due = move |key, state: &dyn Audited| {
             let differs = main.divergences.lock().contains_key(&key);
             let record = state.audit().record();
@@ -96,7 +97,7 @@ impl Verifier {
                 }
                 Some(_) => interval,
             };
-            record.verified_at.unwrap_or(started).elapsed() > wait.min(interval)
+            started.elapsed().saturating_sub(record.verified_at.unwrap_or_default()) > wait.min(interval)
         };
         // Members that were started together should not coordinate together.
         let offset = 1.0 + (self.local.id() % 8) as f64 / 8.0;
@@ -123,7 +124,7 @@ impl Verifier {
     /// Restarts the timer of a replica. If its comparison gave no verdict, the next one comes soon, with an exponential back-off.
     fn reschedule(&self, state: &dyn Audited, comparison: &Comparison<'_>) {
         let (evidence, mut record) = (&comparison.evidence, state.audit().record());
-        record.verified_at = Instant::now().checked_add(comparison.pause());
+        record.verified_at = self.peers.listening_since().elapsed().checked_add(comparison.pause());
         if evidence.participants.len() < 2 {
             record.state_compared = record.changed;
         } else if let Verdict::NotCompared { cause } = evidence.verdict(self.local.id()) {
