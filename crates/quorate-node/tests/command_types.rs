@@ -1,5 +1,7 @@
 //! Programs whose command types differ: which of them start, and which commands they accept.
 
+mod mistakes;
+
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

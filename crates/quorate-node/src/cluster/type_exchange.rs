@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::async_runtime::WatchReceiver as _;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::api::builder::Builder;
 use crate::api::error::{StartError, StopReason};
@@ -63,10 +63,20 @@ pub(crate) async fn checked(local: &LocalMember) -> Result<(), StopReason> {
         tokio::select! {
             biased;
             reason = local.lifecycle().stopping() => Err(reason),
-            () = types.wait_checked(local.timeouts().election_max.saturating_mul(CHECK_TIMEOUTS_MAX)) => Ok(()),
+            () = wait_for_comparison(local, types) => Ok(()),
         }
     })
     .await
+}
+
+/// All calls share one deadline: a leader of an earlier release sends no record. Never returns if the program is refused.
+async fn wait_for_comparison(local: &LocalMember, types: &CommandTypes) {
+    let within = local.timeouts().election_max.saturating_mul(CHECK_TIMEOUTS_MAX);
+    let deadline = *local.type_check_deadline.get_or_init(|| Instant::now() + within);
+    if timeout_at(deadline, types.wait_checked()).await.is_err() {
+        types.finish_check();
+        types.wait_checked().await;
+    }
 }
 
 /// Ends the start of a member: waits for the comparison, and stores the record.

@@ -10,19 +10,16 @@ pub(crate) mod record;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate::watch;
-use tokio::time::{Instant, timeout_at};
 
 use self::record::{CommandType, RecordSource, TypeRecord, TypeUsage};
 use crate::api::error::{StartError, StopReason};
 use crate::api::member::NodeId;
-use crate::state::command::{Format, LogCommand, unpanicked};
-use crate::state::fingerprint::fingerprint;
+use crate::state::command::{Format, LogCommand};
 use crate::state::schema::compare::{DifferenceKind, compare};
-use crate::state::schema::scan::{JsonFingerprint, Scanner};
+use crate::state::schema::scan::{CommandDecoder, Scanner};
 use crate::state::schema::{Element, Schema};
 use crate::state::state_machine::StateMachine;
 
@@ -31,7 +28,7 @@ use crate::state::state_machine::StateMachine;
 pub(crate) struct ProgramCommands {
     description: CommandType,
     format: Format,
-    json_fingerprint: JsonFingerprint,
+    decoder: CommandDecoder,
     /// See [`Builder::accept_command_type`](crate::Builder::accept_command_type).
     accepted: Option<String>,
 }
@@ -46,7 +43,8 @@ pub(crate) struct CommandTypes {
     revision: watch::Sender<u64>,
     /// Whether the program was compared with those of the members, or needs no comparison. Nothing is stored until then.
     is_checked: watch::Sender<bool>,
-    check_deadline: OnceLock<Instant>,
+    /// Whether the program is new to the directory, and no member was heard yet. The check may end while all others are down.
+    awaits_first_peer: AtomicBool,
     is_refused: AtomicBool,
     /// Whether the usage has grown since the last attempt to store it.
     has_new_usage: AtomicBool,
@@ -73,11 +71,9 @@ struct MemberScanners {
 impl ProgramCommands {
     pub(crate) fn of<S: StateMachine>(has_groups: bool, accepted: Option<String>) -> Self {
         let schemas = [Format::Postcard, Format::Json].map(Schema::of::<S::Command>);
-        let json_fingerprint: JsonFingerprint = |json| {
-            unpanicked(|| fingerprint(&Format::Json.decode::<S::Command>(json).ok()?, true).ok()).ok()?
-        };
+        let decoder = CommandDecoder::of::<S::Command>();
         let description = CommandType { version: S::COMMAND_VERSION, has_groups, schemas };
-        Self { description, format: S::FORMAT, json_fingerprint, accepted }
+        Self { description, format: S::FORMAT, decoder, accepted }
     }
 
     /// Checks this program against the record in a data directory, and returns that record. Changes nothing. Blocks.
@@ -91,7 +87,7 @@ impl ProgramCommands {
 
     /// The record for a state from a backup. No log comes with it, so only a program that is older than the state is refused.
     pub(crate) fn restored(&self, backup: &TypeRecord) -> Result<TypeRecord, String> {
-        let (mut usage, refusal) = backup.translate(&self.description, RecordSource::Peer);
+        let (mut usage, refusal) = backup.translate(&self.description, RecordSource::Backup);
         if usage.assumed.is_empty() {
             usage.assumed.extend(self.elements());
         }
@@ -128,9 +124,8 @@ impl ProgramCommands {
 
     fn scan(&self, scanners: &[Option<Scanner>; 2], command: &LogCommand) -> Vec<Element> {
         let schema = in_format(&self.description.schemas, command.format);
-        let scan = |scanner: &Scanner| {
-            Some(scanner.scan(schema, command.application_payload()?, self.json_fingerprint))
-        };
+        let scan =
+            |scanner: &Scanner| Some(scanner.scan(schema, command.application_payload()?, self.decoder));
         in_format(scanners, command.format).as_ref().and_then(scan).unwrap_or_default()
     }
 }
@@ -151,15 +146,14 @@ impl CommandTypes {
             record.learn_members(stored, |id| id == stored.node);
         }
         let scanners = Scanners::of(&record);
+        let is_known = stored.as_ref().is_some_and(|stored| stored.program == record.program);
         Ok(Self {
-            is_checked: watch::Sender::new(
-                stored.as_ref().is_some_and(|stored| stored.program == record.program),
-            ),
+            is_checked: watch::Sender::new(is_known),
             program,
             was_empty,
             current: Mutex::new((record, scanners)),
             revision: watch::Sender::new(0),
-            check_deadline: OnceLock::new(),
+            awaits_first_peer: AtomicBool::new(!is_known),
             is_refused: false.into(),
             has_new_usage: false.into(),
             stored: Mutex::new(stored),
@@ -219,9 +213,11 @@ impl CommandTypes {
         if !self.program.is_comparable(theirs) {
             return Ok(());
         }
+        let is_upgraded = self.awaits_first_peer.swap(false, Ordering::SeqCst) || !self.is_checked();
         let source = match (self.current().0.usage.assumed.is_empty(), self.was_empty) {
             (true, true) => RecordSource::PeerOfEmpty,
             (true, false) => RecordSource::PeerOfUnrecorded,
+            (false, _) if is_upgraded => RecordSource::PeerOfUpgraded,
             (false, _) => RecordSource::Peer,
         };
         let usage = self.program.usage_of(theirs, source);
@@ -258,13 +254,9 @@ impl CommandTypes {
         self.revision.send_modify(|_| ());
     }
 
-    /// Waits for the comparison, up to `within` after the first call: a leader of an earlier release sends no record. Never returns if the
-    /// program is refused.
-    pub(crate) async fn wait_checked(&self, within: Duration) {
-        let deadline = *self.check_deadline.get_or_init(|| Instant::now() + within);
+    /// Waits for the end of the comparison. Never returns if the program is refused.
+    pub(crate) async fn wait_checked(&self) {
         let mut is_checked = self.is_checked.subscribe();
-        drop(timeout_at(deadline, is_checked.wait_for(|is_checked| *is_checked)).await);
-        self.finish_check();
         drop(is_checked.wait_for(|is_checked| *is_checked).await);
     }
 

@@ -9,6 +9,8 @@ pub(crate) mod scan;
 mod tests;
 mod trace;
 
+use std::collections::BTreeSet;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +26,9 @@ const SHAPES_MAX: usize = 8192;
 pub(crate) struct Schema {
     pub(crate) format: Format,
     shapes: Vec<Shape>,
+    /// The JSON fields, with or without a name, that are known to have a default.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    defaults: BTreeSet<ShapeId>,
 }
 
 /// A position in [`Schema::shapes`].
@@ -73,7 +78,8 @@ struct NamedShape {
 
 /// A part of a type that a command may use or not: a variant, a JSON field, or the [whole type](Schema::root) in one format.
 ///
-/// It consists of the number of the format, the enum or struct, and the name. In JSON, each alias is an element of its own.
+/// It consists of the number of the format, the enum or struct, and the name. In JSON, each alias is an element of its own, and so is
+/// an unnamed field with a default, under its position.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Element(u8, ShapeId, String);
 
@@ -84,7 +90,7 @@ pub(crate) fn type_digest<T: DeserializeOwned>(format: Format) -> u64 {
 
 impl Schema {
     pub(crate) fn of<T: DeserializeOwned>(format: Format) -> Self {
-        Self { format, shapes: trace::trace::<T>(format) }
+        trace::trace::<T>(format)
     }
 
     /// The element that every command in this format uses.
@@ -95,6 +101,10 @@ impl Schema {
     pub(crate) fn elements(&self) -> Vec<Element> {
         let mut elements = vec![self.root()];
         for (id, shape) in self.shapes.iter().enumerate() {
+            if let Shape::Tuple(ids) = shape {
+                let optional = ids.iter().enumerate().filter(|(_, field)| self.defaults.contains(*field));
+                elements.extend(optional.map(|(position, _)| self.element(id, &position.to_string())));
+            }
             for named in shape.named() {
                 match (self.format, shape) {
                     (Format::Json, _) => {

@@ -35,6 +35,7 @@ use crate::state::schema::type_digest;
 /// | add a field | no: add a variant | with `#[serde(default)]` |
 /// | rename a variant or a field | yes | with `#[serde(alias = "old")]` |
 /// | remove or reorder | no | reorder only |
+/// | change a type, also to a wider one | no: add a variant | no: add a variant or a field |
 /// | do something else for an old command | no: add a variant | no: add a variant or a field |
 ///
 /// To add a variant or a field:
@@ -85,8 +86,8 @@ use crate::state::schema::type_digest;
 ///
 /// | mistake | result |
 /// |---|---|
-/// | a variant or field moved, vanished or changed its type | the start or the join fails, and names it |
-/// | the old program returns after a new command was applied | the same, also after a snapshot |
+/// | a variant or field moved, vanished, changed its type or lost its default | the start or the join fails, and names it |
+/// | the old program returns after a new command was applied | the same, also after a snapshot; a restore fails too |
 /// | a command uses a variant or field that a member lacks | [`TooNew`](crate::ProposeError::TooNew), also while that member is down |
 ///
 /// A new JSON field counts as used if the command would decode differently without it. Changes that keep the encoding are allowed, such as
@@ -94,13 +95,15 @@ use crate::state::schema::type_digest;
 /// `LegacyPut` or `PutV1`: otherwise it looks like an insertion. After a switch of `FORMAT`, the rules of both formats hold.
 ///
 /// The error is [`IncompatibleCommands`](crate::StopReason::IncompatibleCommands). If it is wrong, for example because no log holds the old
-/// format any more, use [`Builder::accept_command_type`](crate::Builder::accept_command_type).
+/// format any more, use [`Builder::accept_command_type`](crate::Builder::accept_command_type). For a backup, restore it with the program
+/// that wrote it, and then start the other one with that option.
 ///
 /// The node does not see:
 ///
 /// - into `flatten`, `untagged`, `tag` and `serde_json::Value`.
 /// - the elements of a tuple after one that rejects the sample values with which the node calls `Deserialize`. With `panic = "abort"` it
 ///   uses no samples, and so sees only the first element of a tuple, and no value of a map.
+/// - a new postcard variant after such a value, if the command cannot be written as JSON, such as a map with tuples as keys.
 /// - a swap of unnamed fields of one type, or a postcard variant that replaces another with the same fields.
 /// - the type of a program that was built with release acaaaa0 or earlier.
 /// - which program wrote a backup or an exported state of a fleet's groups.

@@ -65,6 +65,9 @@ pub(super) enum RecordSource {
     PeerOfUnrecorded,
     /// That of a member, on a node that has passed its own record. A member with a wrong program must not stop the others.
     Peer,
+    /// As `Peer`, while the program is new to this node: the others may have applied variants that its own record lacks.
+    PeerOfUpgraded,
+    Backup,
 }
 
 impl TypeRecord {
@@ -183,12 +186,14 @@ impl TypeUsage {
     fn forbids(&self, difference: &TypeDifference, source: RecordSource) -> bool {
         let is_used = self.contains(&difference.element);
         match (source, difference.is_absence()) {
-            (RecordSource::OwnDirectory | RecordSource::PeerOfEmpty, true) => is_used,
+            (RecordSource::OwnDirectory | RecordSource::PeerOfEmpty | RecordSource::Backup, true) => is_used,
+            (RecordSource::Peer, true) if difference.kind == DifferenceKind::Replaced => false,
             // A member that began its record during an upgrade assumes variants that no command has used.
             (_, true) => self.applied.contains(&difference.element),
             // Also if it is unused here: the others may have used it while this node was down.
             (RecordSource::OwnDirectory, false) => true,
-            (RecordSource::Peer, false) => false,
+            (RecordSource::Peer | RecordSource::Backup, false) => false,
+            (RecordSource::PeerOfUpgraded, false) if !self.applied.contains(&difference.element) => false,
             (_, false) => is_used && difference.kind != DifferenceKind::Narrowed,
         }
     }
@@ -200,7 +205,7 @@ fn explain(difference: &TypeDifference, written: &Schema) -> String {
         DifferenceKind::Changed | DifferenceKind::Narrowed => {
             "undo this change, and add a new variant instead"
         }
-        DifferenceKind::Missing | DifferenceKind::Ignored => {
+        DifferenceKind::Missing | DifferenceKind::Replaced | DifferenceKind::Ignored => {
             "the state may depend on it, so start a program that has it"
         }
     };

@@ -31,10 +31,12 @@ pub(crate) struct TypeDifference {
 pub(crate) enum DifferenceKind {
     Moved,
     Changed,
-    /// The reader rejects some values, and reads the others correctly.
+    /// The reader may reject older commands in the log, but need not disagree with a member that runs the writer.
     Narrowed,
     /// The reader lacks a variant, or rejects a JSON field.
     Missing,
+    /// The reader lacks a variant, and reads it as another one of the writer.
+    Replaced,
     /// The reader ignores a JSON field.
     Ignored,
 }
@@ -70,7 +72,7 @@ pub(crate) fn compare(writer: &Schema, reader: &Schema) -> Comparison {
 impl TypeDifference {
     /// Whether the reader merely lacks the element, as an older program does.
     pub(crate) fn is_absence(&self) -> bool {
-        matches!(self.kind, DifferenceKind::Missing | DifferenceKind::Ignored)
+        matches!(self.kind, DifferenceKind::Missing | DifferenceKind::Replaced | DifferenceKind::Ignored)
     }
 }
 
@@ -114,9 +116,6 @@ impl<'a> Comparer<'a> {
     }
 
     fn postcard(&mut self, pair: &ShapePair, old: &Shape, new: &Shape) {
-        let is_byte = |schema: &Schema, id| {
-            matches!(schema.resolve(id).1, Shape::Scalar(Scalar::Unsigned(8)) | Shape::Unknown)
-        };
         match (old, new) {
             (Shape::Tuple(_) | Shape::Struct { .. }, _) | (_, Shape::Tuple(_) | Shape::Struct { .. }) => {
                 self.fields_by_position(pair)
@@ -125,10 +124,6 @@ impl<'a> Comparer<'a> {
             (Shape::Option(old), Shape::Option(new))
             | (Shape::List(old) | Shape::Map(old), Shape::List(new) | Shape::Map(new)) => {
                 self.descend(pair, *old, *new)
-            }
-            (Shape::Scalar(Scalar::Bytes | Scalar::String), Shape::List(id)) if is_byte(self.reader, *id) => {
-            }
-            (Shape::List(id), Shape::Scalar(Scalar::Bytes | Scalar::String)) if is_byte(self.writer, *id) => {
             }
             _ => self.scalars(pair, old, new),
         }
@@ -142,30 +137,55 @@ impl<'a> Comparer<'a> {
             (Shape::Option(old), Shape::Option(new))
             | (Shape::List(old), Shape::List(new))
             | (Shape::Map(old), Shape::Map(new)) => self.descend(pair, *old, *new),
-            (_, Shape::Option(new)) => self.descend(pair, pair.written, *new),
-            (Shape::Option(inner), _) => {
-                self.retyped(pair, DifferenceKind::Narrowed, old, new);
-                self.descend(pair, *inner, pair.read);
-            }
             (Shape::Tuple(written), Shape::Tuple(read)) if written.is_empty() == read.is_empty() => {
-                if written.len() > read.len() {
-                    self.retyped(pair, DifferenceKind::Narrowed, old, new);
-                }
-                written.iter().zip(read).for_each(|(old, new)| self.descend(pair, *old, *new));
+                self.json_tuples(pair, old, new)
             }
-            _ if may_look_alike(old, new) || may_look_alike(new, old) => {}
+            (Shape::Map(entry), Shape::Struct { .. }) if is_flattened(self.writer, *entry) => {}
+            (Shape::Struct { .. }, Shape::Map(entry)) if is_flattened(self.reader, *entry) => {}
             _ => self.scalars(pair, old, new),
         }
     }
 
+    /// A wider type is a change too: its new values would stop the members that run the old program.
     fn scalars(&mut self, pair: &ShapePair, old: &Shape, new: &Shape) {
-        let format = self.writer.format;
-        let kind = match (old, new) {
-            (Shape::Scalar(old), Shape::Scalar(new)) if fits(*old, *new, format) => return,
-            (Shape::Scalar(old), Shape::Scalar(new)) if fits(*new, *old, format) => DifferenceKind::Narrowed,
-            _ => DifferenceKind::Changed,
+        let is_same = old == new || is_bytes(self.writer, old) && is_bytes(self.reader, new);
+        if !is_same {
+            self.retyped(pair, DifferenceKind::Changed, old, new);
+        }
+    }
+
+    /// A tuple may grow only by fields with a default.
+    fn json_tuples(&mut self, pair: &ShapePair, old: &Shape, new: &Shape) {
+        let (writer, reader, written, read) = (self.writer, self.reader, old.children(), new.children());
+        let is_required = |schema: &Schema, id: ShapeId| {
+            !schema.defaults.contains(&id) && *schema.resolve(id).1 != Shape::Unknown
         };
-        self.retyped(pair, kind, old, new);
+        if read.iter().skip(written.len()).any(|id| is_required(reader, *id)) {
+            self.retyped(pair, DifferenceKind::Changed, old, new);
+        }
+        for (position, id) in written.into_iter().enumerate() {
+            let name = position.to_string();
+            let inner = self.element_of(pair, ".", &name);
+            match (read.get(position).copied(), writer.defaults.contains(&id)) {
+                (Some(read), true) if is_required(reader, read) => self.lost_default(&inner),
+                (Some(read), true) => {
+                    self.result.matches.push((inner.element, reader.element(pair.read, &name)));
+                    self.descend(pair, id, read);
+                }
+                (Some(read), false) => self.descend(pair, id, read),
+                (None, true) => {
+                    self.differ(&inner, DifferenceKind::Missing, format!("field `{}` is missing", inner.path))
+                }
+                (None, false) if is_required(writer, id) => {
+                    self.retyped(pair, DifferenceKind::Changed, old, new)
+                }
+                (None, false) => self.retyped(pair, DifferenceKind::Narrowed, old, new),
+            }
+        }
+    }
+
+    fn lost_default(&mut self, field: &ShapePair) {
+        self.differ(field, DifferenceKind::Narrowed, format!("field `{}` has lost its default", field.path));
     }
 
     fn by_name(&mut self, pair: &ShapePair, old: &Shape, new: &Shape) {
@@ -210,9 +230,33 @@ impl<'a> Comparer<'a> {
                 {
                     self.differ(&inner, DifferenceKind::Moved, moved(to));
                 }
+                (Some(read), None) if self.was_inserted(written, read, old, new) => {
+                    let text = format!(
+                        "variant `{}` is missing, and would be read as `{}`",
+                        inner.path,
+                        read.name()
+                    );
+                    self.differ(&inner, DifferenceKind::Replaced, text);
+                }
                 (Some(read), _) => self.matched(&inner, written, read, read.name()),
             }
         }
+    }
+
+    /// Whether `written` has pushed `read` to another position, and so is no other name for it.
+    fn was_inserted(
+        &mut self,
+        written: &NamedShape,
+        read: &NamedShape,
+        old: &[NamedShape],
+        new: &[NamedShape],
+    ) -> bool {
+        let Some(namesake) = old.iter().find(|other| other.shares_name(read)) else { return false };
+        let mut reverse =
+            Self { visits: self.visits, is_trial: self.is_trial, ..Self::new(self.reader, self.writer) };
+        let is_rename = reverse.passed_name_on(read, written, namesake, new);
+        self.visits = reverse.visits;
+        !is_rename
     }
 
     /// Whether a variant was renamed to `read`, and a new one took its name: `[Put]` became `[OldPut, Put]`.
@@ -257,8 +301,14 @@ impl<'a> Comparer<'a> {
             let inner = ShapePair { path: joined(&pair.path, "", name), ..pair.clone() };
             let is_renamed =
                 !name.is_empty() && !new_name.starts_with(&format!("{name}.")) && name != new_name;
-            let takes_name =
-                |(before, after): (&(String, _), &(String, _))| after.0 == *name && before.0 != *name;
+            // Paths of different depths are compared by their parts. A mere rename keeps the depth.
+            let is_regrouped = name.split('.').count() != new_name.split('.').count();
+            let lost: Vec<&str> =
+                name.split('.').filter(|part| is_regrouped && !has_part(new_name, part)).collect();
+            let takes_name = |(before, after): (&(String, ShapeId), &(String, ShapeId))| {
+                after.0 == *name && before.0 != *name
+                    || lost.iter().any(|part| has_part(&after.0, part) && !has_part(&before.0, part))
+            };
             if is_renamed && let Some(to) = old.iter().zip(&new).position(takes_name) {
                 let text = format!("field `{}` moved from position {from} to {to}", inner.path);
                 self.differ(pair, DifferenceKind::Moved, text);
@@ -297,6 +347,9 @@ impl<'a> Comparer<'a> {
     }
 
     fn matched(&mut self, pair: &ShapePair, written: &NamedShape, read: &NamedShape, name: &str) {
+        if read.is_required && self.writer.defaults.contains(&written.shape) {
+            self.lost_default(pair);
+        }
         self.result.matches.push((pair.element.clone(), self.reader.element(pair.read, name)));
         self.descend(pair, written.shape, read.shape);
     }
@@ -332,28 +385,20 @@ fn other_fields(path: &str, old: &[(String, ShapeId)], new: &[(String, ShapeId)]
     }
 }
 
-/// Whether `new` reads no value of `old` as another value, and is not smaller.
-fn fits(old: Scalar, new: Scalar, format: Format) -> bool {
-    use Scalar::{Bytes, Char, Float, Signed, String, Unsigned};
-    let is_json = format == Format::Json;
-    match (old, new) {
-        _ if old == new => true,
-        // Postcard has one variable-length encoding for all integers but single bytes.
-        (Unsigned(old), Unsigned(new)) | (Signed(old), Signed(new)) => old < new && (is_json || old > 8),
-        (Unsigned(old), Signed(new)) | (Float(old), Float(new)) => is_json && old < new,
-        (Unsigned(_) | Signed(_), Float(_)) => is_json,
-        (Char, String) | (String, Bytes) => true,
-        (Bytes, String) => !is_json,
-        _ => false,
+fn has_part(path: &str, part: &str) -> bool {
+    path.split('.').any(|own| own == part)
+}
+
+fn is_bytes(schema: &Schema, shape: &Shape) -> bool {
+    match shape {
+        Shape::List(id) => {
+            matches!(schema.resolve(*id).1, Shape::Scalar(Scalar::Unsigned(8)) | Shape::Unknown)
+        }
+        _ => *shape == Shape::Scalar(Scalar::Bytes),
     }
 }
 
-/// Whether different kinds of shapes can have the same JSON.
-fn may_look_alike(one: &Shape, other: &Shape) -> bool {
-    matches!(
-        (one, other),
-        (Shape::Map(_), Shape::Struct { .. } | Shape::Enum(_))
-            | (Shape::Enum(_), Shape::Scalar(Scalar::String))
-            | (Shape::List(_), Shape::Tuple(_) | Shape::Scalar(Scalar::Bytes))
-    )
+/// Whether a map with these entries may be a struct with `flatten`, whose keys cannot be traced.
+fn is_flattened(schema: &Schema, entry: ShapeId) -> bool {
+    schema.resolve(entry).1.children().first().is_none_or(|key| *schema.resolve(*key).1 == Shape::Unknown)
 }

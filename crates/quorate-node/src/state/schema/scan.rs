@@ -2,16 +2,23 @@
 
 use std::collections::BTreeSet;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{Element, Scalar, Schema, Shape, ShapeId};
-use crate::state::command::Format;
+use crate::state::command::{Format, unpanicked};
+use crate::state::fingerprint::fingerprint;
 
 /// Maximum nesting that is scanned. No deeper command can be proposed.
 const NESTING_MAX: usize = 384;
 
-/// Decodes a command from JSON, and returns its fingerprint.
-pub(crate) type JsonFingerprint = fn(&[u8]) -> Option<u64>;
+/// Decodes commands with their Rust type, where the schema does not tell enough.
+#[derive(Clone, Copy)]
+pub(crate) struct CommandDecoder {
+    json_fingerprint: fn(&[u8]) -> Option<u64>,
+    postcard_to_json: fn(&[u8]) -> Option<Vec<u8>>,
+}
 
 /// Looks for some elements of one schema.
 pub(crate) struct Scanner {
@@ -28,6 +35,20 @@ struct Scan<'a> {
     schema: &'a Schema,
     rest: &'a [u8],
     found: Vec<Element>,
+    has_met_unknown: bool,
+}
+
+impl CommandDecoder {
+    pub(crate) fn of<T: Serialize + DeserializeOwned>() -> Self {
+        Self {
+            json_fingerprint: |json| {
+                unpanicked(|| fingerprint(&Format::Json.decode::<T>(json).ok()?, true).ok()).ok()?
+            },
+            postcard_to_json: |bytes| {
+                unpanicked(|| serde_json::to_vec(&Format::Postcard.decode::<T>(bytes).ok()?).ok()).ok()?
+            },
+        }
+    }
 }
 
 impl Scanner {
@@ -51,16 +72,20 @@ impl Scanner {
         })
     }
 
-    /// The wanted elements that a command uses. In postcard, the scan ends at the first unknown shape.
-    pub(crate) fn scan(&self, schema: &Schema, command: &[u8], fingerprint: JsonFingerprint) -> Vec<Element> {
-        let mut scan = Scan { scanner: self, schema, rest: command, found: Vec::new() };
+    /// The wanted elements that a command uses.
+    pub(crate) fn scan(&self, schema: &Schema, command: &[u8], decoder: CommandDecoder) -> Vec<Element> {
+        let mut scan =
+            Scan { scanner: self, schema, rest: command, found: Vec::new(), has_met_unknown: false };
         if self.wants_root {
             scan.found.push(schema.root());
         }
         match schema.format {
             Format::Postcard => scan.postcard(0, true, 0),
-            Format::Json => scan.json(fingerprint),
+            Format::Json => scan.json(decoder),
         };
+        if scan.has_met_unknown {
+            scan.postcard_by_name(command, decoder);
+        }
         scan.found
     }
 
@@ -77,7 +102,10 @@ impl Scan<'_> {
         }
         let (id, shape) = self.schema.resolve(id);
         match shape {
-            Shape::Unknown | Shape::Same(_) => None,
+            Shape::Unknown | Shape::Same(_) => {
+                self.has_met_unknown = true;
+                None
+            }
             Shape::Scalar(Scalar::Bool | Scalar::Unsigned(8) | Scalar::Signed(8)) => self.skip(1),
             Shape::Scalar(Scalar::Unsigned(_) | Scalar::Signed(_)) => {
                 self.skip(1 + self.rest.iter().position(|byte| *byte < 0x80)?)
@@ -105,6 +133,23 @@ impl Scan<'_> {
                 self.postcard(variant.shape, is_last, depth + 1)
             }
         }
+    }
+
+    /// Finds the variants after a value of unknown length. A guess would not do: a variant that counts as applied stops older members.
+    fn postcard_by_name(&mut self, command: &[u8], decoder: CommandDecoder) -> Option<()> {
+        let whole: Value = serde_json::from_slice(&(decoder.postcard_to_json)(command)?).ok()?;
+        for (element, _) in &self.scanner.wanted {
+            let variant =
+                self.schema.resolve(element.1).1.named().iter().find(|named| named.has_name(element.name()));
+            let mut aliases = variant.into_iter().flat_map(|variant| &variant.names);
+            if !self.found.contains(element)
+                && aliases
+                    .any(|name| self.remove(&self.schema.element(element.1, name), 0, &mut whole.clone(), 0))
+            {
+                self.found.push(element.clone());
+            }
+        }
+        Some(())
     }
 
     fn sequence(
@@ -136,18 +181,26 @@ impl Scan<'_> {
 
     /// A new program writes a new field into all commands, also into those that old members can apply. So an element counts as used only
     /// if the command decodes to something else without it.
-    fn json(&mut self, fingerprint: JsonFingerprint) -> Option<()> {
+    fn json(&mut self, decoder: CommandDecoder) -> Option<()> {
         let text = str::from_utf8(self.rest).ok()?;
-        let mut named =
-            self.scanner.wanted.iter().filter(|(element, _)| text.contains(element.name())).peekable();
+        let schema = self.schema;
+        let is_unnamed = |element: &Element| matches!(schema.resolve(element.1).1, Shape::Tuple(_));
+        let mut named = self
+            .scanner
+            .wanted
+            .iter()
+            .filter(|(element, _)| is_unnamed(element) || text.contains(element.name()))
+            .peekable();
         named.peek()?;
-        let whole: Value = serde_json::from_str(text).ok()?;
-        let decoded = |value: &Value| fingerprint(&serde_json::to_vec(value).ok()?);
+        let mut whole: Value = serde_json::from_str(text).ok()?;
+        shrink_numbers(&mut whole);
+        let decoded = |value: &Value| (decoder.json_fingerprint)(&serde_json::to_vec(value).ok()?);
         for (element, counts_default) in named {
             let mut without = whole.clone();
-            let is_variant = matches!(self.schema.resolve(element.1).1, Shape::Enum(_));
+            let can_be_ignored =
+                !*counts_default && matches!(schema.resolve(element.1).1, Shape::Struct { .. });
             if self.remove(element, 0, &mut without, 0)
-                && (is_variant || *counts_default || decoded(&without) != decoded(&whole))
+                && (!can_be_ignored || decoded(&whole).is_none_or(|digest| decoded(&without) != Some(digest)))
             {
                 self.found.push(element.clone());
             }
@@ -163,6 +216,10 @@ impl Scan<'_> {
         let (id, shape) = self.schema.resolve(id);
         let mut occurs = id == element.1
             && (value.as_str() == Some(element.name())
+                || element
+                    .name()
+                    .parse::<usize>()
+                    .is_ok_and(|position| value.is_array() && value.get(position).is_some())
                 || value.as_object_mut().is_some_and(|object| object.remove(element.name()).is_some()));
         let mut visit = |id: ShapeId, value: &mut Value| occurs |= self.remove(element, id, value, depth + 1);
         match (shape, value) {
@@ -191,5 +248,18 @@ impl Scan<'_> {
             _ => {}
         }
         occurs
+    }
+}
+
+/// A [`Value`] holds integers beyond 64 bits as floats, which their types reject. Replaces them by a number that is no likely default.
+fn shrink_numbers(value: &mut Value) {
+    const SUBSTITUTE: i64 = 0x5a5a_5a5a_5a5a_5a5a;
+    if value.is_f64() && value.as_f64().is_some_and(|number| number.abs() > 9e18) {
+        *value = Value::from(SUBSTITUTE);
+    }
+    match value {
+        Value::Array(values) => values.iter_mut().for_each(shrink_numbers),
+        Value::Object(object) => object.values_mut().for_each(shrink_numbers),
+        _ => {}
     }
 }

@@ -6,12 +6,12 @@
 
 use std::any::type_name;
 use std::cell::Cell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::de::value::BorrowedStrDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, Visitor};
 
-use super::{DEPTH_MAX, NamedShape, SHAPES_MAX, Scalar, Shape, ShapeId};
+use super::{DEPTH_MAX, NamedShape, SHAPES_MAX, Scalar, Schema, Shape, ShapeId};
 use crate::state::command::{Format, unpanicked};
 
 /// Maximum number of sample values in one probe. It also ends recursion. A type may panic at a sample, so there is none if panics abort.
@@ -42,6 +42,8 @@ enum PathStep {
     Identify(&'static str),
     /// Gives a struct only these fields.
     Only(Vec<&'static str>),
+    /// Gives a tuple only this many elements.
+    Prefix(usize),
 }
 
 /// The result of a probe, which travels as the error of the deserializer.
@@ -61,23 +63,27 @@ enum Traced {
     Identity(String),
     MissingField(&'static str),
     UnknownField,
+    /// The struct or tuple needs no more than it was given.
+    Complete,
 }
 
 struct Tracer {
     deserialize: fn(Probe<'_>) -> Option<Traced>,
     format: Format,
     shapes: Vec<Shape>,
+    defaults: BTreeSet<ShapeId>,
     pending: VecDeque<(ShapeId, Vec<PathStep>)>,
     seen: BTreeMap<(TypeKey, Names), ShapeId>,
 }
 
-pub(super) fn trace<T: DeserializeOwned>(format: Format) -> Vec<Shape> {
+pub(super) fn trace<T: DeserializeOwned>(format: Format) -> Schema {
     let (shapes, pending, seen) = (vec![Shape::Unknown], [(0, Vec::new())].into(), BTreeMap::new());
-    Tracer { deserialize: |probe| T::deserialize(probe).err(), format, shapes, pending, seen }.run()
+    let defaults = BTreeSet::new();
+    Tracer { deserialize: |probe| T::deserialize(probe).err(), format, shapes, defaults, pending, seen }.run()
 }
 
 impl Tracer {
-    fn run(mut self) -> Vec<Shape> {
+    fn run(mut self) -> Schema {
         while self.shapes.len() < SHAPES_MAX
             && let Some((id, path)) = self.pending.pop_front()
         {
@@ -86,7 +92,7 @@ impl Tracer {
                 *slot = shape;
             }
         }
-        self.shapes
+        Schema { format: self.format, shapes: self.shapes, defaults: self.defaults }
     }
 
     fn shape_at(&mut self, id: ShapeId, path: &[PathStep]) -> Shape {
@@ -105,7 +111,13 @@ impl Tracer {
             Traced::Option => Shape::Option(child(0)),
             Traced::List => Shape::List(child(0)),
             Traced::Tuple(_, length) if length <= TUPLE_LENGTH_MAX => {
-                Shape::Tuple((0..length).map(child).collect())
+                let ids: Vec<ShapeId> = (0..length).map(child).collect();
+                let optional = (0..length)
+                    .rev()
+                    .take_while(|given| self.suffices(path, PathStep::Prefix(*given)))
+                    .count();
+                self.defaults.extend(ids.iter().rev().take(optional).copied());
+                Shape::Tuple(ids)
             }
             Traced::Map => {
                 let entry = Shape::Tuple(vec![child(0), child(1)]);
@@ -115,7 +127,12 @@ impl Tracer {
             Traced::Enum(_, names) => Shape::Enum(self.named(path, names, &[])),
             Traced::Struct(_, names) => {
                 let unknown = self.probe(&extended(path, PathStep::Identify("\0")));
-                let fields = self.named(path, names, &self.required(path, names));
+                let required = self.required(path, names);
+                let fields = self.named(path, names, &required);
+                if self.suffices(path, PathStep::Only(required)) {
+                    self.defaults
+                        .extend(fields.iter().filter(|field| !field.is_required).map(|field| field.shape));
+                }
                 Shape::Struct { fields, denies_unknown: matches!(unknown, Traced::UnknownField) }
             }
             _ => Shape::Unknown,
@@ -162,6 +179,11 @@ impl Tracer {
             required.push(name);
         }
         required
+    }
+
+    /// Whether all JSON fields that are not `given` have a default.
+    fn suffices(&self, path: &[PathStep], given: PathStep) -> bool {
+        self.format == Format::Json && matches!(self.probe(&extended(path, given)), Traced::Complete)
     }
 
     fn probe(&self, path: &[PathStep]) -> Traced {
@@ -227,6 +249,21 @@ impl<'a> Probe<'a> {
         Ok(ProbeContents { inner: Self { path, ..self }, step, position: 0, length })
     }
 
+    fn tuple<'de, V: Visitor<'de>>(
+        self,
+        key: Option<TypeKey>,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, Traced> {
+        let contents = self.enter(Traced::Tuple(key, length), length)?;
+        match contents.step {
+            Some(&PathStep::Prefix(length)) => {
+                visitor.visit_seq(ProbeContents { length, ..contents }).and(Err(Traced::Complete))
+            }
+            _ => visitor.visit_seq(contents),
+        }
+    }
+
     fn fields<'de, V: Visitor<'de>>(
         self,
         key: Option<TypeKey>,
@@ -236,7 +273,7 @@ impl<'a> Probe<'a> {
         let contents = self.enter(Traced::Struct(key, names), names.len())?;
         match contents.step {
             // Never succeed: the enclosing struct would go on, and report its own missing fields.
-            Some(_) => visitor.visit_map(contents).and(Err(Traced::Unknown)),
+            Some(_) => visitor.visit_map(contents).and(Err(Traced::Complete)),
             None => visitor.visit_seq(contents),
         }
     }
@@ -320,7 +357,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Traced> {
-        visitor.visit_seq(self.enter(Traced::Tuple(None, length), length)?)
+        self.tuple(None, length, visitor)
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -329,7 +366,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         length: usize,
         visitor: V,
     ) -> Result<V::Value, Traced> {
-        visitor.visit_seq(self.enter(Traced::Tuple(Some((type_name::<V>(), name)), length), length)?)
+        self.tuple(Some((type_name::<V>(), name)), length, visitor)
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Traced> {
