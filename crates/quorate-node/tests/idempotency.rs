@@ -67,19 +67,18 @@ fn a_key_is_kept_for_an_hour_on_disk() {
 }
 
 #[test]
-fn only_the_first_key_needs_every_member() {
+fn a_member_of_a_known_version_may_be_down_at_the_first_key() {
     let mut cluster = TestCluster::start(1, 3, Program::new(Words::default));
+    cluster.pass(Duration::from_secs(5));
     cluster.kill(3);
-    let refused = send(&mut cluster, 2, "a".into());
-    assert!(
-        matches!(refused, Err(ProposeError::NotAccepted(NotAccepted::KeysTooNew { member: 3, .. }))),
-        "{refused:?}"
-    );
+    cluster.kill(2);
+    cluster.restart(2);
+    cluster.leader();
+    assert_eq!(cluster.run(2, async |node| node.accepts_idempotency_keys().await), Ok(true));
+    assert_eq!(send(&mut cluster, 2, "a".into()), Ok(1));
     cluster.restart(3);
     cluster.settle().unwrap();
-    assert_eq!(send(&mut cluster, 2, "a".into()), Ok(1));
-    cluster.kill(3);
-    assert_eq!(send(&mut cluster, 2, "a".into()), Ok(1));
+    assert_eq!(send(&mut cluster, 3, "a".into()), Ok(1));
 }
 
 #[tokio::test(crate = "world")]

@@ -29,6 +29,7 @@ mod fleet_salvage;
 mod fleet_superseded;
 mod history;
 mod idempotency;
+mod idempotency_upgrades;
 mod identity;
 mod lifecycle;
 mod members;

@@ -75,10 +75,15 @@ pub enum NotAccepted {
     KeyReused,
     /// The idempotency keys of the last hour have reached their limit, or the share of this client.
     #[error(
-        "the idempotency keys of the last hour have reached their limit ({KEYS_MAX} keys, {} MiB), or this client's share of it; try again later, or use request ids",
-        KEPT_BYTES_MAX >> 20
+        "the idempotency keys of the last hour have reached their limit ({KEYS_MAX} keys), or this client's share of it; try again later, or use request ids"
     )]
     TooManyKeys,
+    /// The same for the size of these keys and their responses.
+    #[error(
+        "the responses for the idempotency keys of the last hour have reached their limit ({} MiB), or this client's share of it; try again later, or use request ids",
+        KEPT_BYTES_MAX >> 20
+    )]
+    TooManyKeyBytes,
     /// The cluster has used no idempotency key yet, and a member may be unable to read one.
     #[error(
         "every member must confirm that it reads idempotency keys before the first is used, and node {member} {cause}"
@@ -100,6 +105,7 @@ impl NotAccepted {
             | Self::LeaderUnreachable { .. }
             | Self::NoSpace
             | Self::TooManyKeys
+            | Self::TooManyKeyBytes
             | Self::KeysTooNew { .. }
             | Self::DamagedState { .. }
             | Self::NotLeader { .. } => 503,

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-// These numbers decide which commands are applied. Never change them: during an upgrade, the states of the members would differ.
+// The time and the count decide which commands are applied. Never change them: during an upgrade, the states of the members would differ.
 
 /// Time for which a key is kept, in cluster time.
 pub(crate) const RETENTION: Duration = Duration::from_secs(3600);
 /// Maximum number of keys that are kept.
 pub(crate) const KEYS_MAX: usize = 200_000;
-/// Maximum size of these keys and their responses, in bytes. The last response may exceed it.
+/// Maximum size of these keys and their responses, in bytes.
+/// The leader checks it, so the responses of commands in flight may exceed it.
 pub(crate) const KEPT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Maximum length of a key, in bytes.

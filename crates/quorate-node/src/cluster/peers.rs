@@ -153,6 +153,8 @@ pub(crate) struct Peers {
     /// Maximum time for which a leader may be silent. It may have been replaced.
     silence_max: Duration,
     listening_since: Instant,
+    /// The members whose last response showed that they do not read idempotency keys.
+    pub(crate) without_keys: Mutex<Vec<NodeId>>,
     /// The receivers of incoming frame streams, by [`StreamPurpose`].
     streams: Mutex<BTreeMap<u32, mpsc::Sender<AcceptedStream>>>,
 }
@@ -161,7 +163,13 @@ impl Peers {
     /// For a node that begins to accept connections now.
     pub(crate) fn new(transport: Transport, election_max: Duration) -> Self {
         let silence_max = election_max.saturating_mul(2);
-        Self { transport, silence_max, listening_since: Instant::now(), streams: Mutex::default() }
+        Self {
+            transport,
+            silence_max,
+            listening_since: Instant::now(),
+            without_keys: Mutex::default(),
+            streams: Mutex::default(),
+        }
     }
 
     pub(crate) fn transport(&self) -> &Transport {

@@ -11,8 +11,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLock
 use crate::api::member::EntryId;
 use crate::api::time::Time;
 use crate::state::audit::Schemes;
-use crate::state::command::{ApplyReply, LogCommand, SessionReply, encode, unpanicked};
-use crate::state::fingerprint::{response_digest, value_digest};
+use crate::state::command::{ApplyReply, Format, LogCommand, SessionReply, encode, unpanicked};
+use crate::state::fingerprint::{fingerprint, mix, response_digest, value_digest};
 use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
@@ -312,7 +312,12 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
 }
 
 fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {
-    unpanicked(|| value_digest(S::requested(command)?).ok()).ok()?
+    let digest = |requested: &S::Command| {
+        // In JSON, two commands may differ only in the names of their fields.
+        let names = if S::FORMAT == Format::Json { fingerprint(requested, true).ok()? } else { 0 };
+        Some(mix(names, value_digest(requested).ok()?))
+    };
+    unpanicked(|| digest(S::requested(command)?)).ok()?
 }
 
 impl LogCommand {

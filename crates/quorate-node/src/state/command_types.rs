@@ -165,6 +165,11 @@ impl CommandTypes {
         self.program.description.has_groups
     }
 
+    /// Whether a member has ever reported its command type. Releases up to acaaaa0 do not.
+    pub(crate) fn has_record_of(&self, member: NodeId) -> bool {
+        self.current().0.members.contains_key(&member)
+    }
+
     /// Notes what a committed command uses.
     pub(crate) fn note(&self, command: &LogCommand) {
         let scanners = self.current().1.clone();

@@ -49,12 +49,23 @@ pub(crate) fn response_digest<T: Serialize>(response: &T) -> u64 {
         .unwrap_or(0)
 }
 
+/// The digest of a request with an idempotency key. It is stored, so all versions must compute the same.
+///
+/// In doubt, two requests differ: an error for a retry is better than a lost command. So names count instead of the positions of variants,
+/// and so does the order of every sequence except a `HashSet`.
+pub(crate) fn keyed_digest<T: Serialize + ?Sized>(value: &T) -> Result<u64, String> {
+    DigestSerializer { human_readable: false, depth: 0, mode: DigestMode::Strict, type_name: "" }
+        .digest(value)
+        .map_err(|error| error.to_string())
+}
+
 /// What counts besides the values.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DigestMode {
     Names,
     Order,
     Neither,
+    Strict,
 }
 
 /// Whether the order of the elements is part of a value of this type.
@@ -108,6 +119,11 @@ impl DigestSerializer {
         if is_converted { Self { mode: DigestMode::Neither, ..self } } else { self }
     }
 
+    /// Identifies a variant or a type of number.
+    fn tag(self, number: u32, name: &str) -> u64 {
+        if self.mode == DigestMode::Strict { mix_bytes(15, name.as_bytes()) } else { u64::from(number) }
+    }
+
     /// For the values inside of this one.
     fn inner(self) -> Result<Self, Error> {
         if self.depth >= DEPTH_MAX {
@@ -124,7 +140,7 @@ impl DigestSerializer {
 macro_rules! words {
     ($($method:ident: $type:ty;)*) => {
         $(fn $method(self, value: $type) -> Result<u64, Error> {
-            Ok(mix(1, value as u64))
+            Ok(mix(self.tag(1, stringify!($type)), value as u64))
         })*
     };
 }
@@ -163,11 +179,11 @@ impl Serializer for DigestSerializer {
 
     fn serialize_f32(self, value: f32) -> Result<u64, Error> {
         // The bits of a NaN depend on the processor.
-        self.serialize_u32(if value.is_nan() { u32::MAX } else { value.to_bits() })
+        Ok(mix(self.tag(1, "f32"), u64::from(if value.is_nan() { u32::MAX } else { value.to_bits() })))
     }
 
     fn serialize_f64(self, value: f64) -> Result<u64, Error> {
-        self.serialize_u64(if value.is_nan() { u64::MAX } else { value.to_bits() })
+        Ok(mix(self.tag(1, "f64"), if value.is_nan() { u64::MAX } else { value.to_bits() }))
     }
 
     fn serialize_str(self, value: &str) -> Result<u64, Error> {
@@ -198,9 +214,9 @@ impl Serializer for DigestSerializer {
         self,
         _name: &'static str,
         index: u32,
-        _variant: &'static str,
+        variant: &'static str,
     ) -> Result<u64, Error> {
-        Ok(mix(6, u64::from(index)))
+        Ok(mix(6, self.tag(index, variant)))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -215,15 +231,21 @@ impl Serializer for DigestSerializer {
         self,
         name: &'static str,
         index: u32,
-        _variant: &'static str,
+        variant: &'static str,
         value: &T,
     ) -> Result<u64, Error> {
-        Ok(mix(mix(7, u64::from(index)), self.named(name).inner()?.digest(value)?))
+        Ok(mix(mix(7, self.tag(index, variant)), self.named(name).inner()?.digest(value)?))
     }
 
     fn serialize_seq(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
         Ok(CompoundDigest {
-            is_ordered: self.mode == DigestMode::Order && is_list(self.type_name),
+            is_ordered: match self.mode {
+                DigestMode::Order => is_list(self.type_name),
+                DigestMode::Strict => {
+                    !short_name(self.type_name).is_some_and(|name| name.ends_with("HashSet"))
+                }
+                DigestMode::Names | DigestMode::Neither => false,
+            },
             ..self.parts(8)?
         })
     }
@@ -240,10 +262,10 @@ impl Serializer for DigestSerializer {
         self,
         name: &'static str,
         index: u32,
-        _variant: &'static str,
+        variant: &'static str,
         _length: usize,
     ) -> Result<CompoundDigest, Error> {
-        self.named(name).parts(mix(10, u64::from(index)))
+        self.named(name).parts(mix(10, self.tag(index, variant)))
     }
 
     fn serialize_map(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
@@ -258,10 +280,10 @@ impl Serializer for DigestSerializer {
         self,
         name: &'static str,
         index: u32,
-        _variant: &'static str,
+        variant: &'static str,
         _length: usize,
     ) -> Result<CompoundDigest, Error> {
-        self.named(name).parts(mix(10, u64::from(index)))
+        self.named(name).parts(mix(10, self.tag(index, variant)))
     }
 
     fn is_human_readable(&self) -> bool {
@@ -281,7 +303,7 @@ struct CompoundDigest {
 impl CompoundDigest {
     /// Adds a part whose position matters.
     fn next<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Error> {
-        let hash = if self.inner.mode == DigestMode::Names {
+        let hash = if matches!(self.inner.mode, DigestMode::Names | DigestMode::Strict) {
             mix_bytes(self.hash, name.as_bytes())
         } else {
             self.hash

@@ -53,6 +53,8 @@ pub(crate) struct KeyedRequest {
     pub(crate) key: IdempotencyKey,
     /// Digest of what the client requested. The proposer computes it, so that members with different programs store the same.
     pub(crate) digest: u64,
+    /// Whether the command has a timestamp also without its key.
+    pub(crate) needs_time: bool,
 }
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +83,27 @@ impl IdempotencyTable {
         Self(is_used.then(Arc::default))
     }
 
+    /// The time of the newest key.
+    pub(crate) fn time(&self) -> Option<Time> {
+        self.0.as_ref()?.by_age.iter().next_back().map(|((time, _), _)| *time)
+    }
+
+    /// Whether the limit on bytes allows a key. Only the leader asks, before the append: the size of a response may differ between
+    /// programs, so it must not decide what is applied.
+    pub(crate) fn has_bytes_for(&self, key: &IdempotencyKey, now: Time) -> bool {
+        let Some(table) = self.0.as_ref().filter(|table| table.by_key.get(key).is_none()) else {
+            return true;
+        };
+        let kept = table.usage_since(oldest_kept(now));
+        // Only an accepted command removes expired keys, and all of them may be this client's.
+        let expired = table.usage_since(Time::default()).minus(kept);
+        !is_over_share(
+            table.usage_of(key.client).bytes.saturating_sub(expired.bytes),
+            kept.bytes,
+            KEPT_BYTES_MAX,
+        )
+    }
+
     /// Calls `apply`, unless the command has a key that is known, or for which there is no space.
     pub(crate) fn apply_once(
         &mut self,
@@ -89,7 +112,8 @@ impl IdempotencyTable {
         apply: impl FnOnce() -> io::Result<SessionReply>,
     ) -> io::Result<SessionReply> {
         let Some((request, _)) = command.keyed() else { return apply() };
-        let (table, now) = (Arc::make_mut(self.0.get_or_insert_default()), at.time.unwrap_or_default());
+        let now = self.time().max(command.stamp()).max(at.time).unwrap_or_default();
+        let table = Arc::make_mut(self.0.get_or_insert_default());
         table.expire(now);
         if let Some(first) = table.by_key.get(&request.key) {
             let is_same = first.request.digest == request.digest;
@@ -98,7 +122,10 @@ impl IdempotencyTable {
         if table.is_full_for(request.key.client) {
             return Ok(ApplyReply::TooManyKeys.into());
         }
-        let answer = apply()?;
+        let mut answer = apply()?;
+        if let ApplyReply::Response(response) = &mut answer.reply {
+            *response = [&[command.format.number()][..], &response[..]].concat().into();
+        }
         table.insert(KeyRecord { applied: (now, at.index), request, reply: answer.reply.clone() });
         Ok(answer)
     }
@@ -181,16 +208,21 @@ impl KeyIndexes {
     }
 
     fn is_full_for(&self, client: Option<u64>) -> bool {
-        let all = self.usage_since(Time::default());
-        let own = client.and_then(|client| self.by_client.get(&client).copied()).unwrap_or_default();
-        let is_over = |own, all, max: usize| own >= max.saturating_sub(all).saturating_mul(SHARE_FACTOR);
-        is_over(own.keys, all.keys, KEYS_MAX) || is_over(own.bytes, all.bytes, KEPT_BYTES_MAX)
+        is_over_share(self.usage_of(client).keys, self.usage_since(Time::default()).keys, KEYS_MAX)
+    }
+
+    fn usage_of(&self, client: Option<u64>) -> KeyUsage {
+        client.and_then(|client| self.by_client.get(&client).copied()).unwrap_or_default()
     }
 
     fn usage_since(&self, time: Time) -> KeyUsage {
         let first = self.by_age.iter_from(&(time, 0)).next();
         first.map(|(_, (_, before))| self.added.minus(*before)).unwrap_or_default()
     }
+}
+
+fn is_over_share(own: usize, all: usize, max: usize) -> bool {
+    own >= max.saturating_sub(all).saturating_mul(SHARE_FACTOR)
 }
 
 fn oldest_kept(now: Time) -> Time {
@@ -276,7 +308,9 @@ mod tests {
 
     fn command(client: Option<u64>, key: u64) -> LogCommand {
         let key = IdempotencyKey::new(client, &key.to_string()).unwrap();
-        LogCommand::new(encode(&5_u64).unwrap()).with_key(&KeyedRequest { key, digest: 9 }).unwrap()
+        LogCommand::new(encode(&5_u64).unwrap())
+            .with_key(&KeyedRequest { key, digest: 9, needs_time: false })
+            .unwrap()
     }
 
     /// Uses the index as a new key. Returns whether it was accepted.
@@ -289,7 +323,9 @@ mod tests {
     ) -> bool {
         let at = ApplyPoint { index, time: Some(Time::from_millis(ms)) };
         let apply = || Ok(ApplyReply::Response(response.clone()).into());
-        table.apply_once(at, &command(client, index), apply).unwrap().reply != ApplyReply::TooManyKeys
+        let command = command(client, index);
+        table.has_bytes_for(&command.keyed().unwrap().0.key, Time::from_millis(ms))
+            && table.apply_once(at, &command, apply).unwrap().reply != ApplyReply::TooManyKeys
     }
 
     #[test]

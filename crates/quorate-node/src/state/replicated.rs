@@ -223,7 +223,8 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// The newest timestamp that was applied.
     pub(crate) fn time(&self) -> Option<Time> {
-        self.position.read().unwrap_or_else(PoisonError::into_inner).extras.time
+        let position = self.position.read().unwrap_or_else(PoisonError::into_inner);
+        position.extras.time.max(position.extras.keys.time())
     }
 
     /// The replicated metadata, as of the last applied entry.
@@ -270,6 +271,9 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// The same for a request whose id this node has assigned, so that the commands need no comparison.
     pub(crate) fn reply_to_own(&self, id: RequestId) -> Option<ApplyReply> {
+        if !self.divergences.serves(MAIN) {
+            return None;
+        }
         self.sessions().response(id).map(|answer| answer.reply.clone())
     }
 

@@ -59,7 +59,7 @@ impl TimeAndMetadata {
     /// The index and the time at which the next command is applied. Timestamps may enter the log out of order, but the time never goes
     /// back.
     pub(crate) fn at(&self, index: u64, command: &LogCommand) -> ApplyPoint {
-        ApplyPoint { index, time: self.time.max(command.stamp()) }
+        ApplyPoint { index, time: self.time.max(command.application_stamp()) }
     }
 
     /// Applies the timestamp of a command, and its change of the replicated metadata.
@@ -100,7 +100,12 @@ impl LogCommand {
 
     /// Whether the command is small and depends on the time, as the renewal of a lease does. It overtakes other commands that wait.
     pub(crate) fn is_urgent(&self) -> bool {
-        self.payload.len() <= SMALL_BYTES_MAX && self.stamp().is_some() && self.envelope != ENVELOPE_KEYED
+        self.payload.len() <= SMALL_BYTES_MAX && self.application_stamp().is_some()
+    }
+
+    /// The timestamp, unless it serves only an idempotency key. A program that adds a clock later must not see that one in a replay.
+    fn application_stamp(&self) -> Option<Time> {
+        self.stamp().filter(|_| self.keyed().is_none_or(|(request, _)| request.needs_time))
     }
 
     pub(crate) fn is_wake(&self) -> bool {

@@ -261,8 +261,9 @@ pub trait StateMachine: Snapshot {
     /// can differ between copies, such as a time, return only the part that the client has given, or `None` to compare nothing.
     ///
     /// For request ids, this finds most mistakes, but not all: snapshots and states on disk do not hold what was asked for. A leader
-    /// that loaded the first request from one answers the second with the old response. The comparison for an
-    /// [idempotency key](crate::Node::propose_with_key) has no such gap.
+    /// that loaded the first request from one answers the second with the old response. Nor does the order of a list count inside a
+    /// type with `serde(rename)` or `serde(into)`. The comparison for an
+    /// [idempotency key](crate::Node::propose_with_key) has neither gap.
     fn requested(command: &Self::Command) -> Option<&Self::Command> {
         Some(command)
     }

@@ -185,12 +185,10 @@ pub(super) async fn batch(
     KvCaller(node): KvCaller,
     grant: KvGrant,
     Extension(memory): Extension<Arc<Reserved>>,
-    Keyed(key): Keyed,
+    key: Result<Keyed, ApiError>,
     JsonBody(BatchRequest { writes, requests }): JsonBody<BatchRequest>,
 ) -> Result<Json<BatchReply<WriteReply>>, ApiError> {
-    if key.is_some() && !requests.is_empty() {
-        return Err(ApiError::invalid("the writes have several ids: give idempotency-key, or \"requests\""));
-    }
+    let key = if requests.is_empty() { key?.0 } else { None };
     if !requests.is_empty() && requests.len() != writes.len() {
         let error = format!("{} requests for {} writes: give an id for each", requests.len(), writes.len());
         return Err(ApiError::invalid(error));

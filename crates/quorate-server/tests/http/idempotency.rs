@@ -44,17 +44,22 @@ async fn each_writing_route_applies_a_request_with_a_key_once() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_malformed_or_would_have_no_effect_is_refused() {
+async fn a_malformed_key_is_refused() {
     let (server, key) = (Server::founded().await, ("idempotency-key", "k"));
     for bad in ["", "\"\"", "\"a", "\"a\"b", "\"\\a\"", "é", &"k".repeat(256)] {
         assert_eq!(send(&server, "PUT /v1/kv/a", &[(key.0, bad)], "1").await.0, 400, "{bad}");
     }
-    for second in [key, ("quorate-request", "ab-0-1-1")] {
-        assert_eq!(send(&server, "PUT /v1/kv/a", &[key, second], "1").await.0, 400);
-    }
-    let (status, refused) = send(&server, "POST /v1/admin/snapshot", &[key], "{}").await;
-    assert!(status == 400 && refused.to_string().contains("no effect"), "{refused}");
+    assert_eq!(send(&server, "PUT /v1/kv/a", &[key, key], "1").await.0, 400);
     assert_eq!(server.get("/v1/kv/a").await.status(), 404);
+}
+
+#[tokio::test]
+async fn a_key_is_ignored_beside_a_request_id_and_on_admin_routes() {
+    let (server, key) = (Server::founded().await, ("idempotency-key", "k"));
+    for id in ["ab-0-1-1", "ab-0-2-1"] {
+        assert_eq!(send(&server, "PUT /v1/kv/a", &[key, ("quorate-request", id)], id).await.0, 200);
+    }
+    assert_eq!(send(&server, "POST /v1/admin/snapshot", &[key], "{}").await.0, 200);
 }
 
 #[tokio::test]

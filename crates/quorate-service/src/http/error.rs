@@ -203,7 +203,9 @@ impl ApiError {
             NotAccepted::LeaderUnreachable { .. } => Self::unavailable("leader_unreachable", error),
             NotAccepted::NoSpace => Self::unavailable("no_space", error),
             NotAccepted::Invalid { .. } => Self::invalid(error),
-            NotAccepted::TooManyKeys => Self::unavailable("too_many_idempotency_keys", error),
+            NotAccepted::TooManyKeys | NotAccepted::TooManyKeyBytes => {
+                Self::unavailable("too_many_idempotency_keys", error)
+            }
             NotAccepted::KeysTooNew { .. } => Self::unavailable("too_new", error),
             NotAccepted::Reused | NotAccepted::KeyReused => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, "request_reused", error)

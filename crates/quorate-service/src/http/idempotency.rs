@@ -1,12 +1,15 @@
 //! The header `Idempotency-Key` (draft-ietf-httpapi-idempotency-key-header).
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use axum::extract::{FromRequestParts, Request};
-use axum::http::HeaderName;
 use axum::http::request::Parts;
-use axum::middleware::Next;
-use axum::response::{IntoResponse as _, Response};
+use axum::http::{HeaderName, HeaderValue};
+use axum::response::Response;
 use quorate_node::IdempotencyKey;
 
+use super::app::{App, time_limit};
 use super::authorize::Grant;
 use super::error::ApiError;
 use crate::api::{IDEMPOTENCY_HEADER, REQUEST_HEADER};
@@ -16,6 +19,9 @@ static HEADER: HeaderName = HeaderName::from_static(IDEMPOTENCY_HEADER);
 
 /// Extracts the `Idempotency-Key` of a write, scoped to its access token, for
 /// [`Node::propose_with_key`](quorate_node::Node::propose_with_key).
+///
+/// `None` if the write also has a request id, or while a member runs a version without keys. In the second case, the response gets the
+/// header `quorate-idempotency: ignored`.
 #[derive(Debug)]
 pub struct Keyed(pub Option<IdempotencyKey>);
 
@@ -24,10 +30,20 @@ impl<S: Sync> FromRequestParts<S> for Keyed {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let Some(value) = parts.headers.get(&HEADER) else { return Ok(Self(None)) };
-        if parts.headers.get_all(&HEADER).iter().count() > 1 || parts.headers.contains_key(REQUEST_HEADER) {
-            return Err(ApiError::invalid(format!(
-                "the write has several ids: give one {HEADER}, or {REQUEST_HEADER}"
-            )));
+        if parts.headers.contains_key(REQUEST_HEADER) {
+            return Ok(Self(None));
+        }
+        if let Some(context) = parts.extensions.get::<Arc<KeyContext>>() {
+            let node = &context.app.node;
+            let node =
+                time_limit(&parts.headers)?.map_or_else(|| node.clone(), |limit| node.with_timeout(limit));
+            if !node.accepts_idempotency_keys().await? {
+                context.is_ignored.store(true, Ordering::Relaxed);
+                return Ok(Self(None));
+            }
+        }
+        if parts.headers.get_all(&HEADER).iter().count() > 1 {
+            return Err(ApiError::invalid(format!("the write has several keys: give one {HEADER}")));
         }
         let text = value.to_str().ok().and_then(unquoted).ok_or_else(|| {
             ApiError::invalid(format!(
@@ -39,15 +55,26 @@ impl<S: Sync> FromRequestParts<S> for Keyed {
     }
 }
 
-/// Rejects a change with a key, on a route that keeps none. Its client would believe that a retry has no effect.
-pub(super) async fn refuse_key(request: Request, next: Next) -> Response {
-    if request.method().is_safe() || !request.headers().contains_key(&HEADER) {
-        return next.run(request).await;
+/// Connects [`Keyed`] with the node and the response, whatever the state of its router is.
+pub(super) struct KeyContext {
+    app: App,
+    is_ignored: AtomicBool,
+}
+
+impl KeyContext {
+    /// `None` if the request has no key.
+    pub(super) fn attach(request: &mut Request, app: &App) -> Option<Arc<Self>> {
+        request.headers().get(&HEADER)?;
+        let context = Arc::new(Self { app: app.clone(), is_ignored: AtomicBool::new(false) });
+        request.extensions_mut().insert(context.clone());
+        Some(context)
     }
-    ApiError::invalid(format!(
-        "{HEADER} has no effect here: leave it out, and check the status before a retry"
-    ))
-    .into_response()
+
+    pub(super) fn report(&self, response: &mut Response) {
+        if self.is_ignored.load(Ordering::Relaxed) {
+            response.headers_mut().insert("quorate-idempotency", HeaderValue::from_static("ignored"));
+        }
+    }
 }
 
 /// The content of a string in quotes (RFC 8941, section 3.3.3), or a bare one as it is.

@@ -6,7 +6,7 @@ use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::handler::Handler as _;
 use axum::http::{HeaderMap, Method, StatusCode, header};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use quorate_node::show::escaped;
@@ -16,7 +16,6 @@ use super::admit::{admit, count};
 use super::app::App;
 use super::authorize::{authorize, may_see_details};
 use super::error::ApiError;
-use super::idempotency::refuse_key;
 use super::query::Params;
 use super::{admin, backup, groups, metrics, page};
 use crate::access::TokenRole;
@@ -109,7 +108,6 @@ pub(super) fn router(app: App) -> Router {
     let without_parameters = Router::new()
         .nest("/v1/admin", admin::routes())
         .merge(groups::routes(&app))
-        .route_layer(from_fn(refuse_key))
         .route("/v1/backup", get(backup::backup))
         .route("/v1/live", get(page::live).options(page::preflight));
     let admitted = Router::new()

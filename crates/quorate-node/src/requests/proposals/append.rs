@@ -97,6 +97,9 @@ impl Proposals {
                 Ok(time) => command.set_stamp(time),
                 Err(error) => return Ok(Err(error)),
             }
+            if let Err(error) = self.check_key_bytes(&command) {
+                return Ok(Err(error));
+            }
         }
         let proposed = match leader {
             None => self.local.raft().client_write_ff(command, Some(responder)).await,
