@@ -1,7 +1,7 @@
 //! The main group: the node's own Raft group, which replicates the application's state, or the catalog of a fleet.
 //!
-//! It consists of one component for each subject of `cluster/`, `requests/` and `repair/`. A component has the caller's side, the
-//! leader's side and the background task of its subject, and its constructor names the components that it uses. This file builds them,
+//! It consists of one component for each subject of `cluster/`, `requests/`, `repair/` and `verify/`. A component has the caller's side,
+//! the leader's side and the background task of its subject, and its constructor names the components that it uses. This file builds them,
 //! starts their tasks, and shuts them down. [`raft_handler`] and [`call_handler`] serve the requests of other nodes.
 
 mod call_handler;

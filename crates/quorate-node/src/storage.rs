@@ -13,6 +13,7 @@
 //! | `commands` | the command types of this program and of the other members; the variants and the version that were applied |
 //! | `log-only` | exists if the node holds no state |
 //! | `joining`, `replaced` | exists until a new node votes; names a node that its machine has replaced |
+//! | `returning` | exists while a node of a fleet may have superseded replicas that are not saved |
 //! | `repair`, `retired` | why a repair runs; why the directory must not be started again |
 //! | `change`, `recovered` | a committed replacement of the log or the snapshots; the result of a recovery |
 //!

@@ -1,4 +1,5 @@
-//! The [replay](crate::offline::replay) of the catalog and the replicas of a stopped node.
+//! The offline [replay](crate::offline::replay) for a fleet: applies the committed entries of the catalog and of each replica of a stopped
+//! node again, and compares the results with those that the node had computed.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Records what one replica computes, so that `verify.rs` can compare it with the others. Both drivers use it.
+//! Records what one replica computes, so that `verify.rs` can compare it with the others. The main group and the groups of a fleet both use
+//! it.
 //!
 //! Each change of the state runs within an [`Applying`]. That records a checksum of each response, freezes the state at the indexes that a
 //! verification has asked for, and compares a replay of the log with the [`Checkpoint`] of the last stop.

@@ -21,7 +21,7 @@ use crate::state::settings::ClusterSettings;
 /// The newest format version of a row. It has the content of version 3, and says that there are rows of idempotency keys.
 pub(crate) const ROW_FORMAT: u32 = 4;
 
-/// The format version of a row with extras.
+/// The format version of a row with *extras*: the cluster time and the replicated metadata.
 const ROW_FORMAT_EXTRAS: u32 = 3;
 
 /// The format version of a row with settings of the cluster, but without extras.

@@ -1,4 +1,4 @@
-//! Turns the results of a comparison into a verdict for each member. Pure functions.
+//! Decides from the checksums of a verification which members agree with the majority, differ, or cannot be compared. Pure functions.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,6 @@
 //! The queries of a comparison, both client and server. They are JSON, and each concerns one replica.
+//!
+//! A position is an *end* here: the index of the next entry to apply.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
-//! Serves the requests of `fleet/verify.rs`. To read a state takes no step of its replica, so a quiesced group stays so.
+//! The driver's side of verification (`fleet/verify.rs`): provides the states of replicas, transfers the leadership of an outvoted replica,
+//! and stops one for a refill.
+//!
+//! To read a state takes no step of its replica, so a quiesced group stays so.
 
 use std::sync::Arc;
 
