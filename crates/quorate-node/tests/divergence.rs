@@ -593,3 +593,51 @@ async fn a_state_from_a_snapshot_is_compared_within_a_minute_of_the_start() {
     World::pass(MINUTE / 2).await;
     assert_ne!(alarm_of(&three), "");
 }
+
+#[test]
+fn a_member_that_differs_from_its_past_is_named_and_is_no_donor() {
+    let (cluster, _) = cluster_after(3, [Order::Pay(10)]);
+    let mut cluster = cluster.deploy(Account::<1>::default);
+    for id in [3, 2] {
+        cluster.shutdown(id);
+        cluster.restart(id);
+        cluster.run(id, async |node| node.ready(MINUTE).await.unwrap());
+    }
+    let verification = verify(&mut cluster, 1);
+    assert_contains(cluster.run(2, async |node| node.refill(1, Some(2)).await).unwrap_err(), "its own past");
+    assert_contains(&verification.members[&2], "than before its restart");
+}
+
+#[test]
+fn a_faulty_majority_wins_if_it_has_nothing_to_replay() {
+    let (cluster, _) = cluster_after(3, [Order::Pay(10)]);
+    let mut cluster = cluster.deploy(Account::<1>::default);
+    for id in [3, 2] {
+        cluster.run(id, async |node| node.snapshot().await.unwrap());
+        cluster.shutdown(id);
+        cluster.restart(id);
+        cluster.run(id, async |node| node.ready(MINUTE).await.unwrap());
+    }
+    cluster.propose(Order::Pay(10)).unwrap();
+    assert_eq!(outvoted(&verify(&mut cluster, 1)), [1]);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_mismatch_is_stored_after_a_passing_error() {
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start(<Account>::default()).await.unwrap();
+    node.propose(Order::Pay(10)).await.unwrap();
+    node.shutdown().await;
+    let node = place.builder(1).start(Account::<1>::default()).await.unwrap();
+    let file = place.dir(1).join("checksums");
+    fs::remove_file(&file).unwrap();
+    fs::create_private_dir_all(&file).unwrap();
+    World::pass(MINUTE).await;
+    fs::remove_dir_all(&file).unwrap();
+    World::pass(MINUTE).await;
+    node.snapshot().await.unwrap();
+    node.abort().await;
+    let node = place.builder(1).start(<Account>::default()).await.unwrap();
+    assert_eq!(node.read(|it| it.balance).await, Ok(9));
+    assert_ne!(alarm_of(&node), "");
+}

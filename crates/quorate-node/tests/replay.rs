@@ -113,3 +113,48 @@ async fn each_group_has_its_own_result() {
     let node = Fleet::start(place.builder(1), |_| Account::<0>(0)).await.unwrap();
     assert_eq!(node.group(7).read(|account| account.0).await, Ok(20));
 }
+
+#[tokio::test(crate = "world")]
+async fn a_program_that_would_not_start_fails_its_replay() {
+    macro_rules! program {
+        ($name:ident: $($variant:ident),*) => {
+            mod $name {
+                #[derive(serde::Serialize, serde::Deserialize)]
+                pub enum Command { $($variant),* }
+                #[derive(Clone, serde::Serialize, serde::Deserialize)]
+                pub struct Count(pub u64);
+                impl quorate_node::StateMachine for Count {
+                    type Command = Command;
+                    type Response = ();
+                    fn apply(&mut self, _: u64, command: Command) {
+                        self.0 += u64::from(matches!(command, Command::Add));
+                    }
+                }
+            }
+        };
+    }
+    program!(old: Add, Sub);
+    program!(new: Add, Mul, Sub);
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start(old::Count(0)).await.unwrap();
+    node.propose(old::Command::Sub).await.unwrap();
+    node.snapshot().await.unwrap();
+    node.propose(old::Command::Add).await.unwrap();
+    node.shutdown().await;
+    assert!(replay(place.dir(1), new::Count(0)).unwrap_err().to_string().contains("moved"));
+}
+
+#[tokio::test(crate = "world")]
+async fn the_mismatch_of_another_program_is_not_blamed_on_this_one() {
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start(Account::<0>(0)).await.unwrap();
+    node.propose(20).await.unwrap();
+    node.shutdown().await;
+    let node = place.builder(1).start(Account::<1>(0)).await.unwrap();
+    node.propose(5).await.unwrap();
+    node.snapshot().await.unwrap();
+    node.propose(5).await.unwrap();
+    node.shutdown().await;
+    let found = replay(place.dir(1), Account::<0>(0)).unwrap();
+    assert!(matches!(found.verdict, ReplayVerdict::NotCompared { .. }), "{found}");
+}

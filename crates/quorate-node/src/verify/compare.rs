@@ -181,7 +181,8 @@ impl<'a> Comparison<'a> {
             drop(self.verifier.ask::<()>(node, key, &AuditQuery::Verdict(notice)).await);
         }
         match (&verdict, summary.replay_mismatch.filter(|_| !confirms_replay)) {
-            (Verdict::Differs(_), _) | (_, None) => verdict,
+            (Verdict::Differs(found), _) if found.is_outvoted => verdict,
+            (_, None) => verdict,
             (_, Some(mismatch)) => Verdict::Differs(from_replay(node, evidence.group, mismatch)),
         }
     }

@@ -113,6 +113,11 @@ fn donors(evidence: &Evidence, node: NodeId, from: Option<NodeId>) -> Result<Vec
             Verdict::Differs(found) if found.is_outvoted => {
                 Err(format!("node {from} is in the minority; if it is right, restore a backup that it takes"))
             }
+            _ if evidence.summaries.get(&from).is_some_and(|it| it.replay_mismatch.is_some()) => {
+                Err(format!(
+                    "node {from} differs from its own past; choose another member, or stop it and remove its file `checksums`"
+                ))
+            }
             _ => Ok(vec![from]),
         };
     }
