@@ -228,7 +228,7 @@ impl MainGroup {
         }
     }
 
-    /// Starts the work of a node that has entered its cluster, or waits to be added. It was started with these attributes.
+    /// Starts the work of a node that has entered its cluster, or waits to be added. It announces `attributes` to the leader.
     pub(crate) fn start_work_of_member(self: &Arc<Self>, attributes: AttributesChange) {
         self.spawn(|group| async move { group.joining.announce().await });
         self.spawn(|group| async move { group.joining.announce_attributes(attributes).await });

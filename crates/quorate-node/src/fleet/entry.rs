@@ -13,7 +13,8 @@ use crate::state::command::{LogCommand, decode, decode_first};
 /// The version of labels, entries and snapshots of groups.
 pub(crate) const FORMAT: u8 = 1;
 
-/// Takes the place of a vote, an entry or the watermark that was lost to damage. No version can decode it as such a value.
+/// Replaces a value that was lost to damage: a vote, an entry, or the catalog's revision in the shared log (`Watermark` in
+/// `driver/reconcile.rs`). No version can decode it as such a value.
 pub(crate) const DAMAGED: &[u8] = &[];
 
 pub(crate) type LeaderId = quorate_core::ids::leader_id_adv::LeaderId<u64, ReplicaId>;
@@ -81,7 +82,7 @@ impl Label {
     }
 }
 
-/// The beginning of an entry. An encoded [`GroupProposal`] follows that of a command.
+/// The header of an entry. In the entry of a command, an encoded [`GroupProposal`] follows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntryHeader {
     pub(crate) id: LogId,
@@ -126,7 +127,7 @@ pub(crate) struct GroupProposal {
     pub(crate) command: LogCommand,
 }
 
-/// Appends a value of this module's kind. Postcard fails only for sequences of unknown length, which none of them has.
+/// Appends `value` in postcard. It must contain no sequence of unknown length: postcard would fail, and the result would be empty.
 pub(crate) fn extend(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(value, bytes).unwrap_or_default()
 }

@@ -34,7 +34,7 @@ pub enum GroupError {
     /// The command or change may have taken effect, or may still do so.
     #[error("outcome unknown: no result from group {group} after {} ms; read it before trying again", waited.as_millis())]
     OutcomeUnknown { group: GroupId, waited: Duration },
-    /// A read has not finished, or a move. The move goes on.
+    /// A read or a move has not finished in time. A move continues in the background.
     #[error("group {group} has not finished within {} ms; see its status, and try again", waited.as_millis())]
     Timeout { group: GroupId, waited: Duration },
     /// Too many requests wait for this group.
@@ -56,10 +56,10 @@ pub enum GroupError {
         "not accepted: the command has version {version}, and node {member} reads up to version {reads}; start it with the new program"
     )]
     TooNew { version: u32, member: NodeId, reads: u32 },
-    /// The command was applied.
+    /// The command was applied, but its response cannot be read. Do not repeat it.
     #[error("applied, but the response cannot be read: {cause}")]
     NoResponse { cause: String },
-    /// The replica on this node has stopped.
+    /// The replica on this node has stopped, or cannot serve the call, for example because it is still empty.
     #[error("the replica of group {group} on this node has stopped: {cause}; ask another node")]
     Failed { group: GroupId, cause: String },
     /// The main group, which lists all others, could not be read or changed.

@@ -53,7 +53,7 @@ pub(crate) struct GroupReplica {
     machine: Arc<ReplicaState>,
     /// `None` after a start, until the catalog has caught up.
     plan: Option<Arc<GroupPlan>>,
-    /// The revisions of the plans that the memberships in the log follow.
+    /// The log id of each recent membership, and the revision of its plan. A leader with an older plan must not move the group back.
     followed: Vec<(Option<LogId>, u64)>,
     /// When a leader may next report to the catalog.
     report_at: Time,
@@ -64,7 +64,7 @@ pub(crate) struct GroupReplica {
     unwritten: VecDeque<Bytes>,
     /// Responses that wait for a write, in the order of their requests.
     responses: VecDeque<(WriteSeq, ResponseTarget, ReplicaResponse)>,
-    /// Since when a job has the state machine.
+    /// Start time of the job that runs on the state machine.
     busy_since: Option<Time>,
     /// When to repeat a job that a transient error has interrupted, and the last entry that it applies.
     apply_again: Option<Box<(Time, LogId)>>,

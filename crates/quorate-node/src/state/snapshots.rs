@@ -85,7 +85,7 @@ struct LogGrowth {
     is_requested: bool,
     /// Why the last snapshot was not taken.
     failure: Option<String>,
-    /// A state on disk has found no space for it.
+    /// Whether the last snapshot failed because a state on disk lacked free space.
     lacks_space: bool,
 }
 
@@ -247,7 +247,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         self.growth().bytes = 0;
     }
 
-    /// The size of the state on disk: that of the newest snapshot, or of the folder of a storage engine.
+    /// The stored size of the state, in bytes: that of the newest snapshot, or of the folder of a storage engine.
     pub(crate) fn state_bytes(&self) -> u64 {
         self.disk.as_ref().map_or_else(|| self.store.sizes().newest, |disk| disk.on_disk.bytes())
     }

@@ -1,7 +1,7 @@
 //! Stores the cluster time with a reading of this host's clocks. After a restart, `cluster/time.rs` derives from it how much time has
 //! passed, so that leases and timers also advance while all members are stopped.
 //!
-//! The file is JSON with a checksum. It is rewritten every few seconds, and must be on a full disk too. So it has a fixed size, and is
+//! The file is JSON with a checksum. It is rewritten every few seconds, even if the disk is full. So it has a fixed size, and is
 //! overwritten in place. A crash can tear only one of its two copies.
 
 use std::io;
@@ -23,7 +23,7 @@ const JSON_BYTES: usize = 480;
 /// The least change of the wall clock against the monotonic one that counts as a step.
 pub(crate) const WALL_STEP_MIN: Duration = Duration::from_millis(50);
 
-/// The last time broadcast that a member has received from a leader. Times are cluster times, since 1970.
+/// The last record of the cluster time that a member has received from a leader. Times count from 1970.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TimeRecord {
     /// The term of that leader.

@@ -73,7 +73,7 @@ impl ServerTls {
         Ok(Self(Arc::new(Reloaded::open(files, make)?)))
     }
 
-    /// What the operator should know.
+    /// The text of the alarm about the HTTPS certificate, if there is one.
     pub(crate) fn alarm(&self) -> Option<String> {
         self.0.alarm("HTTPS", self.expiry())
     }
