@@ -81,7 +81,7 @@ impl<S: StateMachine> Service<S> {
     /// Adds routes. Once the cluster has access tokens, `GET` and `HEAD` need the role `read`, and other methods the role `write`.
     ///
     /// The paths `/`, `/page.*`, `/v1/*`, `/metrics`, `/healthz` and `/readyz` are taken; axum panics at a conflict. The fallback
-    /// of the router is not used.
+    /// of the router is not used. A handler that streams a body without a length must limit it itself.
     pub fn routes(mut self, routes: impl Fn(Node<S>) -> Router + Send + Sync + 'static) -> Self {
         self.routes.push(Arc::new(routes));
         self

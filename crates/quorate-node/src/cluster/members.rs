@@ -175,8 +175,9 @@ impl MembershipChanger {
         within: Duration,
     ) -> Changed {
         let progress_timeout = within.min(self.local.timeouts().request);
-        if let Some(member) = member {
-            self.check_swap(old, new, &member, progress_timeout).await?;
+        if let Some(member) = member
+            && self.check_swap(old, new, &member, progress_timeout).await?
+        {
             self.change_when_ready(
                 MembershipChange::AddLearner { id: new, member },
                 progress_timeout,
@@ -187,18 +188,29 @@ impl MembershipChanger {
         self.change_when_ready(MembershipChange::Swap { old, new }, progress_timeout, within).await
     }
 
-    /// Checks that `new` could replace `old` if it had caught up. Changes nothing.
+    /// Checks that `new` could replace `old` if it had caught up. Changes nothing. Returns whether `new` must be added first.
     ///
     /// Without this dry run, a replacement of an unknown member would fail only after it has added `new`, and leave a learner behind.
-    async fn check_swap(&self, old: NodeId, new: NodeId, member: &Member, within: Duration) -> Changed {
+    async fn check_swap(
+        &self,
+        old: NodeId,
+        new: NodeId,
+        member: &Member,
+        within: Duration,
+    ) -> Result<bool, MembershipError> {
         if self.local.fleet().has_groups() && self.local.state().members().tombstones.contains_key(&old) {
             // It was removed by force, and only its replicas are left to move.
-            return Ok(());
+            return Ok(true);
         }
         // A leader that was just elected does not know yet which members answer.
         let settled = Instant::now() + self.local.timeouts().election_max.saturating_mul(2);
         loop {
             let members = self.list(within).await?;
+            // An operator does not know the command version that the node has announced. To add it again would erase that.
+            let is_same = |known: &Member| {
+                *known == Member { command_version: known.command_version, ..member.clone() }
+            };
+            let is_added = members.members.iter().any(|it| it.id == new && is_same(&it.member));
             // The new node tells its zone once it is a member. Until then, that of the old one counts.
             let settings = self.local.state().members().settings.clone();
             let settings = settings.with(new, settings.of(old));
@@ -211,13 +223,9 @@ impl MembershipChanger {
             match view.plan(&MembershipChange::Swap { old, new }) {
                 Err(MembershipError::WouldLoseQuorum { .. } | MembershipError::NoQuorum { .. })
                     if Instant::now() < settled => {}
-                // An earlier attempt may be removing `old` right now. The leader can tell, and adding `new` again changes nothing.
-                Err(MembershipError::UnknownNode { .. })
-                    if members.members.iter().any(|it| it.id == new && it.member == *member) =>
-                {
-                    return Ok(());
-                }
-                planned => return planned.map(drop),
+                // An earlier attempt may be removing `old` right now. The leader can tell.
+                Err(MembershipError::UnknownNode { .. }) if is_added => return Ok(false),
+                planned => return planned.map(|_| !is_added),
             }
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
@@ -342,9 +350,9 @@ mod tests {
         run(async |_| {
             let [first, _second, _third] = TestGroup::voters().await;
             let fourth = TestGroup::open(builder(4)).await.joined().await;
-            let member = fourth.local.member().clone();
+            let member = Member { command_version: None, ..fourth.local.member().clone() };
             // While an earlier attempt removes the old node, that is neither a member nor a tombstone, like node 99.
-            assert_eq!(first.members.check_swap(99, 4, &member, LONG).await, Ok(()));
+            assert_eq!(first.members.check_swap(99, 4, &member, LONG).await, Ok(false));
             for _ in 0..2 {
                 assert_eq!(first.members.replace(3, 4, Some(member.clone()), LONG).await, Ok(()));
             }
