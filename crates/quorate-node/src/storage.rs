@@ -11,6 +11,7 @@
 //! | `clock`, `clock.copy` | the cluster's time at a recent reading of this machine's clocks |
 //! | `log-only` | exists if the node holds no state |
 //! | `joining`, `replaced` | exists until a new node votes; names a node that its machine has replaced |
+//! | `returning` | exists while a node of a fleet may have superseded replicas that are not saved |
 //! | `repair`, `retired` | why a repair runs; why the directory must not be started again |
 //! | `change`, `recovered` | a committed replacement of the log or the snapshots; the result of a recovery |
 //!

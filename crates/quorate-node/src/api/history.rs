@@ -1,6 +1,7 @@
 //! The recent past of a cluster: load, latency, lag and events.
 //!
-//! Each process of a node records its own run, with times since its start. Runs are merged by their age, so wall clocks do not matter.
+//! Each incarnation of a node records its own history (a *run*), with times since its start. Runs are merged by their age, so wall clocks
+//! do not matter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What this node remembers of itself and of other members. It is in memory only.
+//! Keeps the recent load samples and events of all members in memory, for `Node::history`. A *run* is one incarnation of a node.
 //!
 //! Clients talk to the leader, and only the leader hears from all members. So its records matter most, and they must outlive it: it
 //! attaches them to the health checks that it sends anyway. A node that starts asks the others once, so the history also
@@ -18,7 +18,7 @@ use crate::cluster::peers::{Peers, Topic};
 use crate::storage::space::Space;
 use quorate_host::{Host, fs};
 
-/// Time for which the leader repeats a record. A member that misses a question still gets it.
+/// Time for which the leader repeats a record. A member that misses a health check still gets it.
 const NEWS_SPAN: Duration = Duration::from_secs(3);
 
 /// The history on this node.

@@ -101,7 +101,7 @@ pub(crate) enum BootstrapObjection {
     Member(ClusterId),
 }
 
-/// The clocks of a member, and the newest record that it has.
+/// The clocks of a member, and its newest record of the cluster time.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ClockReport {
     pub(crate) clocks: ClockReading,

@@ -1,5 +1,7 @@
 //! Cluster time: the timestamps (*stamps*) that a leader writes into entries. [`Time`] has the guarantees.
 //!
+//! A *lease* here is one of the application, such as the time to live of a key. The leader's lease does not use cluster time.
+//!
 //! A state machine must be deterministic, so it takes the time from the log. The leader's wall clock would be a bad source: if leader A
 //! grants a lease of ten seconds, and the clock of its successor is a minute ahead, the next entry would end the lease while its holder
 //! still relies on it. So the leader reads the clocks of the voters in [`rounds`], and the [`stopwatch`] advances by the durations that

@@ -448,7 +448,7 @@ fn after(plan: &GroupPlan, tried: Option<ReplicaId>) -> ReplicaId {
     later.or(plan.replica_ids.first()).copied().unwrap_or_default()
 }
 
-/// The session of a node in all groups.
+/// The id of the one session that all concurrent requests of a node share, in each group.
 ///
 /// The node's id is not enough, because ids are free again after a recovery of the cluster. A group that has survived would take the
 /// commands of a new node 2 for copies of those of the old node 2, and repeat their responses without applying them. The data directory is

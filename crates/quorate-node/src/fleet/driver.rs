@@ -70,7 +70,8 @@ pub(crate) enum DriverRequest {
     },
     /// Creates the first replica of a group that starts from a snapshot.
     Seed(Box<InitialSnapshot>),
-    /// The ids of the replicas that are damaged or lost. If the [`Watermark`] was lost, `None` until [`DriverRequest::CatalogIsCurrent`].
+    /// The ids of the replicas that are damaged or lost. If the shared log has lost its revision of the catalog (the [`Watermark`]), `None`
+    /// until [`DriverRequest::CatalogIsCurrent`].
     Damaged(oneshot::Sender<Option<Vec<(GroupId, ReplicaId)>>>),
     /// At this revision, this node's catalog had all changes from before its start.
     CatalogIsCurrent(u64),
@@ -96,7 +97,7 @@ pub(crate) struct FleetDriver {
     watermark: Option<Watermark>,
     /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
     orphans: Vec<Key>,
-    /// Whether the node is returning, and has had no [`DriverRequest::EndKeeping`] yet. Until then, it deletes no replica.
+    /// Whether the node may have superseded replicas, and has had no [`DriverRequest::EndKeeping`] yet. Until then, it deletes no replica.
     keeps_superseded: bool,
     /// The replicas that have left the catalog, and are kept until they are saved.
     superseded: BTreeSet<Key>,
@@ -105,7 +106,7 @@ pub(crate) struct FleetDriver {
     /// The members from which [`Links::renamed`] was last computed.
     members: Arc<KnownMembers>,
     has_local_link: bool,
-    /// Key and index of the last entry that the collector could not read, and since when.
+    /// Key and index of the last entry that the shared log's garbage collector could not read, and since when.
     unreadable: Option<((Key, u64), Time)>,
     catalog: Arc<Catalog>,
     receptions: BTreeMap<Key, Reception>,

@@ -1,4 +1,5 @@
-//! What the shared log holds for a replica: its label, and its entries. Both are in postcard; add variants only at the end.
+//! Replica ids, and what the shared log holds for a replica: its label (its immutable identity), and its entries. Both are in postcard; add
+//! variants only at the end.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -35,8 +35,8 @@ impl Fleet<()> {
             let mut reported = None;
             while let Some(fleet) = fleet.upgrade() {
                 if fleet.client.request(DriverRequest::Damaged).await == Some(None) {
-                    // Damage has destroyed the watermark. Until it is back, a new group on this node counts as damaged. So do not pause for
-                    // long.
+                    // Damage has destroyed the catalog's revision in the shared log. Until it is back, a new group on this node counts as
+                    // damaged. So do not pause for long.
                     if fleet.read_catalog().await.is_ok() {
                         fleet.confirm_catalog().await;
                     }
@@ -69,7 +69,7 @@ impl Fleet<()> {
         if damaged.is_empty() {
             return Ok(());
         }
-        // A member that does not read version 2 would stop at the first renewal.
+        // A member that does not read version 2 of the catalog would stop at the first `CatalogCommand::Renew`.
         if let Some(node) = self.unconfirmed_readers().await.into_keys().next() {
             return Err(node);
         }
@@ -86,7 +86,8 @@ impl Fleet<()> {
         Ok(())
     }
 
-    /// Tells the driver that the catalog has just been read, so that it can replace a watermark that damage has destroyed.
+    /// Tells the driver that the catalog has just been read, so that it can replace the catalog's revision in the shared log if damage has
+    /// destroyed that.
     pub(crate) async fn confirm_catalog(&self) {
         let revision = self.catalog().lock().plans.revision;
         // If the driver has ended, the caller's next request fails.

@@ -62,10 +62,10 @@ pub(crate) struct ReplicaHeader {
 /// same request number. The second one only repeats the stored outcome. Sessions are part of snapshots: otherwise, a replica that installed
 /// a snapshot between the two copies would apply the second one, and diverge.
 ///
-/// A node has many requests in flight, and they commit in any order, so the highest number alone would not identify duplicates. Instead,
-/// each proposal carries a `floor`, below which no caller waits. Outcomes below it are dropped, and a late copy below it is ignored,
-/// because it may have been applied. Numbers begin again when the node restarts. So a greater `start` resets the session, and copies from
-/// an earlier start are ignored too.
+/// Unlike a session of the main group, this one has many requests in flight, and they commit in any order, so the highest number alone
+/// would not identify duplicates. Instead, each proposal carries a `floor`, below which no caller waits. Outcomes below it are dropped, and
+/// a late copy below it is ignored, because it may have been applied. Numbers begin again when the node restarts. So a greater `start`
+/// resets the session, and copies from an earlier start are ignored too.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct NodeSession {
     start: u64,

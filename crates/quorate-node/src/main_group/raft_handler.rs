@@ -135,7 +135,8 @@ impl PeerService<NodeConfig> for RaftRequests {
         vote: Vote,
         snapshot: SnapshotOf<SnapshotFile>,
     ) -> Result<SnapshotResponse<NodeConfig>, Fatal<NodeConfig>> {
-        // A leader's vote is committed. So this is a state that this node has requested, to replace its damaged one.
+        // A leader's vote is committed: a quorum has granted it. With any other vote, this is a state that this node has requested for a
+        // refill.
         if !vote.is_committed() {
             self.state_repair.receive_state(snapshot.snapshot);
             return Ok(SnapshotResponse::new(vote));

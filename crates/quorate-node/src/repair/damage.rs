@@ -1,4 +1,4 @@
-//! Damage that is found in a state on disk while it is open.
+//! Records the damage that is found in an open state on disk, and whether entries can still be applied to it.
 //!
 //! The log is intact, so the node goes on: it stores entries, votes, and serves what it can read. It
 //! [fetches](crate::repair::state_refill) another state, and keeps the damaged one until that is complete.

@@ -49,7 +49,7 @@ impl LogRepair {
         self.repair.is_running()
     }
 
-    /// Waits until this node has recovered every entry that it may have acknowledged, and then lets it vote.
+    /// Waits until this node again holds every entry that it may have acknowledged, and then lets it vote.
     ///
     /// The target is the leader's last index, not its commit index. This node may have acknowledged entry 10 while the commit index is
     /// still 9, and the leader may count that acknowledgement later. If the node voted with a log that ends at 9, it could elect a

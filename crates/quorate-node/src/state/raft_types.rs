@@ -109,7 +109,7 @@ impl<C: NodeTypes> AppliedPosition<C> {
         self
     }
 
-    /// The same position, with these extras.
+    /// The same position, with this cluster time and replicated metadata.
     pub(crate) fn with_extras(self, extras: TimeAndMetadata) -> Self {
         Self { extras, ..self }
     }

@@ -18,7 +18,7 @@ const ENVELOPE_WAKE: u8 = 5;
 /// The envelope of a change of the replicated metadata. Its payload is the revision that it replaces, in eight bytes, and then its content.
 const ENVELOPE_METADATA: u8 = 6;
 
-/// Maximum size of commands that never wait for space in the leader's log, in bytes.
+/// Maximum size of a *small* command, in bytes. Small commands have their own window on the leader, so they do not wait behind large ones.
 pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
 
 /// The newest timestamp and the replicated metadata, as of an entry.
@@ -94,7 +94,8 @@ impl LogCommand {
         Self { envelope: ENVELOPE_METADATA, ..Self::new([&replaced.to_le_bytes(), bytes].concat().into()) }
     }
 
-    /// Whether the command is small and depends on the time, as the renewal of a lease does. It overtakes other commands that wait.
+    /// Whether the command is small and depends on the time, as the renewal of an application's lease does. It overtakes other commands
+    /// that wait.
     pub(crate) fn is_urgent(&self) -> bool {
         self.payload.len() <= SMALL_BYTES_MAX && self.stamp().is_some()
     }

@@ -1,4 +1,4 @@
-//! A view of a state on disk as the bytes of a snapshot, without a file. For a disk that has no space for one.
+//! Streams a snapshot from a view of a state on disk, such as a read transaction, if the disk has no space for a snapshot file.
 //!
 //! Receivers need the length and the checksum first, so the view is written once only to count. Then a thread writes it again, as fast
 //! as it is read. The storage engine keeps the data of the view until the stream is dropped or closed.

@@ -438,7 +438,7 @@ impl IdentityFile {
         Ok(folders::record_start(&self.dir, &last))
     }
 
-    /// Completes a decided change, the identity last.
+    /// Completes a committed replacement of the log or the snapshots (`replace.rs`), the identity last.
     fn complete_change(&mut self) -> Result<(), StartError> {
         let Some(change) = replace::complete(&self.dir)? else { return Ok(()) };
         let changed = (|| {

@@ -241,7 +241,7 @@ impl MemberFault {
     }
 }
 
-/// One fault or two, the time that they last, and the repair.
+/// One fault or two, the time that they last, and the step that ends them.
 pub(super) fn draw_faults(random: &mut Random, size: u64, election: Duration) -> Vec<SequenceStep> {
     let mut steps = Vec::new();
     for is_first in [true, false].into_iter().take(random.pick([1, 1, 1, 2])) {

@@ -1,4 +1,5 @@
-//! Safety checks for membership changes: a pure function of the leader's view and the requested change.
+//! Safety checks for membership changes: a pure function of what the leader knows and the requested change. To *plan* is to compute the
+//! step to write to the log; the plans in a fleet's catalog are unrelated.
 //!
 //! Joint consensus keeps the log consistent through any change, but does not keep the cluster available. A membership takes effect when
 //! it is appended. If its voters cannot commit it, they cannot commit a change that undoes it either. So the leader refuses such a

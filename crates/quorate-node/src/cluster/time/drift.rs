@@ -1,4 +1,4 @@
-//! The speed of the members' clocks.
+//! Detects clock drift between the leader and the other voters.
 //!
 //! Leases and elections measure time on several machines. They allow for clocks whose speed differs by 5 %. More happens
 //! only where something is broken, such as the clock of a virtual machine.

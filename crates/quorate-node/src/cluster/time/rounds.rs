@@ -4,9 +4,9 @@
 //! voters. *Full* rounds run periodically, and include learners, so that every member has a recent anchor.
 //!
 //! A command gets its stamp from a round that began after it arrived, as a linearizable read gets its index. The leader cannot
-//! extrapolate from the last round with its own clock. If that clock jumps ahead by a minute, the stamp ends all shorter leases. If it
-//! stands still for eight seconds, a lease of ten seconds gets a stamp that is eight seconds old. The next round catches up with the
-//! majority, and the lease ends after two seconds.
+//! extrapolate from the last round with its own clock. If that clock jumps ahead by a minute, the stamp ends all shorter leases of the
+//! application. If it stands still for eight seconds, a lease of ten seconds gets a stamp that is eight seconds old. The next round catches
+//! up with the majority, and the lease ends after two seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

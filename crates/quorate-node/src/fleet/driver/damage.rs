@@ -51,7 +51,8 @@ impl FleetDriver {
         self.watermark.map(|_| damaged.map(|absent| (absent.group, absent.replica_id)).collect())
     }
 
-    /// Lets the collector pass an entry that it cannot read. Otherwise the log of all groups would grow until the disk is full.
+    /// Lets the shared log's garbage collector, which copies live entries out of the oldest segment, pass an entry that it cannot read.
+    /// Otherwise the log of all groups would grow until the disk is full.
     ///
     /// A replica that has applied the entry takes a snapshot. Any other one may be the last copy, so it loses only this entry, and only if
     /// the entry is damaged beyond doubt: a read that fails may succeed later.

@@ -32,7 +32,8 @@ pub(crate) struct OpenedReplicas {
     pub(super) orphans: Vec<Key>,
 }
 
-/// Decides whether a replica that is in the catalog, and not on the disk, may be created. Stored as the note of the shared log.
+/// Decides whether a replica that is in the catalog, and not on the disk, may be created. Stored as the shared log's *note*, a value that
+/// belongs to no replica. Unrelated to the purge watermark.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Watermark {
     /// The revision of the catalog that replicas were last created or deleted by.

@@ -1,4 +1,6 @@
-//! Keeps the replicas of a returning node that are not in its catalog, until they are [saved](crate::fleet::recovery::superseded).
+//! Stops superseded replicas, and keeps their data until it is [saved](crate::fleet::recovery::superseded) in a file.
+//!
+//! This applies only to a *returning* node: one that was recovered, or has joined again with its old replicas.
 
 use quorate_log::LogError;
 

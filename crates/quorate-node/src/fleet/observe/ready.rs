@@ -58,7 +58,7 @@ impl Fleet<()> {
     }
 }
 
-/// The groups that have a replica on this node or on a predecessor, by a current catalog.
+/// The groups that have a replica on this node or on a *predecessor* (an earlier node id of the same machine), by a current catalog.
 async fn placed_here(fleet: &WeakFleet) -> Option<BTreeSet<GroupId>> {
     let (inner, timeout) = (fleet.upgrade()?.inner().clone(), fleet.timeout);
     inner.wait_linearizable(timeout).await.ok()?;

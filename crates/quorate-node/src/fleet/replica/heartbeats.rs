@@ -31,8 +31,8 @@
 //!
 //! **Rule 4. A coalesced heartbeat confirms no read that arrived after the heartbeat that it repeats.** ReadIndex needs responses to
 //! requests that were sent after the read arrived. Otherwise: an acknowledgement is delayed, another leader is elected and commits a write,
-//! a read reaches the old leader, and the late acknowledgement confirms it. So [`Ticket::repeated_at`] changes only the time of the ticket,
-//! and a leader with waiting reads sends ordinary heartbeats.
+//! a read reaches the old leader, and the late acknowledgement confirms it. So [`Ticket::repeated_at`] changes only the time of the ticket
+//! (the core's id of a request), and a leader with waiting reads sends ordinary heartbeats.
 //!
 //! # Liveness
 //!

@@ -30,7 +30,7 @@ pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
 /// Minimum size of a command that takes a slow link noticeable time, in bytes.
 const LARGE_BYTES: usize = 16 * 1024;
 
-/// Maximum size of a command that waits for no window, such as the renewal of a lease, in bytes.
+/// Maximum size of a command that waits for no window, such as the renewal of an application's lease, in bytes.
 const TINY_BYTES_MAX: usize = 256;
 
 /// The result of a command in the log.
@@ -151,7 +151,8 @@ impl Proposals {
             || self.known_result(command).is_some()
     }
 
-    /// The result of a large or urgent command that was applied before. It is cheaper to write any other one again.
+    /// The result of a large or urgent (`LogCommand::is_urgent`) command that was applied before. It is cheaper to write any other one
+    /// again.
     pub(crate) fn known_result(&self, command: &LogCommand) -> Option<Proposed> {
         if command.payload.len() < LARGE_BYTES && !command.is_urgent() {
             return None;
