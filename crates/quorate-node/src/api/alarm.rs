@@ -130,7 +130,7 @@ impl AlarmChecks {
 }
 
 impl LimitUsage {
-    /// The text leaves out the present value, because each new text is an event in the history.
+    /// The alarm, if usage exceeds `NEAR_LIMIT_PERCENT` of the limit.
     pub(crate) fn alarm(self) -> Option<Alarm> {
         let Self { name, advice, used, max } = self;
         (used as u128 * 100 > max as u128 * NEAR_LIMIT_PERCENT).then(|| Alarm {

@@ -144,6 +144,7 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
         if self.replicated.on_disk.is_none() || position.applied.is_none() {
             return Ok(self.snapshots.newest().map(snapshot_of));
         }
+        // A snapshot file that is ahead of the state takes precedence, so that the library installs it at a start.
         let newer = self.snapshots.newest().filter(|stored| stored.position.applied > position.applied);
         if let Some(written) = newer.map(SerializedView::File).or_else(|| self.snapshots.sent()) {
             return Ok(Some(Snapshot { meta: meta_of(written.position()), snapshot: written.into_file() }));
@@ -341,7 +342,7 @@ impl<C: NodeTypes, D: Directory> RaftSnapshotBuilder<C> for NodeSnapshotBuilder<
                     Ok(()) if !damage.is_stuck() => Ok(Snapshot { meta, snapshot: SnapshotFile::Missing }),
                     // An error stops the node. After a failed sync, it is unknown which transactions are durable.
                     Err(error) if !damage.is_stuck() => Err(error),
-                    // The log stays as it is until the state is replaced.
+                    // The state is stuck: damage prevents it from applying entries. Purge nothing until it is replaced.
                     _ => Ok(no_snapshot()),
                 };
             }

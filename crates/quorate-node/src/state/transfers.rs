@@ -13,7 +13,7 @@ use crate::state::raft_types::{AppliedPosition, NodeTypes};
 use crate::state::snapshots::{DurableSnapshot, SnapshotFile};
 use crate::state::stream::ViewStream;
 
-/// Time without a read after which a view is not kept for another transfer.
+/// Time without a read after which a streamed view is not kept for another transfer. A file has no such limit.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// Time without a read after which a view is closed on a full disk. The storage engine may not free any space while the view is open.
@@ -79,6 +79,7 @@ impl<C: NodeTypes, D: Directory> SerializedViews<C, D> {
         let mut sent = lock(&self.sent);
         sent.take_if(|sent| sent.position().applied.as_ref().is_none_or(|last| !(self.reaches)(last.index)));
         match sent.as_ref()? {
+            // A stream serves one reader at a time. A second reference means that a transfer still uses it.
             SerializedView::Stream(_, stream) if stream.is_closed() || Arc::strong_count(stream) > 1 => None,
             sent => Some(sent.clone()),
         }

@@ -214,6 +214,8 @@ impl Decoder {
         if u32::from_le_bytes(self.array()?) != expected {
             return Err(self.damaged(&format!("the checksum before byte {} is wrong", self.offset)));
         }
+        // Leave the stored checksum out. The CRC of any data followed by its own CRC is a constant, so the next checksum would not
+        // depend on the earlier records.
         self.checksum = expected;
         // The error of the parser would quote the file.
         let record = serde_json::from_slice(&json).map_err(|_| self.damaged("a record cannot be read"))?;

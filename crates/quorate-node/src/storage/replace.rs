@@ -13,7 +13,7 @@
 //!
 //! 1. In each part, move the present files to the folder `old`, and rename `next` to `ready`.
 //! 2. Move the files of `ready` to their place.
-//! 3. Change the identity.
+//! 3. In a recovery, change the identity. The caller does this between `complete` and `finish`.
 //! 4. Remove `change`, and then what is left over.
 //!
 //! Files only move within a part, because a part may be a mount or a link. No step needs space on the disk.
@@ -35,7 +35,7 @@ use quorate_host::fs;
 
 /// The file that decides a change.
 const CHANGE_FILE: &str = "change";
-/// The result of a recovery, until the node is started.
+/// The result of a recovery, so that a repeated call can return it. A start removes it, except in a fleet.
 const RECOVERED_FILE: &str = "recovered";
 /// The new files of a part, until the change is decided and the present files are out of the way.
 const NEXT: &str = "next";
@@ -149,7 +149,7 @@ fn advance(dir: &Path, change: &Replacement) -> Result<bool, StartError> {
     Ok(false)
 }
 
-/// Ends a change that is complete, and removes what is left over. The replaced files stay if `keep_old`.
+/// Ends a change that is complete, and removes what is left over. The replaced files stay if `keep_old`, which is set during a repair.
 pub(crate) fn finish(dir: &Path, change: &Replacement, keep_old: bool) -> io::Result<()> {
     let decided = dir.join(CHANGE_FILE);
     match &change.recovery {

@@ -45,7 +45,8 @@ pub(crate) struct Anchor {
     pub(crate) time: Duration,
     /// The [slip](TimeRecord::slip) at that reading.
     pub(crate) slip: Duration,
-    /// How far the other members had advanced the time beyond `time`.
+    /// How far the other members had advanced the time beyond `time`. The leader adds it only when it computes the slip, not when it
+    /// advances the time.
     pub(crate) lag: Duration,
     /// What the wall clock has measured across reboots since a leader has set this anchor. `None` without a reboot.
     #[serde(default)]

@@ -55,6 +55,7 @@ impl PeerTls {
     }
 
     /// Returns whether the last change was long enough ago for requests on older connections to be finished.
+    /// Only then does the node close connections whose certificates it no longer trusts.
     pub(crate) fn is_settled(&self) -> bool {
         self.0.age() >= RELOAD_INTERVAL
     }

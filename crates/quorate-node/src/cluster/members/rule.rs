@@ -59,9 +59,10 @@ impl MembershipChanger {
         }
     }
 
-    /// Whether this node leads voters with another rule than the settings ask for, and why that cannot be changed now.
+    /// `Some` if this node leads, and the voters' rule differs from the settings: `Ok` if it can be changed now, or else the reason.
     fn unfinished_rule(&self) -> Option<Result<(), MembershipError>> {
         let metrics = self.local.metrics();
+        // A log-only member leads only until another voter has caught up, so it leaves the change to its successor.
         if !metrics.state.is_leader() || self.local.is_log_only() {
             return None;
         }

@@ -55,7 +55,7 @@ impl ReplicaSnapshots {
 impl GroupReplica {
     // --- Building.
 
-    /// Removes all applied entries from the log, after a new snapshot if that is needed.
+    /// Purges the applied entries, after a new snapshot if that is needed. Keeps those that a peer needs after a snapshot that it was sent.
     pub(crate) fn compact(&mut self) {
         if self.core.snapshot() >= self.core.applied() {
             self.core.purge_unneeded(self.core.log().next_index());
@@ -181,6 +181,7 @@ impl GroupReplica {
         peer: ReplicaId,
         mut sending: Box<OutgoingSnapshot>,
     ) {
+        // `session` identifies the core's replication stream to this peer. Drop a transfer of an earlier stream.
         if self.core.peer_ready(&peer).session != sending.session {
             return;
         }
@@ -270,6 +271,7 @@ impl GroupReplica {
     pub(super) fn installed(&mut self, context: &mut DriverContext, bytes: Result<u64, SnapshotWriteError>) {
         self.busy_since = None;
         let reply = bytes.ok().and_then(|_| self.core.installed());
+        // Ends the installation if the snapshot was not stored. After a success, this has no effect.
         self.core.install_failed();
         self.snapshots.bytes = bytes.unwrap_or(self.snapshots.bytes);
         context.counters.snapshots_installed += u64::from(reply.is_some());

@@ -75,6 +75,7 @@ impl GroupReplica {
         } else if entries >= WAITING_MAX / 2
             || self.busy_since.is_some() && !self.is_recent(now, self.busy_since)
         {
+            // The backlog is at least half of that at which a leader refuses commands, or one job of the state machine has lasted a lease.
             Some(HealthProblem::ApplyLags { entries })
         } else {
             self.member_away(now).map(|node| HealthProblem::MemberAway { node })
