@@ -32,6 +32,7 @@ const BATCHES: usize = 60;
 const BATCH: usize = 20;
 
 const POWER_FAILURES: usize = 30;
+const FAILURES_AFTER_LISTS: usize = 15;
 const SEED: u64 = 1;
 
 /// The command with this number. Some values are large, so that they are in files of their own.
@@ -104,7 +105,12 @@ async fn a_power_failure_loses_nothing_acknowledged() {
     assert_eq!(disk.read(ACKNOWLEDGED).len(), BATCHES);
 
     let mut rng = StdRng::seed_from_u64(SEED);
-    let mut moments = [(); POWER_FAILURES].map(|()| rng.random_range(0..=calls.len()));
+    let mut moments = [(); POWER_FAILURES].map(|()| rng.random_range(0..=calls.len())).to_vec();
+    // From the sync of a new list of files until the node's next sync, only a few calls pass. Random moments seldom meet them.
+    let lists = calls.iter().enumerate().filter(|(_, call)| call.renames_to("current"));
+    let synced =
+        lists.filter_map(|(at, _)| Some(at + 1 + calls[at..].iter().position(|call| call.syncs("state/1"))?));
+    moments.extend(synced.take(FAILURES_AFTER_LISTS));
     moments.sort_unstable();
     let (mut disk, mut before) = (Disk::new(&recorded), 0);
     for (number, moment) in moments.into_iter().enumerate() {

@@ -282,6 +282,16 @@ impl Content {
 }
 
 impl Call {
+    pub(crate) fn renames_to(&self, name: &str) -> bool {
+        self.name.starts_with("rename") && self.arguments.last().is_some_and(|to| path_of(to).ends_with(name))
+    }
+
+    /// Whether it syncs a file or folder whose path ends like this.
+    pub(crate) fn syncs(&self, end: &str) -> bool {
+        let end: String = end.bytes().map(|byte| format!("\\x{byte:02x}")).collect();
+        self.name == "fsync" && self.arguments[0].ends_with(&format!("{end}>"))
+    }
+
     /// The bytes of an argument, as far as the call wrote them.
     fn written(&self, bytes: &str) -> Vec<u8> {
         let mut bytes = decode(bytes);
