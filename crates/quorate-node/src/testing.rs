@@ -8,7 +8,6 @@ mod faults;
 mod program;
 mod search;
 mod settle;
-mod trace;
 
 use std::any::Any;
 use std::fmt;

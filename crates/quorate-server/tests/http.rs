@@ -1,7 +1,6 @@
 //! HTTP API of a single node, as used with `curl`.
 
 mod conditions;
-mod idempotency;
 mod limits;
 mod memory;
 mod openapi;

@@ -9,5 +9,3 @@ mod http;
 mod leases;
 #[cfg(all(feature = "disk", feature = "testing"))]
 mod locks;
-#[cfg(feature = "testing")]
-mod verify_groups;

@@ -8,7 +8,6 @@ pub(crate) mod http;
 mod route;
 mod state;
 mod tokens;
-mod verify;
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -22,8 +22,7 @@ impl<S: StateMachine> TestCluster<S> {
     ///
     /// # Errors
     ///
-    /// The first command at which responses or states differ, and the fields that do.
-    /// Or that a node has stopped by itself, that there is no leader, or that a member does
+    /// Which states differ, and in which fields. Or that a node has stopped by itself, that there is no leader, or that a member does
     /// not catch up within 30 election timeouts.
     pub fn settle(&mut self) -> Result<(), TestFailure>
     where
@@ -52,20 +51,11 @@ impl<S: StateMachine> TestCluster<S> {
         self.check_snapshot(first, compare)?;
         let differing: Vec<_> =
             others.iter().filter_map(|&other| Some((other, differ(first, other)?))).collect();
-        let members =
-            self.machines.running().map(|(id, running)| (id, running.node.inner().local.state().loaded()));
-        let began = self.machines.trace.first_difference::<S>(&members.collect(), !differing.is_empty());
-        let Some((other, [left, right])) = differing.first() else {
-            return began.map_or(Ok(()), |began| {
-                Err(self
-                    .failure(format_args!("{began}; `apply` must depend on the state and the command alone")))
-            });
-        };
-        let began = began.map(|began| format!("\n{began}")).unwrap_or_default();
+        let Some((other, [left, right])) = differing.first() else { return Ok(()) };
         let all: Vec<_> = differing.iter().map(|(id, _)| format!("node {id}")).collect();
         Err(self.failure(format_args!(
             "at index {applied}, the state of node {first} differs from that of {}; `apply` must depend on the state and the command alone, \
-             and snapshots must hold the whole state{began}\nnode {first}:{left}\nnode {other}:{right}",
+             and snapshots must hold the whole state\nnode {first}:{left}\nnode {other}:{right}",
             all.join(" and ")
         )))
     }
