@@ -111,6 +111,7 @@ async fn a_power_failure_loses_nothing_acknowledged() {
     let synced =
         lists.filter_map(|(at, _)| Some(at + 1 + calls[at..].iter().position(|call| call.syncs("state/1"))?));
     moments.extend(synced.take(FAILURES_AFTER_LISTS));
+    assert!(moments.len() > POWER_FAILURES, "the recording has no new list of files");
     moments.sort_unstable();
     let (mut disk, mut before) = (Disk::new(&recorded), 0);
     for (number, moment) in moments.into_iter().enumerate() {
