@@ -188,3 +188,23 @@ tests:
         alertname: QuorateAlarm
       - eval_time: 16m
         alertname: QuorateIllGroups
+  - name: a member that differs
+    interval: 1m
+    input_series:
+      - series: 'quorate_diverged_replicas{instance="a:80", job="quorate"}'
+        values: '0x2 1x10 0x5'
+      - series: 'quorate_alarm{instance="a:80", job="quorate", kind="diverged"}'
+        values: '0x2 1x10 0x5'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: QuorateDiverged
+      - eval_time: 3m
+        alertname: QuorateDiverged
+        exp_alerts:
+          - exp_labels: {instance: "a:80", job: "quorate"}
+            exp_annotations:
+              summary: "a:80 has computed other results from the same log; the command `status` names the index and the remedy"
+      - eval_time: 10m
+        alertname: QuorateAlarm
+      - eval_time: 16m
+        alertname: QuorateDiverged

@@ -17,7 +17,7 @@ groups:
 
       # The nodes know most causes themselves: a silent member, a full disk, an overdue backup, a certificate that expires.
       - alert: QuorateAlarm
-        expr: quorate_alarm{kind!="no_successor", kind!="ill_groups"} == 1
+        expr: quorate_alarm{kind!="no_successor", kind!="ill_groups", kind!="diverged"} == 1
         for: 5m
         annotations:
           summary: "{{ $labels.instance }} raises the alarm {{ $labels.kind }}; `quorate status` explains it"
@@ -36,6 +36,12 @@ groups:
         for: 2m
         annotations:
           summary: "Groups on {{ $labels.instance }} are unhealthy; the command `status` names them"
+
+      # Clients may read wrong data, and waiting does not help.
+      - alert: QuorateDiverged
+        expr: quorate_diverged_replicas > 0
+        annotations:
+          summary: "{{ $labels.instance }} has computed other results from the same log; the command `status` names the index and the remedy"
 
       - alert: QuorateFailedOperations
         expr: rate(quorate_failed_writes_total[5m]) + rate(quorate_failed_reads_total[5m]) > 0

@@ -17,4 +17,5 @@ pub(crate) mod peers;
 pub(crate) mod purge_watermark;
 pub(crate) mod roster;
 pub(crate) mod time;
+pub(crate) mod type_exchange;
 pub(crate) mod wire;

@@ -53,11 +53,13 @@ mod links;
 mod observe;
 mod recovery;
 mod repair;
+mod replay;
 mod replica;
 mod replica_state;
 mod scheduling;
 mod start;
 mod types;
+mod verify;
 mod wire;
 
 use std::collections::BTreeSet;
@@ -79,6 +81,7 @@ use self::entry::{LeaderId, LogId, ReplicaId};
 pub use self::error::GroupError;
 pub use self::group::Group;
 pub use self::observe::survey::{FleetSurvey, GroupSurvey};
+pub use self::replay::replay;
 use self::replica_state::{NewState, ReplicaState};
 pub use self::types::{
     Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, HealthProblem, Limits, Placement,
@@ -153,7 +156,8 @@ impl<S: StateMachine> Fleet<S> {
         });
         let machine = CatalogMachine::<S>::default();
         let (catalog, timeout) = (machine.catalog.clone(), builder.timeouts.request);
-        let node = Builder { has_groups: true, ..builder.clone() }.start(machine).await?.untyped();
+        let node =
+            Builder { has_groups: true, ..builder.clone() }.start_for::<_, S>(machine).await?.untyped();
         if builder.members.is_empty() && node.inner().is_rejoining() {
             node.shutdown().await;
             return Err(ConfigError::RejoinsWithoutAddress.into());
@@ -167,6 +171,7 @@ impl<S: StateMachine> Fleet<S> {
             Ok(client) => {
                 let fleet = Self { client: Arc::new(client), timeout, state: PhantomData };
                 fleet.untyped().serve_queries();
+                node.inner().verifier.set_groups(Box::new(fleet.downgrade()));
                 fleet.untyped().watch_health();
                 fleet.untyped().watch_start(started);
                 fleet.untyped().repair_replicas();

@@ -277,7 +277,7 @@ fn settings_are_written_and_read_as_their_golden_files() {
 /// A cluster time and replicated metadata.
 pub(crate) fn used_extras() -> TimeAndMetadata {
     let metadata = ReplicatedMetadata { revision: 5, bytes: Bytes::from_static(b"annex") };
-    TimeAndMetadata { time: Some(Time::from_millis(1_800_000_000_250)), metadata }
+    TimeAndMetadata { time: Some(Time::from_millis(1_800_000_000_250)), metadata, ..Default::default() }
 }
 
 /// Entries and calls for cluster time and replicated metadata.

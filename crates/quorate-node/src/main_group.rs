@@ -1,7 +1,7 @@
 //! The main group: the node's own Raft group, which replicates the application's state, or the catalog of a fleet.
 //!
-//! It consists of one component for each subject of `cluster/`, `requests/` and `repair/`. A component has the caller's side, the
-//! leader's side and the background task of its subject, and its constructor names the components that it uses. This file builds them,
+//! It consists of one component for each subject of `cluster/`, `requests/`, `repair/` and `verify/`. A component has the caller's side,
+//! the leader's side and the background task of its subject, and its constructor names the components that it uses. This file builds them,
 //! starts their tasks, and shuts them down. [`raft_handler`] and [`call_handler`] serve the requests of other nodes.
 
 mod call_handler;
@@ -39,6 +39,7 @@ use crate::cluster::roster::ForeignHandshakes;
 use crate::cluster::time::ClusterTime;
 use crate::cluster::time::drift::ClockDriftMonitor;
 use crate::cluster::time::timers::Timers;
+use crate::cluster::type_exchange;
 use crate::network::certificates::Certificates;
 use crate::repair::log_refill::LogRepair;
 use crate::repair::quarantine::RepairMarker;
@@ -51,6 +52,7 @@ use crate::state::raft_types::NodeConfig;
 use crate::state::snapshots::NodeSnapshots;
 use crate::storage::space::Space;
 use crate::storage::time_file::TimeRecord;
+use crate::verify::Verifier;
 use quorate_host::probe::Probes;
 
 /// The resources that [`start`](crate::node::start) has opened for the group. The library does not run yet.
@@ -86,6 +88,7 @@ pub(crate) struct MainGroup {
     pub(crate) watermarks: Arc<PurgeWatermarks>,
     pub(crate) log_repair: Arc<LogRepair>,
     pub(crate) state_repair: Arc<StateRepair>,
+    pub(crate) verifier: Arc<Verifier>,
     pub(crate) clock_drift: ClockDriftMonitor,
     pub(crate) queries: ApplicationQueries,
     pub(crate) checks: AlarmChecks,
@@ -121,14 +124,8 @@ impl MainGroup {
         let proposals =
             Proposals::new(me(), leader(), others(), reads.clone(), time.clone(), space.clone(), limits);
         let proposals = Arc::new(proposals);
-        let members = MembershipChanger::new(
-            me(),
-            leader(),
-            others(),
-            eligibility.clone(),
-            transfer.clone(),
-            reads.clone(),
-        );
+        let (health, successors) = (eligibility.clone(), transfer.clone());
+        let members = MembershipChanger::new(me(), leader(), others(), health, successors, reads.clone());
         let members = Arc::new(members);
         let (changer, foreign) = (members.clone(), foreign_nodes.clone());
         let joining = Joining::new(me(), leader(), others(), changer, foreign, dir.clone(), seed_addrs());
@@ -137,6 +134,9 @@ impl MainGroup {
         let watermarks = Arc::new(PurgeWatermarks::new(me(), leader(), others()));
         let state_repair =
             StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots.clone(), log);
+        let state_repair = Arc::new(state_repair);
+        let verifier =
+            Verifier::new(me(), others(), transfer.clone(), backups.clone(), state_repair.clone(), options);
 
         // The library must know whether this node is log-only before it runs.
         eligibility.update_voter_attributes();
@@ -144,7 +144,8 @@ impl MainGroup {
         Arc::new(Self {
             joining: Arc::new(joining),
             space: SpaceKeeper::new(me(), others(), space, snapshots),
-            state_repair: Arc::new(state_repair),
+            verifier,
+            state_repair,
             clock_drift: ClockDriftMonitor::new(me(), others()),
             queries: ApplicationQueries::new(me(), leader(), others(), repair.clone()),
             log_repair: Arc::new(LogRepair::new(me(), leader(), members.clone(), watermarks.clone(), repair)),
@@ -215,9 +216,14 @@ impl MainGroup {
         self.spawn(|group| async move { group.members.keep_rule().await });
         self.spawn(|group| async move { group.watermarks.keep_current().await });
         self.spawn(|group| async move { group.joining.greet_members().await });
+        self.spawn(|group| async move { type_exchange::keep_exchanged(&group.local, &group.peers).await });
+        self.spawn(|group| async move { type_exchange::keep_stored(&group.local).await });
         self.spawn(|group| async move { group.time.keep_stored().await });
-        if self.local.state().application.wake_version().is_some() {
+        // Idempotency keys need the time, also if the state does not.
+        if self.local.state().application.holds_state() {
             self.spawn(|group| async move { group.time.keep_time().await });
+        }
+        if self.local.state().application.wake_version().is_some() {
             self.spawn(|group| async move { group.timers.wake_state().await });
         }
         if self.log_repair.is_running() {
@@ -233,6 +239,7 @@ impl MainGroup {
         self.spawn(|group| async move { group.joining.announce().await });
         self.spawn(|group| async move { group.joining.announce_attributes(attributes).await });
         self.spawn(|group| async move { group.log_repair.keep_voters().await });
+        self.spawn(|group| async move { group.verifier.keep_comparing().await });
     }
 
     fn spawn<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) {

@@ -3,6 +3,7 @@
 //! This layer knows the application's types: it encodes commands and decodes responses. The rest goes through [`untyped`] to the
 //! components of the [main group](crate::main_group).
 
+mod keyed;
 pub(crate) mod start;
 pub(crate) mod subscription;
 pub(crate) mod untyped;
@@ -29,6 +30,7 @@ use crate::api::membership_change::MembershipChange;
 use crate::api::metrics::Metrics;
 use crate::api::status::{Members, PeerCounters, QuorumStatus, Role, Status};
 use crate::api::time::Time;
+use crate::api::verification::{Divergence, RefillError, Refilled, Verification};
 use crate::node::start::RunningNode;
 use crate::node::subscription::Subscription;
 use crate::node::untyped::UntypedNode;
@@ -37,7 +39,9 @@ use crate::observe::ready::NotReady;
 use crate::observe::survey::{ClusterStatus, survey};
 use crate::observe::{node_status, prometheus, quorum};
 use crate::state::application::ApplicationState;
+use crate::state::command_types::ProgramCommands;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
+use crate::state::divergences::MAIN;
 use crate::state::feed::Feed;
 use crate::state::on_disk::{StoreFactory, StoreOpener};
 use crate::state::replicated_metadata::ReplicatedMetadata;
@@ -506,7 +510,7 @@ impl<S: StateMachine> Node<S> {
             &self.metrics(),
             &self.peer_counters(),
             &limits(&self.inner),
-        )
+        ) + &prometheus::render_divergences(&self.divergences())
     }
 
     /// Reads the files for [TLS](crate::tls) again now, instead of within five seconds. Does nothing without TLS.
@@ -766,6 +770,36 @@ impl<S: StateMachine> Node<S> {
         info.inspect(|_| self.note_backup(Duration::ZERO))
     }
 
+    /// [Compares](crate::docs::divergence) the recent responses and the states of all members, while commands go on. A member that differs
+    /// raises an alarm, and one that agrees again ends it. In a fleet, this covers the catalog; see [`Fleet::verify`](crate::fleet::Fleet::verify).
+    ///
+    /// Works on any node, also without a leader. Takes as long as the members need to read their states. Cancellation safe.
+    pub async fn verify(&self) -> Verification {
+        self.inner.verify(None).await
+    }
+
+    /// Replaces the state of a member that differs by that of the majority. If no majority agrees, name the right member in `from`.
+    ///
+    /// The member first saves its state as a backup in its data directory. It goes on voting. Works on any node, and takes as long as the
+    /// transfer and two verifications. If the future is dropped, the refill may continue.
+    ///
+    /// # Errors
+    ///
+    /// [`RefillError`], also if the member does not differ.
+    pub async fn refill(&self, member: NodeId, from: Option<NodeId>) -> Result<Refilled, RefillError> {
+        self.inner.refill(None, member, from).await
+    }
+
+    /// How this node is known to differ from other members, or from what it had computed before its restart. In a fleet, for all its groups.
+    pub fn divergences(&self) -> Vec<Divergence> {
+        self.inner.verifier.divergences()
+    }
+
+    /// False while this node has [stopped serving](Builder::stop_serving_if_diverged), because it differs from the majority.
+    pub fn is_serving(&self) -> bool {
+        self.inner.local.state().divergences.serves(MAIN)
+    }
+
     /// Waits until the node has stopped, and returns the reason. Cancellation safe.
     pub async fn stopped(&self) -> StopReason {
         let reason = self.inner.local.lifecycle().stopping().await;
@@ -826,9 +860,18 @@ impl Builder {
     ///
     /// [`StartError`]. No task keeps running after an error.
     pub async fn start<S: StateMachine>(self, machine: S) -> Result<Node<S>, StartError> {
+        self.start_for::<S, S>(machine).await
+    }
+
+    /// Starts a node whose members must agree on the command type of `App`. In a fleet, that is the state of the groups.
+    pub(crate) async fn start_for<S: StateMachine, App: StateMachine>(
+        self,
+        machine: S,
+    ) -> Result<Node<S>, StartError> {
+        let commands = ProgramCommands::of::<App>(self.has_groups, self.accepted_command_type.clone());
         self.check()?;
         let state = ApplicationState::new(machine);
-        let running = UntypedNode::start(self, StoreFactory::Memory(state.clone())).await?;
+        let running = UntypedNode::start(self, StoreFactory::Memory(state.clone()), commands).await?;
         Ok(Node::new(running, state))
     }
 
@@ -857,8 +900,9 @@ impl Builder {
         open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
     ) -> Result<Node<Disk<S>>, StartError> {
         self.check()?;
+        let commands = ProgramCommands::of::<Disk<S>>(false, self.accepted_command_type.clone());
         let states = StoreOpener::new(open);
-        let running = UntypedNode::start(self, StoreFactory::Disk(states.clone())).await?;
+        let running = UntypedNode::start(self, StoreFactory::Disk(states.clone()), commands).await?;
         let unopened = || StartError::Storage { cause: "the state is not open".to_owned() };
         Ok(Node::new(running, states.shown().ok_or_else(unopened)?))
     }

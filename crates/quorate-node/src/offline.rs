@@ -1,4 +1,4 @@
-//! Work on the directories of stopped nodes: create, restore, recover, rejoin and inspect.
+//! Work on the directories of stopped nodes: create, restore, recover, rejoin, replay and inspect.
 //!
 //! A restore or a recovery creates a new cluster, whose log begins at least 10⁹ indexes and terms after the last known ones
 //! (`restore::position_beyond`). Clients use indexes as revisions, and terms as fencing tokens. Suppose a backup ends at index 100, and
@@ -10,4 +10,5 @@ pub(crate) mod create;
 pub(crate) mod inspect;
 pub(crate) mod recover;
 pub(crate) mod rejoin;
+pub(crate) mod replay;
 pub(crate) mod restore;

@@ -7,21 +7,27 @@
 //! |---|---|
 //! | the traits that applications implement, and a check for them | `state_machine`, `disk_state_machine`, `check` |
 //! | log entries and their encoding | `raft_types`, `entry`, `command`, `fingerprint`, `old_formats` |
-//! | what the node replicates for itself | `settings`, `quorums`, `replicated_metadata` |
+//! | the command types of programs, and their comparison | `schema`, `command_types` |
+//! | what the node replicates for itself | `settings`, `quorums`, `replicated_metadata`, `idempotency`, `shared_map` |
 //! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead` |
 //! | snapshots | `snapshots`, `header`, `transfers`, `stream` |
+//! | what members compare, and the result | `audit`, `divergences` |
 //! | events for subscribers | `feed`, `evicted_keys` |
 
 pub(crate) mod application;
 pub(crate) mod apply;
+pub(crate) mod audit;
 pub(crate) mod check;
 pub(crate) mod command;
+pub(crate) mod command_types;
 pub(crate) mod disk_state_machine;
+pub(crate) mod divergences;
 pub(crate) mod entry;
 mod evicted_keys;
 pub(crate) mod feed;
 pub(crate) mod fingerprint;
 pub(crate) mod header;
+pub(crate) mod idempotency;
 pub(crate) mod old_formats;
 pub(crate) mod on_disk;
 pub(crate) mod quorums;
@@ -30,7 +36,9 @@ pub(crate) mod raft_types;
 pub(crate) mod read_ahead;
 pub(crate) mod replicated;
 pub(crate) mod replicated_metadata;
+pub(crate) mod schema;
 pub(crate) mod settings;
+mod shared_map;
 pub(crate) mod snapshots;
 pub(crate) mod state_machine;
 pub(crate) mod stream;

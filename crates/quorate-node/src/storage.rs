@@ -9,17 +9,20 @@
 //! | `vote` | a copy of the vote in the log |
 //! | `voters`, `starts` | the other voters; the latest incarnation of each other member |
 //! | `clock`, `clock.copy` | the cluster's time at a recent reading of this machine's clocks |
+//! | `checksums`, `diverged` | what the replicas had computed at the last stop; which differ from other members |
+//! | `commands` | the command types of this program and of the other members; the variants and the version that were applied |
 //! | `log-only` | exists if the node holds no state |
 //! | `joining`, `replaced` | exists until a new node votes; names a node that its machine has replaced |
 //! | `returning` | exists while a node of a fleet may have superseded replicas that are not saved |
 //! | `repair`, `retired` | why a repair runs; why the directory must not be started again |
 //! | `change`, `recovered` | a committed replacement of the log or the snapshots; the result of a recovery |
 //!
-//! Of these small files, only `identity` is binary. Versions that do not know one of the others ignore it.
+//! Of these small files, only `identity`, `checksums` and `diverged` are binary. Versions that do not know one of the others ignore it.
 //!
 //! A start opens `identity` first, which completes an interrupted `replace` and checks the `folders`. Then `open` opens the log, the
 //! snapshots and the state.
 
+pub(crate) mod audit_files;
 pub(crate) mod backup_file;
 pub(crate) mod disk_state_check;
 pub(crate) mod folders;

@@ -78,7 +78,7 @@ impl TestGroup {
 
     pub(crate) async fn with(options: Builder, machines: StoreFactory) -> Self {
         let identity = Arc::new(open_identity(options.clone()).await.unwrap());
-        Self(open(&options, machines, identity).await.unwrap())
+        Self(open(&options, machines, identity, None).await.unwrap())
     }
 
     /// The voters 1, 2, and so on. The first one leads.

@@ -8,6 +8,7 @@ mod faults;
 mod program;
 mod search;
 mod settle;
+mod trace;
 
 use std::any::Any;
 use std::fmt;

@@ -658,6 +658,8 @@ impl Command {
 impl Snapshot for KeyValue {
     type Frozen = Frozen;
 
+    const IS_CANONICAL: bool = true;
+
     fn freeze(&self) -> Frozen {
         let (map, leases) = (self.map.clone(), self.leases.clone());
         Frozen { map, revision: self.revision, leases, tokens: self.tokens().clone() }

@@ -13,8 +13,8 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::sessions::RequestId;
 use quorate_node::{
-    BackupError, BackupInfo, Builder, ClusterId, Node, NodeId, ProposeError, ReadError, RecoverError,
-    Recovered, StartError, StateMachine as _, Survivor,
+    BackupError, BackupInfo, Builder, ClusterId, IdempotencyKey, Node, NodeId, ProposeError, ReadError,
+    RecoverError, Recovered, Replay, ReplayError, StartError, StateMachine as _, Survivor,
 };
 #[cfg(feature = "disk")]
 use quorate_node::{Disk, DiskStateMachine as _, NotAccepted, recover_on_disk, restore_on_disk};
@@ -65,6 +65,12 @@ macro_rules! either {
             Typed::Disk($node, _) => $call,
         }
     };
+}
+
+/// How the copies of a write are recognized.
+pub(crate) enum WriteId {
+    Request(Option<RequestId>),
+    Key(Box<IdempotencyKey>),
 }
 
 /// Why the state could not be read.
@@ -120,6 +126,15 @@ impl Application for KeyValueApplication {
         }
     }
 
+    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+        let replay = match (StatePlace::of(dir), backup) {
+            #[cfg(feature = "disk")]
+            (StatePlace::Disk, _) => quorate_node::replay_on_disk(dir, backup, KeyValueOnDisk::open),
+            _ => quorate_node::replay(dir, KeyValue::default()),
+        };
+        Ok(vec![replay?])
+    }
+
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
         match StatePlace::of(dir) {
             #[cfg(feature = "disk")]
@@ -162,18 +177,22 @@ impl KeyValueNode {
         Self { node: self.node.with_timeout(timeout), typed }
     }
 
-    /// As [`Node::propose_for_client`].
+    /// As [`Node::propose_for_client`] or [`Node::propose_with_key`].
     pub(crate) async fn propose_for_client(
         &self,
-        id: Option<RequestId>,
+        id: WriteId,
         command: Command,
     ) -> Result<Response, ProposeError> {
         self.check(&command).await?;
-        if let Command::As { token, command } = &command
-            && KeyValue::needs_time(command)
-            && !matches!(**command, Command::RenewLease(_))
-        {
-            let owned = Command::AsOwner { token: *token, command: command.clone() };
+        let id = match id {
+            WriteId::Request(id) => id,
+            WriteId::Key(key) => {
+                // Members that read keys also know shares.
+                let command = as_owner(&command).unwrap_or(command);
+                return either!(&self.typed, node => Box::pin(node.propose_with_key(*key, command)).await);
+            }
+        };
+        if let Some(owned) = as_owner(&command) {
             match either!(&self.typed, node => node.propose_for_client(id, owned).await) {
                 // Until an upgrade from acaaaa0 is complete, leases count for no share.
                 Err(ProposeError::TooNew { .. }) => {}
@@ -208,6 +227,19 @@ impl KeyValueNode {
         refusals.into_iter().filter_map(|refusal| refusal.map(Err).or_else(|| results.next())).collect()
     }
 
+    /// As [`Node::propose_many_with_key`].
+    pub(crate) async fn propose_many_with_key(
+        &self,
+        key: IdempotencyKey,
+        commands: Vec<Command>,
+    ) -> Result<Vec<Result<Response, ProposeError>>, ProposeError> {
+        // Without one of its commands, the batch would differ from its copy on another node.
+        for command in &commands {
+            self.check(command).await?;
+        }
+        either!(&self.typed, node => node.propose_many_with_key(key, commands).await)
+    }
+
     /// Rejects a command that needs a part of this node's state that is known to be damaged. If no other member has a state,
     /// nothing could be applied after it. The role does not matter: the node may become the leader while the command waits for one.
     #[cfg(feature = "disk")]
@@ -238,6 +270,9 @@ impl KeyValueNode {
         if is_stale && self.cluster_id().is_none() {
             return Err(ReadError::Uninitialized.into());
         }
+        if is_stale && !self.is_serving() {
+            return Err(ReadError::Diverged.into());
+        }
         match &self.typed {
             Typed::Memory(node) if is_stale => Ok(node.read_stale(|state| read(state))),
             Typed::Memory(node) => Ok(node.read(|state| read(state)).await?),
@@ -267,6 +302,13 @@ impl KeyValueNode {
     pub(crate) fn watch_tokens(&self) -> Receiver<Tokens> {
         either!(&self.typed, node => node.read_stale(|state| state.watch_tokens()))
     }
+}
+
+/// The command in the form that counts for the share of its token, if it creates a lease or an expiring key.
+fn as_owner(command: &Command) -> Option<Command> {
+    let Command::As { token, command } = command else { return None };
+    let is_counted = KeyValue::needs_time(command) && !matches!(**command, Command::RenewLease(_));
+    is_counted.then(|| Command::AsOwner { token: *token, command: command.clone() })
 }
 
 impl From<Node<KeyValue>> for KeyValueNode {

@@ -1,6 +1,7 @@
 //! HTTP API of a single node, as used with `curl`.
 
 mod conditions;
+mod idempotency;
 mod limits;
 mod memory;
 mod openapi;

@@ -9,3 +9,5 @@ mod http;
 mod leases;
 #[cfg(all(feature = "disk", feature = "testing"))]
 mod locks;
+#[cfg(feature = "testing")]
+mod verify_groups;

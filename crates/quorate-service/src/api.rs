@@ -1,9 +1,10 @@
 //! JSON types and HTTP headers shared by server and client.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_node::{AttributesChange, Members, NodeId, QuorumRule, Status, Uid};
+use quorate_node::fleet::GroupId;
+use quorate_node::{AttributesChange, Members, NodeId, QuorumRule, Status, Uid, Verification};
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Token, TokenRole};
@@ -23,6 +24,10 @@ pub const TIMEOUT_HEADER: &str = "quorate-timeout-ms";
 /// Request header of a write: the id of the request, as [`RequestId`](quorate_node::sessions::RequestId) displays it. A
 /// write that is sent several times with the same id is applied once. Another write with that id is rejected (`request_reused`).
 pub const REQUEST_HEADER: &str = "quorate-request";
+
+/// Request header with any string that names a write, such as a UUID. Copies with the same key and access token are applied once within an
+/// hour. Another write with that key is rejected (`request_reused`).
+pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
 
 /// Response header of a linearizable query: the log index of the state that was read.
 pub const INDEX_HEADER: &str = "quorate-index";
@@ -235,3 +240,37 @@ impl From<&Token> for TokenInfo {
 /// Former name of [`UnhealthyGroup`].
 #[deprecated(note = "renamed to `UnhealthyGroup`")]
 pub type IllGroup = UnhealthyGroup;
+
+/// Request to `/v1/admin/verify`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct VerifyRequest {
+    pub(crate) group: Option<GroupId>,
+}
+
+/// Request to `/v1/admin/verify-groups`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct VerifyGroupsRequest {
+    #[serde(default)]
+    pub(crate) from: GroupId,
+}
+
+/// Response of `/v1/admin/verify-groups`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VerificationPage {
+    /// The results of up to 128 groups.
+    pub groups: BTreeMap<GroupId, Verification>,
+    /// The first group of the next page, if there is one.
+    pub next: Option<GroupId>,
+}
+
+/// Request to `/v1/admin/refill`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RefillRequest {
+    pub(crate) id: NodeId,
+    pub(crate) from: Option<NodeId>,
+    pub(crate) group: Option<GroupId>,
+}

@@ -9,7 +9,8 @@ use futures_util::future::BoxFuture;
 use quorate_node::fleet::Fleet;
 use quorate_node::sessions::RequestId;
 use quorate_node::{
-    BackupError, BackupInfo, Builder, ClusterId, Node, NodeId, RecoverError, Recovered, StartError, Survivor,
+    BackupError, BackupInfo, Builder, ClusterId, Node, NodeId, RecoverError, Recovered, Replay, ReplayError,
+    StartError, Survivor,
 };
 
 use crate::access::{AccessError, Digest, Token, TokenId, Tokens};
@@ -57,6 +58,11 @@ pub trait Application: Send + Sync + 'static {
 
     /// As [`quorate_node::recover`]. Blocks.
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError>;
+
+    /// As [`quorate_node::replay`], with a result for each state. There is a backup only for a state on disk. Blocks.
+    fn replay(&self, _dir: &Path, _backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+        Err(ReplayError::Failed { cause: "this program does not implement `Application::replay`".to_owned() })
+    }
 }
 
 /// An application with a running node.

@@ -13,6 +13,7 @@ pub mod output;
 pub(crate) mod parse;
 pub(crate) mod progress;
 mod recover;
+mod replay;
 mod serve;
 #[cfg(feature = "testing")]
 pub mod simulated;
@@ -20,6 +21,7 @@ mod status;
 mod tls;
 mod token;
 mod traces;
+mod verify;
 mod waiting;
 
 use std::path::{Path, PathBuf};
@@ -94,7 +96,7 @@ pub enum Command {
     Join(admin::JoinArgs),
     /// Show role, term, applied index, lag and last contact of all members
     Status(status::StatusArgs),
-    /// List, add, promote, remove or replace members
+    /// List, add, promote, remove, replace or refill members
     #[command(subcommand)]
     Member(admin::MemberCommand),
     /// Transfer leadership to another voter
@@ -115,6 +117,16 @@ pub enum Command {
     Inspect(recover::InspectArgs),
     /// Make a stopped node the only member of a new cluster, after the loss of a quorum
     Recover(recover::RecoverArgs),
+    /// Check that all members have computed the same responses and the same state
+    #[command(
+        after_help = "Exits with 0 if all members agree, with 4 if one differs, and with 5 if one was not compared."
+    )]
+    Verify(verify::VerifyArgs),
+    /// Apply the log of a stopped node with this program, and compare the results
+    #[command(
+        after_help = "Exits with 0 if the state is the same, with 4 if a result differs, and with 5 if the state was not compared."
+    )]
+    Replay(replay::ReplayArgs),
 }
 
 /// What a command works on.
@@ -144,9 +156,11 @@ impl Command {
     pub fn reach(&self) -> Reach {
         match self {
             Self::Serve(_) => Reach::Serve,
-            Self::Restore(_) | Self::Tls(_) | Self::Inspect(_) | Self::Recover(_) => Reach::Offline,
+            Self::Restore(_) | Self::Tls(_) | Self::Inspect(_) | Self::Recover(_) | Self::Replay(_) => {
+                Reach::Offline
+            }
             Self::Init | Self::Join(_) | Self::Snapshot => Reach::OneNode,
-            Self::Backup(_) => Reach::Long,
+            Self::Backup(_) | Self::Verify(_) | Self::Member(admin::MemberCommand::Refill(_)) => Reach::Long,
             Self::Status(_) | Self::Member(_) | Self::TransferLeader(_) | Self::Token(_) => Reach::Short,
         }
     }
@@ -169,6 +183,8 @@ impl Command {
             Self::Restore(args) => backup::restore(global, application, args).await,
             Self::Token(command) => token::run(global, command).await,
             Self::Tls(command) => tls::run(global, command),
+            Self::Verify(args) => verify::verify(global, args).await,
+            Self::Replay(args) => replay::run(global, application, args).await,
             Self::Inspect(args) => recover::inspect(global, args).await,
             Self::Recover(args) => recover::recover(global, application, args).await,
         }

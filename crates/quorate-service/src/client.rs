@@ -8,6 +8,7 @@ pub(crate) mod http;
 mod route;
 mod state;
 mod tokens;
+mod verify;
 
 use std::collections::BTreeMap;
 use std::fmt;

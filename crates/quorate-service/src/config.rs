@@ -1,5 +1,7 @@
 //! Options of the command `serve`, from flags and from a TOML file with the same names.
 
+mod verify;
+
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -13,6 +15,7 @@ use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine, input};
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::verify::VerifyOptions;
 use crate::secret::without_value;
 
 /// Default address to listen on for clients.
@@ -142,6 +145,11 @@ pub struct Options {
     #[arg(long, value_name = "INDEX:CHECKSUM,...", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub skip_entry: Option<String>,
+    /// Start although the command type of this program does not match the data, with the code from that error; only if you are sure
+    /// that the change is safe
+    #[arg(long, value_name = "CODE", help_heading = "Log and backups")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub accept_command_type: Option<String>,
     /// Take a backup of this node at this interval, such as 1h or 30m; needs --backup-to
     #[arg(long, value_name = "INTERVAL", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -356,9 +364,7 @@ impl Options {
     ///
     /// [`ConfigError`] for the first problem found.
     pub fn with_file(self, path: &Path) -> Result<Self, ConfigError> {
-        let read = |error| ConfigError::Read { path: shown_file(path).to_owned(), error };
-        let text = input::read(path, FILE_BYTES_MAX).map_err(read)?;
-        self.with_text(path, &text)
+        self.with_text(path, &read_file(path)?)
     }
 
     /// Like [`with_file`](Self::with_file), with the content of the file given as `text`.
@@ -367,17 +373,24 @@ impl Options {
     ///
     /// [`ConfigError`] for the first problem found.
     pub fn with_text(self, path: &Path, text: &str) -> Result<Self, ConfigError> {
+        self.with_text_except(path, text, &[])
+    }
+
+    /// Leaves the keys in `others` to the caller.
+    fn with_text_except(self, path: &Path, text: &str, others: &[&'static str]) -> Result<Self, ConfigError> {
         let text = text.trim_start_matches(input::MARK);
         let syntax = |error| ConfigError::Syntax { path: path.to_owned(), error: without_text(error, text) };
         let mut table: toml::Table = toml::from_str(text).map_err(syntax)?;
+        let taken = others.iter().filter_map(|key| table.remove(*key)).count();
         if let Some(key) = table.keys().find(|key| !NAMES.contains(&key.as_str())) {
             let (path, key) = (path.to_owned(), shown(key).to_owned());
-            let suggestion = closest(&key);
+            let suggestion =
+                others.iter().copied().find(|name| distance(&key, name) <= 3).or_else(|| closest(&key));
             return Err(ConfigError::UnknownKey { path, key, suggestion });
         }
         if let Some(join) = table.get("join").and_then(listed) {
             table.insert("join".to_owned(), join.into());
-        } else {
+        } else if taken == 0 {
             // Check the types here, while the parser still knows the line of each value.
             toml::from_str::<Self>(text).map_err(syntax)?;
         }
@@ -426,6 +439,7 @@ impl Options {
             given(builder, self.request_timeout_ms.map(Duration::from_millis), Builder::request_timeout);
         builder = given(builder, self.snapshot_every, Builder::snapshot_every);
         builder = given(builder, self.snapshot_keep, Builder::snapshot_keep);
+        builder = given(builder, self.accept_command_type.clone(), Builder::accept_command_type);
         let learn = if self.learner { Builder::join_as_learner } else { Builder::join };
         builder = join.iter().fold(builder, learn);
         for entry in self.skip_entry.iter().flat_map(|entries| input::list(entries)) {
@@ -492,6 +506,11 @@ impl Settings {
     }
 }
 
+fn read_file(path: &Path) -> Result<String, ConfigError> {
+    input::read(path, FILE_BYTES_MAX)
+        .map_err(|error| ConfigError::Read { path: shown_file(path).to_owned(), error })
+}
+
 /// An error of the parser without the line and the value that it would show: they may be secret, or the file may be a key.
 fn without_text(mut error: toml::de::Error, text: &str) -> Box<toml::de::Error> {
     let before = error.span().and_then(|span| text.get(..span.start));
@@ -555,7 +574,7 @@ fn default_peer_listen(data: &Path) -> String {
 }
 
 /// Names of all options in the file.
-const NAMES: [&str; 34] = [
+const NAMES: [&str; 35] = [
     "id",
     "machine",
     "data",
@@ -577,6 +596,7 @@ const NAMES: [&str; 34] = [
     "snapshot-every",
     "snapshot-keep",
     "skip-entry",
+    "accept-command-type",
     "backup-every",
     "backup-keep",
     "backup-to",

@@ -36,7 +36,8 @@ pub mod http {
     //! Put them behind [`guard`]: without it, a route needs no access token. The guard checks each request against its [`Terms`].
     //! A handler then extracts the token as a [`Grant`], and the id of a write as [`Requested`]. It passes that id to
     //! [`Node::propose_for_client`](quorate_node::Node::propose_for_client), so that a retry is not applied twice. [`Requested`] needs the
-    //! [`App`] from the state of the router: implement `FromRef<YourState>` for it.
+    //! [`App`] from the state of the router: implement `FromRef<YourState>` for it. A route honours `Idempotency-Key` only if it
+    //! extracts [`Keyed`].
     //!
     //! ```
     //! use quorate_service::access::TokenRole;
@@ -52,6 +53,7 @@ pub mod http {
     pub use crate::http::app::{App, Requested, request_id, time_limit};
     pub use crate::http::authorize::Grant;
     pub use crate::http::headers::wants_json;
+    pub use crate::http::idempotency::Keyed;
     pub use crate::http::json::{JsonBody, without_mark};
     pub use crate::http::memory::Reserved;
     pub use crate::http::query::{Params, percent_decode};

@@ -15,6 +15,7 @@ pub(crate) mod error;
 mod groups;
 mod head;
 pub(crate) mod headers;
+pub(crate) mod idempotency;
 pub(crate) mod json;
 mod listener;
 pub(crate) mod memory;
@@ -25,6 +26,7 @@ pub(crate) mod query;
 mod reconnect;
 mod revocable;
 pub(crate) mod routes;
+mod verify;
 mod websites;
 
 use std::sync::atomic::{AtomicBool, Ordering};

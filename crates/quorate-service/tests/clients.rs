@@ -80,6 +80,20 @@ async fn a_command_with_an_id_is_applied_once_whichever_member_gets_it() {
 }
 
 #[tokio::test]
+async fn an_id_or_an_idempotency_key_is_refused_for_another_command() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = cluster::<Sum>(dir.path(), 1).await.remove(0);
+    let node = member.node().await;
+    for (header, total) in [(("quorate-request", "7-0-1-1"), "5"), (("idempotency-key", "any text"), "10")] {
+        let send = async |body| curl(&member.address, "POST /v1/command", &[header], body).await;
+        assert_eq!(send("5").await, (200, total.into()));
+        assert_eq!(send("500").await.0, 422);
+        assert_eq!(send("5").await, (200, total.into()));
+    }
+    node.abort().await;
+}
+
+#[tokio::test]
 async fn a_node_without_a_command_line_is_served_and_refuses_bad_requests() {
     let dir = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

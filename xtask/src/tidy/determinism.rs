@@ -120,6 +120,7 @@ const ON_HOST: Ban = Ban {
         "crates/quorate-node/src/cluster/",
         "crates/quorate-node/src/requests/",
         "crates/quorate-node/src/repair/",
+        "crates/quorate-node/src/verify",
         "crates/quorate-node/src/storage/",
         "crates/quorate-node/src/offline/",
         "crates/quorate-node/src/tls/",

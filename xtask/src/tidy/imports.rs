@@ -43,7 +43,7 @@ const LAYERS: &[(&str, &[&[&str]])] = &[
             &["cluster/eligibility", "requests", "cluster/purge_watermark", "cluster/time"],
             &["cluster/leadership/transfer", "requests/proposals", "cluster/backups"],
             &["cluster/members", "repair/state_refill", "cluster/time/timers"],
-            &["cluster/joining", "repair"],
+            &["cluster/joining", "repair", "verify"],
             &["main_group/raft_handler"],
             &["main_group"],
             &["observe"],
@@ -70,6 +70,7 @@ const WIRE: Ban = Ban {
         "crates/quorate-node/src/cluster/",
         "crates/quorate-node/src/requests/",
         "crates/quorate-node/src/repair/",
+        "crates/quorate-node/src/verify",
     ],
     paths: &[(&["crate::cluster::wire"], "call a function of `Peers`")],
     exceptions: &[

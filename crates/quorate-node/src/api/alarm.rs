@@ -55,6 +55,8 @@ pub enum AlarmKind {
     IllGroups,
     /// More than 70 % of a [limit](crate::Node::watch_limit) that all clients share is used.
     NearLimit,
+    /// This node has [computed something else](crate::docs::divergence) from the log than other members, or than before its restart.
+    Diverged,
     /// A condition that the application checks and no other kind fits, or a kind that this version does not know.
     #[serde(other)]
     Other,
@@ -62,7 +64,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds.
-    pub(crate) const ALL: [Self; 18] = [
+    pub(crate) const ALL: [Self; 19] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -80,6 +82,7 @@ impl AlarmKind {
         Self::DamagedState,
         Self::IllGroups,
         Self::NearLimit,
+        Self::Diverged,
         Self::Other,
     ];
 }

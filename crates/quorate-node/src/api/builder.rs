@@ -47,8 +47,11 @@ pub struct Builder {
     pub(crate) snapshot_keep: u64,
     pub(crate) log_bytes_min: u64,
     pub(crate) skipped: Vec<EntryId>,
+    pub(crate) accepted_command_type: Option<String>,
     pub(crate) insecure_peers: bool,
     pub(crate) state_may_block: bool,
+    pub(crate) verify_every: Option<Duration>,
+    pub(crate) stops_serving_if_diverged: bool,
     /// Whether the state is the catalog of a fleet.
     pub(crate) has_groups: bool,
     #[cfg(feature = "tls")]
@@ -107,8 +110,11 @@ impl Builder {
             snapshot_keep: 10_000,
             log_bytes_min: 64 * 1024 * 1024,
             skipped: Vec::new(),
+            accepted_command_type: None,
             insecure_peers: false,
             state_may_block: false,
+            verify_every: Some(Duration::from_secs(3600)),
+            stops_serving_if_diverged: false,
             has_groups: false,
             #[cfg(feature = "tls")]
             tls: None,
@@ -329,6 +335,26 @@ impl Builder {
         self
     }
 
+    /// Interval at which the members [compare their states](crate::docs::divergence). One hour by default, and longer by 50 times what the
+    /// last comparison took.
+    ///
+    /// With `None`, this node starts no comparison of states or responses, also none with its own past. It still takes part in those of other
+    /// members, and [`Node::verify`](crate::Node::verify) works.
+    pub fn verify_every(mut self, interval: Option<Duration>) -> Self {
+        self.verify_every = interval;
+        self
+    }
+
+    /// Lets a replica that differs from the majority stop serving, until it agrees again. By default, it only raises an alarm.
+    ///
+    /// Its reads, backups and subscriptions fail, and the node is not [ready](crate::Node::ready); in a fleet, only the reads of that group fail.
+    /// It still votes, stores entries and forwards commands. [`Node::read_stale`](crate::Node::read_stale) cannot fail, so ask
+    /// [`Node::is_serving`](crate::Node::is_serving) before it.
+    pub fn stop_serving_if_diverged(mut self) -> Self {
+        self.stops_serving_if_diverged = true;
+        self
+    }
+
     /// Skips a log entry that no member can apply. Its command then has no effect. Members that stop at such an entry
     /// name it in [`StopReason::CannotApply`](crate::StopReason::CannotApply).
     ///
@@ -344,6 +370,16 @@ impl Builder {
     /// back, unless the node has received entries since.
     pub fn skip_entry(mut self, entry: EntryId) -> Self {
         self.skipped.push(entry);
+        self
+    }
+
+    /// Starts a program that was refused with [`StopReason::IncompatibleCommands`](crate::StopReason::IncompatibleCommands).
+    ///
+    /// Use it only if the refusal is wrong, for example for a removed last variant that no log holds any more. Otherwise the states of the
+    /// members come to differ. `code` is in the error, and stands for this command type alone. Keep the option until all members run the
+    /// program.
+    pub fn accept_command_type(mut self, code: impl Into<String>) -> Self {
+        self.accepted_command_type = Some(code.into());
         self
     }
 
@@ -374,6 +410,7 @@ impl Builder {
                 min_ratio: ELECTION_HEARTBEATS_MIN,
             });
         }
+        in_range("verify_every (ms)", self.verify_every.map_or(u64::MAX, millis), 100, u64::MAX)?;
         in_range("id", self.id, 1, u64::MAX)?;
         in_range("snapshot_every", self.snapshot_every, 1, u64::MAX)?;
         in_range("command_bytes_max", self.limits.command_bytes as u64, 1, 4 * 1024 * 1024)?;

@@ -12,9 +12,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::address::{ADDRESS_BYTES_MAX, CLIENT_ADDRESS_BYTES_MAX};
+use crate::api::idempotency_key::{KEPT_BYTES_MAX, KEYS_MAX};
 use crate::api::member::{ClusterId, EntryId, NodeId};
 
-/// Why a command was not applied and never will be. Proposing it again is safe.
+/// Why a command was not applied and never will be. Proposing it again is safe, unless its id or key was [reused](Self::Reused).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Error)]
 #[non_exhaustive]
 pub enum NotAccepted {
@@ -53,8 +54,11 @@ pub enum NotAccepted {
         /// The term.
         term: u64,
     },
-    /// A remote client has used the id of this request for another command before.
-    #[error("the id of this request was used for another command; give each request an id of its own")]
+    /// A remote client has used the id of this request for another command before. That one was applied. So if this is a retry whose
+    /// content has [changed](crate::StateMachine::requested), a new id would apply it twice.
+    #[error(
+        "the id of this request was used for another command, which was applied; if this is a retry, do not send it with a new id; otherwise give each request an id of its own"
+    )]
     Reused,
     /// The command needs a part of this node's state on disk that is damaged.
     #[error(
@@ -64,16 +68,45 @@ pub enum NotAccepted {
         /// What is damaged.
         cause: String,
     },
+    /// As [`Reused`](Self::Reused), for an idempotency key.
+    #[error(
+        "the idempotency key was used for another request, which was applied; if this is a retry, do not send it with a new key; otherwise give each request a key of its own"
+    )]
+    KeyReused,
+    /// The idempotency keys of the last hour have reached their limit, or the share of this client.
+    #[error(
+        "the idempotency keys of the last hour have reached their limit ({KEYS_MAX} keys), or this client's share of it; try again later, or use request ids"
+    )]
+    TooManyKeys,
+    /// The same for the size of these keys and their responses.
+    #[error(
+        "the responses for the idempotency keys of the last hour have reached their limit ({} MiB), or this client's share of it; try again later, or use request ids",
+        KEPT_BYTES_MAX >> 20
+    )]
+    TooManyKeyBytes,
+    /// The cluster has used no idempotency key yet, and a member may be unable to read one.
+    #[error(
+        "every member must confirm that it reads idempotency keys before the first is used, and node {member} {cause}"
+    )]
+    KeysTooNew {
+        /// The member.
+        member: NodeId,
+        /// Why it has not confirmed, and what to do.
+        cause: String,
+    },
 }
 
 impl NotAccepted {
     fn http_status(&self) -> u16 {
         match self {
             Self::Invalid { .. } => 400,
-            Self::Reused => 422,
+            Self::Reused | Self::KeyReused => 422,
             Self::NoLeader { .. }
             | Self::LeaderUnreachable { .. }
             | Self::NoSpace
+            | Self::TooManyKeys
+            | Self::TooManyKeyBytes
+            | Self::KeysTooNew { .. }
             | Self::DamagedState { .. }
             | Self::NotLeader { .. } => 503,
         }
@@ -151,14 +184,15 @@ pub enum ProposeError {
     Stopped(StopReason),
     /// A member cannot read the command yet. The command was not accepted.
     #[error(
-        "not accepted: the command has version {version}, and member {member} reads up to version {reads}; start node {member} with the new program, or remove the member"
+        "not accepted: {}; start node {member} with the new program, or remove the member",
+        too_new(*version, "member", *member, *reads)
     )]
     TooNew {
         /// The version of the command.
         version: u32,
         /// A member that cannot read it.
         member: NodeId,
-        /// The newest version that this member reads.
+        /// The newest version that this member reads. If that suffices, its command type lacks a variant or field of the command.
         reads: u32,
     },
     /// The command was applied, but its response cannot be encoded or decoded. Proposing it again would apply it twice.
@@ -182,11 +216,16 @@ impl ProposeError {
     /// Whether to propose the same command again: it was certainly not applied, and may be accepted later, or by another
     /// node.
     ///
-    /// False if the outcome is unknown, and for a command that no node ever accepts: [`NotAccepted::Invalid`] and
-    /// [`TooLarge`](Self::TooLarge).
+    /// False if the outcome is unknown, and for a command that no node ever accepts: [`NotAccepted::Invalid`],
+    /// [`TooLarge`](Self::TooLarge), and one with a [reused](NotAccepted::Reused) id or key.
     pub fn is_safe_to_retry(&self) -> bool {
-        let is_permanent =
-            matches!(self, Self::TooLarge { .. } | Self::NotAccepted(NotAccepted::Invalid { .. }));
+        let is_permanent = matches!(
+            self,
+            Self::TooLarge { .. }
+                | Self::NotAccepted(
+                    NotAccepted::Invalid { .. } | NotAccepted::Reused | NotAccepted::KeyReused
+                )
+        );
         self.is_refusal() && !is_permanent
     }
 
@@ -258,6 +297,11 @@ pub enum ReadError {
         /// The error of the last attempt.
         cause: String,
     },
+    /// The node has [stopped serving](crate::Builder::stop_serving_if_diverged).
+    #[error(
+        "the state of this node differs from that of the majority; use another member, and refill this one"
+    )]
+    Diverged,
 }
 
 impl ReadError {
@@ -370,6 +414,29 @@ pub enum StopReason {
         /// The member that has its place.
         by: NodeId,
     },
+    /// This program would read commands differently than they were written, or is older than the state. See
+    /// [`StateMachine`](crate::StateMachine#what-the-node-checks).
+    #[error(
+        "the command type of this program does not match {}: {cause}. If you are sure that the change is safe, start with --accept-command-type {code} (Builder::accept_command_type)",
+        member.map_or("the data directory".to_owned(), |id| format!("the data of node {id}"))
+    )]
+    IncompatibleCommands {
+        /// The member whose data it was compared with; `None` for this node's data directory.
+        member: Option<NodeId>,
+        /// The difference, and the remedy.
+        cause: String,
+        /// For [`Builder::accept_command_type`](crate::Builder::accept_command_type).
+        code: String,
+    },
+}
+
+/// Why a member cannot read a command.
+pub(crate) fn too_new(version: u32, noun: &str, member: NodeId, reads: u32) -> String {
+    if reads < version {
+        format!("the command has version {version}, and {noun} {member} reads up to version {reads}")
+    } else {
+        format!("the command has a variant or field that {noun} {member} does not know")
+    }
 }
 
 impl StopReason {
@@ -385,6 +452,7 @@ impl StopReason {
         match self {
             Self::Shutdown => 0,
             Self::CannotApply { .. } | Self::TooOld { .. } | Self::Fatal { .. } => 1,
+            Self::IncompatibleCommands { .. } => 1,
             Self::Fenced { .. } | Self::Outdated { .. } => 3,
             Self::Removed { .. }
             | Self::Replaced { .. }
@@ -810,7 +878,7 @@ pub enum StartError {
         /// The file or directory.
         path: PathBuf,
     },
-    /// The node cannot apply an entry of its log.
+    /// The node cannot apply an entry of its log, or its command type does not match the data.
     #[error(transparent)]
     Stopped(#[from] StopReason),
     /// This node's log holds another entry at the index of the entry to skip.

@@ -17,6 +17,7 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::time::ClusterTime;
 use crate::repair::damage::is_damage;
 use crate::requests::reads::Reads;
+use crate::state::command_types::record::TypeRecord;
 use crate::state::snapshots::{DurableSnapshot, NodeSnapshots};
 use crate::state::transfers::SerializedView;
 use crate::storage::backup_file::{Backup, BackupError};
@@ -64,14 +65,19 @@ impl BackupTaker {
             return Err(ReadError::Uninitialized.into());
         };
         if self.local.state().on_disk.is_some() {
-            return self.backup_from_disk(cluster_id).await;
+            return self.backup_of_view(cluster_id).await;
         }
         loop {
             let newest = self.snapshots.newest();
             let covers =
                 |stored: &DurableSnapshot| stored.position.applied.is_some_and(|last| last.index >= wanted);
             if let Some(stored) = newest.filter(covers) {
-                return Backup::of(&SerializedView::File(stored), cluster_id, self.time.dated());
+                return Backup::of(
+                    &SerializedView::File(stored),
+                    cluster_id,
+                    self.time.dated(),
+                    self.type_record(),
+                );
             }
             match self.snapshot(within).await {
                 // A large state takes longer.
@@ -81,8 +87,19 @@ impl BackupTaker {
         }
     }
 
-    /// Takes a view of a state on disk, and writes it.
-    async fn backup_from_disk(&self, cluster_id: ClusterId) -> Result<Backup, BackupError> {
+    fn type_record(&self) -> Option<TypeRecord> {
+        self.local.state().own_command_types()?.report()
+    }
+
+    /// Writes the state as it is in this process to a backup file. A stored snapshot of the same index may differ from it.
+    pub(crate) async fn save_present_state(&self, file: PathBuf) -> Result<(), BackupError> {
+        let backup = self.backup_of_view(self.local.cluster_id().ok_or(ReadError::Uninitialized)?).await?;
+        let written = Host::default().blocking(move || backup.write_to(file)).await;
+        written.map_err(|error| BackupError::unreadable(&error))?.map(drop)
+    }
+
+    /// Takes a view of the state, and writes it.
+    async fn backup_of_view(&self, cluster_id: ClusterId) -> Result<Backup, BackupError> {
         let view = self.local.raft().with_state_machine(|machine| Box::pin(async { machine.view() })).await;
         let view = view.map_err(|error| ReadError::Stopped(self.local.cause_of_stop(&error.to_string())))?;
         let snapshots = self.snapshots.clone();
@@ -91,7 +108,12 @@ impl BackupTaker {
             true => BackupError::unreadable(&error),
             false => BackupError::io("write a copy of the state in", &self.data_dir, &error),
         };
-        Backup::of(&written.and_then(|written| written).map_err(failed)?, cluster_id, self.time.dated())
+        Backup::of(
+            &written.and_then(|written| written).map_err(failed)?,
+            cluster_id,
+            self.time.dated(),
+            self.type_record(),
+        )
     }
 
     /// Takes a snapshot on this node, and returns the index that it covers.

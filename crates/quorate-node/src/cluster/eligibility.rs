@@ -22,6 +22,7 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
 use crate::network::certificates::Certificates;
 use crate::repair::quarantine::RepairMarker;
+use crate::state::divergences::MAIN;
 use crate::state::settings::ClusterSettings;
 use crate::storage::space::Space;
 use quorate_host::Host;
@@ -99,6 +100,7 @@ impl Eligibility {
             (HealthCondition::StateDamaged, self.local.state().damage().is_some()),
             (HealthCondition::StateHalted, self.local.state().is_halted()),
             (HealthCondition::DiskFull, self.space.is_full()),
+            (HealthCondition::Diverged, self.local.state().divergences.is_outvoted(MAIN)),
         ];
         for (condition, _) in derived.into_iter().filter(|(_, is_present)| *is_present) {
             conditions.set(condition, true);

@@ -33,6 +33,7 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::members::MembershipChanger;
 use crate::cluster::peers::{Joined, PeerCallError, Peers, Redirect};
 use crate::cluster::roster::{adopt, stop_reason};
+use crate::cluster::type_exchange;
 use crate::secret::HIDDEN;
 use crate::storage::join_file;
 use quorate_host::Host;
@@ -195,6 +196,7 @@ impl Joining {
 
     /// Sends one join request.
     async fn join_at(&self, addr: &str, within: Duration) -> Result<Joined, PeerCallError> {
+        type_exchange::check_before_join(&self.local, &self.peers, addr, within.min(ATTEMPT_MAX)).await?;
         self.peers.join_at(addr, (self.local.id(), self.local.member()), within.min(ATTEMPT_MAX)).await
     }
 

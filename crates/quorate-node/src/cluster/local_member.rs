@@ -2,10 +2,11 @@
 //! components of the [main group](crate::main_group) share it.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use quorate::async_runtime::WatchReceiver as _;
 use quorate::{RaftMetrics, ServerState};
+use tokio::time::Instant;
 
 use crate::api::builder::Timeouts;
 use crate::api::error::StopReason;
@@ -27,6 +28,8 @@ pub(crate) struct LocalMember {
     timeouts: Timeouts,
     lifecycle: Lifecycle,
     fleet: FleetRole,
+    /// When the wait for the command types of the other members ends. The first waiter sets it.
+    pub(super) type_check_deadline: OnceLock<Instant>,
 }
 
 impl LocalMember {
@@ -39,7 +42,16 @@ impl LocalMember {
         lifecycle: Lifecycle,
         fleet: FleetRole,
     ) -> Self {
-        Self { member, identity, raft, state, timeouts, lifecycle, fleet }
+        Self {
+            member,
+            identity,
+            raft,
+            state,
+            timeouts,
+            lifecycle,
+            fleet,
+            type_check_deadline: OnceLock::new(),
+        }
     }
 
     pub(crate) fn id(&self) -> NodeId {
@@ -141,6 +153,11 @@ impl LocalMember {
             && let Err(error) = Host::default().blocking(move || on_disk.close()).await
         {
             tracing::warn!(%error, "the state was not closed in order");
+        }
+        if let Some(types) = self.state.command_types().filter(|types| types.has_new_usage()).cloned()
+            && self.cluster_id().is_some()
+        {
+            drop(Host::default().blocking(move || types.store_usage()).await);
         }
         self.identity.release();
     }

@@ -24,6 +24,7 @@ use crate::api::status::Members;
 use crate::api::time::Time;
 use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse};
 use crate::state::command::{LogCommand, decode, encode};
+use crate::state::command_types::record::TypeRecord;
 use crate::state::raft_types::{LogId, NodeConfig};
 use crate::storage::time_file::{Anchor, TimeRecord};
 use quorate_host::clock::ClockReading;
@@ -68,6 +69,12 @@ pub(crate) enum Topic {
     Reach = 103,
     /// Its clocks. The request has the cluster's time.
     Clocks = 104,
+    /// Its record of command types. The request has that of the caller.
+    CommandTypes = 105,
+    /// What a replica has computed.
+    Verify = 106,
+    /// Whether it reads commands with an idempotency key. Any response confirms that.
+    IdempotencyKeys = 109,
     /// Its history of load and events.
     History = 110,
 }
@@ -146,6 +153,8 @@ pub(crate) struct Peers {
     /// Maximum time for which a leader may be silent. It may have been replaced.
     silence_max: Duration,
     listening_since: Instant,
+    /// The members whose last response showed that they do not read idempotency keys.
+    pub(crate) without_keys: Mutex<Vec<NodeId>>,
     /// The receivers of incoming frame streams, by [`StreamPurpose`].
     streams: Mutex<BTreeMap<u32, mpsc::Sender<AcceptedStream>>>,
 }
@@ -154,7 +163,13 @@ impl Peers {
     /// For a node that begins to accept connections now.
     pub(crate) fn new(transport: Transport, election_max: Duration) -> Self {
         let silence_max = election_max.saturating_mul(2);
-        Self { transport, silence_max, listening_since: Instant::now(), streams: Mutex::default() }
+        Self {
+            transport,
+            silence_max,
+            listening_since: Instant::now(),
+            without_keys: Mutex::default(),
+            streams: Mutex::default(),
+        }
     }
 
     pub(crate) fn transport(&self) -> &Transport {
@@ -287,6 +302,17 @@ impl Peers {
         within: Duration,
     ) -> Result<Joined, PeerCallError> {
         joined(self.ask_at(addr, PeerRequest::Join { id, member: member.clone() }, within).await?)
+    }
+
+    /// The record of command types of a node of which only the address is known; `None` if it has none that this version reads.
+    pub(crate) async fn command_types_at(
+        &self,
+        addr: &str,
+        within: Duration,
+    ) -> Result<Option<TypeRecord>, PeerCallError> {
+        let answer =
+            self.transport.call_address(addr, Topic::CommandTypes as u32, Bytes::new(), within).await?;
+        Ok(serde_json::from_slice(&answer).ok())
     }
 
     /// Asks whether this node, which has no cluster, may bootstrap one.

@@ -349,6 +349,8 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
 impl<S: StateMachine> Snapshot for CatalogMachine<S> {
     type Frozen = Plans;
 
+    const IS_CANONICAL: bool = true;
+
     fn freeze(&self) -> Plans {
         self.catalog.lock().plans.clone()
     }

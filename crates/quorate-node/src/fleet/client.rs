@@ -358,6 +358,12 @@ impl FleetClient {
         if size > max {
             return Err(GroupError::TooLarge { size, max });
         }
+        let is_member = |id| self.node.inner().local.state().members().membership.get_node(&id).is_some();
+        if let Some(types) = &self.setup.command_types
+            && let Some((member, reads)) = types.unable_member(command, is_member)
+        {
+            return Err(GroupError::TooNew { version, member, reads });
+        }
         if version == 0 {
             return Ok(());
         }

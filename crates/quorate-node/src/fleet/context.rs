@@ -2,7 +2,7 @@
 //!
 //! A replica never blocks. It queues blocking work as a job, and receives the [`JobResult`] in a later round.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,7 +22,9 @@ use super::wire::{CallOutcome, LinkResponse, ReplicaResponse};
 use crate::api::builder::Builder;
 use crate::api::member::NodeId;
 use crate::node::untyped::UntypedNode;
+use crate::state::audit::Checkpoint;
 use crate::state::command::unpanicked;
+use crate::state::command_types::CommandTypes;
 use crate::storage::groups_folder::GroupSnapshots;
 use quorate_host::{Host, HostDirectory};
 
@@ -43,10 +45,13 @@ pub(crate) struct Setup {
     pub(crate) options: Options,
     pub(crate) limits: Limits,
     pub(crate) new_state: NewState,
+    pub(crate) command_types: Option<Arc<CommandTypes>>,
     pub(crate) log: SharedLog<HostDirectory>,
     pub(crate) snapshots: GroupSnapshots,
     /// Whether the node may have [superseded](super::recovery::superseded) replicas.
     pub(crate) is_returning: bool,
+    /// The checkpoints of the last stop. Only set while the start opens the replicas.
+    pub(crate) checkpoints: Arc<BTreeMap<Key, Checkpoint>>,
 }
 
 /// Everything in the driver but the replicas.
@@ -144,6 +149,11 @@ impl Setup {
 }
 
 impl DriverContext {
+    /// See [`Builder::stop_serving_if_diverged`].
+    pub(crate) fn serves(&self, key: Key) -> bool {
+        self.inner.local.state().divergences.serves(key)
+    }
+
     pub(crate) fn respond(&mut self, requester: ResponseTarget, response: ReplicaResponse) {
         self.links.respond(requester.stream, &LinkResponse::Replica { number: requester.number, response });
     }

@@ -7,6 +7,7 @@
 //!
 //! Heartbeats are sent and handled in each round. All other work has a [budget](budget), so they never wait long.
 
+mod audit;
 mod budget;
 mod damage;
 mod incoming;
@@ -29,6 +30,7 @@ use quorate_core::Time;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
 
+pub(crate) use self::audit::AuditRequest;
 use self::budget::Budget;
 use self::incoming::Deferred;
 use self::reconcile::Watermark;
@@ -81,6 +83,7 @@ pub(crate) enum DriverRequest {
     /// The superseded replicas that the driver keeps.
     Superseded(oneshot::Sender<Vec<Superseded>>),
     DeleteSuperseded(Vec<Key>),
+    Audit(AuditRequest),
     Status(oneshot::Sender<FleetStatus>),
     GroupStatus(Key, oneshot::Sender<GroupStatus>),
     /// Transfers all leaderships. The response is whether some transfers are still in progress.
@@ -408,6 +411,9 @@ impl FleetDriver {
                 self.wake(to.since, |replica, context| replica.call(context, call, CallOrigin::Here(caller)));
             }
             DriverRequest::Call { caller, .. } => drop(caller.send(CallOutcome::NotLeader(None))),
+            DriverRequest::Read { key, reader, .. } if !self.context.serves(key) => {
+                drop(reader.send(Err("its state differs from that of the majority".to_owned())));
+            }
             DriverRequest::Read { key, end, reader } => match self.absent.get(&key) {
                 Some(Absent {
                     problem: HealthProblem::Failed { cause } | HealthProblem::Damaged { cause },
@@ -415,6 +421,7 @@ impl FleetDriver {
                 }) => drop(reader.send(Err(cause.clone()))),
                 _ => drop(self.wake(key, |replica, _| replica.add_reader(end, reader))),
             },
+            DriverRequest::Audit(request) => self.take_audit_request(request),
             DriverRequest::Seed(seed) => self.create_seeded(*seed)?,
             DriverRequest::Damaged(caller) => drop(caller.send(self.damaged())),
             DriverRequest::CatalogIsCurrent(revision) => self.restore_watermark(revision)?,

@@ -53,7 +53,8 @@ pub enum GroupError {
     OverQuota { group: GroupId, bytes: u64, max: u64 },
     /// A node of the cluster cannot read the command.
     #[error(
-        "not accepted: the command has version {version}, and node {member} reads up to version {reads}; start it with the new program"
+        "not accepted: {}; start it with the new program",
+        crate::api::error::too_new(*version, "node", *member, *reads)
     )]
     TooNew { version: u32, member: NodeId, reads: u32 },
     /// The command was applied, but its response cannot be read. Do not repeat it.

@@ -99,6 +99,10 @@ impl GroupReplica {
         *self.core.id()
     }
 
+    pub(crate) fn state(&self) -> &Arc<ReplicaState> {
+        &self.machine
+    }
+
     pub(crate) fn leads(&self) -> bool {
         self.core.leading().is_some()
     }

@@ -18,7 +18,9 @@ use super::entry::{
 use super::types::{GroupId, GroupSnapshot};
 use super::wire::CallOutcome;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
+use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
 use crate::state::command::{ApplyReply, decode, decode_first, unpanicked};
+use crate::state::command_types::CommandTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 
 /// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.
@@ -36,6 +38,7 @@ pub(crate) type NewState = Arc<dyn Fn(GroupId) -> Typed + Send + Sync>;
 
 pub(crate) struct ReplicaState {
     application: Arc<dyn UntypedStateMachine>,
+    command_types: Option<Arc<CommandTypes>>,
     pub(crate) typed: Arc<dyn Any + Send + Sync>,
     /// Locked while the application's state changes.
     header: Mutex<ReplicaHeader>,
@@ -43,6 +46,17 @@ pub(crate) struct ReplicaState {
     is_sealed: AtomicBool,
     /// Notified after a change, for readers that found the state locked.
     pub(crate) changed: Notify,
+    audit: Audit,
+}
+
+impl Audited for ReplicaState {
+    fn audit(&self) -> &Audit {
+        &self.audit
+    }
+
+    fn application(&self) -> &dyn UntypedStateMachine {
+        &*self.application
+    }
 }
 
 /// What a snapshot holds before the application's state.
@@ -103,11 +117,18 @@ impl ReplicaState {
         };
         Ok(Self {
             application,
+            command_types: None,
             typed,
             header: Mutex::new(header),
             is_sealed: AtomicBool::new(false),
             changed: Notify::new(),
+            audit: Audit::new(0, GROUP_ENTRIES),
         })
+    }
+
+    /// Notes in `command_types` what the commands of this replica use.
+    pub(crate) fn with_command_types(self, command_types: Option<Arc<CommandTypes>>) -> Self {
+        Self { command_types, ..self }
     }
 
     pub(crate) fn header(&self) -> MutexGuard<'_, ReplicaHeader> {
@@ -118,6 +139,7 @@ impl ReplicaState {
     pub(crate) fn begin(&self, last: LogId, initial_members: GroupMembership) {
         let mut header = self.header();
         (header.applied, header.members) = (Some(last), initial_members);
+        Applying::begin(self).replaced(Some(last.index));
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
@@ -152,13 +174,16 @@ impl ReplicaState {
         if id.index != index {
             return Err(format!("the log holds entry {id} in its place"));
         }
+        let mut applying = Applying::begin(self);
         let outcome = match kind {
             EntryKind::Blank => None,
             EntryKind::Members(members) => {
                 (header.members_at, header.members) = (Some(id), members);
                 None
             }
-            EntryKind::Command { .. } => Some(self.apply_once(header, index, &decode(proposal)?)?),
+            EntryKind::Command { .. } => {
+                Some(self.apply_once(header, index, &decode(proposal)?, &mut applying)?)
+            }
             EntryKind::Seal => {
                 header.is_sealed = true;
                 self.is_sealed.store(true, Ordering::Release);
@@ -166,6 +191,7 @@ impl ReplicaState {
             }
         };
         header.applied = Some(id);
+        applying.finish(index);
         Ok(outcome)
     }
 
@@ -174,6 +200,7 @@ impl ReplicaState {
         header: &mut ReplicaHeader,
         index: u64,
         proposal: &GroupProposal,
+        applying: &mut Applying<'_>,
     ) -> Result<CallOutcome, String> {
         let session = header.sessions.entry(proposal.node).or_default();
         if proposal.start > session.start {
@@ -199,14 +226,19 @@ impl ReplicaState {
         if version > reads {
             return Err(format!("its command has version {version}, and this program reads up to {reads}"));
         }
-        let outcome =
-            match self.application.apply(ApplyPoint { index, time: None }, &proposal.command, true)?.reply {
-                ApplyReply::Response(response) if response.len() <= RESPONSE_BYTES_MAX => {
-                    CallOutcome::Response(response)
-                }
-                ApplyReply::NoResponse(cause) => CallOutcome::NoResponse(cause),
-                _ => CallOutcome::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes")),
-            };
+        if let Some(types) = &self.command_types {
+            types.note(&proposal.command);
+            types.store_usage();
+        }
+        let applied = self.application.apply(ApplyPoint { index, time: None }, &proposal.command, true)?;
+        applying.responded(index, &applied);
+        let outcome = match applied.reply {
+            ApplyReply::Response(response) if response.len() <= RESPONSE_BYTES_MAX => {
+                CallOutcome::Response(response)
+            }
+            ApplyReply::NoResponse(cause) => CallOutcome::NoResponse(cause),
+            _ => CallOutcome::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes")),
+        };
         session.outcomes.insert(proposal.number, outcome.clone());
         Ok(outcome)
     }
@@ -237,7 +269,9 @@ impl ReplicaState {
         let (installed, state) = ReplicaHeader::of(snapshot)?;
         let mut header = self.header();
         self.is_sealed.store(installed.is_sealed, Ordering::Release);
+        let applying = Applying::begin(self);
         self.install_state(state)?;
+        applying.replaced(installed.applied.map(|last| last.index));
         *header = installed;
         Ok(())
     }

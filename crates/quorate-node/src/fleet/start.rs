@@ -21,6 +21,7 @@ use crate::api::error::{ConfigError, StartError, StopReason};
 use crate::api::member::Uid;
 use crate::node::Node;
 use crate::node::start::when_free;
+use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::groups_folder::{GroupStorage, OpenError};
 use crate::storage::join_file::is_returning;
 
@@ -53,11 +54,18 @@ pub(crate) async fn start(
         options,
         limits,
         new_state,
+        command_types: inner.local.state().command_types().cloned(),
         log,
         snapshots,
         is_returning,
+        checkpoints: Arc::default(),
     };
-    let opened = match open_replicas(&setup, builder.bind_timeout).await {
+    let (dir, cluster) = (builder.data_dir.clone(), node.cluster_id());
+    let checkpoints =
+        builder.verify_every.and(host.blocking(move || CHECKSUMS.read(&dir, cluster)).await.ok());
+    let checkpoints = Arc::new(checkpoints.unwrap_or_default());
+    let opened = open_replicas(&Setup { checkpoints, ..setup.clone() }, builder.bind_timeout).await;
+    let opened = match opened {
         Ok(opened) => opened,
         Err(cause) => {
             // Closing the log waits for its last writes.

@@ -1,5 +1,5 @@
 //! The server side of the [RPCs between nodes](crate::cluster::peers): decodes a request, passes it to its component, and encodes the
-//! result. A node that is not a member may only ask to join or to bootstrap.
+//! result. A node that is not a member may only ask to join, to bootstrap, or for the command types.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use quorate_grpc::{CallHandler, CallRefusal, Caller, FrameStream, Lane};
 
 use crate::cluster::peers::{PurgeWatermark, Redirect, Topic};
+use crate::cluster::type_exchange;
 use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse};
 use crate::main_group::MainGroup;
 use crate::state::command::{decode, encode};
@@ -48,8 +49,11 @@ impl PeerCallHandler {
                 Ok(record) => serde_json::to_vec(&group.time.receive(record).await),
                 Err(error) => Err(error),
             },
+            Topic::CommandTypes => serde_json::to_vec(&type_exchange::answer(&group.local, body)),
             Topic::History => group.history_store.answer(body),
+            Topic::Verify => group.verifier.respond(body).await,
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),
+            Topic::IdempotencyKeys => serde_json::to_vec(&true),
             Topic::Application => {
                 return group.queries.answer(body).ok_or(CallRefusal::UnknownKind { kind: topic as u32 });
             }
@@ -65,12 +69,19 @@ impl CallHandler for PeerCallHandler {
                 Topic::Report,
                 Topic::Health,
                 Topic::Application,
+                Topic::IdempotencyKeys,
                 Topic::Reach,
+                Topic::Verify,
                 Topic::Clocks,
                 Topic::History,
             ];
             if let Some(topic) = topics.into_iter().find(|topic| *topic as u32 == kind && caller.is_member) {
                 return self.respond_to_topic(&*self.group()?, topic, &body).await;
+            }
+            if kind == Topic::CommandTypes as u32 {
+                // A node asks before it joins, but only the records of members count.
+                let body = if caller.is_member { body } else { Bytes::new() };
+                return self.respond_to_topic(&*self.group()?, Topic::CommandTypes, &body).await;
             }
             // A request that cannot be decoded comes from a newer version.
             let asked = (kind == CALL_KIND).then(|| decode::<PeerCall>(&body).ok());

@@ -19,6 +19,7 @@ use quorate_grpc::PeerService;
 use crate::cluster::eligibility::{Eligibility, HealthCondition};
 use crate::cluster::leadership::Leadership;
 use crate::cluster::local_member::LocalMember;
+use crate::cluster::type_exchange;
 use crate::repair::log_refill::LogRepair;
 use crate::repair::state_refill::StateRepair;
 use crate::state::old_formats::StoredEntry;
@@ -67,6 +68,9 @@ impl PeerService<NodeConfig> for RaftRequests {
         rpc: AppendEntriesRequest<NodeConfig>,
     ) -> Result<AppendEntriesResponse<NodeConfig>, Fatal<NodeConfig>> {
         self.leadership.heard(&rpc.vote);
+        if !rpc.entries.is_empty() {
+            type_exchange::checked(&self.local).await.map_err(|_| Fatal::Stopped)?;
+        }
         let _arriving = self.space.arrive(&rpc).await;
         self.local.raft().append_entries(rpc).await.map_err(RaftError::unwrap_fatal)
     }
@@ -80,10 +84,23 @@ impl PeerService<NodeConfig> for RaftRequests {
     {
         let (space, arriving) = (self.space.clone(), Arc::new(Mutex::new(VecDeque::new())));
         let (answered, leadership) = (arriving.clone(), self.leadership.clone());
+        let unchecked = self
+            .local
+            .state()
+            .command_types()
+            .filter(|types| !types.is_checked())
+            .map(|_| self.local.clone());
         let input = input.then(move |request| {
             leadership.heard(&request.vote);
             let (space, arriving) = (space.clone(), arriving.clone());
+            let unchecked = unchecked.clone().filter(|_| !request.entries.is_empty());
             async move {
+                if let Some(local) = unchecked
+                    && type_exchange::checked(&local).await.is_err()
+                {
+                    // The entries must not reach the library while it still runs.
+                    Box::pin(local.until_library_stops()).await;
+                }
                 let arrived = space.arrive(&request).await;
                 arriving.lock().unwrap_or_else(PoisonError::into_inner).push_back(arrived);
                 request
@@ -138,10 +155,11 @@ impl PeerService<NodeConfig> for RaftRequests {
         // A leader's vote is committed: a quorum has granted it. With any other vote, this is a state that this node has requested for a
         // refill.
         if !vote.is_committed() {
-            self.state_repair.receive_state(snapshot.snapshot);
+            self.state_repair.receive_state(snapshot);
             return Ok(SnapshotResponse::new(vote));
         }
         self.leadership.heard(&vote);
+        type_exchange::checked(&self.local).await.map_err(|_| Fatal::Stopped)?;
         if !self.log_repair.wait_until_quorum_covers(&vote, &snapshot.meta).await {
             return Err(Fatal::Stopped);
         }

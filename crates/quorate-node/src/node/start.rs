@@ -17,6 +17,7 @@ use crate::api::member::Member;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::members::fleet_hooks::FleetRole;
 use crate::cluster::roster::{ForeignHandshakes, NodeRoster};
+use crate::cluster::type_exchange;
 use crate::lifecycle::Lifecycle;
 use crate::main_group::{MainGroup, OpenedResources};
 use crate::network::certificates::Certificates;
@@ -25,9 +26,14 @@ use crate::network::security::Security;
 use crate::observe::{recorder, survey};
 use crate::repair::quarantine::RepairMarker;
 use crate::state::apply::{NodeApplier, Raft};
+use crate::state::audit::Audited;
+use crate::state::command_types::{CommandTypes, ProgramCommands};
+use crate::state::divergences::MAIN;
 use crate::state::entry::NodeEntry;
 use crate::state::on_disk::StoreFactory;
 use crate::state::raft_types::NodeConfig;
+use crate::state::replicated::ReplicatedState;
+use crate::storage::audit_files::{CHECKSUMS, DIVERGED};
 use crate::storage::folders::FOLDERS;
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::incarnations::Incarnations;
@@ -56,11 +62,18 @@ pub(crate) struct RunningNode {
 }
 
 /// Starts a node with the options of its builder. Returns when it has entered its cluster, and stops it if that fails.
-pub(crate) async fn start(options: Builder, machines: StoreFactory) -> Result<RunningNode, StartError> {
+pub(crate) async fn start(
+    options: Builder,
+    machines: StoreFactory,
+    commands: ProgramCommands,
+) -> Result<RunningNode, StartError> {
+    // Before the identity counts this start, so that a refusal changes nothing.
+    type_exchange::check_directory(&options, &commands).await?;
     let identity = Arc::new(when_free(&options, open_identity).await?);
+    let types = type_exchange::open(&options, commands, identity.clone()).await?;
     let (options, machines) = keep_log_only(options, machines, &identity).await?;
     let (is_fresh, has_bootstrapped) = (identity.cluster_id().is_none(), identity.has_bootstrapped());
-    let mut running = open(&options, machines, identity).await?;
+    let mut running = open(&options, machines, identity, types).await?;
     running.group.start_work();
     running.group.local.lifecycle().spawn(recorder::record(running.group.clone()));
     let entered = enter(&running.group, &options, is_fresh, has_bootstrapped).await;
@@ -77,6 +90,7 @@ pub(crate) async fn open(
     options: &Builder,
     machines: StoreFactory,
     identity: Arc<DirectoryIdentity>,
+    types: Option<Arc<CommandTypes>>,
 ) -> Result<RunningNode, StartError> {
     let security = Security::open(options)?;
     let (listener, peer_addr) = listen(options, &security).await?;
@@ -90,7 +104,8 @@ pub(crate) async fn open(
         when_free(options, |options| NodeStorage::open(options, identity.clone(), machines.clone())).await?;
     skip(&options.skipped, &identity, &mut storage).await?;
     let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
-    replicated.set_may_block(options.state_may_block);
+    prepare_state(options, &identity, &replicated).await;
+    types.into_iter().for_each(|types| replicated.set_command_types(types));
 
     let (lifecycle, reports) = (Lifecycle::default(), Arc::new(ForeignHandshakes::default()));
     let starts = Arc::new(Incarnations::open(&options.data_dir));
@@ -142,6 +157,24 @@ pub(crate) async fn open(
     let (group, (handles, last_handle)) = (MainGroup::new(parts, options), watch::channel(()));
     let down = group.serve(security.incoming(listener), last_handle, survey::encoded_report);
     Ok(RunningNode { group, handles, down })
+}
+
+#[cfg(feature = "testing")]
+tokio::task_local! {
+    /// Set by a test cluster around the start of a node.
+    pub(crate) static OBSERVER: crate::state::replicated::ApplyObserver;
+}
+
+/// Gives the state its options, and what the last run has left for comparisons. This must precede the replay of the log.
+async fn prepare_state(options: &Builder, identity: &DirectoryIdentity, state: &ReplicatedState) {
+    state.set_may_block(options.state_may_block);
+    let (dir, cluster) = (options.data_dir.clone(), identity.cluster_id());
+    let read = move || (CHECKSUMS.read(&dir, cluster).remove(&MAIN), DIVERGED.read(&dir, cluster));
+    let (checkpoint, diverged) = Host::default().blocking(read).await.unwrap_or_default();
+    state.audit().compare_with(options.verify_every.and(checkpoint));
+    state.divergences.load(diverged, options.stops_serving_if_diverged);
+    #[cfg(feature = "testing")]
+    drop(OBSERVER.try_with(|observer| state.observer.set(observer.clone())));
 }
 
 async fn time_record(options: &Builder) -> Option<TimeRecord> {
@@ -258,6 +291,7 @@ async fn enter(
         _ if has_bootstrapped && !group.log_repair.is_running() => joining.complete_bootstrap().await?,
         _ => {}
     }
+    type_exchange::finish_start(&group.local).await?;
     group.start_work_of_member(options.attributes.clone());
     if options.votes && group.local.cluster_id().is_some() && joining.is_joining().await {
         // A node that restarts serves at once. A new node counts only when it votes.

@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::lifecycle::Lifecycle;
+use crate::state::divergences::MAIN;
 use crate::state::feed::FeedError;
 use crate::state::replicated::ReplicatedState;
 
@@ -43,6 +44,9 @@ impl<E> Subscription<E> {
             return Err(FeedError::LogOnly);
         }
         loop {
+            if !self.state.divergences.serves(MAIN) {
+                return Err(FeedError::Diverged);
+            }
             // Later events may belong to a command that is still running, or to a transaction that will fail.
             let applied = self.state.applied().unwrap_or(0);
             let batch = (self.batches)(self.after, applied);

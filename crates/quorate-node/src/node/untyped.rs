@@ -17,11 +17,13 @@ use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
+use crate::api::verification::{RefillError, Refilled, Verification};
 use crate::main_group::MainGroup;
 use crate::node::start::{RunningNode, start};
 use crate::observe::ready::{NotReady, ready};
 use crate::requests::proposals::Checked;
 use crate::state::command::LogCommand;
+use crate::state::command_types::ProgramCommands;
 use crate::state::on_disk::StoreFactory;
 use crate::storage::backup_file::{Backup, BackupError};
 
@@ -41,8 +43,9 @@ impl UntypedNode {
     pub(crate) fn start(
         options: Builder,
         machines: StoreFactory,
+        commands: ProgramCommands,
     ) -> BoxFuture<'static, Result<RunningNode, StartError>> {
-        Box::pin(start(options, machines))
+        Box::pin(start(options, machines, commands))
     }
 
     /// Whether the node has a state but no membership. That is the case only while it [rejoins](crate::fleet::rejoin) a recovered
@@ -176,6 +179,19 @@ impl UntypedNode {
         Box::pin(ready(&self.0, within))
     }
 
+    pub(crate) fn verify(&self, group: Option<u64>) -> BoxFuture<'_, Verification> {
+        Box::pin(self.0.verifier.verify(group))
+    }
+
+    pub(crate) fn refill(
+        &self,
+        group: Option<u64>,
+        node: NodeId,
+        from: Option<NodeId>,
+    ) -> BoxFuture<'_, Result<Refilled, RefillError>> {
+        Box::pin(self.0.verifier.refill(group, node, from))
+    }
+
     pub(crate) fn step_down(&self) -> BoxFuture<'_, bool> {
         Box::pin(self.0.transfer.step_down())
     }
@@ -183,7 +199,7 @@ impl UntypedNode {
     pub(crate) fn prepare_stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             self.0.transfer.prepare_stop().await;
-            self.0.time.prepare_stop().await;
+            tokio::join!(biased; self.0.time.prepare_stop(), self.0.verifier.store_checkpoints());
         })
     }
 }

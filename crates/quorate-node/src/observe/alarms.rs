@@ -16,7 +16,7 @@ use crate::state::raft_types::NodeConfig;
 
 /// The present alarms, in the order of the checks.
 pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {
-    let mut alarms = Vec::new();
+    let mut alarms = Vec::from_iter(divergence_alarm(group));
     let mut raise = |kind, text: String| alarms.push(Alarm { kind, text });
     let hanging: Vec<&str> = group.eligibility.probes().hanging().iter().map(|folder| folder.name).collect();
     if !hanging.is_empty() {
@@ -82,6 +82,15 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     alarms
 }
 
+/// Names the first replica that differs. The text has no count, because each new text is an event in the history.
+fn divergence_alarm(group: &MainGroup) -> Option<Alarm> {
+    let divergences = group.verifier.divergences();
+    let (first, further) = divergences.split_first()?;
+    let is_alone = further.iter().all(|other| other.group == first.group);
+    let more = if is_alone { "" } else { ". Further groups differ too: `verify` lists them" };
+    Some(Alarm { kind: AlarmKind::Diverged, text: format!("{first}{more}") })
+}
+
 /// The limits of the node and of its application.
 pub(crate) fn limits(group: &MainGroup) -> Vec<LimitUsage> {
     let (used, max) = (group.proposals.in_flight(), group.proposals.in_flight_max());
@@ -92,6 +101,8 @@ pub(crate) fn limits(group: &MainGroup) -> Vec<LimitUsage> {
         LimitUsage { name: "proposals", advice, used: used.0, max: max.0 },
         LimitUsage { name: "proposal_bytes", advice, used: used.1, max: max.1 },
     ];
+    limits
+        .extend(group.local.state().position().extras.keys.limits(group.time.estimate().unwrap_or_default()));
     limits.extend(group.checks.limits());
     limits
 }

@@ -9,6 +9,7 @@ use quorate::metrics::Latencies;
 use crate::api::alarm::{AlarmKind, LimitUsage};
 use crate::api::metrics::{CertificateUsage, Metrics};
 use crate::api::status::{MemberStatus, Members, PeerCounters, QuorumStatus, Role, Status};
+use crate::api::verification::Divergence;
 
 /// The status of a node, the latencies of its operations, and the counters of its connections.
 pub(crate) fn render(
@@ -164,4 +165,25 @@ impl MetricsText {
         let _ = writeln!(self.0, "quorate_{name}_bucket{{le=\"+Inf\"}} {count}");
         let _ = writeln!(self.0, "quorate_{name}_sum {total}\nquorate_{name}_count {count}");
     }
+}
+
+/// The details of the alarm `diverged`.
+pub(crate) fn render_divergences(divergences: &[Divergence]) -> String {
+    let mut text = MetricsText(String::new());
+    let groups: std::collections::BTreeSet<_> =
+        divergences.iter().map(|divergence| divergence.group).collect();
+    text.single(
+        "diverged_replicas",
+        "gauge",
+        "Replicas of this node that have computed something else from the log.",
+        Some(groups.len()),
+    );
+    let index = divergences.first().map_or(0, |divergence| divergence.index);
+    text.single(
+        "diverged_index",
+        "gauge",
+        "The log index that the alarm `diverged` names, or 0.",
+        Some(index),
+    );
+    text.0
 }

@@ -20,6 +20,7 @@ use crate::offline::rejoin::recovered_id;
 use crate::offline::restore::{begin_new_log, position_beyond};
 use crate::state::application::ApplicationState;
 use crate::state::apply::BATCH_ENTRIES_MAX;
+use crate::state::command_types::ProgramCommands;
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::on_disk::{Prepared, StoreLocation, StoreOpener, UntypedStoreOpener};
 use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig};
@@ -152,6 +153,7 @@ pub fn recover<S: StateMachine>(
 ) -> Result<Recovered, RecoverError> {
     let dir = dir.as_ref();
     log_only::refuse(dir)?;
+    check_commands::<S>(dir)?;
     state_folders::refuse(dir)?;
     let stopped = Stopped::open(dir)?;
     if let Some(result) = earlier(dir, &stopped, others) {
@@ -177,7 +179,18 @@ pub fn recover_on_disk<S: DiskStateMachine>(
     lose_entries: u64,
     open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
 ) -> Result<Recovered, RecoverError> {
+    check_commands::<crate::state::disk_state_machine::Disk<S>>(dir.as_ref())?;
     recover_state(dir.as_ref(), others, lose_entries, StoreOpener::new(open))
+}
+
+/// A recovery applies the log, and then replaces it. So it would make the result of a misread command permanent.
+fn check_commands<S: StateMachine>(dir: &Path) -> Result<(), RecoverError> {
+    match ProgramCommands::of::<S>(false, None).check(dir) {
+        Err(StartError::Stopped(StopReason::IncompatibleCommands { cause, .. })) => {
+            Err(RecoverError::OtherProgram { dir: dir.to_owned(), cause })
+        }
+        checked => Ok(checked.map(drop)?),
+    }
 }
 
 fn recover_state(

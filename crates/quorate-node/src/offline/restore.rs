@@ -16,13 +16,14 @@ use crate::api::error::{StartError, is_lack_of_space};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::atomic_files::create_whole;
 use crate::state::application::{ApplicationState, UntypedStateMachine as _};
+use crate::state::command_types::ProgramCommands;
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::header::read_header;
 use crate::state::on_disk::{StoreLocation, StoreOpener, UntypedStoreOpener, read_all};
 use crate::state::raft_types::{AppliedPosition, KnownMembers, LogId, NodeConfig, StoredMembership};
 use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
-use crate::storage::backup_file::{BackupError, BackupInfo, open, restore_time};
+use crate::storage::backup_file::{BackupError, BackupInfo, open, restore_time, restored_commands};
 use crate::storage::folders::{LOG, SNAPSHOTS};
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
@@ -85,6 +86,7 @@ pub fn restore<S: StateMachine>(
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
     let dir = dir.as_ref();
     let (state, replicated, info, meta) = load(file.as_ref(), machine)?;
+    let commands = restored_commands(file.as_ref(), &meta, &ProgramCommands::of::<S>(false, None))?;
     let last = replicated.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let cluster_id = create_whole(dir, |dir| {
         let identity = DirectoryIdentity::open(dir, id, true)?;
@@ -97,6 +99,7 @@ pub fn restore<S: StateMachine>(
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
         write_snapshot(&dir.join(SNAPSHOTS), replicated.freeze()).map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
+        commands.iter().try_for_each(|record| record.write(dir)).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
         identity.adopt(identity.bootstrap_cluster_id(), false).map_err(failed)
     })?;
@@ -149,7 +152,13 @@ pub fn restore_on_disk<S: DiskStateMachine>(
     id: NodeId,
     open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
-    restore_state(file.as_ref(), dir.as_ref(), id, StoreOpener::new(open))
+    restore_state(
+        file.as_ref(),
+        dir.as_ref(),
+        id,
+        StoreOpener::new(open),
+        &ProgramCommands::of::<crate::state::disk_state_machine::Disk<S>>(false, None),
+    )
 }
 
 fn restore_state(
@@ -157,10 +166,12 @@ fn restore_state(
     dir: &Path,
     id: NodeId,
     opener: Arc<dyn UntypedStoreOpener>,
+    program: &ProgramCommands,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
     let (mut content, AppliedPosition { applied, extras, .. }, info) = open(file)?;
     let last = applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let (meta, mut damage) = (content.meta().to_vec(), None);
+    let commands = restored_commands(file, &meta, program)?;
     let created = create_whole(dir, |dir| {
         let identity = DirectoryIdentity::open(dir, id, true)?;
         let failed = |error: io::Error| StartError::io("write", dir, &error);
@@ -182,6 +193,7 @@ fn restore_state(
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
         HostDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
+        commands.iter().try_for_each(|record| record.write(dir)).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
         identity.adopt(identity.bootstrap_cluster_id(), false).map_err(failed)
     });

@@ -1,4 +1,5 @@
-//! Replaces a [damaged](crate::repair::damage) state on disk by that of another member, while the node runs.
+//! Replaces a [damaged](crate::repair::damage) state on disk by that of another member, while the node runs. An operator can
+//! ask for the same if any state [differs](crate::verify) from the others.
 //!
 //! The node keeps its log and goes on voting, because elections depend only on the log. If it abstained as in the repair of a log, one
 //! bad page on two of three voters would prevent every election, although no entry is lost. It also keeps the damaged state until the
@@ -24,7 +25,8 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, UNEXPECTED_RESPONSE};
 use crate::requests::reads::Reads;
 use crate::state::apply::LogReader;
-use crate::state::on_disk::Prepared;
+use crate::state::audit::Audited;
+use crate::state::divergences::MAIN;
 use crate::state::raft_types::{NodeConfig, SnapshotOf, Vote};
 use crate::state::snapshots::{NodeSnapshots, SnapshotFile};
 use quorate_host::Host;
@@ -47,7 +49,9 @@ pub(crate) struct StateRepair {
     snapshots: Arc<NodeSnapshots>,
     log: LogReader,
     /// Takes the state that this node has asked for.
-    expected: Mutex<Option<oneshot::Sender<SnapshotFile>>>,
+    expected: Mutex<Option<oneshot::Sender<SnapshotOf<SnapshotFile>>>>,
+    /// Held while the state is paused.
+    replacing: tokio::sync::Mutex<()>,
 }
 
 impl StateRepair {
@@ -59,7 +63,16 @@ impl StateRepair {
         snapshots: Arc<NodeSnapshots>,
         log: LogReader,
     ) -> Self {
-        Self { local, peers, reads, backups, snapshots, log, expected: Mutex::default() }
+        Self {
+            local,
+            peers,
+            reads,
+            backups,
+            snapshots,
+            log,
+            expected: Mutex::default(),
+            replacing: Default::default(),
+        }
     }
 
     /// Replaces the state whenever it is damaged. Never returns, unless the node has to stop.
@@ -132,6 +145,7 @@ impl StateRepair {
     ///
     /// Why the node cannot go on.
     async fn replace_state(&self, id: NodeId, member: &Member) -> Result<(), String> {
+        let _replacing = self.replacing.lock().await;
         let paused =
             self.local.raft().with_state_machine(|machine| Box::pin(async { machine.pause() })).await;
         let Some(applied) = paused.map_err(|error| error.to_string())? else { return Ok(()) };
@@ -142,6 +156,36 @@ impl StateRepair {
         };
         let state =
             fetched.inspect_err(|cause| tracing::warn!(from = id, cause, "cannot fetch the state")).ok();
+        self.resume(state).await
+    }
+
+    /// Replaces an intact state by that of the first of these members that can send it.
+    pub(crate) async fn refill(&self, donors: &[NodeId]) -> Result<(), String> {
+        let (_replacing, members) = (self.replacing.lock().await, self.local.state().members());
+        let loads = || self.local.state().audit().record().loads;
+        let (before, mut cause) =
+            (loads(), "the state that was fetched cannot be used; see the node's log".to_owned());
+        for (id, member) in members.membership.nodes().filter(|(id, _)| donors.contains(id)) {
+            let paused = self
+                .local
+                .raft()
+                .with_state_machine(|machine| Box::pin(async { machine.pause_for_refill() }));
+            let applied = paused.await.map_err(|error| error.to_string())?;
+            let fetched = self.fetch_state(*id, member, applied).await;
+            let state =
+                fetched.map_err(|error| cause = format!("node {id} cannot send its state: {error}")).ok();
+            self.resume(state)
+                .await
+                .inspect_err(|cause| self.local.lifecycle().stop(self.local.cause_of_stop(cause)))?;
+            if loads() > before {
+                return Ok(());
+            }
+        }
+        Err(cause)
+    }
+
+    /// Ends the pause, with the state that was fetched, if any. After an error, the node cannot go on.
+    async fn resume(&self, state: Option<SnapshotOf<SnapshotFile>>) -> Result<(), String> {
         let log = self.log.clone();
         let resumed =
             self.local.raft().with_state_machine(|machine| Box::pin(machine.resume(state, log))).await;
@@ -154,20 +198,20 @@ impl StateRepair {
         id: NodeId,
         member: &Member,
         applied: u64,
-    ) -> Result<Box<Prepared<NodeConfig>>, String> {
+    ) -> Result<SnapshotOf<SnapshotFile>, String> {
         let (expected, mut received) = oneshot::channel();
         *self.expected.lock().unwrap_or_else(PoisonError::into_inner) = Some(expected);
         let sent = self.peers.send_state((id, member), self.local.id(), applied, TRANSFER_MAX).await;
         sent.map_err(|failure| failure.to_string())?;
-        let Ok(SnapshotFile::Prepared(state)) = received.try_recv() else {
+        let Ok(state) = received.try_recv() else {
             return Err(UNEXPECTED_RESPONSE.to_owned());
         };
-        self.until_passed(state.position().applied.map_or(0, |last| last.index)).await;
+        self.until_passed(state.meta.last_log_id.map_or(0, |last| last.index)).await;
         Ok(state)
     }
 
     /// Passes on a state that a member has sent on request. Removes it if it is not expected any more.
-    pub(crate) fn receive_state(&self, state: SnapshotFile) {
+    pub(crate) fn receive_state(&self, state: SnapshotOf<SnapshotFile>) {
         let expected = self.expected.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(expected) = expected {
             drop(expected.send(state));
@@ -176,6 +220,9 @@ impl StateRepair {
 
     /// Checks that this node has a state that it can send.
     pub(crate) fn holds_state(&self) -> Result<(), String> {
+        if self.local.state().divergences.is_outvoted(MAIN) {
+            return Err("its state differs from that of the majority".to_owned());
+        }
         match self.local.is_log_only() || self.local.state().damage().is_some() {
             true => Err("it has no intact state".to_owned()),
             false => Ok(()),
@@ -191,7 +238,7 @@ impl StateRepair {
         let caught_up = timeout(within, self.local.state().wait_applied_index(applied)).await;
         caught_up.map_err(|_| format!("it has not applied entry {applied}"))?;
         let snapshot = self.snapshot_from(applied).await?;
-        tracing::info!(to, "sending the state to a member whose own is damaged");
+        tracing::info!(to, "sending the state to a member that replaces its own");
         let mut network =
             self.peers.transport().network::<NodeConfig, _>(self.local.id(), self.snapshots.clone());
         let mut network = network.new_client(to, &member).await;

@@ -11,6 +11,7 @@
 mod append;
 mod append_many;
 mod forward;
+mod keyed;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -202,7 +203,11 @@ impl Proposals {
 
     /// Admits a command of a caller, and gives it a request id.
     fn begin(&self, command: LogCommand, id: Option<RequestId>) -> Result<Proposal<'_>, ProposeError> {
-        let permit = self.check_size(&command).and_then(|()| self.in_flight.admit(&command));
+        // A leader with the older program cannot tell an unknown variant from garbage, so the caller's node checks too.
+        let permit = self
+            .check_size(&command)
+            .and_then(|()| self.check_types(&command))
+            .and_then(|()| self.in_flight.admit(&command));
         let permit = permit.inspect_err(|_| self.meter.count_failure())?;
         let (id, caller) = match id {
             Some(id) => (id, RequestOrigin::Remote { is_in_doubt: false }),
@@ -257,7 +262,11 @@ impl Proposals {
             return;
         }
         for proposal in open.iter_mut() {
-            if let Some(reply) = self.local.state().reply_to(&proposal.command) {
+            let reply = match &proposal.caller {
+                RequestOrigin::Local(request) => self.local.state().reply_to_own(request.id()),
+                RequestOrigin::Remote { .. } => self.local.state().reply_to(&proposal.command),
+            };
+            if let Some(reply) = reply {
                 proposal.settle(reply.into_result());
             }
         }
@@ -328,7 +337,10 @@ impl Proposal<'_> {
     fn settle(&mut self, answer: Proposed) {
         let is_in_doubt = self.is_in_doubt();
         self.result = match (answer, &mut self.caller) {
-            (Err(ProposeError::OutcomeUnknown(_)), _) => {
+            // This node never reuses an id. But the digests of two copies differ if their type does not serialize the same way each time.
+            // The first copy was applied then, and `look_up` finds its response.
+            (Err(ProposeError::NotAccepted(NotAccepted::Reused)), RequestOrigin::Local(_))
+            | (Err(ProposeError::OutcomeUnknown(_)), _) => {
                 self.unanswered();
                 None
             }
@@ -346,7 +358,12 @@ impl Proposal<'_> {
             }
             // The state machine decided this, for all copies.
             (
-                result @ Err(ProposeError::NotAccepted(NotAccepted::NotLeader { .. } | NotAccepted::Reused)),
+                result @ Err(ProposeError::NotAccepted(
+                    NotAccepted::NotLeader { .. }
+                    | NotAccepted::Reused
+                    | NotAccepted::KeyReused
+                    | NotAccepted::TooManyKeys,
+                )),
                 _,
             ) => Some(result),
             // This copy was refused, but another one may be in the log.
@@ -423,6 +440,16 @@ mod tests {
             proposal.settle(Err(ProposeError::Expired { index: 7 }));
             assert_eq!(proposal.into_result(), Err(expected));
         }
+    }
+
+    #[test]
+    fn a_retry_of_this_node_is_never_rejected_as_reused() {
+        let (client, command) = (sessions::Client::new(1), LogCommand::new(Bytes::new()));
+        let permit = ProposalsInFlight::new(1, 1).admit(&command).unwrap();
+        let caller = RequestOrigin::Local(client.begin(1));
+        let mut proposal = Proposal { command, caller, result: None, _permit: permit };
+        proposal.settle(Err(NotAccepted::Reused.into()));
+        assert!(proposal.result.is_none() && proposal.is_in_doubt());
     }
 
     #[test]

@@ -13,6 +13,7 @@ use crate::cluster::leadership::Leadership;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::repair::quarantine::RepairMarker;
+use crate::state::divergences::MAIN;
 
 /// How the application answers.
 type QueryHandler = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
@@ -60,6 +61,9 @@ impl ApplicationQueries {
     pub(crate) fn answer(&self, query: &[u8]) -> Option<Bytes> {
         // Code of the application never runs under a lock.
         let answer = self.answer.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(Arc::clone)?;
-        (!self.local.is_log_only() && !self.repair.is_running()).then(|| answer(query).into())
+        (!self.local.is_log_only()
+            && !self.repair.is_running()
+            && self.local.state().divergences.serves(MAIN))
+        .then(|| answer(query).into())
     }
 }

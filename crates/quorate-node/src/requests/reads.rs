@@ -24,6 +24,7 @@ use crate::cluster::leadership::{
 };
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, Redirect};
+use crate::state::divergences::MAIN;
 use crate::state::raft_types::LogId;
 
 /// Extra time that a reader waits for its round, because the error of the round says more than a timeout.
@@ -53,6 +54,9 @@ impl Reads {
     pub(crate) async fn wait_linearizable(&self, within: Duration) -> Result<(), ReadError> {
         if self.local.is_log_only() {
             return Err(ReadError::LogOnly);
+        }
+        if !self.local.state().divergences.serves(MAIN) {
+            return Err(ReadError::Diverged);
         }
         let begun = Instant::now();
         let result = self.catch_up(within).await;

@@ -10,8 +10,9 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLock
 
 use crate::api::member::EntryId;
 use crate::api::time::Time;
-use crate::state::command::{ApplyReply, LogCommand, SessionReply, encode, unpanicked};
-use crate::state::fingerprint::fingerprint;
+use crate::state::audit::Schemes;
+use crate::state::command::{ApplyReply, Format, LogCommand, SessionReply, encode, unpanicked};
+use crate::state::fingerprint::{fingerprint, mix, response_digest, value_digest};
 use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
@@ -62,6 +63,16 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
 
     /// Freezes the current state for a snapshot.
     fn freeze(&self) -> WriteSnapshot;
+
+    /// Freezes the current state for [`Snapshot::write_compared`](crate::Snapshot::write_compared).
+    fn freeze_compared(&self) -> WriteSnapshot {
+        self.freeze()
+    }
+
+    /// How the responses and the state are compared. This traces their types, so callers keep the result.
+    fn schemes(&self) -> Schemes {
+        Schemes::default()
+    }
 
     /// Replaces the state with a snapshot, after the whole snapshot was read. Blocks.
     ///
@@ -254,6 +265,17 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         })
     }
 
+    fn freeze_compared(&self) -> WriteSnapshot {
+        let mut frozen = Some(self.read().freeze());
+        Box::new(move |out| {
+            S::write_compared(frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?, out)
+        })
+    }
+
+    fn schemes(&self) -> Schemes {
+        Schemes::of::<S>()
+    }
+
     fn install(&self, input: &mut dyn Read) -> io::Result<()> {
         // Nothing else changes the state now: the library's task for the state machine waits here.
         let machine = unpanicked(|| self.read().read_snapshot(input)).map_err(|panic| {
@@ -282,14 +304,20 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
     let requested = command.as_ref().filter(|_| has_request).and_then(digest_of_request::<S>);
     let response = unpanicked(|| apply(command));
     let response = response.map_err(|panic| format!("the state machine panicked: {panic}"))??;
+    let checksum = unpanicked(|| response_digest(&response)).unwrap_or(0);
     let reply = response
         .filter(|_| is_awaited)
         .map_or(ApplyReply::EMPTY, |response| ApplyReply::of(&response, format));
-    Ok(SessionReply { reply, requested })
+    Ok(SessionReply { reply, requested, checksum })
 }
 
 fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {
-    unpanicked(|| fingerprint(S::requested(command)?, false).ok()).ok()?
+    let digest = |requested: &S::Command| {
+        // In JSON, two commands may differ only in the names of their fields.
+        let names = if S::FORMAT == Format::Json { fingerprint(requested, true).ok()? } else { 0 };
+        Some(mix(names, value_digest(requested).ok()?))
+    };
+    unpanicked(|| digest(S::requested(command)?)).ok()?
 }
 
 impl LogCommand {

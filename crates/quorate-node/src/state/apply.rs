@@ -4,7 +4,7 @@
 //! which yields now and then. A state on disk, or one that may block, is updated in batches on a blocking thread.
 //!
 //! A damaged state on disk does not stop the node. Entries that cannot be applied are deferred: they stay in the log, and
-//! [`NodeApplier::resume`] applies them after `repair/state_refill.rs` has fetched an intact state.
+//! [`NodeApplier::resume`] applies them after `repair/state_refill.rs` has fetched an intact state. The refill of any state does the same.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,7 +20,7 @@ use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
 use crate::state::header::FrozenState;
 use crate::state::old_formats::EntryCodec;
-use crate::state::on_disk::{DiskState, Prepared};
+use crate::state::on_disk::DiskState;
 use crate::state::raft_types::{
     AppliedPosition, EntryPayload, LogId, NodeConfig, NodeTypes, SnapshotMetaOf, SnapshotOf, StoredMembership,
 };
@@ -81,6 +81,10 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
         let begun = C::now();
         if let Some(on_disk) = self.replicated.on_disk.clone() {
             while self.apply_batch(&on_disk, &mut entries).await? {}
+        } else if self.replicated.is_halted() {
+            while let Some(next) = entries.next().await {
+                self.last_deferred = Some(next?.0.log_id.index);
+            }
         } else if self.replicated.may_block() {
             while self.apply_on_thread(&mut entries).await? {}
         } else {
@@ -104,6 +108,11 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         self.snapshots.begin_build();
+        if let Some(types) =
+            self.replicated.own_command_types().filter(|types| types.has_new_usage()).cloned()
+        {
+            drop(C::spawn_blocking(move || types.store_usage()).await);
+        }
         let source = match &self.replicated.on_disk {
             Some(on_disk) => SnapshotContent::Disk(on_disk.clone(), self.replicated.position()),
             None => SnapshotContent::Memory(self.replicated.freeze()),
@@ -171,22 +180,29 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
         Some(self.replicated.applied().unwrap_or(0))
     }
 
-    /// Puts a state that was fetched, if any, in place of the damaged one. Then applies the entries that the state lacks.
+    /// As [`pause`](Self::pause), for a state that differs from those of other members.
+    pub(crate) fn pause_for_refill(&self) -> u64 {
+        self.replicated.set_refilling(true);
+        self.replicated.applied().unwrap_or(0)
+    }
+
+    /// Puts a state that was fetched, if any, in place of the paused one. Then applies the entries that the state lacks.
     ///
     /// # Errors
     ///
     /// Those of the log and of the state. The node must stop then.
     pub(crate) async fn resume(
         &mut self,
-        state: Option<Box<Prepared<C>>>,
+        state: Option<SnapshotOf<SnapshotFile<C, D>, C>>,
         mut log: impl RaftLogReader<C>,
     ) -> io::Result<()> {
         if let Some(state) = state
-            && let Err(error) = self.replace_damaged(*state).await
+            && let Err(error) = self.replace_paused(state).await
         {
             tracing::warn!(%error, "cannot use the state that was fetched");
         }
         self.replicated.damage().inspect(|damage| damage.set_paused(false));
+        self.replicated.set_refilling(false);
         let Some(last) = self.last_deferred.take_if(|_| !self.replicated.is_halted()) else { return Ok(()) };
         let first = self.replicated.applied().map_or(0, |applied| applied.saturating_add(1));
         let entries = log.entries_stream(first..last.saturating_add(1)).await;
@@ -204,16 +220,24 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
         }
     }
 
-    async fn replace_damaged(&self, state: Prepared<C>) -> io::Result<()> {
+    async fn replace_paused(&self, state: SnapshotOf<SnapshotFile<C, D>, C>) -> io::Result<()> {
         let (replicated, applied) = (self.replicated.clone(), self.replicated.applied());
-        let expected = state.position().applied.clone();
+        let (expected, snapshots) = (state.meta.last_log_id, self.snapshots.clone());
         let fits =
             (applied..=self.last_deferred.or(applied)).contains(&expected.as_ref().map(|last| last.index));
-        let replaced = C::spawn_blocking(move || match &replicated.on_disk {
-            Some(on_disk) if fits => replicated.replace(on_disk, expected, state),
+        let replaced = C::spawn_blocking(move || match (&replicated.on_disk, state.snapshot) {
+            (Some(on_disk), SnapshotFile::Prepared(state)) if fits => {
+                replicated.replace(on_disk, expected, *state)
+            }
+            (None, SnapshotFile::Received(file)) if fits => {
+                snapshots.keep_if(*file, |input| replicated.install(expected, input))
+            }
             _ => Err(invalid("it is older than the present state, or newer than the log")),
         });
-        replaced.await?.map(|()| self.snapshots.forget_growth())
+        replaced.await??;
+        self.snapshots.forget_growth();
+        self.snapshots.forget_sent();
+        Ok(())
     }
 
     /// Applies the next entries to a state in memory, on a thread that may block. Returns false if there were none.

@@ -90,9 +90,11 @@ pub(crate) fn digest<S: StateMachine>(reply: ApplyReply) -> Result<u64, String> 
     match reply {
         ApplyReply::Response(response) => fingerprint(&S::FORMAT.decode::<S::Response>(&response)?, false),
         ApplyReply::NoResponse(cause) => Err(cause),
-        ApplyReply::NotLeader(_) | ApplyReply::Expired(_) | ApplyReply::Reused => {
-            Err("it was not applied".to_owned())
-        }
+        ApplyReply::NotLeader(_)
+        | ApplyReply::Expired(_)
+        | ApplyReply::Reused
+        | ApplyReply::KeyReused
+        | ApplyReply::TooManyKeys => Err("it was not applied".to_owned()),
     }
 }
 

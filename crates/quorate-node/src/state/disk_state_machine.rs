@@ -50,8 +50,8 @@ pub type RaftMetadataChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 /// # Transactions
 ///
 /// The node passes commands in batches, with *Raft metadata*: a few small rows for its own position in the log, the members and
-/// the sessions of clients. Store them **in the same transaction**. Then they can never disagree with the data, and after a
-/// crash, the node continues exactly where the data ends.
+/// the sessions of clients, and a row for each idempotency key. Store them **in the same transaction**. Then they can never disagree with
+/// the data, and after a crash, the node continues exactly where the data ends.
 ///
 /// A transaction need not be durable when [`apply`](Self::apply) returns, because a quorum has the commands in its logs.
 /// After a power failure, the newest transactions may be missing, but each as a whole, and none before one that is still
@@ -164,6 +164,11 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     /// Those of `out` and of the storage engine. The transfer or the backup then fails, and the node continues.
     fn write_snapshot(view: &Self::View, out: &mut dyn Write) -> Result<(), Failed>;
 
+    /// As [`Snapshot::compared_version`]: change it with the format of the snapshots, by which members compare their states.
+    fn compared_version() -> u64 {
+        0
+    }
+
     /// Reads what [`write_snapshot`](Self::write_snapshot) wrote into this state, which is new and empty. On a thread where
     /// blocking is allowed.
     ///
@@ -210,8 +215,8 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     }
 
     /// As [`StateMachine::requested`].
-    fn requested(_command: &Self::Command) -> Option<&Self::Command> {
-        None
+    fn requested(command: &Self::Command) -> Option<&Self::Command> {
+        Some(command)
     }
 }
 
@@ -379,6 +384,12 @@ impl<S: DiskStateMachine> StateMachine for Disk<S> {
 
 impl<S: DiskStateMachine> Snapshot for Disk<S> {
     type Frozen = Result<S::View, Failed>;
+
+    const IS_CANONICAL: bool = true;
+
+    fn compared_version() -> u64 {
+        S::compared_version()
+    }
 
     fn freeze(&self) -> Self::Frozen {
         self.view()

@@ -1,7 +1,7 @@
 //! A digest of any serde value, to compare values of a type without `PartialEq`.
 //!
 //! It checks that a command decodes to the same value before it is proposed, detects a request id that is reused for another command, and
-//! compares responses in tests. It is not cryptographic.
+//! compares responses and states between members. It is not cryptographic.
 
 use serde::ser::{self, Error as _};
 use serde::{Serialize, Serializer};
@@ -22,7 +22,67 @@ const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 ///
 /// Errors of the implementation, and values that are nested too deeply.
 pub(crate) fn fingerprint<T: Serialize + ?Sized>(value: &T, human_readable: bool) -> Result<u64, String> {
-    value.serialize(DigestSerializer { human_readable, depth: 0 }).map_err(|error| error.to_string())
+    DigestSerializer { human_readable, depth: 0, mode: DigestMode::Names, type_name: "" }
+        .digest(value)
+        .map_err(|error| error.to_string())
+}
+
+/// The digest by which members compare a value. It is stored and exchanged, so all versions must compute the same.
+///
+/// Names do not count, because they may change in an upgrade. The order of a `Vec` counts, and that of a map or a set does not.
+///
+/// # Errors
+///
+/// As [`fingerprint`].
+pub(crate) fn value_digest<T: Serialize + ?Sized>(value: &T) -> Result<u64, String> {
+    DigestSerializer { human_readable: false, depth: 0, mode: DigestMode::Order, type_name: "" }
+        .digest(value)
+        .map_err(|error| error.to_string())
+}
+
+/// As [`value_digest`], without the order of lists, and so without any dependence on the names of Rust types. 0 after an error.
+///
+/// Responses are compared across versions, in which a sorted `Vec` may become a `BTreeSet`.
+pub(crate) fn response_digest<T: Serialize>(response: &T) -> u64 {
+    DigestSerializer { human_readable: false, depth: 0, mode: DigestMode::Neither, type_name: "" }
+        .digest(response)
+        .unwrap_or(0)
+}
+
+/// The digest of a request with an idempotency key. It is stored, so all versions must compute the same.
+///
+/// In doubt, two requests differ: an error for a retry is better than a lost command. So names count instead of the positions of variants,
+/// and so does the order of every sequence except a `HashSet`.
+pub(crate) fn keyed_digest<T: Serialize + ?Sized>(value: &T) -> Result<u64, String> {
+    DigestSerializer { human_readable: false, depth: 0, mode: DigestMode::Strict, type_name: "" }
+        .digest(value)
+        .map_err(|error| error.to_string())
+}
+
+/// What counts besides the values.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DigestMode {
+    Names,
+    Order,
+    Neither,
+    Strict,
+}
+
+/// Whether the order of the elements is part of a value of this type.
+///
+/// Serde describes a `HashSet` and a `Vec` alike, so only the name of the type tells them apart. In doubt, the order does not count: that
+/// can miss a difference, but raises no false alarm.
+pub(crate) fn is_list(type_name: &str) -> bool {
+    let outermost = short_name(type_name);
+    matches!(outermost, Some("Vec" | "VecDeque" | "LinkedList" | "SmallVec" | "Vector" | "GenericVector"))
+}
+
+/// The name of a type without its path, its parameters, and the pointers around it.
+fn short_name(type_name: &str) -> Option<&str> {
+    let paths = type_name.split('<').map(|path| path.trim_start_matches('&'));
+    let mut names =
+        paths.map(|path| if path.starts_with('[') { "Vec" } else { path.rsplit(':').next().unwrap_or(path) });
+    names.find(|name| !matches!(*name, "Box" | "Arc" | "Rc"))
 }
 
 type Error = serde::de::value::Error;
@@ -31,9 +91,12 @@ type Error = serde::de::value::Error;
 struct DigestSerializer {
     human_readable: bool,
     depth: u32,
+    mode: DigestMode,
+    /// The Rust type of the value.
+    type_name: &'static str,
 }
 
-fn mix(hash: u64, word: u64) -> u64 {
+pub(crate) fn mix(hash: u64, word: u64) -> u64 {
     let product = (hash.rotate_left(23) ^ word).wrapping_mul(FACTOR);
     product ^ (product >> 32)
 }
@@ -46,6 +109,21 @@ fn mix_bytes(hash: u64, bytes: &[u8]) -> u64 {
 }
 
 impl DigestSerializer {
+    fn digest<T: Serialize + ?Sized>(self, value: &T) -> Result<u64, Error> {
+        value.serialize(Self { type_name: std::any::type_name::<T>(), ..self })
+    }
+
+    /// For a struct or an enum with this name. If the value has another type, it was converted (`serde(into)`), and a list may stand for a hash map.
+    fn named(self, name: &str) -> Self {
+        let is_converted = self.mode == DigestMode::Order && short_name(self.type_name) != Some(name);
+        if is_converted { Self { mode: DigestMode::Neither, ..self } } else { self }
+    }
+
+    /// Identifies a variant or a type of number.
+    fn tag(self, number: u32, name: &str) -> u64 {
+        if self.mode == DigestMode::Strict { mix_bytes(15, name.as_bytes()) } else { u64::from(number) }
+    }
+
     /// For the values inside of this one.
     fn inner(self) -> Result<Self, Error> {
         if self.depth >= DEPTH_MAX {
@@ -55,14 +133,14 @@ impl DigestSerializer {
     }
 
     fn parts(self, hash: u64) -> Result<CompoundDigest, Error> {
-        Ok(CompoundDigest { inner: self.inner()?, hash, key: 0 })
+        Ok(CompoundDigest { inner: self.inner()?, hash, key: 0, is_ordered: false })
     }
 }
 
 macro_rules! words {
     ($($method:ident: $type:ty;)*) => {
         $(fn $method(self, value: $type) -> Result<u64, Error> {
-            Ok(mix(1, value as u64))
+            Ok(mix(self.tag(1, stringify!($type)), value as u64))
         })*
     };
 }
@@ -100,11 +178,12 @@ impl Serializer for DigestSerializer {
     }
 
     fn serialize_f32(self, value: f32) -> Result<u64, Error> {
-        self.serialize_u32(value.to_bits())
+        // The bits of a NaN depend on the processor.
+        Ok(mix(self.tag(1, "f32"), u64::from(if value.is_nan() { u32::MAX } else { value.to_bits() })))
     }
 
     fn serialize_f64(self, value: f64) -> Result<u64, Error> {
-        self.serialize_u64(value.to_bits())
+        Ok(mix(self.tag(1, "f64"), if value.is_nan() { u64::MAX } else { value.to_bits() }))
     }
 
     fn serialize_str(self, value: &str) -> Result<u64, Error> {
@@ -120,7 +199,7 @@ impl Serializer for DigestSerializer {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<u64, Error> {
-        Ok(mix(4, value.serialize(self.inner()?)?))
+        Ok(mix(4, self.inner()?.digest(value)?))
     }
 
     fn serialize_unit(self) -> Result<u64, Error> {
@@ -135,67 +214,76 @@ impl Serializer for DigestSerializer {
         self,
         _name: &'static str,
         index: u32,
-        _variant: &'static str,
+        variant: &'static str,
     ) -> Result<u64, Error> {
-        Ok(mix(6, u64::from(index)))
+        Ok(mix(6, self.tag(index, variant)))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
         self,
-        _name: &'static str,
+        name: &'static str,
         value: &T,
     ) -> Result<u64, Error> {
-        value.serialize(self.inner()?)
+        self.named(name).inner()?.digest(value)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        _name: &'static str,
+        name: &'static str,
         index: u32,
-        _variant: &'static str,
+        variant: &'static str,
         value: &T,
     ) -> Result<u64, Error> {
-        Ok(mix(mix(7, u64::from(index)), value.serialize(self.inner()?)?))
+        Ok(mix(mix(7, self.tag(index, variant)), self.named(name).inner()?.digest(value)?))
     }
 
     fn serialize_seq(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
-        self.parts(8)
+        Ok(CompoundDigest {
+            is_ordered: match self.mode {
+                DigestMode::Order => is_list(self.type_name),
+                DigestMode::Strict => {
+                    !short_name(self.type_name).is_some_and(|name| name.ends_with("HashSet"))
+                }
+                DigestMode::Names | DigestMode::Neither => false,
+            },
+            ..self.parts(8)?
+        })
     }
 
     fn serialize_tuple(self, _length: usize) -> Result<CompoundDigest, Error> {
         self.parts(9)
     }
 
-    fn serialize_tuple_struct(self, _name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
-        self.parts(9)
+    fn serialize_tuple_struct(self, name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
+        self.named(name).parts(9)
     }
 
     fn serialize_tuple_variant(
         self,
-        _name: &'static str,
+        name: &'static str,
         index: u32,
-        _variant: &'static str,
+        variant: &'static str,
         _length: usize,
     ) -> Result<CompoundDigest, Error> {
-        self.parts(mix(10, u64::from(index)))
+        self.named(name).parts(mix(10, self.tag(index, variant)))
     }
 
     fn serialize_map(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
         self.parts(11)
     }
 
-    fn serialize_struct(self, _name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
-        self.parts(12)
+    fn serialize_struct(self, name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
+        self.named(name).parts(9)
     }
 
     fn serialize_struct_variant(
         self,
-        _name: &'static str,
+        name: &'static str,
         index: u32,
-        _variant: &'static str,
+        variant: &'static str,
         _length: usize,
     ) -> Result<CompoundDigest, Error> {
-        self.parts(mix(13, u64::from(index)))
+        self.named(name).parts(mix(10, self.tag(index, variant)))
     }
 
     fn is_human_readable(&self) -> bool {
@@ -209,13 +297,18 @@ struct CompoundDigest {
     hash: u64,
     /// The digest of a map key, until its value follows.
     key: u64,
+    is_ordered: bool,
 }
 
 impl CompoundDigest {
     /// Adds a part whose position matters.
     fn next<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Error> {
-        let hash = mix_bytes(self.hash, name.as_bytes());
-        self.hash = mix(hash, value.serialize(self.inner)?);
+        let hash = if matches!(self.inner.mode, DigestMode::Names | DigestMode::Strict) {
+            mix_bytes(self.hash, name.as_bytes())
+        } else {
+            self.hash
+        };
+        self.hash = mix(hash, self.inner.digest(value)?);
         Ok(())
     }
 
@@ -230,7 +323,10 @@ impl ser::SerializeSeq for CompoundDigest {
     type Error = Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let part = value.serialize(self.inner)?;
+        if self.is_ordered {
+            return self.next("", value);
+        }
+        let part = self.inner.digest(value)?;
         self.some(part);
         Ok(())
     }
@@ -245,12 +341,12 @@ impl ser::SerializeMap for CompoundDigest {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        self.key = key.serialize(self.inner)?;
+        self.key = self.inner.digest(key)?;
         Ok(())
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let part = mix(self.key, value.serialize(self.inner)?);
+        let part = mix(self.key, self.inner.digest(value)?);
         self.some(part);
         Ok(())
     }
@@ -273,6 +369,10 @@ macro_rules! ordered {
             ) -> Result<(), Error> {
                 self.next($name, value)
             }
+
+            $(fn skip_field(&mut self, $field: &'static str) -> Result<(), Error> {
+                self.next($field, &())
+            })?
 
             fn end(self) -> Result<u64, Error> {
                 Ok(self.hash)
@@ -352,5 +452,33 @@ mod tests {
         assert!(fingerprint(&nested(DEPTH_MAX / 2 - 1), false).is_ok());
         let error = fingerprint(&nested(DEPTH_MAX), false).unwrap_err();
         assert!(error.contains("nested"), "{error}");
+    }
+
+    #[test]
+    fn the_order_of_lists_counts_between_members_and_that_of_hash_tables_does_not() {
+        use std::collections::{HashMap, HashSet};
+        #[derive(Clone, Serialize)]
+        #[serde(into = "Stored")]
+        struct Converted(HashSet<u32>);
+        #[derive(Serialize)]
+        struct Stored {
+            list: Vec<u32>,
+        }
+        impl From<Converted> for Stored {
+            fn from(set: Converted) -> Self {
+                Self { list: set.0.into_iter().collect() }
+            }
+        }
+        let tables = || {
+            (
+                HashSet::<u32>::from_iter(0..50),
+                HashMap::<u32, u32>::from_iter((0..50).zip(1..)),
+                Converted((0..50).collect()),
+            )
+        };
+        assert_eq!(value_digest(&tables()), value_digest(&tables()));
+        let nested = |list| value_digest(&HashMap::from([(1, Some(Box::new(Stored { list })))]));
+        assert_ne!(nested(vec![1, 2]), nested(vec![2, 1]));
+        assert_eq!(nested(vec![1, 2]), Ok(0), "other versions compute this value");
     }
 }

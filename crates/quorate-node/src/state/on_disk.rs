@@ -324,7 +324,9 @@ impl StoreLocation {
         let expected: Vec<_> =
             changes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
         call(|| opened.store.apply(Box::new(move |_: ApplyCommand<'_>| Ok(changes))))?;
-        if call(|| opened.store.raft_metadata())? != expected {
+        let mut stored = call(|| opened.store.raft_metadata())?;
+        stored.sort_unstable();
+        if stored != expected {
             return Err(io::Error::other(
                 "`DiskStateMachine::apply` must store the Raft metadata of its batch, and `notes` must return it",
             ));
@@ -537,10 +539,15 @@ impl DiskState {
 
     /// Writes a view of the state, as often as the result is called. The files of the state stay until that is dropped.
     pub(crate) fn writer<C: NodeTypes>(self: &Arc<Self>, mut view: FrozenState<C>) -> WriteSnapshot {
+        self.while_open(Box::new(move |out| view.write_and_keep(out)))
+    }
+
+    /// As [`writer`](Self::writer), for any bytes of a view.
+    pub(crate) fn while_open(self: &Arc<Self>, mut write: WriteSnapshot) -> WriteSnapshot {
         let (on_disk, opened) = (self.clone(), self.current());
         Box::new(move |out| {
             let _kept = &opened;
-            view.write_and_keep(&mut UntilClosed { inner: out, on_disk: &on_disk })
+            write(&mut UntilClosed { inner: out, on_disk: &on_disk })
         })
     }
 

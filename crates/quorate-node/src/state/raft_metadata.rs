@@ -13,12 +13,16 @@ use quorate::sessions::Sessions;
 use crate::api::member::Uid;
 use crate::state::command::{SessionReply, decode, encode, invalid};
 use crate::state::disk_state_machine::{Failed, RaftMetadataChanges};
+use crate::state::idempotency::{IdempotencyTable, ROW_PREFIX};
 use crate::state::raft_types::{AppliedPosition, NodeTypes};
 use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::settings::ClusterSettings;
 
-/// The newest format version of a row.
-pub(crate) const ROW_FORMAT: u32 = 3;
+/// The newest format version of a row. It has the content of version 3, and says that there are rows of idempotency keys.
+pub(crate) const ROW_FORMAT: u32 = 4;
+
+/// The format version of a row with *extras*: the cluster time and the replicated metadata.
+const ROW_FORMAT_EXTRAS: u32 = 3;
 
 /// The format version of a row with settings of the cluster, but without extras.
 const ROW_FORMAT_SETTINGS: u32 = 2;
@@ -45,6 +49,8 @@ pub(crate) struct MetadataRows {
     rows: VecDeque<MetadataRow>,
     /// The number of rows plus the number of sessions in them. Old rows are compacted at about twice the size of the session table.
     weight: usize,
+    /// The idempotency keys as they are stored, each in a row of its own.
+    keys: IdempotencyTable,
 }
 
 #[derive(Debug)]
@@ -62,7 +68,7 @@ impl MetadataRow {
 
 impl MetadataRows {
     pub(crate) fn new(owner: Uid) -> Self {
-        Self { owner, rows: VecDeque::new(), weight: 0 }
+        Self { owner, rows: VecDeque::new(), weight: 0, keys: IdempotencyTable::default() }
     }
 
     pub(crate) fn owner(&self) -> Uid {
@@ -94,6 +100,8 @@ impl MetadataRows {
         let row = MetadataRow { end, sessions };
         self.weight = self.weight.saturating_add(row.weight());
         self.rows.push_back(row);
+        position.extras.keys.write_rows(&self.keys, &mut changes)?;
+        self.keys = position.extras.keys.clone();
         Ok(changes)
     }
 
@@ -107,6 +115,10 @@ impl MetadataRows {
         owner: Uid,
     ) -> io::Result<RaftMetadata<C>> {
         stored.sort_unstable();
+        let keys =
+            stored.split_off(stored.partition_point(|(key, _)| {
+                key.first() != Some(&ROW_PREFIX) || key.len() == size_of::<u64>()
+            }));
         let mut metadata: Option<RaftMetadata<C>> = None;
         for (key, value) in stored {
             let end = key
@@ -131,7 +143,10 @@ impl MetadataRows {
             metadata.rows.weight = metadata.rows.weight.saturating_add(row.weight());
             metadata.rows.rows.push_back(row);
         }
-        metadata.ok_or_else(|| invalid("the state has lost its Raft metadata"))
+        let mut metadata = metadata.ok_or_else(|| invalid("the state has lost its Raft metadata"))?;
+        metadata.rows.keys = IdempotencyTable::read_rows(&keys)?;
+        metadata.position.extras.keys = metadata.rows.keys.clone();
+        Ok(metadata)
     }
 }
 
@@ -148,7 +163,8 @@ pub(crate) fn encode_row<C: NodeTypes>(
 ) -> Result<Vec<u8>, String> {
     let (settings, extras) = (&position.members.settings, &position.extras);
     let (format, row) = if *extras != TimeAndMetadata::default() {
-        (ROW_FORMAT, encode(&(owner, position, settings, extras, sessions))?)
+        let format = if extras.keys.is_used() { ROW_FORMAT } else { ROW_FORMAT_EXTRAS };
+        (format, encode(&(owner, position, settings, extras, sessions))?)
     } else if settings.is_default() {
         (ROW_FORMAT_PLAIN, encode(&(owner, position, sessions))?)
     } else {
@@ -165,7 +181,7 @@ pub(crate) fn decode_row<C: NodeTypes>(
     let format = u32::from_le_bytes(*format);
     let decoded = match format {
         ROW_FORMAT_PLAIN => decode(row),
-        ROW_FORMAT => {
+        ROW_FORMAT_EXTRAS | ROW_FORMAT => {
             decode::<(Uid, AppliedPosition<C>, ClusterSettings, TimeAndMetadata, Sessions<SessionReply>)>(row)
                 .map(|(owner, position, settings, extras, sessions)| {
                     (owner, position.with_settings(settings).with_extras(extras), sessions)
@@ -281,7 +297,7 @@ mod tests {
         let set = position(6).with_settings(ClusterSettings::default().with(2, zone));
         let timed = set.clone().with_extras(golden_tests::used_extras());
         for (format, position) in
-            [(ROW_FORMAT_PLAIN, position(6)), (ROW_FORMAT_SETTINGS, set), (ROW_FORMAT, timed)]
+            [(ROW_FORMAT_PLAIN, position(6)), (ROW_FORMAT_SETTINGS, set), (ROW_FORMAT_EXTRAS, timed)]
         {
             let changes = rows.add(&position, &table, [session].into()).unwrap();
             let row = changes.into_iter().find_map(|(_, value)| value).unwrap();

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use quorate::metrics::LatencyHistogram;
-use quorate::sessions::{Lookup, Sessions};
+use quorate::sessions::{Lookup, RequestId, Sessions};
 use quorate::type_config::TypeConfigExt as _;
 use quorate::vote::RaftLeaderIdExt as _;
 use quorate::{Instant as _, watch};
@@ -23,11 +23,16 @@ use crate::repair::damage::{StateDamage, is_damage};
 #[cfg(feature = "testing")]
 use crate::state::application::ApplicationState;
 use crate::state::application::UntypedStateMachine;
+use crate::state::application::WriteSnapshot;
+use crate::state::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
-use crate::state::disk_state_machine::{ApplyCommand, StoreFailed};
+use crate::state::command_types::CommandTypes;
+use crate::state::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
 #[cfg(feature = "testing")]
-use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
+use crate::state::disk_state_machine::{Disk, DiskStateMachine};
+use crate::state::divergences::{Divergences, MAIN};
 use crate::state::header::{FrozenState, read_whole_header};
+use crate::state::idempotency::IdempotencyTable;
 use crate::state::on_disk::{DiskState, Prepared, StoreLocation};
 #[cfg(feature = "testing")]
 use crate::state::on_disk::{StoreFolders, StoreOpener};
@@ -35,6 +40,10 @@ use crate::state::raft_types::{AppliedPosition, EntryPayload, KnownMembers, LogI
 use crate::state::replicated_metadata::{ApplyPoint, ReplicatedMetadata, TimeAndMetadata};
 use crate::state::settings::ClusterSettings;
 use quorate_host::hand_tasks_over;
+
+/// Sees each command right after it was applied. For the test cluster.
+pub(crate) type ApplyObserver =
+    Arc<dyn Fn(&dyn Audited, ApplyPoint, &LogCommand, &SessionReply) + Send + Sync>;
 
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
 pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
@@ -53,6 +62,31 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     /// Times to apply the entries that were committed together.
     pub(crate) applies: LatencyHistogram,
     may_block: AtomicBool,
+    command_types: OnceLock<Arc<CommandTypes>>,
+    audit: Audit,
+    /// Of this state, and of the replicas of a fleet.
+    pub(crate) divergences: Divergences,
+    /// Set while a state that differs from other members is replaced. The new one must not be older.
+    is_refilling: AtomicBool,
+    pub(crate) observer: OnceLock<ApplyObserver>,
+}
+
+impl<C: NodeTypes> Audited for ReplicatedState<C> {
+    fn audit(&self) -> &Audit {
+        &self.audit
+    }
+
+    fn application(&self) -> &dyn UntypedStateMachine {
+        &*self.application
+    }
+
+    fn view(&self) -> WriteSnapshot {
+        let write = self.application.freeze_compared();
+        match &self.on_disk {
+            Some(on_disk) => on_disk.while_open(on_disk.damage().watch(write)),
+            None => write,
+        }
+    }
 }
 
 impl<C: NodeTypes> ReplicatedState<C> {
@@ -96,10 +130,29 @@ impl<C: NodeTypes> ReplicatedState<C> {
         sessions: Sessions<SessionReply>,
     ) -> Self {
         let (applied, failure) = (watch::Sender::new(position.applied.clone()), OnceLock::new());
+        let audit = Audit::new(
+            position.applied.as_ref().map_or(0, |last| last.index.saturating_add(1)),
+            MAIN_ENTRIES,
+        );
         let loaded = index_of(position.applied.as_ref()).into();
         let (position, sessions) = (RwLock::new(position), Mutex::new(sessions));
-        let (applies, may_block) = Default::default();
-        Self { application, on_disk: None, position, sessions, applied, loaded, failure, applies, may_block }
+        let (applies, may_block, divergences, is_refilling, observer, command_types) = Default::default();
+        Self {
+            application,
+            on_disk: None,
+            position,
+            sessions,
+            applied,
+            loaded,
+            failure,
+            applies,
+            may_block,
+            command_types,
+            audit,
+            divergences,
+            is_refilling,
+            observer,
+        }
     }
 
     /// See [`Builder::state_may_block`](crate::Builder::state_may_block).
@@ -109,6 +162,20 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     pub(crate) fn may_block(&self) -> bool {
         self.may_block.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_command_types(&self, types: Arc<CommandTypes>) {
+        self.command_types.get_or_init(|| types);
+    }
+
+    /// The command types of a running node. In a fleet, they are those of the groups.
+    pub(crate) fn command_types(&self) -> Option<&Arc<CommandTypes>> {
+        self.command_types.get()
+    }
+
+    /// The command types, unless this state is the catalog of a fleet.
+    pub(crate) fn own_command_types(&self) -> Option<&Arc<CommandTypes>> {
+        self.command_types().filter(|types| !types.has_groups())
     }
 
     /// Calls the state machine from a task of the node.
@@ -127,9 +194,13 @@ impl<C: NodeTypes> ReplicatedState<C> {
         Some(self.on_disk.as_ref()?.damage()).filter(|damage| damage.cause().is_some())
     }
 
-    /// Whether no entries are applied now, because the state is damaged.
+    /// Whether no entries are applied now, because the state is damaged, or is being refilled.
     pub(crate) fn is_halted(&self) -> bool {
-        self.damage().is_some_and(|damage| damage.is_halted())
+        self.is_refilling.load(Ordering::Acquire) || self.damage().is_some_and(|damage| damage.is_halted())
+    }
+
+    pub(crate) fn set_refilling(&self, is_refilling: bool) {
+        self.is_refilling.store(is_refilling, Ordering::Release);
     }
 
     /// The error of a node whose library did not start on this state.
@@ -152,7 +223,8 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// The newest timestamp that was applied.
     pub(crate) fn time(&self) -> Option<Time> {
-        self.position.read().unwrap_or_else(PoisonError::into_inner).extras.time
+        let position = self.position.read().unwrap_or_else(PoisonError::into_inner);
+        position.extras.time.max(position.extras.keys.time())
     }
 
     /// The replicated metadata, as of the last applied entry.
@@ -192,9 +264,17 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// The reply to the request of a command, if it was applied here.
     pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
-        let id = command.request.as_ref()?.id;
+        let id = command.request.as_ref().filter(|_| self.divergences.serves(MAIN))?.id;
         let answer = self.sessions().response(id).cloned();
         answer.map(|answer| self.reply_to_duplicate(&answer, command))
+    }
+
+    /// The same for a request whose id this node has assigned, so that the commands need no comparison.
+    pub(crate) fn reply_to_own(&self, id: RequestId) -> Option<ApplyReply> {
+        if !self.divergences.serves(MAIN) {
+            return None;
+        }
+        self.sessions().response(id).map(|answer| answer.reply.clone())
     }
 
     /// The reply to a command whose request id was answered before.
@@ -213,9 +293,15 @@ impl<C: NodeTypes> ReplicatedState<C> {
         self.check_failure()?;
         let apply: ApplyCommand<'_> =
             &mut |at, command, is_awaited| Ok(self.application.apply(at, command, is_awaited)?);
-        let extras = self.position.read().unwrap_or_else(PoisonError::into_inner).extras.clone();
-        let reply = self.reply_to_entry(&entry, &extras, is_awaited, apply)?;
-        self.position.write().unwrap_or_else(PoisonError::into_inner).advance(&entry);
+        let mut extras = self.position.read().unwrap_or_else(PoisonError::into_inner).extras.clone();
+        let mut applying = Applying::begin(self);
+        let reply =
+            self.reply_to_entry(&entry, &mut extras, is_awaited, &mut self.audited(apply, &mut applying))?;
+        applying.finish(entry.log_id.index);
+        let mut position = self.position.write().unwrap_or_else(PoisonError::into_inner);
+        position.extras.keys = extras.keys;
+        position.advance(&entry);
+        drop(position);
         self.notify(entry.log_id.clone());
         Ok(reply)
     }
@@ -233,20 +319,32 @@ impl<C: NodeTypes> ReplicatedState<C> {
             return Ok(Vec::new());
         }
         let (mut position, mut replies) = (self.position(), Vec::with_capacity(entries.len()));
+        let mut applying = Applying::begin(self);
         let applied = on_disk.apply(|apply, rows| {
             let (mut changed, begun) = (BTreeSet::new(), C::now());
             for (entry, is_awaited) in entries {
-                replies.push(self.reply_to_entry(entry, &position.extras, *is_awaited, apply)?);
+                replies.push(self.reply_to_entry(
+                    entry,
+                    &mut position.extras,
+                    *is_awaited,
+                    &mut self.audited(apply, &mut applying),
+                )?);
                 if let EntryPayload::Normal(LogCommand { request: Some(request), .. }) = &entry.payload {
                     changed.insert((request.id.client, request.id.session));
                 }
                 position.advance(entry);
-                if begun.elapsed() >= time_max {
+                if begun.elapsed() >= time_max || applying.is_wanted_after(entry.log_id.index) {
                     break;
                 }
             }
+            self.own_command_types().inspect(|types| types.store_usage());
             rows.add(&position, &self.sessions(), changed)
         });
+        if applied.is_ok() {
+            applying.finish(index_of(position.applied.as_ref()));
+        } else {
+            drop(applying);
+        }
         if let Err(error) = applied {
             on_disk.damage().failed(&error);
             // The feeds hold events of commands that were rolled back.
@@ -276,6 +374,20 @@ impl<C: NodeTypes> ReplicatedState<C> {
         Ok(replies)
     }
 
+    /// Wraps `apply`, to record its responses.
+    fn audited(
+        &self,
+        apply: ApplyCommand<'_>,
+        applying: &mut Applying<'_>,
+    ) -> impl FnMut(ApplyPoint, &LogCommand, bool) -> Result<SessionReply, Failed> {
+        move |at, command, is_awaited| {
+            let reply = apply(at, command, is_awaited)?;
+            applying.responded(at.index, &reply);
+            self.observer.get().inspect(|observe| observe(self, at, command, &reply));
+            Ok(reply)
+        }
+    }
+
     fn check_failure(&self) -> io::Result<()> {
         self.failure().map_or(Ok(()), |reason| Err(io::Error::other(reason.clone())))
     }
@@ -292,18 +404,27 @@ impl<C: NodeTypes> ReplicatedState<C> {
     fn reply_to_entry(
         &self,
         entry: &C::Entry,
-        extras: &TimeAndMetadata,
+        extras: &mut TimeAndMetadata,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
     ) -> io::Result<ApplyReply> {
+        if let (EntryPayload::Normal(command), Some(types)) = (&entry.payload, self.own_command_types()) {
+            types.note(command);
+        }
         match &entry.payload {
             EntryPayload::Normal(command) => match ClusterSettings::of_command(command) {
                 None => match extras.reply_to(command) {
                     Some(reply) => Ok(reply),
-                    None if !self.application.holds_state() => Ok(ApplyReply::EMPTY),
+                    None if !self.application.holds_state() => {
+                        if command.keyed().is_some() {
+                            extras.keys = IdempotencyTable::log_only(true);
+                        }
+                        Ok(ApplyReply::EMPTY)
+                    }
                     None => self.apply_once(
                         entry,
                         extras.at(entry.log_id.index, command),
+                        &mut extras.keys,
                         command,
                         is_awaited,
                         apply,
@@ -337,6 +458,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         &self,
         entry: &C::Entry,
         at: ApplyPoint,
+        keys: &mut IdempotencyTable,
         command: &LogCommand,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
@@ -355,7 +477,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let is_other = |(term, id): &_| C::LeaderId::new_committed(*term, *id) != entry.log_id.leader_id;
         let answer = match request.leader.filter(is_other) {
             Some((term, _)) => ApplyReply::NotLeader(term).into(),
-            None => self.apply_command(entry, at, command, true, apply)?,
+            None => keys.apply_once(at, command, || self.apply_command(entry, at, command, true, apply))?,
         };
         let (size, reply) =
             (answer.reply.size(), if is_awaited { answer.reply.clone() } else { ApplyReply::EMPTY });
@@ -424,25 +546,33 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// Moves the state to the beginning of another log, with other members. Requests from before are not applied to it.
     pub(crate) fn move_to(&self, position: AppliedPosition<C>) {
         let sessions = position.first_sessions();
-        self.set(position, sessions);
+        self.set(Applying::begin(self), position, sessions);
     }
 
-    fn set(&self, position: AppliedPosition<C>, sessions: Sessions<SessionReply>) {
+    fn set(&self, applying: Applying<'_>, position: AppliedPosition<C>, sessions: Sessions<SessionReply>) {
         let applied = position.applied.clone();
         *self.position.write().unwrap_or_else(PoisonError::into_inner) = position;
         *self.sessions() = sessions;
+        applying.replaced(applied.as_ref().map(|last| last.index));
         self.applied.send_replace(applied);
     }
 
     /// Replaces the state with a snapshot, after the whole snapshot was read. Blocks.
     pub(crate) fn install(&self, expected: Option<LogId<C>>, input: &mut dyn Read) -> io::Result<()> {
         let input = &mut BufReader::new(input);
-        let (position, sessions) = read_whole_header::<C>(input)?;
+        let (mut position, sessions) = read_whole_header::<C>(input)?;
         check_announced(&position, expected)?;
         self.restart_feeds_after(position.applied.as_ref());
-        self.application.install(input)?;
+        let applying = Applying::begin(self);
+        if let Err(error) = self.application.install(input) {
+            applying.cancel();
+            return Err(error);
+        }
         let sessions = if self.application.holds_state() { sessions } else { position.first_sessions() };
-        self.set(position, sessions);
+        if !self.application.holds_state() {
+            position.extras.keys = IdempotencyTable::log_only(position.extras.keys.is_used());
+        }
+        self.set(applying, position, sessions);
         Ok(())
     }
 
@@ -455,8 +585,9 @@ impl<C: NodeTypes> ReplicatedState<C> {
     ) -> io::Result<()> {
         check_announced(state.position(), expected)?;
         self.restart_feeds_after(state.position().applied.as_ref());
+        let applying = Applying::begin(self);
         let (position, sessions) = on_disk.replace(state)?;
-        self.set(position, sessions);
+        self.set(applying, position, sessions);
         Ok(())
     }
 }
@@ -483,7 +614,6 @@ mod tests {
 
     use bytes::Bytes;
     use quorate::Membership;
-    use quorate::sessions::RequestId;
     use quorate::type_config::alias::EntryOf;
     use quorate_log::golden;
 
@@ -497,7 +627,8 @@ mod tests {
     use crate::state::application::ApplicationState;
     use crate::state::command::{CallerRequest, encode};
     use crate::state::header::{
-        SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS, read_header,
+        SNAPSHOT_FORMAT_EXTRAS, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS,
+        read_header,
     };
     use crate::state::state_machine::StateMachine;
 
@@ -514,10 +645,6 @@ mod tests {
             assert_ne!(add, 13, "unlucky");
             self.0 += add;
             self.0
-        }
-
-        fn requested(add: &u64) -> Option<&u64> {
-            Some(add)
         }
     }
 
@@ -605,7 +732,7 @@ mod tests {
         for (version, written) in [
             (SNAPSHOT_FORMAT_PLAIN, plain.to_vec()),
             (SNAPSHOT_FORMAT_SETTINGS, vec![("snapshot-with-settings", with_settings)]),
-            (SNAPSHOT_FORMAT, vec![("snapshot-with-extras", timed)]),
+            (SNAPSHOT_FORMAT_EXTRAS, vec![("snapshot-with-extras", timed)]),
         ] {
             let written = written.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect();
             golden::check(&golden_tests::folder(&format!("snapshot-{version}")), &written).unwrap();

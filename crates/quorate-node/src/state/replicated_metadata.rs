@@ -11,7 +11,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::api::time::Time;
-use crate::state::command::{ApplyReply, ENVELOPE_STAMPED, LogCommand, STAMP_BYTES};
+use crate::state::command::{ApplyReply, ENVELOPE_KEYED, ENVELOPE_STAMPED, LogCommand, STAMP_BYTES};
+use crate::state::idempotency::IdempotencyTable;
 
 /// The envelope of an entry that wakes the state. Its payload is only the timestamp.
 const ENVELOPE_WAKE: u8 = 5;
@@ -26,6 +27,9 @@ pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
 pub(crate) struct TimeAndMetadata {
     pub(crate) time: Option<Time>,
     pub(crate) metadata: ReplicatedMetadata,
+    /// Encoded separately, because earlier versions do not know them.
+    #[serde(skip)]
+    pub(crate) keys: IdempotencyTable,
 }
 
 /// A few bytes that are replicated beside a state which knows nothing of them; see [`Node::metadata`](crate::Node::metadata).
@@ -55,7 +59,7 @@ impl TimeAndMetadata {
     /// The index and the time at which the next command is applied. Timestamps may enter the log out of order, but the time never goes
     /// back.
     pub(crate) fn at(&self, index: u64, command: &LogCommand) -> ApplyPoint {
-        ApplyPoint { index, time: self.time.max(command.stamp()) }
+        ApplyPoint { index, time: self.time.max(command.application_stamp()) }
     }
 
     /// Applies the timestamp of a command, and its change of the replicated metadata.
@@ -97,7 +101,12 @@ impl LogCommand {
     /// Whether the command is small and depends on the time, as the renewal of an application's lease does. It overtakes other commands
     /// that wait.
     pub(crate) fn is_urgent(&self) -> bool {
-        self.payload.len() <= SMALL_BYTES_MAX && self.stamp().is_some()
+        self.payload.len() <= SMALL_BYTES_MAX && self.application_stamp().is_some()
+    }
+
+    /// The timestamp, unless it serves only an idempotency key. A program that adds a clock later must not see that one in a replay.
+    fn application_stamp(&self) -> Option<Time> {
+        self.stamp().filter(|_| self.keyed().is_none_or(|(request, _)| request.needs_time))
     }
 
     pub(crate) fn is_wake(&self) -> bool {
@@ -106,7 +115,7 @@ impl LogCommand {
 
     /// The timestamp of the command; `None` if its envelope has none.
     pub(crate) fn stamp(&self) -> Option<Time> {
-        let is_stamped = matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE);
+        let is_stamped = matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE | ENVELOPE_KEYED);
         let stamp = self.payload.first_chunk().filter(|_| is_stamped)?;
         Some(Time::from_millis(u64::from_le_bytes(*stamp)))
     }

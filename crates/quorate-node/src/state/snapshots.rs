@@ -81,6 +81,8 @@ struct LogGrowth {
     bytes: u64,
     /// The bytes that the snapshot in progress covers, if there is one.
     in_build: Option<u64>,
+    /// A snapshot was received since that one began. After a refill, it may have the same index, and another state.
+    has_received: bool,
     /// The next snapshot was requested, and is taken even if little has changed.
     is_requested: bool,
     /// Why the last snapshot was not taken.
@@ -216,6 +218,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     pub(crate) fn begin_build(&self) {
         let mut growth = self.growth();
         growth.in_build = Some(growth.bytes);
+        growth.has_received = false;
     }
 
     pub(crate) fn is_building(&self) -> bool {
@@ -260,6 +263,11 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     /// The last snapshot of a state on disk that was written to be sent, if it is still of use.
     pub(crate) fn sent(&self) -> Option<SerializedView<C, D>> {
         self.disk.as_ref()?.views.sent()
+    }
+
+    /// Drops that snapshot, because its state was wrong.
+    pub(crate) fn forget_sent(&self) {
+        self.disk.iter().for_each(|disk| disk.views.forget_sent());
     }
 
     /// Why this node cannot send or receive a snapshot, if it has just tried.
@@ -314,6 +322,12 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         position: &AppliedPosition<C>,
     ) -> io::Result<DurableSnapshot<C, D>> {
         let changing = self.changing();
+        if let Some(received) = self
+            .newest()
+            .filter(|stored| position.applied == stored.position.applied && self.growth().has_received)
+        {
+            return Ok(received);
+        }
         match self.newest().filter(|stored| position.applied < stored.position.applied) {
             Some(later) => Ok(later),
             None => self.finish(writer, &changing),
@@ -322,6 +336,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// Makes a snapshot that is about to be installed durable and the newest. Blocks.
     pub(crate) fn keep(&self, snapshot: SnapshotFile<C, D>) -> io::Result<DurableSnapshot<C, D>> {
+        self.growth().has_received = true;
         match snapshot {
             SnapshotFile::Stored(stored) => Ok(stored),
             SnapshotFile::Received(writer) => self.finish(*writer, &self.changing()),
@@ -330,6 +345,20 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
             | SnapshotFile::Prepared(_)
             | SnapshotFile::Missing => Err(invalid("there is no snapshot")),
         }
+    }
+
+    /// As [`keep`](Self::keep), but only after `install` has read the snapshot. If this program cannot, it could not start again. Blocks.
+    pub(crate) fn keep_if(
+        &self,
+        received: SnapshotWriter<D>,
+        install: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let received = DurableSnapshot::<C, D>::of(received.finish_unnamed().map_err(io::Error::other)?)?;
+        let mut copy = self.begin()?;
+        io::copy(&mut received.read(), &mut copy)?;
+        copy.sync()?;
+        install(&mut received.read())?;
+        self.keep(SnapshotFile::Received(Box::new(copy))).map(drop)
     }
 
     /// Writes a view to a file without a name, whose space is free again when its last reader is dropped. Blocks.

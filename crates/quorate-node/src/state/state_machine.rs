@@ -9,11 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::time::Time;
 use crate::state::command::{Format, invalid};
+use crate::state::fingerprint::value_digest;
+use crate::state::schema::type_digest;
 
 /// A state that is replicated by applying the same commands in the same order on every node.
 ///
 /// [`apply`](Self::apply) must depend on the state and the command alone: no clocks, no random numbers, no iteration
-/// order of a hash map, no external input. Once the states of two nodes differ, they stay different. For leases, retries and schedules,
+/// order of a hash map, no external input. Members that differ raise an [alarm](crate::docs::divergence).
+/// For leases, retries and schedules,
 /// the cluster has a [time](Self::clock) and [timers](Self::next_wake).
 ///
 /// The state is kept in memory, behind a lock that readers share. On disk, it consists of the newest snapshot and the
@@ -32,6 +35,7 @@ use crate::state::command::{Format, invalid};
 /// | add a field | no: add a variant | with `#[serde(default)]` |
 /// | rename a variant or a field | yes | with `#[serde(alias = "old")]` |
 /// | remove or reorder | no | reorder only |
+/// | change a type, also to a wider one | no: add a variant | no: add a variant or a field |
 /// | do something else for an old command | no: add a variant | no: add a variant or a field |
 ///
 /// To add a variant or a field:
@@ -74,6 +78,35 @@ use crate::state::command::{Format, invalid};
 /// `Response` follows the same rules. Return the same responses to old commands as before, because the caller may run
 /// the old program. A snapshot may be sent to an old member, too: write what the old program can read until the state
 /// holds something new.
+///
+/// # What the node checks
+///
+/// A node derives a description of `Command` from its `Deserialize`, keeps it in the data directory, and compares it with those of the
+/// other members. This needs no code, and also works if `COMMAND_VERSION` was not raised.
+///
+/// | mistake | result |
+/// |---|---|
+/// | a variant or field moved, vanished, changed its type or lost its default | the start or the join fails, and names it |
+/// | the old program returns after a new command was applied | the same, also after a snapshot; a restore fails too |
+/// | a command uses a variant or field that a member lacks | [`TooNew`](crate::ProposeError::TooNew), also while that member is down |
+///
+/// A new JSON field counts as used if the command would decode differently without it. Changes that keep the encoding are allowed, such as
+/// a `Box` or a newtype. To give the name of a postcard variant `Put` to a new one with the same fields, call the old one `OldPut`,
+/// `LegacyPut` or `PutV1`: otherwise it looks like an insertion. After a switch of `FORMAT`, the rules of both formats hold.
+///
+/// The error is [`IncompatibleCommands`](crate::StopReason::IncompatibleCommands). If it is wrong, for example because no log holds the old
+/// format any more, use [`Builder::accept_command_type`](crate::Builder::accept_command_type). For a backup, restore it with the program
+/// that wrote it, and then start the other one with that option.
+///
+/// The node does not see:
+///
+/// - into `flatten`, `untagged`, `tag` and `serde_json::Value`.
+/// - the elements of a tuple after one that rejects the sample values with which the node calls `Deserialize`. With `panic = "abort"` it
+///   uses no samples, and so sees only the first element of a tuple, and no value of a map.
+/// - a new postcard variant after such a value, if the command cannot be written as JSON, such as a map with tuples as keys.
+/// - a swap of unnamed fields of one type, or a postcard variant that replaces another with the same fields.
+/// - the type of a program that was built with release acaaaa0 or earlier.
+/// - which program wrote a backup or an exported state of a fleet's groups.
 ///
 /// # Example
 ///
@@ -224,14 +257,15 @@ pub trait StateMachine: Snapshot {
     /// one is then rejected with [`NotAccepted::Reused`](crate::NotAccepted::Reused), instead of answered with the response
     /// to the first one.
     ///
-    /// All copies of a request must ask for the same. So return only the part of the command that the client has given, or
-    /// `None` if a server adds something to it that can differ between copies, such as a time. By default, commands are not
-    /// compared.
+    /// By default, the whole command is compared. All copies of a request must ask for the same. So if your server adds something that
+    /// can differ between copies, such as a time, return only the part that the client has given, or `None` to compare nothing.
     ///
-    /// This finds mistakes of clients, but not all: snapshots do not hold what was asked for. A leader that loaded the first
-    /// request from a snapshot, for example after a restart, answers the second one with the old response.
-    fn requested(_command: &Self::Command) -> Option<&Self::Command> {
-        None
+    /// For request ids, this finds most mistakes, but not all: snapshots and states on disk do not hold what was asked for. A leader
+    /// that loaded the first request from one answers the second with the old response. Nor does the order of a list count inside a
+    /// type with `serde(rename)` or `serde(into)`. The comparison for an
+    /// [idempotency key](crate::Node::propose_with_key) has neither gap.
+    fn requested(command: &Self::Command) -> Option<&Self::Command> {
+        Some(command)
     }
 }
 
@@ -314,10 +348,42 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
     /// Errors of `input`, and `InvalidData` for bytes that are not a snapshot. The node then stops with
     /// [`StopReason::Fatal`](crate::StopReason::Fatal) instead of continuing with an empty state.
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self>;
+
+    /// Writes the bytes by which members [compare their states](crate::docs::divergence). By default, that is the snapshot.
+    ///
+    /// Implement this if the snapshots of equal states differ by more than their order, for example by a date or by compression.
+    ///
+    /// # Errors
+    ///
+    /// Errors of `out`. The state is then not compared.
+    fn write_compared(frozen: Self::Frozen, out: &mut dyn io::Write) -> io::Result<()> {
+        Self::write_snapshot(frozen, out)
+    }
+
+    /// Whether [`write_compared`](Self::write_compared) gives equal states equal bytes, in the same order.
+    ///
+    /// By default, the order of the bytes is ignored, so a snapshot may list a hash map. That misses values that have changed places.
+    const IS_CANONICAL: bool = false;
+
+    /// The version of these bytes. Change it with their format: states are compared only if this and the
+    /// [command version](StateMachine::COMMAND_VERSION) are equal. For a state with serde's traits, it is derived from the type.
+    fn compared_version() -> u64 {
+        0
+    }
 }
 
 impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot for S {
     type Frozen = S;
+
+    const IS_CANONICAL: bool = true;
+
+    fn compared_version() -> u64 {
+        type_digest::<S>(Format::Json)
+    }
+
+    fn write_compared(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
+        out.write_all(&value_digest(&frozen).map_err(invalid)?.to_le_bytes())
+    }
 
     fn freeze(&self) -> S {
         self.clone()

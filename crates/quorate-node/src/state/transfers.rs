@@ -74,6 +74,10 @@ impl<C: NodeTypes, D: Directory> SerializedViews<C, D> {
         *lock(&self.sent) = Some(written);
     }
 
+    pub(crate) fn forget_sent(&self) {
+        *lock(&self.sent) = None;
+    }
+
     /// The last view that was sent, if another transfer can use it.
     pub(crate) fn sent(&self) -> Option<SerializedView<C, D>> {
         let mut sent = lock(&self.sent);

@@ -16,6 +16,8 @@ use crate::api::error::{ReadError, StartError, is_lack_of_space};
 use crate::api::member::{ClusterId, NodeId};
 use crate::api::time::Time;
 use crate::atomic_files::{sync_parent, unfinished_name};
+use crate::state::command_types::ProgramCommands;
+use crate::state::command_types::record::TypeRecord;
 use crate::state::header::read_header;
 use crate::state::raft_types::{AppliedPosition, NodeConfig};
 use crate::state::stream::ViewStream;
@@ -31,6 +33,9 @@ const SYNC_EVERY: usize = 4 * 1024 * 1024;
 
 /// Number of bytes that are copied to a file at a time.
 const PIECE_BYTES: usize = 64 * 1024;
+
+/// Maximum size of the record of command types in a backup, in bytes. The metadata are limited, so a larger one is left out.
+const TYPE_RECORD_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// What a backup holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +76,9 @@ struct Meta {
     /// The cluster's time when the backup was taken, and the date then. They differ after wrong clocks were corrected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     time_and_date: Option<(Time, Time)>,
+    /// The [`TypeRecord`] of the node. As text, so that one of a later version does not make the backup unreadable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    commands: Option<String>,
 }
 
 /// Why a backup was not taken, or cannot be restored.
@@ -146,9 +154,12 @@ impl Backup {
         written: &SerializedView<NodeConfig, HostDirectory>,
         cluster_id: ClusterId,
         time_and_date: Option<(Time, Time)>,
+        commands: Option<TypeRecord>,
     ) -> Result<Self, BackupError> {
         let unusable = |error: io::Error| StartError::Storage { cause: error.to_string() };
-        let meta = serde_json::to_vec(&Meta { cluster_id, time_and_date })
+        let commands = commands.and_then(|record| serde_json::to_string(&record.without_members()).ok());
+        let commands = commands.filter(|record| record.len() <= TYPE_RECORD_BYTES_MAX);
+        let meta = serde_json::to_vec(&Meta { cluster_id, time_and_date, commands })
             .map_err(|error| unusable(error.into()))?;
         let (bytes, source) = match written {
             SerializedView::File(stored) => {
@@ -246,6 +257,20 @@ pub(crate) fn restore_time(meta: &[u8], dir: &Path) -> io::Result<()> {
     let meta = serde_json::from_slice::<Meta>(meta).ok();
     meta.and_then(|meta| meta.time_and_date)
         .map_or(Ok(()), |(time, date)| TimeRecord::of_backup(time, date).write(dir))
+}
+
+/// The record of command types for a directory that is restored from a backup. Refuses a program that is older than the state.
+pub(crate) fn restored_commands(
+    file: &Path,
+    meta: &[u8],
+    program: &ProgramCommands,
+) -> Result<Option<TypeRecord>, BackupError> {
+    let record =
+        serde_json::from_slice::<Meta>(meta).ok().and_then(|meta| serde_json::from_str(&meta.commands?).ok());
+    record
+        .map(|record| program.restored(&record))
+        .transpose()
+        .map_err(|cause| BackupError::Damaged { file: file.to_owned(), cause })
 }
 
 pub(crate) fn open_file(file: &Path) -> Result<File, BackupError> {

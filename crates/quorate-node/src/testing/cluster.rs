@@ -13,12 +13,14 @@ use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
 use super::program::{DATA, Program, RealFolders};
+use super::trace::CommandTrace;
 use super::{Random, TestFailure, fail, text_of};
 use crate::api::builder::{Timeouts, millis};
 use crate::api::error::{ProposeError, ReadError, StartError, StopReason};
 use crate::api::member::NodeId;
 use crate::api::status::Role;
 use crate::node::Node;
+use crate::node::start::OBSERVER;
 use crate::state::state_machine::StateMachine;
 use quorate_host::simulated::{Machine, Process, World};
 
@@ -55,6 +57,7 @@ pub(super) struct TestMachines {
     pub(super) random: Random,
     /// The links that are cut, in both directions.
     pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
+    pub(super) trace: CommandTrace,
     /// The first panic of a task.
     panic: Arc<OnceLock<String>>,
     /// Dropped after the storage engines, which the members and the world hold.
@@ -88,9 +91,9 @@ impl<S: StateMachine> TestCluster<S> {
         if size == 0 {
             fail("a test cluster needs a member");
         }
-        let (members, cuts, panic, real_folders) = Default::default();
+        let (members, cuts, trace, panic, real_folders) = Default::default();
         let (world, random) = (World::new(seed), Random::new(!seed));
-        let machines = TestMachines { members, world, seed, random, cuts, panic, real_folders };
+        let machines = TestMachines { members, world, seed, random, cuts, trace, panic, real_folders };
         let mut cluster = Self { program: program.into(), machines };
         for _ in 0..size {
             cluster.add_member();
@@ -258,6 +261,7 @@ impl<S: StateMachine> TestCluster<S> {
             _ => self.ids().into_iter().fold(builder, |builder, other| builder.join(addr(other))),
         };
         let start = async { (self.program.start)(builder, self.machines.real_folders.clone()).await };
+        let start = OBSERVER.scope(self.machines.trace.observer(id, self.program.empty.is_some()), start);
         let node = self.machines.call(id, &process, start).inspect_err(|_| process.kill())?;
         for task in &self.program.tasks {
             self.machines.spawn(id, &process, process.with(|| task(node.clone())));
@@ -274,9 +278,12 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     /// [Deploys](Self::deploy) a program, and restarts the members one by one. Each stops in order, and catches up before the next.
+    ///
+    /// Fails the test if the new program reads the commands differently, responds differently to one of those that the cluster has applied,
+    /// or replays a log to another state of the same version.
     #[track_caller]
     pub fn upgrade<New: StateMachine>(self, program: impl Into<Program<New>>) -> TestCluster<New> {
-        let mut cluster = self.deploy(program);
+        let (mut cluster, mut changed) = (self.deploy(program), None);
         for id in cluster.ids() {
             cluster.shutdown(id);
             cluster.restart(id);
@@ -284,6 +291,17 @@ impl<S: StateMachine> TestCluster<S> {
             if let Err(error) = cluster.run(id, async |node| node.ready(wait_timeout).await) {
                 fail(cluster.failure(format_args!("node {id} is not ready after its upgrade: {error}")));
             }
+            let divergences = cluster.run(id, async |node| node.divergences());
+            changed =
+                changed.or(divergences.into_iter().find(|divergence| divergence.differs_from.is_empty()));
+        }
+        if let Err(cause) = (cluster.program.replay)(&cluster.machines.trace) {
+            fail(cluster.failure(format_args!(
+                "the new program {cause}; old commands must keep their effect, so add a variant instead"
+            )));
+        }
+        if let Some(divergence) = changed {
+            fail(cluster.failure(divergence));
         }
         cluster
     }

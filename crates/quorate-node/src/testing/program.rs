@@ -8,10 +8,13 @@ use std::{fmt, io};
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 
+use super::trace::CommandTrace;
 use crate::api::builder::{Builder, Timeouts};
 use crate::api::error::StartError;
 use crate::api::member::NodeId;
 use crate::node::Node;
+use crate::state::application::{ApplicationState, UntypedStateMachine};
+use crate::state::disk_state_machine::Batch;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::state_machine::StateMachine;
 use crate::storage::disk_state_check::Temporary;
@@ -37,6 +40,8 @@ pub struct Program<S> {
     pub(super) start: Rc<Start<S>>,
     /// Returns the state before any command. `None` for a state on disk.
     pub(super) empty: Option<Rc<dyn Fn() -> S>>,
+    /// Applies the commands of a cluster to an empty state, and compares the responses.
+    pub(super) replay: Rc<dyn Fn(&CommandTrace) -> Result<(), Failed>>,
     heartbeat: Duration,
     options: Vec<Rc<dyn Fn(NodeId, Builder) -> Builder>>,
     pub(super) tasks: Vec<Rc<dyn Fn(Node<S>) -> BoxFuture<'static, ()>>>,
@@ -46,10 +51,15 @@ impl<S: StateMachine> Program<S> {
     /// A program with a state in memory. `empty` returns the state before any command, at each start of a node.
     pub fn new(empty: impl Fn() -> S + 'static) -> Self {
         let empty = Rc::new(empty);
-        let state = empty.clone();
+        let (state, replayed) = (empty.clone(), empty.clone());
+        let replay = move |trace: &CommandTrace| {
+            let state = ApplicationState::new(replayed());
+            Ok(trace.replay::<S>(&mut |at, command, is_awaited| Ok(state.apply(at, command, is_awaited)?))?)
+        };
         Self {
             start: Rc::new(move |builder, _| Box::pin(builder.start(state()))),
             empty: Some(empty),
+            replay: Rc::new(replay),
             heartbeat: HEARTBEAT,
             options: Vec::new(),
             tasks: Vec::new(),
@@ -113,6 +123,13 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
     /// transactions, and its disk is never full.
     pub fn on_disk(open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static) -> Self {
         let open = Arc::new(open);
+        let replayed = open.clone();
+        let replay = move |trace: &CommandTrace| {
+            let folder = Temporary::new()?;
+            replayed(folder.path())?.apply(Batch::new(Box::new(|apply| {
+                Ok(trace.replay::<Disk<S>>(apply).map(|()| Vec::new())?)
+            })))
+        };
         let start = move |builder: Builder, real: RealFolders| -> LocalBoxFuture<'static, _> {
             let open = open.clone();
             Box::pin(builder.start_on_disk(move |folder| open(&real_folder(&real, folder)?)))
@@ -120,6 +137,7 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
         Self {
             start: Rc::new(start),
             empty: None,
+            replay: Rc::new(replay),
             heartbeat: HEARTBEAT,
             options: Vec::new(),
             tasks: Vec::new(),
@@ -156,6 +174,7 @@ impl<S> Clone for Program<S> {
         Self {
             start: self.start.clone(),
             empty: self.empty.clone(),
+            replay: self.replay.clone(),
             heartbeat: self.heartbeat,
             options: self.options.clone(),
             tasks: self.tasks.clone(),

@@ -22,7 +22,8 @@ impl<S: StateMachine> TestCluster<S> {
     ///
     /// # Errors
     ///
-    /// Which states differ, and in which fields. Or that a node has stopped by itself, that there is no leader, or that a member does
+    /// The first command at which responses or states differ, and the fields that do.
+    /// Or that a node has stopped by itself, that there is no leader, or that a member does
     /// not catch up within 30 election timeouts.
     pub fn settle(&mut self) -> Result<(), TestFailure>
     where
@@ -51,11 +52,20 @@ impl<S: StateMachine> TestCluster<S> {
         self.check_snapshot(first, compare)?;
         let differing: Vec<_> =
             others.iter().filter_map(|&other| Some((other, differ(first, other)?))).collect();
-        let Some((other, [left, right])) = differing.first() else { return Ok(()) };
+        let members =
+            self.machines.running().map(|(id, running)| (id, running.node.inner().local.state().loaded()));
+        let began = self.machines.trace.first_difference::<S>(&members.collect(), !differing.is_empty());
+        let Some((other, [left, right])) = differing.first() else {
+            return began.map_or(Ok(()), |began| {
+                Err(self
+                    .failure(format_args!("{began}; `apply` must depend on the state and the command alone")))
+            });
+        };
+        let began = began.map(|began| format!("\n{began}")).unwrap_or_default();
         let all: Vec<_> = differing.iter().map(|(id, _)| format!("node {id}")).collect();
         Err(self.failure(format_args!(
             "at index {applied}, the state of node {first} differs from that of {}; `apply` must depend on the state and the command alone, \
-             and snapshots must hold the whole state\nnode {first}:{left}\nnode {other}:{right}",
+             and snapshots must hold the whole state{began}\nnode {first}:{left}\nnode {other}:{right}",
             all.join(" and ")
         )))
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::tls::ClientTls;
-use quorate_node::{NodeId, QuorumStatus};
+use quorate_node::{NodeId, QuorumStatus, Refilled, Verification};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -151,5 +151,23 @@ impl Client {
     /// As [`tokens`](quorate_service::client::Client::tokens) of any application.
     pub async fn tokens(&self) -> Result<Vec<TokenInfo>, ClientError> {
         self.service.tokens().await
+    }
+
+    /// Compares the responses and the states of the members. Waits for up to a day, regardless of the timeout.
+    ///
+    /// # Errors
+    ///
+    /// As [`verify`](quorate_service::client::Client::verify) of any application.
+    pub async fn verify(&self) -> Result<Verification, ClientError> {
+        self.service.verify(None).await
+    }
+
+    /// Replaces the state of a member that differs by that of the majority, or of the member `from`.
+    ///
+    /// # Errors
+    ///
+    /// As [`refill`](quorate_service::client::Client::refill) of any application.
+    pub async fn refill(&self, id: NodeId, from: Option<NodeId>) -> Result<Refilled, ClientError> {
+        self.service.refill(id, from).await
     }
 }

@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use futures_util::future::BoxFuture;
 use quorate_node::Node;
 use quorate_service::extension::http::{self as service, time_limit};
-pub(super) use quorate_service::extension::http::{Requested, request_id};
+pub(super) use quorate_service::extension::http::{Keyed, request_id};
 use quorate_service::extension::{Gauge, Hosted, TokenChange, TokenRequest, TokenSource};
 
 use super::authorize::WatchAuthorizer;
@@ -19,7 +19,7 @@ use super::routes::router;
 use super::watch::KeyWatches;
 use crate::access::{AccessError, TOKENS_MAX};
 use crate::machine::{Command, EXPIRING_BYTES_MAX, EXPIRING_MAX, Response, check_key};
-use crate::node::KeyValueNode;
+use crate::node::{KeyValueNode, WriteId};
 
 /// State shared by all request handlers. Each request clones it several times.
 #[derive(Clone)]
@@ -84,7 +84,11 @@ impl Hosted for KeyValueNode {
             if let Some(token) = request.by {
                 command = Command::As { token, command: Box::new(command) };
             }
-            match self.with_timeout(request.within).propose_for_client(request.id, command).await? {
+            match self
+                .with_timeout(request.within)
+                .propose_for_client(WriteId::Request(request.id), command)
+                .await?
+            {
                 Response::Done => Ok(Ok(())),
                 Response::Refused(error) => Ok(Err(error)),
                 other => Err(unexpected(other)),
@@ -125,6 +129,20 @@ impl FromRequestParts<KvApp> for KvCaller {
     async fn from_request_parts(parts: &mut Parts, app: &KvApp) -> Result<Self, ApiError> {
         let limit = time_limit(&parts.headers)?;
         Ok(Self(limit.map_or_else(|| app.node.clone(), |limit| app.node.with_timeout(limit))))
+    }
+}
+
+/// The idempotency key or the request id of a write.
+pub(super) struct Requested(pub(super) WriteId);
+
+impl FromRequestParts<KvApp> for Requested {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &KvApp) -> Result<Self, ApiError> {
+        if let Keyed(Some(key)) = Keyed::from_request_parts(parts, app).await? {
+            return Ok(Self(WriteId::Key(Box::new(key))));
+        }
+        Ok(Self(WriteId::Request(service::Requested::from_request_parts(parts, app).await?.0)))
     }
 }
 

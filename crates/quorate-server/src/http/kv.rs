@@ -11,7 +11,7 @@ use quorate_node::{Node, Time};
 use quorate_service::extension::http::{JsonBody, Reserved, wants_json};
 use serde::Serialize;
 
-use super::app::{KvCaller, Requested, request_id};
+use super::app::{Keyed, KvCaller, Requested, request_id};
 use super::authorize::KvGrant;
 use super::conditions::{Conditions, ReadVerdict, entity_tag};
 use super::error::{ApiError, response_full, unreceived};
@@ -185,8 +185,10 @@ pub(super) async fn batch(
     KvCaller(node): KvCaller,
     grant: KvGrant,
     Extension(memory): Extension<Arc<Reserved>>,
+    key: Result<Keyed, ApiError>,
     JsonBody(BatchRequest { writes, requests }): JsonBody<BatchRequest>,
 ) -> Result<Json<BatchReply<WriteReply>>, ApiError> {
+    let key = if requests.is_empty() { key?.0 } else { None };
     if !requests.is_empty() && requests.len() != writes.len() {
         let error = format!("{} requests for {} writes: give an id for each", requests.len(), writes.len());
         return Err(ApiError::invalid(error));
@@ -205,7 +207,14 @@ pub(super) async fn batch(
         let command = write_command(write).and_then(|command| Ok(grant.command(command)?));
         checked.push(id.and_then(|id| command.map(|command| commands.push((id, command)))));
     }
-    let mut applied = node.propose_many_for_clients(commands).await.into_iter();
+    let applied = match key {
+        Some(key) => {
+            node.propose_many_with_key(key, commands.into_iter().map(|(_, command)| command).collect())
+                .await?
+        }
+        None => node.propose_many_for_clients(commands).await,
+    };
+    let mut applied = applied.into_iter();
     let result = |checked: Result<(), ApiError>| {
         // There is a result for each command that passed its checks.
         let applied = checked.and_then(|()| Ok(applied.next().ok_or_else(ApiError::no_result)??));

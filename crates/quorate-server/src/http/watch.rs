@@ -18,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, Stream};
-use quorate_node::Node;
+use quorate_node::{Node, ReadError};
 use quorate_service::extension::http::{RETRY_AFTER_MS, UNBUFFERED};
 
 use super::app::{KvApp, KvCaller};
@@ -200,6 +200,10 @@ impl WatchEvents {
                 && let Err(error) = self.app.authorizer.check(&self.grant)
             {
                 return Some(self.end(error));
+            }
+            if !self.ended && !self.app.node.is_serving() {
+                // After this code, clients of all versions continue on another member.
+                return Some(self.end(ApiError::unavailable("stopped", ReadError::Diverged)));
             }
             while let Some(page) = self.pages.front_mut() {
                 let piece = page.piece();

@@ -91,6 +91,8 @@ async fn responses_have_the_fields_that_are_described() {
         ("StatusReply", Method::GET, "/v1/status?leader", String::new()),
         ("QuorumStatus", Method::GET, "/v1/quorum?explain", String::new()),
         ("SnapshotReply", Method::POST, "/v1/admin/snapshot", String::new()),
+        ("Verification", Method::POST, "/v1/admin/verify", "{}".to_owned()),
+        ("VerificationPage", Method::POST, "/v1/admin/verify-groups", "{}".to_owned()),
         ("TokenList", Method::POST, "/v1/admin/list-tokens", String::new()),
     ] {
         let (_, value) = server.json(method, path, body).await;

@@ -12,6 +12,7 @@ mod commands;
 mod deployment;
 mod disasters;
 mod disk;
+mod divergence;
 #[cfg(target_os = "linux")]
 mod eligibility;
 mod full_disk;

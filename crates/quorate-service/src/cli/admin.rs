@@ -13,7 +13,7 @@ use crate::api::{
     ReplaceRequest, RuleRequest, SnapshotReply,
 };
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::{Global, output, status};
+use crate::cli::{Global, output, status, verify};
 use crate::client::{Client, ClientError};
 use crate::config::server_address;
 
@@ -103,6 +103,8 @@ pub enum MemberCommand {
         #[arg(value_name = "HOST:PORT", value_parser = server_address)]
         node: String,
     },
+    /// Replace the state of a member that differs by that of the majority; the member first saves its own as a backup
+    Refill(verify::RefillArgs),
 }
 
 pub(crate) async fn init(global: &Global) -> Result<(), Failure> {
@@ -152,6 +154,7 @@ pub(crate) async fn member(global: &Global, has_groups: bool, command: MemberCom
             change_after_moves(global, &client, "remove", &RemoveRequest { id, force }).await?;
             done(global, &format!("node {id} is no longer a member"))
         }
+        MemberCommand::Refill(args) => verify::refill(global, args).await,
         MemberCommand::Set(args) => done(global, &set(&client, args).await?),
         MemberCommand::Rule { rule: None } => {
             let quorum = client.quorum(false).await?;

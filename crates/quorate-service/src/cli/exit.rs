@@ -189,6 +189,7 @@ impl From<StopReason> for Failure {
             StopReason::LeftBehind { .. } => "left_behind",
             StopReason::SkipsAlone { .. } => "skips_alone",
             StopReason::CannotApply { .. } => "cannot_apply",
+            StopReason::IncompatibleCommands { .. } => "incompatible_commands",
             StopReason::TooOld { .. } => "too_old",
             _ => "stopped",
         };

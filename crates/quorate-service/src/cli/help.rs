@@ -13,8 +13,8 @@ pub const TOOL: usize = 900;
 
 /// The commands that every application has. The application's own come first.
 const GROUPS: [(&str, &[&str]); 4] = [
-    ("Nodes and members", &["serve", "init", "join", "status", "member", "transfer-leader"]),
-    ("Backups and recovery", &["backup", "restore", "snapshot", "inspect", "recover"]),
+    ("Nodes and members", &["serve", "init", "join", "status", "member", "transfer-leader", "verify"]),
+    ("Backups and recovery", &["backup", "restore", "snapshot", "inspect", "recover", "replay"]),
     ("Access", &["token", "tls"]),
     ("Tools", &[COMPLETIONS]),
 ];
@@ -140,8 +140,8 @@ mod tests {
         let (_, lists) = help.split_once("Commands:\n").unwrap();
         let (lists, rest) = lists.split_once("Options:").unwrap();
         let words: Vec<_> = lists.lines().filter_map(|line| line.split_whitespace().next()).collect();
-        let expected = "submit Nodes serve init join status member transfer-leader Backups snapshot backup restore inspect \
-                        recover Access: token tls Tools: completions drill";
+        let expected = "submit Nodes serve init join status member transfer-leader verify Backups snapshot backup restore inspect \
+                        recover replay Access: token tls Tools: completions drill";
         assert_eq!(words.join(" "), expected, "{help}");
         for text in ["--server", "See the guide.", "QUORATE_LOG", "Exit codes:"] {
             assert!(rest.contains(text), "{help}");

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::error::ErrorKind;
-use clap::{ArgMatches, Command, FromArgMatches};
+use clap::{ArgMatches, Command, FromArgMatches, Subcommand as _};
 use quorate_node::secret::{HIDDEN, may_be_secret};
 use quorate_node::show;
 
@@ -11,7 +11,7 @@ use crate::cli::{help, output};
 
 /// Parses the arguments of this process. Ends the process after an error, the help, or a script for completions.
 pub(crate) fn main<T: FromArgMatches>(command: Command) -> T {
-    let mut command = help::with_completions(command);
+    let mut command = help::with_completions(prefer_own(command));
     let arguments: Vec<_> = std::env::args_os().collect();
     let matches = matches(&command, &arguments).unwrap_or_else(|error| error.exit());
     if let Some(script) = help::completions(&mut command, &matches) {
@@ -20,6 +20,21 @@ pub(crate) fn main<T: FromArgMatches>(command: Command) -> T {
         );
     }
     T::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit())
+}
+
+/// Applications may have had commands with these names before the service got them. They keep theirs.
+fn prefer_own(mut command: Command) -> Command {
+    for (name, unused) in [("verify", "service-verify"), ("replay", "service-replay")] {
+        if command.get_subcommands().filter(|sub| sub.get_name() == name).count() > 1 {
+            let shared = crate::cli::Command::augment_subcommands(Command::new(""));
+            let about = shared.find_subcommand(name).and_then(Command::get_about);
+            // clap cannot remove a command.
+            command = command.mut_subcommands(|sub| {
+                if sub.get_about() == about { sub.name(unused).hide(true) } else { sub }
+            });
+        }
+    }
+    command
 }
 
 /// The error of the parser repeats arguments, whole or in pieces. So the error that is shown comes from a second attempt, in
@@ -46,5 +61,21 @@ fn without_secret(argument: &OsString) -> OsString {
         None if may_be_secret(&text) => HIDDEN.into(),
         _ if show::message(&text) != text => show::message(&text).into(),
         _ => argument.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_application_keeps_its_own_verify() {
+        let own = Command::new("verify").arg(clap::Arg::new("receipt"));
+        let command =
+            prefer_own(crate::cli::Command::augment_subcommands(Command::new("shop")).subcommand(own));
+        assert_eq!(
+            command.try_get_matches_from(["shop", "verify", "7"]).unwrap().subcommand_name(),
+            Some("verify")
+        );
     }
 }

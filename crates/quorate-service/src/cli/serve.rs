@@ -27,7 +27,7 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
 use crate::cli::{first_token, ignored, output, place};
-use crate::config::{Options, Settings};
+use crate::config::{Options, Settings, VerifyOptions};
 use crate::http::Server;
 use crate::threads::ProtocolThread;
 
@@ -56,6 +56,8 @@ pub struct ServeArgs {
     config: Option<PathBuf>,
     #[command(flatten)]
     options: Options,
+    #[command(flatten)]
+    verify: VerifyOptions,
     /// Shut down when standard input ends, so that no child process outlives its parent
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
@@ -63,14 +65,14 @@ pub struct ServeArgs {
 
 impl ServeArgs {
     /// Adds the options in the file, and checks all.
-    fn checked(self) -> Result<(Options, Settings), Failure> {
+    fn checked(mut self) -> Result<((Options, VerifyOptions), Settings), Failure> {
         let options = match &self.config {
-            Some(path) => self.options.with_file(path)?,
+            Some(path) => self.verify.read_with(self.options, path)?,
             None => self.options,
         };
-        let settings = options.clone().settings()?;
+        let settings = self.verify.add_to(options.clone().settings()?)?;
         settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
-        Ok((options, settings))
+        Ok(((options, self.verify), settings))
     }
 }
 
@@ -109,7 +111,7 @@ type Hangups<'a> = &'a mut (dyn Stream<Item = ()> + Send + Unpin);
 /// The part of the command that uses only the host.
 async fn run_until(
     application: &dyn Application,
-    options: &Options,
+    (options, verify): &(Options, VerifyOptions),
     mut settings: Settings,
     thread: Option<&Arc<ProtocolThread>>,
     mut end: End<'_>,
@@ -128,7 +130,7 @@ async fn run_until(
                     new = renewed.id,
                     "the data directory was missing for a while; joining again with a new id"
                 );
-                settings = renewed;
+                settings = verify.add_to(renewed)?;
             }
             Ok(Some(reason @ StopReason::Removed { .. })) if application.has_groups() => {
                 let note = "if it was removed by force, keep this directory: it may hold the last copy of a group. \

@@ -16,6 +16,7 @@ use super::authorize::{Admin, Grant};
 use super::error::ApiError;
 use super::json::JsonBody;
 use super::query::Params;
+use super::verify;
 use crate::access::{Digest, Token};
 use crate::api::{
     AttributesRequest, Done, JoinRequest, MemberId, NewMember, NewToken, RemoveRequest, ReplaceRequest,
@@ -40,6 +41,9 @@ pub(super) fn routes() -> Router<App> {
         .route("/set-rule", post(set_rule))
         .route("/transfer-leader", post(transfer_leader))
         .route("/snapshot", post(snapshot))
+        .route("/verify", post(verify::verify))
+        .route("/verify-groups", post(verify::verify_groups))
+        .route("/refill", post(verify::refill))
         .route("/create-token", post(create_token))
         .route("/revoke-token", post(revoke_token))
         .route("/list-tokens", post(list_tokens))

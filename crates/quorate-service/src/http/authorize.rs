@@ -150,6 +150,10 @@ impl Authorizer {
         grant: &Grant,
         is_read: bool,
     ) -> Result<(), ApiError> {
+        // Its tokens may be wrong. This also covers the stale reads of the application's own routes, which cannot fail.
+        if !app.node.is_serving() {
+            return Err(ReadError::Diverged.into());
+        }
         let term = app.leadership.current().filter(|leader| leader.here).map(|leader| leader.term);
         let has_caught_up = self.has_caught_up.load(Ordering::Acquire);
         let is_current = match is_read {

@@ -203,7 +203,13 @@ impl ApiError {
             NotAccepted::LeaderUnreachable { .. } => Self::unavailable("leader_unreachable", error),
             NotAccepted::NoSpace => Self::unavailable("no_space", error),
             NotAccepted::Invalid { .. } => Self::invalid(error),
-            NotAccepted::Reused => Self::new(StatusCode::UNPROCESSABLE_ENTITY, "request_reused", error),
+            NotAccepted::TooManyKeys | NotAccepted::TooManyKeyBytes => {
+                Self::unavailable("too_many_idempotency_keys", error)
+            }
+            NotAccepted::KeysTooNew { .. } => Self::unavailable("too_new", error),
+            NotAccepted::Reused | NotAccepted::KeyReused => {
+                Self::new(StatusCode::UNPROCESSABLE_ENTITY, "request_reused", error)
+            }
             _ => Self::unavailable("not_accepted", error),
         }
     }
@@ -217,6 +223,7 @@ impl From<ReadError> for ApiError {
             ReadError::SnapshotUnfinished { .. } => Self::conflict("snapshot_unfinished", error),
             ReadError::SnapshotFailed { .. } => Self::conflict("snapshot_failed", error),
             ReadError::Uninitialized => Self::unavailable("uninitialized", error),
+            ReadError::Diverged => Self::unavailable("diverged", error),
             ReadError::LogOnly => Self::unavailable("log_only", error),
             _ => Self::unavailable("stopped", error),
         }
@@ -373,6 +380,7 @@ mod tests {
             (ReadError::SnapshotUnfinished { waited: WAITED }, 409, "snapshot_unfinished", Nothing),
             (ReadError::SnapshotFailed { cause: "full".into() }, 409, "snapshot_failed", Nothing),
             (ReadError::Uninitialized, 503, "uninitialized", Nothing),
+            (ReadError::Diverged, 503, "diverged", Nothing),
             (ReadError::LogOnly, 503, "log_only", Nothing),
             (ReadError::Stopped(StopReason::Shutdown), 503, "stopped", Nothing),
         ]);

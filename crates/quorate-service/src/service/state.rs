@@ -20,6 +20,7 @@ use crate::http::app::{App, Requested, time_limit};
 use crate::http::authorize::Grant;
 use crate::http::closed;
 use crate::http::error::ApiError;
+use crate::http::idempotency::Keyed;
 use crate::http::json::JsonBody;
 use crate::http::query::Params;
 
@@ -29,18 +30,22 @@ const DISK_QUERIES_MAX: usize = 64;
 /// Maximum time that a request waits for events. Its client then asks again, and so finds out if the member has lost its cluster.
 const FEED_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Proposes a command. Copies with the same request id are applied once.
+/// Proposes a command. Copies with the same request id or idempotency key are applied once.
 pub(super) fn command<S: StateMachine>(
     node: Node<S>,
     accept: Arc<dyn Fn(&S::Command) -> bool + Send + Sync>,
 ) -> MethodRouter<App> {
-    post(move |uri: Uri, headers: HeaderMap, Requested(id), JsonBody(command)| async move {
+    post(move |uri: Uri, headers: HeaderMap, Keyed(key), Requested(id), JsonBody(command)| async move {
         Params::of(&uri)?.finish()?;
         if !accept(&command) {
             let error = "the application does not accept this command from clients: use its own routes";
             return Err(ApiError::new(StatusCode::FORBIDDEN, "command_refused", error));
         }
-        let response = limited(&node, &headers)?.propose_for_client(id, command).await?;
+        let node = limited(&node, &headers)?;
+        let response = match key {
+            Some(key) => node.propose_with_key(key, command).await?,
+            None => node.propose_for_client(id, command).await?,
+        };
         json(&response).map_err(|error| ProposeError::NoResponse { cause: error.to_string() }.into())
     })
 }
@@ -148,6 +153,7 @@ impl From<FeedError> for ApiError {
     fn from(error: FeedError) -> Self {
         match error {
             FeedError::Missed { .. } => dropped(error),
+            FeedError::Diverged => Self::unavailable("diverged", error),
             FeedError::LogOnly => Self::unavailable("log_only", error),
             _ => Self::unavailable("stopped", error),
         }

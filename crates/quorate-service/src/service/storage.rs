@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use quorate_node::fleet::{self, Fleet, GroupId, Limits};
 use quorate_node::{
     BackupError, BackupInfo, Builder, ClusterId, Disk, DiskStateMachine, Failed, Node, NodeId, RecoverError,
-    Recovered, StartError, StateMachine, Survivor,
+    Recovered, Replay, ReplayError, StartError, StateMachine, Survivor,
 };
 
 use super::Service;
@@ -36,6 +36,8 @@ pub(super) trait ServiceStorage<S>: Send + Sync {
     fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError>;
 
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError>;
+
+    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError>;
 }
 
 /// A node that runs.
@@ -84,6 +86,10 @@ impl<S: StateMachine, F: Fn() -> S + Send + Sync> ServiceStorage<S> for InMemory
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
         quorate_node::recover(dir, others, lose_entries, self.0())
     }
+
+    fn replay(&self, dir: &Path, _: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+        Ok(vec![quorate_node::replay(dir, self.0())?])
+    }
 }
 
 impl<S: DiskStateMachine> DiskStorage<S> {
@@ -112,6 +118,10 @@ impl<S: DiskStateMachine> ServiceStorage<Disk<S>> for DiskStorage<S> {
 
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
         quorate_node::recover_on_disk(dir, others, lose_entries, self.opener())
+    }
+
+    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+        Ok(vec![quorate_node::replay_on_disk(dir, backup, self.opener())?])
     }
 }
 
@@ -144,6 +154,11 @@ impl<S: StateMachine> ServiceStorage<()> for InGroups<S> {
 
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
         fleet::recover::<S>(dir, others, lose_entries)
+    }
+
+    fn replay(&self, dir: &Path, _: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+        let new_state = self.new_state.clone();
+        fleet::replay(dir, move |group| new_state(group))
     }
 }
 
@@ -185,5 +200,9 @@ impl<S: StateMachine> Application for Service<S> {
 
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
         self.storage.recover(dir, others, lose_entries)
+    }
+
+    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+        self.storage.replay(dir, backup)
     }
 }

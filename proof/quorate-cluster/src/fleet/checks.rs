@@ -189,6 +189,7 @@ impl Play<'_> {
             .zip(catalog.values())
             .map(|(view, placement)| self.placed(view.group, placement, Some(*view)));
         join_all(placed).await.into_iter().collect::<Verdict>()?;
+        self.verified(&catalog).await?;
         self.freed(&catalog).await?;
         self.rested().await?;
         self.drain().await?;
@@ -335,6 +336,26 @@ impl Play<'_> {
                 unless(seen == wanted, || format!("node {node} has {seen:?} instead of {wanted:?}"))
             };
             self.explained(group, until(Promise::Agree, has_all).await).await?;
+        }
+        Ok(())
+    }
+
+    /// No node has found a divergence, and a verification confirms the replicas of some groups.
+    async fn verified(&self, catalog: &Catalog) -> Verdict {
+        for (node, &group) in self.cluster.ids().into_iter().zip(catalog.keys().cycle()) {
+            let agrees = async || {
+                let verify = self.cluster.clients.call(node, move |fleet| async move {
+                    let known = fleet.node().divergences();
+                    fleet.verify(group).await.map(|verification| (known, verification))
+                });
+                let (known, found) = answer(verify).await?;
+                let first = known.iter().chain(found.divergences()).next().cloned();
+                unless(first.is_some() || found.all_agree(), || format!("group {group} has {found:?}"))
+                    .map(|()| first)
+            };
+            let divergence = until(Promise::Agree, agrees).await?;
+            ensure(divergence.is_none(), Promise::Agree, || format!("{divergence:?}"))?;
+            count("verifications", 1);
         }
         Ok(())
     }

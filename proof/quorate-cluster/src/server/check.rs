@@ -60,6 +60,20 @@ impl World {
         self.eventually(&[Self::late_value])
     }
 
+    /// Lets the members compare their states. One that differs raises an alarm, which breaks a promise.
+    pub(crate) fn verify(&mut self) -> Result<(), Trouble> {
+        let serving = self.serving();
+        let Some(number) = self.awake().into_iter().find(|number| self.is_among(*number, &serving)) else {
+            return Ok(());
+        };
+        let answer = self.ask(number, "POST", "/v1/admin/verify", "{}", ANSWER_MAX);
+        self.tally.add(
+            "states that a verification confirmed",
+            answer.map_or(0, |it| it.text.matches("agrees").count() as u64),
+        );
+        self.observe().map(drop)
+    }
+
     /// Checks that a write succeeds through some machine.
     pub(crate) fn check_any_serves(&mut self) -> Result<(), Trouble> {
         self.eventually(&[|world| {

@@ -56,6 +56,8 @@ struct SharedHistory {
     /// The beginning of all keys.
     prefix: String,
     begun: Instant,
+    /// The nodes and the headers for writes with an idempotency key. `None` if a node may run a build that ignores the key.
+    keyed: Option<(Vec<SocketAddr>, String)>,
     history: Mutex<History>,
 }
 
@@ -104,10 +106,11 @@ impl World {
         );
         let (network, prefix) = (self.backend.network(), format!("c{}/", self.next()));
         let begun = network.block_on(async { Instant::now() });
-        let history = Arc::new(SharedHistory { prefix, begun, history: Mutex::default() });
         let (budget, mut rng, mut tasks) = (watch::Sender::new(0), self.rng(&cluster), Vec::new());
         let servers =
             Vec::from_iter(self.awake().into_iter().map(|number| self.machine(number).addresses[0]));
+        let keyed = (!self.terms.has_older).then(|| (servers.clone(), self.token_header(number)));
+        let history = Arc::new(SharedHistory { prefix, begun, keyed, history: Mutex::default() });
         for place in 0..ROAMING + TRANSACTORS + 1 + servers.len() {
             // Timeouts differ, so that some clients continue soon while a node is halted.
             let timeout = Duration::from_millis(200 + rng.below(3000));
@@ -334,8 +337,12 @@ mod tests {
     #[test]
     fn a_value_must_be_whole_and_have_one_revision() {
         let broken = |values: &[(&[u8], u64)]| {
-            let shared =
-                SharedHistory { prefix: String::new(), begun: Instant::now(), history: Mutex::default() };
+            let shared = SharedHistory {
+                prefix: String::new(),
+                keyed: None,
+                begun: Instant::now(),
+                history: Mutex::default(),
+            };
             for (bytes, revision) in values {
                 shared.number("k", &Value { bytes: Bytes::copy_from_slice(bytes), revision: *revision });
             }

@@ -85,6 +85,7 @@ impl World {
         self.end_following()?;
         self.check_histories()?;
         self.check_damaged_values()?;
+        self.verify()?;
         self.count_snapshots();
         self.end_watch().map(drop)
     }

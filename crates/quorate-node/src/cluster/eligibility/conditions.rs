@@ -24,6 +24,8 @@ pub(crate) enum HealthCondition {
     /// It applies nothing until its damaged state is replaced.
     StateHalted,
     DiskFull,
+    /// A majority has computed something else. As the leader, it would respond to writes and send snapshots.
+    Diverged,
     /// A reason of a later version.
     #[serde(other)]
     Other,
@@ -66,6 +68,7 @@ impl HealthConditions {
             HealthCondition::CertificateExpired
             | HealthCondition::StateDamaged
             | HealthCondition::DiskFull
+            | HealthCondition::Diverged
             | HealthCondition::Other => HealthGrade::Impaired,
         };
         self.0.iter().map(grade).min().unwrap_or(HealthGrade::Healthy)
@@ -103,6 +106,7 @@ impl fmt::Display for HealthConditions {
             HealthCondition::StateDamaged => "its state is damaged",
             HealthCondition::StateHalted => "it applies no commands",
             HealthCondition::DiskFull => "its disk is full",
+            HealthCondition::Diverged => "its state differs from that of the majority",
             HealthCondition::Other => "see its alarms",
         };
         f.write_str(&self.0.iter().map(text).collect::<Vec<_>>().join(", "))

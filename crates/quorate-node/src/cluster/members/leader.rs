@@ -385,6 +385,18 @@ impl MembershipChanger {
             return Ok(Err(MembershipError::Uninitialized));
         };
         let deadline = Instant::now() + within.min(self.local.timeouts().request);
+        let is_new = self.local.state().members().membership.get_node(&id).is_none();
+        if is_new && self.local.state().position().extras.keys.is_used() {
+            // A node answers this before it is a member, since the same release that reads keys.
+            let within = (within / 2).min(self.local.timeouts().election_min);
+            if let Err(PeerCallError::Unsupported(_)) =
+                self.peers.command_types_at(&member.peer_addr, within).await
+            {
+                let cause =
+                    format!("the cluster uses idempotency keys, which node {id} cannot read; upgrade it");
+                return Ok(Err(MembershipError::Invalid { cause }));
+            }
+        }
         let added = self.change_here(MembershipChange::AddLearner { id, member }, within).await?;
         if added.is_ok() && self.local.fleet().has_groups() {
             let view = self.view(&self.local.metrics());

@@ -1,7 +1,7 @@
 //! Detects clock drift between the leader and the other voters.
 //!
-//! Leases and elections measure time on several machines. They allow for clocks whose speed differs by 5 %. More happens
-//! only where something is broken, such as the clock of a virtual machine.
+//! Leader leases and elections measure time on several machines. They allow for clocks whose speed differs by 5 %. More happens only where
+//! something is broken, such as the clock of a virtual machine.
 //!
 //! The leader compares the monotonic clock of each voter with its own. The result only raises an alarm, and does not affect cluster
 //! time.

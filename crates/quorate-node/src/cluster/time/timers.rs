@@ -1,8 +1,8 @@
 //! Timers of the state machine: the leader proposes a *wake* entry when the time that the state asks for has come.
 //!
-//! The state sees time only in entries, so in an idle cluster no lease would expire. A local timer on each member would not do: one
-//! member could expire a lease before it applies a renewal, and another after it, and their states would diverge. The wake entry gives
-//! the expiry one position in the log.
+//! The state sees time only in entries, so in an idle cluster no lease of the application would expire. A local timer on each member would
+//! not do: one member could expire a lease before it applies a renewal, and another after it, and their states would diverge. The wake
+//! entry gives the expiry one position in the log.
 //!
 //! Nothing is stored for timers. Each leader asks its own state for the next deadline, so if a wake entry is lost with its leader, the
 //! successor finds the same deadline, and proposes another.

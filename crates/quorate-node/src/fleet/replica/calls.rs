@@ -34,6 +34,10 @@ impl GroupReplica {
         if let Some(refusal) = self.core.refusal(context.now) {
             return Some(outcome_of(&refusal));
         }
+        if !context.serves(self.key()) {
+            self.transfer_leadership(context);
+            return Some(CallOutcome::NotLeader(None));
+        }
         let (log, max) = (&context.setup.log, context.setup.limits.group_bytes);
         let (bytes, in_log) = (self.snapshots.bytes, log.bytes_of(self.key()));
         // Only a snapshot measures the state. Close to the quota, wait for a sixteenth of it in the log, or each command would cause one.

@@ -19,6 +19,7 @@ use crate::fleet::entry::{
 };
 use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::replica_state::ReplicaState;
+use crate::state::audit::Audited;
 use crate::state::command::decode;
 
 /// What the log and the snapshot hold, besides the state.
@@ -35,6 +36,7 @@ impl GroupReplica {
     /// A replica without vote and entries.
     pub(crate) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, String> {
         let machine = ReplicaState::new(&setup.new_state, label.group, label.initial_members.clone())?;
+        let machine = machine.with_command_types(setup.command_types.clone());
         Ok(Self::new(setup, now, label, machine, RecoveredLog::default()))
     }
 
@@ -64,6 +66,8 @@ impl GroupReplica {
             return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
         }
         let machine = ReplicaState::new(&setup.new_state, label.group, label.initial_members.clone())?;
+        machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
+        let machine = machine.with_command_types(setup.command_types.clone());
         let mut found =
             RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
         let loaded = match setup.snapshots.load(stored.key) {

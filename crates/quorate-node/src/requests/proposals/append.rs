@@ -22,6 +22,7 @@ use crate::requests::admission::{ProposalPermit, ProposalResponder, RETRY_AFTER}
 use crate::requests::proposals::Proposals;
 use crate::requests::window::{ApplyWindow, WindowSlot};
 use crate::state::command::{ApplyReply, LogCommand};
+use crate::state::divergences::MAIN;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated_metadata::SMALL_BYTES_MAX;
 
@@ -95,6 +96,9 @@ impl Proposals {
             match Box::pin(self.time.stamp(within.saturating_sub(started.elapsed()))).await? {
                 Ok(time) => command.set_stamp(time),
                 Err(error) => return Ok(Err(error)),
+            }
+            if let Err(error) = self.check_key_bytes(&command) {
+                return Ok(Err(error));
             }
         }
         let proposed = match leader {
@@ -176,6 +180,9 @@ impl Proposals {
         &self,
         command: &LogCommand,
     ) -> Result<Result<ProposalPermit, ProposeError>, Redirect> {
+        if !self.local.state().divergences.serves(MAIN) {
+            return Err(self.leadership.redirect("its state differs from that of the majority"));
+        }
         if self.local.state().is_halted() {
             return Err(self.leadership.redirect("its state is damaged, and it applies no commands"));
         }
@@ -188,6 +195,9 @@ impl Proposals {
             if let Err(error) = self.check_readers(command.version, server.membership_config.nodes()) {
                 return Ok(Err(error));
             }
+        }
+        if let Err(error) = self.check_types(command) {
+            return Ok(Err(error));
         }
         if let Some(node) = self.leaving_target(command) {
             let cause =
@@ -266,6 +276,18 @@ impl Proposals {
     pub(crate) fn check_size(&self, command: &LogCommand) -> Result<(), ProposeError> {
         let (size, max) = (command.payload.len(), self.command_bytes_max);
         if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
+    }
+
+    /// Rejects a command with a variant or field that a member does not know.
+    pub(crate) fn check_types(&self, command: &LogCommand) -> Result<(), ProposeError> {
+        let Some(types) = self.local.state().own_command_types() else { return Ok(()) };
+        let is_member = |id| {
+            self.local.raft().server_metrics().borrow_watched().membership_config.get_node(&id).is_some()
+        };
+        match types.unable_member(command, is_member) {
+            Some((member, reads)) => Err(ProposeError::TooNew { version: command.version, member, reads }),
+            None => Ok(()),
+        }
     }
 
     /// Rejects a command that this node or one of these members cannot read.

@@ -123,6 +123,12 @@ impl Proposals {
                 (Ok(_), Err(_)) => {}
             }
         }
+        for entry in entering {
+            let refusal = entry.as_ref().ok().and_then(|(command, _)| self.check_key_bytes(command).err());
+            if let Some(refusal) = refusal {
+                *entry = Err(refusal);
+            }
+        }
         Ok(())
     }
 

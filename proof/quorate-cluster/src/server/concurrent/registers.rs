@@ -19,6 +19,9 @@ use crate::server::store::JSON;
 /// Number of keys. They are few, so that operations meet.
 const KEYS: u64 = 3;
 
+/// Timeout of each copy of a write with an idempotency key.
+const KEYED_TIMEOUT: Duration = Duration::from_millis(700);
+
 impl Worker {
     pub(super) async fn use_registers(mut self, client: AnyClient, mostly_reads: bool) {
         // The value that this client has last seen or written in each key.
@@ -66,6 +69,11 @@ async fn perform(
             let found = client.get(&key).await.ok()?;
             Ok(What::Get(found.map(|value| shared.number(&key, &value))))
         }
+        What::Put(value)
+            if value % 4 == 0 && shared.keyed.is_some() && matches!(client, AnyClient::Server(_)) =>
+        {
+            put_with_key(shared, &key, value).await.map(|()| What::Put(value))
+        }
         What::Put(value) => edit(Some(value), None).await.map(|_| What::Put(value)),
         What::Delete => edit(None, None).await.map(|_| What::Delete),
         What::Cas { expect, new, .. } => {
@@ -81,6 +89,25 @@ async fn perform(
     };
     shared.lock().registers.push(Operation { client: by, key, began, ended, what: what.clone() });
     ended.map(|_| what)
+}
+
+/// Sends a write with an idempotency key to one node after the other. All must respond with the same revision.
+async fn put_with_key(shared: &SharedHistory, key: &str, value: u64) -> Result<(), Failure> {
+    let (servers, token) = shared.keyed.as_ref().ok_or(Failure::NoEffect)?;
+    let (path, text) = (format!("/v1/kv/{key}"), String::from_utf8_lossy(&body(value)).into_owned());
+    let (headers, mut result) =
+        (format!("{token}idempotency-key: {key}-{value}\r\n"), Err(Failure::NoEffect));
+    for server in servers {
+        match send(&Request::new(*server, ("PUT", &path, &text), &headers, KEYED_TIMEOUT)).await {
+            Ok(written) => {
+                shared.note_revision(value, written.get("revision").and_then(|it| it.as_u64()).unwrap_or(0));
+                result = Ok(());
+            }
+            Err(Failure::Unknown) => result = result.or(Err(Failure::Unknown)),
+            Err(Failure::NoEffect) => {}
+        }
+    }
+    result
 }
 
 /// What a request without a response has done.
@@ -144,9 +171,11 @@ async fn post(
     body: serde_json::Value,
 ) -> Result<serde_json::Value, Failure> {
     let server = servers.get(Host::default().random() as usize % servers.len()).ok_or(Failure::NoEffect)?;
-    match Response::of(
-        exchange(&Request::new(*server, ("POST", path, &body.to_string()), JSON, within)).await,
-    ) {
+    send(&Request::new(*server, ("POST", path, &body.to_string()), JSON, within)).await
+}
+
+async fn send(request: &Request) -> Result<serde_json::Value, Failure> {
+    match Response::of(exchange(request).await) {
         Ok(Response { status: 200, body, .. }) if !body.is_null() => Ok(body),
         Ok(Response { body, .. }) if body.get("outcome").is_some_and(|it| it == "not_accepted") => {
             Err(Failure::NoEffect)

@@ -1,0 +1,102 @@
+//! The methods of [`Node`] for requests with an idempotency key.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use crate::api::error::{NotAccepted, ProposeError};
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::cluster::peers::Proposed;
+use crate::node::Node;
+use crate::node::untyped::UntypedNode;
+use crate::state::command::{Format, LogCommand};
+use crate::state::fingerprint::{keyed_digest, mix};
+use crate::state::state_machine::StateMachine;
+
+impl<S: StateMachine> Node<S> {
+    /// Whether the cluster accepts [idempotency keys](Self::propose_with_key): `false` while a member is known to run a version without
+    /// them.
+    ///
+    /// # Errors
+    ///
+    /// Only before the first key: if no leader responds, or [`NotAccepted::KeysTooNew`] if a member of an unknown version is down.
+    pub async fn accepts_idempotency_keys(&self) -> Result<bool, ProposeError> {
+        self.inner.accepts_idempotency_keys(self.request_timeout()).await
+    }
+
+    /// As [`propose`](Self::propose), for a remote client that sends the same key with each copy of its request, to any node.
+    ///
+    /// The first copy is applied, and the others get its response, concurrent ones too. The cluster keeps the key for one hour of
+    /// [cluster time](crate::Time), also in snapshots and backups. **After that, a copy may be applied again.** It keeps up to 200,000
+    /// keys, and 64 MiB of keys and responses. [`propose_for_client`](Self::propose_for_client) is faster, and has no such limit.
+    ///
+    /// Copies are compared by their values, the names of their variants and fields, and the order of all sequences except a plain
+    /// `HashSet`. The order of a map does not count. So a true retry can be rejected as reused after an upgrade that adds a field, renames
+    /// something or changes a type, or if custom serde code writes a hash table as a list. It was applied once then.
+    ///
+    /// After the first key, no member can run a version that does not know keys.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose); an error says nothing about other copies. [`NotAccepted::KeyReused`] if the key came with
+    /// [another command](StateMachine::requested) before, [`NotAccepted::TooManyKeys`], [`NotAccepted::TooManyKeyBytes`]
+    /// and [`NotAccepted::KeysTooNew`].
+    pub async fn propose_with_key(
+        &self,
+        key: IdempotencyKey,
+        command: S::Command,
+    ) -> Result<S::Response, ProposeError> {
+        let result = self.propose_many_with_key(key, vec![command]).await?.pop();
+        result.unwrap_or_else(|| Err(ProposeError::NoResponse { cause: "it is missing".to_owned() }))
+    }
+
+    /// As [`propose_many`](Self::propose_many), with one key as for [`propose_with_key`](Self::propose_with_key). Each command counts as
+    /// a key. A retry must have the same commands, and applies those that were not applied before. These then follow the later commands
+    /// of the batch: use one command for changes whose order matters.
+    ///
+    /// # Errors
+    ///
+    /// That of the first command, or of one that cannot be encoded. The others were not proposed then.
+    pub async fn propose_many_with_key(
+        &self,
+        key: IdempotencyKey,
+        commands: Vec<S::Command>,
+    ) -> Result<Vec<Result<S::Response, ProposeError>>, ProposeError> {
+        let digest = commands.iter().try_fold(1_u64, |digest, command| {
+            S::requested(command).map_or(Ok(0), keyed_digest).map(|requested| mix(digest, requested))
+        });
+        let digest = digest.map_err(|cause| NotAccepted::Invalid { cause })?;
+        let encoded: Result<_, _> =
+            commands.into_iter().map(|command| self.state.command(&command)).collect();
+        let encoded = encoded.map_err(|cause| NotAccepted::Invalid { cause })?;
+        let results = self.inner.propose_with_key(key, digest, encoded, self.request_timeout()).await?;
+        let decode = |response: Bytes| {
+            let decoded = response
+                .split_first()
+                .and_then(|(format, bytes)| Some(Format::numbered(*format)?.decode::<S::Response>(bytes)));
+            decoded
+                .unwrap_or_else(|| Err("its format is unknown".to_owned()))
+                .map_err(|cause| ProposeError::NoResponse { cause })
+        };
+        Ok(results.into_iter().map(|result| result.and_then(decode)).collect())
+    }
+}
+
+impl UntypedNode {
+    fn accepts_idempotency_keys(&self, within: Duration) -> BoxFuture<'_, Result<bool, ProposeError>> {
+        Box::pin(async move {
+            self.proposals.member_without_keys(&self.peers, within).await.map(|member| member.is_none())
+        })
+    }
+
+    fn propose_with_key(
+        &self,
+        key: IdempotencyKey,
+        digest: u64,
+        commands: Vec<LogCommand>,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<Vec<Proposed>, ProposeError>> {
+        Box::pin(self.proposals.propose_with_key(&self.peers, key, digest, commands, within))
+    }
+}

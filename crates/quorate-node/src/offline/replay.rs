@@ -1,0 +1,291 @@
+//! Applies the committed log of a stopped node with this program, and compares the results with those that the node had computed.
+//!
+//! The node's results are in the checkpoint of its last orderly stop. A state on disk is such a result itself (`replay/on_disk.rs`).
+
+pub(crate) mod on_disk;
+
+use std::fmt;
+use std::ops::Range;
+use std::path::Path;
+
+use serde::Serialize;
+
+use crate::api::error::StartError;
+use crate::api::verification::DivergenceKind;
+use crate::offline::inspect::Stopped;
+use crate::state::application::ApplicationState;
+use crate::state::audit::{Audited, Checkpoint};
+use crate::state::divergences::MAIN;
+use crate::state::replicated::ReplicatedState;
+use crate::state::state_machine::StateMachine;
+use crate::storage::audit_files::CHECKSUMS;
+use crate::storage::backup_file::BackupError;
+use crate::storage::{log_only, state_folders};
+
+const NO_CHECKPOINT: &str = "the node has stored no checksums for the end of its log; run it with its former program and with \
+                             verifications on, stop it in order, and copy it again";
+const NO_DIGEST: &str = "the state was too large for a digest at the stop; replay with the former program too, and compare the digests";
+const OTHER_VERSION: &str = "this program has another version of its commands or its state, which may differ by design; only responses \
+                             can be compared";
+
+/// The result of a [`replay`] for one state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Replay {
+    /// The group, in a fleet. `None` for the node's own state, or the catalog.
+    pub group: Option<u64>,
+    /// The result of the comparison.
+    #[serde(flatten)]
+    pub verdict: ReplayVerdict,
+    /// Number of commands that were applied. Those in the snapshot or backup were not.
+    pub commands: u64,
+    /// Number of these whose responses were compared, up to the first difference. A node keeps checksums only of the newest.
+    pub responses_compared: u64,
+    /// The index of the last entry in the resulting state.
+    pub index: Option<u64>,
+    /// The digest of that state, in hexadecimal. `None` if the log could not be replayed.
+    pub digest: Option<String>,
+}
+
+/// What a [`Replay`] has found out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case", tag = "verdict")]
+#[non_exhaustive]
+pub enum ReplayVerdict {
+    /// The state after the last command is the same, and so are the responses that were compared.
+    Same,
+    /// This program computes something else.
+    Differs {
+        /// What differs.
+        kind: DivergenceKind,
+        /// The log index of the first response that is known to differ, or at which the states were compared.
+        at: u64,
+    },
+    /// The state was not compared. The responses that were compared, if any, are the same.
+    NotCompared {
+        /// Why, and what to do.
+        cause: String,
+    },
+    /// No command follows the snapshot or backup, so `apply` was not tried.
+    NoCommands,
+}
+
+/// Why a log was not replayed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReplayError {
+    /// The data directory cannot be opened.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// The backup cannot be read.
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    /// This program cannot read the state or apply an entry, or the disk has failed.
+    #[error("the replay has failed, and the node's data is unchanged: {cause}")]
+    Failed {
+        /// What has failed.
+        cause: String,
+    },
+}
+
+impl ReplayError {
+    pub(crate) fn failed(cause: impl fmt::Display) -> Self {
+        Self::Failed { cause: cause.to_string() }
+    }
+}
+
+/// Tries a program on the data directory of a stopped node, or on a copy: applies the committed entries after its snapshot, and
+/// [compares](crate::docs::divergence) responses and state with those at the node's last [`shutdown`](crate::Node::shutdown).
+///
+/// `machine` is the state before any command. Uses no network, and changes no more than [`inspect`](crate::inspect). Blocks.
+///
+/// # Errors
+///
+/// [`ReplayError`]. A difference is no error: check [`Replay::verdict`].
+pub fn replay<S: StateMachine>(dir: impl AsRef<Path>, machine: S) -> Result<Replay, ReplayError> {
+    let dir = dir.as_ref();
+    log_only::refuse(dir)?;
+    state_folders::refuse(dir)?;
+    replay_in_memory(dir, &mut Stopped::open(dir)?, &ReplicatedState::new(ApplicationState::new(machine)))
+}
+
+pub(crate) fn replay_in_memory(
+    dir: &Path,
+    stopped: &mut Stopped,
+    state: &ReplicatedState,
+) -> Result<Replay, ReplayError> {
+    if let Some(newest) = stopped.snapshots.newest() {
+        let installed = state.install(newest.position.applied, &mut newest.read());
+        installed.map_err(|error| {
+            ReplayError::failed(format!("this program cannot read the snapshot: {error}"))
+        })?;
+    }
+    let mut trial = ReplayTrial::begin(state, CHECKSUMS.read(dir, stopped.survivor.cluster_id).remove(&MAIN));
+    let entries = trial.entries(stopped.survivor.committed);
+    let applied = stopped.for_each_entry(entries.start, |entry| {
+        if entries.contains(&entry.log_id.index) {
+            state.apply(entry, false)?;
+            trial.applied();
+        }
+        Ok(())
+    });
+    applied.map_err(ReplayError::failed)?;
+    trial.finish(None).map_err(ReplayError::failed)
+}
+
+/// Follows the replay of one state, and records what was compared. Positions are ends, as in `state/audit.rs`.
+pub(crate) struct ReplayTrial<'a> {
+    state: &'a dyn Audited,
+    /// The entries whose responses can be compared.
+    comparable: Range<u64>,
+    /// The end up to which the node had applied its log.
+    known_end: u64,
+    /// The digest of its state at that end, or why there is none.
+    expected: Result<u64, &'static str>,
+    /// Whether the state was the same there, and no command has followed.
+    is_same: bool,
+    difference: Option<(DivergenceKind, u64)>,
+    commands: u64,
+    responses_compared: u64,
+}
+
+impl<'a> ReplayTrial<'a> {
+    /// For a state that has loaded its snapshot.
+    pub(crate) fn begin(state: &'a dyn Audited, checkpoint: Option<Checkpoint>) -> Self {
+        let (mut comparable, mut known_end, mut expected) = (0..0, 0, Err(NO_CHECKPOINT));
+        if let Some(mut checkpoint) = checkpoint {
+            let (before, now) = (checkpoint.schemes, state.schemes());
+            known_end = checkpoint.responses.range().end;
+            expected = if before.state == now.state {
+                checkpoint.state.ok_or(NO_DIGEST)
+            } else {
+                Err(OTHER_VERSION)
+            };
+            if before.responses == now.responses {
+                comparable = checkpoint.responses.range();
+            }
+            // The audit does not report whether it has compared the state, so that is done here.
+            checkpoint.state = None;
+            state.audit().compare_with(Some(checkpoint));
+        }
+        let mut trial = Self {
+            state,
+            comparable,
+            known_end,
+            expected,
+            is_same: false,
+            difference: None,
+            commands: 0,
+            responses_compared: 0,
+        };
+        trial.compare_state();
+        trial
+    }
+
+    /// The entries that are left to apply. The stored commit index may lag behind what the node had applied.
+    pub(crate) fn entries(&self, committed: Option<u64>) -> Range<u64> {
+        self.end()..committed.map_or(0, |last| last.saturating_add(1)).max(self.known_end)
+    }
+
+    /// To be called after each entry.
+    pub(crate) fn applied(&mut self) {
+        let end = self.end();
+        let is_command = self.state.audit().record().changed == end;
+        self.applied_commands(is_command.then_some(end.saturating_sub(1)));
+    }
+
+    /// To be called after each batch instead, with the indexes of its commands.
+    fn applied_commands(&mut self, indexes: impl IntoIterator<Item = u64>) {
+        self.difference = self.difference.or(self.state.audit().record().replay_mismatch);
+        for index in indexes {
+            let is_compared =
+                self.comparable.contains(&index) && self.difference.is_none_or(|(_, at)| index <= at);
+            self.responses_compared += u64::from(is_compared);
+            self.commands += 1;
+            self.is_same = false;
+        }
+        self.compare_state();
+    }
+
+    fn compare_state(&mut self) {
+        if self.difference.is_none()
+            && self.end() == self.known_end
+            && let Ok(expected) = self.expected
+            && let Ok(digest) = self.state.digest()
+        {
+            self.is_same = digest == expected;
+            self.difference =
+                (!self.is_same).then_some((DivergenceKind::State, self.known_end.saturating_sub(1)));
+        }
+    }
+
+    fn end(&self) -> u64 {
+        self.state.audit().range().end
+    }
+
+    pub(crate) fn finish(self, group: Option<u64>) -> Result<Replay, String> {
+        let verdict = match self.difference {
+            Some((kind, at)) => ReplayVerdict::Differs { kind, at },
+            None if self.commands == 0 => ReplayVerdict::NoCommands,
+            None if self.is_same => ReplayVerdict::Same,
+            None => {
+                ReplayVerdict::NotCompared { cause: self.expected.err().unwrap_or(NO_CHECKPOINT).to_owned() }
+            }
+        };
+        let digest = match self.expected {
+            Ok(digest) if self.is_same => digest,
+            _ => self.state.digest()?,
+        };
+        let (index, digest) = (self.end().checked_sub(1), Some(format!("{digest:016x}")));
+        Ok(Replay {
+            group,
+            verdict,
+            commands: self.commands,
+            responses_compared: self.responses_compared,
+            index,
+            digest,
+        })
+    }
+}
+
+impl Replay {
+    pub(crate) fn impossible(group: Option<u64>, cause: String) -> Self {
+        Self {
+            group,
+            verdict: ReplayVerdict::NotCompared { cause },
+            commands: 0,
+            responses_compared: 0,
+            index: None,
+            digest: None,
+        }
+    }
+}
+
+impl fmt::Display for Replay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(group) = self.group {
+            write!(f, "group {group}: ")?;
+        }
+        match &self.verdict {
+            ReplayVerdict::Same => f.write_str("the state is the same"),
+            ReplayVerdict::Differs { kind: DivergenceKind::Response, at } => {
+                write!(f, "the response to log entry {at} differs")
+            }
+            ReplayVerdict::Differs { kind: DivergenceKind::State, at } => {
+                write!(f, "the state at index {at} differs")
+            }
+            ReplayVerdict::NotCompared { cause } if self.responses_compared > 0 => {
+                write!(f, "the compared responses are the same, but the state was not compared: {cause}")
+            }
+            ReplayVerdict::NotCompared { cause } => write!(f, "nothing to compare with: {cause}"),
+            ReplayVerdict::NoCommands => {
+                f.write_str("no command follows the snapshot or backup; copy the node after further writes")
+            }
+        }?;
+        write!(f, " (commands replayed: {}, responses compared: {}", self.commands, self.responses_compared)?;
+        if let (Some(index), Some(digest)) = (self.index, &self.digest) {
+            write!(f, ", digest at index {index}: {digest}")?;
+        }
+        f.write_str(")")
+    }
+}

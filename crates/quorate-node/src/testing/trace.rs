@@ -1,0 +1,170 @@
+//! Records the commands that the members of a test cluster apply, and their results. A failure then names the first command at which
+//! members differ, and an upgrade can replay all commands, also those that snapshots cover.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::api::member::NodeId;
+use crate::state::audit::{Audited, Schemes};
+use crate::state::command::{ApplyReply, LogCommand, SessionReply, unpanicked};
+use crate::state::disk_state_machine::ApplyCommand;
+use crate::state::fingerprint::response_digest;
+use crate::state::replicated::ApplyObserver;
+use crate::state::replicated_metadata::ApplyPoint;
+use crate::state::state_machine::StateMachine;
+
+/// Maximum size of the recorded commands and responses, in bytes. Later ones are not recorded.
+const TRACE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Approximate size of a record without these, in bytes.
+const RECORD_BYTES: usize = 512;
+/// Maximum total size of the states that are digested after a command, in bytes. The cost grows with the square of a test's length.
+const DIGESTED_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Maximum characters that a failure shows of a command or a response.
+const SHOWN_CHARS_MAX: usize = 400;
+
+#[derive(Clone, Default)]
+pub(super) struct CommandTrace(Arc<Mutex<TracedLog>>);
+
+#[derive(Default)]
+struct TracedLog {
+    commands: BTreeMap<u64, TracedCommand>,
+    bytes: usize,
+    /// The estimated size of the state, and the sum of the sizes that were digested.
+    state_bytes: usize,
+    digested_bytes: usize,
+}
+
+struct TracedCommand {
+    at: ApplyPoint,
+    command: LogCommand,
+    /// The response when the command was first applied.
+    reply: ApplyReply,
+    /// The latest result of each member.
+    results: BTreeMap<NodeId, TracedResult>,
+}
+
+struct TracedResult {
+    schemes: Schemes,
+    response: u64,
+    state: Option<u64>,
+}
+
+impl CommandTrace {
+    /// Records what a member applies. A state on disk cannot be read within a transaction, so only `in_memory` ones are digested.
+    pub(super) fn observer(&self, node: NodeId, in_memory: bool) -> ApplyObserver {
+        let trace = self.clone();
+        Arc::new(move |replica, at, command, reply| {
+            let mut log = trace.lock();
+            log.add(at, command, reply);
+            let state = if in_memory { log.digest(replica, command) } else { None };
+            if let Some(traced) = log.commands.get_mut(&at.index) {
+                traced.results.insert(
+                    node,
+                    TracedResult { schemes: replica.schemes(), response: reply.checksum, state },
+                );
+            }
+        })
+    }
+
+    /// Describes the first command to which two members respond differently, or after which their `states` differ. Each member comes with
+    /// the index of the snapshot that it has loaded: what it computed up to there is replaced.
+    pub(super) fn first_difference<S: StateMachine>(
+        &self,
+        members: &BTreeMap<NodeId, u64>,
+        states: bool,
+    ) -> Option<String> {
+        self.lock().commands.iter().find_map(|(index, traced)| {
+            let is_current = |node| members.get(node).is_some_and(|loaded| index > loaded || states);
+            let mut results = traced.results.iter().filter(|(node, _)| is_current(*node));
+            let (first, one) = results.next()?;
+            results.find_map(|(other, two)| {
+                let states =
+                    one.state.zip(two.state).filter(|_| states && one.schemes.state == two.schemes.state);
+                let what = if one.schemes.responses == two.schemes.responses && one.response != two.response {
+                    "their responses to"
+                } else {
+                    states.filter(|(one, two)| one != two).map(|_| "their states after")?
+                };
+                Some(format!("node {first} and node {other} first differ in {what} {}", traced.shown::<S>()))
+            })
+        })
+    }
+
+    /// Applies all commands to an empty state of the type `S`, and fails at the first response that differs from the recorded one.
+    pub(super) fn replay<S: StateMachine>(&self, apply: ApplyCommand<'_>) -> Result<(), String> {
+        for traced in self.lock().commands.values() {
+            let now = apply(traced.at, &traced.command, true)
+                .map_err(|cause| format!("cannot apply {}: {cause}", traced.shown::<S>()))?;
+            let (ApplyReply::Response(before), ApplyReply::Response(now)) = (&traced.reply, &now.reply)
+            else {
+                continue;
+            };
+            if before == now || traced.command.request.is_none() {
+                continue;
+            }
+            // The new type reads both, so that aliases, defaults and the order of a hash map make no difference.
+            let [before, now] = [before, now].map(|bytes| traced.command.format.decode::<S::Response>(bytes));
+            if response_digest(&before) != response_digest(&now) {
+                return Err(format!(
+                    "responds to {} with {}, and the old one with {}",
+                    traced.shown::<S>(),
+                    json(now),
+                    json(before)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, TracedLog> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl TracedLog {
+    fn add(&mut self, at: ApplyPoint, command: &LogCommand, reply: &SessionReply) {
+        if self.bytes < TRACE_BYTES_MAX && !self.commands.contains_key(&at.index) {
+            self.bytes += RECORD_BYTES + command.payload.len() + reply.reply.size();
+            // The payload is a part of a larger buffer.
+            let command = LogCommand { payload: command.payload.to_vec().into(), ..command.clone() };
+            self.commands.insert(
+                at.index,
+                TracedCommand { at, command, reply: reply.reply.clone(), results: BTreeMap::new() },
+            );
+        }
+    }
+
+    fn digest(&mut self, replica: &dyn Audited, command: &LogCommand) -> Option<u64> {
+        self.state_bytes += command.payload.len();
+        self.digested_bytes = self.digested_bytes.saturating_add(self.state_bytes);
+        if self.digested_bytes > DIGESTED_BYTES_MAX {
+            return None;
+        }
+        if self.commands.len().is_power_of_two() {
+            let mut snapshot = Vec::new();
+            unpanicked(|| replica.application().freeze()(&mut snapshot)).ok()?.ok()?;
+            self.state_bytes = snapshot.len();
+        }
+        replica.digest().ok()
+    }
+}
+
+impl TracedCommand {
+    fn shown<S: StateMachine>(&self) -> String {
+        let command = if self.command.is_wake() {
+            "a timer".to_owned()
+        } else {
+            json(self.command.decode::<S::Command>())
+        };
+        format!("log entry {} ({command})", self.at.index)
+    }
+}
+
+/// Commands and responses need not implement `Debug`.
+fn json(value: Result<impl serde::Serialize, String>) -> String {
+    let text = value.and_then(|value| serde_json::to_string(&value).map_err(|error| error.to_string()));
+    text.unwrap_or_else(|cause| format!("a value that cannot be shown: {cause}"))
+        .chars()
+        .take(SHOWN_CHARS_MAX)
+        .collect()
+}

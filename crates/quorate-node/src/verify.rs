@@ -1,0 +1,238 @@
+//! Compares what the members compute from the same log, for the main group and for the groups of a fleet.
+//!
+//! Any member can coordinate a comparison ([`compare`]). It queries the [audit](crate::state::audit) of each replica ([`queries`]), counts
+//! the results ([`judge`]), and sends each member its verdict. A member that differs raises the alarm itself, so the alarm outlasts the
+//! coordinator. [`schedule`] starts comparisons in the background, and [`refill`] is the way out.
+//!
+//! A comparison writes no log entry. So it needs no leader and no disk space, changes no revision, and wakes no quiesced group.
+
+mod compare;
+mod judge;
+mod queries;
+mod refill;
+mod schedule;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use crate::api::builder::Builder;
+use crate::api::member::NodeId;
+use crate::api::verification::{Divergence, DivergenceKind, RefillError};
+use crate::cluster::backups::BackupTaker;
+use crate::cluster::leadership::transfer::LeadershipTransfer;
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::peers::Peers;
+use crate::repair::state_refill::StateRepair;
+use crate::state::audit::{Audited, Checkpoint};
+use crate::state::divergences::MAIN;
+use crate::storage::audit_files::{CHECKSUMS, DIVERGED};
+
+/// Maximum digests that a node computes at once. Each holds a view of a state.
+const DIGESTS_MAX: usize = 4;
+/// Maximum size of a state whose digest is part of its checkpoint, in bytes. A larger one would delay the stop.
+const CHECKPOINT_STATE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// Maximum size of all checkpoints, in bytes.
+const CHECKPOINTS_BYTES_MAX: u64 = 12 * 1024 * 1024;
+
+/// The replicas of one group that hold a state, by their nodes.
+pub(crate) type Participants = BTreeMap<NodeId, Participant>;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Participant {
+    /// The key of the replica on its node.
+    pub(crate) key: u64,
+    pub(crate) is_voter: bool,
+}
+
+/// A replica that runs on this node.
+pub(crate) struct LocalReplica {
+    pub(crate) group: Option<u64>,
+    pub(crate) key: u64,
+    pub(crate) state: Arc<dyn Audited>,
+    /// The size of its last snapshot, and of its log since then.
+    pub(crate) bytes: u64,
+}
+
+/// Selects replicas by their key and their state. It must not block.
+pub(crate) type ReplicaFilter = Box<dyn Fn(u64, &dyn Audited) -> bool + Send + Sync>;
+
+/// The groups of this node's fleet. That is a higher layer, which registers itself after its start.
+pub(crate) trait VerifiedGroups: Send + Sync {
+    fn participants(&self, group: u64) -> Participants;
+
+    fn replica(&self, key: u64) -> BoxFuture<'_, Option<Arc<dyn Audited>>>;
+
+    fn replicas(&self, filter: ReplicaFilter) -> BoxFuture<'_, Vec<LocalReplica>>;
+
+    /// Transfers the leadership of an outvoted replica. Returns false if the node no longer has the replica.
+    fn sideline(&self, key: u64) -> BoxFuture<'_, bool>;
+
+    /// Saves the state of a replica in a file, and waits until a new replica has taken its place. `None` if the node stops.
+    fn refill(&self, group: u64, key: u64, file: PathBuf) -> BoxFuture<'_, Option<Result<(), RefillError>>>;
+}
+
+/// The component of the main group that compares replicas.
+pub(crate) struct Verifier {
+    local: Arc<LocalMember>,
+    peers: Arc<Peers>,
+    transfer: Arc<LeadershipTransfer>,
+    backups: Arc<BackupTaker>,
+    state_repair: Arc<StateRepair>,
+    groups: OnceLock<Box<dyn VerifiedGroups>>,
+    dir: PathBuf,
+    interval: Option<Duration>,
+    digests: Arc<Semaphore>,
+    /// Held during a refill.
+    refilling: tokio::sync::Mutex<()>,
+    /// The content of the file `diverged`. Locked while that or `checksums` is written.
+    stored: tokio::sync::Mutex<BTreeMap<u64, Divergence>>,
+    /// The replicas of the fleet that differ from their checkpoints, as of the last look.
+    replay_mismatches: Mutex<Vec<Divergence>>,
+}
+
+impl Verifier {
+    pub(crate) fn new(
+        local: Arc<LocalMember>,
+        peers: Arc<Peers>,
+        transfer: Arc<LeadershipTransfer>,
+        backups: Arc<BackupTaker>,
+        state_repair: Arc<StateRepair>,
+        options: &Builder,
+    ) -> Arc<Self> {
+        let stored = local.state().divergences.lock().clone().into();
+        Arc::new(Self {
+            local,
+            peers,
+            transfer,
+            backups,
+            state_repair,
+            groups: OnceLock::new(),
+            dir: options.data_dir.clone(),
+            interval: options.verify_every,
+            digests: Arc::new(Semaphore::new(DIGESTS_MAX)),
+            refilling: Default::default(),
+            stored,
+            replay_mismatches: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn set_groups(&self, groups: Box<dyn VerifiedGroups>) {
+        self.groups.get_or_init(|| groups);
+    }
+
+    /// How the replicas of this node differ from their own past, and from other members.
+    pub(crate) fn divergences(&self) -> Vec<Divergence> {
+        let mismatch = self.local.state().audit().record().replay_mismatch;
+        let mut all = Vec::from_iter(mismatch.map(|mismatch| from_replay(self.local.id(), None, mismatch)));
+        all.extend(self.replay_mismatches().iter().cloned());
+        all.extend(self.local.state().divergences.lock().values().cloned());
+        all
+    }
+
+    /// Stores the checkpoints with which the next start compares its replay. Gives up after an election timeout.
+    pub(crate) async fn store_checkpoints(&self) {
+        if self.interval.is_none() || self.local.lifecycle().stop_reason().is_some() {
+            return;
+        }
+        let (dir, cluster, within) =
+            (self.dir.clone(), self.local.cluster_id(), self.local.timeouts().election_max);
+        let digests_until = Instant::now() + within / 2;
+        let stored = timeout(within, async {
+            let _writing = self.stored.lock().await;
+            let replicas = self
+                .local_replicas(Box::new(|_, state| {
+                    let record = state.audit().record();
+                    record.changed > 0 || record.is_checkpoint_due
+                }))
+                .await;
+            if replicas.is_empty() {
+                return Ok(());
+            }
+            let checkpoints =
+                quorate_host::Host::default().blocking(move || checkpoints(replicas, digests_until)).await?;
+            self.local.change_directory(move || CHECKSUMS.write(&dir, cluster, &checkpoints)).await
+        });
+        if let Err(error) = stored.await.unwrap_or_else(|late| Err(late.into())) {
+            tracing::info!(%error, "the checksums were not stored; the next start compares its replay only with other members");
+        }
+    }
+
+    /// Writes the file `diverged` if it is outdated. Otherwise a restart would end the alarm, and let the replica serve.
+    async fn store_divergences(&self) {
+        let mut stored = self.stored.lock().await;
+        let present = self.local.state().divergences.lock().clone();
+        if present == *stored {
+            return;
+        }
+        let (dir, cluster, content) = (self.dir.clone(), self.local.cluster_id(), present.clone());
+        match self.local.change_directory(move || DIVERGED.write(&dir, cluster, &content)).await {
+            Ok(()) => *stored = present,
+            Err(error) => tracing::debug!(%error, "cannot store which replicas differ; trying again"),
+        }
+    }
+
+    fn participants(&self, group: Option<u64>) -> Participants {
+        if let Some(group) = group {
+            return self.groups.get().map(|groups| groups.participants(group)).unwrap_or_default();
+        }
+        let members = self.local.state().members();
+        let ids =
+            members.membership.nodes().map(|(id, _)| *id).filter(|id| !members.settings.of(*id).log_only);
+        let is_voter = |id| members.membership.voter_ids().any(|voter| voter == id);
+        ids.map(|id| (id, Participant { key: MAIN, is_voter: is_voter(id) })).collect()
+    }
+
+    async fn replica(&self, key: u64) -> Option<Arc<dyn Audited>> {
+        match key {
+            MAIN if self.local.is_log_only() => None,
+            MAIN => Some(self.local.state().clone()),
+            _ => self.groups.get()?.replica(key).await,
+        }
+    }
+
+    async fn local_replicas(&self, filter: ReplicaFilter) -> Vec<LocalReplica> {
+        let snapshots = self.backups.snapshots();
+        // A state on disk is not built again by a start, and its size is measured only at a sync.
+        let bytes = if snapshots.is_on_disk() {
+            u64::MAX
+        } else {
+            snapshots.state_bytes().saturating_add(snapshots.grown())
+        };
+        let main = self.replica(MAIN).await.filter(|state| filter(MAIN, &**state));
+        let mut replicas =
+            Vec::from_iter(main.map(|state| LocalReplica { group: None, key: MAIN, state, bytes }));
+        if let Some(groups) = self.groups.get() {
+            replicas.extend(groups.replicas(filter).await);
+        }
+        replicas
+    }
+
+    fn replay_mismatches(&self) -> MutexGuard<'_, Vec<Divergence>> {
+        self.replay_mismatches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Blocks.
+fn checkpoints(replicas: Vec<LocalReplica>, digests_until: Instant) -> BTreeMap<u64, Checkpoint> {
+    let (mut checkpoints, mut bytes) = (BTreeMap::new(), 0);
+    for replica in replicas {
+        let with_state = replica.bytes <= CHECKPOINT_STATE_BYTES_MAX && Instant::now() < digests_until;
+        let checkpoint = replica.state.checkpoint(with_state);
+        bytes += checkpoint.bytes_max();
+        if bytes > CHECKPOINTS_BYTES_MAX {
+            break;
+        }
+        checkpoints.insert(replica.key, checkpoint);
+    }
+    checkpoints
+}
+
+fn from_replay(node: NodeId, group: Option<u64>, (kind, index): (DivergenceKind, u64)) -> Divergence {
+    Divergence { node, group, kind, index, differs_from: Vec::new(), is_outvoted: false }
+}

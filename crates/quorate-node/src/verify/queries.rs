@@ -1,0 +1,212 @@
+//! The queries of a comparison, both client and server. They are JSON, and each concerns one replica.
+//!
+//! A position is an *end* here: the index of the next entry to apply.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_host::Host;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::Verifier;
+use crate::api::member::NodeId;
+use crate::api::verification::{Divergence, DivergenceKind, Verdict};
+use crate::cluster::peers::{PeerCallError, Topic};
+use crate::state::audit::{Audited, Schemes};
+
+/// Maximum indexes in a query for checksums.
+pub(super) const INDEXES_MAX: usize = 2048;
+/// Maximum wait for a replica that lags, but makes progress, in election timeouts.
+pub(super) const CATCH_UP_TIMEOUTS: u32 = 30;
+/// Maximum duration of a digest, and of a refill.
+pub(super) const LONG_QUERY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum AuditQuery {
+    /// Returns an [`AuditSummary`].
+    Summary,
+    /// Returns the running checksum before each of these indexes, where the replica has it.
+    Checksums(Vec<u64>),
+    /// Returns a [`DigestReply`] for the state with the entries below `end`.
+    Digest {
+        end: u64,
+    },
+    Verdict(VerdictNotice),
+    /// Returns the file with the former state, or a `RefillError`.
+    Refill {
+        group: Option<u64>,
+        donors: Vec<NodeId>,
+    },
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct AuditSummary {
+    /// Identifies the present state: the node's incarnation, and the number of states that the replica has loaded in it.
+    pub(super) epoch: (u64, u64),
+    pub(super) schemes: Schemes,
+    /// The entries with checksums. It ends after the last applied one.
+    pub(super) range: Range<u64>,
+    /// The last verdict, if the replica differs.
+    pub(super) divergence: Option<Divergence>,
+    pub(super) replay_mismatch: Option<(DivergenceKind, u64)>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum DigestReply {
+    Digest(u64),
+    /// The replica has passed the index, or does not reach it.
+    Missed {
+        end: u64,
+    },
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct VerdictNotice {
+    pub(super) epoch: (u64, u64),
+    pub(super) verdict: Verdict,
+    /// Set if the state was compared: the end at which, and the pause before the schedule continues.
+    pub(super) compared: Option<(u64, Duration)>,
+    /// Whether a majority has the same state without having changed its own results.
+    pub(super) confirms_replay: bool,
+}
+
+impl Verifier {
+    /// Sends a query to the replica with this key on a member, which may be this node.
+    pub(super) async fn ask<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        node: NodeId,
+        key: u64,
+        query: &AuditQuery,
+    ) -> Result<T, String> {
+        let within = match query {
+            AuditQuery::Digest { .. } | AuditQuery::Refill { .. } => LONG_QUERY_MAX,
+            _ => self.local.timeouts().election_max.saturating_mul(2),
+        };
+        let body = serde_json::to_vec(&(key, query)).map_err(|error| error.to_string())?;
+        if node == self.local.id() {
+            let response = timeout(within, self.respond(&body)).await.map_err(|_| "it does not respond")?;
+            return response
+                .and_then(|json| serde_json::from_slice(&json))
+                .map_err(|error| error.to_string())?;
+        }
+        let members = self.local.state().members();
+        let member = members.membership.get_node(&node).ok_or("it is no member")?;
+        let ask = || self.peers.ask_with((node, member), Topic::Verify, body.clone().into(), within);
+        let mut response = ask().await;
+        // The first query may meet a connection that a restart has broken.
+        if matches!((query, &response), (AuditQuery::Summary, Err(PeerCallError::Undelivered(_)))) {
+            tokio::time::sleep(self.local.timeouts().election_min).await;
+            response = ask().await;
+        }
+        response.map_err(|error| match error {
+            PeerCallError::Unsupported(_) => {
+                "it runs a version of Quorate without verification; upgrade it".to_owned()
+            }
+            error => format!("it does not respond ({error})"),
+        })?
+    }
+
+    /// Serves a query. The response is a `Result` whose error is a text.
+    pub(crate) async fn respond(self: &Arc<Self>, body: &[u8]) -> serde_json::Result<Vec<u8>> {
+        fn json(response: Result<impl Serialize, String>) -> serde_json::Result<Vec<u8>> {
+            serde_json::to_vec(&response)
+        }
+        let (key, query) = serde_json::from_slice(body)?;
+        let Some(replica) = self.replica(key).await else {
+            return json(Err::<(), _>("its replica does not run".to_owned()));
+        };
+        match query {
+            AuditQuery::Summary => json(Ok(self.summary(key, &*replica))),
+            AuditQuery::Checksums(indexes) => {
+                let record = replica.audit().record();
+                json(Ok(Vec::from_iter(
+                    indexes.iter().take(INDEXES_MAX).map(|index| record.responses.before(*index)),
+                )))
+            }
+            AuditQuery::Digest { end } => json(self.digest(replica, end).await),
+            AuditQuery::Verdict(notice) => {
+                self.accept(key, &*replica, notice);
+                self.store_divergences().await;
+                json(Ok(()))
+            }
+            AuditQuery::Refill { group, donors } => {
+                drop(replica);
+                json(Ok(self.refill_here(group, key, donors).await))
+            }
+        }
+    }
+
+    fn summary(&self, key: u64, replica: &dyn Audited) -> AuditSummary {
+        let divergence = self.local.state().divergences.lock().get(&key).cloned();
+        let (schemes, range) = (replica.schemes(), replica.audit().range());
+        let record = replica.audit().record();
+        let epoch = (self.local.identity().incarnation(), record.loads);
+        AuditSummary { epoch, schemes, range, divergence, replay_mismatch: record.replay_mismatch }
+    }
+
+    async fn digest(&self, replica: Arc<dyn Audited>, end: u64) -> Result<DigestReply, String> {
+        let (host, election) = (Host::default(), self.local.timeouts().election_max);
+        let permit =
+            timeout(election.saturating_mul(CATCH_UP_TIMEOUTS), self.digests.clone().acquire_owned()).await;
+        let permit = permit.map_err(|_| "other verifications are in progress; try again")?;
+        let frozen = replica.clone();
+        // The permit goes with the work, which continues if this future is dropped.
+        let requested = host.blocking(move || (frozen.view_at(end), permit)).await;
+        let (mut view, permit) = requested.map_err(|error| error.to_string())?;
+        let (applied, mut waits) = (|| replica.audit().range().end, 0..CATCH_UP_TIMEOUTS);
+        let view = loop {
+            let before = applied();
+            match timeout(election, &mut view).await {
+                Ok(Ok(view)) => break view?,
+                Err(_) if applied() > before && waits.next().is_some() => {}
+                _ => return Ok(DigestReply::Missed { end: applied() }),
+            }
+        };
+        let (scheme, (caller, _waiting)) = (replica.schemes().state, oneshot::channel::<()>());
+        let digest = host.blocking(move || (scheme.digest(view, &|| !caller.is_closed()), permit).0);
+        tokio::select! {
+            biased;
+            digest = digest => {
+                let digest = digest.map_err(|error| error.to_string())?;
+                digest.map(DigestReply::Digest).map_err(|cause| format!("its state cannot be read: {cause}"))
+            }
+            reason = self.local.lifecycle().stopping() => Err(reason.to_string()),
+        }
+    }
+
+    fn accept(&self, key: u64, replica: &dyn Audited, notice: VerdictNotice) {
+        let mut record = replica.audit().record();
+        // A slow verification may end after the refill that another one has caused.
+        if notice.epoch != (self.local.identity().incarnation(), record.loads) {
+            return;
+        }
+        if let Some((end, pause)) = notice.compared {
+            (record.state_compared, record.verified_at) =
+                (end, self.peers.listening_since().elapsed().checked_add(pause));
+            record.undecided = 0;
+        }
+        if notice.confirms_replay {
+            record.forget_replay_mismatch();
+        }
+        drop(record);
+        let mut divergences = self.local.state().divergences.lock();
+        match (notice.verdict, divergences.get(&key)) {
+            (Verdict::Differs(divergence), known) if known != Some(&divergence) => {
+                tracing::error!("{divergence}");
+                divergences.insert(key, divergence);
+            }
+            // An equal state at an earlier index says nothing about a later difference.
+            (Verdict::Agrees, Some(known)) if notice.compared.is_some_and(|(end, _)| end > known.index) => {
+                tracing::info!(group = known.group, "the state agrees with the majority again");
+                divergences.remove(&key);
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Programs whose command types differ: which of them start, and which commands they accept.
+
+mod mistakes;
+
+use std::marker::PhantomData;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_host::fs;
+use quorate_node::fleet::{Fleet, GroupError, Placement};
+use quorate_node::testing::{Program, TestCluster};
+use quorate_node::{Builder, Format, Node, ProposeError, StateMachine};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::common::fleet::fails;
+use crate::common::{Place, book, world};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+macro_rules! types {
+    ($($item:item)*) => { $(#[derive(Debug, Clone, Serialize, Deserialize)] $item)* };
+}
+
+types! {
+    enum First { Add(i64), Sub(i64) }
+    enum Moved { Add(i64), Mul(i64), Sub(i64) }
+    enum Extended { Add(i64), Sub(i64), Mul(i64) }
+    enum Renamed { Plus(Box<i64>), Minus(i64) }
+    enum Aliased { Mul(i64), #[serde(alias = "Sub")] Minus(i64), Add(i64) }
+    struct Job { name: u8 }
+    struct TimedJob { #[serde(default)] seconds: u8, name: u8 }
+
+    /// Counts commands of type `C`.
+    struct Count<C, const JSON: bool = false, const VERSION: u32 = 0>(u64, PhantomData<C>);
+}
+
+impl<C, const JSON: bool, const VERSION: u32> Count<C, JSON, VERSION> {
+    fn new() -> Self {
+        Self(0, PhantomData)
+    }
+}
+
+impl<C, const JSON: bool, const VERSION: u32> StateMachine for Count<C, JSON, VERSION>
+where
+    C: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
+{
+    type Command = C;
+    type Response = u64;
+    const FORMAT: Format = if JSON { Format::Json } else { Format::Postcard };
+    const COMMAND_VERSION: u32 = VERSION;
+
+    fn apply(&mut self, _index: u64, _command: C) -> u64 {
+        self.0 += 1;
+        self.0
+    }
+}
+
+#[track_caller]
+fn assert_refused<T>(result: Result<T, impl ToString>, part: &str) -> String {
+    let text = result.err().expect("it must be refused").to_string();
+    assert!(text.contains(part), "{text}");
+    text
+}
+
+#[track_caller]
+fn assert_too_new(result: Result<u64, ProposeError>) {
+    assert!(matches!(result, Err(ProposeError::TooNew { .. })), "{result:?}");
+    assert_refused(result, "has a variant or field that member");
+}
+
+fn files(path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    match fs::is_dir(path) {
+        true => fs::list(path).unwrap().iter().flat_map(|entry| files(&entry.path)).collect(),
+        false => vec![(path.to_owned(), fs::read(path).unwrap())],
+    }
+}
+
+async fn first(builder: Builder) -> Node<Count<First>> {
+    builder.start(Count::new()).await.unwrap()
+}
+
+#[test]
+#[should_panic(expected = "variant `Command::Sub` moved from position 1 to 2")]
+fn an_upgrade_with_a_moved_variant_fails() {
+    let mut cluster = TestCluster::start(7, 3, Count::<First>::new);
+    cluster.propose(First::Sub(3)).unwrap();
+    cluster.upgrade(Count::<Moved>::new);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_refusal_changes_nothing_and_its_code_accepts_one_type() {
+    let place = Place::new();
+    let _one = first(place.builder(1).bootstrap()).await;
+    first(place.builder(2).join_as_learner(place.addr(1))).await.shutdown().await;
+    let before = files(&place.dir(2));
+    let text = assert_refused(place.builder(2).start(Count::<Moved>::new()).await, "restore the order");
+    assert_eq!(files(&place.dir(2)), before);
+    let code = &text.split_once("--accept-command-type ").unwrap().1[..8];
+    let accepting = || place.builder(2).accept_command_type(code);
+    assert_refused(accepting().start(Count::<Job>::new()).await, "changed its type");
+    accepting().start(Count::<Moved>::new()).await.unwrap().shutdown().await;
+    let two = place.builder(2).start(Count::<Moved>::new()).await.unwrap();
+    assert_eq!(two.propose(Moved::Add(1)).await, Ok(1));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_node_without_a_record_is_compared_with_the_members() {
+    let place = Place::new();
+    let one = first(place.builder(1).bootstrap()).await;
+    one.propose(First::Sub(1)).await.unwrap();
+    let joining = || place.builder(2).join_as_learner(place.addr(1));
+    assert_refused(joining().start(Count::<Moved>::new()).await, "the data of node 1");
+    let two = first(joining()).await;
+    assert_eq!(two.read(|count| count.0).await, Ok(1));
+    two.shutdown().await;
+    for (damaged, source) in [("commands", "the data directory"), ("commands.new", "the data of node 1")] {
+        fs::write(place.dir(2).join(damaged), b"damage").unwrap();
+        assert_refused(place.builder(2).start(Count::<Moved>::new()).await, source);
+    }
+    let _two = first(place.builder(2)).await;
+
+    let added = place.builder(3).uninitialized().start(Count::<Moved>::new()).await.unwrap();
+    one.add_learner(3, added.member().clone()).await.unwrap();
+    assert!(added.stopped().await.to_string().contains("moved from"));
+    assert_eq!((added.applied(), one.propose(First::Sub(1)).await), (None, Ok(2)));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_state_on_disk_is_checked_too() {
+    let place = Place::new();
+    first(place.builder(1).bootstrap()).await.shutdown().await;
+    let started = place.builder(1).start_on_disk(|dir| book::Book::open(dir, &Default::default())).await;
+    assert_refused(started, "from an enum to a string");
+}
+
+#[test]
+fn a_forgotten_version_makes_only_the_new_variant_wait() {
+    let mut cluster = TestCluster::start(1, 3, Count::<Vec<First>>::new).deploy(Count::<Vec<Extended>>::new);
+    let new = || vec![Extended::Add(1), Extended::Mul(2)];
+    cluster.restart(2);
+    for leader in [1, 2] {
+        cluster.run(2, async |node| node.transfer_leader(leader).await).unwrap();
+        assert_too_new(cluster.propose_on(2, new()));
+        assert_eq!(cluster.propose_on(2, vec![Extended::Sub(2)]), Ok(leader));
+    }
+    cluster.kill(3);
+    cluster.restart(1);
+    cluster.restart(2);
+    assert_refused(cluster.propose(new()), "member 3 does not know");
+    cluster.restart(3);
+    assert_eq!(cluster.propose(new()), Ok(3));
+}
+
+#[test]
+fn an_older_program_is_refused_after_a_snapshot_however_the_command_arrived() {
+    let log_only = |id, builder: Builder| if id == 4 { builder.log_only() } else { builder };
+    let cluster = TestCluster::start(1, 5, Program::new(Count::<First>::new).options(log_only));
+    let mut cluster =
+        cluster.upgrade(Program::new(Count::<Extended>::new).options(|_, builder| builder.snapshot_keep(0)));
+    cluster.shutdown(3);
+    cluster.shutdown(5);
+    cluster.propose(Extended::Mul(2)).unwrap();
+    cluster.pass(MINUTE);
+    for id in [1, 2] {
+        cluster.run(id, async |node| node.snapshot().await).unwrap();
+    }
+    cluster.restart(3);
+    assert_eq!(cluster.run(3, async |node| node.read(|count| count.0).await), Ok(1));
+    let mut cluster = cluster.deploy(Count::<First>::new);
+    assert_refused(cluster.try_restart(5), "the data of node");
+    for id in 1..=4 {
+        cluster.fail_power(id);
+        assert_refused(cluster.try_restart(id), "the data directory: variant `Command::Mul` is missing");
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn an_older_version_neither_starts_nor_recovers_nor_restores() {
+    let (place, newer) = (Place::new(), Count::<First, false, 1>::new);
+    let node = place.builder(1).bootstrap().start(newer()).await.unwrap();
+    node.propose(First::Add(1)).await.unwrap();
+    let (file, cause) = (place.path("backup"), "the state contains commands of version 1");
+    node.backup_to(&file).await.unwrap();
+    node.shutdown().await;
+    assert_refused(quorate_node::recover(place.dir(1), &[], 0, Count::<First>::new()), cause);
+    assert_refused(quorate_node::restore(&file, place.dir(2), 2, Count::<First>::new()), cause);
+    quorate_node::restore(&file, place.dir(2), 2, newer()).unwrap();
+    for id in [1, 2] {
+        assert_refused(place.builder(id).start(Count::<First>::new()).await, cause);
+    }
+}
+
+#[test]
+fn renames_additions_and_formats_can_come_and_go() {
+    let mut cluster = TestCluster::start(1, 2, Count::<First>::new).upgrade(Count::<Renamed>::new);
+    cluster.propose(Renamed::Minus(1)).unwrap();
+    let mut cluster = cluster.upgrade(Count::<Extended>::new);
+    cluster.add_member();
+    cluster.propose(Extended::Sub(1)).unwrap();
+    let mut cluster = cluster.upgrade(Count::<First, false, 1>::new).upgrade(Count::<First, true>::new);
+    cluster.propose(First::Sub(1)).unwrap();
+    let mut cluster = cluster.deploy(Count::<First>::new);
+    cluster.restart(3);
+    assert_eq!(cluster.propose(First::Add(1)), Ok(4));
+    cluster.fill_disk(3);
+    cluster.deploy(Count::<Extended>::new).restart(3);
+}
+
+#[test]
+fn json_variants_may_be_reordered_and_renamed_with_an_alias() {
+    let mut cluster = TestCluster::start(1, 2, Count::<First, true>::new).deploy(Count::<Aliased, true>::new);
+    cluster.restart(2);
+    assert_eq!(cluster.propose(Aliased::Add(1)), Ok(1));
+    assert_too_new(cluster.propose(Aliased::Minus(1)));
+    let mut cluster = cluster.upgrade(Count::<First, true>::new).upgrade(Count::<Aliased, true>::new);
+    assert_eq!(cluster.propose(Aliased::Minus(1)), Ok(2));
+}
+
+#[test]
+fn a_json_field_is_new_only_with_another_value_than_its_default() {
+    let mut cluster = TestCluster::start(1, 2, Count::<Job, true>::new).deploy(Count::<TimedJob, true>::new);
+    cluster.restart(2);
+    assert_eq!(cluster.propose(TimedJob { seconds: 0, name: 1 }), Ok(1));
+    assert_too_new(cluster.propose(TimedJob { seconds: 5, name: 1 }));
+    let mut cluster = cluster.upgrade(Count::<Job, true>::new).upgrade(Count::<TimedJob, true>::new);
+    assert_eq!(cluster.propose(TimedJob { seconds: 5, name: 1 }), Ok(2));
+    assert_refused(
+        cluster.deploy(Count::<Job, true>::new).try_restart(2),
+        "field `Command.seconds` is missing",
+    );
+}
+
+#[tokio::test(crate = "world")]
+async fn the_groups_of_a_fleet_have_the_same_checks() {
+    let place = Place::new();
+    let old = |builder| Fleet::start(builder, |_| Count::<First>::new());
+    let new = |id| Fleet::start(place.builder(id), |_| Count::<Extended>::new());
+    let one = old(place.builder(1).bootstrap()).await.unwrap();
+    let two = old(place.builder(2).join(place.addr(1))).await.unwrap();
+    one.create(1, Placement::voters([1, 2])).await.unwrap().propose(First::Sub(1)).await.unwrap();
+    two.shutdown().await;
+    for builder in [place.builder(2), place.builder(3).join(place.addr(1))] {
+        assert_refused(Fleet::start(builder, |_| Count::<Moved>::new()).await, "`Command::Sub` moved");
+    }
+    let two = new(2).await.unwrap();
+    assert_eq!(two.group(1).propose(Extended::Add(1)).await.unwrap(), 2);
+    one.shutdown().await;
+    fails!(two.group(1).propose(Extended::Mul(2)), GroupError::TooNew { member: 1, .. });
+    let one = new(1).await.unwrap();
+    assert_eq!(two.group(1).propose(Extended::Mul(2)).await.unwrap(), 3);
+    assert_eq!(one.group(1).read(|count| count.0).await.unwrap(), 3);
+    one.shutdown().await;
+    assert_refused(old(place.builder(1)).await, "the data directory: variant `Command::Mul` is missing");
+}

@@ -1,0 +1,74 @@
+//! Mistakes that look like an allowed change: skipped programs, wider types, and restores with an older program.
+
+use quorate_node::testing::TestCluster;
+use serde::{Deserialize, Serialize};
+
+use super::{Count, Extended, First, MINUTE, assert_refused, assert_too_new};
+use crate::common::{Place, world};
+
+/// An extension of `First`, but not of `Extended`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+enum Inserted {
+    Add(i64),
+    Sub(i64),
+    Div(i64),
+    Mul(i64),
+}
+
+#[test]
+fn a_member_that_skipped_a_program_is_refused_with_a_moved_variant() {
+    let mut cluster = TestCluster::start(1, 3, Count::<First>::new).deploy(Count::<Extended>::new);
+    cluster.restart(1);
+    cluster.restart(2);
+    cluster.restart(3);
+    // Node 3 cannot skip `Extended` in another way: the others wait for it.
+    let mut cluster = cluster.deploy(Count::<First>::new);
+    cluster.pass(MINUTE);
+    cluster.shutdown(1);
+    cluster.shutdown(2);
+    cluster.restart(3);
+    cluster.shutdown(3);
+    let mut cluster = cluster.deploy(Count::<Extended>::new);
+    cluster.restart(1);
+    cluster.restart(2);
+    cluster.propose(Extended::Mul(2)).unwrap();
+    cluster.pass(MINUTE);
+    assert_refused(cluster.deploy(Count::<Inserted>::new).try_restart(3), "`Command::Mul` moved");
+}
+
+#[test]
+fn an_inserted_variant_is_not_taken_for_a_rename_between_members() {
+    let mut cluster = TestCluster::start(1, 2, Count::<First>::new).deploy(Count::<Extended>::new);
+    cluster.restart(1);
+    let mut cluster = cluster.deploy(Count::<Inserted>::new);
+    cluster.restart(2);
+    cluster.pass(MINUTE);
+    cluster.run(2, async |node| node.transfer_leader(2).await).unwrap();
+    // Node 1 would apply `Mul(2)`.
+    assert_too_new(cluster.propose_on(2, Inserted::Div(2)));
+}
+
+#[test]
+fn a_removed_variant_is_not_taken_for_a_rename() {
+    let mut cluster = TestCluster::start(1, 2, Count::<First>::new).upgrade(Count::<Inserted>::new);
+    cluster.propose(Inserted::Div(2)).unwrap();
+    cluster.pass(MINUTE);
+    assert_refused(cluster.deploy(Count::<Extended>::new).try_restart(2), "would be read as `Mul`");
+}
+
+#[test]
+fn a_wider_number_is_refused() {
+    let cluster = TestCluster::start(1, 2, Count::<u32>::new);
+    assert_refused(cluster.deploy(Count::<u64>::new).try_restart(2), "from u32 to u64");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_backup_is_not_restored_without_a_variant_of_its_first_program() {
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start(Count::<Extended>::new()).await.unwrap();
+    node.propose(Extended::Mul(2)).await.unwrap();
+    let file = place.path("backup");
+    node.backup_to(&file).await.unwrap();
+    node.shutdown().await;
+    assert_refused(quorate_node::restore(&file, place.dir(2), 2, Count::<First>::new()), "is missing");
+}

@@ -1,0 +1,76 @@
+//! The header `Idempotency-Key`.
+
+use quorate_server::machine::Command;
+use quorate_server::secret::Secret;
+
+use super::*;
+
+async fn send(server: &Server, line: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value) {
+    let (method, path) = line.split_once(' ').unwrap();
+    let mut request =
+        server.http.request(method.parse().unwrap(), format!("http://{}{path}", server.address));
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
+    let response =
+        request.header("content-type", "application/json").body(body.to_owned()).send().await.unwrap();
+    (response.status().as_u16(), response.json().await.unwrap())
+}
+
+#[tokio::test]
+async fn each_writing_route_applies_a_request_with_a_key_once() {
+    let server = Server::founded().await;
+    let lease = server.post("/v1/leases", json!({"ttl_ms": 600_000})).await.1["id"].clone();
+    let writes = r#"{"writes": [{"put": {"key": "b", "value": {"text": "1"}}}, {"put": {"key": "c", "value": {"text": "1"}}}]}"#;
+    for (line, body) in [
+        ("PUT /v1/kv/a", "1"),
+        ("DELETE /v1/kv/a", ""),
+        ("POST /v1/cas", r#"{"key": "a", "expect": "absent", "value": {"text": "1"}}"#),
+        ("POST /v1/batch", writes),
+        ("POST /v1/transaction", writes),
+        ("POST /v1/delete-prefix", r#"{"prefix": "b"}"#),
+        ("POST /v1/leases", r#"{"ttl_ms": 600000}"#),
+        (&format!("POST /v1/leases/{lease}/renew"), ""),
+        (&format!("DELETE /v1/leases/{lease}"), ""),
+    ] {
+        let first = send(&server, line, &[("idempotency-key", line)], body).await;
+        assert_eq!(first.0, 200, "{line}: {first:?}");
+        assert_eq!(send(&server, line, &[("Idempotency-Key", &format!("{line:?}"))], body).await, first);
+        let (status, other) = send(&server, "PUT /v1/kv/z", &[("idempotency-key", line)], "1").await;
+        assert_eq!((status, &other["code"]), (422, &json!("request_reused")), "{line}");
+    }
+    let metrics = server.get("/metrics").await.text().await.unwrap();
+    assert!(metrics.contains("quorate_limit_used{limit=\"idempotency_keys\"} 10\n"), "{metrics}");
+}
+
+#[tokio::test]
+async fn a_malformed_key_is_refused() {
+    let (server, key) = (Server::founded().await, ("idempotency-key", "k"));
+    for bad in ["", "\"\"", "\"a", "\"a\"b", "\"\\a\"", "é", &"k".repeat(256)] {
+        assert_eq!(send(&server, "PUT /v1/kv/a", &[(key.0, bad)], "1").await.0, 400, "{bad}");
+    }
+    assert_eq!(send(&server, "PUT /v1/kv/a", &[key, key], "1").await.0, 400);
+    assert_eq!(server.get("/v1/kv/a").await.status(), 404);
+}
+
+#[tokio::test]
+async fn a_key_is_ignored_beside_a_request_id_and_on_admin_routes() {
+    let (server, key) = (Server::founded().await, ("idempotency-key", "k"));
+    for id in ["ab-0-1-1", "ab-0-2-1"] {
+        assert_eq!(send(&server, "PUT /v1/kv/a", &[key, ("quorate-request", id)], id).await.0, 200);
+    }
+    assert_eq!(send(&server, "POST /v1/admin/snapshot", &[key], "{}").await.0, 200);
+}
+
+#[tokio::test]
+async fn each_access_token_has_its_own_keys() {
+    let (server, mut responses) = (Server::founded().await, Vec::new());
+    for token in ["a".repeat(32), "b".repeat(32)] {
+        server.node.propose(Command::AddAdmin(Secret::parse(&token).unwrap().digest())).await.unwrap();
+        let headers = [("idempotency-key", "k"), ("authorization", &format!("Bearer {token}"))];
+        let first = send(&server, "PUT /v1/kv/a?ttl_ms=600000", &headers, "1").await;
+        assert_eq!(send(&server, "PUT /v1/kv/a?ttl_ms=600000", &headers, "1").await, (200, first.1.clone()));
+        responses.push(first);
+    }
+    assert_ne!(responses[0], responses[1]);
+}
