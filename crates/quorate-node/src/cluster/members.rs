@@ -206,7 +206,7 @@ impl MembershipChanger {
         let settled = Instant::now() + self.local.timeouts().election_max.saturating_mul(2);
         loop {
             let members = self.list(within).await?;
-            // An operator does not know the command version that the node has announced. To add it again would erase that.
+            // An operator does not know the command version that the node has announced.
             let is_same = |known: &Member| {
                 *known == Member { command_version: known.command_version, ..member.clone() }
             };

@@ -82,7 +82,7 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     alarms
 }
 
-/// Names the first replica that differs. The text has no count, because each new text is an event in the history.
+/// Names the first replica that differs.
 fn divergence_alarm(group: &MainGroup) -> Option<Alarm> {
     let divergences = group.verifier.divergences();
     let (first, further) = divergences.split_first()?;

@@ -172,10 +172,11 @@ fn kinds(members: &Members) -> BTreeMap<NodeId, MemberKind> {
 }
 
 /// Whether two alarms are about one condition. Texts change while it lasts, for example by a number of minutes. Only the words
-/// tell the alarms of an application apart.
+/// tell two limits apart, or two alarms of an application.
 fn is_same(one: &Alarm, other: &Alarm) -> bool {
     let words = |alarm: &Alarm| alarm.text.replace(|letter: char| !letter.is_alphabetic(), "");
-    one.kind == other.kind && (one.kind != AlarmKind::Other || words(one) == words(other))
+    one.kind == other.kind
+        && (!matches!(one.kind, AlarmKind::NearLimit | AlarmKind::Other) || words(one) == words(other))
 }
 
 /// The buckets that are not empty.
@@ -183,5 +184,22 @@ fn filled(latencies: &Latencies) -> Buckets {
     match latencies.count() {
         0 => Buckets::new(),
         _ => buckets(latencies).into_iter().filter(|(_, count)| *count > 0).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_limit_has_its_own_events() {
+        let near =
+            |name| Alarm { kind: AlarmKind::NearLimit, text: format!("the limit for `{name}` is near") };
+        let mut recorder = HistoryRecorder::default();
+        recorder.of_alarms(&[near("keys")]);
+        let raised = recorder.of_alarms(&[near("keys"), near("leases")]);
+        assert!(matches!(&raised[..], [EventKind::Raised { text, .. }] if text.contains("leases")));
+        let ended = recorder.of_alarms(&[near("leases")]);
+        assert!(matches!(&ended[..], [EventKind::Ended { text, .. }] if text.contains("keys")));
     }
 }

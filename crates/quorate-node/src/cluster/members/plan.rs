@@ -206,11 +206,13 @@ impl MembershipView {
         {
             return Err(MembershipError::TooOld { id, reads, version });
         }
+        // An operator who repeats the request does not know the version that the node has announced. Without it, the leader would accept
+        // commands that the node cannot read.
+        let member = Member { command_version: member.command_version.or(known), ..member.clone() };
         match present {
-            Some(present) if present == member => return Ok(None),
+            Some(present) if *present == member => return Ok(None),
             _ => self.check_no_change_in_progress()?,
         }
-        let member = member.clone();
         Ok(Some(if present.is_some() {
             MembershipStep::UpdateNode { id, member }
         } else {
@@ -447,6 +449,7 @@ mod tests {
         }
         assert!(view.plan(&add(6, with(6, None))).is_ok(), "it will say so itself");
         assert!(view.plan(&add(1, with(1, Some(0)))).is_ok());
+        assert_eq!(view.plan(&add(1, with(1, None))), Ok(None), "a repeated request keeps the version");
     }
 
     #[test]

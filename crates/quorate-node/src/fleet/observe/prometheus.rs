@@ -49,7 +49,7 @@ impl Fleet<()> {
                 sleep(CHECK_EVERY).await;
                 let Some(fleet) = fleet.upgrade() else { return };
                 let Some((unhealthy, mut phrases)) = fleet.unhealthy_groups().await else { continue };
-                // Each new text is an event in the history, so keep the group while it is unhealthy.
+                // Keep naming one group while it is unhealthy, so that the text does not change with each check.
                 worst = worst.filter(|group| unhealthy.contains(group));
                 worst = worst.or_else(|| unhealthy.iter().copied().find(|group| before.contains(group)));
                 *text.lock().unwrap_or_else(PoisonError::into_inner) = worst.map(|group| {
