@@ -14,6 +14,7 @@ mod schedule;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -92,6 +93,8 @@ pub(crate) struct Verifier {
     refilling: tokio::sync::Mutex<()>,
     /// The content of the file `diverged`. Locked while that or `checksums` is written.
     stored: tokio::sync::Mutex<BTreeMap<u64, Divergence>>,
+    /// Whether the last write of the file `checksums` has failed.
+    has_unstored_checkpoints: AtomicBool,
     /// The replicas of the fleet that differ from their checkpoints, as of the last look.
     replay_mismatches: Mutex<Vec<Divergence>>,
 }
@@ -118,6 +121,7 @@ impl Verifier {
             digests: Arc::new(Semaphore::new(DIGESTS_MAX)),
             refilling: Default::default(),
             stored,
+            has_unstored_checkpoints: false.into(),
             replay_mismatches: Mutex::default(),
         })
     }
@@ -158,7 +162,11 @@ impl Verifier {
                 quorate_host::Host::default().blocking(move || checkpoints(replicas, digests_until)).await?;
             self.local.change_directory(move || CHECKSUMS.write(&dir, cluster, &checkpoints)).await
         });
-        if let Err(error) = stored.await.unwrap_or_else(|late| Err(late.into())) {
+        let stored = stored.await.unwrap_or_else(|late| Err(late.into()));
+        let had_failed = self.has_unstored_checkpoints.swap(stored.is_err(), Ordering::Relaxed);
+        if let Err(error) = stored
+            && !had_failed
+        {
             tracing::info!(%error, "the checksums were not stored; the next start compares its replay only with other members");
         }
     }
@@ -219,16 +227,19 @@ impl Verifier {
 }
 
 /// Blocks.
-fn checkpoints(replicas: Vec<LocalReplica>, digests_until: Instant) -> BTreeMap<u64, Checkpoint> {
+fn checkpoints(mut replicas: Vec<LocalReplica>, digests_until: Instant) -> BTreeMap<u64, Checkpoint> {
+    // A mismatch must outlast a restart, also if not all checkpoints fit.
+    replicas.sort_by_cached_key(|replica| replica.state.audit().record().replay_mismatch.is_none());
     let (mut checkpoints, mut bytes) = (BTreeMap::new(), 0);
     for replica in replicas {
-        let with_state = replica.bytes <= CHECKPOINT_STATE_BYTES_MAX && Instant::now() < digests_until;
+        let with_state = bytes < CHECKPOINTS_BYTES_MAX
+            && replica.bytes <= CHECKPOINT_STATE_BYTES_MAX
+            && Instant::now() < digests_until;
         let checkpoint = replica.state.checkpoint(with_state);
         bytes += checkpoint.bytes_max();
-        if bytes > CHECKPOINTS_BYTES_MAX {
-            break;
+        if bytes <= CHECKPOINTS_BYTES_MAX {
+            checkpoints.insert(replica.key, checkpoint);
         }
-        checkpoints.insert(replica.key, checkpoint);
     }
     checkpoints
 }

@@ -13,7 +13,7 @@ use super::entry::{DAMAGED, Label};
 use super::replica_state::{NewState, ReplicaState};
 use super::types::{GroupId, Limits};
 use crate::offline::inspect::Stopped;
-use crate::offline::replay::{Replay, ReplayError, ReplayTrial, replay_in_memory};
+use crate::offline::replay::{Replay, ReplayError, ReplayTrial, check_commands, replay_in_memory};
 use crate::state::application::ApplicationState;
 use crate::state::audit::Checkpoint;
 use crate::state::replicated::ReplicatedState;
@@ -34,6 +34,7 @@ pub fn replay<S: StateMachine>(
     new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
 ) -> Result<Vec<Replay>, ReplayError> {
     let dir = dir.as_ref();
+    check_commands::<S>(dir, true)?;
     let mut stopped = Stopped::open(dir)?;
     if !fs::is_dir(dir.join(GROUPS)) {
         return Err(ReplayError::failed(format!(

@@ -10,11 +10,12 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::api::error::StartError;
+use crate::api::error::{StartError, StopReason};
 use crate::api::verification::DivergenceKind;
 use crate::offline::inspect::Stopped;
 use crate::state::application::ApplicationState;
 use crate::state::audit::{Audited, Checkpoint};
+use crate::state::command_types::ProgramCommands;
 use crate::state::divergences::MAIN;
 use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
@@ -25,6 +26,8 @@ use crate::storage::{log_only, state_folders};
 const NO_CHECKPOINT: &str = "the node has stored no checksums for the end of its log; run it with its former program and with \
                              verifications on, stop it in order, and copy it again";
 const NO_DIGEST: &str = "the state was too large for a digest at the stop; replay with the former program too, and compare the digests";
+const DIVERGED: &str =
+    "the node had already computed other results than before a restart; use another member";
 const OTHER_VERSION: &str = "this program has another version of its commands or its state, which may differ by design; only responses \
                              can be compared";
 
@@ -80,6 +83,14 @@ pub enum ReplayError {
     /// The backup cannot be read.
     #[error(transparent)]
     Backup(#[from] BackupError),
+    /// This program would not start with the data directory.
+    #[error(
+        "the command type of this program does not match the data directory: {cause}. To try the change anyway, replay a copy without its file `commands`"
+    )]
+    OtherCommands {
+        /// The difference, and the remedy.
+        cause: String,
+    },
     /// This program cannot read the state or apply an entry, or the disk has failed.
     #[error("the replay has failed, and the node's data is unchanged: {cause}")]
     Failed {
@@ -106,7 +117,18 @@ pub fn replay<S: StateMachine>(dir: impl AsRef<Path>, machine: S) -> Result<Repl
     let dir = dir.as_ref();
     log_only::refuse(dir)?;
     state_folders::refuse(dir)?;
+    check_commands::<S>(dir, false)?;
     replay_in_memory(dir, &mut Stopped::open(dir)?, &ReplicatedState::new(ApplicationState::new(machine)))
+}
+
+/// A program that a start would refuse must not pass, even if the commands that are left in the log give the same results.
+pub(crate) fn check_commands<S: StateMachine>(dir: &Path, has_groups: bool) -> Result<(), ReplayError> {
+    match ProgramCommands::of::<S>(has_groups, None).check(dir) {
+        Err(StartError::Stopped(StopReason::IncompatibleCommands { cause, .. })) => {
+            Err(ReplayError::OtherCommands { cause })
+        }
+        checked => Ok(checked.map(drop)?),
+    }
 }
 
 pub(crate) fn replay_in_memory(
@@ -167,6 +189,12 @@ impl<'a> ReplayTrial<'a> {
             // The audit does not report whether it has compared the state, so that is done here.
             checkpoint.state = None;
             state.audit().compare_with(Some(checkpoint));
+            // A mismatch that the snapshot contains is the work of an earlier program.
+            let mut record = state.audit().record();
+            if record.replay_mismatch.is_some() {
+                record.forget_replay_mismatch();
+                (comparable, expected) = (0..0, Err(DIVERGED));
+            }
         }
         let mut trial = Self {
             state,

@@ -16,6 +16,7 @@ use quorate::type_config::TypeConfigExt as _;
 use quorate::{Instant as _, OptionalSend, Snapshot, SnapshotMeta};
 use quorate_log::{Directory, LogStoreReader};
 
+use crate::state::audit::Audited as _;
 use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
 use crate::state::header::FrozenState;
@@ -196,9 +197,14 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
         state: Option<SnapshotOf<SnapshotFile<C, D>, C>>,
         mut log: impl RaftLogReader<C>,
     ) -> io::Result<()> {
+        let loads = self.replicated.audit().record().loads;
         if let Some(state) = state
             && let Err(error) = self.replace_paused(state).await
         {
+            // If the new state is loaded but not stored, the refill would look complete, and the next start would load the old one.
+            if self.replicated.audit().record().loads > loads {
+                return Err(error);
+            }
             tracing::warn!(%error, "cannot use the state that was fetched");
         }
         self.replicated.damage().inspect(|damage| damage.set_paused(false));

@@ -50,7 +50,7 @@ impl Evidence {
         let agrees = self.has_state_of_majority(node);
         let found = found.filter(|found| !agrees || found.kind == DivergenceKind::Response);
         match (found, self.known(node)) {
-            // The first index is the one to examine, and each new text of an alarm is an event in the history.
+            // The first index is the one to examine.
             (Some(found), Some(known)) if known.index <= found.index => {
                 Verdict::Differs(Divergence { is_outvoted, ..known.clone() })
             }

@@ -8,6 +8,7 @@
 //! | a state that differs | twice a minute, so that the alarm ends with its cause |
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_host::Host;
@@ -56,7 +57,9 @@ impl Verifier {
                 *self.replay_mismatches() = found.collect();
             }
             self.store_divergences().await;
-            if !self.due(Box::new(|_, state| state.audit().record().is_checkpoint_due)).await.is_empty() {
+            if self.has_unstored_checkpoints.load(Ordering::Relaxed)
+                || !self.due(Box::new(|_, state| state.audit().record().is_checkpoint_due)).await.is_empty()
+            {
                 self.store_checkpoints().await;
             }
         }

@@ -63,7 +63,8 @@ async fn a_flipped_bit_is_found_and_refilled() {
             .contains("token")
     );
     let client = client.with_token(&quorate_service::secret::Secret::read(Path::new(token)).unwrap());
-    assert!(client.refill(2, None).await.unwrap_err().to_string().contains("agrees"));
+    let refused = client.refill(2, None).await.unwrap_err().to_string();
+    assert!(refused.contains("differs"), "it cannot check the token for another node: {refused}");
 
     let refilled = third.ok(&["member", "refill", "3", "--json", "--token-file", token]).await;
     let refilled: quorate_node::Refilled = serde_json::from_str(&refilled).unwrap();

@@ -60,8 +60,8 @@ pub(super) async fn refill(
     JsonBody(RefillRequest { id, from, group }): JsonBody<RefillRequest>,
 ) -> Result<Json<Refilled>, ApiError> {
     // A node that has stopped serving cannot read the newest tokens. Its own have admitted the request as that of an admin. That is enough
-    // to take the state of the majority, but not to choose a state.
-    if app.node.is_serving() || from.is_some() {
+    // to take the state of the majority itself, but not to choose a state, or to refill another replica.
+    if app.node.is_serving() || from.is_some() || group.is_some() || id != app.node.status().id {
         admin?;
     }
     let refilled = match (group, from) {

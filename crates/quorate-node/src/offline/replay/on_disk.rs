@@ -10,12 +10,12 @@ use quorate::sessions::Sessions;
 use quorate::storage::RaftLogStorage as _;
 use quorate_host::fs;
 
-use super::{OTHER_VERSION, Replay, ReplayError, ReplayTrial};
+use super::{OTHER_VERSION, Replay, ReplayError, ReplayTrial, check_commands};
 use crate::atomic_files::remove_all;
 use crate::offline::inspect::Stopped;
 use crate::state::apply::BATCH_ENTRIES_MAX;
 use crate::state::audit::Audited;
-use crate::state::disk_state_machine::{DiskStateMachine, Failed};
+use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::divergences::MAIN;
 use crate::state::on_disk::{Prepared, StoreLocation, StoreOpener};
 use crate::state::raft_types::{AppliedPosition, NodeConfig};
@@ -43,6 +43,7 @@ pub fn replay_on_disk<S: DiskStateMachine>(
 ) -> Result<Replay, ReplayError> {
     let (dir, open) = (dir.as_ref(), Arc::new(open));
     log_only::refuse(dir)?;
+    check_commands::<Disk<S>>(dir, false)?;
     let mut stopped = Stopped::open(dir)?;
     let (scratch, owner) = (dir.join(SCRATCH), stopped.identity.uid());
     // An opener keeps its last store open, so each store gets its own.
