@@ -25,6 +25,8 @@ pub fn check_address(name: &'static str, addr: &str) -> Result<(), ConfigError> 
 }
 
 /// Checks the address for clients. Only the application knows its form, which may be a URL.
+///
+/// It must have no control characters, line breaks or bidirectional overrides, because terminals show it.
 pub(crate) fn check_client_address(addr: &str) -> Result<(), ConfigError> {
     let is_valid = addr.len() <= CLIENT_ADDRESS_BYTES_MAX && !addr.contains(is_active);
     if is_valid { Ok(()) } else { Err(ConfigError::ClientAddress { addr: message(shown(addr)) }) }

@@ -18,7 +18,7 @@ use crate::cluster::peers::{BATCH_MAX, BootstrapObjection, Proposed, Redirect, T
 use crate::state::command::LogCommand;
 use crate::state::raft_types::{LogId, Vote};
 
-/// The transport's kind of call for a [`PeerCall`].
+/// The transport's kind of call for a [`PeerCall`]. Each [`Topic`](super::peers::Topic) is a further kind, with its own encoding.
 pub(crate) const CALL_KIND: u32 = 2;
 
 /// A request, and how long the caller waits for the response.
@@ -47,7 +47,7 @@ pub(crate) enum PeerRequest {
     Bootstrap { id: NodeId },
     /// Ask whether the node's disk has space for commands.
     HasSpace,
-    /// Ask for the time on the node's clock.
+    /// Ask for the time since the node was started, to measure the drift of its clock or to check that it responds.
     Clock,
     /// Ask whether the node understands settings of the cluster. One of an earlier version cannot read the question.
     ReadsSettings,
@@ -59,7 +59,8 @@ pub(crate) enum PeerRequest {
     HoldsState,
     /// Ask the node to send its state to a member, when it has applied this index. It responds after the transfer.
     SendState { to: NodeId, applied: u64 },
-    /// Ask for the node's clocks, and tell it the cluster's time. One that reads no stamps cannot read the question.
+    /// The time broadcast, for members that do not know `Topic::Clocks`. It also probes the version: a node that reads no stamps cannot
+    /// decode it.
     Time(Option<TimeBroadcast>),
 }
 
@@ -67,7 +68,7 @@ pub(crate) enum PeerRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerResponse {
     /// Not done, and will not be done: this node does not lead, or cannot act as the leader now. Retry at `leader`, if
-    /// it is known.
+    /// it is known. `HoldsState` and `SendState` also report their failures in this way.
     Redirect { leader: Option<(NodeId, Member)>, cause: String },
     /// The result of a single command: the encoded response of the application, or an error. Leaders send [`Many`](Self::Many).
     Proposed(Result<Bytes, ProposeError>),
@@ -75,7 +76,8 @@ pub(crate) enum PeerResponse {
     ReadIndex(LogId),
     /// The members.
     Members(Members),
-    /// The result of a change of the membership or the leader.
+    /// The result of a change of the membership or the leader. Also the response to `ReadsSettings`, to a refused `Join`, and to a
+    /// successful `HoldsState` or `SendState`.
     Changed(Result<(), MembershipError>),
     /// The node is a member of this cluster.
     Joined(ClusterId),
@@ -87,7 +89,7 @@ pub(crate) enum PeerResponse {
     HasSpace(bool),
     /// The time since the node was started.
     Clock(Duration),
-    /// The voters hold the entries below `end`, according to the leader with this vote.
+    /// The voters hold the entries below `end`, according to the leader with this vote. Also the response to `QuorumWatermark`.
     PurgeWatermark { vote: Vote, end: u64 },
     /// The clocks of the node.
     Time(TimeReply),

@@ -52,7 +52,7 @@ pub(crate) struct CatalogView {
 /// The replicated part of the catalog.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Plans {
-    /// The log index of the last change.
+    /// The log index of the last command, even if it changed no plan, or that of a later restore.
     pub(crate) revision: u64,
     /// The index at which the catalog was restored or recovered. A replica with an older id may have existed before, and be lost.
     pub(crate) restored: u64,
@@ -123,12 +123,13 @@ pub(crate) enum CatalogCommand {
         placement: Placement,
         seeded_on: NodeId,
         /// The nodes of the old generation that were not asked for their logs. The leader refuses the change if one has joined since.
+        /// It checks that before it proposes the command (`catalog/placements.rs`); `apply` ignores this field.
         unasked: BTreeSet<NodeId>,
     },
 }
 
 impl CatalogCommand {
-    /// Changes nothing, since no group has this generation. Once it is applied, so is each change that the leader has accepted before.
+    /// Changes no plan, since no group has this generation. Once it is applied, so is each change that the leader has accepted before.
     pub(crate) const BARRIER: Self = Self::Remove { group: 0, generation: 0 };
 }
 
@@ -318,10 +319,11 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
     type Command = CatalogCommand;
     type Response = Result<u64, GroupError>;
 
-    /// The commands of another application then fail to decode. In postcard, they might not.
+    /// In JSON, the commands of an application that is not a fleet fail to decode. Postcard might misread them as catalog commands.
     const FORMAT: Format = Format::Json;
     const COMMAND_VERSION: u32 = S::COMMAND_VERSION;
 
+    /// Command versions are those of `S`. Nodes report the catalog's own [`VERSION`] separately, in their status.
     fn command_version(_change: &CatalogCommand) -> u32 {
         0
     }

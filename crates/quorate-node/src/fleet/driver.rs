@@ -33,7 +33,7 @@ use tokio::time::{Instant, Sleep};
 pub(crate) use self::audit::AuditRequest;
 use self::budget::Budget;
 use self::incoming::Deferred;
-use self::reconcile::Watermark;
+use self::reconcile::CatalogWatermark;
 pub(crate) use self::reconcile::{InitialSnapshot, OpenedReplicas};
 use super::catalog::Catalog;
 use super::context::{CallOrigin, DriverContext, JobResult, Reader, Setup, Synced};
@@ -72,7 +72,7 @@ pub(crate) enum DriverRequest {
     },
     /// Creates the first replica of a group that starts from a snapshot.
     Seed(Box<InitialSnapshot>),
-    /// The ids of the replicas that are damaged or lost. If the shared log has lost its revision of the catalog (the [`Watermark`]), `None`
+    /// The ids of the replicas that are damaged or lost. If the shared log has lost its revision of the catalog (the [`CatalogWatermark`]), `None`
     /// until [`DriverRequest::CatalogIsCurrent`].
     Damaged(oneshot::Sender<Option<Vec<(GroupId, ReplicaId)>>>),
     /// At this revision, this node's catalog had all changes from before its start.
@@ -97,7 +97,7 @@ pub(crate) struct FleetDriver {
     /// The keys of `replicas` and `absent`, by group. A group has two while it replaces a replica on this node.
     keys_by_group: BTreeSet<(GroupId, Key)>,
     /// `None` if it was lost to damage.
-    watermark: Option<Watermark>,
+    watermark: Option<CatalogWatermark>,
     /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
     orphans: Vec<Key>,
     /// Whether the node may have superseded replicas, and has had no [`DriverRequest::EndKeeping`] yet. Until then, it deletes no replica.

@@ -14,7 +14,7 @@ use crate::state::command::{LogCommand, decode, decode_first};
 /// The version of labels, entries and snapshots of groups.
 pub(crate) const FORMAT: u8 = 1;
 
-/// Replaces a value that was lost to damage: a vote, an entry, or the catalog's revision in the shared log (`Watermark` in
+/// Replaces a value that was lost to damage: a vote, an entry, or the catalog's revision in the shared log (`CatalogWatermark` in
 /// `driver/reconcile.rs`). No version can decode it as such a value.
 pub(crate) const DAMAGED: &[u8] = &[];
 

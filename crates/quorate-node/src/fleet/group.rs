@@ -100,7 +100,8 @@ impl<S: StateMachine> Group<S> {
         let (plan, key) = self.client.local_replica(self.id, &budget).await?;
         let machine = self.client.read_stale(self.id, &mut budget).await?;
         let snapshot = self.export(machine, &budget).await?;
-        // A caller would take this for the state of the group, and abandon the replicas that have it.
+        // The key of an initial replica equals the generation. Any other replica is empty until it receives the group's state. A caller
+        // would take that empty state for the group's, and abandon the replicas that have the data.
         if snapshot.index == 0 && key != plan.generation {
             let cause = "it is new, and has not received the state of its group".to_owned();
             return Err(GroupError::Failed { group: self.id, cause });
@@ -135,6 +136,8 @@ impl<S: StateMachine> Group<S> {
         self.look(&machine, &budget, read).await
     }
 
+    /// Runs `read` under the read lock of the state.
+    ///
     /// Never blocks: readers of a slow state machine would otherwise occupy the threads that all groups need.
     async fn look<T>(
         &self,

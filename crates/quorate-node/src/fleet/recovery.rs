@@ -1,4 +1,5 @@
-//! Recovery of groups that have lost their quorum permanently.
+//! Recovery of groups that have lost their quorum permanently. An operator starts it with [`Fleet::recover`](super::Fleet::recover).
+//! If the catalog has lost its quorum too, `offline/recover.rs` and `offline/rejoin.rs` come first.
 //!
 //! A recovery does not force a new membership on the old group. It saves the newest surviving state in a file, and creates a new generation
 //! of the group from that. The new replicas have new ids, so an old replica that returns cannot vote or replicate among them.

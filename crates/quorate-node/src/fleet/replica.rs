@@ -55,7 +55,7 @@ pub(crate) struct GroupReplica {
     plan: Option<Arc<GroupPlan>>,
     /// The log id of each recent membership, and the revision of its plan. A leader with an older plan must not move the group back.
     followed: Vec<(Option<LogId>, u64)>,
-    /// When a leader may next report to the catalog.
+    /// When a leader may next report a completed move or a sealed group to the catalog.
     report_at: Time,
     /// When a leader may next transfer its leadership because its disk is full.
     space_transfer_at: Time,
@@ -70,6 +70,7 @@ pub(crate) struct GroupReplica {
     apply_again: Option<Box<(Time, LogId)>>,
     snapshots: ReplicaSnapshots,
     /// On a follower without space: the end of the leader's committed entries when this replica last refused entries.
+    /// If it is unchanged at the next attempt, the group needs this replica to commit; see [`Self::has_space_for`].
     refused_at: Option<u64>,
     elections: Elections,
 
@@ -132,6 +133,8 @@ impl GroupReplica {
     }
 
     /// Does a limited amount of the work that is due. Returns when the replica needs its next turn, if nothing else happens.
+    ///
+    /// It passes inputs to the core, so it must run within [`Self::step`].
     pub(crate) fn turn(&mut self, context: &mut DriverContext) -> Option<Time> {
         self.run_timers(context);
         self.follow_plan(context);
@@ -197,6 +200,8 @@ impl GroupReplica {
                 InternalEntry::Blank(id) => {
                     self.unwritten.push_back(EntryHeader { id, kind: EntryKind::Blank }.entry(&[]))
                 }
+                // The core leaves a joint configuration by itself only on request. `moves.rs` proposes each membership instead, with
+                // the revision of its plan.
                 InternalEntry::Membership(id, _) => {
                     self.fail(format!("entry {id} is a membership without a plan"))
                 }

@@ -7,8 +7,8 @@
 //! recovered itself if the first survivor fails.
 //!
 //! A node stops the replicas that its catalog does not list, and only saves them in a file. So it must not join an unrelated cluster, and
-//! the recovered catalog must not be older than its own. The id of a recovered cluster contains a checksum, by which a survivor verifies
-//! both offline.
+//! the recovered catalog must not be older than its own. The id of a recovered cluster contains a checksum of the old id and the last
+//! recovered entry. So a survivor can verify both offline, and then compare that entry with its own log.
 
 use std::io;
 use std::path::Path;
@@ -45,7 +45,7 @@ pub(crate) fn rejoin<S: StateMachine>(
     if cluster_id != recovered_id(cluster_id.0, from, last_log) {
         return Err(RecoverError::OtherRecovery { dir: dir.to_owned() });
     }
-    // Entries of the last leader of the recovered log are in that log, up to its end.
+    // If both logs end with entries of the same leader, the shorter one is a prefix of the other (Log Matching).
     let is_prefix = own.is_some_and(|own| (own.term, own.leader) == (last_log.term, last_log.leader));
     let uid = stopped.identity.uid();
     let newest = if is_prefix && !is_damaged { 0 } else { newest_replica(dir, uid, groups_log_bytes)? };
@@ -55,14 +55,14 @@ pub(crate) fn rejoin<S: StateMachine>(
         return Err(RecoverError::Newer { dir: dir.to_owned(), lacking: lost });
     }
     // An entry that the recovered log lacks must not delete a replica, so the kept catalog has only entries that are known to be
-    // there or committed. A damaged catalog is not kept: without its mark, a later recovery would take it for complete.
+    // there or committed. A damaged catalog is not kept: without the repair marker, a later recovery would take it for complete.
     let replicated = ReplicatedState::new(ApplicationState::new(catalog));
     if !is_damaged {
         let kept =
             if is_prefix { last_log.index } else { committed.unwrap_or(0).max(newest).min(last_log.index) };
         replay(dir, &mut stopped, &replicated, kept)?;
     }
-    // The tombstones of its own earlier ids tell which further replicas are its own.
+    // A disk that has returned under a new node id may still run replicas of its earlier ids. Their tombstones identify those replicas.
     let mut tombstones = replicated.members().tombstones.clone();
     tombstones.retain(|_, gone| gone.uid == uid);
     let members = Arc::new(KnownMembers { tombstones, ..KnownMembers::default() });

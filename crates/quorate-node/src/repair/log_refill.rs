@@ -2,6 +2,8 @@
 //!
 //! Ordinary replication refills the log. This module decides when the node may vote again. It also keeps the ids of the other voters in
 //! a file, so that a start with an unreadable log knows whether a repair is possible.
+//!
+//! During the repair, `main_group/raft_handler.rs` refuses the vote requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,7 +107,8 @@ impl LogRepair {
             let membership = server.borrow_and_update().membership_config.clone();
             // A new node has not received the members yet. An empty file would say that it is the only voter.
             let is_known = membership.voter_ids().next().is_some();
-            // The settings that say which voters are log-only come before the membership in the log.
+            // The settings that say which voters are log-only come before the membership in the log. They may not be applied yet, so
+            // compute the voters again once the membership is applied.
             let entry = membership.log_id().map(|entry| entry.index);
             let awaited = entry.filter(|entry| self.local.state().applied() < Some(*entry));
             let voters = self.other_voters(&membership);
@@ -154,6 +157,7 @@ async fn wait_applied_under_leader(
 
 /// The last entry in the log of the leader that sent this; `None` if it does not know the progress of any member yet.
 fn last_log(members: &Members) -> Option<u64> {
+    // `Members` has no field for the leader's last index, but each lag is measured from it.
     let known = members.members.iter().filter_map(|member| Some(member.matched?.saturating_add(member.lag?)));
     known.max()
 }

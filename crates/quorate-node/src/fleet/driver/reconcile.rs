@@ -2,7 +2,7 @@
 //!
 //! After a restart, the catalog is applied again from its last snapshot, and passes through old states. One of them may contain a replica
 //! that was deleted since, and which must not come back without its vote. Another may lack a replica that was created since, and which must
-//! not be deleted. So the shared log stores the revision of the catalog by which it was last changed (the [`Watermark`]), and older
+//! not be deleted. So the shared log stores the revision of the catalog by which it was last changed (the [`CatalogWatermark`]), and older
 //! revisions are ignored.
 //!
 //! A replica is deleted only when its own replica id has left the catalog: its group has committed a membership without it, or was removed
@@ -28,14 +28,14 @@ use crate::state::command::decode;
 pub(crate) struct OpenedReplicas {
     pub(super) replicas: BTreeMap<Key, Box<GroupReplica>>,
     pub(super) absent: BTreeMap<Key, Absent>,
-    pub(super) watermark: Option<Watermark>,
+    pub(super) watermark: Option<CatalogWatermark>,
     pub(super) orphans: Vec<Key>,
 }
 
 /// Decides whether a replica that is in the catalog, and not on the disk, may be created. Stored as the shared log's *note*, a value that
-/// belongs to no replica. Unrelated to the purge watermark.
+/// belongs to no replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Watermark {
+pub(super) struct CatalogWatermark {
     /// The revision of the catalog that replicas were last created or deleted by.
     revision: u64,
     /// The revision up to which damage may have destroyed replicas, or 0. Such a replica may have voted, so it is not created again.
@@ -52,7 +52,7 @@ pub(crate) struct InitialSnapshot {
 impl OpenedReplicas {
     /// Opens all replicas. One that fails does not keep the others from starting. Blocks.
     pub(crate) fn open(setup: &Setup) -> Result<Self, ReplicaFailure> {
-        let watermark = Watermark::decode(setup.log.note().as_deref())?;
+        let watermark = CatalogWatermark::decode(setup.log.note().as_deref())?;
         let mut opened =
             Self { replicas: BTreeMap::new(), absent: BTreeMap::new(), watermark, orphans: Vec::new() };
         for stored in setup.log.groups() {
@@ -84,7 +84,7 @@ impl OpenedReplicas {
     }
 }
 
-impl Watermark {
+impl CatalogWatermark {
     /// `None` if the note was lost to damage.
     fn decode(note: Option<&[u8]>) -> Result<Option<Self>, String> {
         let (revision, lost) = match note {
@@ -129,7 +129,7 @@ impl FleetDriver {
         let plans: Vec<_> =
             groups.into_iter().map(|group| (group, copy.plans.groups.get(&group).cloned())).collect();
         let (watermark, restored) =
-            (Watermark { revision: copy.plans.revision, ..watermark }, copy.plans.restored);
+            (CatalogWatermark { revision: copy.plans.revision, ..watermark }, copy.plans.restored);
         drop(copy);
         let (own, members) =
             (self.context.inner.local.member().uid, self.context.inner.local.state().members());
@@ -183,13 +183,13 @@ impl FleetDriver {
     /// The end of this node's own log at its start is no such bound: it may have applied entries that it had not stored.
     pub(super) fn restore_watermark(&mut self, revision: u64) -> Result<(), LogError> {
         if self.watermark.is_none() {
-            self.raise_watermark(Watermark { revision, lost: revision })?;
+            self.raise_watermark(CatalogWatermark { revision, lost: revision })?;
         }
         self.follow_catalog()
     }
 
     /// Call this before the creation or deletion of a replica, so that the watermark is durable no later than that change.
-    fn raise_watermark(&mut self, watermark: Watermark) -> Result<(), LogError> {
+    fn raise_watermark(&mut self, watermark: CatalogWatermark) -> Result<(), LogError> {
         if self.watermark.replace(watermark) != Some(watermark) {
             self.context.setup.log.set_note(&watermark.encode())?;
         }

@@ -1,4 +1,4 @@
-//! A running checksum of the responses, for the newest log indexes.
+//! A running checksum of the state machine's responses, for the newest log indexes. A verification compares it between members.
 //!
 //! Members load different snapshots, so their checksums begin at different indexes. That is why the checksum is a sum: the difference of
 //! two of its values depends only on the entries between them.
@@ -47,7 +47,7 @@ impl ResponseSums {
         }
     }
 
-    /// The checksum of one entry.
+    /// The checksum of one entry. It is 0 for an entry without a response.
     pub(crate) fn of_entry(&self, index: u64) -> Option<u32> {
         Some(self.before(index.checked_add(1)?)?.wrapping_sub(self.before(index)?))
     }
