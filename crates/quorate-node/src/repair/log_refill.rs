@@ -25,6 +25,8 @@ use crate::state::replicated::ReplicatedState;
 
 /// Pause between two attempts to find out what the leader has.
 const PAUSE: Duration = Duration::from_millis(200);
+/// Pause after a change of the data directory has failed.
+const DISK_PAUSE: Duration = Duration::from_secs(2);
 
 /// The repair of this node, if it needs one.
 pub(crate) struct LogRepair {
@@ -73,7 +75,10 @@ impl LogRepair {
             let repair = self.repair.clone();
             match self.local.change_directory(move || repair.finish()).await {
                 Ok(()) => tracing::warn!("the damaged data is repaired; this node votes again"),
-                Err(error) => tracing::warn!(%error, "cannot remove the damaged data; trying again"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot remove the damaged data; trying again");
+                    tokio::time::sleep(DISK_PAUSE).await;
+                }
             }
         }
         self.local.raft().runtime_config().elect(true);
@@ -113,8 +118,19 @@ impl LogRepair {
             let awaited = entry.filter(|entry| self.local.state().applied() < Some(*entry));
             let voters = self.other_voters(&membership);
             if is_known && !self.repair.is_running() && noted.as_ref() != Some(&voters) {
-                self.note_voters(voters.clone()).await;
-                noted = Some(voters);
+                let repair = self.repair.clone();
+                let stored =
+                    self.local.change_directory(move || repair.note_voters(&voters).map(|()| voters)).await;
+                // With an outdated file, the last voter would set its damaged log aside, and wait for voters that have left.
+                noted = stored
+                    .inspect_err(
+                        |error| tracing::warn!(%error, "cannot store the other voters; trying again"),
+                    )
+                    .ok();
+                if noted.is_none() {
+                    tokio::time::sleep(DISK_PAUSE).await;
+                    continue;
+                }
             }
             tokio::select! {
                 biased;
@@ -131,13 +147,6 @@ impl LogRepair {
         let settings = &self.local.state().members().settings;
         let others = membership.voter_ids().filter(|id| *id != self.local.id());
         others.map(|id| (id, settings.of(id).log_only)).collect()
-    }
-
-    async fn note_voters(&self, voters: Vec<(NodeId, bool)>) {
-        let repair = self.repair.clone();
-        if let Err(error) = self.local.change_directory(move || repair.note_voters(&voters)).await {
-            tracing::warn!(%error, "cannot store the ids of the other voters");
-        }
     }
 }
 
@@ -181,6 +190,19 @@ mod tests {
         let mut known = leaders.subscribe();
         leaders.send_replace(leader(2));
         assert!(!wait_applied_under_leader(&shared, 5, &mut known).await);
+    }
+
+    #[test]
+    fn a_failed_write_of_the_voters_is_repeated() {
+        run(async |_| {
+            let [_leader, second] = TestGroup::voters().await;
+            let obstacle = dir(2).join("voters.new");
+            quorate_host::fs::create_private_dir_all(&obstacle).unwrap();
+            let mut keeping = std::pin::pin!(second.log_repair.keep_voters());
+            timeout(DISK_PAUSE * 3, &mut keeping).await.unwrap_err();
+            quorate_host::fs::remove_dir_all(&obstacle).unwrap();
+            assert_causes(keeping, || others(&dir(2)).is_some()).await;
+        });
     }
 
     #[test]
