@@ -120,9 +120,9 @@ async fn a_program_that_would_not_start_fails_its_replay() {
         ($name:ident: $($variant:ident),*) => {
             mod $name {
                 #[derive(serde::Serialize, serde::Deserialize)]
-                pub enum Command { $($variant),* }
+                pub(super) enum Command { $($variant),* }
                 #[derive(Clone, serde::Serialize, serde::Deserialize)]
-                pub struct Count(pub u64);
+                pub(super) struct Count(pub(super) u64);
                 impl quorate_node::StateMachine for Count {
                     type Command = Command;
                     type Response = ();

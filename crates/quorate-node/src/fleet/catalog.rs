@@ -52,7 +52,7 @@ pub(crate) struct CatalogView {
 /// The replicated part of the catalog.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Plans {
-    /// The log index of the last command, even if it changed no plan, or that of a later restore.
+    /// The log index of the last command, even if it changed no plan, or that of a later restore or recovery.
     pub(crate) revision: u64,
     /// The index at which the catalog was restored or recovered. A replica with an older id may have existed before, and be lost.
     pub(crate) restored: u64,

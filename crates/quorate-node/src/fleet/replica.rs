@@ -70,7 +70,7 @@ pub(crate) struct GroupReplica {
     apply_again: Option<Box<(Time, LogId)>>,
     snapshots: ReplicaSnapshots,
     /// On a follower without space: the end of the leader's committed entries when this replica last refused entries.
-    /// If it is unchanged at the next attempt, the group needs this replica to commit; see [`Self::has_space_for`].
+    /// If uncommitted entries come again and it is unchanged, they need this replica to commit; see [`Self::has_space_for`].
     refused_at: Option<u64>,
     elections: Elections,
 

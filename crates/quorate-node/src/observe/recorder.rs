@@ -147,22 +147,24 @@ impl HistoryRecorder {
     }
 
     fn of_alarms(&mut self, alarms: &[Alarm]) -> Vec<EventKind> {
-        let before = std::mem::take(&mut self.alarms);
-        let mut events = Vec::new();
+        let (mut ended, mut events) = (std::mem::take(&mut self.alarms), Vec::new());
         // Silent members have events of their own.
-        for Alarm { kind, text } in alarms.iter().filter(|alarm| alarm.kind != AlarmKind::SilentMember) {
-            let alarm = Alarm { kind: *kind, text: text.chars().take(TEXT_CHARS_MAX).collect() };
-            if self.alarms.iter().any(|known| is_same(known, &alarm)) {
-                continue;
-            }
-            let known = before.iter().find(|known| is_same(known, &alarm));
-            if known.is_none() {
-                events.push(EventKind::Raised { alarm: *kind, text: alarm.text.clone() });
-            }
-            self.alarms.push(known.cloned().unwrap_or(alarm));
+        let alarms = alarms.iter().filter(|alarm| alarm.kind != AlarmKind::SilentMember);
+        let mut raised = Vec::from_iter(alarms.map(|Alarm { kind, text }| Alarm {
+            kind: *kind,
+            text: text.chars().take(TEXT_CHARS_MAX).collect(),
+        }));
+        // One kind can have several conditions at once, such as two certificates. So each earlier alarm continues in at most one.
+        for continues in [has_same_words, may_be_reworded] {
+            raised.retain(|alarm| {
+                let known = ended.iter().position(|known| continues(known, alarm));
+                self.alarms.extend(known.map(|known| ended.remove(known)));
+                known.is_none()
+            });
         }
-        let ended = before.into_iter().filter(|known| !self.alarms.iter().any(|alarm| is_same(known, alarm)));
-        events.extend(ended.map(|Alarm { kind, text }| EventKind::Ended { alarm: kind, text }));
+        self.alarms.extend_from_slice(&raised);
+        events.extend(raised.into_iter().map(|Alarm { kind, text }| EventKind::Raised { alarm: kind, text }));
+        events.extend(ended.into_iter().map(|Alarm { kind, text }| EventKind::Ended { alarm: kind, text }));
         events
     }
 }
@@ -171,12 +173,15 @@ fn kinds(members: &Members) -> BTreeMap<NodeId, MemberKind> {
     members.members.iter().map(|member| (member.id, member.kind)).collect()
 }
 
-/// Whether two alarms are about one condition. Texts change while it lasts, for example by a number of minutes. Only the words
-/// tell two limits apart, or two alarms of an application.
-fn is_same(one: &Alarm, other: &Alarm) -> bool {
+/// The numbers in a text change while its condition lasts, for example the minutes.
+fn has_same_words(one: &Alarm, other: &Alarm) -> bool {
     let words = |alarm: &Alarm| alarm.text.replace(|letter: char| !letter.is_alphabetic(), "");
-    one.kind == other.kind
-        && (!matches!(one.kind, AlarmKind::NearLimit | AlarmKind::Other) || words(one) == words(other))
+    one.kind == other.kind && words(one) == words(other)
+}
+
+/// Only the words tell two limits apart, or two alarms of an application. Other texts may change with their cause.
+fn may_be_reworded(one: &Alarm, other: &Alarm) -> bool {
+    one.kind == other.kind && !matches!(one.kind, AlarmKind::NearLimit | AlarmKind::Other)
 }
 
 /// The buckets that are not empty.
@@ -192,14 +197,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_limit_has_its_own_events() {
-        let near =
-            |name| Alarm { kind: AlarmKind::NearLimit, text: format!("the limit for `{name}` is near") };
+    fn two_alarms_of_one_kind_have_their_own_events() {
+        let expires = |name| Alarm { kind: AlarmKind::Certificate, text: format!("that for {name} expires") };
         let mut recorder = HistoryRecorder::default();
-        recorder.of_alarms(&[near("keys")]);
-        let raised = recorder.of_alarms(&[near("keys"), near("leases")]);
-        assert!(matches!(&raised[..], [EventKind::Raised { text, .. }] if text.contains("leases")));
-        let ended = recorder.of_alarms(&[near("leases")]);
-        assert!(matches!(&ended[..], [EventKind::Ended { text, .. }] if text.contains("keys")));
+        recorder.of_alarms(&[expires("members")]);
+        let raised = recorder.of_alarms(&[expires("members"), expires("clients")]);
+        assert!(matches!(&raised[..], [EventKind::Raised { text, .. }] if text.contains("clients")));
+        let ended = recorder.of_alarms(&[expires("clients")]);
+        assert!(matches!(&ended[..], [EventKind::Ended { text, .. }] if text.contains("members")));
     }
 }

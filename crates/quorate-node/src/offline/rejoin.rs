@@ -8,7 +8,7 @@
 //!
 //! A node stops the replicas that its catalog does not list, and only saves them in a file. So it must not join an unrelated cluster, and
 //! the recovered catalog must not be older than its own. The id of a recovered cluster contains a checksum of the old id and the last
-//! recovered entry. So a survivor can verify both offline, and then compare that entry with its own log.
+//! recovered log id. So a survivor can verify these two offline, and then compare that log id with its own log.
 
 use std::io;
 use std::path::Path;

@@ -107,7 +107,7 @@ impl LogRepair {
     /// Background task: keeps the ids of the other voters in a file. The membership in a damaged log may be unreadable.
     pub(crate) async fn keep_voters(&self) {
         let mut server = self.local.raft().server_metrics();
-        let mut noted = None;
+        let (mut noted, mut has_failed) = (None, false);
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
             // A new node has not received the members yet. An empty file would say that it is the only voter.
@@ -118,23 +118,21 @@ impl LogRepair {
             let awaited = entry.filter(|entry| self.local.state().applied() < Some(*entry));
             let voters = self.other_voters(&membership);
             if is_known && !self.repair.is_running() && noted.as_ref() != Some(&voters) {
-                let repair = self.repair.clone();
-                let stored =
-                    self.local.change_directory(move || repair.note_voters(&voters).map(|()| voters)).await;
-                // With an outdated file, the last voter would set its damaged log aside, and wait for voters that have left.
-                noted = stored
-                    .inspect_err(
-                        |error| tracing::warn!(%error, "cannot store the other voters; trying again"),
-                    )
-                    .ok();
-                if noted.is_none() {
-                    tokio::time::sleep(DISK_PAUSE).await;
-                    continue;
+                let (repair, content) = (self.repair.clone(), voters.clone());
+                let stored = self.local.change_directory(move || repair.note_voters(&content)).await;
+                if let Err(error) = &stored
+                    && !has_failed
+                {
+                    tracing::warn!(%error, "cannot store the ids of the other voters; trying again");
                 }
+                (has_failed, noted) = (stored.is_err(), stored.is_ok().then(|| voters.clone()));
             }
+            // With an outdated file, the last voter would set its damaged log aside, and wait for voters that have left.
+            let is_outdated = is_known && noted != Some(voters);
             tokio::select! {
                 biased;
                 () = self.local.state().wait_applied_index(awaited.unwrap_or(0)), if awaited.is_some() => {}
+                () = tokio::time::sleep(DISK_PAUSE), if is_outdated => {}
                 changed = server.changed() => if changed.is_err() {
                     return;
                 },
