@@ -322,5 +322,5 @@ fn a_command_in_a_newer_envelope_is_refused() {
     let mut newer = encode(&command(Format::Postcard)).unwrap().to_vec();
     newer[0] = 9;
     let error = decode::<LogCommand>(&newer).unwrap().decode::<u64>().unwrap_err();
-    assert_eq!(error, "its envelope has version 9, this program reads 2 to 4");
+    assert_eq!(error, "its envelope has version 9, this program reads 2 to 4 and 8");
 }

@@ -510,7 +510,7 @@ impl<S: StateMachine> Node<S> {
             &self.metrics(),
             &self.peer_counters(),
             &limits(&self.inner),
-        ) + &prometheus::render_divergences(&self.divergences())
+        ) + &prometheus::render_divergences(&self.divergences(), self.inner.verifier.undecided())
     }
 
     /// Reads the files for [TLS](crate::tls) again now, instead of within five seconds. Does nothing without TLS.

@@ -14,7 +14,7 @@ mod schedule;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -95,6 +95,7 @@ pub(crate) struct Verifier {
     stored: tokio::sync::Mutex<BTreeMap<u64, Divergence>>,
     /// Whether the last write of the file `checksums` has failed.
     has_unstored_checkpoints: AtomicBool,
+    undecided: AtomicU64,
     /// The replicas of the fleet that differ from their checkpoints, as of the last look.
     replay_mismatches: Mutex<Vec<Divergence>>,
 }
@@ -122,6 +123,7 @@ impl Verifier {
             refilling: Default::default(),
             stored,
             has_unstored_checkpoints: false.into(),
+            undecided: 0.into(),
             replay_mismatches: Mutex::default(),
         })
     }
@@ -139,8 +141,20 @@ impl Verifier {
         all
     }
 
+    /// Number of scheduled comparisons of states that gave no verdict.
+    pub(crate) fn undecided(&self) -> u64 {
+        self.undecided.load(Ordering::Relaxed)
+    }
+
+    pub(crate) async fn differs_from_past(&self) -> bool {
+        !self
+            .local_replicas(Box::new(|_, state| state.audit().record().replay_mismatch.is_some()))
+            .await
+            .is_empty()
+    }
+
     /// Stores the checkpoints with which the next start compares its replay. Gives up after an election timeout.
-    pub(crate) async fn store_checkpoints(&self) {
+    pub(crate) async fn store_checkpoints(&self, is_stopping: bool) {
         if self.interval.is_none() || self.local.lifecycle().stop_reason().is_some() {
             return;
         }
@@ -149,7 +163,7 @@ impl Verifier {
         let digests_until = Instant::now() + within / 2;
         let stored = timeout(within, async {
             let _writing = self.stored.lock().await;
-            let replicas = self
+            let mut replicas = self
                 .local_replicas(Box::new(|_, state| {
                     let record = state.audit().record();
                     record.changed > 0 || record.is_checkpoint_due
@@ -158,8 +172,17 @@ impl Verifier {
             if replicas.is_empty() {
                 return Ok(());
             }
-            let checkpoints =
-                quorate_host::Host::default().blocking(move || checkpoints(replicas, digests_until)).await?;
+            // The past of a replica that differs from others is no standard. A corrected program must not raise an alarm for leaving it.
+            replicas.retain(|replica| {
+                let differs = self.local.state().divergences.lock().contains_key(&replica.key);
+                let mut record = replica.state.audit().record();
+                record.is_checkpoint_due &= !differs;
+                !differs || record.replay_mismatch.is_some()
+            });
+            let stop = is_stopping.then(|| self.local.identity().incarnation());
+            let checkpoints = quorate_host::Host::default()
+                .blocking(move || checkpoints(replicas, digests_until, stop))
+                .await?;
             self.local.change_directory(move || CHECKSUMS.write(&dir, cluster, &checkpoints)).await
         });
         let stored = stored.await.unwrap_or_else(|late| Err(late.into()));
@@ -227,7 +250,11 @@ impl Verifier {
 }
 
 /// Blocks.
-fn checkpoints(mut replicas: Vec<LocalReplica>, digests_until: Instant) -> BTreeMap<u64, Checkpoint> {
+fn checkpoints(
+    mut replicas: Vec<LocalReplica>,
+    digests_until: Instant,
+    stop: Option<u64>,
+) -> BTreeMap<u64, Checkpoint> {
     // A mismatch must outlast a restart, also if not all checkpoints fit.
     replicas.sort_by_cached_key(|replica| replica.state.audit().record().replay_mismatch.is_none());
     let (mut checkpoints, mut bytes) = (BTreeMap::new(), 0);
@@ -235,7 +262,7 @@ fn checkpoints(mut replicas: Vec<LocalReplica>, digests_until: Instant) -> BTree
         let with_state = bytes < CHECKPOINTS_BYTES_MAX
             && replica.bytes <= CHECKPOINT_STATE_BYTES_MAX
             && Instant::now() < digests_until;
-        let checkpoint = replica.state.checkpoint(with_state);
+        let checkpoint = replica.state.checkpoint(with_state, stop);
         bytes += checkpoint.bytes_max();
         if bytes <= CHECKPOINTS_BYTES_MAX {
             checkpoints.insert(replica.key, checkpoint);

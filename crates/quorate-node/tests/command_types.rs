@@ -1,7 +1,5 @@
 //! Programs whose command types differ: which of them start, and which commands they accept.
 
-mod mistakes;
-
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,6 +19,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 macro_rules! types {
     ($($item:item)*) => { $(#[derive(Debug, Clone, Serialize, Deserialize)] $item)* };
 }
+
+mod mistakes;
 
 types! {
     enum First { Add(i64), Sub(i64) }
@@ -102,6 +102,9 @@ async fn a_refusal_changes_nothing_and_its_code_accepts_one_type() {
     accepting().start(Count::<Moved>::new()).await.unwrap().shutdown().await;
     let two = place.builder(2).start(Count::<Moved>::new()).await.unwrap();
     assert_eq!(two.propose(Moved::Add(1)).await, Ok(1));
+    two.shutdown().await;
+    place.builder(3).bootstrap().start(Count::<Extended>::new()).await.unwrap().shutdown().await;
+    assert_refused(place.builder(3).accept_command_type(code).start(Count::<Moved>::new()).await, "moved");
 }
 
 #[tokio::test(crate = "world")]

@@ -1,5 +1,7 @@
 //! The mistakes of `docs/divergence.md` that make replicas differ, their alarms, and the way out.
 
+mod ways_out;
+
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -603,23 +605,25 @@ fn a_member_that_differs_from_its_past_is_named_and_is_no_donor() {
         cluster.restart(id);
         cluster.run(id, async |node| node.ready(MINUTE).await.unwrap());
     }
-    let verification = verify(&mut cluster, 1);
+    let verification = verify(&mut cluster, 3);
     assert_contains(cluster.run(2, async |node| node.refill(1, Some(2)).await).unwrap_err(), "its own past");
     assert_contains(&verification.members[&2], "than before its restart");
 }
 
 #[test]
 fn a_faulty_majority_wins_if_it_has_nothing_to_replay() {
-    let (cluster, _) = cluster_after(3, [Order::Pay(10)]);
-    let mut cluster = cluster.deploy(Account::<1>::default);
+    let (mut cluster, _) = cluster_after(3, [Order::Pay(10)]);
     for id in [3, 2] {
         cluster.run(id, async |node| node.snapshot().await.unwrap());
+    }
+    let mut cluster = cluster.deploy(Account::<1>::default);
+    for id in [3, 2] {
         cluster.shutdown(id);
         cluster.restart(id);
         cluster.run(id, async |node| node.ready(MINUTE).await.unwrap());
     }
     cluster.propose(Order::Pay(10)).unwrap();
-    assert_eq!(outvoted(&verify(&mut cluster, 1)), [1]);
+    assert_eq!(outvoted(&verify(&mut cluster, 2)), [1]);
 }
 
 #[tokio::test(crate = "world")]

@@ -158,3 +158,21 @@ async fn the_mismatch_of_another_program_is_not_blamed_on_this_one() {
     let found = replay(place.dir(1), Account::<0>(0)).unwrap();
     assert!(matches!(found.verdict, ReplayVerdict::NotCompared { .. }), "{found}");
 }
+
+#[tokio::test(crate = "world")]
+async fn a_node_that_stopped_under_load_is_compared_up_to_its_checkpoint() {
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start(Account::<0>(0)).await.unwrap();
+    node.propose(1).await.unwrap();
+    tokio::join!(node.shutdown(), async { while node.propose(1).await.is_ok() {} });
+    let same = replay(place.dir(1), Account::<0>(0)).unwrap();
+    assert!(same.verdict == ReplayVerdict::Same && same.index < node.applied(), "{same}");
+
+    let node = place.builder(1).start(Account::<0>(0)).await.unwrap();
+    for _ in 0..3 {
+        node.propose(1).await.unwrap();
+    }
+    node.abort().await;
+    let killed = replay(place.dir(1), Account::<0>(0)).unwrap();
+    assert!(matches!(killed.verdict, ReplayVerdict::NotCompared { .. }), "{killed}");
+}

@@ -349,7 +349,9 @@ impl Builder {
     ///
     /// Its reads, backups and subscriptions fail, and the node is not [ready](crate::Node::ready); in a fleet, only the reads of that group fail.
     /// It still votes, stores entries and forwards commands. [`Node::read_stale`](crate::Node::read_stale) cannot fail, so ask
-    /// [`Node::is_serving`](crate::Node::is_serving) before it.
+    /// [`Node::is_serving`](crate::Node::is_serving) before it. It sends no snapshot, even if a quorum depends on that.
+    ///
+    /// A node whose replay differs from its own past is not ready either, so that a rolling upgrade halts.
     pub fn stop_serving_if_diverged(mut self) -> Self {
         self.stops_serving_if_diverged = true;
         self
@@ -376,8 +378,9 @@ impl Builder {
     /// Starts a program that was refused with [`StopReason::IncompatibleCommands`](crate::StopReason::IncompatibleCommands).
     ///
     /// Use it only if the refusal is wrong, for example for a removed last variant that no log holds any more. Otherwise the states of the
-    /// members come to differ. `code` is in the error, and stands for this command type alone. Keep the option until all members run the
-    /// program.
+    /// members come to differ. A member stops at a command that it cannot read, so no client may send a removed variant any more.
+    ///
+    /// `code` is in the error, and stands for this one change; separate several by commas. Keep the option until all members run the program.
     pub fn accept_command_type(mut self, code: impl Into<String>) -> Self {
         self.accepted_command_type = Some(code.into());
         self

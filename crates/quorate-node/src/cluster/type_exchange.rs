@@ -1,7 +1,8 @@
 //! Exchanges the [records of command types](crate::state::command_types) between members, and stores that of this node.
 //!
-//! A node sends its record to each member after a start and after each change, and gets that member's in return. A node whose program is
-//! new to its data directory accepts no entry or snapshot until it has compared them.
+//! A node sends its record to each member after a start and after each change, and gets that member's in return. After a start, it accepts
+//! no entry or snapshot until it has compared them. Its own record is not enough: the others may have used a new field while it was cut off
+//! and went back to an older program.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -56,23 +57,39 @@ pub(crate) async fn open(
 
 /// Waits until this node may apply what the leader sends.
 pub(crate) async fn checked(local: &LocalMember) -> Result<(), StopReason> {
-    let Some(types) = local.state().command_types().filter(|types| !types.is_checked()) else {
+    let Some(types) = local.state().command_types().filter(|types| !types.admits_entries()) else {
         return Ok(());
     };
-    Box::pin(async {
-        tokio::select! {
-            biased;
-            reason = local.lifecycle().stopping() => Err(reason),
-            () = wait_for_comparison(local, types) => Ok(()),
+    // A node that has lost its log knows no member to ask.
+    if local.metrics().membership_config.nodes().all(|(id, _)| *id == local.id()) {
+        types.note_contact();
+    }
+    // All calls share one deadline: a leader of an earlier release sends no record.
+    let deadline = *local.type_check_deadline.get_or_init(|| deadline(local));
+    Box::pin(unless_stopped(local, async {
+        wait_for_comparison(types, deadline).await;
+        if timeout_at(deadline, types.wait_contact()).await.is_err() {
+            types.note_contact();
+            types.wait_contact().await;
         }
-    })
+    }))
     .await
 }
 
-/// All calls share one deadline: a leader of an earlier release sends no record. Never returns if the program is refused.
-async fn wait_for_comparison(local: &LocalMember, types: &CommandTypes) {
-    let within = local.timeouts().election_max.saturating_mul(CHECK_TIMEOUTS_MAX);
-    let deadline = *local.type_check_deadline.get_or_init(|| Instant::now() + within);
+fn deadline(local: &LocalMember) -> Instant {
+    Instant::now() + local.timeouts().election_max.saturating_mul(CHECK_TIMEOUTS_MAX)
+}
+
+async fn unless_stopped(local: &LocalMember, wait: impl Future<Output = ()>) -> Result<(), StopReason> {
+    tokio::select! {
+        biased;
+        reason = local.lifecycle().stopping() => Err(reason),
+        () = wait => Ok(()),
+    }
+}
+
+/// Never returns if the program is refused.
+async fn wait_for_comparison(types: &CommandTypes, deadline: Instant) {
     if timeout_at(deadline, types.wait_checked()).await.is_err() {
         types.finish_check();
         types.wait_checked().await;
@@ -82,7 +99,9 @@ async fn wait_for_comparison(local: &LocalMember, types: &CommandTypes) {
 /// Ends the start of a member: waits for the comparison, and stores the record.
 pub(crate) async fn finish_start(local: &LocalMember) -> Result<(), StopReason> {
     if let Some(types) = local.state().command_types().filter(|_| local.cluster_id().is_some()) {
-        checked(local).await?;
+        if !types.is_checked() {
+            unless_stopped(local, wait_for_comparison(types, deadline(local))).await?;
+        }
         // A full disk does not prevent a start. `keep_stored` reports the error.
         drop(store(types).await);
     }
@@ -180,7 +199,11 @@ async fn exchange(local: &LocalMember, peers: &Peers, types: &CommandTypes, to: 
     if let Ok(Some(theirs)) = &answer {
         hear(local, types, theirs);
     }
-    matches!(answer, Ok(_) | Err(PeerCallError::Unsupported(_)))
+    let is_answered = matches!(answer, Ok(_) | Err(PeerCallError::Unsupported(_)));
+    if is_answered {
+        types.note_contact();
+    }
+    is_answered
 }
 
 fn hear(local: &LocalMember, types: &CommandTypes, theirs: &TypeRecord) {
@@ -188,6 +211,7 @@ fn hear(local: &LocalMember, types: &CommandTypes, theirs: &TypeRecord) {
     if let Err(reason) = types.hear(theirs, |id| members.tombstones.contains_key(&id)) {
         local.lifecycle().stop(reason);
     }
+    types.note_contact();
 }
 
 async fn store(types: &Arc<CommandTypes>) -> io::Result<()> {

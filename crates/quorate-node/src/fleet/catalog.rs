@@ -96,6 +96,7 @@ pub(crate) enum CatalogCommand {
         placement: Placement,
         seeded_on: Option<NodeId>,
     },
+    /// Names no generation or revision: of two concurrent placements, the later one in the log wins.
     Place {
         group: GroupId,
         placement: Placement,

@@ -88,7 +88,7 @@ impl PeerService<NodeConfig> for RaftRequests {
             .local
             .state()
             .command_types()
-            .filter(|types| !types.is_checked())
+            .filter(|types| !types.admits_entries())
             .map(|_| self.local.clone());
         let input = input.then(move |request| {
             leadership.heard(&request.vote);

@@ -105,6 +105,7 @@ pub(crate) async fn open(
     skip(&options.skipped, &identity, &mut storage).await?;
     let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
     prepare_state(options, &identity, &replicated).await;
+    snapshots.divergences.get_or_init(|| replicated.divergences.clone());
     types.into_iter().for_each(|types| replicated.set_command_types(types));
 
     let (lifecycle, reports) = (Lifecycle::default(), Arc::new(ForeignHandshakes::default()));
@@ -172,7 +173,10 @@ async fn prepare_state(options: &Builder, identity: &DirectoryIdentity, state: &
     let read = move || (CHECKSUMS.read(&dir, cluster).remove(&MAIN), DIVERGED.read(&dir, cluster));
     let (checkpoint, diverged) = Host::default().blocking(read).await.unwrap_or_default();
     state.audit().compare_with(options.verify_every.and(checkpoint));
-    state.divergences.load(diverged, options.stops_serving_if_diverged);
+    // Without comparisons, a stored alarm would never end.
+    if options.verify_every.is_some() || options.stops_serving_if_diverged {
+        state.divergences.load(diverged, options.stops_serving_if_diverged);
+    }
     #[cfg(feature = "testing")]
     drop(OBSERVER.try_with(|observer| state.observer.set(observer.clone())));
 }

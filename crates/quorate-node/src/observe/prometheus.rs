@@ -168,7 +168,7 @@ impl MetricsText {
 }
 
 /// The details of the alarm `diverged`.
-pub(crate) fn render_divergences(divergences: &[Divergence]) -> String {
+pub(crate) fn render_divergences(divergences: &[Divergence], undecided: u64) -> String {
     let mut text = MetricsText(String::new());
     let groups: std::collections::BTreeSet<_> =
         divergences.iter().map(|divergence| divergence.group).collect();
@@ -184,6 +184,12 @@ pub(crate) fn render_divergences(divergences: &[Divergence]) -> String {
         "gauge",
         "The log index that the alarm `diverged` names, or 0.",
         Some(index),
+    );
+    text.single(
+        "undecided_verifications_total",
+        "counter",
+        "Scheduled comparisons that gave no verdict on a replica of this node.",
+        Some(undecided),
     );
     text.0
 }

@@ -143,7 +143,7 @@ pub(crate) fn replay_in_memory(
         })?;
     }
     let mut trial = ReplayTrial::begin(state, CHECKSUMS.read(dir, stopped.survivor.cluster_id).remove(&MAIN));
-    let entries = trial.entries(stopped.survivor.committed);
+    let entries = trial.entries(stopped.survivor.committed, stopped.identity.incarnation());
     let applied = stopped.for_each_entry(entries.start, |entry| {
         if entries.contains(&entry.log_id.index) {
             state.apply(entry, false)?;
@@ -162,6 +162,8 @@ pub(crate) struct ReplayTrial<'a> {
     comparable: Range<u64>,
     /// The end up to which the node had applied its log.
     known_end: u64,
+    /// See [`Checkpoint::stop`].
+    stop: Option<u64>,
     /// The digest of its state at that end, or why there is none.
     expected: Result<u64, &'static str>,
     /// Whether the state was the same there, and no command has followed.
@@ -175,6 +177,7 @@ impl<'a> ReplayTrial<'a> {
     /// For a state that has loaded its snapshot.
     pub(crate) fn begin(state: &'a dyn Audited, checkpoint: Option<Checkpoint>) -> Self {
         let (mut comparable, mut known_end, mut expected) = (0..0, 0, Err(NO_CHECKPOINT));
+        let stop = checkpoint.as_ref().and_then(|checkpoint| checkpoint.stop);
         if let Some(mut checkpoint) = checkpoint {
             let (before, now) = (checkpoint.schemes, state.schemes());
             known_end = checkpoint.responses.range().end;
@@ -200,6 +203,7 @@ impl<'a> ReplayTrial<'a> {
             state,
             comparable,
             known_end,
+            stop,
             expected,
             is_same: false,
             difference: None,
@@ -211,7 +215,9 @@ impl<'a> ReplayTrial<'a> {
     }
 
     /// The entries that are left to apply. The stored commit index may lag behind what the node had applied.
-    pub(crate) fn entries(&self, committed: Option<u64>) -> Range<u64> {
+    pub(crate) fn entries(&self, committed: Option<u64>, incarnation: u64) -> Range<u64> {
+        // A busy node applies a few more entries between its checkpoint and its end. There are no results to compare them with.
+        let committed = committed.filter(|_| self.stop != Some(incarnation));
         self.end()..committed.map_or(0, |last| last.saturating_add(1)).max(self.known_end)
     }
 

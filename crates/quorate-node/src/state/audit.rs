@@ -94,6 +94,8 @@ pub(crate) struct Checkpoint {
     pub(crate) responses: ResponseSums,
     /// The digest of the state after the last of these entries.
     pub(crate) state: Option<u64>,
+    /// The node's incarnation, if the checkpoint was taken at its stop.
+    pub(crate) stop: Option<u64>,
     /// What a later replay has computed differently. Once a snapshot covers it, no replay could find it again.
     mismatch: Option<(DivergenceKind, u64)>,
 }
@@ -137,7 +139,7 @@ impl Checkpoint {
     /// An upper bound of its size in postcard.
     pub(crate) fn bytes_max(&self) -> u64 {
         let entries = self.responses.range();
-        100 + 5 * (entries.end - entries.start)
+        110 + 5 * (entries.end - entries.start)
     }
 }
 
@@ -175,7 +177,7 @@ impl dyn Audited {
     }
 
     /// The checkpoint for the next start. Blocks.
-    pub(crate) fn checkpoint(&self, with_state: bool) -> Checkpoint {
+    pub(crate) fn checkpoint(&self, with_state: bool, stop: Option<u64>) -> Checkpoint {
         let (gate, mut record) = (self.audit().gate(), self.audit().record());
         record.is_checkpoint_due = false;
         // The former program must find its own results when the operator goes back to it.
@@ -191,7 +193,7 @@ impl dyn Audited {
         drop(gate);
         let schemes = self.schemes();
         let state = view.and_then(|view| schemes.state.digest(view.ok()?, &|| true).ok());
-        Checkpoint { schemes, responses, state, mismatch: None }
+        Checkpoint { schemes, responses, state, stop, mismatch: None }
     }
 
     /// The digest of a state that does not change during the call. Blocks.

@@ -43,6 +43,8 @@ pub(crate) struct CommandTypes {
     revision: watch::Sender<u64>,
     /// Whether the program was compared with those of the members, or needs no comparison. Nothing is stored until then.
     is_checked: watch::Sender<bool>,
+    /// Whether a member has answered in this run, or the wait for that is over.
+    has_contact: watch::Sender<bool>,
     /// Whether the program is new to the directory, and no member was heard yet. The check may end while all others are down.
     awaits_first_peer: AtomicBool,
     is_refused: AtomicBool,
@@ -105,10 +107,12 @@ impl ProgramCommands {
     fn usage_of(&self, record: &TypeRecord, source: RecordSource) -> Result<TypeUsage, StopReason> {
         let (mut usage, refusal) = record.translate(&self.description, source);
         let Some(cause) = refusal else { return Ok(usage) };
-        // The code names this type, so an option that is left in a configuration does not accept the next mistake.
-        let code =
-            format!("{:08x}", crc32c::crc32c(&serde_json::to_vec(&self.description).unwrap_or_default()));
-        if self.accepted.as_ref() != Some(&code) {
+        // The code names both types, so an option that is left in a configuration does not accept the next mistake.
+        let code = format!(
+            "{:08x}",
+            crc32c::crc32c(&serde_json::to_vec(&[&record.program, &self.description]).unwrap_or_default())
+        );
+        if !self.accepted.iter().flat_map(|codes| codes.split(',')).any(|accepted| accepted == code) {
             let member = (source != RecordSource::OwnDirectory).then_some(record.node);
             return Err(StopReason::IncompatibleCommands { member, cause, code });
         }
@@ -153,6 +157,7 @@ impl CommandTypes {
             was_empty,
             current: Mutex::new((record, scanners)),
             revision: watch::Sender::new(0),
+            has_contact: watch::Sender::new(false),
             awaits_first_peer: AtomicBool::new(!is_known),
             is_refused: false.into(),
             has_new_usage: false.into(),
@@ -265,6 +270,23 @@ impl CommandTypes {
         drop(is_checked.wait_for(|is_checked| *is_checked).await);
     }
 
+    /// Whether entries and snapshots need not wait for the record of a member.
+    pub(crate) fn admits_entries(&self) -> bool {
+        self.is_checked() && *self.has_contact.borrow()
+    }
+
+    pub(crate) fn note_contact(&self) {
+        if !self.is_refused.load(Ordering::SeqCst) {
+            self.has_contact.send_replace(true);
+        }
+    }
+
+    /// Never returns if the program is refused.
+    pub(crate) async fn wait_contact(&self) {
+        let mut has_contact = self.has_contact.subscribe();
+        drop(has_contact.wait_for(|has_contact| *has_contact).await);
+    }
+
     pub(crate) fn revision(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }
@@ -333,11 +355,11 @@ impl Scanners {
             let unreadable = own.map(|schema| {
                 let mut differences = compare(schema, in_format(&program.schemas, schema.format)).differences;
                 // A member that lacks an applied element is refused itself, and must not block the cluster.
-                // Nor may one member block all commands.
+                // Nor may one member block all commands of a format that is in use.
                 differences.retain(|difference| {
                     difference.kind != DifferenceKind::Narrowed
-                        && difference.element != schema.root()
-                        && !usage.applied.contains(&difference.element)
+                        && (difference.element != schema.root() || !usage.contains(&difference.element))
+                        && (difference.is_partial || !usage.applied.contains(&difference.element))
                 });
                 let wanted = differences
                     .into_iter()

@@ -29,8 +29,12 @@ impl Divergences {
         self.lock().get(&key).is_some_and(|divergence| divergence.is_outvoted)
     }
 
+    pub(crate) fn stops_serving(&self) -> bool {
+        self.stops_serving.load(Ordering::Relaxed)
+    }
+
     /// Whether a replica may serve callers; see [`Builder::stop_serving_if_diverged`](crate::Builder::stop_serving_if_diverged).
     pub(crate) fn serves(&self, key: u64) -> bool {
-        !(self.stops_serving.load(Ordering::Relaxed) && self.is_outvoted(key))
+        !(self.stops_serving() && self.is_outvoted(key))
     }
 }

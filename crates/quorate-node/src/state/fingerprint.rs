@@ -22,7 +22,7 @@ const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 ///
 /// Errors of the implementation, and values that are nested too deeply.
 pub(crate) fn fingerprint<T: Serialize + ?Sized>(value: &T, human_readable: bool) -> Result<u64, String> {
-    DigestSerializer { human_readable, depth: 0, mode: DigestMode::Names, type_name: "" }
+    DigestSerializer { human_readable, ..DigestSerializer::new(DigestMode::Names) }
         .digest(value)
         .map_err(|error| error.to_string())
 }
@@ -35,18 +35,14 @@ pub(crate) fn fingerprint<T: Serialize + ?Sized>(value: &T, human_readable: bool
 ///
 /// As [`fingerprint`].
 pub(crate) fn value_digest<T: Serialize + ?Sized>(value: &T) -> Result<u64, String> {
-    DigestSerializer { human_readable: false, depth: 0, mode: DigestMode::Order, type_name: "" }
-        .digest(value)
-        .map_err(|error| error.to_string())
+    DigestSerializer::new(DigestMode::Order).digest(value).map_err(|error| error.to_string())
 }
 
 /// As [`value_digest`], without the order of lists, and so without any dependence on the names of Rust types. 0 after an error.
 ///
-/// Responses are compared across versions, in which a sorted `Vec` may become a `BTreeSet`.
+/// Responses are compared across versions, in which a sorted `Vec` may become a `BTreeSet`, or `Paid(u64)` a struct.
 pub(crate) fn response_digest<T: Serialize>(response: &T) -> u64 {
-    DigestSerializer { human_readable: false, depth: 0, mode: DigestMode::Neither, type_name: "" }
-        .digest(response)
-        .unwrap_or(0)
+    DigestSerializer::new(DigestMode::Encoding).digest(response).unwrap_or(0)
 }
 
 /// The digest of a request with an idempotency key. It is stored, so all versions must compute the same.
@@ -54,9 +50,7 @@ pub(crate) fn response_digest<T: Serialize>(response: &T) -> u64 {
 /// In doubt, two requests differ: an error for a retry is better than a lost command. So names count instead of the positions of variants,
 /// and so does the order of every sequence except a `HashSet`.
 pub(crate) fn keyed_digest<T: Serialize + ?Sized>(value: &T) -> Result<u64, String> {
-    DigestSerializer { human_readable: false, depth: 0, mode: DigestMode::Strict, type_name: "" }
-        .digest(value)
-        .map_err(|error| error.to_string())
+    DigestSerializer::new(DigestMode::Strict).digest(value).map_err(|error| error.to_string())
 }
 
 /// What counts besides the values.
@@ -65,6 +59,8 @@ enum DigestMode {
     Names,
     Order,
     Neither,
+    /// Not even the grouping of the values: what postcard encodes alike has one digest.
+    Encoding,
     Strict,
 }
 
@@ -79,7 +75,7 @@ pub(crate) fn is_list(type_name: &str) -> bool {
 
 /// The name of a type without its path, its parameters, and the pointers around it.
 fn short_name(type_name: &str) -> Option<&str> {
-    let paths = type_name.split('<').map(|path| path.trim_start_matches('&'));
+    let paths = type_name.split('<').map(|path| path.trim_start_matches('&').trim_end_matches('>'));
     let mut names =
         paths.map(|path| if path.starts_with('[') { "Vec" } else { path.rsplit(':').next().unwrap_or(path) });
     names.find(|name| !matches!(*name, "Box" | "Arc" | "Rc"))
@@ -92,6 +88,8 @@ struct DigestSerializer {
     human_readable: bool,
     depth: u32,
     mode: DigestMode,
+    /// The digest of the values before this one.
+    hash: u64,
     /// The Rust type of the value.
     type_name: &'static str,
 }
@@ -109,13 +107,36 @@ fn mix_bytes(hash: u64, bytes: &[u8]) -> u64 {
 }
 
 impl DigestSerializer {
+    fn new(mode: DigestMode) -> Self {
+        Self { human_readable: false, depth: 0, mode, hash: FACTOR, type_name: "" }
+    }
+
+    fn after(self, hash: u64) -> Self {
+        Self { hash, ..self }
+    }
+
+    /// The digest with which a value of one of serde's kinds begins.
+    fn kind(self, kind: u64) -> u64 {
+        if self.mode == DigestMode::Encoding { self.hash } else { mix(self.hash, kind) }
+    }
+
+    fn number(self, name: &str) -> u64 {
+        self.kind(self.tag(1, name))
+    }
+
     fn digest<T: Serialize + ?Sized>(self, value: &T) -> Result<u64, Error> {
         value.serialize(Self { type_name: std::any::type_name::<T>(), ..self })
     }
 
-    /// For a struct or an enum with this name. If the value has another type, it was converted (`serde(into)`), and a list may stand for a hash map.
+    /// For a struct or an enum with this name.
     fn named(self, name: &str) -> Self {
-        let is_converted = self.mode == DigestMode::Order && short_name(self.type_name) != Some(name);
+        self.container(|own| own == name)
+    }
+
+    /// If the Rust type is not the container that serde describes, it was converted (`serde(into)`), and a list may stand for a hash map.
+    fn container(self, has_name: impl FnOnce(&str) -> bool) -> Self {
+        let is_converted =
+            self.mode == DigestMode::Order && !short_name(self.type_name).is_some_and(has_name);
         if is_converted { Self { mode: DigestMode::Neither, ..self } } else { self }
     }
 
@@ -133,14 +154,14 @@ impl DigestSerializer {
     }
 
     fn parts(self, hash: u64) -> Result<CompoundDigest, Error> {
-        Ok(CompoundDigest { inner: self.inner()?, hash, key: 0, is_ordered: false })
+        Ok(CompoundDigest { inner: self.inner()?.after(FACTOR), hash, key: 0, is_ordered: false })
     }
 }
 
 macro_rules! words {
     ($($method:ident: $type:ty;)*) => {
         $(fn $method(self, value: $type) -> Result<u64, Error> {
-            Ok(mix(self.tag(1, stringify!($type)), value as u64))
+            Ok(mix(self.number(stringify!($type)), value as u64))
         })*
     };
 }
@@ -170,44 +191,48 @@ impl Serializer for DigestSerializer {
     }
 
     fn serialize_i128(self, value: i128) -> Result<u64, Error> {
-        self.serialize_bytes(&value.to_le_bytes())
+        Ok(mix_bytes(self.kind(2), &value.to_le_bytes()))
     }
 
     fn serialize_u128(self, value: u128) -> Result<u64, Error> {
-        self.serialize_bytes(&value.to_le_bytes())
+        Ok(mix_bytes(self.kind(2), &value.to_le_bytes()))
     }
 
     fn serialize_f32(self, value: f32) -> Result<u64, Error> {
         // The bits of a NaN depend on the processor.
-        Ok(mix(self.tag(1, "f32"), u64::from(if value.is_nan() { u32::MAX } else { value.to_bits() })))
+        Ok(mix(self.number("f32"), u64::from(if value.is_nan() { u32::MAX } else { value.to_bits() })))
     }
 
     fn serialize_f64(self, value: f64) -> Result<u64, Error> {
-        Ok(mix(self.tag(1, "f64"), if value.is_nan() { u64::MAX } else { value.to_bits() }))
+        Ok(mix(self.number("f64"), if value.is_nan() { u64::MAX } else { value.to_bits() }))
     }
 
     fn serialize_str(self, value: &str) -> Result<u64, Error> {
-        self.serialize_bytes(value.as_bytes())
+        Ok(mix_bytes(self.kind(2), value.as_bytes()))
     }
 
     fn serialize_bytes(self, value: &[u8]) -> Result<u64, Error> {
-        Ok(mix_bytes(2, value))
+        Ok(if self.mode == DigestMode::Encoding {
+            self.collect_seq(value)?
+        } else {
+            mix_bytes(self.kind(2), value)
+        })
     }
 
     fn serialize_none(self) -> Result<u64, Error> {
-        Ok(3)
+        Ok(mix(self.kind(3), 0))
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<u64, Error> {
-        Ok(mix(4, self.inner()?.digest(value)?))
+        self.inner()?.after(mix(self.kind(4), 1)).digest(value)
     }
 
     fn serialize_unit(self) -> Result<u64, Error> {
-        Ok(5)
+        Ok(self.kind(5))
     }
 
     fn serialize_unit_struct(self, _name: &'static str) -> Result<u64, Error> {
-        Ok(5)
+        Ok(self.kind(5))
     }
 
     fn serialize_unit_variant(
@@ -216,7 +241,7 @@ impl Serializer for DigestSerializer {
         index: u32,
         variant: &'static str,
     ) -> Result<u64, Error> {
-        Ok(mix(6, self.tag(index, variant)))
+        Ok(mix(self.kind(6), self.tag(index, variant)))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -234,7 +259,7 @@ impl Serializer for DigestSerializer {
         variant: &'static str,
         value: &T,
     ) -> Result<u64, Error> {
-        Ok(mix(mix(7, self.tag(index, variant)), self.named(name).inner()?.digest(value)?))
+        self.named(name).inner()?.after(mix(self.kind(7), self.tag(index, variant))).digest(value)
     }
 
     fn serialize_seq(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
@@ -244,18 +269,18 @@ impl Serializer for DigestSerializer {
                 DigestMode::Strict => {
                     !short_name(self.type_name).is_some_and(|name| name.ends_with("HashSet"))
                 }
-                DigestMode::Names | DigestMode::Neither => false,
+                DigestMode::Names | DigestMode::Neither | DigestMode::Encoding => false,
             },
-            ..self.parts(8)?
+            ..self.container(|name| is_list(name) || name.ends_with("Set")).parts(self.kind(8))?
         })
     }
 
     fn serialize_tuple(self, _length: usize) -> Result<CompoundDigest, Error> {
-        self.parts(9)
+        self.container(|_| self.type_name.contains(['(', '['])).parts(self.kind(9))
     }
 
     fn serialize_tuple_struct(self, name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
-        self.named(name).parts(9)
+        self.named(name).parts(self.kind(9))
     }
 
     fn serialize_tuple_variant(
@@ -265,15 +290,15 @@ impl Serializer for DigestSerializer {
         variant: &'static str,
         _length: usize,
     ) -> Result<CompoundDigest, Error> {
-        self.named(name).parts(mix(10, self.tag(index, variant)))
+        self.named(name).parts(mix(self.kind(10), self.tag(index, variant)))
     }
 
     fn serialize_map(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
-        self.parts(11)
+        self.container(|name| name.ends_with("Map")).parts(self.kind(11))
     }
 
     fn serialize_struct(self, name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
-        self.named(name).parts(9)
+        self.named(name).parts(self.kind(9))
     }
 
     fn serialize_struct_variant(
@@ -283,7 +308,7 @@ impl Serializer for DigestSerializer {
         variant: &'static str,
         _length: usize,
     ) -> Result<CompoundDigest, Error> {
-        self.named(name).parts(mix(10, self.tag(index, variant)))
+        self.named(name).parts(mix(self.kind(10), self.tag(index, variant)))
     }
 
     fn is_human_readable(&self) -> bool {
@@ -308,7 +333,7 @@ impl CompoundDigest {
         } else {
             self.hash
         };
-        self.hash = mix(hash, self.inner.digest(value)?);
+        self.hash = self.inner.after(hash).digest(value)?;
         Ok(())
     }
 
@@ -332,7 +357,7 @@ impl ser::SerializeSeq for CompoundDigest {
     }
 
     fn end(self) -> Result<u64, Error> {
-        Ok(self.hash)
+        Ok(mix(self.hash, 12))
     }
 }
 
@@ -346,13 +371,13 @@ impl ser::SerializeMap for CompoundDigest {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let part = mix(self.key, self.inner.digest(value)?);
+        let part = self.inner.after(self.key).digest(value)?;
         self.some(part);
         Ok(())
     }
 
     fn end(self) -> Result<u64, Error> {
-        Ok(self.hash)
+        Ok(mix(self.hash, 12))
     }
 }
 
@@ -443,6 +468,24 @@ mod tests {
         assert_eq!(digests.len(), 10 + 4 + 3 + 3 + 6 + 4 + 4);
     }
 
+    #[test]
+    fn responses_with_one_encoding_have_one_digest() {
+        #[derive(Serialize)]
+        enum Paid {
+            Named { sum: u64, receipt: bytes::Bytes, fees: BTreeMap<u8, u8> },
+        }
+        let named = Paid::Named { sum: 7, receipt: vec![1, 2].into(), fees: [(3, 4)].into() };
+        let plain = |sum: u64, fee| response_digest(&Ok::<_, ()>(((sum, vec![1_u8, 2]), vec![fee])));
+        assert_eq!(response_digest(&named), plain(7, (3_u8, 4_u8)));
+        assert_ne!(plain(7, (3, 4)), plain(8, (3, 4)));
+        assert_ne!(plain(7, (3, 4)), plain(7, (4, 3)));
+        assert_eq!(
+            (plain(7, (3, 4)), keyed_digest(&named)),
+            (4_569_744_387_949_693_098, Ok(14_765_045_767_299_739_302)),
+            "other versions compute these values"
+        );
+    }
+
     #[derive(Serialize)]
     struct Nested(Option<Box<Nested>>);
 
@@ -469,8 +512,17 @@ mod tests {
                 Self { list: set.0.into_iter().collect() }
             }
         }
+        #[derive(Clone, Serialize)]
+        #[serde(into = "Vec<Stored>")]
+        struct Listed(Converted);
+        impl From<Listed> for Vec<Stored> {
+            fn from(listed: Listed) -> Self {
+                vec![listed.0.into()]
+            }
+        }
         let tables = || {
             (
+                Listed(Converted((0..50).collect())),
                 HashSet::<u32>::from_iter(0..50),
                 HashMap::<u32, u32>::from_iter((0..50).zip(1..)),
                 Converted((0..50).collect()),
@@ -479,6 +531,6 @@ mod tests {
         assert_eq!(value_digest(&tables()), value_digest(&tables()));
         let nested = |list| value_digest(&HashMap::from([(1, Some(Box::new(Stored { list })))]));
         assert_ne!(nested(vec![1, 2]), nested(vec![2, 1]));
-        assert_eq!(nested(vec![1, 2]), Ok(0), "other versions compute this value");
+        assert_eq!(nested(vec![1, 2]), Ok(8_097_708_318_792_282_934), "other versions compute this value");
     }
 }

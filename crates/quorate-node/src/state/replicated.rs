@@ -65,7 +65,7 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     command_types: OnceLock<Arc<CommandTypes>>,
     audit: Audit,
     /// Of this state, and of the replicas of a fleet.
-    pub(crate) divergences: Divergences,
+    pub(crate) divergences: Arc<Divergences>,
     /// Set while a state that differs from other members is replaced. The new one must not be older.
     is_refilling: AtomicBool,
     pub(crate) observer: OnceLock<ApplyObserver>,

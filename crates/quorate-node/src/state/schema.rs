@@ -93,6 +93,11 @@ impl Schema {
         trace::trace::<T>(format)
     }
 
+    /// Whether a part of the type cannot be traced.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.shapes.contains(&Shape::Unknown)
+    }
+
     /// The element that every command in this format uses.
     pub(crate) fn root(&self) -> Element {
         self.element(0, "")
@@ -119,7 +124,7 @@ impl Schema {
     }
 
     /// Each round hashes one more level of nesting. So it does not matter whether two fields share a Rust type or have equal ones.
-    fn digest(&self) -> u64 {
+    pub(crate) fn digest(&self) -> u64 {
         let mix = |hash: u64, word: u64| (hash.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let label = |shape: &Shape| {
             let names = shape.named().iter().map(|named| named.names.join("|") + ",");

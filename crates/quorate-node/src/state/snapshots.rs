@@ -10,7 +10,7 @@
 
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use quorate_grpc::{SnapshotFiles, SnapshotSink, SnapshotSource};
@@ -23,6 +23,7 @@ use crate::api::error::is_lack_of_space;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
 use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
+use crate::state::divergences::{Divergences, MAIN};
 use crate::state::header::{FrozenState, check_format, read_header};
 use crate::state::on_disk::{DiskState, Prepared};
 use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig, NodeTypes};
@@ -61,6 +62,8 @@ pub struct NodeSnapshots<C: NodeTypes = NodeConfig, D: Directory = HostDirectory
     /// Set if the state is in a storage engine on disk. Then files are written only to send them.
     disk: Option<DiskStateFiles<C, D>>,
     transfer_failure: Arc<TransferFailure>,
+    /// Set for a running node.
+    pub(crate) divergences: OnceLock<Arc<Divergences>>,
 }
 
 struct DiskStateFiles<C: NodeTypes, D: Directory> {
@@ -134,6 +137,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
             headers_only: false,
             disk: None,
             transfer_failure: Arc::default(),
+            divergences: OnceLock::new(),
         })
     }
 
@@ -512,9 +516,12 @@ impl<C: NodeTypes, D: Directory> SnapshotFiles for NodeSnapshots<C, D> {
 
     fn open(&self, data: &SnapshotFile<C, D>) -> io::Result<SnapshotSend<D>> {
         let failure = &self.transfer_failure;
-        self.open_to_send(data)
-            .inspect(|_| failure.forget())
-            .inspect_err(|error| failure.record("send", error))
+        // The receiver would serve the state that this node has stopped serving.
+        let opened = match self.divergences.get().is_none_or(|divergences| divergences.serves(MAIN)) {
+            true => self.open_to_send(data),
+            false => Err(io::Error::other("its state differs from that of the majority")),
+        };
+        opened.inspect(|_| failure.forget()).inspect_err(|error| failure.record("send", error))
     }
 
     fn create(&self, _from: &str, length: u64) -> io::Result<Receiving<C, D>> {

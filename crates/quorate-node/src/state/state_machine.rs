@@ -35,7 +35,7 @@ use crate::state::schema::type_digest;
 /// | add a field | no: add a variant | with `#[serde(default)]` |
 /// | rename a variant or a field | yes | with `#[serde(alias = "old")]` |
 /// | remove or reorder | no | reorder only |
-/// | change a type, also to a wider one | no: add a variant | no: add a variant or a field |
+/// | change a type, also to a wider one, or a default | no: add a variant | no: add a variant or a field |
 /// | do something else for an old command | no: add a variant | no: add a variant or a field |
 ///
 /// To add a variant or a field:
@@ -82,7 +82,8 @@ use crate::state::schema::type_digest;
 /// # What the node checks
 ///
 /// A node derives a description of `Command` from its `Deserialize`, keeps it in the data directory, and compares it with those of the
-/// other members. This needs no code, and also works if `COMMAND_VERSION` was not raised.
+/// other members. This needs no code, and also works if `COMMAND_VERSION` was not raised. `Deserialize` gets sample values for this: it should
+/// reject them with an error, because a panic is caught only after the panic hook has run.
 ///
 /// | mistake | result |
 /// |---|---|
@@ -92,7 +93,7 @@ use crate::state::schema::type_digest;
 ///
 /// A new JSON field counts as used if the command would decode differently without it. Changes that keep the encoding are allowed, such as
 /// a `Box` or a newtype. To give the name of a postcard variant `Put` to a new one with the same fields, call the old one `OldPut`,
-/// `LegacyPut` or `PutV1`: otherwise it looks like an insertion. After a switch of `FORMAT`, the rules of both formats hold.
+/// `LegacyPut` or `PutV1` (then `PutV2`): otherwise it looks like an insertion. After a switch of `FORMAT`, the rules of both formats hold.
 ///
 /// The error is [`IncompatibleCommands`](crate::StopReason::IncompatibleCommands). If it is wrong, for example because no log holds the old
 /// format any more, use [`Builder::accept_command_type`](crate::Builder::accept_command_type). For a backup, restore it with the program
@@ -101,11 +102,15 @@ use crate::state::schema::type_digest;
 /// The node does not see:
 ///
 /// - into `flatten`, `untagged`, `tag` and `serde_json::Value`.
-/// - the elements of a tuple after one that rejects the sample values with which the node calls `Deserialize`. With `panic = "abort"` it
+/// - the elements of a tuple after one that rejects all samples, or whether a JSON field after it has a default. With `panic = "abort"` it
 ///   uses no samples, and so sees only the first element of a tuple, and no value of a map.
 /// - a new postcard variant after such a value, if the command cannot be written as JSON, such as a map with tuples as keys.
 /// - a swap of unnamed fields of one type, or a postcard variant that replaces another with the same fields.
-/// - the type of a program that was built with release acaaaa0 or earlier.
+/// - a postcard variant that is inserted before the last one with the same fields, while the fields of that one change. That equals a rename.
+/// - another default value of a JSON field. Like a changed `apply`, it raises the [alarm](crate::docs::divergence).
+/// - the first use of a JSON field without a new `COMMAND_VERSION`, if the old program returns before the node has learned of it: after a
+///   crash of all nodes at that moment, or in a fleet after a partition.
+/// - the type of a program that was built with release acaaaa0 or earlier, or the command version of a snapshot that it wrote.
 /// - which program wrote a backup or an exported state of a fleet's groups.
 ///
 /// # Example

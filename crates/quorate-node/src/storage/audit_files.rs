@@ -57,3 +57,44 @@ impl<T: Serialize + DeserializeOwned> AuditFile<T> {
 fn crc_of(content: &[u8]) -> [u8; 4] {
     crc32c::crc32c(content).to_le_bytes()
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_host::fs;
+    use quorate_log::golden;
+
+    use super::*;
+    use crate::api::verification::DivergenceKind;
+    use crate::state::audit::Audited;
+    use crate::test_group::{TestGroup, dir, run};
+
+    #[test]
+    fn the_files_keep_their_format() {
+        run(async |_| {
+            let ([node], dir) = (TestGroup::voters().await, dir(1));
+            node.add(7).await;
+            let state: &dyn Audited = &**node.local.state();
+            let checkpoints = [(0, state.checkpoint(true, Some(2)))].into();
+            let kind = DivergenceKind::State;
+            let divergences = [(
+                5,
+                Divergence {
+                    node: 1,
+                    group: Some(4),
+                    kind,
+                    index: 9,
+                    differs_from: vec![2, 3],
+                    is_outvoted: true,
+                },
+            )]
+            .into();
+            CHECKSUMS.write(&dir, None, &checkpoints).unwrap();
+            DIVERGED.write(&dir, None, &divergences).unwrap();
+            let files =
+                [CHECKSUMS.0, DIVERGED.0].map(|name| (name.to_owned(), fs::read(dir.join(name)).unwrap()));
+            golden::check(&crate::golden_tests::folder("audit-1"), &files.into()).unwrap();
+            assert_eq!((CHECKSUMS.read(&dir, None), DIVERGED.read(&dir, None)), (checkpoints, divergences));
+            assert!(DIVERGED.read(&dir, node.local.cluster_id()).is_empty());
+        });
+    }
+}

@@ -8,7 +8,7 @@ use crate::api::member::NodeId;
 use crate::state::audit::{Audited, Schemes};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, unpanicked};
 use crate::state::disk_state_machine::ApplyCommand;
-use crate::state::fingerprint::response_digest;
+use crate::state::fingerprint::value_digest;
 use crate::state::replicated::ApplyObserver;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
@@ -104,7 +104,7 @@ impl CommandTrace {
             }
             // The new type reads both, so that aliases, defaults and the order of a hash map make no difference.
             let [before, now] = [before, now].map(|bytes| traced.command.format.decode::<S::Response>(bytes));
-            if response_digest(&before) != response_digest(&now) {
+            if value_digest(&before) != value_digest(&now) {
                 return Err(format!(
                     "responds to {} with {}, and the old one with {}",
                     traced.shown::<S>(),

@@ -108,16 +108,18 @@ impl Evidence {
     ///
     /// A member whose own replay has differed does not count. Otherwise a rolling upgrade to a faulty program would outvote the last
     /// good state. Nor does the response of an outvoted member count: with an `apply` that has two random results, changing pairs would
-    /// outvote one member after the other, until none is left to serve or to refill from.
+    /// outvote one member after the other, until none is left to serve or to refill from. Its state counts only if all voters have it:
+    /// it may have led while no other could, and have sent its snapshot to a second member.
     fn has_majority(&self, at: &ChecksumsAt, node: NodeId) -> bool {
         let is_voter = |node: &NodeId| self.participants.get(node).is_some_and(|it| it.is_voter);
+        let voters = self.participants.keys().copied().filter(is_voter).count();
+        let is_unanimous = self.others(at, node, true).filter(is_voter).count() == voters;
         let counts = |node: &NodeId| {
             self.summaries.get(node).is_some_and(|it| it.replay_mismatch.is_none())
-                && (at.kind == DivergenceKind::State
+                && (at.kind == DivergenceKind::State && is_unanimous
                     || self.known(*node).is_none_or(|known| !known.is_outvoted))
         };
-        self.others(at, node, true).filter(is_voter).filter(counts).count()
-            >= majority(self.participants.keys().copied().filter(is_voter).count())
+        self.others(at, node, true).filter(is_voter).filter(counts).count() >= majority(voters)
     }
 
     fn cause(&self, node: NodeId) -> String {

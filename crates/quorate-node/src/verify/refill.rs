@@ -73,7 +73,6 @@ impl Verifier {
                 .refill(group, key, file.clone())
                 .await
                 .ok_or_else(|| refused("it is stopping".to_owned()))??;
-            self.local.state().divergences.lock().remove(&key);
         } else {
             self.backups
                 .save_present_state(file.clone())
@@ -86,6 +85,8 @@ impl Verifier {
                 .await
                 .map_err(|cause| RefillError::Unfinished { node, cause })?;
         }
+        self.local.state().divergences.lock().remove(&key);
+        self.store_divergences().await;
         tracing::warn!(group, file = %file.display(), "the state is refilled, and the former one is saved");
         Ok(file)
     }
@@ -93,8 +94,11 @@ impl Verifier {
 
 /// The members whose state `node` may take, or why there is none.
 fn donors(evidence: &Evidence, node: NodeId, from: Option<NodeId>) -> Result<Vec<NodeId>, String> {
+    let differs_from_past =
+        |node| evidence.summaries.get(&node).is_some_and(|it| it.replay_mismatch.is_some());
     match evidence.verdict(node) {
         Verdict::Differs(_) => {}
+        Verdict::NotCompared { .. } if differs_from_past(node) => {}
         verdict => return Err(format!("it {verdict}")),
     }
     // The replica of a fleet stops until the other voters have replaced it, so these must be a quorum without it.
@@ -113,11 +117,9 @@ fn donors(evidence: &Evidence, node: NodeId, from: Option<NodeId>) -> Result<Vec
             Verdict::Differs(found) if found.is_outvoted => {
                 Err(format!("node {from} is in the minority; if it is right, restore a backup that it takes"))
             }
-            _ if evidence.summaries.get(&from).is_some_and(|it| it.replay_mismatch.is_some()) => {
-                Err(format!(
-                    "node {from} differs from its own past; choose another member, or stop it and remove its file `checksums`"
-                ))
-            }
+            _ if differs_from_past(from) => Err(format!(
+                "node {from} differs from its own past; choose another member, or stop it and remove its file `checksums`"
+            )),
             _ => Ok(vec![from]),
         };
     }

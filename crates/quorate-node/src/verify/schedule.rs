@@ -60,7 +60,7 @@ impl Verifier {
             if self.has_unstored_checkpoints.load(Ordering::Relaxed)
                 || !self.due(Box::new(|_, state| state.audit().record().is_checkpoint_due)).await.is_empty()
             {
-                self.store_checkpoints().await;
+                self.store_checkpoints(false).await;
             }
         }
     }
@@ -132,6 +132,7 @@ impl Verifier {
             record.state_compared = record.changed;
         } else if let Verdict::NotCompared { cause } = evidence.verdict(self.local.id()) {
             record.undecided = record.undecided.saturating_add(1);
+            self.undecided.fetch_add(1, Ordering::Relaxed);
             // A member that is down has an alarm already, and concerns thousands of groups.
             if record.undecided == 2 && evidence.failures.contains_key(&self.local.id()) {
                 tracing::warn!(

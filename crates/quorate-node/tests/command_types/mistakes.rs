@@ -3,7 +3,7 @@
 use quorate_node::testing::TestCluster;
 use serde::{Deserialize, Serialize};
 
-use super::{Count, Extended, First, MINUTE, assert_refused, assert_too_new};
+use super::{Count, Extended, First, Job, MINUTE, Renamed, TimedJob, assert_refused, assert_too_new};
 use crate::common::{Place, world};
 
 /// An extension of `First`, but not of `Extended`.
@@ -71,4 +71,48 @@ async fn a_backup_is_not_restored_without_a_variant_of_its_first_program() {
     node.backup_to(&file).await.unwrap();
     node.shutdown().await;
     assert_refused(quorate_node::restore(&file, place.dir(2), 2, Count::<First>::new()), "is missing");
+}
+
+#[test]
+fn a_variant_that_is_used_in_one_place_does_not_stop_members_that_lack_it_in_another() {
+    let cluster = TestCluster::start(1, 2, Count::<Result<First, Renamed>>::new);
+    let mut cluster = cluster.upgrade(Count::<Result<First, Extended>>::new);
+    cluster.propose(Err(Extended::Mul(2))).unwrap();
+    let mut cluster = cluster.deploy(Count::<Result<Extended, Extended>>::new);
+    cluster.restart(2);
+    cluster.pass(MINUTE);
+    assert_too_new(cluster.propose_on(2, Ok(Extended::Mul(2))));
+    assert_eq!(cluster.propose_on(2, Ok(Extended::Add(2))), Ok(2));
+}
+
+#[test]
+fn commands_wait_while_a_member_would_misread_their_fields() {
+    types! {
+        struct Transfer { from: u8, to: u8 }
+        struct Swapped { to: u8, from: u8 }
+        struct Optional { from: u8, #[serde(default, alias = "to")] target: u8 }
+    }
+    let mut cluster = TestCluster::start(1, 2, Count::<Transfer, true>::new).deploy(Count::<Swapped>::new);
+    cluster.restart(2);
+    assert_too_new(cluster.propose_on(2, Swapped { from: 1, to: 2 }));
+    let mut cluster = cluster.deploy(Count::<Optional, true>::new);
+    cluster.restart(2);
+    assert_too_new(cluster.propose_on(2, Optional { from: 1, target: 0 }));
+}
+
+#[test]
+fn a_member_that_went_back_during_a_partition_applies_no_newer_command() {
+    for seed in 0..4 {
+        let mut cluster =
+            TestCluster::start(seed.into(), 3, Count::<Job, true>::new).upgrade(Count::<TimedJob, true>::new);
+        cluster.pass(MINUTE / 20);
+        cluster.cut(&[3]);
+        cluster.pass(MINUTE / 20);
+        cluster.propose_on(1, TimedJob { seconds: 5, name: 1 }).unwrap();
+        let mut cluster = cluster.deploy(Count::<Job, true>::new);
+        cluster.restart(3);
+        cluster.pass(MINUTE / 20 + MINUTE / 140 * seed);
+        cluster.heal();
+        assert_refused(cluster.run(3, async |node| node.read(|count| count.0).await), "seconds` is missing");
+    }
 }

@@ -148,6 +148,10 @@ impl GroupReplica {
         if !self.peer(peer).is_some_and(|peer| peer.is_coalesced()) {
             return;
         }
+        // The peer would serve the state that this replica has stopped serving.
+        if !context.serves(self.key()) {
+            return;
+        }
         let (key, snapshots) = (self.key(), context.setup.snapshots.clone());
         let Some(permit) = context.sending.try_acquire(key) else { return };
         let Some(work) = self.core.next_snapshot(context.now, &peer) else { return };

@@ -126,7 +126,10 @@ fn apply_log(
     state.observer.get_or_init(|| observer);
     let mut trial =
         ReplayTrial::begin(&*state, CHECKSUMS.read(dir, stopped.survivor.cluster_id).remove(&MAIN));
-    let committed = trial.entries(stopped.survivor.committed.max(end.checked_sub(1)));
+    // The stored state is compared, and it may be ahead of the checkpoint.
+    trial.stop = None;
+    let committed =
+        trial.entries(stopped.survivor.committed.max(end.checked_sub(1)), stopped.identity.incarnation());
     if trial.expected != Err(OTHER_VERSION) {
         (trial.known_end, trial.expected) = (end, Ok(digest));
     }

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::state::application::WriteSnapshot;
 use crate::state::command::{Format, unpanicked};
-use crate::state::schema::type_digest;
+use crate::state::schema::Schema;
 use crate::state::state_machine::StateMachine;
 
 /// The version of the digests here and of `value_digest`. Raise it when they change, so that an upgrade raises no alarm.
@@ -31,8 +31,11 @@ pub(crate) struct StateScheme {
 impl Schemes {
     pub(crate) fn of<S: StateMachine>() -> Self {
         // All versions must give the same response to a command. Postcard allows only new names and further variants, and the checksum
-        // sees neither. JSON also allows new fields and another order.
-        let responses = if S::FORMAT == Format::Json { type_digest::<S::Response>(Format::Json) } else { 0 };
+        // sees neither. JSON also allows new fields and another order. Where the type does not show them, the version must.
+        let responses = (S::FORMAT == Format::Json).then(|| Schema::of::<S::Response>(Format::Json));
+        let responses = responses.map_or(0, |schema| {
+            schema.digest() ^ if schema.is_incomplete() { S::COMMAND_VERSION.into() } else { 0 }
+        });
         let state = StateScheme {
             digest_version: DIGEST_VERSION,
             command_version: S::COMMAND_VERSION,

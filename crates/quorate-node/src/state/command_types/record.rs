@@ -188,6 +188,7 @@ impl TypeUsage {
         match (source, difference.is_absence()) {
             (RecordSource::OwnDirectory | RecordSource::PeerOfEmpty | RecordSource::Backup, true) => is_used,
             (RecordSource::Peer, true) if difference.kind == DifferenceKind::Replaced => false,
+            (_, true) if difference.is_partial => false,
             // A member that began its record during an upgrade assumes variants that no command has used.
             (_, true) => self.applied.contains(&difference.element),
             // Also if it is unused here: the others may have used it while this node was down.

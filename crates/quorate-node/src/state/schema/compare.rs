@@ -9,8 +9,6 @@ use crate::state::command::Format;
 const VISITS_MAX: usize = 32 * SHAPES_MAX;
 /// Length in bytes from which a path in a message does not grow.
 const PATH_BYTES_MAX: usize = 512;
-/// What is added to the name of a variant to free that name for a successor, in lower case.
-const RETIRED: [&str; 5] = ["old", "legacy", "deprecated", "v0", "v1"];
 
 #[derive(Default)]
 pub(crate) struct Comparison {
@@ -25,6 +23,9 @@ pub(crate) struct TypeDifference {
     pub(crate) element: Element,
     pub(crate) kind: DifferenceKind,
     pub(crate) text: String,
+    /// Whether the reader lacks the element only in some of the places where the writer uses its type. Usage is not recorded by place, so
+    /// it does not prove that a command is affected.
+    pub(crate) is_partial: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,6 +66,10 @@ pub(crate) fn compare(writer: &Schema, reader: &Schema) -> Comparison {
     let mut comparer = Comparer::new(writer, reader);
     comparer.result.matches.push((writer.root(), reader.root()));
     comparer.run(0, 0);
+    let matched: BTreeSet<_> = comparer.result.matches.iter().map(|(written, _)| written).collect();
+    for difference in &mut comparer.result.differences {
+        difference.is_partial = difference.is_absence() && matched.contains(&difference.element);
+    }
     comparer.result.differences.sort_by_key(|difference| difference.kind);
     comparer.result
 }
@@ -195,6 +200,9 @@ impl<'a> Comparer<'a> {
             _ => ("variant", "::", DifferenceKind::Missing),
         };
         for written in old.named() {
+            // A reader that needs the field under another of its names cannot ignore it.
+            let is_needed = new.named().iter().any(|read| read.is_required && read.shares_name(written));
+            let absence = if is_needed { DifferenceKind::Missing } else { absence };
             for name in &written.names {
                 let inner = self.element_of(pair, separator, name);
                 match new.named().iter().find(|read| read.has_name(name)) {
@@ -272,8 +280,7 @@ impl<'a> Comparer<'a> {
         if old.iter().any(|other| other.shares_name(read)) {
             return false;
         }
-        let addition = read.name().to_lowercase().replacen(&written.name().to_lowercase(), "", 1);
-        if self.is_trial || RETIRED.contains(&addition.trim_matches(['_', '-'])) {
+        if self.is_trial || is_retired_name(read.name(), written.name(), old) {
             return true;
         }
         let mut trial = Self { visits: self.visits, is_trial: true, ..Self::new(self.writer, self.reader) };
@@ -307,6 +314,7 @@ impl<'a> Comparer<'a> {
                 name.split('.').filter(|part| is_regrouped && !has_part(new_name, part)).collect();
             let takes_name = |(before, after): (&(String, ShapeId), &(String, ShapeId))| {
                 after.0 == *name && before.0 != *name
+                    || !is_regrouped && takes_name_of_sibling([name, new_name, &before.0, &after.0])
                     || lost.iter().any(|part| has_part(&after.0, part) && !has_part(&before.0, part))
             };
             if is_renamed && let Some(to) = old.iter().zip(&new).position(takes_name) {
@@ -367,8 +375,33 @@ impl<'a> Comparer<'a> {
     }
 
     fn differ(&mut self, pair: &ShapePair, kind: DifferenceKind, text: String) {
-        self.result.differences.push(TypeDifference { element: pair.element.clone(), kind, text });
+        self.result.differences.push(TypeDifference {
+            element: pair.element.clone(),
+            kind,
+            text,
+            is_partial: false,
+        });
     }
+}
+
+/// Whether `name` says that a variant has freed its `former` name for a successor. `PurgeOld` does not, nor does a first `PutV2`: such
+/// variants are more likely new ones, inserted beside their relative.
+fn is_retired_name(name: &str, former: &str, variants: &[NamedShape]) -> bool {
+    let plain = |name: &str| name.to_lowercase().replace(['_', '-'], "");
+    let (name, former) = (plain(name), plain(former));
+    let version = |name: &str| name.strip_prefix(&former)?.strip_prefix('v')?.parse::<u32>().ok();
+    let is_next =
+        |number| number <= 1 || variants.iter().any(|it| version(&plain(it.name())) == Some(number - 1));
+    matches!(name.strip_suffix(&former), Some("old" | "legacy" | "deprecated"))
+        || version(&name).is_some_and(is_next)
+}
+
+/// Whether the field that changes its path from `before` to `after` takes the name of a sibling on the path `name`, which becomes
+/// `new_name`. The structs around them may be renamed too.
+fn takes_name_of_sibling([name, new_name, before, after]: [&str; 4]) -> bool {
+    let mut levels = name.split('.').zip(new_name.split('.')).zip(before.split('.').zip(after.split('.')));
+    let fork = levels.find(|((name, _), (before, _))| name != before);
+    fork.is_some_and(|((name, new_name), (_, after))| name != new_name && name == after)
 }
 
 fn joined(path: &str, separator: &str, name: &str) -> String {

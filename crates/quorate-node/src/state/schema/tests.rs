@@ -136,6 +136,28 @@ fn fields_do_not_swap_on_their_way_into_a_struct() {
     );
 }
 
+#[test]
+fn a_rename_hides_no_move() {
+    types! {
+        struct Swapped { b: u8, a: u8 }
+        struct Route { route: Pair<u8, u8> }
+        struct Path<T> { path: T }
+        enum Word { Add(u64), Deprecated(u64), Sub(u64) }
+        enum Newer { Add(u64), SubV2(u64), Sub(u64) }
+        enum Once { SubV1(u64), Sub(u64) }
+        enum Twice { SubV1(u64), SubV2(u64), Sub(u64) }
+    }
+    for found in [
+        difference::<Route, Path<Swapped>>(Postcard),
+        difference::<Two, Word>(Postcard),
+        difference::<Two, Newer>(Postcard),
+    ] {
+        assert!(found.contains("moved"), "{found}");
+    }
+    assert_eq!(difference::<Route, Path<Pair<u8, u8>>>(Postcard), "");
+    assert_eq!(difference::<Once, Twice>(Postcard), "");
+}
+
 fn uses<T: Serialize + DeserializeOwned>(format: Format, command: &T, name: &str) -> bool {
     let schema = Schema::of::<T>(format);
     let wanted = schema.elements().into_iter().filter(|element| element.name() == name);
