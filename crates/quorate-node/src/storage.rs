@@ -9,7 +9,7 @@
 //! | `vote` | a copy of the vote in the log |
 //! | `voters`, `starts` | the other voters; the latest incarnation of each other member |
 //! | `clock`, `clock.copy` | the cluster's time at a recent reading of this machine's clocks |
-//! | `checksums`, `diverged` | what the replicas had computed at the last stop; which differ from other members |
+//! | `checksums`, `diverged` | what the replicas have computed; which differ from other members |
 //! | `commands` | the command types of this program and of the other members; the variants and the version that were applied |
 //! | `log-only` | exists if the node holds no state |
 //! | `joining`, `replaced` | exists until a new node votes; names a node that its machine has replaced |

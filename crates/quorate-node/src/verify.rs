@@ -2,10 +2,12 @@
 //!
 //! Any member can coordinate a comparison ([`compare`]). It queries the [audit](crate::state::audit) of each replica ([`queries`]), counts
 //! the results ([`judge`]), and sends each member its verdict. A member that differs raises the alarm itself, so the alarm outlasts the
-//! coordinator. [`schedule`] starts comparisons in the background, and [`refill`] is the way out.
+//! coordinator. [`schedule`] starts comparisons in the background, and [`refill`] is the way out. [`checkpoints`] lets a replica
+//! compare itself with its own past.
 //!
 //! A comparison writes no log entry. So it needs no leader and no disk space, changes no revision, and wakes no quiesced group.
 
+mod checkpoints;
 mod compare;
 mod judge;
 mod queries;
@@ -14,13 +16,12 @@ mod schedule;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout};
 
 use crate::api::builder::Builder;
 use crate::api::member::NodeId;
@@ -30,16 +31,12 @@ use crate::cluster::leadership::transfer::LeadershipTransfer;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::repair::state_refill::StateRepair;
-use crate::state::audit::{Audited, Checkpoint};
+use crate::state::audit::Audited;
 use crate::state::divergences::MAIN;
-use crate::storage::audit_files::{CHECKSUMS, DIVERGED};
+use crate::storage::audit_files::DIVERGED;
 
 /// Maximum digests that a node computes at once. Each holds a view of a state.
 const DIGESTS_MAX: usize = 4;
-/// Maximum size of a state whose digest is part of its checkpoint, in bytes. A larger one would delay the stop.
-const CHECKPOINT_STATE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Maximum size of all checkpoints, in bytes.
-const CHECKPOINTS_BYTES_MAX: u64 = 12 * 1024 * 1024;
 
 /// The replicas of one group that hold a state, by their nodes.
 pub(crate) type Participants = BTreeMap<NodeId, Participant>;
@@ -91,10 +88,10 @@ pub(crate) struct Verifier {
     digests: Arc<Semaphore>,
     /// Held during a refill.
     refilling: tokio::sync::Mutex<()>,
-    /// The content of the file `diverged`. Locked while that or `checksums` is written.
+    /// The content of the file `diverged`. Locked while that is written.
     stored: tokio::sync::Mutex<BTreeMap<u64, Divergence>>,
-    /// Whether the last write of the file `checksums` has failed.
-    has_unstored_checkpoints: AtomicBool,
+    /// Whether the node has taken the checkpoints of its stop. Locked while the file `checksums` is written.
+    has_final_checkpoints: tokio::sync::Mutex<bool>,
     undecided: AtomicU64,
     /// The replicas of the fleet that differ from their checkpoints, as of the last look.
     replay_mismatches: Mutex<Vec<Divergence>>,
@@ -122,7 +119,8 @@ impl Verifier {
             digests: Arc::new(Semaphore::new(DIGESTS_MAX)),
             refilling: Default::default(),
             stored,
-            has_unstored_checkpoints: false.into(),
+
+            has_final_checkpoints: false.into(),
             undecided: 0.into(),
             replay_mismatches: Mutex::default(),
         })
@@ -151,47 +149,6 @@ impl Verifier {
             .local_replicas(Box::new(|_, state| state.audit().record().replay_mismatch.is_some()))
             .await
             .is_empty()
-    }
-
-    /// Stores the checkpoints with which the next start compares its replay. Gives up after an election timeout.
-    pub(crate) async fn store_checkpoints(&self, is_stopping: bool) {
-        if self.interval.is_none() || self.local.lifecycle().stop_reason().is_some() {
-            return;
-        }
-        let (dir, cluster, within) =
-            (self.dir.clone(), self.local.cluster_id(), self.local.timeouts().election_max);
-        let digests_until = Instant::now() + within / 2;
-        let stored = timeout(within, async {
-            let _writing = self.stored.lock().await;
-            let mut replicas = self
-                .local_replicas(Box::new(|_, state| {
-                    let record = state.audit().record();
-                    record.changed > 0 || record.is_checkpoint_due
-                }))
-                .await;
-            if replicas.is_empty() {
-                return Ok(());
-            }
-            // The past of a replica that differs from others is no standard. A corrected program must not raise an alarm for leaving it.
-            replicas.retain(|replica| {
-                let differs = self.local.state().divergences.lock().contains_key(&replica.key);
-                let mut record = replica.state.audit().record();
-                record.is_checkpoint_due &= !differs;
-                !differs || record.replay_mismatch.is_some()
-            });
-            let stop = is_stopping.then(|| self.local.identity().incarnation());
-            let checkpoints = quorate_host::Host::default()
-                .blocking(move || checkpoints(replicas, digests_until, stop))
-                .await?;
-            self.local.change_directory(move || CHECKSUMS.write(&dir, cluster, &checkpoints)).await
-        });
-        let stored = stored.await.unwrap_or_else(|late| Err(late.into()));
-        let had_failed = self.has_unstored_checkpoints.swap(stored.is_err(), Ordering::Relaxed);
-        if let Err(error) = stored
-            && !had_failed
-        {
-            tracing::info!(%error, "the checksums were not stored; the next start compares its replay only with other members");
-        }
     }
 
     /// Writes the file `diverged` if it is outdated. Otherwise a restart would end the alarm, and let the replica serve.
@@ -247,28 +204,6 @@ impl Verifier {
     fn replay_mismatches(&self) -> MutexGuard<'_, Vec<Divergence>> {
         self.replay_mismatches.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Blocks.
-fn checkpoints(
-    mut replicas: Vec<LocalReplica>,
-    digests_until: Instant,
-    stop: Option<u64>,
-) -> BTreeMap<u64, Checkpoint> {
-    // A mismatch must outlast a restart, also if not all checkpoints fit.
-    replicas.sort_by_cached_key(|replica| replica.state.audit().record().replay_mismatch.is_none());
-    let (mut checkpoints, mut bytes) = (BTreeMap::new(), 0);
-    for replica in replicas {
-        let with_state = bytes < CHECKPOINTS_BYTES_MAX
-            && replica.bytes <= CHECKPOINT_STATE_BYTES_MAX
-            && Instant::now() < digests_until;
-        let checkpoint = replica.state.checkpoint(with_state, stop);
-        bytes += checkpoint.bytes_max();
-        if bytes <= CHECKPOINTS_BYTES_MAX {
-            checkpoints.insert(replica.key, checkpoint);
-        }
-    }
-    checkpoints
 }
 
 fn from_replay(node: NodeId, group: Option<u64>, (kind, index): (DivergenceKind, u64)) -> Divergence {

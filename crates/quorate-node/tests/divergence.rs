@@ -265,9 +265,10 @@ fn the_schedule_finds_a_flipped_bit_and_the_member_serves_again_after_its_refill
 #[test]
 fn other_versions_and_absent_members_are_not_compared() {
     let (cluster, _) = cluster_after(3, [Order::PayQuietly(10)]);
-    let mut cluster = cluster.deploy(Account::<1, 1>::default);
+    let mut cluster = cluster.deploy(Account::<0, 1>::default);
     cluster.shutdown(3);
     cluster.restart(3);
+    cluster.run(3, async |node| node.read(|it| it.memory.flip()).await.unwrap());
     let members = verify(&mut cluster, 3).members;
     assert_eq!((&members[&1], &members[&2]), (&Verdict::Agrees, &Verdict::Agrees));
     assert_contains(&members[&3], "complete the upgrade");

@@ -48,10 +48,8 @@ async fn only_what_was_compared_is_the_same() {
     let same = replay(&dir, Account::<0>(0)).unwrap();
     assert_eq!((same.verdict, same.commands, same.responses_compared), (ReplayVerdict::Same, 1, 1));
     let newer = replay(&dir, Account::<1, 1>(0)).unwrap();
-    assert!(
-        newer.to_string().contains("but the state was not compared") && newer.digest != same.digest,
-        "{newer}"
-    );
+    assert!(matches!(newer.verdict, ReplayVerdict::Differs { .. }) && newer.digest != same.digest, "{newer}");
+    assert_eq!(replay(&dir, Account::<0, 1>(0)).unwrap().verdict, ReplayVerdict::Same);
     fs::remove_file(dir.join("checksums")).unwrap();
     let alone = replay(&dir, Account::<0>(0)).unwrap();
     assert!(
@@ -167,12 +165,4 @@ async fn a_node_that_stopped_under_load_is_compared_up_to_its_checkpoint() {
     tokio::join!(node.shutdown(), async { while node.propose(1).await.is_ok() {} });
     let same = replay(place.dir(1), Account::<0>(0)).unwrap();
     assert!(same.verdict == ReplayVerdict::Same && same.index < node.applied(), "{same}");
-
-    let node = place.builder(1).start(Account::<0>(0)).await.unwrap();
-    for _ in 0..3 {
-        node.propose(1).await.unwrap();
-    }
-    node.abort().await;
-    let killed = replay(place.dir(1), Account::<0>(0)).unwrap();
-    assert!(matches!(killed.verdict, ReplayVerdict::NotCompared { .. }), "{killed}");
 }

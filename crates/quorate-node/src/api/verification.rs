@@ -144,7 +144,7 @@ impl fmt::Display for Divergence {
             (false, None) => {
                 f.write_str("choose the right member, and run `member refill ID --from RIGHT` for the others")
             }
-            (false, Some(_)) => f.write_str("restore the group from a backup"),
+            (false, Some(_)) => f.write_str("remove the group, and restore it from a backup"),
         }
     }
 }

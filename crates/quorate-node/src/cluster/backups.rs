@@ -17,7 +17,9 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::time::ClusterTime;
 use crate::repair::damage::is_damage;
 use crate::requests::reads::Reads;
+use crate::state::audit::Audited as _;
 use crate::state::command_types::record::TypeRecord;
+use crate::state::divergences::MAIN;
 use crate::state::snapshots::{DurableSnapshot, NodeSnapshots};
 use crate::state::transfers::SerializedView;
 use crate::storage::backup_file::{Backup, BackupError};
@@ -64,7 +66,14 @@ impl BackupTaker {
         let (Some(cluster_id), Some(wanted)) = (self.local.cluster_id(), self.local.state().applied()) else {
             return Err(ReadError::Uninitialized.into());
         };
-        if self.local.state().on_disk.is_some() {
+        let state = self.local.state();
+        let differs = state.audit().record().replay_mismatch.is_some();
+        let differs = differs || state.divergences.lock().contains_key(&MAIN);
+        if differs {
+            tracing::warn!("taking a backup of a state that may be wrong; see the alarm `diverged`");
+        }
+        // A snapshot would make the difference permanent. Without one, a restart with the right program ends it.
+        if differs || state.on_disk.is_some() {
             return self.backup_of_view(cluster_id).await;
         }
         loop {

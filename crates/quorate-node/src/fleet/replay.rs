@@ -56,14 +56,7 @@ pub fn replay<S: StateMachine>(
         let label = Label::decode(&stored.label).map_err(|cause| {
             ReplayError::failed(format!("a replica cannot be read: {cause}; use another member"))
         })?;
-        let replayed = replay_replica(
-            &storage,
-            &stored,
-            &label,
-            &new_state,
-            checkpoints.remove(&stored.key),
-            stopped.identity.incarnation(),
-        );
+        let replayed = replay_replica(&storage, &stored, &label, &new_state, checkpoints.remove(&stored.key));
         replays
             .push(replayed.map_err(|cause| ReplayError::failed(format!("group {}: {cause}", label.group)))?);
     }
@@ -77,7 +70,6 @@ fn replay_replica(
     label: &Label,
     new_state: &NewState,
     checkpoint: Option<Checkpoint>,
-    incarnation: u64,
 ) -> Result<Replay, String> {
     let damaged =
         || Ok(Replay::impossible(Some(label.group), "the replica is damaged; use another member".to_owned()));
@@ -86,7 +78,7 @@ fn replay_replica(
         state.install(&snapshot)?;
     }
     let mut trial = ReplayTrial::begin(&state, checkpoint);
-    let committed = trial.entries(stored.committed, incarnation);
+    let committed = trial.entries(stored.committed);
     let (mut next, end) = (committed.start, committed.end.min(stored.end));
     if stored.vote.as_deref() == Some(DAMAGED) || next < stored.first {
         return damaged();

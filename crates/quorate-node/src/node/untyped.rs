@@ -199,7 +199,7 @@ impl UntypedNode {
     pub(crate) fn prepare_stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             self.0.transfer.prepare_stop().await;
-            tokio::join!(biased; self.0.time.prepare_stop(), self.0.verifier.store_checkpoints(true));
+            tokio::join!(biased; self.0.time.prepare_stop(), self.0.verifier.store_checkpoints());
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Applies the committed log of a stopped node with this program, and compares the results with those that the node had computed.
 //!
-//! The node's results are in the checkpoint of its last orderly stop. A state on disk is such a result itself (`replay/on_disk.rs`).
+//! The node's results are in the checkpoint that it has stored last. A state on disk is such a result itself (`replay/on_disk.rs`).
 
 pub(crate) mod on_disk;
 
@@ -18,6 +18,7 @@ use crate::state::audit::{Audited, Checkpoint};
 use crate::state::command_types::ProgramCommands;
 use crate::state::divergences::MAIN;
 use crate::state::replicated::ReplicatedState;
+use crate::state::schema::fields::FieldDigests;
 use crate::state::state_machine::StateMachine;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::backup_file::BackupError;
@@ -25,7 +26,7 @@ use crate::storage::{log_only, state_folders};
 
 const NO_CHECKPOINT: &str = "the node has stored no checksums for the end of its log; run it with its former program and with \
                              verifications on, stop it in order, and copy it again";
-const NO_DIGEST: &str = "the state was too large for a digest at the stop; replay with the former program too, and compare the digests";
+const NO_DIGEST: &str = "the state was too large for a digest, or the node was killed; replay with the former program too, and compare the digests";
 const DIVERGED: &str =
     "the node had already computed other results than before a restart; use another member";
 const OTHER_VERSION: &str = "this program has another version of its commands or its state, which may differ by design; only responses \
@@ -55,7 +56,8 @@ pub struct Replay {
 #[serde(rename_all = "snake_case", tag = "verdict")]
 #[non_exhaustive]
 pub enum ReplayVerdict {
-    /// The state after the last command is the same, and so are the responses that were compared.
+    /// The state at [`Replay::index`] is the same, and so are the responses that were compared. Of another version of the state, only the
+    /// common fields are compared.
     Same,
     /// This program computes something else.
     Differs {
@@ -143,7 +145,7 @@ pub(crate) fn replay_in_memory(
         })?;
     }
     let mut trial = ReplayTrial::begin(state, CHECKSUMS.read(dir, stopped.survivor.cluster_id).remove(&MAIN));
-    let entries = trial.entries(stopped.survivor.committed, stopped.identity.incarnation());
+    let entries = trial.entries(stopped.survivor.committed);
     let applied = stopped.for_each_entry(entries.start, |entry| {
         if entries.contains(&entry.log_id.index) {
             state.apply(entry, false)?;
@@ -162,10 +164,10 @@ pub(crate) struct ReplayTrial<'a> {
     comparable: Range<u64>,
     /// The end up to which the node had applied its log.
     known_end: u64,
-    /// See [`Checkpoint::stop`].
-    stop: Option<u64>,
     /// The digest of its state at that end, or why there is none.
     expected: Result<u64, &'static str>,
+    /// What is compared instead with another version of the state.
+    fields: FieldDigests,
     /// Whether the state was the same there, and no command has followed.
     is_same: bool,
     difference: Option<(DivergenceKind, u64)>,
@@ -177,7 +179,7 @@ impl<'a> ReplayTrial<'a> {
     /// For a state that has loaded its snapshot.
     pub(crate) fn begin(state: &'a dyn Audited, checkpoint: Option<Checkpoint>) -> Self {
         let (mut comparable, mut known_end, mut expected) = (0..0, 0, Err(NO_CHECKPOINT));
-        let stop = checkpoint.as_ref().and_then(|checkpoint| checkpoint.stop);
+        let mut fields = FieldDigests::default();
         if let Some(mut checkpoint) = checkpoint {
             let (before, now) = (checkpoint.schemes, state.schemes());
             known_end = checkpoint.responses.range().end;
@@ -191,6 +193,7 @@ impl<'a> ReplayTrial<'a> {
             }
             // The audit does not report whether it has compared the state, so that is done here.
             checkpoint.state = None;
+            fields = std::mem::take(&mut checkpoint.fields);
             state.audit().compare_with(Some(checkpoint));
             // A mismatch that the snapshot contains is the work of an earlier program.
             let mut record = state.audit().record();
@@ -203,8 +206,8 @@ impl<'a> ReplayTrial<'a> {
             state,
             comparable,
             known_end,
-            stop,
             expected,
+            fields,
             is_same: false,
             difference: None,
             commands: 0,
@@ -215,9 +218,9 @@ impl<'a> ReplayTrial<'a> {
     }
 
     /// The entries that are left to apply. The stored commit index may lag behind what the node had applied.
-    pub(crate) fn entries(&self, committed: Option<u64>, incarnation: u64) -> Range<u64> {
+    pub(crate) fn entries(&self, committed: Option<u64>) -> Range<u64> {
         // A busy node applies a few more entries between its checkpoint and its end. There are no results to compare them with.
-        let committed = committed.filter(|_| self.stop != Some(incarnation));
+        let committed = committed.filter(|_| self.known_end <= self.end() || self.expected == Err(NO_DIGEST));
         self.end()..committed.map_or(0, |last| last.saturating_add(1)).max(self.known_end)
     }
 
@@ -244,12 +247,19 @@ impl<'a> ReplayTrial<'a> {
     fn compare_state(&mut self) {
         if self.difference.is_none()
             && self.end() == self.known_end
-            && let Ok(expected) = self.expected
-            && let Ok(digest) = self.state.digest()
+            && let Some(is_same) = self.has_expected_state()
         {
-            self.is_same = digest == expected;
+            self.is_same = is_same;
             self.difference =
                 (!self.is_same).then_some((DivergenceKind::State, self.known_end.saturating_sub(1)));
+        }
+    }
+
+    fn has_expected_state(&self) -> Option<bool> {
+        match self.expected {
+            Ok(expected) => Some(self.state.digest().ok()? == expected),
+            Err(OTHER_VERSION) => self.state.has_fields(&self.fields),
+            Err(_) => None,
         }
     }
 

@@ -15,6 +15,7 @@ use crate::state::command::{ApplyReply, Format, LogCommand, SessionReply, encode
 use crate::state::fingerprint::{fingerprint, mix, response_digest, value_digest};
 use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::ApplyPoint;
+use crate::state::schema::fields::FieldDigests;
 use crate::state::state_machine::StateMachine;
 
 /// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
@@ -72,6 +73,11 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// How the responses and the state are compared. This traces their types, so callers keep the result.
     fn schemes(&self) -> Schemes {
         Schemes::default()
+    }
+
+    /// Freezes the state, and returns the computation of the digests of its fields.
+    fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<FieldDigests>> {
+        Box::new(|| None)
     }
 
     /// Replaces the state with a snapshot, after the whole snapshot was read. Blocks.
@@ -274,6 +280,11 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
 
     fn schemes(&self) -> Schemes {
         Schemes::of::<S>()
+    }
+
+    fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<FieldDigests>> {
+        let frozen = self.read().freeze();
+        Box::new(move || Some(FieldDigests::of(&S::serde_schema()?, &S::serde_value(frozen)?)))
     }
 
     fn install(&self, input: &mut dyn Read) -> io::Result<()> {

@@ -22,6 +22,7 @@ use crate::api::verification::DivergenceKind;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
 use crate::state::command::{SessionReply, unpanicked};
 use crate::state::fingerprint::mix;
+use crate::state::schema::fields::FieldDigests;
 
 /// Number of entries whose checksums the main group keeps, in four bytes each. By default, a start replays fewer.
 pub(crate) const MAIN_ENTRIES: usize = 1 << 18;
@@ -80,11 +81,13 @@ pub(crate) struct AuditRecord {
     pub(crate) verified_at: Option<Duration>,
     /// Number of scheduled verifications in a row that gave no verdict.
     pub(crate) undecided: u32,
+    /// The value of `changed` at the last checkpoint.
+    pub(crate) checkpointed: u64,
     /// Whether a mismatch was found or has ended since the checkpoint was stored.
     pub(crate) is_checkpoint_due: bool,
 }
 
-/// What a replica had computed when its node stopped.
+/// What a replica had computed when its node stopped, or shortly before a crash.
 ///
 /// Comparing members is not enough. If all restart with a changed `apply`, or there is only one, they replay the log to the same wrong
 /// state, and agree.
@@ -94,8 +97,8 @@ pub(crate) struct Checkpoint {
     pub(crate) responses: ResponseSums,
     /// The digest of the state after the last of these entries.
     pub(crate) state: Option<u64>,
-    /// The node's incarnation, if the checkpoint was taken at its stop.
-    pub(crate) stop: Option<u64>,
+    /// The same for each of its fields, for a program with another version of the state.
+    pub(crate) fields: FieldDigests,
     /// What a later replay has computed differently. Once a snapshot covers it, no replay could find it again.
     mismatch: Option<(DivergenceKind, u64)>,
 }
@@ -139,11 +142,16 @@ impl Checkpoint {
     /// An upper bound of its size in postcard.
     pub(crate) fn bytes_max(&self) -> u64 {
         let entries = self.responses.range();
-        110 + 5 * (entries.end - entries.start)
+        100 + self.fields.bytes_max() + 5 * (entries.end - entries.start)
     }
 }
 
 impl AuditRecord {
+    /// Whether the checkpoint of an earlier run is still to be confirmed.
+    pub(crate) fn awaits_replay(&self) -> bool {
+        self.earlier.is_some()
+    }
+
     /// Accepts the replay, because the checkpoint was wrong or belongs to a state that is replaced.
     pub(crate) fn forget_replay_mismatch(&mut self) {
         if self.replay_mismatch.take().is_some() {
@@ -177,9 +185,9 @@ impl dyn Audited {
     }
 
     /// The checkpoint for the next start. Blocks.
-    pub(crate) fn checkpoint(&self, with_state: bool, stop: Option<u64>) -> Checkpoint {
-        let (gate, mut record) = (self.audit().gate(), self.audit().record());
-        record.is_checkpoint_due = false;
+    pub(crate) fn checkpoint(&self, with_state: bool, with_fields: bool) -> Checkpoint {
+        let (gate, record) = (self.audit().gate(), self.audit().record());
+
         // The former program must find its own results when the operator goes back to it.
         let is_open = |earlier: &&Checkpoint| {
             record.replay_mismatch.is_some() || earlier.responses.range().end >= record.responses.range().end
@@ -190,15 +198,26 @@ impl dyn Audited {
         let responses = record.responses.clone();
         drop(record);
         let view = (!gate.is_torn && with_state).then(|| unpanicked(|| self.view()));
+        let fields =
+            (!gate.is_torn && with_fields).then(|| unpanicked(|| self.application().freeze_fields()));
         drop(gate);
         let schemes = self.schemes();
         let state = view.and_then(|view| schemes.state.digest(view.ok()?, &|| true).ok());
-        Checkpoint { schemes, responses, state, stop, mismatch: None }
+        let fields = fields.and_then(|fields| unpanicked(fields.ok()?).ok()?).unwrap_or_default();
+        Checkpoint { schemes, responses, state, fields, mismatch: None }
     }
 
     /// The digest of a state that does not change during the call. Blocks.
     pub(crate) fn digest(&self) -> Result<u64, String> {
         self.schemes().state.digest(unpanicked(|| self.view())?, &|| true)
+    }
+
+    /// Whether the state has these values in the fields that it still has; `None` if there are none. Blocks.
+    pub(crate) fn has_fields(&self, earlier: &FieldDigests) -> Option<bool> {
+        if *earlier == FieldDigests::default() {
+            return None;
+        }
+        unpanicked(|| self.application().freeze_fields()()).ok()??.agrees_with(earlier)
     }
 
     fn serve_views(&self, gate: &mut ApplyGate, end: u64) {
@@ -219,6 +238,7 @@ impl dyn Audited {
         let Some(earlier) = &record.earlier else { return };
         let (end, earlier_end) = (applied.end, earlier.responses.range().end);
         let state = earlier.state.filter(|_| end == earlier_end && earlier.schemes.state == schemes.state);
+        let fields = (end == earlier_end && state.is_none()).then(|| earlier.fields.clone());
         let differs = |index: &u64| {
             let both = earlier.responses.of_entry(*index).zip(record.responses.of_entry(*index));
             earlier.schemes.responses == schemes.responses && both.is_some_and(|(before, now)| before != now)
@@ -227,11 +247,13 @@ impl dyn Audited {
             return record.found(DivergenceKind::Response, index);
         }
         drop(record);
-        if state.is_some_and(|before| self.digest().is_ok_and(|now| now != before)) {
+        if state.is_some_and(|before| self.digest().is_ok_and(|now| now != before))
+            || fields.is_some_and(|fields| self.has_fields(&fields) == Some(false))
+        {
             self.audit().record().found(DivergenceKind::State, end.saturating_sub(1));
         } else if end >= earlier_end {
             let mut record = self.audit().record();
-            record.is_checkpoint_due =
+            record.is_checkpoint_due |=
                 record.earlier.take().is_some_and(|earlier| earlier.mismatch.is_some());
         }
     }

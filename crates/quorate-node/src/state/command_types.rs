@@ -74,7 +74,14 @@ impl ProgramCommands {
     pub(crate) fn of<S: StateMachine>(has_groups: bool, accepted: Option<String>) -> Self {
         let schemas = [Format::Postcard, Format::Json].map(Schema::of::<S::Command>);
         let decoder = CommandDecoder::of::<S::Command>();
-        let description = CommandType { version: S::COMMAND_VERSION, has_groups, schemas };
+        let responses = (S::FORMAT == Format::Postcard).then(|| Schema::of::<S::Response>(S::FORMAT));
+        let description = CommandType {
+            version: S::COMMAND_VERSION,
+            has_groups,
+            schemas,
+            responses,
+            state: S::serde_schema(),
+        };
         Self { description, format: S::FORMAT, decoder, accepted }
     }
 

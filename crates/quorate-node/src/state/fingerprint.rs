@@ -99,7 +99,7 @@ pub(crate) fn mix(hash: u64, word: u64) -> u64 {
     product ^ (product >> 32)
 }
 
-fn mix_bytes(hash: u64, bytes: &[u8]) -> u64 {
+pub(crate) fn mix_bytes(hash: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     let hash =
         words.iter().fold(mix(hash, bytes.len() as u64), |hash, word| mix(hash, u64::from_le_bytes(*word)));

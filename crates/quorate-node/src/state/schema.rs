@@ -1,9 +1,11 @@
 //! A description of a serde type, as one format encodes it.
 //!
 //! `trace` derives it from the type's `Deserialize`, `compare` finds what one type reads differently than another wrote it, and `scan`
-//! finds variants and fields in an encoded command. Descriptions also come from disks and peers, so a reference may dangle or loop.
+//! finds variants and fields in an encoded command. `fields` computes a digest for each field of a state.
+//! Descriptions also come from disks and peers, so a reference may dangle or loop.
 
 pub(crate) mod compare;
+pub(crate) mod fields;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;
@@ -23,7 +25,7 @@ const SHAPES_MAX: usize = 8192;
 
 /// A type as a graph of shapes. The first one is the type itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Schema {
+pub struct Schema {
     pub(crate) format: Format,
     shapes: Vec<Shape>,
     /// The JSON fields, with or without a name, that are known to have a default.
@@ -51,6 +53,8 @@ enum Shape {
         denies_unknown: bool,
     },
     Enum(Vec<NamedShape>),
+    /// A JSON enum whose variant is in the field with this name. The contents of the variants are unknown.
+    Tagged(String, Vec<NamedShape>),
 }
 
 /// Numbers have their width in bits.
@@ -161,7 +165,7 @@ impl Schema {
 impl Shape {
     fn named(&self) -> &[NamedShape] {
         match self {
-            Self::Struct { fields: named, .. } | Self::Enum(named) => named,
+            Self::Struct { fields: named, .. } | Self::Enum(named) | Self::Tagged(_, named) => named,
             _ => &[],
         }
     }
@@ -192,6 +196,7 @@ impl Shape {
             Self::Map(_) => "a map",
             Self::Struct { .. } => "a struct",
             Self::Enum(_) => "an enum",
+            Self::Tagged(tag, _) => return format!("an enum with the tag `{tag}`"),
         };
         text.to_owned()
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::time::Time;
 use crate::state::command::{Format, invalid};
 use crate::state::fingerprint::value_digest;
-use crate::state::schema::type_digest;
+use crate::state::schema::{Schema, type_digest};
 
 /// A state that is replicated by applying the same commands in the same order on every node.
 ///
@@ -88,11 +88,12 @@ use crate::state::schema::type_digest;
 /// | mistake | result |
 /// |---|---|
 /// | a variant or field moved, vanished, changed its type or lost its default | the start or the join fails, and names it |
+/// | a variant or field of `Response` moved, or a field of the state with a default was renamed | the same |
 /// | the old program returns after a new command was applied | the same, also after a snapshot; a restore fails too |
 /// | a command uses a variant or field that a member lacks | [`TooNew`](crate::ProposeError::TooNew), also while that member is down |
 ///
 /// A new JSON field counts as used if the command would decode differently without it. Changes that keep the encoding are allowed, such as
-/// a `Box` or a newtype. To give the name of a postcard variant `Put` to a new one with the same fields, call the old one `OldPut`,
+/// a `Box` or a newtype. To give the name of a postcard variant `Put` to a new one, call the old one `OldPut`,
 /// `LegacyPut` or `PutV1` (then `PutV2`): otherwise it looks like an insertion. After a switch of `FORMAT`, the rules of both formats hold.
 ///
 /// The error is [`IncompatibleCommands`](crate::StopReason::IncompatibleCommands). If it is wrong, for example because no log holds the old
@@ -101,12 +102,11 @@ use crate::state::schema::type_digest;
 ///
 /// The node does not see:
 ///
-/// - into `flatten`, `untagged`, `tag` and `serde_json::Value`.
+/// - into `flatten`, `untagged` and `serde_json::Value`, or into the variants of an enum with a `tag`.
 /// - the elements of a tuple after one that rejects all samples, or whether a JSON field after it has a default. With `panic = "abort"` it
 ///   uses no samples, and so sees only the first element of a tuple, and no value of a map.
 /// - a new postcard variant after such a value, if the command cannot be written as JSON, such as a map with tuples as keys.
 /// - a swap of unnamed fields of one type, or a postcard variant that replaces another with the same fields.
-/// - a postcard variant that is inserted before the last one with the same fields, while the fields of that one change. That equals a rename.
 /// - another default value of a JSON field. Like a changed `apply`, it raises the [alarm](crate::docs::divergence).
 /// - the first use of a JSON field without a new `COMMAND_VERSION`, if the old program returns before the node has learned of it: after a
 ///   crash of all nodes at that moment, or in a fleet after a partition.
@@ -375,6 +375,18 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
     fn compared_version() -> u64 {
         0
     }
+
+    /// The type of a state whose snapshots serde writes.
+    #[doc(hidden)]
+    fn serde_schema() -> Option<Schema> {
+        None
+    }
+
+    /// Such a state as JSON, if that can hold it.
+    #[doc(hidden)]
+    fn serde_value(_frozen: Self::Frozen) -> Option<serde_json::Value> {
+        None
+    }
 }
 
 impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot for S {
@@ -384,6 +396,14 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
 
     fn compared_version() -> u64 {
         type_digest::<S>(Format::Json)
+    }
+
+    fn serde_schema() -> Option<Schema> {
+        Some(Schema::of::<S>(Format::Json))
+    }
+
+    fn serde_value(frozen: S) -> Option<serde_json::Value> {
+        serde_json::to_value(frozen).ok()
     }
 
     fn write_compared(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! The files `checksums`, with the checkpoints of the last orderly stop, and `diverged`, with the replicas that differ from other members.
+//! The files `checksums`, with the checkpoints of the replicas, and `diverged`, with the replicas that differ from other members.
 //!
 //! Each holds a CRC-32C, and then in postcard the format version, the cluster id, and a value for each replica's key. They only serve
 //! alarms, so a file that is damaged, of another version or of another cluster counts as empty. A recovery and a skipped entry change what
@@ -74,7 +74,7 @@ mod tests {
             let ([node], dir) = (TestGroup::voters().await, dir(1));
             node.add(7).await;
             let state: &dyn Audited = &**node.local.state();
-            let checkpoints = [(0, state.checkpoint(true, Some(2)))].into();
+            let checkpoints = [(0, state.checkpoint(true, true))].into();
             let kind = DivergenceKind::State;
             let divergences = [(
                 5,

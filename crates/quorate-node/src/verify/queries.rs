@@ -191,6 +191,9 @@ impl Verifier {
                 (end, self.peers.listening_since().elapsed().checked_add(pause));
             record.undecided = 0;
         }
+        // The verdict decides whether the replica has a checkpoint.
+        record.checkpointed =
+            if matches!(notice.verdict, Verdict::Differs(_)) { 0 } else { record.checkpointed };
         if notice.confirms_replay {
             record.forget_replay_mismatch();
         }

@@ -99,6 +99,9 @@ fn donors(evidence: &Evidence, node: NodeId, from: Option<NodeId>) -> Result<Vec
     match evidence.verdict(node) {
         Verdict::Differs(_) => {}
         Verdict::NotCompared { .. } if differs_from_past(node) => {}
+        Verdict::Agrees if evidence.group.is_none() => {
+            return Err(format!("it {}; for a group of a fleet, add --group", Verdict::Agrees));
+        }
         verdict => return Err(format!("it {verdict}")),
     }
     // The replica of a fleet stops until the other voters have replaced it, so these must be a quorum without it.
@@ -132,6 +135,9 @@ fn donors(evidence: &Evidence, node: NodeId, from: Option<NodeId>) -> Result<Vec
         _ if !majority.is_empty() => {
             Err("the majority has another version of the state; run the same program on this node first"
                 .to_owned())
+        }
+        _ if evidence.summaries.keys().all(|other| differs_from_past(*other)) => {
+            Err("all members differ from their own past; follow their alarms".to_owned())
         }
         None => {
             Err("no majority agrees on a state; start all members, or name the right one (--from)".to_owned())

@@ -33,7 +33,7 @@ impl Verifier {
     /// Background task. A digest may take hours, so each kind of work has a loop of its own.
     pub(crate) async fn keep_comparing(self: &Arc<Self>) {
         let Some(interval) = self.interval else { return self.keep_findings().await };
-        tokio::join!(biased; self.keep_findings(), self.keep_comparing_responses(), self.keep_comparing_states(interval));
+        tokio::join!(biased; self.keep_findings(), self.keep_checkpoints(), self.keep_comparing_responses(), self.keep_comparing_states(interval));
     }
 
     /// Keeps the alarms and the file `diverged` current, and the outvoted replicas of a fleet from leading.
@@ -57,11 +57,6 @@ impl Verifier {
                 *self.replay_mismatches() = found.collect();
             }
             self.store_divergences().await;
-            if self.has_unstored_checkpoints.load(Ordering::Relaxed)
-                || !self.due(Box::new(|_, state| state.audit().record().is_checkpoint_due)).await.is_empty()
-            {
-                self.store_checkpoints(false).await;
-            }
         }
     }
 

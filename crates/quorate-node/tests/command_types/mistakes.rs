@@ -116,3 +116,32 @@ fn a_member_that_went_back_during_a_partition_applies_no_newer_command() {
         assert_refused(cluster.run(3, async |node| node.read(|count| count.0).await), "seconds` is missing");
     }
 }
+
+#[test]
+fn a_moved_response_and_a_renamed_field_of_the_state_are_refused() {
+    macro_rules! program {
+        ($name:ident, $field:ident, $response:ident) => {
+            #[derive(Default, Clone, Serialize, Deserialize)]
+            #[serde(default)]
+            struct $name {
+                $field: u64,
+            }
+            impl quorate_node::StateMachine for $name {
+                type Command = ();
+                type Response = $response;
+                fn apply(&mut self, _: u64, (): ()) -> $response {
+                    $response::Mul(1)
+                }
+            }
+        };
+    }
+    program!(Old, sum, Extended);
+    program!(OtherResponse, sum, Inserted);
+    program!(OtherField, total, Extended);
+    let mut cluster = TestCluster::start(1, 1, Old::default).deploy(OtherResponse::default);
+    assert_refused(cluster.try_restart(1), "variant `Response::Mul` moved");
+    assert_refused(
+        cluster.deploy(OtherField::default).try_restart(1),
+        "`State.sum` seems to be renamed to `total`",
+    );
+}

@@ -87,3 +87,16 @@ fn a_changed_apply_can_halt_a_rolling_upgrade() {
     cluster.restart(1);
     assert_eq!(cluster.run(1, async |node| node.ready(MINUTE).await), Err(NotReady::Diverged));
 }
+
+#[test]
+fn a_changed_apply_is_found_in_a_new_version_after_a_kill_and_a_backup_leaves_the_way_back() {
+    let (mut cluster, _) = cluster_after(1, [Order::PayQuietly(10)]);
+    cluster.pass(5 * MINUTE);
+    let mut cluster = cluster.deploy(Account::<1, 1>::default);
+    cluster.kill(1);
+    cluster.restart(1);
+    cluster.run(1, async |node| drop(node.backup().await.unwrap()));
+    assert_contains(alarm(&mut cluster, 1), "than before its restart");
+    let mut cluster = cluster.upgrade(<Account>::default);
+    assert_eq!((cluster.read_stale(1, |it| it.balance), alarm(&mut cluster, 1)), (10, String::new()));
+}

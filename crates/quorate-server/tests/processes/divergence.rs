@@ -138,4 +138,6 @@ async fn deploy_a_changed_apply() {
     server.start();
     server.says("than before its restart").await;
     assert!(server.fails(1, &["status", "--check"]).await.contains("alarm"));
+    let backup = server.quorate(&["backup", "--to", dir.path().join("backup").to_str().unwrap()]).await;
+    assert!(backup.status.success() && stderr(&backup).contains("may hold a wrong state"), "{backup:?}");
 }

@@ -10,7 +10,7 @@ use clap::Args;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::show::quoted;
-use quorate_node::{BackupError, BackupFile, BackupInfo, NodeId, PartialBackup};
+use quorate_node::{AlarmKind, BackupError, BackupFile, BackupInfo, NodeId, PartialBackup};
 use serde_json::json;
 
 use crate::application::Application;
@@ -22,6 +22,8 @@ use crate::config::StatePlace;
 
 /// Timeout for the snapshot of a large state.
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for the alarms of the server that has sent a backup.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub struct BackupArgs {
@@ -141,7 +143,18 @@ pub(super) async fn download_from<T>(
                 }
                 Ok(None) => {
                     line.step("verifying the backup");
-                    return Ok(finish(file)?);
+                    let finished = finish(file)?;
+                    drop(line);
+                    // It is not refused: the member that differs may have the last good state.
+                    if !global.json
+                        && let Ok(Ok(status)) =
+                            tokio::time::timeout(STATUS_TIMEOUT, client.status(false)).await
+                        && let Some(alarm) =
+                            status.node.alarms.iter().find(|alarm| alarm.kind == AlarmKind::Diverged)
+                    {
+                        output::note(&format!("warning: the backup may hold a wrong state: {}", alarm.text));
+                    }
+                    return Ok(finished);
                 }
                 Err(error) if attempts == 0 => return Err(error.into()),
                 Err(_) => break,

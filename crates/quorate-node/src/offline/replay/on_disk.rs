@@ -126,13 +126,11 @@ fn apply_log(
     state.observer.get_or_init(|| observer);
     let mut trial =
         ReplayTrial::begin(&*state, CHECKSUMS.read(dir, stopped.survivor.cluster_id).remove(&MAIN));
-    // The stored state is compared, and it may be ahead of the checkpoint.
-    trial.stop = None;
-    let committed =
-        trial.entries(stopped.survivor.committed.max(end.checked_sub(1)), stopped.identity.incarnation());
+
     if trial.expected != Err(OTHER_VERSION) {
         (trial.known_end, trial.expected) = (end, Ok(digest));
     }
+    let committed = trial.entries(stopped.survivor.committed.max(end.checked_sub(1)));
     let mut batch = Vec::new();
     let mut apply = |batch: Vec<_>| -> io::Result<()> {
         if !batch.is_empty() {

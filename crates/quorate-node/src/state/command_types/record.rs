@@ -26,6 +26,12 @@ pub(crate) struct CommandType {
     pub(super) has_groups: bool,
     /// For postcard and for JSON. A program reads both, and a type may differ between them.
     pub(super) schemas: [Schema; 2],
+    /// The responses, if they are in postcard. Members store and forward them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) responses: Option<Schema>,
+    /// The state, if serde writes its snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) state: Option<Schema>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,6 +161,11 @@ impl TypeRecord {
                 }
             }
         }
+        if matches!(source, RecordSource::OwnDirectory | RecordSource::PeerOfEmpty | RecordSource::Backup) {
+            refusal = refusal
+                .or_else(|| self.program.moved_response(reader))
+                .or_else(|| self.program.renamed_state(reader));
+        }
         (usage, refusal)
     }
 
@@ -175,6 +186,25 @@ impl TypeRecord {
     /// The members that run another program.
     pub(super) fn other_programs(&self) -> impl Iterator<Item = (NodeId, &CommandType)> {
         self.members.iter().filter_map(|(id, member)| Some((*id, member.program.as_ref()?)))
+    }
+}
+
+impl CommandType {
+    /// Other changes of a response fail to decode, or raise the alarm. A move would turn a stored success into a failure, unnoticed.
+    fn moved_response(&self, reader: &Self) -> Option<String> {
+        let written = self.responses.as_ref()?;
+        let differences = compare(written, reader.responses.as_ref()?).differences;
+        let moved = differences.iter().find(|difference| difference.kind == DifferenceKind::Moved)?;
+        Some(explain(moved, written).replacen("`Command", "`Response", 1))
+    }
+
+    /// Fields may be added to a state and removed from it. But both at once is a rename, which drops the data of the snapshot.
+    fn renamed_state(&self, reader: &Self) -> Option<String> {
+        let (path, new) = compare(self.state.as_ref()?, reader.state.as_ref()?).lossy_rename?;
+        let path = path.replacen("Command", "State", 1);
+        Some(format!(
+            "field `{path}` seems to be renamed to `{new}`, and would lose its data; keep the stored name with `serde(rename)`"
+        ))
     }
 }
 
@@ -229,7 +259,7 @@ mod tests {
             assumed: schemas[0].elements().into_iter().collect(),
             applied: [schemas[1].root()].into(),
         };
-        let program = CommandType { version: 2, has_groups: false, schemas };
+        let program = CommandType { version: 2, has_groups: false, schemas, responses: None, state: None };
         let members = [(2, MemberType { incarnation: 4, program: None })].into();
         let record = TypeRecord { node: 1, incarnation: 3, program, usage, members };
         let bytes = record.encode().unwrap();

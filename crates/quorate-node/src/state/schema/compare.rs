@@ -16,6 +16,8 @@ pub(crate) struct Comparison {
     pub(crate) matches: Vec<(Element, Element)>,
     /// Moves come first, because they cause other differences.
     pub(crate) differences: Vec<TypeDifference>,
+    /// The path of a JSON field that the reader ignores, and the name of a new one of that type beside it, which gets its default.
+    pub(crate) lossy_rename: Option<(String, String)>,
 }
 
 pub(crate) struct TypeDifference {
@@ -145,6 +147,9 @@ impl<'a> Comparer<'a> {
             (Shape::Tuple(written), Shape::Tuple(read)) if written.is_empty() == read.is_empty() => {
                 self.json_tuples(pair, old, new)
             }
+            (Shape::Tagged(written, _), Shape::Tagged(read, _)) if written == read => {
+                self.by_name(pair, old, new)
+            }
             (Shape::Map(entry), Shape::Struct { .. }) if is_flattened(self.writer, *entry) => {}
             (Shape::Struct { .. }, Shape::Map(entry)) if is_flattened(self.reader, *entry) => {}
             _ => self.scalars(pair, old, new),
@@ -200,6 +205,18 @@ impl<'a> Comparer<'a> {
             _ => ("variant", "::", DifferenceKind::Missing),
         };
         for written in old.named() {
+            let takes_place = |read: &&NamedShape| {
+                self.reader.defaults.contains(&read.shape)
+                    && !old.named().iter().any(|other| other.shares_name(read))
+                    && self.reader.resolve(read.shape).1.text() == self.writer.resolve(written.shape).1.text()
+            };
+            if !new.named().iter().any(|read| read.shares_name(written))
+                && let Some(read) = new.named().iter().find(takes_place)
+            {
+                self.result.lossy_rename =
+                    Some((joined(&pair.path, ".", written.name()), read.name().to_owned()));
+            }
+
             // A reader that needs the field under another of its names cannot ignore it.
             let is_needed = new.named().iter().any(|read| read.is_required && read.shares_name(written));
             let absence = if is_needed { DifferenceKind::Missing } else { absence };
@@ -269,7 +286,8 @@ impl<'a> Comparer<'a> {
 
     /// Whether a variant was renamed to `read`, and a new one took its name: `[Put]` became `[OldPut, Put]`.
     ///
-    /// By the positions, that equals the insertion of a variant before `Put`. So the new name must say so, or the new `Put` must differ.
+    /// By the positions, that equals the insertion of a variant before `Put`. So the new name must say so, or contain the old one while the
+    /// new `Put` differs.
     fn passed_name_on(
         &mut self,
         written: &NamedShape,
@@ -277,7 +295,8 @@ impl<'a> Comparer<'a> {
         namesake: &NamedShape,
         old: &[NamedShape],
     ) -> bool {
-        if old.iter().any(|other| other.shares_name(read)) {
+        let is_related = read.name().to_lowercase().contains(&written.name().to_lowercase());
+        if !is_related || old.iter().any(|other| other.shares_name(read)) {
             return false;
         }
         if self.is_trial || is_retired_name(read.name(), written.name(), old) {

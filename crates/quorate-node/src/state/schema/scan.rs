@@ -102,7 +102,7 @@ impl Scan<'_> {
         }
         let (id, shape) = self.schema.resolve(id);
         match shape {
-            Shape::Unknown | Shape::Same(_) => {
+            Shape::Unknown | Shape::Same(_) | Shape::Tagged(..) => {
                 self.has_met_unknown = true;
                 None
             }
@@ -214,6 +214,9 @@ impl Scan<'_> {
             return false;
         }
         let (id, shape) = self.schema.resolve(id);
+        if let Shape::Tagged(tag, _) = shape {
+            return id == element.1 && value.get(tag).is_some_and(|variant| variant == element.name());
+        }
         let mut occurs = id == element.1
             && (value.as_str() == Some(element.name())
                 || element

@@ -49,7 +49,7 @@ fn changes_that_read_the_same_make_no_difference() {
             #[serde(other)] Other,
         }
         enum Retired { Add { amount: u64 }, SubV1(u64), Sub(u64) }
-        enum Succeeded { Add(u64), Minus(u64), Sub(u64, String) }
+        enum Succeeded { Add(u64), PlainSub(u64), Sub(u64, String) }
         struct Reordered { #[serde(default)] c: u8, d: Option<u8>, #[serde(alias = "b")] z: u8, a: u8 }
         struct Flat { #[serde(flatten)] all: Pair<u8, u8> }
         #[serde(tag = "t", content = "c")] enum Adjacent { A(u8) }
@@ -144,12 +144,14 @@ fn a_rename_hides_no_move() {
         struct Path<T> { path: T }
         enum Word { Add(u64), Deprecated(u64), Sub(u64) }
         enum Newer { Add(u64), SubV2(u64), Sub(u64) }
+        enum Changed { Add(u64), Mul(u64), Sub(u64, String) }
         enum Once { SubV1(u64), Sub(u64) }
         enum Twice { SubV1(u64), SubV2(u64), Sub(u64) }
     }
     for found in [
         difference::<Route, Path<Swapped>>(Postcard),
         difference::<Two, Word>(Postcard),
+        difference::<Two, Changed>(Postcard),
         difference::<Two, Newer>(Postcard),
     ] {
         assert!(found.contains("moved"), "{found}");
@@ -239,4 +241,32 @@ fn a_malformed_description_is_unknown() {
         let malformed = Schema { format: Postcard, shapes, defaults: BTreeSet::new() };
         assert!(compare::compare(&malformed, &Schema::of::<Two>(Postcard)).differences.is_empty());
     }
+}
+
+#[test]
+fn the_variants_of_a_tagged_enum_are_known() {
+    types! {
+        #[serde(tag = "op")] enum Old { Add { name: String } }
+        #[serde(tag = "op")] enum New { Mul, Add { name: String } }
+        #[serde(tag = "op", content = "with")] enum Adjacent { Mul(u8), Add(u8) }
+    }
+    assert_eq!(difference::<Old, New>(Json), "");
+    assert_eq!(difference::<Vec<New>, Vec<Old>>(Json), "variant `Command::Mul` is missing");
+    assert_eq!([New::Add { name: "Mul".into() }, New::Mul].map(|it| uses(Json, &it, "Mul")), [false, true]);
+    assert_eq!([Adjacent::Add(1), Adjacent::Mul(1)].map(|it| uses(Json, &it, "Mul")), [false, true]);
+}
+
+#[test]
+fn only_the_common_fields_of_two_states_are_compared() {
+    types! {
+        struct Later { a: u8, b: String, c: u8 }
+    }
+    fn of<T: Serialize + DeserializeOwned>(rows: [T; 2]) -> fields::FieldDigests {
+        let state = serde_json::to_value(BTreeMap::from_iter((0_u8..).zip(rows))).unwrap();
+        fields::FieldDigests::of(&Schema::of::<BTreeMap<u8, T>>(Json), &state)
+    }
+    let earlier = of([1_u8, 2].map(|a| Pair { a, b: 5_u8 }));
+    let agrees =
+        |values: [u8; 2]| of(values.map(|a| Later { a, b: "five".into(), c: 7 })).agrees_with(&earlier);
+    assert_eq!([[1, 2], [2, 1], [0, 0]].map(agrees), [true, false, false].map(Some));
 }

@@ -8,7 +8,7 @@ use std::any::type_name;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use serde::de::value::BorrowedStrDeserializer;
+use serde::de::value::{BorrowedStrDeserializer, MapDeserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, Visitor};
 
 use super::{DEPTH_MAX, NamedShape, SHAPES_MAX, Scalar, Schema, Shape, ShapeId};
@@ -44,6 +44,8 @@ enum PathStep {
     Only(Vec<&'static str>),
     /// Gives a tuple only this many elements.
     Prefix(usize),
+    /// Gives a tagged enum an unknown variant in this field.
+    Tag(&'static str),
 }
 
 /// The result of a probe, which travels as the error of the deserializer.
@@ -60,6 +62,9 @@ enum Traced {
     Newtype(TypeKey),
     Struct(Option<TypeKey>, Names),
     Enum(TypeKey, Names),
+    Tagged(&'static str),
+    TaggedVariants(Names),
+    UnknownVariant(Names),
     Identity(String),
     MissingField(&'static str),
     UnknownField,
@@ -125,6 +130,16 @@ impl Tracer {
                 Shape::Map(self.shapes.len() - 1)
             }
             Traced::Enum(_, names) => Shape::Enum(self.named(path, names, &[])),
+            Traced::Tagged(tag) => {
+                let Traced::TaggedVariants(names) = self.probe(&extended(path, PathStep::Tag(tag))) else {
+                    return Shape::Unknown;
+                };
+                let shape = self.shapes.len();
+                self.shapes.push(Shape::Unknown);
+                let variant =
+                    |name: &&str| NamedShape { names: vec![(*name).to_owned()], shape, is_required: false };
+                Shape::Tagged(tag.to_owned(), names.iter().map(variant).collect())
+            }
             Traced::Struct(_, names) => {
                 let unknown = self.probe(&extended(path, PathStep::Identify("\0")));
                 let required = self.required(path, names);
@@ -190,7 +205,7 @@ impl Tracer {
         for attempt in 0..STRINGS.len() {
             let probe = Probe { path: Some(path), format: self.format, attempt, samples: &Cell::new(0) };
             match unpanicked(|| (self.deserialize)(probe)) {
-                Ok(Some(Traced::Rejected)) => {}
+                Ok(Some(Traced::Rejected | Traced::UnknownVariant(_))) => {}
                 Ok(Some(traced)) => return traced,
                 Ok(None) | Err(_) => break,
             }
@@ -210,6 +225,10 @@ impl de::Error for Traced {
 
     fn missing_field(name: &'static str) -> Self {
         Self::MissingField(name)
+    }
+
+    fn unknown_variant(_name: &str, expected: Names) -> Self {
+        Self::UnknownVariant(expected)
     }
 
     fn unknown_field(_name: &str, _expected: Names) -> Self {
@@ -247,6 +266,20 @@ impl<'a> Probe<'a> {
             None => (None, None),
         };
         Ok(ProbeContents { inner: Self { path, ..self }, step, position: 0, length })
+    }
+
+    /// A tagged enum names its tag if that is missing, and its variants if it gets an unknown one.
+    fn tagged<'de>(self, visitor: impl Visitor<'de>) -> Traced {
+        let field = match (self.format, self.path) {
+            (Format::Json, Some([])) => None,
+            (Format::Json, Some([PathStep::Tag(tag)])) => Some((*tag, "\0")),
+            _ => return Traced::Unknown,
+        };
+        match visitor.visit_map(MapDeserializer::new(field.into_iter())) {
+            Err(Traced::MissingField(tag)) => Traced::Tagged(tag),
+            Err(Traced::UnknownVariant(names)) => Traced::TaggedVariants(names),
+            _ => Traced::Unknown,
+        }
     }
 
     fn tuple<'de, V: Visitor<'de>>(
@@ -317,6 +350,9 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Traced> {
+        if (&visitor as &dyn de::Expected).to_string().starts_with("internally tagged") {
+            return Err(self.tagged(visitor));
+        }
         self.enter(Traced::Unknown, 0)?;
         visitor.visit_u64(1)
     }
@@ -384,7 +420,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     ) -> Result<V::Value, Traced> {
         // An adjacently tagged enum poses as a struct, but the type of its content depends on the tag.
         if (&visitor as &dyn de::Expected).to_string().starts_with("adjacently tagged") {
-            return Err(Traced::Unknown);
+            return Err(self.tagged(visitor));
         }
         self.fields(Some((type_name::<V>(), name)), names, visitor)
     }

@@ -1,0 +1,113 @@
+//! A digest for each field of a state, so that two versions of a program can compare the fields that both have.
+//!
+//! Most releases add a field somewhere, and then the digests of the whole states differ by design. But a new program must still give the
+//! old fields their old values when it replays the log.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{DEPTH_MAX, Scalar, Schema, Shape, ShapeId};
+use crate::state::fingerprint::{mix, mix_bytes};
+
+/// Maximum number of fields that are kept. A recursive type has a path for each of its nodes.
+const FIELDS_MAX: usize = 256;
+
+/// Maps the digest of a field's path and type to the sum of the digests of its values. The order of a list does not count.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldDigests(BTreeMap<u64, u32>);
+
+/// Where a value is in a state.
+#[derive(Clone, Copy, Default)]
+struct FieldPath {
+    /// The digest of the names and types on the way.
+    names: u64,
+    /// The digest of the keys of the maps on the way.
+    keys: u64,
+    depth: usize,
+}
+
+impl FieldDigests {
+    pub(crate) fn of(schema: &Schema, state: &Value) -> Self {
+        let mut digests = Self::default();
+        digests.add(schema, 0, state, FieldPath::default());
+        Self(digests.0.into_iter().take(FIELDS_MAX).collect())
+    }
+
+    /// Whether the common fields are equal; `None` if there are none.
+    pub(crate) fn agrees_with(&self, other: &Self) -> Option<bool> {
+        self.0.iter().filter_map(|(field, digest)| Some(other.0.get(field)? == digest)).min()
+    }
+
+    /// An upper bound of the size in postcard.
+    pub(crate) fn bytes_max(&self) -> u64 {
+        2 + 15 * self.0.len() as u64
+    }
+
+    fn add(&mut self, schema: &Schema, id: ShapeId, value: &Value, path: FieldPath) {
+        let shape = schema.resolve(id).1;
+        let path = FieldPath { depth: path.depth + 1, ..path.join(&shape.text()) };
+        match (shape, value) {
+            _ if path.depth > DEPTH_MAX => {}
+            // A later version may skip an empty value, so that must count as little as a missing one.
+            (_, Value::Null | Value::Bool(false)) => self.count(path, ""),
+            (Shape::Scalar(_), _) if value.as_f64() == Some(0.0) => self.count(path, ""),
+            (Shape::Scalar(_), Value::String(text)) => self.count(path, text),
+            (Shape::Scalar(_), _) => self.count(path, &value.to_string()),
+            (Shape::Enum(_), Value::String(variant)) => self.count(path.join(variant), "1"),
+            (Shape::Option(inner), _) => {
+                self.count(path, "1");
+                self.add(schema, *inner, value, path);
+            }
+            (Shape::List(inner), Value::Array(values)) => {
+                self.count(path, "");
+                for value in values {
+                    self.count(path, "1");
+                    self.add(schema, *inner, value, path);
+                }
+            }
+            (Shape::Tuple(ids), Value::Array(values)) => {
+                for (position, (id, value)) in ids.iter().zip(values).enumerate() {
+                    self.add(schema, *id, value, path.join(&position.to_string()));
+                }
+            }
+            (Shape::Map(entry), Value::Object(object)) => {
+                let [keys, values] = schema.resolve(*entry).1.children()[..] else { return };
+                // Other keys are names, which may change: variants, or the fields of a struct with `flatten`.
+                let Shape::Scalar(Scalar::String | Scalar::Unsigned(_) | Scalar::Signed(_)) =
+                    schema.resolve(keys).1
+                else {
+                    return;
+                };
+                self.count(path, "");
+                for (key, value) in object {
+                    let path = FieldPath { keys: mix_bytes(path.keys, key.as_bytes()), ..path };
+                    self.count(path, "1");
+                    self.add(schema, values, value, path);
+                }
+            }
+            (Shape::Struct { fields: named, .. } | Shape::Enum(named), Value::Object(object)) => {
+                for (name, value) in object {
+                    if let Some(named) = named.iter().find(|named| named.has_name(name)) {
+                        self.add(schema, named.shape, value, path.join(name));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn count(&mut self, path: FieldPath, value: &str) {
+        let sum = self.0.entry(path.names).or_default();
+        if !value.is_empty() {
+            *sum = sum.wrapping_add(mix_bytes(mix(path.keys, 1), value.as_bytes()) as u32);
+        }
+    }
+}
+
+impl FieldPath {
+    fn join(self, name: &str) -> Self {
+        Self { names: mix_bytes(self.names, name.as_bytes()), ..self }
+    }
+}

@@ -1,0 +1,119 @@
+//! Stores the [`Checkpoint`] of each replica, with which the next start compares its replay of the log.
+//!
+//! That happens at a stop, and also while the node runs, because many deployments kill the old program.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use quorate_host::Host;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{LocalReplica, Verifier};
+use crate::state::audit::{Audited, Checkpoint};
+use crate::storage::audit_files::CHECKSUMS;
+
+/// Maximum size of a state whose digest is part of the checkpoint at a stop, in bytes. A larger one would delay the stop.
+const STOP_STATE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// The same while the node runs, and commands wait for the copy of the state.
+const RUN_STATE_BYTES_MAX: u64 = 1024 * 1024;
+/// The same for the digests of its fields, which take much longer.
+const FIELDS_STATE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Maximum size of all checkpoints, in bytes.
+const CHECKPOINTS_BYTES_MAX: u64 = 12 * 1024 * 1024;
+/// Maximum average rate at which checkpoints are written, in bytes a second.
+const WRITE_RATE_MAX: u64 = 16 * 1024;
+/// Interval between the looks for changes.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Checkpoints pause for this multiple of their duration.
+const PAUSE_FACTOR: u32 = 200;
+
+impl Verifier {
+    /// Stores the checkpoints before a stop. Gives up after an election timeout.
+    pub(crate) async fn store_checkpoints(&self) {
+        if self.interval.is_none() || self.local.lifecycle().stop_reason().is_some() {
+            return;
+        }
+        let stored =
+            timeout(self.local.timeouts().election_max, self.write_checkpoints(STOP_STATE_BYTES_MAX)).await;
+        if let Err(error) = stored.unwrap_or_else(|late| Err(late.into())) {
+            tracing::info!(%error, "the checksums were not stored; the next start compares less of its replay");
+        }
+    }
+
+    /// Background task. Writes nothing while all replicas are idle.
+    pub(super) async fn keep_checkpoints(&self) {
+        let (mut next, mut has_failed) = (Instant::now(), false);
+        loop {
+            sleep(Host::default().paced(INTERVAL)).await;
+            // A start replays next to nothing on a state on disk.
+            let is_time = Instant::now() >= next && self.local.state().on_disk.is_none();
+            let is_due = move |_, state: &dyn Audited| {
+                let record = state.audit().record();
+                record.is_checkpoint_due || is_time && record.changed != record.checkpointed
+            };
+            if has_failed || !self.local_replicas(Box::new(is_due)).await.is_empty() {
+                let written = self.write_checkpoints(RUN_STATE_BYTES_MAX).await;
+                has_failed = written.is_err();
+                next = Instant::now() + written.unwrap_or_default();
+            }
+        }
+    }
+
+    /// Returns the pause that their cost calls for.
+    async fn write_checkpoints(&self, state_bytes_max: u64) -> io::Result<Duration> {
+        let mut is_final = self.has_final_checkpoints.lock().await;
+        if *is_final {
+            return Ok(Duration::ZERO);
+        }
+        *is_final = state_bytes_max == STOP_STATE_BYTES_MAX;
+        let select = |_, state: &dyn Audited| {
+            let mut record = state.audit().record();
+            record.checkpointed = record.changed;
+            std::mem::take(&mut record.is_checkpoint_due) || record.changed > 0 || record.awaits_replay()
+        };
+        let mut replicas = self.local_replicas(Box::new(select)).await;
+        // A fleet registers its groups after the start of the node. Until then, the file would lose their checkpoints.
+        if replicas.is_empty() || self.local.fleet().has_groups() && self.groups.get().is_none() {
+            return Ok(Duration::ZERO);
+        }
+        // The past of a replica that differs from others is no standard. A corrected program must not raise an alarm for leaving it.
+        let differs = |key| self.local.state().divergences.lock().contains_key(&key);
+        replicas.retain(|replica| has_mismatch(replica) || !differs(replica.key));
+        let (begun, dir, cluster) = (Instant::now(), self.dir.clone(), self.local.cluster_id());
+        let digests_until = begun + self.local.timeouts().election_max / 3;
+        let checkpoints =
+            Host::default().blocking(move || checkpoints(replicas, state_bytes_max, digests_until)).await?;
+        let bytes: u64 = checkpoints.values().map(Checkpoint::bytes_max).sum();
+        let pause =
+            begun.elapsed().saturating_mul(PAUSE_FACTOR).max(Duration::from_secs(bytes / WRITE_RATE_MAX));
+        self.local.change_directory(move || CHECKSUMS.write(&dir, cluster, &checkpoints)).await?;
+        Ok(pause)
+    }
+}
+
+fn has_mismatch(replica: &LocalReplica) -> bool {
+    replica.state.audit().record().replay_mismatch.is_some()
+}
+
+/// Blocks.
+fn checkpoints(
+    mut replicas: Vec<LocalReplica>,
+    state_bytes_max: u64,
+    digests_until: Instant,
+) -> BTreeMap<u64, Checkpoint> {
+    // A mismatch must outlast a restart, also if not all checkpoints fit.
+    replicas.sort_by_cached_key(|replica| !has_mismatch(replica));
+    let (mut checkpoints, mut bytes) = (BTreeMap::new(), 0);
+    for replica in replicas {
+        let with_state = replica.bytes <= state_bytes_max && Instant::now() < digests_until;
+        let checkpoint =
+            replica.state.checkpoint(with_state, with_state && replica.bytes <= FIELDS_STATE_BYTES_MAX);
+        bytes += checkpoint.bytes_max();
+        if bytes > CHECKPOINTS_BYTES_MAX {
+            break;
+        }
+        checkpoints.insert(replica.key, checkpoint);
+    }
+    checkpoints
+}
