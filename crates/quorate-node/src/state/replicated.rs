@@ -408,7 +408,10 @@ impl<C: NodeTypes> ReplicatedState<C> {
         is_awaited: bool,
         apply: ApplyCommand<'_>,
     ) -> io::Result<ApplyReply> {
-        if let (EntryPayload::Normal(command), Some(types)) = (&entry.payload, self.own_command_types()) {
+        // Settings carry the greatest version, which says nothing about the commands of the application.
+        if let (EntryPayload::Normal(command), Some(types)) = (&entry.payload, self.own_command_types())
+            && ClusterSettings::of_command(command).is_none()
+        {
             types.note(command);
         }
         match &entry.payload {
