@@ -87,8 +87,14 @@ impl Evidence {
     pub(super) fn is_outvoted(&self, node: NodeId) -> bool {
         let outvotes =
             |at: &ChecksumsAt| self.others(at, node, false).any(|other| self.has_majority(at, other));
+        // The majority that has outvoted a response drops its checksums one by one. The last member with one must not become a suspect.
+        let lasts = |known: &Divergence| {
+            let differs =
+                |at: &ChecksumsAt| at.index == known.index && self.others(at, node, false).next().is_some();
+            !self.has_state_of_majority(node) || self.responses.iter().any(differs)
+        };
         self.responses.iter().chain(&self.states).any(outvotes)
-            || !self.has_state_of_majority(node) && self.known(node).is_some_and(|known| known.is_outvoted)
+            || self.known(node).is_some_and(|known| known.is_outvoted && lasts(known))
     }
 
     /// The comparable members whose checksum equals that of `node`, itself included; or those whose checksum does not.
