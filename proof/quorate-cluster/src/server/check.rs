@@ -9,6 +9,7 @@ use crate::promise::{Promise, Trouble, broken};
 use crate::server::machine::FreeSpace;
 use crate::server::model::Uid;
 use crate::server::observe::Report;
+use crate::server::store::JSON;
 use crate::server::world::{ANSWER_MAX, World};
 
 /// How long foreign nodes may look for each other before a cluster counts as undisturbed: longer than the longest pause between
@@ -66,7 +67,7 @@ impl World {
         let Some(number) = self.awake().into_iter().find(|number| self.is_among(*number, &serving)) else {
             return Ok(());
         };
-        let answer = self.ask(number, "POST", "/v1/admin/verify", "{}", ANSWER_MAX);
+        let answer = self.send(number, ("POST", "/v1/admin/verify", "{}"), JSON, ANSWER_MAX);
         self.tally.add(
             "states that a verification confirmed",
             answer.map_or(0, |it| it.text.matches("agrees").count() as u64),
