@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::divergence;
+
 /// Marks an act that a workload does not have.
 const NO: usize = usize::MAX;
 
@@ -129,6 +131,11 @@ verbs! {
     Unlock "unlock" 1 NO,
     AwaitExpiry "await-expiry" 0 NO,
 
+    // A service and a fleet: the acts of `divergence.rs`.
+    Diverge "diverge" 2 2,
+    Deploy "deploy" 2 2,
+    UseAdded "use-added" 1 1,
+
     // A fleet.
     Retire "retire" NO 2,
     Decommission "decommission" NO 2,
@@ -195,7 +202,8 @@ impl Workload {
     /// Its verbs, each with the number of its arguments.
     pub(crate) fn verbs(self) -> impl Iterator<Item = (Verb, usize)> {
         let count = move |verb: Verb, [server, fleet]: [usize; 2]| match self {
-            Self::Server => server,
+            Self::Server if !divergence::VERBS.contains(&verb) => server,
+            Self::Service if divergence::VERBS.contains(&verb) => server,
             Self::Service if verb < Verb::OnDisk && !matches!(verb, Verb::Rot | Verb::Upgrade) => server,
             Self::ServiceFleet
                 if verb.is_fault() || OF_SERVICE_FLEET.split(' ').any(|it| it == verb.name()) =>

@@ -14,6 +14,7 @@ mod play;
 mod program;
 mod record;
 mod recovery;
+mod replicas;
 
 pub(crate) use self::draw::draw;
 pub(crate) use self::play::simulate;
@@ -21,7 +22,9 @@ use crate::acts::{Act, Acts, Verb, Workload};
 
 /// The basic situations, which a search with `--floor` must reach.
 pub(crate) const FLOOR: &[(&str, u64)] = &[
+    ("added variants rejected", 1),
     ("backups during a split", 1),
+    ("changed programs noticed", 1),
     ("clusters recovered", 1),
     ("clusters with TLS", 1),
     ("commands acknowledged without a replica", 1),
@@ -30,6 +33,7 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("entries of idle groups damaged", 1),
     ("files damaged before a start", 1),
     ("files damaged under a node", 1),
+    ("flaws outvoted", 2),
     ("groups created from a snapshot", 1),
     ("groups recovered", 1),
     ("groups removed", 1),
@@ -41,12 +45,15 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("nodes replaced", 1),
     ("nodes that became ready", 1),
     ("panics of state machines", 1),
+    ("programs refused", 2),
     ("reads by a lease", 1),
     ("reads by a quorum", 1),
     ("removals refused", 1),
+    ("replicas refilled", 2),
     ("replicas that rest before a fault", 1),
     ("snapshots installed", 1),
     ("snapshots that did not fit", 1),
+    ("states that a replay confirmed", 1),
     ("survivors that rejoined", 1),
     ("ways out of full disks", 1),
 ];
@@ -65,6 +72,11 @@ pub(crate) fn parse(text: &str) -> Result<Acts, String> {
         _ => [first, 0],
     };
     let acts = Workload::Fleet.parse(text)?;
+    let is_unknown =
+        |act: &&Act| matches!((act.verb, act.numbers[1]), (Diverge, 0 | 7..) | (Deploy, 0 | 3 | 5..));
+    if let Some(act) = acts.0.iter().find(is_unknown) {
+        return Err(format!("`{act}`: its second number has no meaning in a fleet"));
+    }
     match acts.0.iter().find(|act| machines(act).iter().any(|machine| *machine > 9)) {
         Some(act) => Err(format!("`{act}`: the machines are 1 to 9")),
         None => Ok(acts),

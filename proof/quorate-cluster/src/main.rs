@@ -2,6 +2,7 @@
 
 mod acts;
 mod clocks;
+mod divergence;
 mod faults;
 mod fleet;
 mod preload;
@@ -72,7 +73,7 @@ enum Backend {
 fn main() -> ExitCode {
     if let Ok(workload) = std::env::var(notebook::VARIABLE) {
         return if workload == Workload::Service.name() {
-            notebook::service().main()
+            notebook::service::<0>().main()
         } else {
             notebook::fleet().main()
         };

@@ -21,6 +21,7 @@ mod operate;
 mod play;
 mod processes;
 mod quorum;
+mod replicas;
 mod setup;
 mod simulated;
 mod store;
@@ -44,13 +45,20 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("handovers while a client wrote", 1),
     ("repairs", 2),
     ("snapshots sent by a leader with its state on disk", 2),
+    ("states that a verification confirmed", 20),
     ("transactions with an effect", 10),
 ];
 
 /// The same for `service`.
 pub(crate) const SERVICE_FLOOR: &[(&str, u64)] = &[
     ("acknowledged writes", 50),
+    ("added variants rejected", 1),
+    ("changed programs noticed", 1),
     ("concurrent operations checked", 100),
+    ("flaws outvoted", 2),
+    ("programs refused", 2),
+    ("replicas refilled", 2),
+    ("states that a replay confirmed", 1),
     ("writes refused without a token", 2),
 ];
 
@@ -65,6 +73,8 @@ pub(crate) fn parse(workload: Workload, text: &str) -> Result<Acts, String> {
         let ranges = match act.verb {
             Verb::RecoverCut | Verb::Load | Verb::PowerFailAt | Verb::Lock => [machines.clone(), 1..=255],
             Verb::Interrupt | Verb::Sleep => [1..=255, 0..=0],
+            Verb::Diverge => [0..=*machines.end(), 1..=6],
+            Verb::Deploy => [machines.clone(), 1..=4],
             Verb::Rule => [1..=4, 0..=0],
             Verb::Cut | Verb::Block | Verb::Bridge => [0..=*machines.end(), machines.clone()],
             Verb::Isolate if digits(act.numbers[0]).any(|it| it > *machines.end()) => {

@@ -7,12 +7,13 @@ pub(crate) mod events;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_check::runner::print;
 use quorate_check::{Outcome, Run, Tally, mutants};
+use quorate_host::fs;
 use quorate_node::testing::World;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -46,10 +47,20 @@ pub(crate) fn address(machine: impl Into<u64>) -> IpAddr {
 
 /// The machine whose code runs; 0 for the operator. `None` in a process that is dead.
 pub(crate) fn here() -> Option<u64> {
-    World::here().map(|address| match address {
+    World::here().map(number_of)
+}
+
+pub(crate) fn number_of(address: IpAddr) -> u64 {
+    match address {
         IpAddr::V4(address) if address != OPERATOR => address.octets()[3].into(),
         _ => 0,
-    })
+    }
+}
+
+/// A path, and all below it.
+pub(crate) fn below(path: &Path) -> Vec<PathBuf> {
+    let entries = fs::list(path).unwrap_or_default();
+    [path.to_owned()].into_iter().chain(entries.iter().flat_map(|entry| below(&entry.path))).collect()
 }
 
 /// Gives these machines their faults. Each comes with a folder on the disk of its node.

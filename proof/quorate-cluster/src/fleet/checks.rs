@@ -10,6 +10,7 @@ use quorate_node::fleet::{FleetStatus, GroupError, GroupId, GroupStatus, Placeme
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::acts::Verb;
+use crate::divergence::application::{deployment, release_of};
 use crate::fleet::clients::{Call, Read};
 use crate::fleet::ledger::Load;
 use crate::fleet::model::{Change, View};
@@ -342,7 +343,9 @@ impl Play<'_> {
 
     /// No node has found a divergence, and a verification confirms the replicas of some groups.
     async fn verified(&self, catalog: &Catalog) -> Verdict {
-        for (node, &group) in self.cluster.ids().into_iter().zip(catalog.keys().cycle()) {
+        let groups = catalog.iter().filter(|_| !deployment(|all| all.is_blurred));
+        for (node, (&group, placed)) in self.cluster.ids().into_iter().zip(groups.cycle()) {
+            let is_mixed = BTreeSet::from_iter(placed.nodes().map(release_of)).len() > 1;
             let agrees = async || {
                 let verify = self.cluster.clients.call(node, move |fleet| async move {
                     let known = fleet.node().divergences();
@@ -350,8 +353,10 @@ impl Play<'_> {
                 });
                 let (known, found) = answer(verify).await?;
                 let first = known.iter().chain(found.divergences()).next().cloned();
-                unless(first.is_some() || found.all_agree(), || format!("group {group} has {found:?}"))
-                    .map(|()| first)
+                unless(first.is_some() || is_mixed || found.all_agree(), || {
+                    format!("group {group} has {found:?}")
+                })
+                .map(|()| first)
             };
             let divergence = until(Promise::Agree, agrees).await?;
             ensure(divergence.is_none(), Promise::Agree, || format!("{divergence:?}"))?;

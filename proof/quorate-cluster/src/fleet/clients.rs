@@ -9,6 +9,7 @@ use quorate_node::fleet::{Fleet, GroupError, GroupId, GroupSnapshot, Placement};
 use quorate_node::{MembershipError, Snapshot as _};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::divergence::application::Mark;
 use crate::fleet::ledger::{Command, Ledger, Load};
 use crate::fleet::model::{Before, Change, View};
 use crate::fleet::program::{Machine, id_of, machine_of, renamed};
@@ -90,7 +91,12 @@ impl Clients {
             let before = record::model(|model| model.begin(group));
             let has_replica =
                 fleet.placement(group).is_some_and(|placed| placed.nodes().any(|at| machine_of(at) == node));
-            let result = fleet.group(group).propose(Command { group, id: before.id, load }).await;
+            let is_added = load == Load::Marked(Mark::Added);
+            let result = fleet
+                .group(group)
+                .propose(Command { group, id: before.id, load })
+                .await
+                .map(|(view, _)| view);
             note(format_args!("command {} of group {group}: {result:?}", before.id));
             match &result {
                 Ok(view) => {
@@ -104,7 +110,9 @@ impl Clients {
                 Err(error) => {
                     record::check(|model| model.refused(&before, &error.to_string()));
                     count("commands refused", 1);
-                    failed(&before, error);
+                    if !is_added {
+                        failed(&before, error);
+                    }
                 }
             }
             result

@@ -56,7 +56,7 @@ struct Node {
 }
 
 impl<'a> Cluster<'a> {
-    pub(crate) fn new(world: &'a World, random: &mut Random) -> Self {
+    pub(crate) fn new(world: &'a World, random: &mut Random, verifies_often: bool) -> Self {
         let mut limits = Limits::default();
         limits.log_bytes = random.pick([128 << 10, 128 << 10, 1 << 20]);
         limits.group_bytes = random.pick([QUOTA_BYTES, QUOTA_BYTES, 16 * QUOTA_BYTES]);
@@ -68,6 +68,7 @@ impl<'a> Cluster<'a> {
             limits,
             has_machine_ids: false,
             has_tls: false,
+            verifies_often,
         };
         let [sync, delay] = [[0, 0, 2, 8], [0, 1, 1, 5]].map(|ms| Duration::from_millis(random.pick(ms)));
         let timing = Timing { sync, delay };
@@ -155,6 +156,15 @@ impl<'a> Cluster<'a> {
             (node.process, node.started, node.is_halted, node.is_stopping) = (process, started, false, false);
             node.power_failed = has_lost_power.then(Instant::now).or(node.power_failed);
         });
+    }
+
+    /// Starts a node that should end at once, and returns its error.
+    pub(crate) async fn refusal(&self, id: Machine) -> Option<String> {
+        let (process, node) =
+            (self.machine(id).start(), self.program.run(id, self.ids(), self.clients.connect(id)));
+        let ended = tokio::time::timeout(Duration::from_secs(5), process.run(node)).await;
+        process.kill();
+        ended.ok()??.err()
     }
 
     pub(crate) fn heal(&mut self) {

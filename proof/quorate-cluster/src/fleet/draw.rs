@@ -7,6 +7,7 @@ use quorate_check::rng::SeededRng;
 use quorate_node::testing::Random;
 
 use crate::acts::{Act, Acts, Verb};
+use crate::divergence::{self, application::EXTENDED};
 use crate::faults;
 
 /// The ids of ordinary groups begin at 1, and end here at most. They are few, so that acts meet.
@@ -30,7 +31,14 @@ pub(crate) fn draw(seed: u64) -> Acts {
     draw.add(Verb::Form, &[size, has_machine_ids.into(), has_tls.into()]);
     (1..=groups).for_each(|group| draw.place(Verb::Create, group));
     draw.add(Verb::Wait, &[]);
+    // With a generator of their own, these acts leave the others of a seed as they are.
+    let mut own = SeededRng::of(seed, 0, 1);
     for _ in 0..3 + draw.random.below(3) {
+        let mut later =
+            if own.chance(1, 6) { divergence::draw(&mut own, &draw.nodes, EXTENDED) } else { Vec::new() };
+        // The releases stay mixed during the episode.
+        let used = later.iter().position(|act| act.verb == Verb::UseAdded);
+        draw.acts.extend(later.drain(..used.unwrap_or(later.len())));
         match draw.random.below(35) {
             0 => draw.change_nodes(),
             1 | 2 => draw.health_problem(),
@@ -41,6 +49,7 @@ pub(crate) fn draw(seed: u64) -> Acts {
             20 | 21 => draw.outdated_catalog(),
             _ => draw.faults(),
         }
+        draw.acts.extend(later);
     }
     // Last, because each later check would have to visit the crowd.
     if draw.chance(16) {

@@ -9,6 +9,7 @@ use quorate_node::testing::World;
 use quorate_node::{Snapshot, StateMachine};
 use serde::{Deserialize, Serialize};
 
+use crate::divergence::application::{Mark, Spot, release};
 use crate::fleet::model::View;
 use crate::fleet::record;
 
@@ -29,6 +30,7 @@ pub(crate) struct Ledger {
     pub(crate) has_token: bool,
     /// Blocks that make snapshots large.
     ballast: usize,
+    pub(crate) spot: Spot,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,6 +52,7 @@ pub(crate) enum Load {
     Trim,
     /// Adds or removes the token.
     Token(bool),
+    Marked(Mark),
 }
 
 impl Ledger {
@@ -58,15 +61,15 @@ impl Ledger {
     }
 
     pub(crate) fn at(view: View, ballast_kib: usize) -> Self {
-        Self { view, has_token: false, ballast: ballast_kib }
+        Self { view, has_token: false, ballast: ballast_kib, spot: Spot::default() }
     }
 }
 
 impl StateMachine for Ledger {
     type Command = Command;
-    type Response = View;
+    type Response = (View, bool);
 
-    fn apply(&mut self, index: u64, command: Command) -> View {
+    fn apply(&mut self, index: u64, command: Command) -> (View, bool) {
         let before = self.view;
         if record::is_poisoned(before.group) {
             // Unlike `panic!`, this does not call the hook, which reports all other panics.
@@ -79,8 +82,9 @@ impl StateMachine for Ledger {
             Load::Kept(text) => self.ballast += text.len() / BLOCK_BYTES,
             Load::Trim => self.ballast = 0,
             Load::Token(has_token) => self.has_token = has_token,
+            Load::Marked(mark) => return (self.view, self.spot.apply(before.group, index, mark)),
         }
-        self.view
+        (self.view, false)
     }
 
     fn restored(&mut self, _index: u64) {
@@ -94,10 +98,14 @@ impl StateMachine for Ledger {
 
 /// A line of JSON, and then the blocks. Each block differs from its neighbours, so a part of a snapshot that is misplaced shows.
 impl Snapshot for Ledger {
-    type Frozen = (View, bool, usize);
+    type Frozen = (View, bool, usize, Spot);
+
+    fn compared_version() -> u64 {
+        release()
+    }
 
     fn freeze(&self) -> Self::Frozen {
-        (self.view, self.has_token, self.ballast)
+        (self.view, self.has_token, self.ballast, self.spot)
     }
 
     fn write_snapshot(frozen: Self::Frozen, out: &mut dyn io::Write) -> io::Result<()> {
@@ -108,14 +116,14 @@ impl Snapshot for Ledger {
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self> {
         let (mut input, mut line, mut read) = (io::BufReader::new(input), String::new(), [0; BLOCK_BYTES]);
         input.read_line(&mut line)?;
-        let (view, has_token, ballast) = serde_json::from_str(&line)?;
+        let (view, has_token, ballast, spot) = serde_json::from_str(&line)?;
         for number in 0..ballast {
             io::Read::read_exact(&mut input, &mut read)?;
             if read != block(number) {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("block {number} differs")));
             }
         }
-        Ok(Self { view, has_token, ballast })
+        Ok(Self { view, has_token, ballast, spot })
     }
 }
 

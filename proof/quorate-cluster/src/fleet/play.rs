@@ -11,6 +11,7 @@ use quorate_node::testing::{Random, World};
 use tokio::time::{Instant, sleep};
 
 use crate::acts::{Act, Verb, Workload, digits};
+use crate::divergence::{self, end_flaw, keeps_flaw};
 use crate::fleet::backups::Backup;
 use crate::fleet::checks::answer;
 use crate::fleet::clients::{Clients, Read};
@@ -19,7 +20,7 @@ use crate::fleet::ledger::Load;
 use crate::fleet::model::Change;
 use crate::fleet::program::Machine;
 use crate::fleet::record::{self, count};
-use crate::promise::{Trouble, Verdict, Violation};
+use crate::promise::{Promise, Trouble, Verdict, Violation};
 use crate::simulation::events::{self, note};
 
 /// The first id of the groups of `crowd`.
@@ -51,7 +52,7 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
     let (world, is_busy) = (World::new(seed), Cell::new(false));
     world.block_on(async {
         let mut random = Random::new(!seed);
-        let cluster = Cluster::new(&world, &mut random);
+        let cluster = Cluster::new(&world, &mut random, acts.has(&divergence::VERBS));
         let calls = call_at_random(cluster.clients.clone(), Random::new(random.below(u64::MAX)), &is_busy);
         let (is_calm, is_settled, backups, dead, bloated) = Default::default();
         let mut play =
@@ -60,7 +61,7 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
             for act in acts.0.iter().chain([&Act::new(Verb::Check, &[])]) {
                 note(format_args!("== {act}"));
                 count(act.verb.name(), 1);
-                play.act(*act)
+                play.act_beside_flaw(*act)
                     .await
                     .map_err(|Violation(promise, what)| Violation(promise, format!("{act}: {what}")))?;
             }
@@ -104,6 +105,20 @@ pub(crate) fn pick(random: &mut Random, ids: &[u64]) -> u64 {
 }
 
 impl Play<'_> {
+    async fn act_beside_flaw(&mut self, act: Act) -> Verdict {
+        let violation = |trouble| match trouble {
+            Trouble::Broken(violation) => violation,
+            Trouble::Cannot(why) => Violation(Promise::Runs, why),
+        };
+        if !keeps_flaw(act.verb) {
+            end_flaw(self).await.map_err(violation)?;
+        }
+        if divergence::VERBS.contains(&act.verb) {
+            return divergence::perform(self, act).await.map(drop).map_err(violation);
+        }
+        self.act(act).await
+    }
+
     async fn act(&mut self, Act { verb, numbers: [first, second, third, fourth] }: Act) -> Verdict {
         let clients = self.cluster.clients.clone();
         match verb {

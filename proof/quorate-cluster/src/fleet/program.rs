@@ -12,6 +12,7 @@ use quorate_node::tls::{Authority, TlsFiles};
 use quorate_node::{Builder, Node, NodeId, StartError, StopReason, id_on_machine};
 use tokio::sync::mpsc;
 
+use crate::divergence::VERIFY_EVERY;
 use crate::fleet::clients::Job;
 use crate::fleet::ledger::Ledger;
 use crate::fleet::record::{self, count};
@@ -34,6 +35,7 @@ pub(crate) struct Program {
     pub(crate) limits: Limits,
     pub(crate) has_machine_ids: bool,
     pub(crate) has_tls: bool,
+    pub(crate) verifies_often: bool,
 }
 
 impl Program {
@@ -69,6 +71,7 @@ impl Program {
             .request_timeout(REQUEST_TIMEOUT)
             .snapshot_every(self.snapshot_every)
             .snapshot_keep(self.snapshot_keep);
+        let builder = if self.verifies_often { builder.verify_every(Some(VERIFY_EVERY)) } else { builder };
         let builder = if self.has_tls { builder.tls(tls_files()) } else { builder.insecure_peers() };
         let builder = if members.is_empty() { builder.bootstrap() } else { builder };
         members.iter().copied().map(listen_addr).fold(builder, Builder::join)

@@ -3,6 +3,7 @@
 use quorate_check::rng::SeededRng;
 
 use crate::acts::{Act, Acts, Verb, Workload};
+use crate::divergence::{self, application::VERSIONED};
 use crate::faults;
 use crate::server::MACHINES;
 use crate::server::play::{ENDS_CLIENTS, HANDOVERS, HITS_LEADER, SUDDEN};
@@ -251,6 +252,9 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
     while (draft.acts.len() as u64) < length {
         draft.extend(0);
     }
+    if workload == Workload::Service && own.chance(1, 2) {
+        draft.add_divergence(&mut own, nodes);
+    }
     if is_rich {
         draft.cut_power();
         draft.add_clients();
@@ -347,6 +351,16 @@ impl Draft {
             last = first;
         }
         Some(())
+    }
+
+    /// Adds the acts of [`divergence`] between the others. They come early, because most need a cluster that is whole.
+    fn add_divergence(&mut self, rng: &mut SeededRng, nodes: u8) {
+        let mut at = self.acts.iter().position(|act| act.verb == Verb::Form).unwrap_or(0);
+        let nodes = Vec::from_iter(1..=u64::from(nodes));
+        for act in [(); 2].map(|()| divergence::draw(rng, &nodes, VERSIONED)).concat() {
+            at = self.acts.len().min(at + rng.pick(&[1, 1, 1, 1, 2, 4]).copied().unwrap_or(1));
+            self.acts.insert(at, act);
+        }
     }
 
     /// Lets the power fail in the middle of some acts: mostly on a machine of the act, and mostly at one of its first changes.

@@ -11,6 +11,8 @@ use quorate_service::{ApiError, Service};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::divergence::application::{Mark, Spot};
+
 /// With a workload in this variable, the checker's own program is the application.
 pub(crate) const VARIABLE: &str = "QUORATE_CLUSTER_NOTEBOOK";
 
@@ -18,11 +20,12 @@ pub(crate) const VARIABLE: &str = "QUORATE_CLUSTER_NOTEBOOK";
 const GROUPS: u64 = 4;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Notebook {
+pub(crate) struct Notebook<const VERSION: u32 = 0> {
     group: GroupId,
     /// The text of each key, and its revision.
     notes: BTreeMap<String, (String, u64)>,
     applied: u64,
+    spot: Spot,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -32,15 +35,18 @@ pub(crate) struct Edit {
     pub(crate) text: Option<String>,
     /// The revision that the key must have; 0 if it must not exist.
     pub(crate) expect: Option<u64>,
+    #[serde(default)]
+    pub(crate) mark: Mark,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Edited {
     /// `None` if the condition was not met.
     pub(crate) revision: Option<u64>,
+    is_wrong: bool,
 }
 
-pub(crate) fn service() -> Service<Notebook> {
+pub(crate) fn service<const VERSION: u32>() -> Service<Notebook<VERSION>> {
     Service::new("notebook", Notebook::default).query(Notebook::range)
 }
 
@@ -85,7 +91,7 @@ async fn query(
     RawQuery(option): RawQuery,
     Json(prefix): Json<String>,
 ) -> Result<Json<Value>, ApiError> {
-    let mut all = Notebook::default();
+    let mut all = <Notebook>::default();
     for group in (0..GROUPS).map(|group| fleet.group(group)) {
         let notes = |notebook: &Notebook| notebook.notes.clone();
         let is_stale = option.as_ref().is_some_and(|option| option.contains("stale"));
@@ -94,24 +100,31 @@ async fn query(
     Ok(Json(all.range(prefix)))
 }
 
-impl Notebook {
+impl<const VERSION: u32> Notebook<VERSION> {
     /// The keys with a prefix, in the form of a range of the key-value server.
     fn range(&self, prefix: String) -> Value {
         let notes = self.notes.iter().filter(|(key, _)| key.starts_with(&prefix));
         let entries = notes.map(
             |(key, (text, revision))| json!({"key": key, "revision": revision, "value": {"text": text}}),
         );
-        json!({"entries": Value::from_iter(entries), "revision": self.applied})
+        json!({"entries": Value::from_iter(entries), "revision": self.applied, "spot": self.spot.0})
     }
 }
 
-impl StateMachine for Notebook {
+impl<const VERSION: u32> StateMachine for Notebook<VERSION> {
     type Command = Edit;
     type Response = Edited;
 
-    fn apply(&mut self, index: u64, Edit { key, text, expect }: Edit) -> Edited {
+    const COMMAND_VERSION: u32 = VERSION;
+
+    fn command_version(edit: &Edit) -> u32 {
+        if edit.mark == Mark::Added { VERSION } else { 0 }
+    }
+
+    fn apply(&mut self, index: u64, Edit { key, text, expect, mark }: Edit) -> Edited {
+        let is_wrong = self.spot.apply(self.group, index, mark);
         if expect.is_some_and(|revision| revision != self.notes.get(&key).map_or(0, |note| note.1)) {
-            return Edited { revision: None };
+            return Edited { revision: None, is_wrong };
         }
         // No two groups have the same revision.
         self.applied = index * GROUPS + self.group;
@@ -119,6 +132,6 @@ impl StateMachine for Notebook {
             Some(text) => self.notes.insert(key, (text, self.applied)),
             None => self.notes.remove(&key),
         };
-        Edited { revision: Some(self.applied) }
+        Edited { revision: Some(self.applied), is_wrong }
     }
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::promise::{Promise, Trouble, broken};
+use crate::divergence::judge_alarm;
+use crate::promise::Trouble;
 use crate::server::http::Response;
 use crate::server::machine::Machine;
 use crate::server::model::{ClusterId, Uid};
@@ -85,10 +86,10 @@ impl World {
         let alarms =
             node.get("alarms").and_then(Value::as_array).into_iter().flatten().filter_map(alarm).collect();
         let report = Report { uid, cluster, alarms, body };
-        match report.alarms.iter().find(|(kind, _)| kind == "diverged") {
-            Some((_, text)) => broken(Promise::Agree, text),
-            None => Ok(Some(report)),
+        if let Some((_, text)) = report.alarms.iter().find(|(kind, _)| kind == "diverged") {
+            judge_alarm(number.into(), text)?;
         }
+        Ok(Some(report))
     }
 
     /// The report of a log-only node that refuses its status. The members tell who it is.

@@ -101,7 +101,7 @@ impl World {
     }
 
     /// Runs a command on a machine that is down. Its operator repeats it after a power failure.
-    fn offline(&mut self, number: u8, arguments: &[&str]) -> Result<Outcome, Trouble> {
+    pub(crate) fn offline(&mut self, number: u8, arguments: &[&str]) -> Result<Outcome, Trouble> {
         self.has_power_failed(number);
         let done = self.command(arguments, &[])?;
         if self.has_power_failed(number) { self.command(arguments, &[]) } else { Ok(done) }

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use crate::acts::{Act, Acts, Verb};
+use crate::divergence::{self, end_flaw, keeps_flaw};
 use crate::promise::{Promise, Trouble, broken};
 use crate::server::backend::Signal;
 use crate::server::damage::Part;
 use crate::server::features::pairs;
 use crate::server::http::{Request, Response};
 use crate::server::machine::FreeSpace;
+use crate::server::replicas::at_once;
 use crate::server::world::{ANSWER_MAX, Haste, World};
 
 /// Acts in which a leader hands over.
@@ -55,7 +57,11 @@ impl World {
         self.terms.has_older &= acts.0.iter().all(is_released);
         self.faults.borrow_mut().has_certificates = acts.has(&[Verb::Tls]);
         self.store.is_used = acts.has(&[Verb::Transact, Verb::DeletePrefix, Verb::Lock]);
+        self.setup.verifies_often = acts.has(&divergence::VERBS);
         for act in &acts.0 {
+            if !keeps_flaw(act.verb) && act.verb != Verb::Check {
+                at_once(end_flaw(self))?;
+            }
             self.backend.record(*act)?;
             self.observe()?;
             if ENDS_CLIENTS.contains(&act.verb) {
@@ -75,6 +81,7 @@ impl World {
         self.await_expiry()?;
         self.check()?;
         self.check_histories()?;
+        at_once(end_flaw(self))?;
         self.heal()?;
         self.settle()?;
         self.await_expiry()?;
@@ -102,7 +109,7 @@ impl World {
     }
 
     /// Ends all faults, and starts each node that is down.
-    fn heal(&mut self) -> Result<(), Trouble> {
+    pub(crate) fn heal(&mut self) -> Result<(), Trouble> {
         self.end_faults()?;
         for number in self.numbers() {
             if self.machine(number).has_data() {
@@ -259,6 +266,9 @@ impl World {
             Verb::Expire => self.expire(number),
             Verb::Renew => self.renew_certificate(number),
             Verb::Heal => self.heal().map(|()| true),
+            verb if divergence::VERBS.contains(&verb) => {
+                Ok(self.backend.is_virtual() && at_once(divergence::perform(self, act))?)
+            }
             verb if verb.is_fault() => self.inflict(act),
             verb => Err(Trouble::Cannot(format!("the act {verb:?} is not played"))),
         }

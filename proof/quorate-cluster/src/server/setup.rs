@@ -1,5 +1,7 @@
 //! How nodes are set up: where their state is, their zones, priorities and certificates, and the flags that follow from it.
 
+use crate::divergence::VERIFY_EVERY;
+use crate::divergence::application::deployment;
 use crate::promise::Trouble;
 use crate::server::faults::YEAR;
 use crate::server::world::World;
@@ -23,6 +25,7 @@ pub(crate) struct Setup {
     pub(crate) has_zones: bool,
     pub(crate) has_tls: bool,
     pub(crate) snapshots_often: bool,
+    pub(crate) verifies_often: bool,
     /// Whether another rule than a majority may be in force.
     pub(crate) has_rules: bool,
 }
@@ -52,12 +55,17 @@ impl World {
             },
         ];
         flags.extend(setup.snapshots_often.then(|| "--snapshot-every=2".to_owned()));
+        flags.extend(setup.verifies_often.then(|| format!("--verify-every={}s", VERIFY_EVERY.as_secs())));
         let zone = ZONES.get(usize::from(number) - 1).filter(|_| setup.has_zones);
         flags.extend(zone.map(|zone| format!("--zone={zone}")));
         let machine = self.machine(number);
         let (priority, wants_disk) = (machine.priority, machine.wants_disk);
         if !machine.has_data() {
             self.disk(number).is_log_only = self.machine(number).wants_log_only;
+            // A cluster refuses a new node that is older than all its members.
+            deployment(|all| {
+                all.releases.extend(all.releases.values().max().map(|newest| (number.into(), *newest)))
+            });
         }
         let disk = self.disk(number);
         flags.extend(disk.is_log_only.then(|| "--log-only".to_owned()));

@@ -143,6 +143,7 @@ impl AnyClient {
             key: key.to_owned(),
             text: value.map(|value| String::from_utf8_lossy(&body(value)).into()),
             expect,
+            mark: Default::default(),
         };
         let written = match (self, value.map(body), expect) {
             (Self::Service(client), ..) => return Ok(client.propose(&edit).await?.revision),

@@ -9,6 +9,7 @@ use quorate_host::fs::{self, OpenOptions};
 
 use super::hosts::Hosts;
 use crate::server::backend::Files;
+use crate::simulation::below;
 
 /// A file with its content, or a folder with all below it. Paths are relative, and folders come first and have no content.
 type Tree = Vec<(PathBuf, Option<Vec<u8>>)>;
@@ -79,12 +80,6 @@ impl Files for Hosts {
         self.unmount_below(folder)?;
         self.at(folder, || remove(folder))
     }
-}
-
-/// A path, and all below it.
-fn below(path: &Path) -> Vec<PathBuf> {
-    let entries = fs::list(path).unwrap_or_default();
-    [path.to_owned()].into_iter().chain(entries.iter().flat_map(|entry| below(&entry.path))).collect()
 }
 
 fn load(top: &Path) -> io::Result<Tree> {

@@ -17,13 +17,14 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::faults::Condition;
 use crate::acts::{Act, Workload};
+use crate::divergence::application::{VERSIONED, release_of};
 use crate::server::backend::{Backend, Outcome, Process, Signal};
 use crate::server::machine::Machine;
 use crate::server::network::Network;
 use crate::server::notebook;
 use crate::server::operate::CUT_MAX;
 use crate::server::processes::SERVE_MAX;
-use crate::simulation::{OPERATOR, Timing, address, events, here};
+use crate::simulation::{OPERATOR, Timing, address, events, here, number_of};
 
 /// The folder of a sequence on each machine.
 pub(super) const ROOT: &str = "/cluster";
@@ -96,8 +97,12 @@ impl Hosts {
         });
         let ((terminate, terminated), (hangup, hangups)) = (oneshot::channel(), mpsc::unbounded_channel());
         let (process, console) = (machine.start(), Console { print, terminate: terminated, hangups });
+        let is_versioned = release_of(number_of(at)) >= VERSIONED;
         let main = match self.workload {
-            Workload::Service => notebook::service().main_on(arguments.to_vec(), console).boxed(),
+            Workload::Service if is_versioned => {
+                notebook::service::<1>().main_on(arguments.to_vec(), console).boxed()
+            }
+            Workload::Service => notebook::service::<0>().main_on(arguments.to_vec(), console).boxed(),
             Workload::ServiceFleet => notebook::fleet().main_on(arguments.to_vec(), console).boxed(),
             _ => simulated::main(arguments, console).boxed(),
         };

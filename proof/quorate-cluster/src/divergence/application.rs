@@ -1,0 +1,128 @@
+//! The part of the checker's applications that differs between machines: their release, and a flaw in `apply`.
+//!
+//! It changes only data that the other models do not read, so all other promises hold while replicas differ.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::simulation::here;
+
+/// The releases. The second adds [`Mark::Added`] and changes the type of the state, the third raises the command version, and the fourth
+/// moves a variant.
+pub(crate) const FIRST: u64 = 1;
+pub(crate) const EXTENDED: u64 = 2;
+pub(crate) const VERSIONED: u64 = 3;
+pub(crate) const MOVED: u64 = 4;
+
+/// What a flaw leaves in a state. A search for its digits finds it in a backup.
+pub(crate) const STAIN: u64 = 7_654_321_987;
+
+/// What the machines of a simulation run.
+#[derive(Default)]
+pub(crate) struct Deployment {
+    pub(crate) releases: BTreeMap<u64, u64>,
+    /// The oldest release that reads the log.
+    pub(crate) needed: u64,
+    pub(crate) flaw: Option<Flaw>,
+    /// Whether a snapshot has taken a flaw to another machine, or has taken the place of its command. Any alarm may be true then.
+    pub(crate) is_blurred: bool,
+}
+
+/// One machine applies one command wrongly, also in each replay.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Flaw {
+    pub(crate) machine: u64,
+    pub(crate) group: u64,
+    /// The index of the next [`Mark::Bait`], and the machines that have applied that.
+    pub(crate) index: Option<u64>,
+    pub(crate) applied: BTreeSet<u64>,
+    pub(crate) in_state: bool,
+    pub(crate) in_response: bool,
+    /// Until then, a comparison without a majority may raise an alarm on any member.
+    pub(crate) is_outvoted: bool,
+}
+
+/// A part of each command.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) enum Mark {
+    #[default]
+    Plain,
+    Bait,
+    Added,
+}
+
+/// A part of each state: 0, or [`STAIN`]. Each release writes it differently.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Spot(pub(crate) u64);
+
+thread_local! {
+    static DEPLOYMENT: RefCell<Deployment> = RefCell::default();
+}
+
+pub(crate) fn deployment<T>(work: impl FnOnce(&mut Deployment) -> T) -> T {
+    DEPLOYMENT.with_borrow_mut(work)
+}
+
+pub(crate) fn release_of(machine: u64) -> u64 {
+    deployment(|all| all.releases.get(&machine).copied().unwrap_or(all.needed.max(FIRST)))
+}
+
+/// The release of the calling code.
+pub(crate) fn release() -> u64 {
+    here().map_or(EXTENDED, release_of)
+}
+
+impl Spot {
+    /// Applies a command. Returns a part of its response.
+    pub(crate) fn apply(&mut self, group: u64, index: u64, mark: Mark) -> bool {
+        deployment(|all| {
+            let Some((flaw, machine)) = all.flaw.as_mut().zip(here()) else { return false };
+            if (mark, group) != (Mark::Bait, flaw.group) || *flaw.index.get_or_insert(index) != index {
+                return false;
+            }
+            flaw.applied.insert(machine);
+            if machine == flaw.machine && flaw.in_state {
+                self.0 = STAIN;
+            }
+            machine == flaw.machine && flaw.in_response
+        })
+    }
+}
+
+impl Serialize for Spot {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.0, release()).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Spot {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let value = match release() {
+            FIRST => <(u64, u32)>::deserialize(from)?.0,
+            // The type does not show what later releases change. Only the command version does.
+            _ => <(u64, serde_json::Value)>::deserialize(from)?.0,
+        };
+        let is_elsewhere = |flaw: &Flaw| here().is_some_and(|machine| machine != flaw.machine);
+        deployment(|all| all.is_blurred |= value == STAIN && all.flaw.as_ref().is_some_and(is_elsewhere));
+        Ok(Self(value))
+    }
+}
+
+impl<'de> Deserialize<'de> for Mark {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        macro_rules! with_variants {
+            ($($variant:ident)*) => {{
+                #[derive(Deserialize)]
+                enum Mark { $($variant,)* }
+                Mark::deserialize(from).map(|mark| match mark { $(Mark::$variant => Self::$variant,)* })
+            }};
+        }
+        match release() {
+            FIRST => with_variants!(Plain Bait),
+            MOVED => with_variants!(Bait Plain Added),
+            _ => with_variants!(Plain Bait Added),
+        }
+    }
+}
