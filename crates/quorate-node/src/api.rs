@@ -1,4 +1,6 @@
 //! What applications see: options, errors, members, status and metrics.
+//!
+//! `lib.rs` re-exports the public types. The components of the node use them too, so these modules import no component.
 
 pub(crate) mod alarm;
 pub(crate) mod attributes;

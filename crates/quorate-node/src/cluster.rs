@@ -1,8 +1,8 @@
 //! This node as a member of its cluster: leadership, membership changes, joining, and cluster time.
 //!
 //! These modules add policy around the Raft protocol, which is in "the library" (the crate `quorate`). Most hold one component of the
-//! [main group](crate::main_group). A request for the leader has two functions: `change` runs on any node, finds the leader and
-//! retries, and `change_here` does the work if this node leads. A parameter `within` is a timeout.
+//! [main group](crate::main_group). A request for the leader has two functions. For example, `change` runs on any node, finds the leader
+//! and retries, and `change_here` does the work if this node leads. A parameter `within` is a timeout.
 
 pub(crate) mod backups;
 pub(crate) mod compaction;

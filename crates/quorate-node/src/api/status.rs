@@ -1,4 +1,4 @@
-//! The status of a node and of the members.
+//! The status of a node and of the members, as known to the node that was asked. `observe/` and `cluster/` fill in these types.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -151,7 +151,7 @@ pub struct Members {
 pub struct QuorumStatus {
     /// The kind of rule that an operator has set.
     pub rule: QuorumRule,
-    /// What a commit needs now, such as `2 of (1, 2, 3)`. During a change of the voters or the rule, both texts count.
+    /// What a commit needs now, such as `2 of (1, 2, 3)`. During a change of the voters or the rule, a commit needs both items.
     pub needs: Vec<String>,
     /// The attributes of members. Members with default attributes are missing.
     pub attributes: BTreeMap<NodeId, Attributes>,

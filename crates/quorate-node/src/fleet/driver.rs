@@ -5,7 +5,7 @@
 //! for each stream, and one sync for the shared log. An idle replica is not touched. Once in a heartbeat interval, a round includes a
 //! *tick*, which sends the coalesced heartbeats.
 //!
-//! Heartbeats are sent and handled in each round. All other work has a [budget](budget), so they never wait long.
+//! Heartbeats are sent and handled in each round. All other work has a [budget](budget), so heartbeats never wait long.
 
 mod audit;
 mod budget;
@@ -96,7 +96,7 @@ pub(crate) struct FleetDriver {
     absent: BTreeMap<Key, Absent>,
     /// The keys of `replicas` and `absent`, by group. A group has two while it replaces a replica on this node.
     keys_by_group: BTreeSet<(GroupId, Key)>,
-    /// `None` if it was lost to damage.
+    /// How far the replicas on this disk have followed the catalog. `None` if it was lost to damage.
     watermark: Option<CatalogWatermark>,
     /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
     orphans: Vec<Key>,
@@ -108,10 +108,12 @@ pub(crate) struct FleetDriver {
     undeleted: Vec<Key>,
     /// The members from which [`Links::renamed`] was last computed.
     members: Arc<KnownMembers>,
+    /// Whether this node has a link to itself, which it needs while it runs two replicas of one group.
     has_local_link: bool,
     /// Key and index of the last entry that the shared log's garbage collector could not read, and since when.
     unreadable: Option<((Key, u64), Time)>,
     catalog: Arc<Catalog>,
+    /// The snapshots that are arriving.
     receptions: BTreeMap<Key, Reception>,
     context: DriverContext,
     budget: Budget,
@@ -122,6 +124,7 @@ pub(crate) struct FleetDriver {
     /// The timers of the replicas. An entry whose time differs from [`GroupReplica::armed`] is outdated, and ignored.
     deadlines: BinaryHeap<Reverse<(Time, Key)>>,
     next_tick: Time,
+    /// When the replicas next drop the responses of idle sessions.
     next_expiry: Time,
     /// Since when writes wait for the disk without any becoming durable.
     disk_waits_since: Option<Time>,
@@ -129,6 +132,7 @@ pub(crate) struct FleetDriver {
     /// Whether the log has changed since the last tick.
     has_log_changed: bool,
     requests: mpsc::Receiver<DriverRequest>,
+    /// The instant that the cores know as `Time::ZERO`.
     origin: Instant,
 }
 
@@ -502,7 +506,7 @@ impl FleetDriver {
         let (now, options) = (self.context.now, &self.context.setup.options);
         let (lease, stall_max) = (options.lease, options.election_timeout_max.saturating_mul(2));
         self.next_tick = now + options.heartbeat_interval;
-        self.follow_hosts();
+        self.follow_renamed_nodes();
         self.undeleted.drain(..).for_each(|key| self.context.delete_snapshot(key));
         self.context.dispose_of_ended();
         self.end_silent(lease);
@@ -515,6 +519,7 @@ impl FleetDriver {
             self.wake_all(|replica, _| replica.leads());
         }
         if std::mem::take(&mut self.has_log_changed) {
+            // These replicas keep old segments of the shared log from being deleted.
             for key in self.context.setup.log.pinning() {
                 if let Some(replica) = self.replicas.get_mut(&key) {
                     replica.compact();

@@ -70,7 +70,7 @@ pub(crate) struct GroupReplica {
     apply_again: Option<Box<(Time, LogId)>>,
     snapshots: ReplicaSnapshots,
     /// On a follower without space: the end of the leader's committed entries when this replica last refused entries.
-    /// If uncommitted entries come again and it is unchanged, they need this replica to commit; see [`Self::has_space_for`].
+    /// If the leader resends them and has committed no more, it has no quorum without this replica; see [`Self::has_space_for`].
     refused_at: Option<u64>,
     elections: Elections,
 
@@ -115,7 +115,7 @@ impl GroupReplica {
     /// Runs `step` on this replica. Each input to the core must pass through here, for rules 1, 2 and 5 of [`heartbeats`].
     ///
     /// Before, the core learns of the coalesced heartbeats since the last step. Afterwards, the replica leaves the coalesced sets in which
-    /// it must not stay, so that no later coalesced heartbeat counts for it.
+    /// it must not stay, so that no later coalesced heartbeat counts for it. Otherwise a deposed leader could keep its lease.
     pub(crate) fn step<T>(
         &mut self,
         context: &mut DriverContext,

@@ -2,7 +2,8 @@
 //!
 //! All readers share one bounded buffer; each stores only its position. A reader that has seen all events waits under its prefix.
 //! Events with other keys do not wake it, and it never looks at them. Nor can they push its own events out before it has read them:
-//! those move to a [`Backlog`] of their prefix.
+//! those move to a [`Backlog`] of their prefix. If the backlogs outgrow their limit, the largest is emptied, and the readers that needed it
+//! get an error. A subscription (`node/subscription.rs`) is not a reader: it takes batches of all keys, and no backlog is kept for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -120,6 +121,7 @@ struct RecentEvents<E> {
     limits: (usize, usize),
     /// Every event with an index above this one is in `events`.
     complete_after: u64,
+    /// Lets a new reader begin before `complete_after`, if only events with other keys have left `events` since its position.
     evicted: EvictedKeys,
     /// The prefixes of waiting readers. The next event with a prefix removes it, and sends the index before that event.
     waiting: BTreeMap<Vec<u8>, watch::Sender<Option<u64>>>,

@@ -1,7 +1,7 @@
 //! Prefetches the data for a batch of commands on several threads, before `apply.rs` applies the batch to a state on disk.
 //!
-//! Commands are applied in sequence, so each cache miss would wait for the disk alone. Prefetching only costs time while the data is
-//! cached. So it begins after several slow batches, and pauses now and then to measure again.
+//! Commands are applied in sequence, so each cache miss would wait for the disk alone. If the data is cached, prefetching wastes
+//! time. So it begins after several slow batches, and pauses now and then to measure again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,7 +22,7 @@ const COMMANDS_MIN: usize = 20;
 /// Number of slow batches in a row after which the next ones are read ahead.
 const SLOW_BATCHES: u32 = 3;
 
-/// Number of batches that are then read ahead. The one after them shows whether the disk is still slow.
+/// Number of batches that are then read ahead, besides the first. The one after them shows whether the disk is still slow.
 const BATCHES: u32 = 32;
 
 /// Number of threads that read.
@@ -37,6 +37,8 @@ pub(crate) struct ReadAhead {
 
 impl ReadAhead {
     /// Lets the state read what these entries need, if the last batches were slow. Returns whether they were.
+    ///
+    /// The batch must not be empty. Its flags tell whether a caller waits for the response, and are ignored here.
     pub(crate) async fn read<C: NodeTypes>(
         &self,
         on_disk: &Arc<DiskState>,

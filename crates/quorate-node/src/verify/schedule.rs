@@ -1,4 +1,6 @@
-//! Starts comparisons in the background. Each replica is responsible for itself, and a verdict from any coordinator resets its timer.
+//! Decides when this node compares its replicas with those of the other members, in the background.
+//!
+//! Each replica is responsible for itself, and a verdict from any coordinator resets its timer.
 //!
 //! | what | when |
 //! |---|---|
@@ -122,6 +124,7 @@ impl Verifier {
     /// Restarts the timer of a replica. If its comparison gave no verdict, the next one comes soon, with an exponential back-off.
     fn reschedule(&self, state: &dyn Audited, comparison: &Comparison<'_>) {
         let (evidence, mut record) = (&comparison.evidence, state.audit().record());
+        // An expensive comparison delays the next one, in proportion to its cost.
         record.verified_at = self.peers.listening_since().elapsed().checked_add(comparison.pause());
         if evidence.participants.len() < 2 {
             record.state_compared = record.changed;

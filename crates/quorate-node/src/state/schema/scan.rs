@@ -1,4 +1,7 @@
-//! Finds out whether an encoded command uses certain variants or JSON fields.
+//! Finds out whether an encoded command uses certain *elements* of its type: variants or JSON fields.
+//!
+//! `state/command_types.rs` scans proposals for elements that a member cannot read, and committed commands for the first use of a new one.
+//! A missed element lets members read one log differently. A false match rejects a valid command, or locks out an older program.
 
 use std::collections::BTreeSet;
 
@@ -96,6 +99,8 @@ impl Scanner {
 
 impl Scan<'_> {
     /// Reads one value. If it `is_last`, nothing of interest follows, and its end need not be found.
+    ///
+    /// `None` ends the walk: nothing of interest is left, or the value cannot be read with the schema.
     fn postcard(&mut self, id: ShapeId, is_last: bool, depth: usize) -> Option<()> {
         if depth > NESTING_MAX || is_last && !self.scanner.is_relevant(id) {
             return None;
@@ -135,7 +140,9 @@ impl Scan<'_> {
         }
     }
 
-    /// Finds the variants after a value of unknown length. A guess would not do: a variant that counts as applied stops older members.
+    /// Finds the variants after a value of unknown length. It decodes the command, and searches its JSON form.
+    ///
+    /// A guess would not do: once a variant is recorded as applied, programs that lack it are refused.
     fn postcard_by_name(&mut self, command: &[u8], decoder: CommandDecoder) -> Option<()> {
         let whole: Value = serde_json::from_slice(&(decoder.postcard_to_json)(command)?).ok()?;
         for (element, _) in &self.scanner.wanted {
@@ -208,7 +215,7 @@ impl Scan<'_> {
         Some(())
     }
 
-    /// Removes an element from all objects in a value. Returns whether it occurred.
+    /// Removes an element from all objects in a value. Returns whether it occurred, also as a string, a tag or an array position.
     fn remove(&self, element: &Element, id: ShapeId, value: &mut Value, depth: usize) -> bool {
         if depth > NESTING_MAX || !self.scanner.is_relevant(id) {
             return false;
