@@ -84,6 +84,7 @@ pub(crate) struct Verifier {
     state_repair: Arc<StateRepair>,
     groups: OnceLock<Box<dyn VerifiedGroups>>,
     dir: PathBuf,
+    /// Interval between the comparisons of a state. `None` turns off background comparisons and checkpoints.
     interval: Option<Duration>,
     digests: Arc<Semaphore>,
     /// Held during a refill.

@@ -165,4 +165,13 @@ async fn a_node_that_stopped_under_load_is_compared_up_to_its_checkpoint() {
     tokio::join!(node.shutdown(), async { while node.propose(1).await.is_ok() {} });
     let same = replay(place.dir(1), Account::<0>(0)).unwrap();
     assert!(same.verdict == ReplayVerdict::Same && same.index < node.applied(), "{same}");
+
+    let node = place.builder(1).start(Account::<0>(0)).await.unwrap();
+    quorate_node::testing::World::pass(std::time::Duration::from_secs(11)).await;
+    for _ in 0..5 {
+        node.propose(1).await.unwrap();
+    }
+    node.abort().await;
+    let killed = replay(place.dir(1), Account::<0>(0)).unwrap();
+    assert!(matches!(killed.verdict, ReplayVerdict::NotCompared { .. }), "{killed}");
 }

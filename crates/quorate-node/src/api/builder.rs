@@ -351,7 +351,7 @@ impl Builder {
     /// It still votes, stores entries and forwards commands. [`Node::read_stale`](crate::Node::read_stale) cannot fail, so ask
     /// [`Node::is_serving`](crate::Node::is_serving) before it. It sends no snapshot, even if a quorum depends on that.
     ///
-    /// A node whose replay differs from its own past is not ready either, so that a rolling upgrade halts.
+    /// A node whose replay differs from its own past is not ready either, so that a rolling upgrade halts. It serves until it is outvoted.
     pub fn stop_serving_if_diverged(mut self) -> Self {
         self.stops_serving_if_diverged = true;
         self

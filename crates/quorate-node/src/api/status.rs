@@ -1,4 +1,6 @@
-//! The status of a node and of the members, as known to the node that was asked. `observe/` and `cluster/` fill in these types.
+//! The status of a node and of the members, as known to the node that was asked.
+//!
+//! `observe/` fills in [`Status`] and [`QuorumStatus`], and `cluster/leadership/progress.rs` fills in [`Members`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -243,7 +245,8 @@ impl PeerTraffic {
 pub struct LogPosition {
     /// The term of the leader.
     pub term: u64,
-    /// The leader.
+    /// The leader. Unlike in standard Raft, a term can have several leaders in turn, each with a greater id than the one before. So
+    /// the term and the index alone do not identify an entry.
     pub leader: NodeId,
     /// The index of the entry.
     pub index: u64,

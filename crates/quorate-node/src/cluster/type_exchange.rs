@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -135,10 +135,12 @@ pub(crate) async fn check_before_join(
 }
 
 /// Takes in the record in a request, if there is one, and returns that of this node.
-pub(crate) fn answer(local: &LocalMember, request: &[u8]) -> Option<TypeRecord> {
+pub(crate) fn answer(local: &LocalMember, peers: &Peers, request: &[u8]) -> Option<TypeRecord> {
     let types = local.state().command_types()?;
     if let Ok(theirs) = serde_json::from_slice(request) {
         hear(local, types, &theirs);
+        // It is upgraded. If it went down before the next request with an idempotency key, keys would still be ignored for its sake.
+        peers.without_keys.lock().unwrap_or_else(PoisonError::into_inner).retain(|id| *id != theirs.node);
     }
     types.report()
 }

@@ -5,7 +5,8 @@
 //! for each stream, and one sync for the shared log. An idle replica is not touched. Once in a heartbeat interval, a round includes a
 //! *tick*, which sends the coalesced heartbeats.
 //!
-//! Heartbeats are sent and handled in each round. All other work has a [budget](budget), so heartbeats never wait long.
+//! Heartbeats are sent and handled in each round. Requests, messages, job results, durable writes and turns have a
+//! [budget](budget), so that heartbeats do not wait long. Catalog changes and passes over all replicas have none, and must stay cheap.
 
 mod audit;
 mod budget;
@@ -96,7 +97,7 @@ pub(crate) struct FleetDriver {
     absent: BTreeMap<Key, Absent>,
     /// The keys of `replicas` and `absent`, by group. A group has two while it replaces a replica on this node.
     keys_by_group: BTreeSet<(GroupId, Key)>,
-    /// How far the replicas on this disk have followed the catalog. `None` if it was lost to damage.
+    /// The revision of the catalog at which this node last created or deleted a replica. `None` if it was lost to damage.
     watermark: Option<CatalogWatermark>,
     /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
     orphans: Vec<Key>,

@@ -70,7 +70,7 @@ pub(crate) struct GroupReplica {
     apply_again: Option<Box<(Time, LogId)>>,
     snapshots: ReplicaSnapshots,
     /// On a follower without space: the end of the leader's committed entries when this replica last refused entries.
-    /// If the leader resends them and has committed no more, it has no quorum without this replica; see [`Self::has_space_for`].
+    /// If uncommitted entries come again and the leader has committed no more, it needs this replica; see [`Self::has_space_for`].
     refused_at: Option<u64>,
     elections: Elections,
 
@@ -138,6 +138,8 @@ impl GroupReplica {
     pub(crate) fn turn(&mut self, context: &mut DriverContext) -> Option<Time> {
         self.run_timers(context);
         self.follow_plan(context);
+        // The timers and the plan may have changed the role or the members. That cannot wait for the end of the step: `send` needs the
+        // current `peers`, and `write` needs each entry of the core in `unwritten`.
         self.finish_step(context);
         if let Err(error) = self.write(context) {
             self.fail(error);
@@ -171,6 +173,7 @@ impl GroupReplica {
                 self.first_campaign = None;
             } else if now >= at {
                 self.first_campaign = Some((now + self.core.options().heartbeat_interval, attempts - 1));
+                // With pre-vote, so that an attempt before the other replicas exist does not raise the term.
                 self.core.elect(now, host.random(), true);
             }
         }

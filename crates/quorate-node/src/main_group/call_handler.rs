@@ -49,7 +49,9 @@ impl PeerCallHandler {
                 Ok(record) => serde_json::to_vec(&group.time.receive(record).await),
                 Err(error) => Err(error),
             },
-            Topic::CommandTypes => serde_json::to_vec(&type_exchange::answer(&group.local, body)),
+            Topic::CommandTypes => {
+                serde_json::to_vec(&type_exchange::answer(&group.local, &group.peers, body))
+            }
             Topic::History => group.history_store.answer(body),
             Topic::Verify => group.verifier.respond(body).await,
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),

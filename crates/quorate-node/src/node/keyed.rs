@@ -33,7 +33,8 @@ impl<S: StateMachine> Node<S> {
     ///
     /// Copies are compared by their values, the names of their variants and fields, and the order of all sequences except a plain
     /// `HashSet`. The order of a map does not count. So a true retry can be rejected as reused after an upgrade that adds a field, renames
-    /// something or changes a type, or if custom serde code writes a hash table as a list. It was applied once then.
+    /// something or changes a type, or if `transparent` or custom serde code writes a hash table as a list: prefer a `BTreeSet`. It was
+    /// applied once then.
     ///
     /// After the first key, no member can run a version that does not know keys.
     ///
@@ -53,7 +54,8 @@ impl<S: StateMachine> Node<S> {
 
     /// As [`propose_many`](Self::propose_many), with one key as for [`propose_with_key`](Self::propose_with_key). Each command counts as
     /// a key. A retry must have the same commands, and applies those that were not applied before. These then follow the later commands
-    /// of the batch: use one command for changes whose order matters.
+    /// of the batch: use one command for changes whose order matters. A batch must fit the limits on proposals in flight, or no retry
+    /// completes it.
     ///
     /// # Errors
     ///

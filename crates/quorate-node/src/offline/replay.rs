@@ -164,6 +164,8 @@ pub(crate) struct ReplayTrial<'a> {
     comparable: Range<u64>,
     /// The end up to which the node had applied its log.
     known_end: u64,
+    /// Whether the node has stopped there.
+    is_final: bool,
     /// The digest of its state at that end, or why there is none.
     expected: Result<u64, &'static str>,
     /// What is compared instead with another version of the state.
@@ -179,6 +181,7 @@ impl<'a> ReplayTrial<'a> {
     /// For a state that has loaded its snapshot.
     pub(crate) fn begin(state: &'a dyn Audited, checkpoint: Option<Checkpoint>) -> Self {
         let (mut comparable, mut known_end, mut expected) = (0..0, 0, Err(NO_CHECKPOINT));
+        let is_final = checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_final);
         let mut fields = FieldDigests::default();
         if let Some(mut checkpoint) = checkpoint {
             let (before, now) = (checkpoint.schemes, state.schemes());
@@ -206,6 +209,7 @@ impl<'a> ReplayTrial<'a> {
             state,
             comparable,
             known_end,
+            is_final,
             expected,
             fields,
             is_same: false,
@@ -220,7 +224,8 @@ impl<'a> ReplayTrial<'a> {
     /// The entries that are left to apply. The stored commit index may lag behind what the node had applied.
     pub(crate) fn entries(&self, committed: Option<u64>) -> Range<u64> {
         // A busy node applies a few more entries between its checkpoint and its end. There are no results to compare them with.
-        let committed = committed.filter(|_| self.known_end <= self.end() || self.expected == Err(NO_DIGEST));
+        let committed = committed
+            .filter(|_| !self.is_final || self.known_end <= self.end() || self.expected == Err(NO_DIGEST));
         self.end()..committed.map_or(0, |last| last.saturating_add(1)).max(self.known_end)
     }
 

@@ -81,6 +81,9 @@ pub(crate) struct AuditRecord {
     pub(crate) verified_at: Option<Duration>,
     /// Number of scheduled verifications in a row that gave no verdict.
     pub(crate) undecided: u32,
+    /// Whether the replica differs from a member that agrees with its own past. Its results are no standard then, and a corrected program
+    /// must not raise an alarm for leaving them. The last good member in a faulty upgrade is not contradicted, and keeps its checkpoint.
+    pub(crate) is_contradicted: bool,
     /// The value of `changed` at the last checkpoint.
     pub(crate) checkpointed: u64,
     /// Whether a mismatch was found or has ended since the checkpoint was stored.
@@ -99,6 +102,8 @@ pub(crate) struct Checkpoint {
     pub(crate) state: Option<u64>,
     /// The same for each of its fields, for a program with another version of the state.
     pub(crate) fields: FieldDigests,
+    /// Whether it was taken at a stop.
+    pub(crate) is_final: bool,
     /// What a later replay has computed differently. Once a snapshot covers it, no replay could find it again.
     mismatch: Option<(DivergenceKind, u64)>,
 }
@@ -204,7 +209,7 @@ impl dyn Audited {
         let schemes = self.schemes();
         let state = view.and_then(|view| schemes.state.digest(view.ok()?, &|| true).ok());
         let fields = fields.and_then(|fields| unpanicked(fields.ok()?).ok()?).unwrap_or_default();
-        Checkpoint { schemes, responses, state, fields, mismatch: None }
+        Checkpoint { schemes, responses, state, fields, is_final: false, mismatch: None }
     }
 
     /// The digest of a state that does not change during the call. Blocks.

@@ -95,8 +95,9 @@ struct DigestSerializer {
 }
 
 pub(crate) fn mix(hash: u64, word: u64) -> u64 {
-    let product = (hash.rotate_left(23) ^ word).wrapping_mul(FACTOR);
-    product ^ (product >> 32)
+    // Without the upper half, a change of the highest bit would pass unmixed, and the next word could cancel it.
+    let product = u128::from(hash.rotate_left(23) ^ word) * u128::from(FACTOR);
+    product as u64 ^ (product >> 64) as u64
 }
 
 pub(crate) fn mix_bytes(hash: u64, bytes: &[u8]) -> u64 {
@@ -481,7 +482,7 @@ mod tests {
         assert_ne!(plain(7, (3, 4)), plain(7, (4, 3)));
         assert_eq!(
             (plain(7, (3, 4)), keyed_digest(&named)),
-            (4_569_744_387_949_693_098, Ok(14_765_045_767_299_739_302)),
+            (5_591_100_351_381_889_083, Ok(13_624_877_766_941_758_593)),
             "other versions compute these values"
         );
     }
@@ -531,6 +532,6 @@ mod tests {
         assert_eq!(value_digest(&tables()), value_digest(&tables()));
         let nested = |list| value_digest(&HashMap::from([(1, Some(Box::new(Stored { list })))]));
         assert_ne!(nested(vec![1, 2]), nested(vec![2, 1]));
-        assert_eq!(nested(vec![1, 2]), Ok(8_097_708_318_792_282_934), "other versions compute this value");
+        assert_eq!(nested(vec![1, 2]), Ok(17_876_727_849_909_660_067), "other versions compute this value");
     }
 }

@@ -22,7 +22,7 @@ use crate::state::disk_state_machine::RaftMetadataChanges;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::shared_map::SharedMap;
 
-/// Maximum number of expired keys that one command removes, so that the first one after a pause does not stall the others. Like the
+/// Maximum number of expired keys that a new one removes, so that the first one after a pause does not stall the others. Like the
 /// limits, it must be the same in all versions.
 const REMOVALS_MAX: usize = 256;
 
@@ -94,14 +94,8 @@ impl IdempotencyTable {
         let Some(table) = self.0.as_ref().filter(|table| table.by_key.get(key).is_none()) else {
             return true;
         };
-        let kept = table.usage_since(oldest_kept(now));
-        // Only an accepted command removes expired keys, and all of them may be this client's.
-        let expired = table.usage_since(Time::default()).minus(kept);
-        !is_over_share(
-            table.usage_of(key.client).bytes.saturating_sub(expired.bytes),
-            kept.bytes,
-            KEPT_BYTES_MAX,
-        )
+        let (own, all) = table.unexpired(key.client, now);
+        !is_over_share(own.bytes, all.bytes, KEPT_BYTES_MAX)
     }
 
     /// Calls `apply`, unless the command has a key that is known, or for which there is no space.
@@ -114,12 +108,16 @@ impl IdempotencyTable {
         let Some((request, _)) = command.keyed() else { return apply() };
         let now = self.time().max(command.stamp()).max(at.time).unwrap_or_default();
         let table = Arc::make_mut(self.0.get_or_insert_default());
-        table.expire(now);
+        // After a pause, the key or its batch may have expired behind many others. It must not be answered by one retry, and applied by the next.
+        let is_expired =
+            table.by_key.get(&request.key).is_some_and(|first| first.applied.0 < oldest_kept(now));
+        table.expire(now, if is_expired { usize::MAX } else { REMOVALS_MAX });
         if let Some(first) = table.by_key.get(&request.key) {
             let is_same = first.request.digest == request.digest;
             return Ok(if is_same { first.reply.clone() } else { ApplyReply::KeyReused }.into());
         }
-        if table.is_full_for(request.key.client) {
+        let (own, all) = table.unexpired(request.key.client, now);
+        if is_over_share(own.keys, all.keys, KEYS_MAX) {
             return Ok(ApplyReply::TooManyKeys.into());
         }
         let mut answer = apply()?;
@@ -188,9 +186,9 @@ impl KeyIndexes {
         self.added = self.added.plus(usage);
     }
 
-    fn expire(&mut self, now: Time) {
+    fn expire(&mut self, now: Time, removals_max: usize) {
         let expired =
-            self.by_age.iter().take_while(|((time, _), _)| *time < oldest_kept(now)).take(REMOVALS_MAX);
+            self.by_age.iter().take_while(|((time, _), _)| *time < oldest_kept(now)).take(removals_max);
         for record in expired.map(|(_, (record, _))| record.clone()).collect::<Vec<_>>() {
             self.count(&record, KeyUsage::minus);
             self.by_key.remove(&record.request.key);
@@ -207,8 +205,17 @@ impl KeyIndexes {
         }
     }
 
-    fn is_full_for(&self, client: Option<u64>) -> bool {
-        is_over_share(self.usage_of(client).keys, self.usage_since(Time::default()).keys, KEYS_MAX)
+    /// The usage of a client, and of all. Only later commands remove expired keys, and all of those may be this client's.
+    fn unexpired(&self, client: Option<u64>, now: Time) -> (KeyUsage, KeyUsage) {
+        let (own, kept) = (self.usage_of(client), self.usage_since(oldest_kept(now)));
+        let expired = self.usage_since(Time::default()).minus(kept);
+        (
+            KeyUsage {
+                keys: own.keys.saturating_sub(expired.keys),
+                bytes: own.bytes.saturating_sub(expired.bytes),
+            },
+            kept,
+        )
     }
 
     fn usage_of(&self, client: Option<u64>) -> KeyUsage {
@@ -338,6 +345,14 @@ mod tests {
         assert_eq!([fill(Some(1), 300, HOUR_MS), fill(Some(1), 400, HOUR_MS + 1)], [0, 36]);
         let used = |ms| table.limits(Time::from_millis(ms))[0].used;
         assert_eq!([HOUR_MS + 1, HOUR_MS + 2, 3 * HOUR_MS].map(used), [52, 36, 0]);
+    }
+
+    #[test]
+    fn a_key_expires_also_behind_many_others() {
+        let table = &mut IdempotencyTable::default();
+        assert!((0..800).all(|index| insert(table, None, index, 0, &Bytes::new())));
+        insert(table, None, 799, 2 * HOUR_MS, &Bytes::new());
+        assert_eq!(table.time(), Some(Time::from_millis(2 * HOUR_MS)));
     }
 
     #[test]

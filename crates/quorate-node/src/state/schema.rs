@@ -97,6 +97,20 @@ impl Schema {
         trace::trace::<T>(format)
     }
 
+    /// Whether a map has keys that JSON cannot hold.
+    pub(crate) fn has_compound_keys(&self) -> bool {
+        let maps = self.shapes.iter().filter(|shape| matches!(shape, Shape::Map(_)));
+        let mut keys = maps
+            .flat_map(Shape::children)
+            .filter_map(|entry| self.resolve(entry).1.children().first().copied());
+        keys.any(|key| {
+            matches!(
+                self.resolve(key).1,
+                Shape::Tuple(_) | Shape::Struct { .. } | Shape::List(_) | Shape::Scalar(Scalar::Bytes)
+            )
+        })
+    }
+
     /// Whether a part of the type cannot be traced.
     pub(crate) fn is_incomplete(&self) -> bool {
         self.shapes.contains(&Shape::Unknown)

@@ -88,10 +88,12 @@ use crate::state::schema::{Schema, type_digest};
 /// | mistake | result |
 /// |---|---|
 /// | a variant or field moved, vanished, changed its type or lost its default | the start or the join fails, and names it |
-/// | a variant or field of `Response` moved, or a field of the state with a default was renamed | the same |
+/// | a variant or field moved in `Response`, or in a state that JSON cannot hold | the same |
+/// | a field of the state that has a default was renamed, or lost an alias | the same |
 /// | the old program returns after a new command was applied | the same, also after a snapshot; a restore fails too |
 /// | a command uses a variant or field that a member lacks | [`TooNew`](crate::ProposeError::TooNew), also while that member is down |
 ///
+/// A variant counts as used in all places that have its enum.
 /// A new JSON field counts as used if the command would decode differently without it. Changes that keep the encoding are allowed, such as
 /// a `Box` or a newtype. To give the name of a postcard variant `Put` to a new one, call the old one `OldPut`,
 /// `LegacyPut` or `PutV1` (then `PutV2`): otherwise it looks like an insertion. After a switch of `FORMAT`, the rules of both formats hold.
@@ -103,7 +105,8 @@ use crate::state::schema::{Schema, type_digest};
 /// The node does not see:
 ///
 /// - into `flatten`, `untagged` and `serde_json::Value`, or into the variants of an enum with a `tag`.
-/// - the elements of a tuple after one that rejects all samples, or whether a JSON field after it has a default. With `panic = "abort"` it
+/// - the elements of a tuple after one that rejects all samples, as an enum with a `tag` does,
+///   or whether a JSON field after it has a default. With `panic = "abort"` it
 ///   uses no samples, and so sees only the first element of a tuple, and no value of a map.
 /// - a new postcard variant after such a value, if the command cannot be written as JSON, such as a map with tuples as keys.
 /// - a swap of unnamed fields of one type, or a postcard variant that replaces another with the same fields.
@@ -378,7 +381,7 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
 
     /// The type of a state whose snapshots serde writes.
     #[doc(hidden)]
-    fn serde_schema() -> Option<Schema> {
+    fn serde_schema(_format: Format) -> Option<Schema> {
         None
     }
 
@@ -398,8 +401,8 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
         type_digest::<S>(Format::Json)
     }
 
-    fn serde_schema() -> Option<Schema> {
-        Some(Schema::of::<S>(Format::Json))
+    fn serde_schema(format: Format) -> Option<Schema> {
+        Some(Schema::of::<S>(format))
     }
 
     fn serde_value(frozen: S) -> Option<serde_json::Value> {

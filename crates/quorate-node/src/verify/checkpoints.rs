@@ -34,8 +34,7 @@ impl Verifier {
         if self.interval.is_none() || self.local.lifecycle().stop_reason().is_some() {
             return;
         }
-        let stored =
-            timeout(self.local.timeouts().election_max, self.write_checkpoints(STOP_STATE_BYTES_MAX)).await;
+        let stored = timeout(self.local.timeouts().election_max, self.write_checkpoints(true)).await;
         if let Err(error) = stored.unwrap_or_else(|late| Err(late.into())) {
             tracing::info!(%error, "the checksums were not stored; the next start compares less of its replay");
         }
@@ -53,7 +52,7 @@ impl Verifier {
                 record.is_checkpoint_due || is_time && record.changed != record.checkpointed
             };
             if has_failed || !self.local_replicas(Box::new(is_due)).await.is_empty() {
-                let written = self.write_checkpoints(RUN_STATE_BYTES_MAX).await;
+                let written = self.write_checkpoints(false).await;
                 has_failed = written.is_err();
                 next = Instant::now() + written.unwrap_or_default();
             }
@@ -61,12 +60,12 @@ impl Verifier {
     }
 
     /// Returns the pause that their cost calls for.
-    async fn write_checkpoints(&self, state_bytes_max: u64) -> io::Result<Duration> {
+    async fn write_checkpoints(&self, is_stopping: bool) -> io::Result<Duration> {
         let mut is_final = self.has_final_checkpoints.lock().await;
         if *is_final {
             return Ok(Duration::ZERO);
         }
-        *is_final = state_bytes_max == STOP_STATE_BYTES_MAX;
+        *is_final = is_stopping;
         let select = |_, state: &dyn Audited| {
             let mut record = state.audit().record();
             record.checkpointed = record.changed;
@@ -77,13 +76,11 @@ impl Verifier {
         if replicas.is_empty() || self.local.fleet().has_groups() && self.groups.get().is_none() {
             return Ok(Duration::ZERO);
         }
-        // The past of a replica that differs from others is no standard. A corrected program must not raise an alarm for leaving it.
-        let differs = |key| self.local.state().divergences.lock().contains_key(&key);
-        replicas.retain(|replica| has_mismatch(replica) || !differs(replica.key));
+        replicas.retain(|replica| has_mismatch(replica) || !replica.state.audit().record().is_contradicted);
         let (begun, dir, cluster) = (Instant::now(), self.dir.clone(), self.local.cluster_id());
         let digests_until = begun + self.local.timeouts().election_max / 3;
         let checkpoints =
-            Host::default().blocking(move || checkpoints(replicas, state_bytes_max, digests_until)).await?;
+            Host::default().blocking(move || checkpoints(replicas, is_stopping, digests_until)).await?;
         let bytes: u64 = checkpoints.values().map(Checkpoint::bytes_max).sum();
         let pause =
             begun.elapsed().saturating_mul(PAUSE_FACTOR).max(Duration::from_secs(bytes / WRITE_RATE_MAX));
@@ -99,16 +96,18 @@ fn has_mismatch(replica: &LocalReplica) -> bool {
 /// Blocks.
 fn checkpoints(
     mut replicas: Vec<LocalReplica>,
-    state_bytes_max: u64,
+    is_final: bool,
     digests_until: Instant,
 ) -> BTreeMap<u64, Checkpoint> {
+    let state_bytes_max = if is_final { STOP_STATE_BYTES_MAX } else { RUN_STATE_BYTES_MAX };
     // A mismatch must outlast a restart, also if not all checkpoints fit.
     replicas.sort_by_cached_key(|replica| !has_mismatch(replica));
     let (mut checkpoints, mut bytes) = (BTreeMap::new(), 0);
     for replica in replicas {
         let with_state = replica.bytes <= state_bytes_max && Instant::now() < digests_until;
-        let checkpoint =
+        let mut checkpoint =
             replica.state.checkpoint(with_state, with_state && replica.bytes <= FIELDS_STATE_BYTES_MAX);
+        checkpoint.is_final |= is_final && !replica.state.audit().record().awaits_replay();
         bytes += checkpoint.bytes_max();
         if bytes > CHECKPOINTS_BYTES_MAX {
             break;

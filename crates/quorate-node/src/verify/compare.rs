@@ -175,8 +175,17 @@ impl<'a> Comparison<'a> {
         if compared.is_some()
             || matches!(&verdict, Verdict::Differs(found) if Some(found) != evidence.known(node))
         {
-            let notice =
-                VerdictNotice { epoch: summary.epoch, verdict: verdict.clone(), compared, confirms_replay };
+            let is_credible =
+                |other| evidence.summaries.get(other).is_some_and(|it| it.replay_mismatch.is_none());
+            let is_contradicted =
+                matches!(&verdict, Verdict::Differs(found) if found.differs_from.iter().any(is_credible));
+            let notice = VerdictNotice {
+                epoch: summary.epoch,
+                verdict: verdict.clone(),
+                compared,
+                confirms_replay,
+                is_contradicted,
+            };
             // A member that misses its verdict is still due, and compares itself.
             drop(self.verifier.ask::<()>(node, key, &AuditQuery::Verdict(notice)).await);
         }

@@ -74,6 +74,8 @@ pub(super) struct VerdictNotice {
     pub(super) compared: Option<(u64, Duration)>,
     /// Whether a majority has the same state without having changed its own results.
     pub(super) confirms_replay: bool,
+    /// See [`AuditRecord::is_contradicted`](crate::state::audit::AuditRecord::is_contradicted).
+    pub(super) is_contradicted: bool,
 }
 
 impl Verifier {
@@ -191,9 +193,8 @@ impl Verifier {
                 (end, self.peers.listening_since().elapsed().checked_add(pause));
             record.undecided = 0;
         }
-        // The verdict decides whether the replica has a checkpoint.
-        record.checkpointed =
-            if matches!(notice.verdict, Verdict::Differs(_)) { 0 } else { record.checkpointed };
+        record.is_checkpoint_due |= record.is_contradicted != notice.is_contradicted;
+        record.is_contradicted = notice.is_contradicted;
         if notice.confirms_replay {
             record.forget_replay_mismatch();
         }

@@ -1,6 +1,7 @@
 //! Decides when this node compares its replicas with those of the other members, in the background.
 //!
-//! Each replica is responsible for itself, and a verdict from any coordinator resets its timer.
+//! Each replica is responsible for itself, and a verdict on its state from any coordinator resets its timer. An expensive digest
+//! delays the next one, also for a state that differs.
 //!
 //! | what | when |
 //! |---|---|

@@ -120,11 +120,11 @@ fn a_member_that_went_back_during_a_partition_applies_no_newer_command() {
 #[test]
 fn a_moved_response_and_a_renamed_field_of_the_state_are_refused() {
     macro_rules! program {
-        ($name:ident, $field:ident, $response:ident) => {
+        ($name:ident, $field:ident, $response:ident, $type:ty) => {
             #[derive(Default, Clone, Serialize, Deserialize)]
             #[serde(default)]
             struct $name {
-                $field: u64,
+                $field: $type,
             }
             impl quorate_node::StateMachine for $name {
                 type Command = ();
@@ -135,9 +135,13 @@ fn a_moved_response_and_a_renamed_field_of_the_state_are_refused() {
             }
         };
     }
-    program!(Old, sum, Extended);
-    program!(OtherResponse, sum, Inserted);
-    program!(OtherField, total, Extended);
+    program!(Old, sum, Extended, u64);
+    program!(OtherResponse, sum, Inserted, u64);
+    program!(OtherField, total, Extended, u64);
+    program!(Keyed, sum, Extended, std::collections::BTreeMap<(u8, u8), u64>);
+    program!(Signed, sum, Extended, std::collections::BTreeMap<(u8, u8), i64>);
+    let cluster = TestCluster::start(1, 1, Keyed::default);
+    assert_refused(cluster.deploy(Signed::default).try_restart(1), "`State.sum` changed its type");
     let mut cluster = TestCluster::start(1, 1, Old::default).deploy(OtherResponse::default);
     assert_refused(cluster.try_restart(1), "variant `Response::Mul` moved");
     assert_refused(

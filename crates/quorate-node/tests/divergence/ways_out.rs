@@ -100,3 +100,16 @@ fn a_changed_apply_is_found_in_a_new_version_after_a_kill_and_a_backup_leaves_th
     let mut cluster = cluster.upgrade(<Account>::default);
     assert_eq!((cluster.read_stale(1, |it| it.balance), alarm(&mut cluster, 1)), (10, String::new()));
 }
+
+#[test]
+fn the_last_member_in_a_faulty_upgrade_differs_from_its_past_too() {
+    let (cluster, _) = cluster_after(3, [Order::Pay(10)]);
+    let mut cluster = cluster.deploy(Account::<1>::default);
+    for id in [3, 2, 1] {
+        cluster.shutdown(id);
+        cluster.restart(id);
+        cluster.pass(2 * MINUTE);
+        verify(&mut cluster, id);
+        assert_contains(alarm(&mut cluster, id), "than before its restart");
+    }
+}

@@ -181,6 +181,12 @@ pub(super) enum WriteReply {
     Failed(ErrorBody),
 }
 
+/// A batch has its request ids in the body. One in the header has no effect, and so must not displace an idempotency key.
+pub(super) async fn without_request_id(mut request: axum::extract::Request) -> axum::extract::Request {
+    request.headers_mut().remove(crate::api::REQUEST_HEADER);
+    request
+}
+
 pub(super) async fn batch(
     KvCaller(node): KvCaller,
     grant: KvGrant,

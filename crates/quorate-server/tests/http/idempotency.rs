@@ -60,6 +60,16 @@ async fn a_key_is_ignored_beside_a_request_id_and_on_admin_routes() {
         assert_eq!(send(&server, "PUT /v1/kv/a", &[key, ("quorate-request", id)], id).await.0, 200);
     }
     assert_eq!(send(&server, "POST /v1/admin/snapshot", &[key], "{}").await.0, 200);
+    let (both, batch) = (
+        [key, ("quorate-request", "ab-0-3-1")],
+        r#"{"writes": [{"put": {"key": "b", "value": {"text": "1"}}}]}"#,
+    );
+    let first = send(&server, "POST /v1/batch", &both, batch).await;
+    assert_eq!(
+        send(&server, "POST /v1/batch", &both, batch).await,
+        (200, first.1),
+        "a batch has no id in its header"
+    );
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::error::StartError;
 use crate::api::member::NodeId;
 use crate::atomic_files::{read_small, replace_file_in_place};
+use crate::state::command::Format;
 use crate::state::schema::compare::{DifferenceKind, TypeDifference, compare};
 use crate::state::schema::{Element, Schema};
 
@@ -29,14 +30,14 @@ pub(crate) struct CommandType {
     /// The responses, if they are in postcard. Members store and forward them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) responses: Option<Schema>,
-    /// The state, if serde writes its snapshots.
+    /// The state in the format of its snapshots, if serde writes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) state: Option<Schema>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TypeRecord {
-    pub(super) node: NodeId,
+    pub(crate) node: NodeId,
     pub(super) incarnation: u64,
     pub(super) program: CommandType,
     pub(super) usage: TypeUsage,
@@ -163,8 +164,8 @@ impl TypeRecord {
         }
         if matches!(source, RecordSource::OwnDirectory | RecordSource::PeerOfEmpty | RecordSource::Backup) {
             refusal = refusal
-                .or_else(|| self.program.moved_response(reader))
-                .or_else(|| self.program.renamed_state(reader));
+                .or_else(|| misread("Response", self.program.responses.as_ref()?, reader.responses.as_ref()?))
+                .or_else(|| misread("State", self.program.state.as_ref()?, reader.state.as_ref()?));
         }
         (usage, refusal)
     }
@@ -186,25 +187,6 @@ impl TypeRecord {
     /// The members that run another program.
     pub(super) fn other_programs(&self) -> impl Iterator<Item = (NodeId, &CommandType)> {
         self.members.iter().filter_map(|(id, member)| Some((*id, member.program.as_ref()?)))
-    }
-}
-
-impl CommandType {
-    /// Other changes of a response fail to decode, or raise the alarm. A move would turn a stored success into a failure, unnoticed.
-    fn moved_response(&self, reader: &Self) -> Option<String> {
-        let written = self.responses.as_ref()?;
-        let differences = compare(written, reader.responses.as_ref()?).differences;
-        let moved = differences.iter().find(|difference| difference.kind == DifferenceKind::Moved)?;
-        Some(explain(moved, written).replacen("`Command", "`Response", 1))
-    }
-
-    /// Fields may be added to a state and removed from it. But both at once is a rename, which drops the data of the snapshot.
-    fn renamed_state(&self, reader: &Self) -> Option<String> {
-        let (path, new) = compare(self.state.as_ref()?, reader.state.as_ref()?).lossy_rename?;
-        let path = path.replacen("Command", "State", 1);
-        Some(format!(
-            "field `{path}` seems to be renamed to `{new}`, and would lose its data; keep the stored name with `serde(rename)`"
-        ))
     }
 }
 
@@ -230,10 +212,29 @@ impl TypeUsage {
     }
 }
 
+/// A change of the responses or of the state that would decode without an error, and give other data. Most other changes fail to decode.
+fn misread(name: &str, written: &Schema, read: &Schema) -> Option<String> {
+    let comparison = (written.format == read.format).then(|| compare(written, read))?;
+    let cause = match written.format {
+        Format::Postcard => {
+            let is_silent =
+                |it: &&TypeDifference| matches!(it.kind, DifferenceKind::Moved | DifferenceKind::OtherSign);
+            explain(comparison.differences.iter().find(is_silent)?, written)
+        }
+        Format::Json => {
+            let (path, new) = comparison.lossy_rename?;
+            format!(
+                "field `{path}` seems to be renamed to `{new}`, and would lose its data; keep the stored name with `serde(rename)`"
+            )
+        }
+    };
+    Some(cause.replacen("Command", name, 1))
+}
+
 fn explain(difference: &TypeDifference, written: &Schema) -> String {
     let remedy = match difference.kind {
         DifferenceKind::Moved => "restore the order, and add new variants at the end",
-        DifferenceKind::Changed | DifferenceKind::Narrowed => {
+        DifferenceKind::OtherSign | DifferenceKind::Changed | DifferenceKind::Narrowed => {
             "undo this change, and add a new variant instead"
         }
         DifferenceKind::Missing | DifferenceKind::Replaced | DifferenceKind::Ignored => {
@@ -248,7 +249,6 @@ mod tests {
     use quorate_log::golden;
 
     use super::*;
-    use crate::state::command::Format;
 
     #[test]
     fn the_file_keeps_its_format() {

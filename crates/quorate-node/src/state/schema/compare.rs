@@ -33,6 +33,8 @@ pub(crate) struct TypeDifference {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DifferenceKind {
     Moved,
+    /// A number has gained or lost its sign. Postcard reads it without an error, as another number.
+    OtherSign,
     Changed,
     /// The reader may reject older commands in the log, but need not disagree with a member that runs the writer.
     Narrowed,
@@ -159,7 +161,11 @@ impl<'a> Comparer<'a> {
     /// A wider type is a change too: its new values would stop the members that run the old program.
     fn scalars(&mut self, pair: &ShapePair, old: &Shape, new: &Shape) {
         let is_same = old == new || is_bytes(self.writer, old) && is_bytes(self.reader, new);
-        if !is_same {
+        if let (Shape::Scalar(Scalar::Signed(_)), Shape::Scalar(Scalar::Unsigned(_)))
+        | (Shape::Scalar(Scalar::Unsigned(_)), Shape::Scalar(Scalar::Signed(_))) = (old, new)
+        {
+            self.retyped(pair, DifferenceKind::OtherSign, old, new);
+        } else if !is_same {
             self.retyped(pair, DifferenceKind::Changed, old, new);
         }
     }
@@ -205,18 +211,7 @@ impl<'a> Comparer<'a> {
             _ => ("variant", "::", DifferenceKind::Missing),
         };
         for written in old.named() {
-            let takes_place = |read: &&NamedShape| {
-                self.reader.defaults.contains(&read.shape)
-                    && !old.named().iter().any(|other| other.shares_name(read))
-                    && self.reader.resolve(read.shape).1.text() == self.writer.resolve(written.shape).1.text()
-            };
-            if !new.named().iter().any(|read| read.shares_name(written))
-                && let Some(read) = new.named().iter().find(takes_place)
-            {
-                self.result.lossy_rename =
-                    Some((joined(&pair.path, ".", written.name()), read.name().to_owned()));
-            }
-
+            self.note_lossy_rename(pair, written, old, new);
             // A reader that needs the field under another of its names cannot ignore it.
             let is_needed = new.named().iter().any(|read| read.is_required && read.shares_name(written));
             let absence = if is_needed { DifferenceKind::Missing } else { absence };
@@ -234,6 +229,28 @@ impl<'a> Comparer<'a> {
                     format!("field `{}.{}` is new, and has no default or alias", pair.path, read.name());
                 self.differ(pair, DifferenceKind::Changed, text);
             }
+        }
+    }
+
+    fn note_lossy_rename(&mut self, pair: &ShapePair, written: &NamedShape, old: &Shape, new: &Shape) {
+        let outline = |schema: &Schema, id| {
+            let shape = schema.resolve(id).1;
+            (shape.text(), shape.children().first().map(|child| schema.resolve(*child).1.text()))
+        };
+        let takes_place = |read: &&NamedShape| {
+            !old.named().iter().any(|other| other.shares_name(read))
+                && outline(self.reader, read.shape) == outline(self.writer, written.shape)
+        };
+        // Serde does not tell which name is the alias, so a reader that lacks any of them may lack the written one.
+        let read = new
+            .named()
+            .iter()
+            .find(|read| read.shares_name(written))
+            .or_else(|| new.named().iter().find(takes_place));
+        if let Some(read) = read.filter(|read| self.reader.defaults.contains(&read.shape))
+            && let Some(lost) = written.names.iter().find(|name| !read.has_name(name))
+        {
+            self.result.lossy_rename = Some((joined(&pair.path, ".", lost), read.name().to_owned()));
         }
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{DEPTH_MAX, Scalar, Schema, Shape, ShapeId};
+use super::{DEPTH_MAX, NamedShape, Scalar, Schema, Shape, ShapeId};
 use crate::state::fingerprint::{mix, mix_bytes};
 
 /// Maximum number of fields that are kept. A recursive type has a path for each of its nodes.
@@ -48,6 +48,15 @@ impl FieldDigests {
     fn add(&mut self, schema: &Schema, id: ShapeId, value: &Value, path: FieldPath) {
         let shape = schema.resolve(id).1;
         let path = FieldPath { depth: path.depth + 1, ..path.join(&shape.text()) };
+        if let Shape::Enum(variants) = shape {
+            // An absent variant counts too, or a change to another one would leave no common path. One with an alias may have been renamed.
+            for name in variants.iter().filter(|variant| variant.names.len() == 1).map(NamedShape::name) {
+                self.count(
+                    path.join(name),
+                    if value == name || value.get(name).is_some() { "1" } else { "" },
+                );
+            }
+        }
         match (shape, value) {
             _ if path.depth > DEPTH_MAX => {}
             // A later version may skip an empty value, so that must count as little as a missing one.
@@ -55,7 +64,7 @@ impl FieldDigests {
             (Shape::Scalar(_), _) if value.as_f64() == Some(0.0) => self.count(path, ""),
             (Shape::Scalar(_), Value::String(text)) => self.count(path, text),
             (Shape::Scalar(_), _) => self.count(path, &value.to_string()),
-            (Shape::Enum(_), Value::String(variant)) => self.count(path.join(variant), "1"),
+
             (Shape::Option(inner), _) => {
                 self.count(path, "1");
                 self.add(schema, *inner, value, path);

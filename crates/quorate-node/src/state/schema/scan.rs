@@ -186,8 +186,8 @@ impl Scan<'_> {
         Some(())
     }
 
-    /// A new program writes a new field into all commands, also into those that old members can apply. So an element counts as used only
-    /// if the command decodes to something else without it.
+    /// A new program writes a new field into all commands, also into those that old members can apply. So a named field counts as used
+    /// only if the command decodes to something else without it, unless its default is wanted too. Other elements count if they occur.
     fn json(&mut self, decoder: CommandDecoder) -> Option<()> {
         let text = str::from_utf8(self.rest).ok()?;
         let schema = self.schema;

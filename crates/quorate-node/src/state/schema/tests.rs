@@ -269,4 +269,5 @@ fn only_the_common_fields_of_two_states_are_compared() {
     let agrees =
         |values: [u8; 2]| of(values.map(|a| Later { a, b: "five".into(), c: 7 })).agrees_with(&earlier);
     assert_eq!([[1, 2], [2, 1], [0, 0]].map(agrees), [true, false, false].map(Some));
+    assert_eq!(of([1, 1].map(Two::Add)).agrees_with(&of([1, 1].map(Three::Sub))), Some(false));
 }
