@@ -182,11 +182,14 @@ impl Fleet<()> {
         head: BackupHeader,
         writer: &mut BackupWriter,
     ) -> Result<BackupRecord<SavedGroup>, String> {
+        // A recovery of groups stays in this cluster, which still has its replicated metadata.
         let metadata = if head.is_stale { Bytes::new() } else { self.node().metadata().bytes };
         writer.write(&BackupRecord::Head(head), metadata).await?;
         if saving == Saving::Survivors {
             return self.write_survivors(writer).await.map(BackupRecord::End);
         }
+        // The order protects splits, but not a merge into an older group. If its source is removed before it is read, and an older group
+        // has changed since its own read, the backup is incomplete.
         let (groups, missing) = OrderedReads::write_all(self, writer).await?;
         if missing.groups.is_empty() {
             return Ok(BackupRecord::End(BackupTrailer { groups, ..BackupTrailer::default() }));
@@ -195,6 +198,7 @@ impl Fleet<()> {
         if saving == Saving::Complete {
             return Ok(failed);
         }
+        // Versions without partial backups stop at this record, and report the file as incomplete.
         writer.write(&failed, Bytes::new()).await?;
         Ok(BackupRecord::Partial { groups, missing: missing.groups.into_iter().collect() })
     }

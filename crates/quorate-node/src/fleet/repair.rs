@@ -35,8 +35,8 @@ impl Fleet<()> {
             let mut reported = None;
             while let Some(fleet) = fleet.upgrade() {
                 if fleet.client.request(DriverRequest::Damaged).await == Some(None) {
-                    // Damage has destroyed the catalog's revision in the shared log. Until it is back, a new group on this node counts as
-                    // damaged. So do not pause for long.
+                    // Damage has destroyed the catalog watermark, so the driver has answered `None`. Until the watermark is back, a new
+                    // group on this node counts as damaged. So do not pause for long.
                     if fleet.read_catalog().await.is_ok() {
                         fleet.confirm_catalog().await;
                     }
@@ -86,15 +86,14 @@ impl Fleet<()> {
         Ok(())
     }
 
-    /// Tells the driver that the catalog has just been read, so that it can replace the catalog's revision in the shared log if damage has
-    /// destroyed that.
+    /// Tells the driver that the catalog has just been read, so that it can replace the catalog watermark if damage has destroyed that.
     pub(crate) async fn confirm_catalog(&self) {
         let revision = self.catalog().lock().plans.revision;
         // If the driver has ended, the caller's next request fails.
         drop(self.client.requests.send(DriverRequest::CatalogIsCurrent(revision)).await);
     }
 
-    /// The members that are not known to read version 2 of the catalog, with the version of those that respond. None once it is in use.
+    /// The members that are not known to read version 2 of the catalog, with the version of those that respond. Empty once it is in use.
     pub(crate) async fn unconfirmed_readers(&self) -> BTreeMap<NodeId, Option<u32>> {
         if self.catalog().lock().plans.is_version_2 {
             return BTreeMap::new();

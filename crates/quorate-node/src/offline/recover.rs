@@ -167,8 +167,8 @@ pub fn recover<S: StateMachine>(
 
 /// As [`recover`], for a node that is [started on disk](crate::Builder::start_on_disk) with the same `open`.
 ///
-/// Copies the state, so that a crash or an error leaves the directory as it was. There must be space for two copies until the
-/// call returns, and for one until the node is started.
+/// Copies the state, so that a crash or an error leaves the directory as it was. There must be space for two more copies until the
+/// call returns, and for one more until the node is started.
 ///
 /// # Errors
 ///
@@ -225,7 +225,8 @@ fn prepare<S: StateMachine>(
     let last = begin_new_log(&state, &replicated, plan.id, plan.member.clone(), plan.end)?;
     let identity = close(stopped).and_then(|identity| {
         write_snapshot(&DirectoryPart::Snapshots.next(dir)?, replicated.freeze())?;
-        // The log of a fleet's catalog may lack the entry that has placed a replica here: a node applies entries before it has stored them.
+        // A node may apply an entry before it has stored it, so a fleet's recovered catalog may lack a replica that is here. This marker
+        // makes the next start save such a replica in a file before it deletes it, unless other replicas have its entries.
         join_file::begin_return(dir)?;
         write_log(dir, Some(last), &identity)?;
         Ok(identity)
@@ -234,7 +235,7 @@ fn prepare<S: StateMachine>(
     Ok((identity, plan.recovery(last)))
 }
 
-/// Writes the new log, and a copy of the state with everything in the log, beside the present ones.
+/// For a state on disk: writes the new log, and a copy of the state with everything in the log, beside the present ones.
 fn prepare_state(
     dir: &Path,
     mut stopped: Stopped,
@@ -291,7 +292,7 @@ struct RecoveryPlan {
     id: NodeId,
     /// The only member of the new cluster.
     member: Member,
-    /// The greatest known term and index of the old cluster.
+    /// The greatest term and index of the old cluster that this survivor knows.
     end: (u64, u64),
     from: Option<ClusterId>,
     last_log: LogPosition,
@@ -318,6 +319,8 @@ impl RecoveryPlan {
         // The vote may be of a later term than the log, and an entry may be committed that this log lacks.
         let committed = survivor.committed.unwrap_or_default();
         let term = last_log.term.max(survivor.vote.map_or(0, |(term, _)| term));
+        // The last membership may lack this node, for example if it was still joining. An empty address will do: a sole voter elects
+        // itself, and `Joining::announce` then stores its real address.
         let known = stopped.membership.get_node(&id).cloned();
         Ok(Self {
             id,

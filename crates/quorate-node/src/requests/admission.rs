@@ -20,7 +20,7 @@ use crate::state::command::LogCommand;
 /// Suggested pause for rejected callers: the time in which a healthy cluster finishes a batch.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// Urgent proposals (small, with a stamp, and without an idempotency key) may exceed the limits by `1 / RESERVE_PARTS`.
+/// Urgent proposals (`LogCommand::is_urgent`) may exceed the limits by `1 / RESERVE_PARTS`.
 const RESERVE_PARTS: usize = 16;
 
 /// Counts proposals from their admission to their answer.

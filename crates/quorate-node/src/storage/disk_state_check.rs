@@ -25,9 +25,10 @@ use crate::storage::state_folders::StateFolders;
 /// Checks that a state on disk can be replicated. For the tests of an application.
 ///
 /// Runs `commands` on two copies of the state, in a temporary folder, and compares their responses. After 1, 2, 4, 8, …
-/// commands, a batch fails in one of the copies, its process seems to be killed, and it is sent to another member. Both must
-/// be equal after that. So pass commands that use every part of the state. If the state uses time, a second passes between two
-/// commands, and it is woken when it asks for that.
+/// commands, a batch fails in one of the copies, its process seems to be killed, and the copy is rebuilt from its snapshot. Both copies
+/// must be equal after that, and a view from before the command must be unchanged. The states are compared only at these points, so pass
+/// commands that use every part of the state by the last of them. If the state uses time, a second passes between two commands, and it is
+/// woken when it asks for that.
 ///
 /// ```
 /// # use quorate_node::{DiskStateMachine, Failed};
@@ -62,6 +63,7 @@ fn check(
     let folder = Temporary::new().map_err(|error| format!("cannot create a temporary folder: {error}"))?;
     let opened =
         |name: &str| CheckedCopy::open(folder.0.join(name), opener()).map_err(|error| error.to_string());
+    // `plain` only applies commands, and `moved` gets the faults. The flag of an entry in `log` asks for its response.
     let (plain, mut moved, mut log) = (opened("plain")?, opened("0")?, Vec::new());
     for (index, command) in (1_u64..).zip(commands) {
         let (failed, time) = (|cause: String| format!("command {index}: {cause}"), time_of(index));

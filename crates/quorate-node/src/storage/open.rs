@@ -1,8 +1,9 @@
 //! Opens the log, the snapshots and the state of a data directory. If they are damaged, begins to
 //! [repair](crate::repair::quarantine) them.
 //!
-//! This is the step "Storage" of a start, after the identity is locked. Damaged data is set aside only if another voter has a copy: any
-//! voter for the log, and one with a state for the snapshots and the state. Otherwise the start fails.
+//! This is the step "Storage" of a start, after the identity is locked. Damaged data is set aside only if another voter should have a copy:
+//! any voter for the log, and one with a state for the snapshots and the state. Otherwise the start fails. The local file `voters` decides
+//! that; no member is asked.
 
 use std::io;
 use std::path::Path;
@@ -87,10 +88,13 @@ impl NodeStorage {
                 return storage.check_identity(dir, identity).map(|()| storage);
             }
         };
+        // A log-only node also gives up intact snapshots. They hold no state, so with them it would acknowledge entries that it has lost.
         let is_log_only = log_only::is_log_only(dir).map_err(|error| unusable(&error))?;
         let (are_snapshots, is_state) = (failure.are_snapshots || is_log_only, failure.is_state);
         let cause = StartError::from(failure).to_string();
         tracing::error!(%cause, "the data is damaged; fetching it again from the other members");
+        // The log goes even if only the state or the snapshots are lost. It may be purged, and the library cannot start with a gap between
+        // the state and the log. With an empty log, ordinary replication refills both.
         set_aside(dir, identity, &cause, are_snapshots)?;
         if is_state {
             StateFolders::of(dir).set_aside().map_err(|error| unwritten(dir, &error))?;
@@ -155,6 +159,7 @@ impl NodeStorage {
                 if applied < purged && snapshots.check_reach(purged.as_ref()).is_err() {
                     return Err(behind(&options.data_dir, applied, purged));
                 }
+                // A state on disk serves as its own snapshot. A file is needed only if it is newer.
                 if snapshots.newest().is_some_and(|newest| newest.position.applied <= applied) {
                     snapshots.clear().map_err(|error| OpenFailure::other(unusable(&error)))?;
                 }
@@ -180,6 +185,8 @@ fn check_reach(data_dir: &Path, snapshots: &NodeSnapshots, purged: Option<LogId>
         && !folders::holds_snapshot(data_dir).map_err(OpenFailure::other)?
     {
         let cause = format!("holds no snapshot, and the log begins after entry {}", purged.index);
+        // An empty folder may be a disk that is not mounted, so the start fails and keeps the log. But if the folder was removed,
+        // `quarantine::begin_without` has begun a repair and created an empty one. Then the purged log must go too.
         let is_damage = quarantine::is_running(data_dir);
         return Err(OpenFailure {
             is_damage,
@@ -218,10 +225,10 @@ fn behind(data_dir: &Path, applied: Option<LogId>, purged: Option<LogId>) -> Ope
     OpenFailure { is_damage: true, ..OpenFailure::other(folders::missing(&data_dir.join(STATE), cause)) }
 }
 
-/// Why the log or the snapshots cannot be opened.
+/// Why the log, the snapshots or the state cannot be opened.
 struct OpenFailure {
     error: StartError,
-    /// Whether data is damaged or missing that other members have.
+    /// Whether data is damaged or missing. It is repaired only if `others_have_copy` holds too.
     is_damage: bool,
     /// Whether it is the log. Log-only members have that too.
     is_log: bool,
@@ -253,7 +260,7 @@ impl From<OpenFailure> for StartError {
     }
 }
 
-/// Moves a damaged log out of the way, and the snapshots too if they `are_damaged`. The new log has the same vote. Blocks.
+/// Moves the log out of the way, even an intact one, and the snapshots too if they `are_damaged`. The new log has the same vote. Blocks.
 ///
 /// # Errors
 ///

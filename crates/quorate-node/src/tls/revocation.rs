@@ -9,7 +9,7 @@ use rustls::pki_types::CertificateRevocationListDer;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReader, BERReaderSeq};
 
-/// When the first of the lists in a file expires.
+/// The earliest expiry among the lists in a file.
 pub(super) struct ListExpiry {
     file: PathBuf,
     /// In seconds of Unix time.
@@ -34,6 +34,8 @@ impl ListExpiry {
 }
 
 /// Reads the field `nextUpdate` (RFC 5280, section 5.1), which the verifier does not show.
+///
+/// This field and the version are optional in the ASN.1 syntax, but the verifier refuses a list that lacks either.
 fn next_update(list: &[u8]) -> ASN1Result<i64> {
     let signed = |fields: &mut BERReaderSeq<'_, '_>| {
         // Version, algorithm, issuer, and the time of this update.

@@ -47,7 +47,7 @@ impl Leadership {
         }
     }
 
-    /// The members that have not responded to this leader for a while.
+    /// The members that have not responded to this leader for twice the maximum election timeout.
     pub(crate) fn silent(&self, metrics: &RaftMetrics<NodeConfig>) -> BTreeSet<NodeId> {
         let silence_max = self.local.timeouts().election_max.saturating_mul(2);
         let is_silent = |id: NodeId, acked: Option<std::time::Duration>| {
@@ -74,12 +74,13 @@ impl Leadership {
         let leader_age = self.leader_age();
         // A new leader has not compared the logs yet.
         let is_compared = has_responded && leader_age > self.local.timeouts().election_max;
+        // A member that was added under this leader counts as empty until an entry matches.
         let is_new = self.contact.age_of(id) < leader_age;
         (is_new || is_compared).then(|| metrics.last_log_index.map_or(0, |last| last.saturating_add(1)))
     }
 }
 
-/// Progress of each member, as known to the leader.
+/// Progress of each member, as known to the leader. Unlike `Leadership::members`, it does not check that the leader still has a quorum.
 pub(crate) struct MemberProgress {
     pub(crate) matched: BTreeMap<NodeId, u64>,
     pub(crate) lag: BTreeMap<NodeId, u64>,

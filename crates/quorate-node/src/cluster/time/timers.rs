@@ -59,6 +59,7 @@ impl Timers {
     /// Wakes the state, or waits until that may be due.
     async fn wake_if_due(&self) -> Result<(), String> {
         let (state, within) = (self.local.state(), self.local.timeouts().request);
+        // Read the index before the deadline. Otherwise an entry that sets a timer between the two reads would not end the wait.
         let changed =
             state.wait_applied_index(state.applied().map_or(0, |applied| applied.saturating_add(1)));
         let Some(due) = self.due().await? else {
@@ -67,7 +68,8 @@ impl Timers {
         };
         let left = self.time.estimate().map_or(Duration::ZERO, |now| due.saturating_duration_since(now));
         if !left.is_zero() {
-            // The cluster's time may run faster than the clock here, and each round corrects the estimate.
+            // Slewing may make the cluster time up to 1 % faster than the clock here, so wait that much less. The estimate may also be
+            // corrected during the wait, so read it again after `INTERVAL`.
             let wait = (left - left / CORRECTION_PARTS).min(Host::default().paced(INTERVAL));
             return timeout(wait, changed).await.or(Ok(()));
         }

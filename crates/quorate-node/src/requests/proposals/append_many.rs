@@ -30,8 +30,8 @@ impl Proposals {
         outcomes.unwrap_or_else(|redirect| vec![Err(redirect); number])
     }
 
-    /// Writes commands to the log of this node in one step, in order, and waits until they are applied. Those that are in
-    /// the log already are not written again.
+    /// Writes commands to the log of this node in one step, in order, and waits until they are applied. Retries that `is_repeated`
+    /// detects are not written again. Other retries are, and the sessions keep them from being applied twice.
     ///
     /// If this node does not lead, it proposes none of them.
     pub(super) async fn propose_many_here(
@@ -78,6 +78,7 @@ impl Proposals {
         });
         let mut entering = self.with_space(entering, within.saturating_sub(started.elapsed())).await;
         self.stamp_all(&mut entering, within.saturating_sub(started.elapsed())).await?;
+        // The batch has at most one slot in the window. Commands are applied in order, so the last one releases it.
         if let Some((_, last)) = entering.iter_mut().flatten().next_back() {
             last.hold(slot);
         }
@@ -108,7 +109,7 @@ impl Proposals {
         Ok(join_all(outcomes).await)
     }
 
-    /// Stamps the commands that need the time, or rejects them.
+    /// Stamps the commands that need the time, or rejects them. Then checks the capacity for idempotency keys, which depends on the stamp.
     async fn stamp_all(&self, entering: &mut [Entering], within: Duration) -> Result<(), Redirect> {
         let needs_time =
             |entry: &Entering| entry.as_ref().is_ok_and(|(command, _)| command.stamp().is_some());
@@ -136,6 +137,7 @@ impl Proposals {
     async fn with_space(&self, mut entering: Vec<Entering>, within: Duration) -> Vec<Entering> {
         let bytes = || self.proposed_bytes();
         let Err(full) = self.space.admit(bytes, || false, within).await else { return entering };
+        // A follower's full disk is no reason to reject commands: they are redirected to the leader in a later step.
         if !self.local.raft().is_leader() {
             return entering;
         }
