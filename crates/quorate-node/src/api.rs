@@ -1,6 +1,8 @@
 //! What applications see: options, errors, members, status and metrics.
 //!
-//! `lib.rs` re-exports the public types. The components of the node use them too, so these modules import no component.
+//! `lib.rs` re-exports the public types. The components of the node use them too, so these modules import no component. They hold data and
+//! its validation. `builder` has the options of a node, and `attributes` and `membership_change` what operators ask for. `status`, `alarm`,
+//! `metrics`, `history` and `verification` are what a node reports.
 
 pub(crate) mod alarm;
 pub(crate) mod attributes;

@@ -1,4 +1,5 @@
-//! Creates and replaces files and directories atomically: after a crash, each has its old content or its new one.
+//! Creates and replaces files and directories atomically: after a crash, each has its old content or its new one. The helpers `overwrite`
+//! and `remove_all` are not atomic.
 //!
 //! These functions are for the small files of a data directory, and for new directories. `storage/replace.rs` builds on them to replace
 //! many files together.

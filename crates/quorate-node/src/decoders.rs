@@ -1,4 +1,4 @@
-//! For fuzzers: the decoders of everything that this crate reads from disks and from peers.
+//! For fuzzers: the decoders of identity files, peer calls, commands, entries, snapshots and the data of groups.
 //!
 //! For a private type, the value is encoded again and returned as bytes.
 

@@ -1,7 +1,7 @@
 //! Multi-Raft: many Raft groups on the same nodes, for applications that shard their data.
 //!
-//! A [`Fleet`] is a [`Node`] with any number of groups. Each group has its own state, log order, leader and members. All share the node's
-//! connections, certificates and log file, and one heartbeat for each pair of nodes. An idle group costs memory, and no time.
+//! A [`Fleet`] is a [`Node`] with many groups. Each group has its own state, log order, leader and members. All share the node's
+//! connections, certificates and log file, and one heartbeat for each pair of nodes. An idle group costs memory, and almost no time.
 //!
 //! ```
 //! use quorate_node::fleet::{Fleet, Placement};
@@ -33,7 +33,7 @@
 //! ```
 //!
 //! The main group holds the catalog: which groups exist, and where. To create, move or remove a group takes a quorum of the
-//! cluster. Commands and reads take only that of their group.
+//! cluster. Commands and reads take only that of their group, once their node knows the group.
 
 mod backup;
 mod catalog;

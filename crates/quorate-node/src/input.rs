@@ -1,7 +1,8 @@
 //! Reads the files and lists that an operator gives, as people save and type them.
 //!
-//! Text may be in UTF-8, UTF-16 or UTF-32, with or without a byte-order mark. Lines may end with LF, CR LF or CR. Everything
-//! has a limit, because a device can be endless. No error repeats the content, because any file may hold a secret.
+//! Text may be in UTF-8, UTF-16 or UTF-32, the last two only if it begins with a byte-order mark or an ASCII character. Lines may end with
+//! LF, CR LF or CR. The caller limits the size of a file or a line, because a device can be endless. No error repeats the content, because
+//! any file may hold a secret.
 
 use std::io::{self, Read};
 use std::path::Path;

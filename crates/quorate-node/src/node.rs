@@ -226,7 +226,7 @@ impl<S: StateMachine> Node<S> {
         S::FORMAT.decode(&response).map_err(|cause| ProposeError::NoResponse { cause })
     }
 
-    /// Linearizable read, on any node: `read` sees the effect of every command that was acknowledged before this call.
+    /// Linearizable read, on any node that holds the state: `read` sees the effect of every command that was acknowledged before this call.
     ///
     /// The leader confirms that it still leads, and returns the index that must be applied first. This node waits until
     /// it has applied that index, and then calls `read` with the state. Keep `read` short: commands wait for it. Takes

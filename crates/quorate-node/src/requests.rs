@@ -1,4 +1,4 @@
-//! The path of an application's requests, on any node.
+//! The path of an application's requests to the main group, on any node.
 //!
 //! [`proposals`] forwards and retries writes, within the limits of [`admission`] and [`window`]. [`reads`] makes reads linearizable.
 //! [`queries`] lets a log-only node consult a member that has a state.

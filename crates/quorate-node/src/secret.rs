@@ -1,4 +1,4 @@
-//! Keeps secrets out of errors that repeat what an operator has given.
+//! Hides text that looks like a secret in errors that repeat what an operator has given. This heuristic misses a short password.
 //!
 //! People give a key or a token in place of the name of its file, and addresses with a password. Errors end up in logs, which more
 //! people can read.

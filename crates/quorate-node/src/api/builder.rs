@@ -271,7 +271,8 @@ impl Builder {
         self
     }
 
-    /// Maximum duration of a proposal, a read or a membership change, including retries. 10 s by default.
+    /// Maximum duration of a proposal, a read or a membership change, including retries. 10 s by default. A change that waits for a learner
+    /// or for the replicas of a fleet may take longer while these make progress.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.timeouts.request = timeout;
         self

@@ -1,4 +1,4 @@
-//! The errors of this crate. Each text names the cause and what to do.
+//! The errors of this crate. Each text names the cause, and most say what to do.
 
 use std::collections::BTreeSet;
 use std::fmt;

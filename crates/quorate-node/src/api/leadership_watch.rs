@@ -1,4 +1,4 @@
-//! Leadership as a stream of events.
+//! Watches the leader that this node knows. Only the newest value is kept, and that leader may be deposed already.
 
 use quorate::watch;
 

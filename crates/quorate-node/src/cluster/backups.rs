@@ -1,7 +1,8 @@
 //! Snapshots and backups on request, for `Node::snapshot` and `Node::backup`.
 //!
 //! A backup is a linearizable read of the whole state: the node catches up with the leader, and then uses a snapshot that covers its
-//! applied index. So a follower can take it. [`backup_file`](crate::storage::backup_file) has the format.
+//! applied index. If the state is on disk or has diverged, it writes a view of the state instead. A follower can take a backup, unless it
+//! is log-only. [`backup_file`](crate::storage::backup_file) has the format.
 
 use std::io;
 use std::path::PathBuf;
@@ -57,7 +58,7 @@ impl BackupTaker {
         &self.snapshots
     }
 
-    /// Takes a snapshot that holds every command acknowledged before this call, unless there is one already.
+    /// Takes a backup that holds every command acknowledged before this call. Fails in a fleet.
     pub(crate) async fn backup(&self, within: Duration) -> Result<Backup, BackupError> {
         if self.has_groups.load(Ordering::Relaxed) {
             return Err(BackupError::HasGroups);

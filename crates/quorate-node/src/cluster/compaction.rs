@@ -1,4 +1,4 @@
-//! Log compaction by disk usage: a background task takes snapshots and purges the log before the disk is full.
+//! Log compaction by disk usage: a background task takes snapshots and purges the log when it has grown or space is short.
 //!
 //! The library compacts by the number of entries, and does not know their size. This task acts on the bytes that [`Space`] measures. On
 //! a leader, it also polls the voters for free space. It stops the node if the data directory has disappeared.

@@ -1,4 +1,5 @@
-//! Keeps the recent load samples and events of all members in memory, for `Node::history`. A *run* is one incarnation of a node.
+//! Keeps the recent load samples and events of this node in memory, and those that it has received. `Node::history` also asks the other
+//! members. A *run* is one incarnation of a node.
 //!
 //! Clients talk to the leader, and only the leader hears from all members. So its records matter most, and they must outlive it: it
 //! attaches them to the health checks that it sends anyway. A node that starts asks the others once, so the history also

@@ -1,9 +1,9 @@
 //! How this node enters its cluster: it joins one, or [bootstraps](bootstrap) one. It then [announces](announce) changes of its
 //! addresses.
 //!
-//! A join has two steps. The node asks the seed addresses (`Builder::join`) to add it as a learner, and stores the cluster id. It then
-//! requests its promotion until the leader finds that it has caught up. A file records the intent to vote, so a restart between the
-//! steps resumes the join, and does not promote a node that was meant to stay a learner.
+//! A join has two steps. The node asks the seed addresses (`Builder::join`) to add it as a learner, and stores the cluster id. Unless it is
+//! to stay a learner, it then requests its promotion until the leader finds that it has caught up. A file records the intent to vote, so a
+//! restart between the steps resumes the join, and does not promote a node that was meant to stay a learner.
 //!
 //! An empty directory never takes over the id of a member. Suppose that A and B have committed an entry that C lacks, and B loses its
 //! disk. If B came back empty as the same voter, it would vote for C, which would overwrite the entry. It could also vote twice in one

@@ -1,8 +1,8 @@
 //! Tracks the leader, for the routing of requests and for the status.
 //!
-//! The *known* leader is the last one that the library has reported; [`retry`] sends requests there. It is *confirmed* while this node
-//! has had [`contact`] with it within an election timeout. [`progress`] is a leader's view of its followers, and [`transfer`] gives
-//! leadership away.
+//! The *known* leader is the last one that the library has reported, or none if that one is log-only; [`retry`] sends requests there. It is
+//! *confirmed* while this node has had [`contact`] with it within an election timeout; the leader itself needs responses of a quorum.
+//! [`progress`] is a leader's view of its followers, and [`transfer`] gives leadership away.
 
 mod contact;
 mod progress;

@@ -1,8 +1,8 @@
 //! The client side of the RPCs between nodes, other than those of Raft: forwarding, read index, joining, health, clocks.
 //!
-//! Each RPC is a function with a typed result. Only this module and the [server side](crate::main_group::call_handler) know the [wire
-//! format](super::wire). The error of a failed request says whether the peer may have handled it. This module also opens and accepts
-//! the frame streams of a fleet.
+//! Most RPCs have a function with a typed result; the others pass a `Topic`. Only this module and the [server
+//! side](crate::main_group::call_handler) know the [wire format](super::wire). The error of a failed request says whether the peer may have
+//! handled it. This module also opens and accepts the frame streams of a fleet.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,7 +1,7 @@
 //! Tells the transport the cluster of this node and its members, and handles rejected connections.
 //!
 //! A node has an id that is never reused, and a random uid. The membership contains both, and removed members stay in the state as
-//! tombstones. If members refuse this node, because it was removed, copied or restored from an older copy, it stops.
+//! tombstones. If even one member refuses this node, because it was removed, copied or restored from an older copy, it stops.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,8 +1,8 @@
 //! Exchanges the [records of command types](crate::state::command_types) between members, and stores that of this node.
 //!
 //! A node sends its record to each member after a start and after each change, and gets that member's in return. After a start, it accepts
-//! no entry or snapshot until it has compared them. Its own record is not enough: the others may have used a new field while it was cut off
-//! and went back to an older program.
+//! no entry or snapshot until it has compared those that arrive in time. Its own record is not enough: the others may have used a new field
+//! while it was cut off and went back to an older program.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,6 +1,6 @@
-//! The wire format of the RPCs between nodes, other than those of Raft. [`peers`](super::peers) sends them as calls of the transport,
-//! and [`call_handler`](crate::main_group::call_handler) serves them. Golden files pin the encoding, because versions mix during an
-//! upgrade.
+//! The wire format of the RPCs between nodes, other than those of Raft, of a `Topic` or of a fleet. [`peers`](super::peers) sends them as
+//! calls of the transport, and [`call_handler`](crate::main_group::call_handler) serves them. Golden files pin the encoding, because
+//! versions mix during an upgrade.
 
 use std::fmt;
 use std::marker::PhantomData;

@@ -2,7 +2,7 @@
 //!
 //! It is to the groups of a fleet what the engine of `quorate` is to the main group. It works in *rounds*. A round takes the inputs from
 //! callers, frame streams, workers and the disk, and gives a *turn* to each replica that they concern. The outputs are batched: one frame
-//! for each stream, and one sync for the shared log. An idle replica is not touched. Once in a heartbeat interval, a round includes a
+//! for each stream, and one sync for the shared log. A quiesced replica needs no turn. Once in a heartbeat interval, a round includes a
 //! *tick*, which sends the coalesced heartbeats.
 //!
 //! Heartbeats are sent and handled in each round. Requests, messages, job results, durable writes and turns have a

@@ -1,4 +1,4 @@
-//! One end of a frame stream of a [link](super::links). It batches the messages of a driver's round into one frame.
+//! One end of a frame stream of a [link](super::links). It batches the messages of a driver's round into one frame, or several if large.
 
 use std::mem::take;
 use std::task::{Context, Poll};

@@ -1,4 +1,4 @@
-//! What the groups of a node store and send, as each version wrote it. `tests/golden/groups-1` holds one file for each value.
+//! What the groups of a node store and send, as each version wrote it. The files are in `tests/golden/groups-1` and `groups-2`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -33,7 +33,8 @@ impl<S: StateMachine> Group<S> {
         self.id
     }
 
-    /// Applies a command on every replica, once, and returns its response. This works on any node, also one without a replica.
+    /// Commits a command, and returns its response when the leader has applied it. Each replica applies it once. This works on any node,
+    /// also one without a replica.
     ///
     /// # Errors
     ///

@@ -1,9 +1,9 @@
 //! The frame streams to and from the other nodes, which all groups share.
 //!
 //! A [`Link`] is a pair of streams that this node has opened to another one: a control stream for heartbeats, and a bulk stream for all
-//! other requests. A response returns on the stream of its request. This module matches responses to requests, limits what is in flight,
-//! and detects dead streams. It also sends and acknowledges the coalesced heartbeats, and records their times. `replica/heartbeats.rs`
-//! derives the leases of the groups from those times.
+//! other requests. A response returns on the stream of its request. This module matches responses to requests, limits the entries and
+//! heartbeats in flight, and detects dead streams. It also sends and acknowledges the coalesced heartbeats, and records their times.
+//! `replica/heartbeats.rs` derives the leases of the groups from those times.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter::once;

@@ -1,4 +1,4 @@
-//! Replaces the damaged replicas of a node by new ones, without an operator.
+//! Replaces the damaged replicas of a node by new ones, without an operator, if the catalog and their groups have a quorum.
 //!
 //! If its state in memory covers the damage, a replica only writes a new snapshot (`GroupReplica::repair`). Otherwise it stops. Each start
 //! tries to open it again, which succeeds only if its vote and its entries are intact, or its snapshot covers the lost entries.

@@ -1,5 +1,5 @@
 //! The offline [replay](crate::offline::replay) for a fleet: applies the committed entries of the catalog and of each replica of a stopped
-//! node again, and compares the results with those that the node had computed.
+//! node again, and compares the results with those that the node had computed, where it has left a checkpoint.
 
 use std::path::Path;
 use std::sync::Arc;

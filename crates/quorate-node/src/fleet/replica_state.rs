@@ -1,4 +1,4 @@
-//! The replicated state of one replica: the application's state, the membership, and the sessions that apply each command exactly once.
+//! The replicated state of one replica: the application's state, the membership, and the sessions that apply each command at most once.
 //!
 //! A snapshot is a [`ReplicaHeader`] followed by the application's bytes. Methods block unless they say otherwise, so workers call them.
 

@@ -2,7 +2,7 @@
 //!
 //! On the way, it records contact with the leader, and accounts for the disk space of arriving entries. While the log is being
 //! [repaired](crate::repair::quarantine), it refuses votes and leadership transfers: the library does not know that entries are
-//! missing.
+//! missing. A snapshot that this node has requested for a refill goes to the state repair instead.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,6 +1,6 @@
 //! Conditions that an operator should look at.
 //!
-//! They are computed whenever the status is read, and never stored. So an alarm ends with its cause.
+//! They are computed whenever the status is read, from what the components last found. Nobody acknowledges or clears an alarm here.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
 //! Explains in sentences which losses of nodes and zones a quorum rule survives, for `Node::explain_quorum`. It asks the core about
-//! every combination of lost voters, so it needs no formula for each kind of rule.
+//! every combination of lost voters, so it needs no formula for each kind of rule. Above 16 voters, it only states the rule.
 
 use std::collections::BTreeMap;
 

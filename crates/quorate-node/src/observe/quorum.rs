@@ -1,4 +1,4 @@
-//! Whether the cluster can commit, and whether it could elect another leader.
+//! Whether the cluster can commit, and whether it could elect another leader. In a fleet, that is about the catalog.
 //!
 //! The status and the alarms use this. It applies the quorum rule to the voters that respond, and considers their health: a voter whose
 //! disk hangs may answer heartbeats, but stores no entry.

@@ -56,7 +56,7 @@ pub struct Survivor {
 
 /// Reads the data directory of a stopped node. Blocks while it reads the whole log.
 ///
-/// This opens the log as a start does: a write that a crash interrupted is completed or removed. Nothing else changes.
+/// This opens the directory as a start does: a write or a recovery that a crash interrupted is completed or removed. Nothing else changes.
 ///
 /// # Errors
 ///

@@ -132,7 +132,7 @@ impl RecoverError {
 /// lost permanently.
 ///
 /// Choose the survivor with the newest log: [`inspect`](crate::inspect) all of them, and pass the results as `others`. The
-/// call fails if `dir` lacks more than `lose_entries` entries.
+/// call fails if `dir` is known to lack more than `lose_entries` entries, from `others` or from its own commit index.
 ///
 /// The new cluster has an id of its own, so members of the old one that come back are rejected, and the two never mix. Let
 /// new nodes join, with empty directories. `machine` is the state before any command. Log indexes continue after a gap, as

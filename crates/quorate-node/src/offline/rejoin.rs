@@ -3,12 +3,12 @@
 //! A [recovery](super::recover) continues the catalog from one node. In a fleet, each other survivor may hold the only copy of a
 //! group, or its newest one. Such a node forgets the old members, and joins the new cluster like a node whose join was
 //! interrupted. It keeps its id, so the recovered catalog finds its replicas where they were placed. These keep their votes and logs:
-//! to their groups, the node was only away. It also keeps its catalog until the new leader's snapshot replaces that, so it can still be
-//! recovered itself if the first survivor fails.
+//! to their groups, the node was only away. It also keeps its catalog, if undamaged, until the new leader's snapshot replaces that, so it
+//! can still be recovered itself if the first survivor fails.
 //!
 //! A node stops the replicas that its catalog does not list, and only saves them in a file. So it must not join an unrelated cluster, and
-//! the recovered catalog must not be older than its own. The id of a recovered cluster contains a checksum of the old id and the last
-//! recovered log id. So a survivor can verify these two offline, and then compare that log id with its own log.
+//! the recovered catalog must not be older than its own, beyond `lose_entries`. The id of a recovered cluster contains a checksum of the
+//! old id and the last recovered log id. So a survivor can verify these two offline, and then compare that log id with its own log.
 
 use std::io;
 use std::path::Path;

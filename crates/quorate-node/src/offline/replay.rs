@@ -1,5 +1,6 @@
 //! Applies the committed log of a stopped node with this program, and compares the results with those that the node had computed.
 //!
+//! A state in memory begins with the newest snapshot, so earlier commands are not tried.
 //! The node's results are in the checkpoint that it has stored last. A state on disk is such a result itself (`replay/on_disk.rs`).
 
 pub(crate) mod on_disk;

@@ -1,7 +1,7 @@
 //! Ends the [repair](crate::repair::quarantine) of a damaged log.
 //!
 //! Ordinary replication refills the log. This module decides when the node may vote again. It also keeps the ids of the other voters in
-//! a file, so that a start with an unreadable log knows whether a repair is possible.
+//! a file, so that a start with an unreadable log knows whether there are others to fetch it from.
 //!
 //! During the repair, `main_group/raft_handler.rs` refuses the vote requests.
 

@@ -132,7 +132,7 @@ pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// No other voter has the data, or the vote is lost too.
+/// The local file of voters lists none that may have the data, or the vote is lost too.
 pub(crate) fn begin_without(
     removed: &[&'static str],
     dir: &Path,

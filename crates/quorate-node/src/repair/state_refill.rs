@@ -159,7 +159,7 @@ impl StateRepair {
         self.resume(state).await
     }
 
-    /// Replaces an intact state by that of the first of these members that can send it.
+    /// Replaces an intact state by that of one of these members. Tries them in the order of their ids.
     pub(crate) async fn refill(&self, donors: &[NodeId]) -> Result<(), String> {
         let (_replacing, members) = (self.replacing.lock().await, self.local.state().members());
         let loads = || self.local.state().audit().record().loads;

@@ -1,5 +1,5 @@
-//! Proposals that are applied exactly once. This is the caller's side: it sends each command to the present leader until its result is
-//! known. [`forward`] carries commands to another node; [`append`] and [`append_many`] are the leader's side.
+//! Proposals that are applied at most once. This is the caller's side: it sends each command to the present leader until its result is
+//! known, or the time is over. [`forward`] carries commands to another node; [`append`] and [`append_many`] are the leader's side.
 //!
 //! A retry alone would apply commands twice. A follower forwards "add 1", the leader replicates it, and crashes before it responds. The
 //! follower cannot know whether the entry has survived, and sends the command to the next leader, whose log then has it twice. So the

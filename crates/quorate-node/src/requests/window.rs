@@ -1,7 +1,8 @@
 //! Flow control for proposals: the *window* limits the bytes of unapplied commands in a leader's log, by the delay that they cause.
 //!
 //! The log is one queue: an entry is committed after all before it. With 60 MiB in flight on a slow link, the renewal of an application's
-//! lease would wait for ten seconds. So large commands wait here instead, in order, and small ones pass them in a window of their own.
+//! lease would wait for ten seconds. So large commands wait here instead, in order, and small ones pass them in a window of their own. Tiny
+//! ones bypass both windows.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

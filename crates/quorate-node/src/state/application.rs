@@ -332,7 +332,7 @@ fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {
 }
 
 impl LogCommand {
-    /// Encodes a command of the application, and checks that every member will decode the same command.
+    /// Encodes a command of the application, and checks that this program decodes the same command.
     ///
     /// An entry that cannot be decoded would stop each member that applies it.
     ///

@@ -1,4 +1,5 @@
-//! A test helper for applications: checks that a state machine in memory is deterministic, and that its snapshots are complete.
+//! A test helper for applications: looks for nondeterminism and incomplete snapshots in a state machine in memory. It compares only the
+//! responses and timers of two copies, not their states.
 //!
 //! `storage/disk_state_check.rs` does the same for a state on disk.
 

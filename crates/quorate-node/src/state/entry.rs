@@ -1,6 +1,6 @@
 //! Log entries that keep their encoded form, so that a cluster encodes each command's entry once.
 //!
-//! The leader encodes a new entry into its log. An entry that is read from a log or received from the leader is *sealed*: it
+//! The leader encodes a new entry into its log. A command's entry that is read from a log or received from the leader is *sealed*: it
 //! keeps the bytes that it was decoded from. The transport and the follower's log take these bytes as they are, and the
 //! command is a slice of them.
 

@@ -1,7 +1,8 @@
 //! A summary of the keys whose events have left a [`Feed`](super::feed::Feed).
 //!
 //! A reader that comes from a failed member knows its position only roughly. Large events of other keys may have pushed that position out
-//! of the buffer since. The summary shows that none of them had the reader's prefix, so the reader can continue.
+//! of the buffer since. If the summary shows that none of them had the reader's prefix, the reader can continue. It holds hashes of only a
+//! few prefixes of each key, so it may fail to show that.
 
 /// Number of hash slots.
 const SLOTS: usize = 1024;

@@ -3,7 +3,7 @@
 //! A command with a key also has the request id of the node that proposed it. The session table absorbs the retries of that node, and
 //! this table those of the client. The session table cannot hold the keys too: it evicts its oldest entries at any time, which is safe only
 //! because a request id names a log index. A key names none, so an early eviction would apply a retry twice. So this table keeps each
-//! key for a fixed cluster time, and refuses new ones while it is full.
+//! key for a fixed cluster time, and refuses new ones while it is full, or their client has used its share.
 //!
 //! The table is part of the applied position, so a restore or a recovery keeps it. Its copies share their memory.
 

@@ -1,4 +1,5 @@
-//! Log entries and memberships as the first version wrote them, which have no version number of their own.
+//! Log entries and memberships as the first version wrote them, which have no version number of their own. `EntryCodec` is the log's codec:
+//! it reads both forms, and writes the present one.
 //!
 //! Their commands had another envelope, and their members no command version. Bytes in one form are never valid in the
 //! other: a reader of the present form finds the next node id, which is at least 2, or the length of a command, where it

@@ -1,5 +1,5 @@
-//! Encodes the Raft metadata of a state on disk as rows: the applied position, the members, and the sessions of clients. The application
-//! stores them in the transaction of their batch; `DiskState::apply` says why.
+//! Encodes the Raft metadata of a state on disk as rows: the applied position, the members, the sessions of clients, and the idempotency
+//! keys. The application stores them in the transaction of their batch; `DiskState::apply` says why.
 //!
 //! Each batch of commands adds a row with the position after it, and with the sessions that it changed. So a small command
 //! writes little, however many sessions there are. When most sessions in the rows are outdated, a batch also copies the live sessions of

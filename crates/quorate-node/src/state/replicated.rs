@@ -1,8 +1,8 @@
 //! The replicated state: the application's state machine, the membership, and the sessions of callers.
 //!
 //! `apply.rs` passes each committed entry to [`ReplicatedState`]. Memberships, cluster settings and replicated metadata only change its
-//! [`AppliedPosition`]. A command of the application reaches the state machine unless it is a duplicate (`apply_once`). Reads wait here
-//! until their read index is applied. After an entry has failed, no later one is applied.
+//! [`AppliedPosition`]. A command of the application reaches the state machine unless it is a duplicate, expired or refused (`apply_once`).
+//! Reads wait here until their read index is applied. After an entry has failed, no later one is applied.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read};

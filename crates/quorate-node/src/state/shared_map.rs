@@ -1,4 +1,4 @@
-//! An ordered map whose copies share their memory. A change copies one chunk, and only if another copy of the map still has it.
+//! An ordered map whose copies share their memory. A change copies only the chunks that it touches and another copy still has.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! Tracks the snapshots of a state on disk that are being sent, for `snapshots.rs`.
 //!
 //! Serializing a large state is expensive, so the last serialized view is reused for further transfers. It occupies disk space, so it is
-//! released when the log no longer continues it, or the disk is full. [`TransferFailure`] keeps the last error for an alarm.
+//! released when the log no longer continues it; a file also when the disk is full, and a stream when it is idle.
+//! [`TransferFailure`] keeps the last error for an alarm.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

@@ -1,8 +1,8 @@
 //! The files `checksums`, with the checkpoints of the replicas, and `diverged`, with the replicas that differ from other members.
 //!
-//! Each holds a CRC-32C, and then in postcard the format version, the cluster id, and a value for each replica's key. They only serve
-//! alarms, so a file that is damaged, of another version or of another cluster counts as empty. A recovery and a skipped entry change what
-//! the log means, and both change the cluster id.
+//! Each holds a CRC-32C, and then in postcard the format version, the cluster id, and a value for each replica's key. A file that is
+//! unreadable, damaged, of another version or of another cluster counts as empty: an outvoted replica then serves until it is compared
+//! again. A recovery and a skipped entry change what the log means, and both change the cluster id.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -3,17 +3,17 @@
 //!
 //! The log holds the vote. Suppose a node votes for A in term 7 and reboots, and its process starts before the disk of the log is
 //! mounted. The log store would create a new log in the empty mount point. The identity is intact, so the other members would accept the
-//! node. It could then vote for B in term 7, or elect a leader that lacks entries which it has acknowledged. So an empty folder, or a
-//! link without a target, is never used: the start fails, and changes nothing. The disk may come back. Only if there is no folder at all,
-//! nothing can be mounted there, and the node is [repaired](crate::repair::quarantine). The folder `state` holds no vote, so an empty one
-//! is filled again if another voter has a state.
+//! node. It could then vote for B in term 7, or elect a leader that lacks entries which it has acknowledged. So if a folder that held
+//! data is empty, or a link without a target, the start fails, and changes nothing. The disk may come back. Only if there is no folder at
+//! all, nothing can be mounted there, and the node may be [repaired](crate::repair::quarantine). The folder `state` holds no vote, so an
+//! empty one is filled again if the local file `voters` names another voter with a state.
 //!
 //! An identity that belongs to a cluster proves that there was a log, because the log is created first. Two small files
 //! show more. `log/owner` names the data directory to which the log belongs, and its last start with this log. `parts` says
 //! what that start found. So a node also detects the log of another node, and an older copy of its own.
 //!
 //! Versions without these files leave them as they are, and count their own starts in the identity only. After such a
-//! start, the files are outdated. They are then written again, without a comparison.
+//! start, the files are outdated. They are then written again, and an older copy of the log is not detected.
 
 use std::io;
 use std::path::Path;

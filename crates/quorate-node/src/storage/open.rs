@@ -49,7 +49,7 @@ pub(crate) struct NodeStorage {
 impl NodeStorage {
     /// Opens or creates the log and the snapshots. Reads and checks the log and the newest snapshot.
     ///
-    /// If they are damaged, and other voters have the data, begins to [repair](crate::repair) them.
+    /// If they are damaged, and other voters should have the data, begins to [repair](crate::repair) them.
     pub(crate) async fn open(
         options: Builder,
         identity: Arc<DirectoryIdentity>,

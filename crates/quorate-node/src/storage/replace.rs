@@ -16,7 +16,7 @@
 //! 3. In a recovery, change the identity. The caller does this between `complete` and `finish`.
 //! 4. Remove `change`, and then what is left over.
 //!
-//! Files only move within a part, because a part may be a mount or a link. No step needs space on the disk.
+//! Files only move within a part, because a part may be a mount or a link. No step copies them.
 //!
 //! The rename to `ready` records which step a part is in. Without it, a start after a crash in step 2 would take the new files that are
 //! in place already for old ones, and move them away.

@@ -1,4 +1,4 @@
-//! Skips a committed entry that no member can apply, at a start with [`Builder::skip_entry`](crate::Builder::skip_entry).
+//! Skips a committed entry that the operator names, at a start with [`Builder::skip_entry`](crate::Builder::skip_entry).
 //!
 //! A node that skips an entry reads it as blank from its own log. So it applies nothing, and sends a blank entry to
 //! members that lack it.
@@ -23,7 +23,7 @@ use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
 use crate::storage::identity::{DirectoryIdentity, Skipped};
 use crate::storage::open::NodeStorage;
 
-/// Makes a starting node skip these entries, unless it has applied them.
+/// Makes a starting node skip these entries, unless its snapshot or its state on disk covers them.
 ///
 /// The same options can be used for every start and every node: entries that are skipped already, or were received as
 /// blank, stay as they are.

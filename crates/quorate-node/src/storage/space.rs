@@ -132,8 +132,8 @@ impl DiskUsage {
         self.grown >= usual.min(before_end)
     }
 
-    /// Bytes of the log to keep for members that lag, and for members that are receiving a snapshot. The first is no more than
-    /// the size of the state: a member that lags further is better served by a snapshot. The others need the entries after
+    /// Bytes of the log to keep for members that lag, and for members that are receiving a snapshot. The first is at most half
+    /// of `log_bytes`: a member that lags further is better served by a snapshot. The others need the entries after
     /// theirs, or they would need another one.
     pub(crate) fn kept(&self) -> (u64, u64) {
         let (usual, most) = (self.log_bytes() / 2, self.log_bytes().saturating_mul(CATCH_UP_LOGS_MAX));

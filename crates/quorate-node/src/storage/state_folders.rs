@@ -1,8 +1,8 @@
 //! Manages the numbered folders in which `state/on_disk.rs` opens its stores.
 //!
 //! The folder `state/7` belongs to the application. The marker file `state/7.whole` says that it is complete, and up to which log
-//! entry it is durable. The greatest number with such a file is the state. All other folders are left over from a crash, or
-//! were replaced.
+//! entry it is durable. The greatest number with such a file is the state. Other numbered folders are being filled, were
+//! replaced, or are left over from a crash.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Waits until the members of a test cluster have applied the same entries, and compares their states.
+//! Waits until the running members of a test cluster have applied the same entries, and compares their states.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

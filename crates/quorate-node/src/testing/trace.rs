@@ -1,5 +1,5 @@
 //! Records the commands that the members of a test cluster apply, and their results. A failure then names the first command at which
-//! members differ, and an upgrade can replay all commands, also those that snapshots cover.
+//! members differ, and an upgrade can replay the commands, also those that snapshots cover. Recording ends at `TRACE_BYTES_MAX`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -90,7 +90,7 @@ impl CommandTrace {
         })
     }
 
-    /// Applies all commands to an empty state of the type `S`, and fails at the first response that differs from the recorded one.
+    /// Applies the recorded commands to an empty state of the type `S`, and fails at the first response that differs from the recorded one.
     pub(super) fn replay<S: StateMachine>(&self, apply: ApplyCommand<'_>) -> Result<(), String> {
         for traced in self.lock().commands.values() {
             let now = apply(traced.at, &traced.command, true)

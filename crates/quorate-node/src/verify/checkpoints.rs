@@ -1,6 +1,7 @@
-//! Stores the [`Checkpoint`] of each replica, with which the next start compares its replay of the log.
+//! Stores the [`Checkpoint`] of each replica, up to a total size. The next start compares its replay of the log with it.
 //!
-//! That happens at a stop, and also while the node runs, because many deployments kill the old program.
+//! That happens at an orderly stop and, for a state in memory, also periodically, because many deployments kill the old program.
+//! Nothing is stored if background comparisons are off.
 
 use std::collections::BTreeMap;
 use std::io;

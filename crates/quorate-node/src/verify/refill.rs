@@ -1,4 +1,5 @@
 //! Replaces the state of a member that differs, on an operator's request. The former state is saved first: it may be the right one.
+//! A new comparison must confirm the difference, and the replica of a fleet must be outvoted.
 
 use std::path::PathBuf;
 use std::sync::Arc;

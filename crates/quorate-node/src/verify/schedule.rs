@@ -1,4 +1,4 @@
-//! Decides when this node compares its replicas with those of the other members, in the background.
+//! Decides when this node compares its replicas with those of the other members, unless background comparisons are off.
 //!
 //! Each replica is responsible for itself, and a verdict on its state from any coordinator resets its timer. An expensive digest
 //! delays the next one, also for a state that differs.

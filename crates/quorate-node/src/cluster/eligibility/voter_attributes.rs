@@ -1,5 +1,5 @@
 //! Translates the operator's attributes and the members' health into the library's [`VoterAttributes`]: an election priority, and
-//! whether a voter is log-only.
+//! whether a voter is log-only. A leader with a state counts itself as healthy here.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Tells the cluster about this node: its addresses, and each of its starts.
+//! Tells the cluster about this node: its addresses, command version and attributes, and each of its starts.
 //!
 //! Each handshake carries the addresses of both ends. So members that have moved find each other, and the leader can then update the
 //! membership.

@@ -1,8 +1,8 @@
-//! Bootstrapping a cluster: once, and only if none of its future members belongs to a cluster already.
+//! Bootstrapping a cluster: once, and only if no node at a seed address belongs to a cluster already.
 //!
 //! A node with an empty directory cannot tell a first start from a lost disk, but other nodes can. So it asks the
-//! members that it was given. If it was given none, it waits for a while: members of an older cluster would
-//! connect to it.
+//! members that it was given. If it was given none, it waits for a while: members of an older cluster would connect to it, unless they are
+//! down or cut off.
 //!
 //! Without that check, a lost disk would split the cluster. Node 1 bootstraps, and nodes 2 and 3 join. Node 1 loses its disk, and is
 //! restarted with the same options. It would become the only voter of a second, empty cluster, and acknowledge writes at its old
@@ -78,7 +78,7 @@ impl Joining {
         answer
     }
 
-    /// Bootstraps the cluster of this node, unless that was done before. Returns when this node leads.
+    /// Bootstraps the cluster of this node, unless that was done before. A first bootstrap waits until a leader is known.
     pub(crate) async fn bootstrap(&self, within: Duration) -> Result<(), BootstrapError> {
         if self.local.is_log_only() {
             let cause =

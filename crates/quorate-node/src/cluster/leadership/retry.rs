@@ -1,8 +1,8 @@
-//! The retry loop of all requests for the leader: follows redirects, and backs off until a deadline.
+//! The retry loop of requests for the main group's leader: follows redirects, and backs off until a deadline.
 //!
 //! Its requests are safe to repeat: queries change nothing, membership changes are idempotent, and commands have a request id. The loop
-//! records whether an attempt is *in doubt*: sent, but not answered. At the deadline, that decides between `OutcomeUnknown` and
-//! `NotAccepted`, which promises that nothing has changed.
+//! records whether an attempt is *in doubt*: sent, not answered, and not a query. At the deadline, that decides between `OutcomeUnknown`
+//! and `NotAccepted`, which promises that nothing has changed.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Leadership transfer (thesis §3.10): when to give leadership away, and to which voter. The library performs the transfer.
 //!
-//! A leader transfers on an operator's request, when it is [unhealthy](crate::cluster::eligibility), before it stops, and before it is
-//! removed. After its removal it would be too late, because the members refuse its connections.
+//! A leader tries to transfer on an operator's request, when it is [unhealthy](crate::cluster::eligibility), before it stops, and before it
+//! is removed. After its removal it would be too late, because the members refuse its connections.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -52,7 +52,7 @@ impl LeadershipTransfer {
         Self { local, leadership, peers, eligibility, turn: Mutex::default() }
     }
 
-    /// Background task: transfers leadership whenever this node leads and is unhealthy.
+    /// Background task: transfers leadership if this node leads, is unhealthy, and a healthier voter could be elected.
     pub(crate) async fn keep_leader_healthy(&self) {
         let (mut next, mut pause, mut logged) = (Instant::now(), PAUSE_MIN, self.eligibility.own());
         let interval = Host::default().paced(CHECK_INTERVAL);

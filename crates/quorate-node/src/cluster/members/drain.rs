@@ -1,7 +1,8 @@
 //! Moves the replicas of a fleet off the members that leave, and onto the members that take their place.
 //!
-//! The leader of the catalog does this right before it changes the members, so it holds for every kind of change and for every caller.
-//! A removed node can never come back, and a group needs a quorum of its old voters to move. So the replicas move first.
+//! The leader of the catalog does this right before it changes the members, so it holds for every caller.
+//! A removed node can never come back, and a group needs a quorum of its old voters to move. So the replicas move first. There are two
+//! exceptions: a forced removal moves nothing, and a promotion does not wait for the replicas of an earlier node of its machine.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,7 +27,8 @@ const MOVES_IN_FLIGHT_MAX: usize = 1024;
 const DRAINING_TIMEOUTS: u32 = 3;
 
 impl MembershipChanger {
-    /// Starts the moves that a change needs. Fails while the change would remove a member that holds replicas.
+    /// Starts the moves that a change needs. Fails while the change would remove a member that holds replicas, with the exceptions in the
+    /// module's header.
     pub(super) async fn drain(
         &self,
         view: &MembershipView,

@@ -1,8 +1,8 @@
 //! The leader's side of membership changes, one at a time.
 //!
 //! The leader confirms its leadership with a read index, [plans](super::plan) the change, and [drains](super::drain) the members that
-//! leave. If it leaves itself, it tries to transfer leadership, and redirects the caller. Otherwise it passes the step to the library,
-//! which changes voters by joint consensus.
+//! leave. If it leaves itself, it tries to transfer leadership, and redirects the caller if that succeeds. Otherwise it passes the step to
+//! the library, which changes voters by joint consensus.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Completes changes of the quorum rule.
 //!
 //! New settings enter the log first, and then the rule that follows from them. If the leader dies in between, the voters keep
-//! the old rule. So each leader compares the two, and changes the rule if that is allowed. If it is not, an alarm says why.
+//! the old rule. So each leader with a state compares the two, and changes the rule if that is allowed. If it is not, an alarm says why.
 
 use std::sync::PoisonError;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! The rounds in which a leader reads the clocks of the members, advances the [`Stopwatch`], and stamps the waiting commands.
 //!
 //! One RPC delivers a member's [`TimeRecord`] from the previous round, and returns its clocks. Waiting commands share a round among the
-//! voters. *Full* rounds run periodically, and include learners, so that every member has a recent anchor.
+//! voters. Once the cluster uses time, *full* rounds run periodically, and include learners, so that every member that responds has a
+//! recent anchor.
 //!
 //! A command gets its stamp from a round that began after it arrived, as a linearizable read gets its index. The leader cannot
 //! extrapolate from the last round with its own clock. If that clock jumps ahead by a minute, the stamp ends all shorter leases of the

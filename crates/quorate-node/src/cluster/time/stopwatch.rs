@@ -6,9 +6,9 @@
 //!
 //! Each member has an [`Anchor`]: the cluster time at one reading of its clocks. The anchor plus the duration since that reading is the
 //! member's *estimate*. In each round, the time advances to the greatest estimate that a majority has reached, as a commit index
-//! follows the match indexes. Any majority includes a right clock, so a minority of fast clocks cannot end an application's lease early. If
-//! the quorum rule lets a minority commit, and only that minority responds, the time follows its least estimate. So each quorum needs a
-//! right clock.
+//! follows the match indexes. While most voters have right clocks, any majority includes one, so a minority of fast clocks cannot end an
+//! application's lease early. If the quorum rule lets a minority commit, and only that minority responds, the time follows its least
+//! estimate. So each quorum needs a right clock.
 //!
 //! The time may fall behind the right clocks. That only extends leases, but the time must never catch up in a jump. Suppose that A and
 //! B are right, C's clock stands still, and B is unreachable for a minute. The majority is A and C, so the time stands still too. A

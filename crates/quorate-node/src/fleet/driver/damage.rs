@@ -1,6 +1,6 @@
 //! Stops replicas that fail, and handles entries of the shared log that cannot be read.
 //!
-//! A stopped replica becomes [`Absent`], and keeps its data. `fleet/repair.rs` polls for the damaged ones, and has them replaced.
+//! A stopped replica becomes [`Absent`], and keeps its data. `fleet/repair.rs` polls for the damaged ones, and has them replaced if it can.
 
 use std::time::Duration;
 

@@ -50,7 +50,7 @@ pub(crate) struct InitialSnapshot {
 }
 
 impl OpenedReplicas {
-    /// Opens all replicas. One that fails does not keep the others from starting. Blocks.
+    /// Opens all replicas. One that fails does not stop the others, unless the error is transient or its label is undecodable. Blocks.
     pub(crate) fn open(setup: &Setup) -> Result<Self, ReplicaFailure> {
         let watermark = CatalogWatermark::decode(setup.log.note().as_deref())?;
         let mut opened =

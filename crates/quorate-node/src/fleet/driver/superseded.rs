@@ -1,4 +1,5 @@
-//! Stops superseded replicas, and keeps their data until it is [saved](crate::fleet::recovery::superseded) in a file.
+//! Stops superseded replicas, and keeps their data until it is [saved](crate::fleet::recovery::superseded) in a file, or proves
+//! dispensable.
 //!
 //! This applies only to a *returning* node: one that was recovered, or has joined again with its old replicas.
 

@@ -2,8 +2,8 @@
 //!
 //! An operator restarts or wipes the next node once this one is ready. So each replica must count for its group's quorum by then.
 //!
-//! A replica is checked once. A group that fails later, or a replica that moves here later, does not make the node unready: a load
-//! balancer would take all nodes of that group away from the clients of all other groups. The alarms report these.
+//! A replica is checked only until it has caught up. A group that fails later, or a replica that moves here later, does not make the node
+//! unready: a load balancer would take all nodes of that group away from the clients of all other groups. The alarms report these.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Builds the state of a replica from its snapshot and all its entries in the shared log, for a recovery. The replica need not run.
+//! Builds the state of a replica from its snapshot and its entries in the shared log, for a recovery. The state ends before the first entry
+//! that is damaged or cannot be applied. The replica need not run.
 //!
 //! Entries that are not known to be committed count too: the lost leader may have acknowledged them. Nothing on the disk is changed.
 

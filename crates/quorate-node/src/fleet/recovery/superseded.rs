@@ -3,7 +3,8 @@
 //! A recovery asks only members for their logs. A survivor that rejoins after it, or a disk that returns after it under a new id, may
 //! hold acknowledged commands that the recovered group lacks, or the only copy of a group that was abandoned. A recovered catalog may also
 //! lack the entry that has placed a replica. Two histories cannot be merged. So such a node writes these superseded replicas to a file
-//! before it deletes them, and the operator chooses.
+//! before it deletes them, and the operator chooses. It skips one that is empty, or whose generation of the group still has a quorum or a
+//! log that is at least as new.
 //!
 //! For example, A and B of the voters {A, B, C} commit a command. Both fail, the operator removes them, and recovers the group from C,
 //! which lacks the command. Then the disk of B returns. Its replica is not in the catalog, so the normal rule would delete the last copy of

@@ -7,7 +7,7 @@
 //! 1. Only [`CAMPAIGNS_MAX`] replicas of a node have vote requests in flight, and fewer while the driver is short of CPU time.
 //!    The others wait in line, and their timers do not run.
 //! 2. A candidate waits longer for responses that are still in flight. Its requests cannot be lost while the link lasts.
-//! 3. After each election that it has lost in a row, a candidate waits a random time that may be twice as long.
+//! 3. After each election that it has lost in a row, a candidate waits a random time that may be twice as long, up to a limit.
 
 use quorate_core::Time;
 use tokio::sync::OwnedSemaphorePermit;

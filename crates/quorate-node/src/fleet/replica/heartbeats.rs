@@ -1,7 +1,7 @@
 //! Coalesced heartbeats: one heartbeat between two nodes stands for those of all their groups.
 //!
-//! With a heartbeat for each group, thousands of idle groups would keep their nodes busy. So a follower that acknowledges an ordinary
-//! heartbeat joins the *coalesced set* of the frame stream on which it arrived. From then on, each coalesced heartbeat on the stream
+//! With a heartbeat for each group, thousands of idle groups would keep their nodes busy. So a follower that accepts an ordinary
+//! heartbeat at once joins the *coalesced set* of the frame stream on which it arrived. From then on, each coalesced heartbeat on it
 //! repeats that heartbeat, and each acknowledgement repeats the follower's response. The links only record the times of these messages, and
 //! a replica reads them before its next step. So a coalesced heartbeat costs the same for any number of groups.
 //!

@@ -1,8 +1,8 @@
 //! Admission of commands on leaders and followers while disks are full.
 //!
 //! The ways out of a full disk are entries: commands that free space, changes of the members, and the removal of the group. They cannot be
-//! committed behind a command that the followers refuse. So a leader accepts other commands only while a quorum has space for them, and a
-//! follower stores the few that the leader accepted before it learned of that.
+//! committed behind a command that the followers refuse. So a leader accepts other commands only while it and, as far as it knows, a
+//! quorum have space. A full follower stores those that were accepted earlier only if they block the log and fit into its disk's reserve.
 
 use std::ops::Range;
 

@@ -2,7 +2,7 @@
 //!
 //! A command passes these steps before the library gets it: detection of a retry, admission, the [window](crate::requests::window),
 //! disk space, and a [timestamp](crate::cluster::time) if it needs one. Detecting retries here only saves log entries. The sessions in
-//! the replicated state guarantee that a command is applied once.
+//! the replicated state guarantee that a command is applied at most once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -175,7 +175,7 @@ impl Proposals {
         reply.map_or(Err(OutcomeUnknown::LeaderChanged.into()), |reply| reply.into_result())
     }
 
-    /// Admits a command to the log of this node, if every member can read it.
+    /// Admits a command to the log of this node, within the limits, unless a member is known not to read it.
     pub(crate) fn admit_here(
         &self,
         command: &LogCommand,

@@ -1,4 +1,5 @@
-//! The digest of a state, and the schemes that say whose digests can be compared.
+//! The digest of a state, and the schemes that say whose digests can be compared. Unless the snapshot is canonical, the digest covers only
+//! how often each byte occurs.
 
 use std::io::{self, Write};
 
