@@ -83,7 +83,8 @@ pub(crate) struct AuditRecord {
     pub(crate) undecided: u32,
     /// Whether the replica differs from a member that agrees with its own past. Its results are no standard then, and a corrected program
     /// must not raise an alarm for leaving them. The last good member in a faulty upgrade is not contradicted, and keeps its checkpoint.
-    pub(crate) is_contradicted: bool,
+    /// `None` after a start without a checkpoint, until the first verdict.
+    pub(crate) is_contradicted: Option<bool>,
     /// The value of `changed` at the last checkpoint.
     pub(crate) checkpointed: u64,
     /// Whether a mismatch was found or has ended since the checkpoint was stored.
@@ -134,6 +135,7 @@ impl Audit {
     /// Compares the entries that are applied from now on with a checkpoint.
     pub(crate) fn compare_with(&self, checkpoint: Option<Checkpoint>) {
         let mut record = self.record();
+        record.is_contradicted = checkpoint.is_some().then_some(false);
         record.earlier = checkpoint.map(Box::new);
         record.recall_mismatch();
     }

@@ -103,11 +103,10 @@ impl Schema {
         let mut keys = maps
             .flat_map(Shape::children)
             .filter_map(|entry| self.resolve(entry).1.children().first().copied());
-        keys.any(|key| {
-            matches!(
-                self.resolve(key).1,
-                Shape::Tuple(_) | Shape::Struct { .. } | Shape::List(_) | Shape::Scalar(Scalar::Bytes)
-            )
+        let has_data = |variant: &NamedShape| *self.resolve(variant.shape).1 != Shape::Tuple(Vec::new());
+        keys.any(|key| match self.resolve(key).1 {
+            Shape::Tuple(_) | Shape::Struct { .. } | Shape::List(_) | Shape::Scalar(Scalar::Bytes) => true,
+            shape => shape.named().iter().any(has_data),
         })
     }
 

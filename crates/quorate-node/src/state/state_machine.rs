@@ -96,7 +96,8 @@ use crate::state::schema::{Schema, type_digest};
 /// A variant counts as used in all places that have its enum.
 /// A new JSON field counts as used if the command would decode differently without it. Changes that keep the encoding are allowed, such as
 /// a `Box` or a newtype. To give the name of a postcard variant `Put` to a new one, call the old one `OldPut`,
-/// `LegacyPut` or `PutV1` (then `PutV2`): otherwise it looks like an insertion. After a switch of `FORMAT`, the rules of both formats hold.
+/// `LegacyPut` or `PutV1` (then `PutV2`): otherwise it looks like an insertion. Do not do this to an enum in the state, which is stored
+/// by name. After a switch of `FORMAT`, the rules of both formats hold.
 ///
 /// The error is [`IncompatibleCommands`](crate::StopReason::IncompatibleCommands). If it is wrong, for example because no log holds the old
 /// format any more, use [`Builder::accept_command_type`](crate::Builder::accept_command_type). For a backup, restore it with the program

@@ -77,7 +77,10 @@ impl Verifier {
         if replicas.is_empty() || self.local.fleet().has_groups() && self.groups.get().is_none() {
             return Ok(Duration::ZERO);
         }
-        replicas.retain(|replica| has_mismatch(replica) || !replica.state.audit().record().is_contradicted);
+        replicas.retain(|replica| {
+            let differs = self.local.state().divergences.lock().contains_key(&replica.key);
+            has_mismatch(replica) || !replica.state.audit().record().is_contradicted.unwrap_or(differs)
+        });
         let (begun, dir, cluster) = (Instant::now(), self.dir.clone(), self.local.cluster_id());
         let digests_until = begun + self.local.timeouts().election_max / 3;
         let checkpoints =

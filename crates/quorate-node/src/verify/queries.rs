@@ -193,8 +193,8 @@ impl Verifier {
                 (end, self.peers.listening_since().elapsed().checked_add(pause));
             record.undecided = 0;
         }
-        record.is_checkpoint_due |= record.is_contradicted != notice.is_contradicted;
-        record.is_contradicted = notice.is_contradicted;
+        record.is_checkpoint_due |=
+            record.is_contradicted.replace(notice.is_contradicted).unwrap_or(false) != notice.is_contradicted;
         if notice.confirms_replay {
             record.forget_replay_mismatch();
         }

@@ -140,7 +140,11 @@ fn a_moved_response_and_a_renamed_field_of_the_state_are_refused() {
     program!(OtherField, total, Extended, u64);
     program!(Keyed, sum, Extended, std::collections::BTreeMap<(u8, u8), u64>);
     program!(Signed, sum, Extended, std::collections::BTreeMap<(u8, u8), i64>);
-    let cluster = TestCluster::start(1, 1, Keyed::default);
+    program!(KeyedRenamed, total, Extended, std::collections::BTreeMap<(u8, u8), u32>);
+    let cluster = TestCluster::start(1, 1, OtherResponse::default);
+    assert_refused(cluster.deploy(Old::default).try_restart(1), "would be read as `Mul`");
+    let mut cluster = TestCluster::start(1, 1, Keyed::default).deploy(KeyedRenamed::default);
+    assert_refused(cluster.try_restart(1), "seems to be renamed");
     assert_refused(cluster.deploy(Signed::default).try_restart(1), "`State.sum` changed its type");
     let mut cluster = TestCluster::start(1, 1, Old::default).deploy(OtherResponse::default);
     assert_refused(cluster.try_restart(1), "variant `Response::Mul` moved");

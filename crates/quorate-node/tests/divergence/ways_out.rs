@@ -113,3 +113,17 @@ fn the_last_member_in_a_faulty_upgrade_differs_from_its_past_too() {
         assert_contains(alarm(&mut cluster, id), "than before its restart");
     }
 }
+
+#[test]
+fn a_restart_does_not_make_a_contradicted_state_the_standard() {
+    let (mut cluster, _) = cluster_after(2, [Order::Pay(10)]);
+    cluster.read_stale(2, |it| it.memory.flip());
+    verify(&mut cluster, 1);
+    cluster.shutdown(1);
+    for _ in 0..2 {
+        cluster.shutdown(2);
+        cluster.restart(2);
+        cluster.read_stale(2, |it| it.memory.flip());
+    }
+    assert_contains(alarm(&mut cluster, 2), "than node 1");
+}

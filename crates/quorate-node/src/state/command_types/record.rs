@@ -30,9 +30,9 @@ pub(crate) struct CommandType {
     /// The responses, if they are in postcard. Members store and forward them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) responses: Option<Schema>,
-    /// The state in the format of its snapshots, if serde writes them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) state: Option<Schema>,
+    /// The state in each format that its snapshots may have, if serde writes them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) state: Vec<Schema>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,7 +165,13 @@ impl TypeRecord {
         if matches!(source, RecordSource::OwnDirectory | RecordSource::PeerOfEmpty | RecordSource::Backup) {
             refusal = refusal
                 .or_else(|| misread("Response", self.program.responses.as_ref()?, reader.responses.as_ref()?))
-                .or_else(|| misread("State", self.program.state.as_ref()?, reader.state.as_ref()?));
+                .or_else(|| {
+                    self.program
+                        .state
+                        .iter()
+                        .zip(&reader.state)
+                        .find_map(|(written, read)| misread("State", written, read))
+                });
         }
         (usage, refusal)
     }
@@ -217,14 +223,18 @@ fn misread(name: &str, written: &Schema, read: &Schema) -> Option<String> {
     let comparison = (written.format == read.format).then(|| compare(written, read))?;
     let cause = match written.format {
         Format::Postcard => {
-            let is_silent =
-                |it: &&TypeDifference| matches!(it.kind, DifferenceKind::Moved | DifferenceKind::OtherSign);
+            let is_silent = |it: &&TypeDifference| {
+                matches!(
+                    it.kind,
+                    DifferenceKind::Moved | DifferenceKind::OtherSign | DifferenceKind::Replaced
+                )
+            };
             explain(comparison.differences.iter().find(is_silent)?, written)
         }
         Format::Json => {
             let (path, new) = comparison.lossy_rename?;
             format!(
-                "field `{path}` seems to be renamed to `{new}`, and would lose its data; keep the stored name with `serde(rename)`"
+                "field `{path}` seems to be renamed to `{new}`, and would lose its data; keep the stored name with `serde(rename)`, and keep aliases"
             )
         }
     };
@@ -259,7 +269,8 @@ mod tests {
             assumed: schemas[0].elements().into_iter().collect(),
             applied: [schemas[1].root()].into(),
         };
-        let program = CommandType { version: 2, has_groups: false, schemas, responses: None, state: None };
+        let program =
+            CommandType { version: 2, has_groups: false, schemas, responses: None, state: Vec::new() };
         let members = [(2, MemberType { incarnation: 4, program: None })].into();
         let record = TypeRecord { node: 1, incarnation: 3, program, usage, members };
         let bytes = record.encode().unwrap();

@@ -233,9 +233,13 @@ impl<'a> Comparer<'a> {
     }
 
     fn note_lossy_rename(&mut self, pair: &ShapePair, written: &NamedShape, old: &Shape, new: &Shape) {
-        let outline = |schema: &Schema, id| {
-            let shape = schema.resolve(id).1;
-            (shape.text(), shape.children().first().map(|child| schema.resolve(*child).1.text()))
+        // A rename often comes with a wider number, or with other fields.
+        let kind = |shape: &Shape| shape.text().replace(char::is_numeric, "");
+        let outline = |schema: &Schema, id| match schema.resolve(id).1 {
+            shape @ (Shape::List(inner) | Shape::Option(inner)) => {
+                kind(shape) + &kind(schema.resolve(*inner).1)
+            }
+            shape => kind(shape),
         };
         let takes_place = |read: &&NamedShape| {
             !old.named().iter().any(|other| other.shares_name(read))
