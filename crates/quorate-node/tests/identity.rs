@@ -223,3 +223,11 @@ async fn a_cluster_is_created_with_a_state() {
     let error = create_cluster(&created, &members, begin, 700).unwrap_err();
     assert!(error.to_string().contains("give another directory"), "{error}");
 }
+
+#[tokio::test(crate = "world")]
+async fn a_node_may_try_to_join_without_a_time_limit() {
+    let place = Place::new();
+    let _first = place.start(place.builder(1).bootstrap()).await;
+    let second = place.start(place.builder(2).join(place.addr(1)).join_timeout(Duration::MAX)).await;
+    assert!(second.cluster_id().is_some());
+}

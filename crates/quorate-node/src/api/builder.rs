@@ -288,7 +288,8 @@ impl Builder {
 
     /// Maximum time to retry joining or bootstrapping a cluster. 30 s by default.
     pub fn join_timeout(mut self, timeout: Duration) -> Self {
-        self.timeouts.join = timeout;
+        // A deadline must not overflow.
+        self.timeouts.join = timeout.min(Duration::from_secs(u32::MAX.into()));
         self
     }
 
