@@ -66,6 +66,7 @@ pub(crate) struct OpenedResources {
     pub(crate) transport: Transport,
     pub(crate) reports: Arc<ForeignHandshakes>,
     pub(crate) certificates: Arc<Certificates>,
+    /// The stored record of the cluster time, from the file `clock`.
     pub(crate) clock: Option<TimeRecord>,
 }
 
@@ -255,12 +256,13 @@ impl MainGroup {
             // Nothing is ever sent. The channel closes when the last handle is dropped.
             _ = handles.changed() => StopReason::Shutdown,
             reason = self.local.until_library_stops() => reason,
+            // Nodes of another cluster answer at the addresses of a majority of the voters.
             reason = self.foreign_nodes.until_left_behind() => reason,
             never = self.leadership.follow() => match never {},
         });
     }
 
-    /// Shuts down the library and all connections.
+    /// Shuts down the library and all connections. Only `Node::shutdown` has tried to transfer leadership and store checkpoints first.
     async fn take_down(&self) {
         if let Some(reason) =
             self.local.lifecycle().stop_reason().filter(|reason| *reason != StopReason::Shutdown)

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// Time for which a key is kept, in cluster time.
 pub(crate) const RETENTION: Duration = Duration::from_secs(3600);
-/// Maximum number of keys that are kept.
+/// Maximum number of keys that are kept. At the limit, new keys are refused: after an early eviction, a retry would be applied again.
 pub(crate) const KEYS_MAX: usize = 200_000;
 /// Maximum size of these keys and their responses, in bytes.
 /// The leader checks it, so the responses of commands in flight may exceed it.
@@ -23,7 +23,7 @@ const KEY_BYTES_MAX: usize = 255;
 pub struct IdempotencyKey {
     pub(crate) client: Option<u64>,
     pub(crate) text: Arc<str>,
-    /// The position of a command in its batch.
+    /// The position of the command, if the client's request has several under one key.
     pub(crate) part: u32,
 }
 
@@ -36,8 +36,9 @@ pub struct InvalidIdempotencyKey;
 impl IdempotencyKey {
     /// Creates a key. `client` identifies an authenticated client, as the id of its access token does.
     ///
-    /// Equal texts of two clients are different keys, so no client gets the response of another. One client can hold three times as many
-    /// keys and bytes as are still free.
+    /// Equal texts of two clients are different keys, so no client gets the response of another. A client's new keys are refused once
+    /// it holds three times as many keys or bytes as are still free. For a single client, that is three quarters of a limit.
+    /// Keys without a client have no such share, and can fill the table.
     ///
     /// # Errors
     ///

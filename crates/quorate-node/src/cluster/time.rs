@@ -6,10 +6,12 @@
 //! grants a lease of ten seconds, and the clock of its successor is a minute ahead, the next entry would end the lease while its holder
 //! still relies on it. So the leader reads the clocks of the voters in [`rounds`], and the [`stopwatch`] advances by the durations that
 //! a majority has measured. That module defines *anchor*, *slip* and *date*. [`timers`] wakes an idle state.
+//! The time also slews towards the date by up to 1 %. If the quorum rule lets a minority commit, its clocks may decide alone.
 //!
 //! This file is the part that runs on every member. It keeps the leader's last [`TimeRecord`], in memory and on disk, and reports it
 //! with its clocks. The log alone would not do: after an hour without entries, or a stop of all members, the next leader would continue
-//! from the last stamp, and extend every lease by that hour.
+//! from the last stamp, and extend every lease by that hour. With the record, a stop still extends leases a little (`STORE_INTERVAL`).
+//! Forward steps of the wall clock and new slip are stored at once for the opposite reason: after a crash, leases could end early.
 
 pub(crate) mod drift;
 mod rounds;
@@ -43,7 +45,8 @@ use crate::state::raft_types::StoredMembership;
 use crate::storage::time_file::{Anchor, TimeRecord, WALL_STEP_MIN};
 use quorate_host::Host;
 
-/// Interval at which a member stores its record. After a stop of all members, the time may lose a fifth of it.
+/// Interval at which a member stores its record. After a stop of all members, the time may lose a fifth of this interval: the
+/// stopwatch deducts that share for clock drift between a stored anchor and the newest stamp.
 const STORE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Maximum time for which a missing anchor delays readiness. A leader of release acaaaa0 sends the time every two seconds.
@@ -52,7 +55,7 @@ const ANCHOR_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Difference between a wall clock and the others from which there is an alarm.
 const DIFFERENCE_MAX: Duration = Duration::from_secs(5);
 
-/// The time of a leader, or why it stamps no command.
+/// The time of a leader, or why it stamps no command. The inner error fails the proposal; the outer one asks for another attempt.
 pub(crate) type Stamp = Result<Result<Time, ProposeError>, Redirect>;
 
 /// A command that waits for its stamp. Each has been admitted, so their number is limited.
@@ -256,7 +259,7 @@ impl ClusterTime {
         TimeReply { wall_clock: Time::default() + clocks.wall, running }
     }
 
-    /// Checks that every member can read entries with stamps or replicated metadata.
+    /// Checks that every member can read entries with stamps or replicated metadata. A version that answers the time broadcast reads both.
     pub(crate) async fn check_readers(&self, within: Duration) -> Result<(), ProposeError> {
         let membership = self.membership();
         let others = membership.nodes().filter(|(id, _)| **id != self.local.id());
@@ -282,7 +285,7 @@ impl ClusterTime {
         lock(&self.wrong_dates).iter().map(text).collect()
     }
 
-    /// Replaces the record, unless this one was delayed on its way.
+    /// Adopts a leader's record, unless this member has a newer one. Records may be delayed on their way.
     fn keep(&self, record: TimeRecord) {
         let now = Host::default().clocks();
         self.record.send_if_modified(|own| {

@@ -1,9 +1,9 @@
 //! The one task that runs all replicas of a node.
 //!
 //! It is to the groups of a fleet what the engine of `quorate` is to the main group. It works in *rounds*. A round takes the inputs from
-//! callers, frame streams, workers and the disk, and gives a *turn* to each replica that they concern. The outputs are batched: one frame
-//! for each stream, and one sync for the shared log. A quiesced replica needs no turn. Once in a heartbeat interval, a round includes a
-//! *tick*, which sends the coalesced heartbeats.
+//! callers, frame streams, workers and the disk, and gives a *turn* to each replica that they concern. The outputs are batched: usually
+//! one frame for each stream, and one sync for the shared log. A quiesced replica needs no turn. Once in a heartbeat interval, a round
+//! includes a *tick*, which sends the coalesced heartbeats.
 //!
 //! Heartbeats are sent and handled in each round. Requests, messages, job results, durable writes and turns have a
 //! [budget](budget), so that heartbeats do not wait long. Catalog changes and passes over all replicas have none, and must stay cheap.

@@ -1,4 +1,5 @@
 //! Replaces the damaged replicas of a node by new ones, without an operator, if the catalog and their groups have a quorum.
+//! Until version 2 of the catalog is in use, every member must also respond, and confirm that it reads that version.
 //!
 //! If its state in memory covers the damage, a replica only writes a new snapshot (`GroupReplica::repair`). Otherwise it stops. Each start
 //! tries to open it again, which succeeds only if its vote and its entries are intact, or its snapshot covers the lost entries.

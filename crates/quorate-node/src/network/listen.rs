@@ -17,8 +17,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Listens on the builder's address. Returns the listener, and the address to advertise.
 ///
-/// Without TLS or `insecure_peers`, the address must be a loopback one. This is checked on the address that the system chose, because the
-/// given one may be a name.
+/// Without TLS or `insecure_peers`, the address must be a loopback one, or any machine could pose as a member. This is checked on the
+/// address that the system chose, because the given one may be a name.
 pub(crate) async fn listen(options: &Builder, security: &Security) -> Result<(Listener, String), StartError> {
     let addr = &options.listen_addr;
     let deadline = Instant::now() + options.bind_timeout;

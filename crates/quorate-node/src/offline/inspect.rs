@@ -56,7 +56,8 @@ pub struct Survivor {
 
 /// Reads the data directory of a stopped node. Blocks while it reads the whole log.
 ///
-/// This opens the directory as a start does: a write or a recovery that a crash interrupted is completed or removed. Nothing else changes.
+/// This opens the directory as a start does: a write or a recovery that a crash interrupted is completed or removed.
+/// It also counts as a start, so it rewrites the identity. The directory must be writable.
 ///
 /// # Errors
 ///

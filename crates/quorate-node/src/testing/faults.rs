@@ -12,7 +12,7 @@ use crate::state::state_machine::StateMachine;
 /// Maximum random offset of a wall clock, in milliseconds: a year.
 const CLOCK_ERROR_MAX_MS: u64 = 365 * 24 * 3600 * 1000;
 
-/// A part of a generated sequence. Each can follow any other, so a sequence stays valid if parts are left out.
+/// A part of a generated sequence. Each can follow any other, so `search.rs` can shrink a failing sequence by leaving parts out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SequenceStep {
     Fault(MemberFault, FaultTarget),
@@ -45,6 +45,7 @@ impl<S: StateMachine> TestCluster<S> {
     #[track_caller]
     pub fn kill(&mut self, id: NodeId) {
         let member = self.machines.member(id);
+        // Remember a removal, because the stop reason is dropped with the node.
         member.is_removed = member.is_removed();
         if let Some(running) = member.running.take() {
             let process = running.process.clone();
@@ -89,6 +90,7 @@ impl<S: StateMachine> TestCluster<S> {
     pub fn cut(&mut self, ids: &[NodeId]) {
         let others: Vec<_> = self.machines.members.keys().copied().filter(|id| !ids.contains(id)).collect();
         for &id in ids {
+            // Fails the test if the id is unknown.
             self.machines.member(id);
             for (from, to) in others.iter().flat_map(|&other| [(id, other), (other, id)]) {
                 self.machines.world.cut(ip(from), ip(to));
@@ -118,7 +120,7 @@ impl<S: StateMachine> TestCluster<S> {
         self.machines.member(id).machine.disk(DATA).set_capacity(Some(DISK_BYTES));
     }
 
-    /// Sets how far the wall clock of a member's machine is ahead, in milliseconds; behind, if negative. Timers do not notice.
+    /// Sets how far the wall clock of a member's machine is ahead, in milliseconds; behind, if negative. Tokio's timers do not notice.
     #[track_caller]
     pub fn set_clock(&mut self, id: NodeId, offset_ms: i64) {
         self.machines.member(id).machine.set_wall_clock_offset(offset_ms);
@@ -130,7 +132,7 @@ impl<S: StateMachine> TestCluster<S> {
         self.machines.member(id).machine.set_clock_rate(permille);
     }
 
-    /// Lets the monotonic clock of a member's machine jump forward. Timers do not notice.
+    /// Lets the monotonic clock of a member's machine jump forward. Tokio's timers do not notice.
     #[track_caller]
     pub fn advance_monotonic_clock(&mut self, id: NodeId, by: Duration) {
         self.machines.member(id).machine.advance_monotonic_clock(by);
@@ -157,8 +159,9 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Lets time pass with faults that the seed chooses, and ends with a [`repair`](Self::repair).
     ///
-    /// All faults above occur, at least half of them on the leader. Most affect one member, and some two at once. Some power failures
-    /// affect all. Each lasts up to three election timeouts, and up to twelve without a fault follow.
+    /// All faults above occur, except wrong clock rates and jumps of the monotonic clock. On average, at least half aim at the leader.
+    /// Each affects one member, but some power failures affect all. A fault lasts up to three election timeouts, or six if a second one
+    /// is added. Up to twelve without a fault follow.
     #[track_caller]
     pub fn pass_with_faults(&mut self, time: Duration) {
         let (end, election) = (self.elapsed().saturating_add(time), self.timeouts().election_max);
@@ -249,7 +252,7 @@ pub(super) fn draw_faults(random: &mut Random, size: u64, election: Duration) ->
         let target = random.pick([FaultTarget::Leader, member]);
         steps.push(match random.below(10) {
             0 => SequenceStep::Fault(MemberFault::FailPower, FaultTarget::All),
-            // A majority of wrong wall clocks would be the cluster's time.
+            // Only a minority gets a wrong date: a majority of the wall clocks sets the initial cluster time, and measures reboots.
             1 if is_first && size >= 3 => {
                 let offset_ms = random.below(2 * CLOCK_ERROR_MAX_MS) as i64 - CLOCK_ERROR_MAX_MS as i64;
                 SequenceStep::Fault(MemberFault::SetClock { offset_ms }, target)

@@ -61,7 +61,7 @@ impl PeerTls {
     }
 
     /// Returns whether a certificate that was accepted earlier would still be. Its expiry does not count: a cluster
-    /// whose certificates expire should not lose all its connections at that moment.
+    /// whose certificates expire should not lose all its connections at that moment. New handshakes do fail from then on.
     pub(crate) fn trusts(&self, certificate: &Certificate) -> bool {
         let chain: Vec<CertificateDer<'_>> =
             certificate.chain.iter().map(|der| der.as_slice().into()).collect();
@@ -218,7 +218,7 @@ fn check(
     Ok(cluster)
 }
 
-/// The cluster in a certificate's name, if the name is that of this node.
+/// The cluster in a certificate's name, if the name is that of this node, or the one that all nodes of its machine share.
 fn cluster_of(id: u64, name: &str) -> Option<String> {
     let name = name.to_ascii_lowercase();
     let cluster = name.split('.').nth(1)?;

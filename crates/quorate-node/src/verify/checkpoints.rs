@@ -1,7 +1,7 @@
 //! Stores the [`Checkpoint`] of each replica, up to a total size. The next start compares its replay of the log with it.
 //!
-//! That happens at an orderly stop and, for a state in memory, also periodically, because many deployments kill the old program.
-//! Nothing is stored if background comparisons are off.
+//! That happens in `Node::shutdown` and, for a state in memory, also periodically, because many deployments kill the old program.
+//! Nothing is stored if background comparisons are off. A replica that other members contradict is left out, unless its replay differed.
 
 use std::collections::BTreeMap;
 use std::io;

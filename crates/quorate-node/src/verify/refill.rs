@@ -1,5 +1,6 @@
 //! Replaces the state of a member that differs, on an operator's request. The former state is saved first: it may be the right one.
-//! A new comparison must confirm the difference, and the replica of a fleet must be outvoted.
+//! A new comparison must confirm the difference, unless it has no verdict and the member differs from its own past. The replica of a
+//! fleet must be outvoted.
 
 use std::path::PathBuf;
 use std::sync::Arc;

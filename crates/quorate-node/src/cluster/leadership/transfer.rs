@@ -1,7 +1,7 @@
 //! Leadership transfer (thesis §3.10): when to give leadership away, and to which voter. The library performs the transfer.
 //!
-//! A leader tries to transfer on an operator's request, when it is [unhealthy](crate::cluster::eligibility), before it stops, and before it
-//! is removed. After its removal it would be too late, because the members refuse its connections.
+//! A leader tries to transfer on an operator's request, when it is [unhealthy](crate::cluster::eligibility), in `Node::shutdown`, and
+//! before it is removed. After its removal it would be too late, because the members refuse its connections.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

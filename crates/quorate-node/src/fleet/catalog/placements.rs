@@ -59,6 +59,7 @@ impl Placements for CatalogPlacements {
         applied: &KnownMembers,
         newest: &StoredMembership,
     ) -> Option<String> {
+        // The recovery of a group deletes its old replicas, also those on the nodes that it has not asked for their logs.
         let Ok(CatalogCommand::Replace { unasked, .. }) = command.decode() else { return None };
         let logged = KnownMembers { membership: newest.clone(), ..applied.clone() };
         let node = unasked
@@ -85,7 +86,7 @@ impl Placements for CatalogPlacements {
                 drained.stuck.push(group);
                 continue;
             };
-            // A target of an earlier attempt that has failed or is leaving since would keep the group on the drained node.
+            // An earlier attempt may have chosen a node that is now silent or leaving. That move would keep the group on the drained node.
             let failed = failed_targets(&plan, drain);
             let mut placement = without(&placement, &failed, drain, &mut load).unwrap_or(placement);
             // A learner whose promotion is given up stays a learner.
@@ -130,6 +131,7 @@ impl Placements for CatalogPlacements {
 fn failed_targets(plan: &GroupPlan, drain: &Drain) -> BTreeSet<NodeId> {
     let Some(before) = plan.before_move() else { return BTreeSet::new() };
     let is_added = |node| before.voters.iter().flatten().all(|voter| Some(*voter) != plan.replica_id(node));
+    // A drain that names only a successor has no spare members, and says nothing about which ones have failed.
     let may_take = |node| drain.spare.is_empty() || drain.spare.contains(&node);
     plan.placement.voters.iter().copied().filter(|node| is_added(*node) && !may_take(*node)).collect()
 }

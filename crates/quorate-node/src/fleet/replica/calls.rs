@@ -24,16 +24,18 @@ impl GroupReplica {
                 Some(refusal) => context.complete_call(caller, refusal),
                 None => self.propose(context, EntryKind::Command { frees_space }, &proposal, caller),
             },
+            // Only the core can refuse a seal, so that a group can be removed while it is over its quota or the disks are full.
             LeaderCall::Seal => self.propose(context, EntryKind::Seal, &Bytes::new(), caller),
             LeaderCall::ReadIndex { by_lease } => self.read(context, by_lease, caller),
         }
     }
 
-    /// Why this replica accepts no command now.
+    /// Why this replica accepts no command now. It may also start a remedy: a leadership transfer, or a snapshot.
     fn refusal(&mut self, context: &DriverContext, frees_space: bool) -> Option<CallOutcome> {
         if let Some(refusal) = self.core.refusal(context.now) {
             return Some(outcome_of(&refusal));
         }
+        // Only with `stop_serving_if_diverged`: a verification has outvoted this replica's state, so its responses may be wrong.
         if !context.serves(self.key()) {
             self.transfer_leadership(context);
             return Some(CallOutcome::NotLeader(None));
@@ -106,8 +108,9 @@ impl GroupReplica {
         }
     }
 
-    /// Gives the state to a reader once the entries below `end` are applied.
+    /// Gives the state to a reader once the entries below `end` are applied. A stale read passes 0, and is not linearizable.
     pub(crate) fn add_reader(&mut self, end: u64, reader: Reader) {
+        // Drop the readers that have given up, but only before the vector would grow.
         if self.readers.len() == self.readers.capacity() {
             self.readers.retain(|(_, reader)| !reader.is_closed());
         }

@@ -39,8 +39,8 @@ impl GroupReplica {
 
     /// Whether a follower stores commands that free no space. They take `bytes` bytes, and have these indexes.
     ///
-    /// Without space, it first refuses them. If the leader has committed nothing when it sends them again, the other followers are no
-    /// quorum, and the commands block the log. Only then they get the reserve of the disk, which all groups share.
+    /// Without space, it first refuses them. If the leader sends them again with the same commit index, the other followers are no
+    /// quorum, and the commands block the log. Only then do they get the reserve of the disk, which all groups share.
     pub(super) fn has_space_for(
         &mut self,
         context: &DriverContext,
@@ -73,6 +73,8 @@ impl GroupReplica {
         !self.snapshots.lacks_space && context.setup.log.has_space()
     }
 
+    /// Whether the voters that have responded recently can commit only with a full one. A follower is full if its node has reported
+    /// that, or if it has refused entries of this group for lack of space, and has stored none since.
     fn quorum_lacks_space(&self, context: &DriverContext) -> bool {
         let is_full = |replica_id: &ReplicaId| {
             context.links.is_full(replica_id.node)
