@@ -6,13 +6,14 @@
 //! | subject | modules |
 //! |---|---|
 //! | the traits that applications implement, and a check for them | `state_machine`, `disk_state_machine`, `check` |
-//! | log entries and their encoding | `raft_types`, `entry`, `command`, `fingerprint`, `old_formats` |
+//! | log entries and their encoding | `raft_types`, `entry`, `command`, `old_formats` |
 //! | the command types of programs, and their comparison | `schema`, `command_types` |
-//! | what the node replicates for itself | `settings`, `quorums`, `replicated_metadata`, `idempotency`, `shared_map` |
+//! | what the node replicates for itself | `settings`, `quorums`, `replicated_metadata`, `idempotency` |
 //! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead` |
-//! | snapshots | `snapshots`, `header`, `transfers`, `stream` |
+//! | snapshots | `snapshots`, `header`, `transfers`, `stream` (sent without a file) |
 //! | what members compare, and the result | `audit`, `divergences` |
 //! | events for subscribers | `feed`, `evicted_keys` |
+//! | utilities: a digest of serde values, a copy-on-write map | `fingerprint`, `shared_map` |
 
 pub(crate) mod application;
 pub(crate) mod apply;

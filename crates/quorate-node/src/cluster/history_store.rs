@@ -1,5 +1,5 @@
 //! Keeps the recent load samples and events of this node in memory, and those that it has received. `Node::history` also asks the other
-//! members. A *run* is one incarnation of a node.
+//! members. A *run* is one incarnation of a node. `observe/recorder.rs` adds the records. Their times count from the run's start.
 //!
 //! Clients talk to the leader, and only the leader hears from all members. So its records matter most, and they must outlive it: it
 //! attaches them to the health checks that it sends anyway. A node that starts asks the others once, so the history also
@@ -22,7 +22,7 @@ use quorate_host::{Host, fs};
 /// Time for which the leader repeats a record. A member that misses a health check still gets it.
 const NEWS_SPAN: Duration = Duration::from_secs(3);
 
-/// The history on this node.
+/// The history on this node. It is in a layer below `observe`, because the health checks of `eligibility` carry its records.
 pub(crate) struct HistoryStore {
     local: Arc<LocalMember>,
     peers: Arc<Peers>,
@@ -38,7 +38,7 @@ struct Kept {
     others: History,
     /// When `own` got a record for the last time.
     changed_ms: u64,
-    /// The age of the newest backup at a time.
+    /// The age of the newest backup, and when it had that age.
     backup: Option<(Duration, Instant)>,
 }
 
@@ -102,6 +102,7 @@ impl HistoryStore {
     /// The newest records of this node, for the other members. Empty while it is idle.
     pub(crate) fn news(&self) -> Bytes {
         let (kept, now_ms) = (self.kept(), self.now_ms());
+        // `before` computes a time, and `after` selects the records from then on.
         let since = kept.own.before(now_ms, Host::default().paced(NEWS_SPAN));
         if kept.changed_ms < since {
             return Bytes::new();
@@ -136,7 +137,7 @@ impl HistoryStore {
         history
     }
 
-    /// Members of earlier versions do not know the question.
+    /// The histories of the other members. Omits those that do not respond in time, or whose version lacks this request.
     async fn ask_members(&self, span: Duration, within: Duration) -> Vec<History> {
         let (membership, question) = (self.local.metrics().membership_config, millis(span).to_string());
         let others = membership.nodes().filter(|(id, _)| **id != self.local.id());

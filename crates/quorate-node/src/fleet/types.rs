@@ -25,7 +25,7 @@ pub struct Placement {
     #[serde(default)]
     pub learners: BTreeSet<NodeId>,
     /// The voter that should lead. Another leader transfers the leadership to it once it has caught up, but first leads for four election
-    /// timeouts. That time doubles with each of its recent leadership transfers, up to 64 times.
+    /// timeouts. That time doubles with each of its recent leadership transfers, up to a factor of 64.
     #[serde(default)]
     pub preferred: Option<NodeId>,
 }
@@ -129,9 +129,9 @@ pub struct FleetStatus {
     pub replicas: usize,
     /// Groups that this node leads.
     pub leading: usize,
-    /// Those of them whose quorum does not respond.
+    /// Groups that this node leads, and whose quorum does not respond.
     pub leading_without_quorum: usize,
-    /// Those of them that have a quorum, and a replica that is missing, does not respond, or has no space.
+    /// Groups that this node leads with a quorum, but in which a replica is missing, does not respond, or has no space.
     pub under_replicated: usize,
     /// Replicas that have not heard of a leader within an election timeout, or lead without a quorum.
     pub without_leader: usize,
@@ -249,7 +249,8 @@ pub enum HealthProblem {
         /// The member.
         node: NodeId,
     },
-    /// The catalog has given the replica up while this node was no member. It is deleted once it is saved, or its group is found to run.
+    /// The catalog has given the replica up while this node was no member. It is deleted once it is saved in a file, or known
+    /// to be dispensable. No running group depends on it.
     Superseded,
 }
 

@@ -1,5 +1,8 @@
 //! The server side of the [RPCs between nodes](crate::cluster::peers): decodes a request, passes it to its component, and encodes the
 //! result. A node that is not a member may only ask to join, to bootstrap, or for the command types.
+//!
+//! The handshake decides `Caller::is_member`: the node has this cluster id, and is not known to be removed. Calls do not check that again,
+//! so a node that is removed later can still make them on its open connections.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -55,6 +58,7 @@ impl PeerCallHandler {
             Topic::History => group.history_store.answer(body),
             Topic::Verify => group.verifier.respond(body).await,
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),
+            // A version probe: earlier versions do not know this topic.
             Topic::IdempotencyKeys => serde_json::to_vec(&true),
             Topic::Application => {
                 return group.queries.answer(body).ok_or(CallRefusal::UnknownKind { kind: topic as u32 });
@@ -110,12 +114,14 @@ impl CallHandler for PeerCallHandler {
         lane: Lane,
         stream: FrameStream,
     ) -> Result<(), CallRefusal> {
+        // The transport has already refused removed nodes, and connections that may carry only calls.
         let from =
             caller.peer.node_id.parse().map_err(|_| refusal("only members may open a frame stream"))?;
         self.group()?.peers.dispatch_frame_stream(from, kind, lane, stream)
     }
 }
 
+/// Serves a request. Methods that end in `_here` are the leader's side: they redirect the caller, and never forward.
 async fn respond(
     group: &MainGroup,
     PeerCall { within, request }: PeerCall,
@@ -139,8 +145,10 @@ async fn respond(
         },
         PeerRequest::Bootstrap { id } => PeerResponse::MayBootstrap(group.joining.agree_to_bootstrap(id)),
         PeerRequest::HasSpace => PeerResponse::HasSpace(group.space.disk().has_free_space()),
+        // `Clock` returns the uptime. `Topic::Clocks` exchanges the cluster time, and `Time` does so with earlier versions.
         PeerRequest::Clock => PeerResponse::Clock(group.peers.listening_since().elapsed()),
         PeerRequest::Time(broadcast) => PeerResponse::Time(group.time.receive_broadcast(broadcast)),
+        // A version probe. A log-only node also returns an error until the settings say that it is log-only.
         PeerRequest::ReadsSettings => PeerResponse::Changed(group.members.check_log_only_is_recorded()),
         PeerRequest::PurgeWatermark => watermark(group.watermarks.purge_watermark()?),
         PeerRequest::QuorumWatermark => watermark(group.watermarks.quorum_watermark()?),

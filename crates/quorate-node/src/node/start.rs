@@ -47,8 +47,8 @@ use quorate_host::{Host, file_system};
 /// Maximum number of entries in one append request.
 const PAYLOAD_ENTRIES_MAX: u64 = 1024;
 
-/// Maximum number of connections from other nodes. Each node has two, and the leader four. The limit leaves file descriptors for the next
-/// segment of the log, even if the process may have only 1024.
+/// Maximum number of connections from other nodes. Each opens one for control and one for bulk data, and a leader up to two raw ones too.
+/// The limit leaves file descriptors for the next segment of the log, even if the process may have only 1024.
 const PEER_CONNECTIONS_MAX: usize = 256;
 /// Interval between checks whether another process has released the data directory.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -56,8 +56,9 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A running node.
 pub(crate) struct RunningNode {
     pub(crate) group: Arc<MainGroup>,
-    /// The node stops when this is dropped.
+    /// Shared by the handles of the node. The node stops when this is dropped.
     pub(crate) handles: watch::Sender<()>,
+    /// Turns true when the node has stopped, and has closed everything.
     pub(crate) down: watch::Receiver<bool>,
 }
 
@@ -108,8 +109,10 @@ pub(crate) async fn open(
     snapshots.divergences.get_or_init(|| replicated.divergences.clone());
     types.into_iter().for_each(|types| replicated.set_command_types(types));
 
+    // The roster notes handshakes with foreign nodes in `reports`, and the incarnations of other members in `starts`.
     let (lifecycle, reports) = (Lifecycle::default(), Arc::new(ForeignHandshakes::default()));
     let starts = Arc::new(Incarnations::open(&options.data_dir));
+    // Only whether the builder names members to join. The file `joining` means that the node wants a promotion.
     let is_joining = !options.members.is_empty();
     let roster = NodeRoster::new(
         identity.clone(),
@@ -133,6 +136,7 @@ pub(crate) async fn open(
         NodeApplier::new(replicated.clone(), snapshots.clone()),
     );
     let raft = raft.await.map_err(|error| replicated.start_error(&error))?;
+    // With this term, the roster can tell whether a leader was elected since the start.
     starts.begin(raft.metrics().borrow_watched().current_term);
     let local = LocalMember::new(
         member,
@@ -194,6 +198,7 @@ async fn keep_log_only(
 ) -> Result<(Builder, StoreFactory), StartError> {
     Ok(match log_only::settle(&options, identity.cluster_id().is_none()).await? {
         true => {
+            // The handle of a node needs a state, even if the node is log-only.
             log_only::show_empty_state(&options, &machines).await?;
             (options.log_only(), machines.log_only())
         }
@@ -217,6 +222,7 @@ fn transport(
     security: &Security,
 ) -> Transport {
     let usual = TransportOptions::default();
+    // A simulation may stretch the interval.
     let keep_alive_interval = options.host.paced(usual.keep_alive_interval);
     Transport::with_connector(
         quorate_grpc::Identity {
@@ -255,6 +261,7 @@ where
 
 pub(crate) async fn open_identity(options: Builder) -> Result<DirectoryIdentity, StartError> {
     let (dir, id) = (options.data_dir.clone(), options.id);
+    // `format`: whether an empty directory may get a new identity.
     let (format, votes) = (options.fresh != Fresh::Refuse, options.votes);
     let opened = Host::default()
         .blocking(move || {
@@ -292,15 +299,17 @@ async fn enter(
             bootstrapped => bootstrapped?,
         },
         Fresh::Join if is_fresh => joining.join(&options.members, Duration::MAX).await?,
+        // The node may have crashed after it stored the cluster id, and before it wrote the first entry.
         _ if has_bootstrapped && !group.log_repair.is_running() => joining.complete_bootstrap().await?,
         _ => {}
     }
     type_exchange::finish_start(&group.local).await?;
     group.start_work_of_member(options.attributes.clone());
     if options.votes && group.local.cluster_id().is_some() && joining.is_joining().await {
-        // A node that restarts serves at once. A new node counts only when it votes.
+        // A node that restarts serves at once. A new node first waits for its promotion, up to the join timeout.
         let within = if is_fresh { options.timeouts.join } else { Duration::ZERO };
         if options.has_groups {
+            // The promotion may wait for groups to move here, so the fleet must run first.
             joining.defer_promotion(within);
         } else {
             joining.vote_when_ready(within).await;

@@ -1,5 +1,6 @@
 //! Explains in sentences which losses of nodes and zones a quorum rule survives, for `Node::explain_quorum`. It asks the core about
 //! every combination of lost voters, so it needs no formula for each kind of rule. Above 16 voters, it only states the rule.
+//! In a fleet, this covers only the catalog. `fleet/observe/health.rs` explains the groups.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +13,8 @@ const VOTERS_MAX: usize = 16;
 /// Maximum number of combinations that are listed one by one.
 const COMBINATIONS_SHOWN_MAX: usize = 12;
 
-/// Explains the quorums with these rules. `subject` names what the voters hold. `zone_of` returns the zone of a voter, which may be
-/// empty. Takes some time with many voters.
+/// Explains the quorums with these rules; a joint configuration has several. `subject` is "cluster" or "catalog". `zone_of` returns the
+/// zone of a voter, which may be empty. Takes some time with many voters.
 pub(crate) fn explain(subject: &str, rules: Vec<Rule>, zone_of: impl Fn(NodeId) -> String) -> Vec<String> {
     let mut lines: Vec<String> =
         rules.iter().map(|rule| format!("A commit needs {}.", needs(rule))).collect();
@@ -110,6 +111,7 @@ impl Losses<'_> {
         let least = self.any().saturating_add(1);
         let count_of_size = (0..self.bearable.len()).filter(|lost| size(*lost) == least).count();
         if fatal.len() > 1 && fatal.len() == count_of_size && fatal.iter().all(|lost| size(*lost) == least) {
+            // Every loss of `least` voters is fatal, whichever they are.
             return if least == 1 {
                 "any of the nodes".to_owned()
             } else {

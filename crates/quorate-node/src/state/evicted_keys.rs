@@ -1,8 +1,9 @@
 //! A summary of the keys whose events have left a [`Feed`](super::feed::Feed).
+//! The application gives each event its key, in `FeedItem`. Only `Feed::reader` uses the summary; subscriptions do not.
 //!
-//! A reader that comes from a failed member knows its position only roughly. Large events of other keys may have pushed that position out
-//! of the buffer since. If the summary shows that none of them had the reader's prefix, the reader can continue. It holds hashes of only a
-//! few prefixes of each key, so it may fail to show that.
+//! A reader that comes from a failed member resumes after the last event or progress report that it got. Large events of other keys may
+//! have pushed that position out of the buffer since. If the summary shows that none of them had the reader's prefix, the reader can
+//! continue. It holds hashes of only a few prefixes of each key, so it may fail to show that.
 
 /// Number of hash slots.
 const SLOTS: usize = 1024;
@@ -15,7 +16,7 @@ const PREFIXES_MAX: usize = 4;
 pub(super) struct EvictedKeys(Vec<u64>);
 
 impl EvictedKeys {
-    /// Records an eviction. `before` is the index up to which events were missing until now.
+    /// Records an eviction, in log order. `before` is the index up to which events were missing until now.
     pub(super) fn add(&mut self, key: &str, index: u64, before: u64) {
         // Most feeds have no keys, and need no slots.
         if self.0.is_empty() && !key.is_empty() {

@@ -2,8 +2,9 @@
 //!
 //! A command with a key also has the request id of the node that proposed it. The session table absorbs the retries of that node, and
 //! this table those of the client. The session table cannot hold the keys too: it evicts its oldest entries at any time, which is safe only
-//! because a request id names a log index. A key names none, so an early eviction would apply a retry twice. So this table keeps each
-//! key for a fixed cluster time, and refuses new ones while it is full, or their client has used its share.
+//! because the log index in a request id reveals a request that may have been evicted. An evicted key would look new, and its retry would
+//! be applied again. So this table keeps each key for a fixed cluster time, and refuses new ones while it is full, or their client has
+//! used its share.
 //!
 //! The table is part of the applied position, so a restore or a recovery keeps it. Its copies share their memory.
 
@@ -26,11 +27,11 @@ use crate::state::shared_map::SharedMap;
 /// limits, it must be the same in all versions.
 const REMOVALS_MAX: usize = 256;
 
-/// One client can hold this many times what is still free.
+/// One client can hold this many times what is still free: alone, three quarters of a limit.
 const SHARE_FACTOR: usize = 3;
 
-/// The first byte of the table's rows in the Raft metadata. They sort last, so an earlier version meets a row with a newer format
-/// first, and does not take these for damage. The row with only this byte holds the number of the others.
+/// The first byte of the table's rows in the Raft metadata. An earlier version would take their keys for damage. They sort last, so it
+/// first reads an ordinary row, and reports its newer `ROW_FORMAT`. The row with only this byte holds the number of the others.
 pub(crate) const ROW_PREFIX: u8 = 0xff;
 
 /// The keys that are kept. `None` until the first is used.
@@ -42,6 +43,7 @@ struct KeyIndexes {
     by_key: SharedMap<IdempotencyKey, Arc<KeyRecord>>,
     /// In log order, each with the value of `added` before it.
     by_age: SharedMap<(Time, u64), (Arc<KeyRecord>, KeyUsage)>,
+    /// By authenticated client, such as the id of an access token. This is not the client of a request id.
     by_client: SharedMap<u64, KeyUsage>,
     /// The sum of all records that were ever inserted.
     added: KeyUsage,
@@ -53,7 +55,7 @@ pub(crate) struct KeyedRequest {
     pub(crate) key: IdempotencyKey,
     /// Digest of what the client requested. The proposer computes it, so that members with different programs store the same.
     pub(crate) digest: u64,
-    /// Whether the command has a timestamp also without its key.
+    /// Whether the application needs the time for this command. Otherwise its timestamp only serves to expire keys.
     pub(crate) needs_time: bool,
 }
 
@@ -108,7 +110,8 @@ impl IdempotencyTable {
         let Some((request, _)) = command.keyed() else { return apply() };
         let now = self.time().max(command.stamp()).max(at.time).unwrap_or_default();
         let table = Arc::make_mut(self.0.get_or_insert_default());
-        // After a pause, the key or its batch may have expired behind many others. It must not be answered by one retry, and applied by the next.
+        // After a pause, this key may have expired behind more than `REMOVALS_MAX` others. Remove them all then. Otherwise one retry
+        // would get the stored response, and a later one would be applied again.
         let is_expired =
             table.by_key.get(&request.key).is_some_and(|first| first.applied.0 < oldest_kept(now));
         table.expire(now, if is_expired { usize::MAX } else { REMOVALS_MAX });
@@ -121,6 +124,7 @@ impl IdempotencyTable {
             return Ok(ApplyReply::TooManyKeys.into());
         }
         let mut answer = apply()?;
+        // The response begins with its format, because a retry may reach a node that uses another one.
         if let ApplyReply::Response(response) = &mut answer.reply {
             *response = [&[command.format.number()][..], &response[..]].concat().into();
         }
@@ -205,7 +209,8 @@ impl KeyIndexes {
         }
     }
 
-    /// The usage of a client, and of all. Only later commands remove expired keys, and all of those may be this client's.
+    /// The usage of a client, and of all, without expired keys. The first is a lower bound: all expired keys that are not removed yet
+    /// are deducted from it, because they may be this client's.
     fn unexpired(&self, client: Option<u64>, now: Time) -> (KeyUsage, KeyUsage) {
         let (own, kept) = (self.usage_of(client), self.usage_since(oldest_kept(now)));
         let expired = self.usage_since(Time::default()).minus(kept);

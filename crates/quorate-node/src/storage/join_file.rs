@@ -8,7 +8,7 @@
 //! and its vote. That is safe: the old id is in no later membership, and the new one counts only once the leader has promoted it.
 //!
 //! The file `returning` exists from before a node with groups is recovered or joins with its old replicas, until it has saved those that
-//! the catalog does not list.
+//! the catalog does not list. They may hold the last copy of an acknowledged command (`fleet/recovery/superseded.rs`).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,6 +37,7 @@ pub(crate) fn set_joining(dir: &Path, wanted: bool) -> io::Result<()> {
 }
 
 /// Stores that another node of the same machine has replaced this one.
+/// That happens if the machine starts without this disk: `id_on_machine` gives the empty directory a new id, with which it joins.
 pub(crate) fn record_replaced(dir: &Path, id: NodeId) -> io::Result<()> {
     begin_return(dir)?;
     replace_file(dir, REPLACED, format!("{id}\n").as_bytes())

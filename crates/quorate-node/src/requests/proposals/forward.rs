@@ -21,12 +21,12 @@ use crate::state::command::LogCommand;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated_metadata::SMALL_BYTES_MAX;
 
-/// Maximum requests in flight to one leader. Further proposals wait for the next batch.
+/// Maximum requests in flight for each queue. Further proposals wait for the next batch.
 const CALLS_MAX: usize = 2;
-/// Maximum number of queued calls for one leader. Further callers wait.
+/// Maximum number of callers in one queue. Further callers wait.
 const QUEUE_MAX: usize = 4096;
-/// Maximum number of queues.
-const LANES_MAX: usize = 16;
+/// Maximum number of queues. One more removes them all, to drop those of former leaders. Queued proposals are still sent.
+const QUEUES_MAX: usize = 16;
 /// Maximum wait after a caller's deadline for its request to end. Only the transport knows whether it had a connection by then.
 const END_WITHIN: Duration = Duration::from_millis(10);
 
@@ -81,12 +81,13 @@ impl Forwarder {
             0..=SMALL_BYTES_MAX => Priority::Small,
             _ => Priority::Large,
         };
-        let lane = self.to(leader, priority);
+        let sender = self.to(leader, priority);
         let pending = PendingCommands::new(commands);
         let deadline = Instant::now() + within;
         let waiting = QueuedForward { commands: pending.clone(), number, bytes, deadline, reply };
         let mut proposed = pin!(async {
-            lane.send(waiting)
+            sender
+                .send(waiting)
                 .await
                 .map_err(|_| PeerCallError::Undelivered("the node is stopping".to_owned()))?;
             answer.await.map_err(|_| PeerCallError::Unanswered("the node is stopping".to_owned()))?
@@ -108,20 +109,21 @@ impl Forwarder {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
+    /// The sender of a queue, which is created if necessary. A *sender* here is a queue, not a `Lane` of the transport.
     fn to(&self, (id, member): (NodeId, &Member), priority: Priority) -> mpsc::Sender<QueuedForward> {
         let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, lane)) = queues.get(&(id, priority))
+        if let Some((known, sender)) = queues.get(&(id, priority))
             && known == member
         {
-            return lane.clone();
+            return sender.clone();
         }
-        if queues.len() >= LANES_MAX {
+        if queues.len() >= QUEUES_MAX {
             queues.clear();
         }
-        let (lane, queue) = mpsc::channel(QUEUE_MAX);
+        let (sender, queue) = mpsc::channel(QUEUE_MAX);
         TokioRuntime::spawn(run(self.peers.clone(), id, member.clone(), queue));
-        queues.insert((id, priority), (member.clone(), lane.clone()));
-        lane
+        queues.insert((id, priority), (member.clone(), sender.clone()));
+        sender
     }
 }
 
