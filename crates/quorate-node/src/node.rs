@@ -742,7 +742,7 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// Takes a backup on this node: a snapshot with every command that was acknowledged before this call. Works on any
-    /// member, while commands go on. Read the backup where blocking is allowed, and write it to a
+    /// member that serves reads, while commands go on. Read the backup where blocking is allowed, and write it to a
     /// [`BackupFile`](crate::BackupFile).
     ///
     /// Waits as long as the snapshot takes. Cancellation safe.

@@ -48,7 +48,7 @@ impl BackupTaker {
         Self { local, reads, time, snapshots, data_dir, has_groups: AtomicBool::new(false) }
     }
 
-    /// Refuses backups from now on. In a fleet, this state is only the catalog, and its backup could be mistaken for one of the groups.
+    /// Refuses backups from now on. In a fleet, this state is only the catalog, so a backup would lack the data of all groups.
     pub(crate) fn leave_to_fleet(&self) {
         self.has_groups.store(true, Ordering::Relaxed);
     }
@@ -59,10 +59,13 @@ impl BackupTaker {
     }
 
     /// Takes a backup that holds every command acknowledged before this call. Fails in a fleet.
+    ///
+    /// `within` limits each wait, not the whole call: it continues as long as a snapshot is being built.
     pub(crate) async fn backup(&self, within: Duration) -> Result<Backup, BackupError> {
         if self.has_groups.load(Ordering::Relaxed) {
             return Err(BackupError::HasGroups);
         }
+        // Fails on a log-only node, and on an outvoted one with `stop_serving_if_diverged`.
         self.reads.wait_linearizable(within).await?;
         let (Some(cluster_id), Some(wanted)) = (self.local.cluster_id(), self.local.state().applied()) else {
             return Err(ReadError::Uninitialized.into());
@@ -73,7 +76,7 @@ impl BackupTaker {
         if differs {
             tracing::warn!("taking a backup of a state that may be wrong; see the alarm `diverged`");
         }
-        // A snapshot would make the difference permanent. Without one, a restart with the right program ends it.
+        // A snapshot would make the difference permanent. Without one, a restart with a correct build recomputes the state from the log.
         if differs || state.on_disk.is_some() {
             return self.backup_of_view(cluster_id).await;
         }
@@ -85,6 +88,7 @@ impl BackupTaker {
                 return Backup::of(
                     &SerializedView::File(stored),
                     cluster_id,
+                    // A recent cluster time, and the date at that time.
                     self.time.dated(),
                     self.type_record(),
                 );

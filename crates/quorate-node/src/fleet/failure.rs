@@ -7,9 +7,10 @@ use super::types::HealthProblem;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ReplicaFailure {
-    /// File descriptors, memory or disk space ran out. The work is repeated.
+    /// File descriptors, memory or disk space ran out. The work is repeated, and the replica keeps running.
     Transient(String),
     /// Stored data is damaged or missing. The replica writes it again from its state in memory, or is replaced by a new replica.
+    /// A refill also stops a diverged replica with this failure, so that it is replaced.
     Damage(String),
     /// A new replica would fail in the same way, for example because the state machine panics. The replica stops, and keeps its data.
     Fatal(String),
@@ -28,6 +29,7 @@ impl ReplicaFailure {
 impl From<LogError> for ReplicaFailure {
     fn from(error: LogError) -> Self {
         match error.to_string() {
+            // "Passing" is the log's word for transient.
             cause if error.is_passing() => Self::Transient(cause),
             cause if error.is_damage() => Self::Damage(cause),
             cause => Self::Fatal(cause),

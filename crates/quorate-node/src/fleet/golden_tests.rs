@@ -36,7 +36,8 @@ pub(crate) fn sum(machine: &ReplicaState) -> u64 {
     *machine.typed.downcast_ref::<ApplicationState<u64>>().unwrap().read()
 }
 
-/// The entry in which node 1 adds a number, with the start, the number and the floor of its request.
+/// The entry in which node 1 adds a number, as request `number` of its incarnation `start`.
+/// No caller on that node waits for a number below `floor`.
 pub(crate) fn add(index: u64, (start, number, floor): (u64, u64, u64), summand: u64) -> Bytes {
     let proposal = GroupProposal {
         node: 1,
@@ -192,6 +193,7 @@ fn a_replacement_is_written_as_in_version_2() {
         seeded_on: 2,
         unasked: [3].into(),
     };
+    // Only the reading of this command is pinned. Of what is written, the test checks the format of the catalog's snapshot.
     let json = r#"{"Replace":{"group":7,"generation":1,"placement":{"voters":[1],"learners":[],"preferred":null},"seeded_on":2,"unasked":[3]}}"#;
     assert_eq!(serde_json::from_str::<CatalogCommand>(json).unwrap(), replace);
     let mut catalog = CatalogMachine::<u64>::default();

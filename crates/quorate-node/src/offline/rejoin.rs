@@ -45,9 +45,11 @@ pub(crate) fn rejoin<S: StateMachine>(
     if cluster_id != recovered_id(cluster_id.0, from, last_log) {
         return Err(RecoverError::OtherRecovery { dir: dir.to_owned() });
     }
-    // If both logs end with entries of the same leader, the shorter one is a prefix of the other (Log Matching).
+    // If both logs end with entries of the same leader, the shorter one is a prefix of the other (Log Matching). Either may be shorter.
     let is_prefix = own.is_some_and(|own| (own.term, own.leader) == (last_log.term, last_log.leader));
     let uid = stopped.identity.uid();
+    // A damaged log may lack entries, and one that ends under another leader may have diverged. The newest replica then gives a lower
+    // bound for the commit index. Otherwise the logs are compared directly, and 0 has no effect.
     let newest = if is_prefix && !is_damaged { 0 } else { newest_replica(dir, uid, groups_log_bytes)? };
     let lost = newer_entries(&mut stopped, last_log).map_err(|error| StartError::io("read", dir, &error))?;
     let lost = lost.max(newest.saturating_sub(last_log.index));
@@ -56,6 +58,7 @@ pub(crate) fn rejoin<S: StateMachine>(
     }
     // An entry that the recovered log lacks must not delete a replica, so the kept catalog has only entries that are known to be
     // there or committed. A damaged catalog is not kept: without the repair marker, a later recovery would take it for complete.
+    // That marker is the file which shows an unfinished repair (`repair/quarantine.rs`). `replace` below removes it.
     let replicated = ReplicatedState::new(ApplicationState::new(catalog));
     if !is_damaged {
         let kept =
@@ -74,11 +77,13 @@ pub(crate) fn rejoin<S: StateMachine>(
         applied.map_or(Ok(()), |_| write_snapshot(&snapshots, replicated.freeze()))?;
         write_log(dir, applied, &identity)?;
         join_file::set_joining(dir, true)?;
+        // Makes the node save a replica that the recovered catalog does not list before it deletes it, unless others have its entries.
         join_file::begin_return(dir)?;
         Ok(identity)
     });
     let identity = identity.map_err(|error| StartError::io("change", dir, &error))?;
     let result = Recovered { id, cluster_id, last_log, unconfirmed: 0, lost };
+    // `begins` is 0 because a rejoin starts no log beyond the old indexes: the node receives that from the new leader.
     Ok(identity.replace(PARTS.to_vec(), Some(Recovery { from, begins: 0, result }))?)
 }
 
@@ -95,7 +100,7 @@ fn newer_entries(stopped: &mut Stopped, last_log: LogPosition) -> io::Result<u64
         count = count.saturating_add(is_lost.into());
         Ok(())
     })?;
-    // A newer log without that entry has diverged before it. Its blank entry may have committed entries of an earlier term.
+    // A newer log without `last_log` has diverged before it. Its blank entry may have committed entries of an earlier term.
     let has_diverged = stopped.survivor.last_log > Some(last_log) && !stopped.survivor.holds(last_log);
     Ok(count.max(has_diverged.into()))
 }

@@ -90,6 +90,8 @@ impl Authority {
 
     /// Issues a certificate for node `id` of the cluster with this name, valid for a number of days from now.
     ///
+    /// It is also valid for each id that consists of `id` and six more digits, as `id_on_machine` assigns them to machine `id`.
+    ///
     /// `hosts` are further names and IP addresses of the node, under which clients of the application reach it.
     ///
     /// # Errors
@@ -103,7 +105,9 @@ impl Authority {
             ));
         }
         let name = certificate_name(&id.to_string(), cluster);
+        // All nodes share the name `ANY_NODE`, because a dialer may not know yet which node it reaches.
         let mut names = vec![name.clone(), ANY_NODE.to_owned()];
+        // `machine_name` takes a node id, and drops its last six digits to get the number of the machine.
         names.extend(machine_name(&format!("{id}000000"), cluster));
         names.extend_from_slice(hosts);
         let mut params = CertificateParams::new(names).map_err(|error| format!("{hosts:?}: {error}"))?;
@@ -153,7 +157,7 @@ impl Authority {
         let list = CertificateRevocationListParams {
             this_update,
             next_update,
-            // Later lists need a greater number.
+            // Later lists need a greater number. Two lists from the same second get the same one.
             crl_number: now.as_secs().into(),
             issuing_distribution_point: None,
             revoked_certs: revoked.collect(),

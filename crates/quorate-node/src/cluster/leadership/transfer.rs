@@ -27,7 +27,7 @@ use quorate_host::Host;
 
 /// Interval at which a node checks its own health. Writes can fail until an unhealthy leader has transferred its leadership.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Pause after a transfer that failed. Writes wait during each attempt, so it doubles each time.
+/// Pause after a failed transfer in `keep_leader_healthy`. Writes wait during each attempt, so it doubles each time.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 /// Maximum pause after such a transfer.
 const PAUSE_MAX: Duration = Duration::from_secs(80);
@@ -38,7 +38,7 @@ pub(crate) struct LeadershipTransfer {
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
     eligibility: Arc<Eligibility>,
-    /// Held during a transfer, so that two reasons do not name two successors.
+    /// Held while this node chooses and tries successors, so that two reasons do not name two of them. `transfer_here` does not take it.
     turn: Mutex<()>,
 }
 
@@ -63,6 +63,7 @@ impl LeadershipTransfer {
                 log(&own);
                 logged = own.clone();
             }
+            // The order of the grades is `Unable` < `Impaired` < `Healthy`.
             if own.grade() > HealthGrade::Unable {
                 self.succeed_removed_leader().await;
             }
@@ -91,12 +92,14 @@ impl LeadershipTransfer {
             (self.local.state().members(), self.leadership.watch().borrow().as_ref().map(|leader| leader.id));
         let is_removed = leader.is_some_and(|id| members.tombstones.contains_key(&id));
         if is_removed && members.membership.voter_ids().eq([self.local.id()]) {
-            // A pre-vote would wait for the lease of that leader. An error means that the node is stopping.
+            // `false` skips the pre-vote, which would wait for the lease of that leader. An error means that the node is stopping.
             let _ = self.local.raft().trigger().elect(false).await;
         }
     }
 
-    /// Transfers leadership to a voter, and returns when that voter leads.
+    /// Transfers leadership to the voter that the caller names, and returns when that voter leads.
+    ///
+    /// Unlike `transfer_among`, it makes one attempt, and does not check that the voter has caught up or could win an election.
     pub(crate) async fn transfer_here(&self, to: NodeId, within: Duration) -> Result<Changed, Redirect> {
         let metrics = self.local.metrics();
         // A request that is repeated after the transfer succeeds.
@@ -167,6 +170,7 @@ impl LeadershipTransfer {
             members.voter_ids().filter(|id| !responding.contains(id) && !is_log_only(id)).collect();
         for id in responding.iter().copied().filter(|id| !absent.is_empty() && is_log_only(id)) {
             let within = self.local.timeouts().election_max;
+            // The response lists the other voters that this voter reaches, and that would vote.
             let reached = self
                 .peers
                 .ask_about::<BTreeSet<NodeId>>((id, members.get_node(&id)?), Topic::Reach, within)
@@ -191,7 +195,7 @@ impl LeadershipTransfer {
         self.transfer_among("it is being removed", is_suited).await == Some(true)
     }
 
-    /// Tries the suited voters, the best first.
+    /// Tries the suited voters, the best first. Returns whether another node took leadership; `None` if no voter was tried.
     async fn transfer_among(
         &self,
         reason: &str,
@@ -261,7 +265,7 @@ impl LeadershipTransfer {
         reached.is_ok_and(|reached| quorums.can_elect(|id| *id == successor || reached.contains(id)))
     }
 
-    /// The voters that respond to this leader, itself included.
+    /// The voters that respond to this leader, itself included. `gone` are the members that the last health poll certainly did not reach.
     fn responding(&self, metrics: &RaftMetrics<NodeConfig>, gone: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let contact = MemberProgress::of(metrics).contact;
         // A new leader may not have heard from a voter yet.
@@ -291,7 +295,7 @@ impl LeadershipTransfer {
         successors
     }
 
-    /// Waits until a voter will not take over. The library does not report that it refused.
+    /// Polls a voter until it is unreachable or unable to lead, for at most an election timeout. The library does not report a refusal.
     async fn wait_until_failed(&self, id: NodeId, member: &Member) {
         // The voter waits that long for the last entries.
         let within = self.local.timeouts().election_min;

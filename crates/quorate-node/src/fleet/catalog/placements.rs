@@ -2,6 +2,8 @@
 //!
 //! Membership changes of the main group need the groups that a member holds, and new placements for them before it leaves (a drain). The
 //! readiness check needs to know whether this node's replicas have caught up.
+//!
+//! The trait documents each method, in `cluster/members/fleet_hooks.rs`. A *silent* member has stopped responding to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -119,6 +121,7 @@ impl Placements for CatalogPlacements {
             // After a timeout, the watched value still names the pending groups.
             drop(tokio::time::timeout(within, starting.wait_for(is_done)).await);
             let pending = starting.borrow().clone();
+            // `None` means that the catalog itself has not caught up, so all groups of this node are pending.
             let groups = pending.map_or_else(|| self.groups_on(&[self.node].into()), Vec::from_iter);
             if groups.is_empty() { Ok(()) } else { Err(groups) }
         })
@@ -136,7 +139,7 @@ fn failed_targets(plan: &GroupPlan, drain: &Drain) -> BTreeSet<NodeId> {
     plan.placement.voters.iter().copied().filter(|node| is_added(*node) && !may_take(*node)).collect()
 }
 
-/// A placement without the nodes `from`, and with as many voters. `load` counts the replicas of each node.
+/// A placement without the nodes `from`, and with as many voters; `None` if too few remain. `load` counts the replicas of each node.
 ///
 /// The successor takes a role if it has none or a lesser one. Otherwise a spare member does: one that the group does not use yet, in the
 /// zone with the fewest of its voters, with the fewest replicas. A learner that no member can take is left out.

@@ -18,7 +18,8 @@ use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::links::{PendingRequest, ResponseTarget, SentRequest};
 use crate::fleet::wire::{ReplicaRequest, ReplicaResponse};
 
-/// Responses that may wait for the disk before further heartbeats and vote requests are refused. The leader's window limits the others.
+/// Responses that may wait for the disk before further requests that would wait are refused. Appends are exempt: the leader
+/// limits how many it has in flight.
 const RESPONSES_WAITING_MAX: usize = 64;
 
 impl GroupReplica {
@@ -33,6 +34,7 @@ impl GroupReplica {
             else {
                 break;
             };
+            // While its disk hangs, a leader sends no requests, so that its followers can elect another one.
             if context.is_stalled || context.links.to(peer.node).is_none() {
                 continue;
             }
@@ -87,6 +89,7 @@ impl GroupReplica {
     }
 
     fn send_heartbeat(&mut self, context: &mut DriverContext, replica_id: ReplicaId) {
+        // A coalesced heartbeat confirms no read (rule 4 in `heartbeats.rs`), so a waiting read needs an ordinary one.
         let (key, is_coalesced) = (
             self.key(),
             self.reads.is_empty() && self.peer(replica_id).is_some_and(|peer| peer.is_coalesced()),
@@ -111,6 +114,7 @@ impl GroupReplica {
         let number =
             self.send_request(context, replica_id, request, SentRequest::Heartbeat(heartbeat.ticket));
         if let Some(peer) = self.peer(replica_id) {
+            // The follower may join the coalesced set on any heartbeat. Keep the request number of the first one.
             peer.offered = peer.offered.or(number);
         }
     }
@@ -296,6 +300,7 @@ impl GroupReplica {
                 let transfer = Transfer { from, to, last };
                 self.core.transfer_request(&transfer);
                 if to == self.replica_id() && !context.is_leaving {
+                    // `run_timers` campaigns once this replica has the leader's log, unless this deadline passes first.
                     self.taking_over =
                         Some(Box::new((transfer, now + self.core.options().election_timeout_min)));
                 }
@@ -316,9 +321,11 @@ impl GroupReplica {
                 match self.append(context, vote, prev, commit, entries) {
                     // Queue it even if it waits for no write: the leader expects the responses to appends in the order of its requests.
                     Ok(reply) => self.responses.push_back((reply.after, requester, reply.message.into())),
+                    // A refusal may overtake them: it acknowledges nothing, and the leader then gives up all appends in flight.
                     Err(refusal) => context.respond(requester, refusal),
                 }
             }
+            // Not reached: the driver passes the parts of a snapshot to its own `take_part`.
             ReplicaRequest::Snapshot { .. } => context.respond(requester, ReplicaResponse::Refused),
             ReplicaRequest::Call(call) => self.call(context, call, CallOrigin::There(requester)),
         }
@@ -360,6 +367,7 @@ impl GroupReplica {
             needs_space |= kind == EntryKind::Command { frees_space: false };
             if let EntryKind::Members(members) = kind {
                 memberships.push(Placed::new(Some(id), members.membership()));
+                // The revision of the plan that this membership follows. A leader with an older plan must not move the group back.
                 followed.push((Some(id), members.plan));
             }
         }
