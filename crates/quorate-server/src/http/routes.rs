@@ -53,12 +53,10 @@ pub(super) fn terms(method: &Method, route: &str) -> Terms {
 }
 
 pub(super) fn router(app: KvApp) -> Router {
+    let batch = post(kv::batch).route_layer(axum::middleware::map_request(kv::without_request_id));
     let without_parameters = Router::new()
         .route("/v1/cas", post(kv::cas))
-        .route(
-            "/v1/batch",
-            post(kv::batch).route_layer(axum::middleware::map_request(kv::without_request_id)),
-        )
+        .route("/v1/batch", batch)
         .route("/v1/read", post(kv::read_many))
         .route("/v1/transaction", post(transaction::transaction))
         .route("/v1/delete-prefix", post(transaction::delete_prefix))
