@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_check::rng::SeededRng;
 use quorate_node::{Refilled, Verification};
 
-use self::application::{EXTENDED, FIRST, Flaw, MOVED, Mark, STAIN, deployment, release_of};
+use self::application::{Defect, EXTENDED, FIRST, MOVED, Mark, STAIN, deployment, release_of};
 use crate::acts::{Act, Verb};
 use crate::faults;
 use crate::promise::{Promise, Trouble, Verdict, broken, ensure};
@@ -77,7 +77,7 @@ pub(crate) fn draw(rng: &mut SeededRng, nodes: &[u64], newest: u64) -> Vec<Act> 
 }
 
 /// Whether a replica may stay wrong during an act. Others change the members, or copy or lose states.
-pub(crate) fn keeps_flaw(verb: Verb) -> bool {
+pub(crate) fn keeps_defect(verb: Verb) -> bool {
     use Verb::*;
     verb.is_fault()
         || (Start..=Fill).contains(&verb)
@@ -86,10 +86,11 @@ pub(crate) fn keeps_flaw(verb: Verb) -> bool {
         || matches!(verb, Heal | Transfer | Snapshot | Free | Wait | Lease | Burst | Serve)
 }
 
-/// Only the machine with a flaw may have the alarm.
+/// Only the machine with a defect may have the alarm.
 pub(crate) fn judge_alarm(machine: u64, text: &str) -> Verdict {
-    let explains = |flaw: &Flaw| flaw.machine == machine || !flaw.is_outvoted && text.contains("no majority");
-    let is_true = deployment(|all| all.is_blurred || all.flaw.as_ref().is_some_and(explains));
+    let explains =
+        |defect: &Defect| defect.machine == machine || !defect.is_outvoted && text.contains("no majority");
+    let is_true = deployment(|all| all.is_blurred || all.defect.as_ref().is_some_and(explains));
     ensure(is_true || text.is_empty(), Promise::Agree, || format!("machine {machine} says: {text}"))
 }
 
@@ -172,33 +173,33 @@ async fn diverge(nodes: &mut impl Replicas, mut machine: u64, how: u64) -> Playe
         return Ok(false);
     }
     let (is_late, in_state, in_response) = (how > 4, !matches!(how, 2 | 4), how.is_multiple_of(2));
-    let arm = |flaw: &mut Flaw| (flaw.in_state, flaw.in_response) = (in_state, in_response);
-    deployment(|all| all.flaw = Some(Flaw { machine, group, ..Flaw::default() }));
+    let arm = |defect: &mut Defect| (defect.in_state, defect.in_response) = (in_state, in_response);
+    deployment(|all| all.defect = Some(Defect { machine, group, ..Defect::default() }));
     if !is_late {
-        with_flaw(arm);
+        with_defect(arm);
     }
     until(nodes, Promise::Serves, async |nodes| Ok(nodes.propose(machine, group, Mark::Bait).await.err()))
         .await?;
     nodes.pass(PAUSE).await;
     if is_late {
         stop_and_replay(nodes, machine).await?;
-        with_flaw(arm);
-        with_flaw(|flaw| flaw.applied.remove(&machine));
+        with_defect(arm);
+        with_defect(|defect| defect.applied.remove(&machine));
         let output = nodes.replay(machine)?;
         // A snapshot may cover the command.
-        let is_replayed = with_flaw(|flaw| flaw.applied.contains(&machine));
+        let is_replayed = with_defect(|defect| defect.applied.contains(&machine));
         let is_found = output.contains(r#""differs""#);
         ensure(is_found == is_replayed, Promise::Notices, || format!("`replay` says {output}"))?;
         nodes.launch(machine).await?;
-    } else if with_flaw(|flaw| holders.iter().any(|holder| !flaw.applied.contains(holder))) {
+    } else if with_defect(|defect| holders.iter().any(|holder| !defect.applied.contains(holder))) {
         deployment(|all| all.is_blurred = true);
     }
     await_alarm(nodes, how).await.map(|()| true)
 }
 
-/// The machine with the flaw raises the alarm, and no other does. It gives up the leadership, and keeps the alarm in a restart.
+/// The machine with the defect raises the alarm, and no other does. It gives up the leadership, and keeps the alarm in a restart.
 async fn await_alarm(nodes: &mut impl Replicas, how: u64) -> Played {
-    let Flaw { machine, group, index, in_state, in_response, .. } = with_flaw(|flaw| flaw.clone());
+    let Defect { machine, group, index, in_state, in_response, .. } = with_defect(|defect| defect.clone());
     let words = if how > 4 { "before its restart" } else { "in the minority" };
     until(nodes, Promise::Notices, async |nodes| {
         if !matches!(how, 3 | 4) {
@@ -210,8 +211,8 @@ async fn await_alarm(nodes: &mut impl Replicas, how: u64) -> Played {
         let named = named.and_then(|rest| rest.split(' ').next()?.parse().ok());
         let has_index = if in_response { named == index } else { named >= index };
         if has_index && text.contains(words) && alarms.is_empty() && !leads {
-            nodes.count(if how > 4 { "changed programs noticed" } else { "flaws outvoted" });
-            with_flaw(|flaw| flaw.is_outvoted = how <= 4);
+            nodes.count(if how > 4 { "changed programs noticed" } else { "defects outvoted" });
+            with_defect(|defect| defect.is_outvoted = how <= 4);
             return Ok(None);
         }
         let is_gone = in_state && nodes.is_stained(machine, group).await == Some(false);
@@ -232,15 +233,15 @@ async fn await_alarm(nodes: &mut impl Replicas, how: u64) -> Played {
     Ok(())
 }
 
-/// Corrects the program of the machine with a flaw, if there is one, and refills its replica unless a snapshot has done that.
-pub(crate) async fn end_flaw(nodes: &mut impl Replicas) -> Played {
-    let Some(Flaw { machine, group, .. }) = deployment(|all| all.flaw.clone()) else { return Ok(()) };
+/// Corrects the program of the machine with a defect, if there is one, and refills its replica unless a snapshot has done that.
+pub(crate) async fn end_defect(nodes: &mut impl Replicas) -> Played {
+    let Some(Defect { machine, group, .. }) = deployment(|all| all.defect.clone()) else { return Ok(()) };
     nodes.recover_all().await?;
     until(nodes, Promise::WayOut, async |nodes| {
         let Some(is_stained) = nodes.is_stained(machine, group).await else {
             return Ok(Some(format!("machine {machine} does not serve")));
         };
-        with_flaw(|flaw| (flaw.in_state, flaw.in_response) = (false, false));
+        with_defect(|defect| (defect.in_state, defect.in_response) = (false, false));
         let (found, alarms) = (nodes.compare(machine, group).await, alarms(nodes).await?);
         if !is_stained && alarms.is_empty() && found.as_ref().is_ok_and(Verification::all_agree) {
             return Ok(None);
@@ -255,8 +256,8 @@ pub(crate) async fn end_flaw(nodes: &mut impl Replicas) -> Played {
         Ok(Some(format!("the alarms are {alarms:?} after {found:?}, and a refill gives {refilled:?}")))
     })
     .await?;
-    if deployment(|all| all.flaw.take().is_some() && all.is_blurred) {
-        nodes.count("flaws that a snapshot has blurred");
+    if deployment(|all| all.defect.take().is_some() && all.is_blurred) {
+        nodes.count("defects that a snapshot has blurred");
     }
     Ok(())
 }
@@ -287,6 +288,6 @@ async fn until<R: Replicas>(
     Ok(())
 }
 
-fn with_flaw<T>(work: impl FnOnce(&mut Flaw) -> T) -> T {
-    deployment(|all| work(all.flaw.get_or_insert_default()))
+fn with_defect<T>(work: impl FnOnce(&mut Defect) -> T) -> T {
+    deployment(|all| work(all.defect.get_or_insert_default()))
 }

@@ -33,7 +33,7 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("entries of idle groups damaged", 1),
     ("files damaged before a start", 1),
     ("files damaged under a node", 1),
-    ("flaws outvoted", 2),
+    ("defects outvoted", 2),
     ("groups created from a snapshot", 1),
     ("groups recovered", 1),
     ("groups removed", 1),

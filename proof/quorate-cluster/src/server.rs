@@ -55,7 +55,7 @@ pub(crate) const SERVICE_FLOOR: &[(&str, u64)] = &[
     ("added variants rejected", 1),
     ("changed programs noticed", 1),
     ("concurrent operations checked", 100),
-    ("flaws outvoted", 2),
+    ("defects outvoted", 2),
     ("programs refused", 2),
     ("replicas refilled", 2),
     ("states that a replay confirmed", 1),

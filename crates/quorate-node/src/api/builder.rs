@@ -382,7 +382,7 @@ impl Builder {
     /// Use it only if the refusal is wrong, for example for a removed last variant that no log holds any more. Otherwise the states of the
     /// members come to differ. A member stops at a command that it cannot read, so no client may send a removed variant any more.
     ///
-    /// `code` is in the error, and stands for this one change; separate several by commas. Keep the option until all members run the program.
+    /// `code` is in the error, and accepts only this change; separate several by commas. Keep the option until all members run the program.
     pub fn accept_command_type(mut self, code: impl Into<String>) -> Self {
         self.accepted_command_type = Some(code.into());
         self

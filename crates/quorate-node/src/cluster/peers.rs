@@ -304,7 +304,7 @@ impl Peers {
         joined(self.ask_at(addr, PeerRequest::Join { id, member: member.clone() }, within).await?)
     }
 
-    /// The record of command types of a node of which only the address is known; `None` if it has none that this version reads.
+    /// The record of command types of the node at this address; `None` if it has none that this version reads.
     pub(crate) async fn command_types_at(
         &self,
         addr: &str,

@@ -1,6 +1,6 @@
 //! Conditions that an operator should look at.
 //!
-//! They are computed whenever the status is read, from what the components last found. Nobody acknowledges or clears an alarm here.
+//! They are computed whenever the status is read, from what the components last found. No call acknowledges or clears an alarm.
 
 use std::collections::BTreeSet;
 

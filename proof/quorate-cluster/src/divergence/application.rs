@@ -1,4 +1,4 @@
-//! The part of the checker's applications that differs between machines: their release, and a flaw in `apply`.
+//! The part of the checker's applications that differs between machines: their release, and a defect in `apply`.
 //!
 //! It changes only data that the other models do not read, so all other promises hold while replicas differ.
 
@@ -16,7 +16,7 @@ pub(crate) const EXTENDED: u64 = 2;
 pub(crate) const VERSIONED: u64 = 3;
 pub(crate) const MOVED: u64 = 4;
 
-/// What a flaw leaves in a state. A search for its digits finds it in a backup.
+/// What a defect leaves in a state. A search for its digits finds it in a backup.
 pub(crate) const STAIN: u64 = 7_654_321_987;
 
 /// What the machines of a simulation run.
@@ -25,14 +25,14 @@ pub(crate) struct Deployment {
     pub(crate) releases: BTreeMap<u64, u64>,
     /// The oldest release that reads the log.
     pub(crate) needed: u64,
-    pub(crate) flaw: Option<Flaw>,
-    /// Whether a snapshot has taken a flaw to another machine, or has taken the place of its command. Any alarm may be true then.
+    pub(crate) defect: Option<Defect>,
+    /// Whether a snapshot has taken a defect to another machine, or has taken the place of its command. Any alarm may be true then.
     pub(crate) is_blurred: bool,
 }
 
 /// One machine applies one command wrongly, also in each replay.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Flaw {
+pub(crate) struct Defect {
     pub(crate) machine: u64,
     pub(crate) group: u64,
     /// The index of the next [`Mark::Bait`], and the machines that have applied that.
@@ -78,15 +78,15 @@ impl Spot {
     /// Applies a command. Returns a part of its response.
     pub(crate) fn apply(&mut self, group: u64, index: u64, mark: Mark) -> bool {
         deployment(|all| {
-            let Some((flaw, machine)) = all.flaw.as_mut().zip(here()) else { return false };
-            if (mark, group) != (Mark::Bait, flaw.group) || *flaw.index.get_or_insert(index) != index {
+            let Some((defect, machine)) = all.defect.as_mut().zip(here()) else { return false };
+            if (mark, group) != (Mark::Bait, defect.group) || *defect.index.get_or_insert(index) != index {
                 return false;
             }
-            flaw.applied.insert(machine);
-            if machine == flaw.machine && flaw.in_state {
+            defect.applied.insert(machine);
+            if machine == defect.machine && defect.in_state {
                 self.0 = STAIN;
             }
-            machine == flaw.machine && flaw.in_response
+            machine == defect.machine && defect.in_response
         })
     }
 }
@@ -104,8 +104,8 @@ impl<'de> Deserialize<'de> for Spot {
             // The type does not show what later releases change. Only the command version does.
             _ => <(u64, serde_json::Value)>::deserialize(from)?.0,
         };
-        let is_elsewhere = |flaw: &Flaw| here().is_some_and(|machine| machine != flaw.machine);
-        deployment(|all| all.is_blurred |= value == STAIN && all.flaw.as_ref().is_some_and(is_elsewhere));
+        let is_elsewhere = |defect: &Defect| here().is_some_and(|machine| machine != defect.machine);
+        deployment(|all| all.is_blurred |= value == STAIN && all.defect.as_ref().is_some_and(is_elsewhere));
         Ok(Self(value))
     }
 }

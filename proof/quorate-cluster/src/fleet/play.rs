@@ -11,7 +11,7 @@ use quorate_node::testing::{Random, World};
 use tokio::time::{Instant, sleep};
 
 use crate::acts::{Act, Verb, Workload, digits};
-use crate::divergence::{self, end_flaw, keeps_flaw};
+use crate::divergence::{self, end_defect, keeps_defect};
 use crate::fleet::backups::Backup;
 use crate::fleet::checks::answer;
 use crate::fleet::clients::{Clients, Read};
@@ -61,7 +61,7 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
             for act in acts.0.iter().chain([&Act::new(Verb::Check, &[])]) {
                 note(format_args!("== {act}"));
                 count(act.verb.name(), 1);
-                play.act_beside_flaw(*act)
+                play.act_beside_defect(*act)
                     .await
                     .map_err(|Violation(promise, what)| Violation(promise, format!("{act}: {what}")))?;
             }
@@ -105,13 +105,13 @@ pub(crate) fn pick(random: &mut Random, ids: &[u64]) -> u64 {
 }
 
 impl Play<'_> {
-    async fn act_beside_flaw(&mut self, act: Act) -> Verdict {
+    async fn act_beside_defect(&mut self, act: Act) -> Verdict {
         let violation = |trouble| match trouble {
             Trouble::Broken(violation) => violation,
             Trouble::Cannot(why) => Violation(Promise::Runs, why),
         };
-        if !keeps_flaw(act.verb) {
-            end_flaw(self).await.map_err(violation)?;
+        if !keeps_defect(act.verb) {
+            end_defect(self).await.map_err(violation)?;
         }
         if divergence::VERBS.contains(&act.verb) {
             return divergence::perform(self, act).await.map(drop).map_err(violation);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::acts::{Act, Acts, Verb};
-use crate::divergence::{self, end_flaw, keeps_flaw};
+use crate::divergence::{self, end_defect, keeps_defect};
 use crate::promise::{Promise, Trouble, broken};
 use crate::server::backend::Signal;
 use crate::server::damage::Part;
@@ -59,8 +59,8 @@ impl World {
         self.store.is_used = acts.has(&[Verb::Transact, Verb::DeletePrefix, Verb::Lock]);
         self.setup.verifies_often = acts.has(&divergence::VERBS);
         for act in &acts.0 {
-            if !keeps_flaw(act.verb) && act.verb != Verb::Check {
-                at_once(end_flaw(self))?;
+            if !keeps_defect(act.verb) && act.verb != Verb::Check {
+                at_once(end_defect(self))?;
             }
             self.backend.record(*act)?;
             self.observe()?;
@@ -81,7 +81,7 @@ impl World {
         self.await_expiry()?;
         self.check()?;
         self.check_histories()?;
-        at_once(end_flaw(self))?;
+        at_once(end_defect(self))?;
         self.heal()?;
         self.settle()?;
         self.await_expiry()?;
