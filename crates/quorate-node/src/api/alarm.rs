@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-/// A condition that an operator should look at. It ends with its cause.
+/// A condition that an operator should look at. The alarm clears when its cause is gone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarm {
     /// What kind of condition it is. The metric `quorate_alarm` has a series for each.
@@ -90,7 +90,7 @@ impl AlarmKind {
 /// Returns the text of an alarm while its condition holds.
 type Check = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
-/// Share of a limit from which there is an alarm, in percent.
+/// Share of a limit above which there is an alarm, in percent.
 const NEAR_LIMIT_PERCENT: u128 = 70;
 
 /// How much of a limit is used.
@@ -104,7 +104,8 @@ pub(crate) struct LimitUsage {
 
 type Gauge = Arc<dyn Fn() -> LimitUsage + Send + Sync>;
 
-/// The conditions and the limits that the application checks. Its code never runs under a lock.
+/// The conditions and the limits that the application checks. The checks run outside these locks, so a slow one blocks no
+/// other caller.
 #[derive(Default)]
 pub(crate) struct AlarmChecks {
     conditions: Mutex<Vec<(AlarmKind, Check)>>,

@@ -79,6 +79,7 @@ pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     let conditions: BTreeMap<NodeId, HealthConditions> =
         followers.map(|report| (report.node.status.id, report.conditions())).collect();
     let (status, mut quorum) = gather(own, reports.into_iter());
+    // Only a leader sets `can_commit`. This node may lead without a responding quorum, and then reports the role `Candidate`.
     let has_leader =
         quorum.can_commit.is_some() || status.nodes.iter().any(|node| node.status.role == Role::Leader);
     if !has_leader {

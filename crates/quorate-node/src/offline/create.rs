@@ -83,7 +83,8 @@ fn create_in<S: StateMachine>(
         return Err(StartError::Storage { cause: "a cluster needs a member".to_owned() });
     };
     let cluster = first.bootstrap_cluster_id();
-    // Every node of the new cluster leads in a later term.
+    // No vote is stored. The core campaigns only with a leader id above that of its last log id (`outgrow_log`). So the first member
+    // leads in term 2 or later. The others have greater node ids, and may lead in term 1.
     let last = LogId::new(LeaderId { term: 1, node_id: first.node_id() }, index);
     let nodes: BTreeMap<NodeId, Member> = identities
         .iter()

@@ -12,10 +12,12 @@ pub(crate) const MAIN: u64 = 0;
 #[derive(Default)]
 pub(crate) struct Divergences {
     by_key: Mutex<BTreeMap<u64, Divergence>>,
+    /// Whether the option `stop_serving_if_diverged` is set.
     stops_serving: AtomicBool,
 }
 
 impl Divergences {
+    /// Sets the option, and the divergences that a start has read from the file `diverged`.
     pub(crate) fn load(&self, stored: BTreeMap<u64, Divergence>, stops_serving: bool) {
         *self.lock() = stored;
         self.stops_serving.store(stops_serving, Ordering::Relaxed);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-/// Maximum number of entries in a chunk: about the square root of the largest map.
+/// Maximum number of entries in a chunk: about the square root of `KEYS_MAX`, which limits the maps in `idempotency.rs`.
 const CHUNK_MAX: usize = 512;
 
 /// Sorted entries, in chunks that are not empty.
@@ -36,6 +36,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         let Some(chunk) = self.0.get_mut(number).map(Arc::make_mut) else {
             return self.0.push(Arc::new(vec![(key, value)]));
         };
+        // A copied chunk has no spare capacity, so `insert` alone would double its memory.
         chunk.reserve_exact(1);
         chunk.insert(offset, (key, value));
         if chunk.len() > CHUNK_MAX {

@@ -21,7 +21,7 @@ const FILE: &str = "log-only";
 /// The folder of the empty state that callers see, if the application has its state on disk.
 const EMPTY_STATE: &str = "empty-state";
 
-/// Whether the node is log-only: a fresh one if its builder says so, and any other as before.
+/// Whether the node is log-only. Marks a fresh directory if the builder asks for it. Once marked, it needs the option no longer.
 pub(crate) async fn settle(options: &Builder, is_fresh: bool) -> Result<bool, StartError> {
     let (dir, wanted) = (options.data_dir.clone(), options.attributes.log_only == Some(true));
     let settled = TokioRuntime::spawn_blocking(move || settle_in(&dir, wanted, is_fresh)).await;
@@ -58,6 +58,7 @@ pub(crate) async fn show_empty_state(options: &Builder, machines: &StoreFactory)
         remove_all(&dir).map_err(|error| StartError::io("remove", &dir, &error))?;
         create_private_dir(&dir)?;
         let store = opener.open(&dir);
+        // `show` makes this the state that callers read. The opener keeps it open.
         store.map(|store| drop(store.show())).map_err(|error| StartError::io("open", &dir, &io_error(error)))
     });
     shown.await.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }))

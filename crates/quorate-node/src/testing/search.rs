@@ -77,7 +77,8 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
         }
     }
 
-    /// Adds a rule for the state of each running member. It is checked after each command, fault and pause, and at the end.
+    /// Adds a rule for each running member that holds a state. It is checked after each command, fault and pause of the generated
+    /// sequence, and once the cluster has settled.
     pub fn always(mut self, rule: &str, holds: impl Fn(&S) -> bool + 'static) -> Self {
         self.always.push((rule.to_owned(), Box::new(holds)));
         self
@@ -156,6 +157,7 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
             // A command takes a few milliseconds. So the next act often meets it in flight.
             let pause_max = random.pick([10, 100, millis(timeouts.heartbeat) * 2]);
             acts.push(Act::Step(SequenceStep::Pass { ms: random.below(pause_max) }));
+            // Halved, because the steps of a fault, one per command, take about the other half of the interval.
             if faults.len() == 0 && random.below(COMMANDS_PER_FAULT / 2) == 0 {
                 faults = draw_faults(&mut random, self.size, timeouts.election_max).into_iter();
             }
@@ -261,6 +263,7 @@ fn shrink(
             }
             (end, runs) = (start, runs + 1);
         }
+        // Halve the length. At 1, repeat until a pass removes nothing.
         length =
             if length == 1 { usize::from(acts.len() < before) } else { length.min(acts.len()).div_ceil(2) };
     }

@@ -18,7 +18,7 @@ pub(crate) enum AuditRequest {
     Select(ReplicaFilter, oneshot::Sender<Vec<LocalReplica>>),
     /// See [`VerifiedGroups::sideline`](crate::verify::VerifiedGroups::sideline).
     Sideline(Key, oneshot::Sender<bool>),
-    /// Stops a replica, and has it replaced.
+    /// Stops a replica as damaged, for a refill. `fleet/repair.rs` then replaces it.
     Discard(Key),
 }
 

@@ -28,7 +28,7 @@ impl ResponseSums {
         self.start..self.start.saturating_add(self.sums.len() as u64)
     }
 
-    /// Adds the checksum of the next entry, and keeps at most `capacity` entries.
+    /// Adds the checksum of the next entry, and drops the oldest one if there are `capacity` entries already.
     pub(crate) fn push(&mut self, checksum: u32, capacity: usize) {
         let sum = self.sums.back().unwrap_or(&self.base).wrapping_add(checksum);
         if self.sums.len() >= capacity
