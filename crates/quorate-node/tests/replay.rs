@@ -175,3 +175,20 @@ async fn a_node_that_stopped_under_load_is_compared_up_to_its_checkpoint() {
     let killed = replay(place.dir(1), Account::<0>(0)).unwrap();
     assert!(matches!(killed.verdict, ReplayVerdict::NotCompared { .. }), "{killed}");
 }
+
+#[tokio::test(crate = "world")]
+async fn the_entries_after_the_checkpoint_of_an_earlier_stop_are_counted() {
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start(Account::<0>(0)).await.unwrap();
+    node.propose(1).await.unwrap();
+    node.shutdown().await;
+    assert_eq!(replay(place.dir(1), Account::<0>(0)).unwrap().entries_left, 0);
+
+    let node = place.builder(1).start(Account::<0>(0)).await.unwrap();
+    for _ in 0..5 {
+        node.propose(1).await.unwrap();
+    }
+    node.abort().await;
+    let killed = replay(place.dir(1), Account::<0>(0)).unwrap();
+    assert!(killed.entries_left >= 4 && killed.to_string().contains("not tried"), "{killed}");
+}

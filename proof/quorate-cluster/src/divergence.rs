@@ -20,6 +20,8 @@ pub(crate) const VERIFY_EVERY: Duration = Duration::from_secs(2);
 /// Pause between two looks at something that is awaited, and their maximum number.
 const PAUSE: Duration = Duration::from_millis(250);
 const LOOKS_MAX: u32 = 80;
+/// The errors that `replay` may have with the right program.
+const NOT_REPLAYED: [&str; 1] = ["log-only node"];
 
 type Played<T = ()> = Result<T, Trouble>;
 
@@ -86,11 +88,13 @@ pub(crate) fn keeps_defect(verb: Verb) -> bool {
         || matches!(verb, Heal | Transfer | Snapshot | Free | Wait | Lease | Burst | Serve)
 }
 
-/// Only the machine with a defect may have the alarm.
+/// Only the machine with a defect may have the alarm, and only for the group with the defect.
 pub(crate) fn judge_alarm(machine: u64, text: &str) -> Verdict {
     let explains =
         |defect: &Defect| defect.machine == machine || !defect.is_outvoted && text.contains("no majority");
     let is_true = deployment(|all| all.is_blurred || all.defect.as_ref().is_some_and(explains));
+    let group = text.strip_prefix("in group ").map_or(Some(0), |rest| rest.split(',').next()?.parse().ok());
+    let is_true = is_true && group == deployment(|all| all.wrong_group);
     ensure(is_true || text.is_empty(), Promise::Agree, || format!("machine {machine} says: {text}"))
 }
 
@@ -129,6 +133,8 @@ async fn deploy(nodes: &mut impl Replicas, machine: u64, release: u64) -> Played
 async fn stop_and_replay(nodes: &mut impl Replicas, machine: u64) -> Played {
     nodes.end(machine, true).await?;
     let output = nodes.replay(machine)?;
+    let has_run = output.contains(r#""verdict""#) || NOT_REPLAYED.iter().any(|cause| output.contains(cause));
+    ensure(has_run, Promise::Agree, || format!("`replay` fails: {output}"))?;
     output.matches(r#""same""#).for_each(|_| nodes.count("states that a replay confirmed"));
     Ok(ensure(!output.contains(r#""differs""#), Promise::Agree, || format!("`replay` says {output}"))?)
 }
@@ -175,6 +181,7 @@ async fn diverge(nodes: &mut impl Replicas, mut machine: u64, how: u64) -> Playe
     let (is_late, in_state, in_response) = (how > 4, !matches!(how, 2 | 4), how.is_multiple_of(2));
     let arm = |defect: &mut Defect| (defect.in_state, defect.in_response) = (in_state, in_response);
     deployment(|all| all.defect = Some(Defect { machine, group, ..Defect::default() }));
+    deployment(|all| all.wrong_group = Some(group));
     if !is_late {
         with_defect(arm);
     }

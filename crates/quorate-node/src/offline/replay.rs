@@ -46,6 +46,8 @@ pub struct Replay {
     pub commands: u64,
     /// Number of these whose responses were compared, up to the first difference. A node keeps checksums only of the newest.
     pub responses_compared: u64,
+    /// Number of committed entries that were not tried, because they follow the last results that the node has stored.
+    pub entries_left: u64,
     /// The index of the last entry in the resulting state.
     pub index: Option<u64>,
     /// The digest of that state, in hexadecimal. `None` if the log could not be replayed.
@@ -176,6 +178,7 @@ pub(crate) struct ReplayTrial<'a> {
     difference: Option<(DivergenceKind, u64)>,
     commands: u64,
     responses_compared: u64,
+    committed_end: u64,
 }
 
 impl<'a> ReplayTrial<'a> {
@@ -216,6 +219,7 @@ impl<'a> ReplayTrial<'a> {
             is_same: false,
             difference: None,
             commands: 0,
+            committed_end: 0,
             responses_compared: 0,
         };
         trial.compare_state();
@@ -223,11 +227,13 @@ impl<'a> ReplayTrial<'a> {
     }
 
     /// The entries that are left to apply. The stored commit index may lag behind what the node had applied.
-    pub(crate) fn entries(&self, committed: Option<u64>) -> Range<u64> {
-        // A busy node applies a few more entries between its checkpoint and its end. There are no results to compare them with.
-        let committed = committed
-            .filter(|_| !self.is_final || self.known_end <= self.end() || self.expected == Err(NO_DIGEST));
-        self.end()..committed.map_or(0, |last| last.saturating_add(1)).max(self.known_end)
+    pub(crate) fn entries(&mut self, committed: Option<u64>) -> Range<u64> {
+        self.committed_end = committed.map_or(0, |last| last.saturating_add(1));
+        // A busy node applies a few more entries between its checkpoint and its end. So does one that starts again, and is killed before
+        // its next checkpoint. There are no results to compare them with.
+        let stops_at_checkpoint =
+            self.is_final && self.known_end > self.end() && self.expected != Err(NO_DIGEST);
+        self.end()..if stops_at_checkpoint { self.known_end } else { self.committed_end.max(self.known_end) }
     }
 
     /// To be called after each entry.
@@ -292,6 +298,7 @@ impl<'a> ReplayTrial<'a> {
             verdict,
             commands: self.commands,
             responses_compared: self.responses_compared,
+            entries_left: self.committed_end.saturating_sub(self.end()),
             index,
             digest,
         })
@@ -305,6 +312,7 @@ impl Replay {
             verdict: ReplayVerdict::NotCompared { cause },
             commands: 0,
             responses_compared: 0,
+            entries_left: 0,
             index: None,
             digest: None,
         }
@@ -333,6 +341,9 @@ impl fmt::Display for Replay {
             }
         }?;
         write!(f, " (commands replayed: {}, responses compared: {}", self.commands, self.responses_compared)?;
+        if self.entries_left > 0 {
+            write!(f, ", later entries not tried: {}", self.entries_left)?;
+        }
         if let (Some(index), Some(digest)) = (self.index, &self.digest) {
             write!(f, ", digest at index {index}: {digest}")?;
         }

@@ -89,6 +89,8 @@ pub(crate) struct AuditRecord {
     pub(crate) checkpointed: u64,
     /// Whether a mismatch was found or has ended since the checkpoint was stored.
     pub(crate) is_checkpoint_due: bool,
+    /// Whether a mismatch has ended since the last verdict.
+    pub(crate) has_mismatch_ended: bool,
 }
 
 /// What a replica had computed when its node stopped, or shortly before a crash.
@@ -162,7 +164,7 @@ impl AuditRecord {
     /// Accepts the replay, because the checkpoint was wrong or belongs to a state that is replaced.
     pub(crate) fn forget_replay_mismatch(&mut self) {
         if self.replay_mismatch.take().is_some() {
-            (self.earlier, self.is_checkpoint_due) = (None, true);
+            (self.earlier, self.is_checkpoint_due, self.has_mismatch_ended) = (None, true, true);
         }
     }
 
@@ -260,8 +262,9 @@ impl dyn Audited {
             self.audit().record().found(DivergenceKind::State, end.saturating_sub(1));
         } else if end >= earlier_end {
             let mut record = self.audit().record();
-            record.is_checkpoint_due |=
-                record.earlier.take().is_some_and(|earlier| earlier.mismatch.is_some());
+            if record.earlier.take().is_some_and(|earlier| earlier.mismatch.is_some()) {
+                (record.is_checkpoint_due, record.has_mismatch_ended) = (true, true);
+            }
         }
     }
 }

@@ -6,6 +6,7 @@
 
 pub(crate) mod compare;
 pub(crate) mod fields;
+mod panics;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;

@@ -83,7 +83,7 @@ use crate::state::schema::{Schema, type_digest};
 ///
 /// A node derives a description of `Command` from its `Deserialize`, keeps it in the data directory, and compares it with those of the
 /// other members. This needs no code, and also works if `COMMAND_VERSION` was not raised. `Deserialize` gets sample values for this: it should
-/// reject them with an error, because a panic is caught only after the panic hook has run.
+/// reject them with an error. A panic is caught too, and is kept from a panic hook that was set before the first node started.
 ///
 /// | mistake | result |
 /// |---|---|

@@ -41,6 +41,14 @@ impl Verifier {
         }
     }
 
+    /// Stores the end of a replica's mismatch at once. Otherwise a crash before the next periodic checkpoint would bring its alarm back.
+    pub(super) async fn store_end_of_mismatch(&self, replica: &dyn Audited) {
+        let has_ended = std::mem::take(&mut replica.audit().record().has_mismatch_ended);
+        if has_ended && self.write_checkpoints(false).await.is_err() {
+            replica.audit().record().is_checkpoint_due = true;
+        }
+    }
+
     /// Background task. Writes nothing while all replicas are idle.
     pub(super) async fn keep_checkpoints(&self) {
         let (mut next, mut has_failed) = (Instant::now(), false);

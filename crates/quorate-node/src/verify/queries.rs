@@ -135,6 +135,7 @@ impl Verifier {
             AuditQuery::Verdict(notice) => {
                 self.accept(key, &*replica, notice);
                 self.store_divergences().await;
+                self.store_end_of_mismatch(&*replica).await;
                 json(Ok(()))
             }
             AuditQuery::Refill { group, donors } => {

@@ -26,7 +26,10 @@ pub(crate) struct Deployment {
     /// The oldest release that reads the log.
     pub(crate) needed: u64,
     pub(crate) defect: Option<Defect>,
-    /// Whether a snapshot has taken a defect to another machine, or has taken the place of its command. Any alarm may be true then.
+    /// The group of the last defect.
+    pub(crate) wrong_group: Option<u64>,
+    /// Whether a snapshot has taken a defect to another machine, or has taken the place of its command. Any alarm for its group may
+    /// be true then.
     pub(crate) is_blurred: bool,
 }
 

@@ -271,3 +271,18 @@ fn only_the_common_fields_of_two_states_are_compared() {
     assert_eq!([[1, 2], [2, 1], [0, 0]].map(agrees), [true, false, false].map(Some));
     assert_eq!(of([1, 1].map(Two::Add)).agrees_with(&of([1, 1].map(Three::Sub))), Some(false));
 }
+
+/// Runs itself in a process of its own, because the hook is global.
+#[test]
+fn the_panic_hook_gets_all_panics_but_those_at_samples() {
+    if std::env::var_os("WITH_PANIC_HOOK").is_some() {
+        std::panic::set_hook(Box::new(|panic| {
+            std::process::exit(if panic.to_string().contains("afterwards") { 42 } else { 1 })
+        }));
+        Schema::of::<(Picky<true>, u8)>(Postcard);
+        panic!("afterwards");
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    let ended = child.arg("the_panic_hook_gets_all_panics").env("WITH_PANIC_HOOK", "1").output().unwrap();
+    assert_eq!(ended.status.code(), Some(42));
+}

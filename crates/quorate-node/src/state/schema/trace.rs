@@ -11,8 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::de::value::{BorrowedStrDeserializer, MapDeserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, Visitor};
 
+use super::panics::unreported;
 use super::{DEPTH_MAX, NamedShape, SHAPES_MAX, Scalar, Schema, Shape, ShapeId};
-use crate::state::command::{Format, unpanicked};
+use crate::state::command::Format;
 
 /// Maximum number of sample values in one probe. It also ends recursion. A type may panic at a sample, so there is none if panics abort.
 const SAMPLES_MAX: usize = if cfg!(panic = "unwind") { 128 } else { 0 };
@@ -204,7 +205,7 @@ impl Tracer {
     fn probe(&self, path: &[PathStep]) -> Traced {
         for attempt in 0..STRINGS.len() {
             let probe = Probe { path: Some(path), format: self.format, attempt, samples: &Cell::new(0) };
-            match unpanicked(|| (self.deserialize)(probe)) {
+            match unreported(|| (self.deserialize)(probe)) {
                 Ok(Some(Traced::Rejected | Traced::UnknownVariant(_))) => {}
                 Ok(Some(traced)) => return traced,
                 Ok(None) | Err(_) => break,
