@@ -646,3 +646,39 @@ async fn a_mismatch_is_stored_after_a_passing_error() {
     assert_eq!(node.read(|it| it.balance).await, Ok(9));
     assert_ne!(alarm_of(&node), "");
 }
+
+#[test]
+fn a_misread_snapshot_is_found_also_if_no_entry_follows_it() {
+    /// Its total, and whether its program drops that from a snapshot.
+    struct Total(u8, bool);
+    impl StateMachine for Total {
+        type Command = u8;
+        type Response = ();
+        fn apply(&mut self, _: u64, add: u8) {
+            self.0 += add;
+        }
+    }
+    impl quorate_node::Snapshot for Total {
+        type Frozen = u8;
+        fn freeze(&self) -> u8 {
+            self.0
+        }
+        fn write_snapshot(total: u8, out: &mut dyn std::io::Write) -> std::io::Result<()> {
+            out.write_all(&[total])
+        }
+        fn read_snapshot(&self, input: &mut dyn std::io::Read) -> std::io::Result<Self> {
+            let mut total = [0];
+            input.read_exact(&mut total).map(|()| Self(if self.1 { 0 } else { total[0] }, self.1))
+        }
+    }
+    let mut cluster = TestCluster::start(1, 1, || Total(0, false));
+    cluster.propose(7).unwrap();
+    cluster.run(1, async |node| drop(node.snapshot().await));
+    for forgets in [true, false] {
+        cluster.shutdown(1);
+        cluster = cluster.deploy(move || Total(0, forgets));
+        cluster.restart(1);
+        let alarms = cluster.run(1, async |node| node.status().alarms);
+        assert_eq!(alarms.iter().any(|alarm| alarm.kind == AlarmKind::Diverged), forgets);
+    }
+}

@@ -228,6 +228,8 @@ async fn a_cluster_is_created_with_a_state() {
 async fn a_node_may_try_to_join_without_a_time_limit() {
     let place = Place::new();
     let _first = place.start(place.builder(1).bootstrap()).await;
-    let second = place.start(place.builder(2).join(place.addr(1)).join_timeout(Duration::MAX)).await;
+    let second = place
+        .start(place.builder(2).join(place.addr(1)).join_timeout(Duration::MAX).bind_timeout(Duration::MAX))
+        .await;
     assert!(second.cluster_id().is_some());
 }

@@ -9,6 +9,9 @@ use crate::api::error::ConfigError;
 use crate::api::member::{EntryId, NodeId};
 use quorate_host::Host;
 
+/// Longer timeouts are cut to this one, so that no deadline overflows.
+const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
+
 /// Minimum number of heartbeats in the shortest election timeout.
 const ELECTION_HEARTBEATS_MIN: u32 = 5;
 /// Maximum of each checked timeout and interval: one hour.
@@ -282,14 +285,13 @@ impl Builder {
     /// on does not resolve. 10 s by default: a node that was asked to stop needs some time, and its successor may
     /// start at once.
     pub fn bind_timeout(mut self, timeout: Duration) -> Self {
-        self.bind_timeout = timeout;
+        self.bind_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
     /// Maximum time to retry joining or bootstrapping a cluster. 30 s by default.
     pub fn join_timeout(mut self, timeout: Duration) -> Self {
-        // A deadline must not overflow.
-        self.timeouts.join = timeout.min(Duration::from_secs(u32::MAX.into()));
+        self.timeouts.join = timeout.min(TIMEOUT_MAX);
         self
     }
 

@@ -321,7 +321,16 @@ impl<'a> Applying<'a> {
         (record.changed, record.state_compared, record.verified_at) = (end, 0, None);
         record.forget_replay_mismatch();
         record.recall_mismatch();
+        // If the snapshot ends at the checkpoint, no entry is replayed up to there. The state is compared now, which also ends a mismatch that
+        // was only due to how another program has read this snapshot.
+        let is_at_checkpoint =
+            record.earlier.as_ref().is_some_and(|earlier| earlier.responses.range().end == end);
+        record.replay_mismatch.take_if(|(kind, _)| is_at_checkpoint && *kind == DivergenceKind::State);
+        let is_compared = is_at_checkpoint && record.replay_mismatch.is_none();
         drop(record);
+        if is_compared {
+            self.replica.check_replay(end..end);
+        }
         self.release(end);
     }
 

@@ -106,7 +106,11 @@ impl Schema {
             .filter_map(|entry| self.resolve(entry).1.children().first().copied());
         let has_data = |variant: &NamedShape| *self.resolve(variant.shape).1 != Shape::Tuple(Vec::new());
         keys.any(|key| match self.resolve(key).1 {
-            Shape::Tuple(_) | Shape::Struct { .. } | Shape::List(_) | Shape::Scalar(Scalar::Bytes) => true,
+            Shape::Tuple(_)
+            | Shape::Struct { .. }
+            | Shape::Option(_)
+            | Shape::List(_)
+            | Shape::Scalar(Scalar::Bytes) => true,
             shape => shape.named().iter().any(has_data),
         })
     }

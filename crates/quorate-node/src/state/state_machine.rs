@@ -89,7 +89,7 @@ use crate::state::schema::{Schema, type_digest};
 /// |---|---|
 /// | a variant or field moved, vanished, changed its type or lost its default | the start or the join fails, and names it |
 /// | a variant or field moved in `Response`, or in a state that JSON cannot hold | the same |
-/// | a field of the state that has a default was renamed, or lost an alias | the same |
+/// | a field of the state that has a default was renamed or moved, or its aliases changed | the same; keep its name with `serde(rename)` |
 /// | the old program returns after a new command was applied | the same, also after a snapshot; a restore fails too |
 /// | a command uses a variant or field that a member lacks | [`TooNew`](crate::ProposeError::TooNew), also while that member is down |
 ///
@@ -111,6 +111,7 @@ use crate::state::schema::{Schema, type_digest};
 ///   uses no samples, and so sees only the first element of a tuple, and no value of a map.
 /// - a new postcard variant after such a value, if the command cannot be written as JSON, such as a map with tuples as keys.
 /// - a swap of unnamed fields of one type, or a postcard variant that replaces another with the same fields.
+/// - that a field of the state is still needed if it is removed or gets `serde(skip)`. Its data is dropped.
 /// - another default value of a JSON field. Like a changed `apply`, it raises the [alarm](crate::docs::divergence).
 /// - the first use of a JSON field without a new `COMMAND_VERSION`, if the old program returns before the node has learned of it: after a
 ///   crash of all nodes at that moment, or in a fleet after a partition.

@@ -141,6 +141,12 @@ fn a_moved_response_and_a_renamed_field_of_the_state_are_refused() {
     program!(Keyed, sum, Extended, std::collections::BTreeMap<(u8, u8), u64>);
     program!(Signed, sum, Extended, std::collections::BTreeMap<(u8, u8), i64>);
     program!(KeyedRenamed, total, Extended, std::collections::BTreeMap<(u8, u8), u32>);
+    program!(Narrow, sum, Extended, std::collections::BTreeMap<Option<u8>, i8>);
+    program!(Wide, sum, Extended, std::collections::BTreeMap<Option<u8>, i32>);
+    assert_refused(
+        TestCluster::start(1, 1, Narrow::default).deploy(Wide::default).try_restart(1),
+        "from i8 to i32",
+    );
     let cluster = TestCluster::start(1, 1, OtherResponse::default);
     assert_refused(cluster.deploy(Old::default).try_restart(1), "would be read as `Mul`");
     let mut cluster = TestCluster::start(1, 1, Keyed::default).deploy(KeyedRenamed::default);

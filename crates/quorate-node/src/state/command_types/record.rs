@@ -226,7 +226,7 @@ fn misread(name: &str, written: &Schema, read: &Schema) -> Option<String> {
             let is_silent = |it: &&TypeDifference| {
                 matches!(
                     it.kind,
-                    DifferenceKind::Moved | DifferenceKind::OtherSign | DifferenceKind::Replaced
+                    DifferenceKind::Moved | DifferenceKind::OtherNumber | DifferenceKind::Replaced
                 )
             };
             explain(comparison.differences.iter().find(is_silent)?, written)
@@ -234,17 +234,17 @@ fn misread(name: &str, written: &Schema, read: &Schema) -> Option<String> {
         Format::Json => {
             let (path, new) = comparison.lossy_rename?;
             format!(
-                "field `{path}` seems to be renamed to `{new}`, and would lose its data; keep the stored name with `serde(rename)`, and keep aliases"
+                "field `{path}` seems to be renamed to `{new}`, and would lose its data; keep the stored name with `serde(rename)`, and neither add nor remove an alias. If the fields are unrelated, change them in two releases"
             )
         }
     };
-    Some(cause.replacen("Command", name, 1))
+    Some(cause.replace("`Command", &format!("`{name}")))
 }
 
 fn explain(difference: &TypeDifference, written: &Schema) -> String {
     let remedy = match difference.kind {
         DifferenceKind::Moved => "restore the order, and add new variants at the end",
-        DifferenceKind::OtherSign | DifferenceKind::Changed | DifferenceKind::Narrowed => {
+        DifferenceKind::OtherNumber | DifferenceKind::Changed | DifferenceKind::Narrowed => {
             "undo this change, and add a new variant instead"
         }
         DifferenceKind::Missing | DifferenceKind::Replaced | DifferenceKind::Ignored => {

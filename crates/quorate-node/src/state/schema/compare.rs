@@ -1,6 +1,6 @@
 //! Finds what one type reads differently than another type has written it. Only the encoding counts, and in doubt there is no difference.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{Element, NamedShape, SHAPES_MAX, Scalar, Schema, Shape, ShapeId};
 use crate::state::command::Format;
@@ -16,7 +16,7 @@ pub(crate) struct Comparison {
     pub(crate) matches: Vec<(Element, Element)>,
     /// Moves come first, because they cause other differences.
     pub(crate) differences: Vec<TypeDifference>,
-    /// The path of a JSON field that the reader ignores, and the name of a new one of that type beside it, which gets its default.
+    /// The path of a JSON field that the reader ignores, and the new one that may have taken its place, which gets its default.
     pub(crate) lossy_rename: Option<(String, String)>,
 }
 
@@ -33,8 +33,8 @@ pub(crate) struct TypeDifference {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DifferenceKind {
     Moved,
-    /// A number has gained or lost its sign. Postcard reads it without an error, as another number.
-    OtherSign,
+    /// A number has gained or lost its sign, or its width of one byte. Postcard may read it without an error, as another number.
+    OtherNumber,
     Changed,
     /// The reader may reject older commands in the log, but need not disagree with a member that runs the writer.
     Narrowed,
@@ -62,6 +62,9 @@ struct Comparer<'a> {
     visits: usize,
     /// Set while two variants are compared only to tell a rename from a move.
     is_trial: bool,
+    /// Names and paths of the JSON fields that only the writer has, and of those with a default that only the reader has.
+    vanished: Vec<(String, String)>,
+    appeared: BTreeMap<String, String>,
     result: Comparison,
 }
 
@@ -70,6 +73,9 @@ pub(crate) fn compare(writer: &Schema, reader: &Schema) -> Comparison {
     let mut comparer = Comparer::new(writer, reader);
     comparer.result.matches.push((writer.root(), reader.root()));
     comparer.run(0, 0);
+    let moved =
+        comparer.vanished.into_iter().find_map(|(name, from)| Some((from, comparer.appeared.remove(&name)?)));
+    comparer.result.lossy_rename = moved.or(comparer.result.lossy_rename);
     let matched: BTreeSet<_> = comparer.result.matches.iter().map(|(written, _)| written).collect();
     for difference in &mut comparer.result.differences {
         difference.is_partial = difference.is_absence() && matched.contains(&difference.element);
@@ -93,6 +99,8 @@ impl<'a> Comparer<'a> {
             pending: VecDeque::new(),
             visits: 0,
             is_trial: false,
+            vanished: Vec::new(),
+            appeared: BTreeMap::new(),
             result: Comparison::default(),
         }
     }
@@ -161,10 +169,14 @@ impl<'a> Comparer<'a> {
     /// A wider type is a change too: its new values would stop the members that run the old program.
     fn scalars(&mut self, pair: &ShapePair, old: &Shape, new: &Shape) {
         let is_same = old == new || is_bytes(self.writer, old) && is_bytes(self.reader, new);
-        if let (Shape::Scalar(Scalar::Signed(_)), Shape::Scalar(Scalar::Unsigned(_)))
-        | (Shape::Scalar(Scalar::Unsigned(_)), Shape::Scalar(Scalar::Signed(_))) = (old, new)
-        {
-            self.retyped(pair, DifferenceKind::OtherSign, old, new);
+        // Postcard writes eight bits as they are, and wider numbers as varints.
+        let encoding = |shape: &Shape| match shape {
+            Shape::Scalar(Scalar::Signed(bits)) => Some((true, *bits == 8)),
+            Shape::Scalar(Scalar::Unsigned(bits)) => Some((false, *bits == 8)),
+            _ => None,
+        };
+        if encoding(old).zip(encoding(new)).is_some_and(|(old, new)| old != new) {
+            self.retyped(pair, DifferenceKind::OtherNumber, old, new);
         } else if !is_same {
             self.retyped(pair, DifferenceKind::Changed, old, new);
         }
@@ -223,8 +235,13 @@ impl<'a> Comparer<'a> {
                 }
             }
         }
-        for read in new.named().iter().filter(|read| read.is_required) {
-            if !old.named().iter().any(|written| written.shares_name(read)) {
+        for read in
+            new.named().iter().filter(|read| !old.named().iter().any(|written| written.shares_name(read)))
+        {
+            if self.reader.defaults.contains(&read.shape) {
+                self.appeared.insert(read.name().to_owned(), joined(&pair.path, ".", read.name()));
+            }
+            if read.is_required {
                 let text =
                     format!("field `{}.{}` is new, and has no default or alias", pair.path, read.name());
                 self.differ(pair, DifferenceKind::Changed, text);
@@ -233,28 +250,32 @@ impl<'a> Comparer<'a> {
     }
 
     fn note_lossy_rename(&mut self, pair: &ShapePair, written: &NamedShape, old: &Shape, new: &Shape) {
-        // A rename often comes with a wider number, or with other fields.
-        let kind = |shape: &Shape| shape.text().replace(char::is_numeric, "");
-        let outline = |schema: &Schema, id| match schema.resolve(id).1 {
-            shape @ (Shape::List(inner) | Shape::Option(inner)) => {
-                kind(shape) + &kind(schema.resolve(*inner).1)
+        let is_new = |read: &&NamedShape| {
+            self.reader.defaults.contains(&read.shape)
+                && !old.named().iter().any(|other| other.shares_name(read))
+        };
+        let lacked =
+            |by: &NamedShape, of: &NamedShape| of.names.iter().find(|name| !by.has_name(name)).cloned();
+        let renamed = match new.named().iter().find(|read| read.shares_name(written)) {
+            // The type says nothing: a rename often comes with another number, an option, or a struct around the field.
+            None => {
+                self.vanished.push((written.name().to_owned(), joined(&pair.path, ".", written.name())));
+                new.named()
+                    .iter()
+                    .find(is_new)
+                    .map(|read| (written.name().to_owned(), read.name().to_owned()))
             }
-            shape => kind(shape),
+            // Serde does not tell which name is the alias, so a program that lacks any of them may lack the written one. That holds in both
+            // directions, because an upgraded member may send its snapshot to an old one.
+            Some(read) => {
+                let lost = lacked(read, written).filter(|_| self.reader.defaults.contains(&read.shape));
+                let added = lacked(written, read).filter(|_| self.writer.defaults.contains(&written.shape));
+                lost.map(|lost| (lost, read.name().to_owned()))
+                    .or(added.map(|added| (written.name().to_owned(), added)))
+            }
         };
-        let takes_place = |read: &&NamedShape| {
-            !old.named().iter().any(|other| other.shares_name(read))
-                && outline(self.reader, read.shape) == outline(self.writer, written.shape)
-        };
-        // Serde does not tell which name is the alias, so a reader that lacks any of them may lack the written one.
-        let read = new
-            .named()
-            .iter()
-            .find(|read| read.shares_name(written))
-            .or_else(|| new.named().iter().find(takes_place));
-        if let Some(read) = read.filter(|read| self.reader.defaults.contains(&read.shape))
-            && let Some(lost) = written.names.iter().find(|name| !read.has_name(name))
-        {
-            self.result.lossy_rename = Some((joined(&pair.path, ".", lost), read.name().to_owned()));
+        if let Some((from, to)) = renamed {
+            self.result.lossy_rename = Some((joined(&pair.path, ".", &from), to));
         }
     }
 

@@ -26,6 +26,8 @@ struct FieldPath {
     /// The digest of the keys of the maps on the way.
     keys: u64,
     depth: usize,
+    /// At most one name on a path is an alias. Otherwise a recursive type would have exponentially many paths.
+    has_alias: bool,
 }
 
 impl FieldDigests {
@@ -48,15 +50,7 @@ impl FieldDigests {
     fn add(&mut self, schema: &Schema, id: ShapeId, value: &Value, path: FieldPath) {
         let shape = schema.resolve(id).1;
         let path = FieldPath { depth: path.depth + 1, ..path.join(&shape.text()) };
-        if let Shape::Enum(variants) = shape {
-            // An absent variant counts too, or a change to another one would leave no common path. One with an alias may have been renamed.
-            for name in variants.iter().filter(|variant| variant.names.len() == 1).map(NamedShape::name) {
-                self.count(
-                    path.join(name),
-                    if value == name || value.get(name).is_some() { "1" } else { "" },
-                );
-            }
-        }
+        self.count_variants(shape, value, path);
         match (shape, value) {
             _ if path.depth > DEPTH_MAX => {}
             // A later version may skip an empty value, so that must count as little as a missing one.
@@ -83,7 +77,13 @@ impl FieldDigests {
             }
             (Shape::Map(entry), Value::Object(object)) => {
                 let [keys, values] = schema.resolve(*entry).1.children()[..] else { return };
-                // Other keys are names, which may change: variants, or the fields of a struct with `flatten`.
+                // A variant may be renamed, so only the values count.
+                if let Shape::Enum(_) = schema.resolve(keys).1 {
+                    return object
+                        .values()
+                        .for_each(|value| self.add(schema, values, value, path.join("by variant")));
+                }
+                // Other keys are the fields of a struct with `flatten`, which may change.
                 let Shape::Scalar(Scalar::String | Scalar::Unsigned(_) | Scalar::Signed(_)) =
                     schema.resolve(keys).1
                 else {
@@ -98,12 +98,33 @@ impl FieldDigests {
             }
             (Shape::Struct { fields: named, .. } | Shape::Enum(named), Value::Object(object)) => {
                 for (name, value) in object {
-                    if let Some(named) = named.iter().find(|named| named.has_name(name)) {
-                        self.add(schema, named.shape, value, path.join(name));
+                    let Some(named) = named.iter().find(|named| named.has_name(name)) else { continue };
+                    self.add(schema, named.shape, value, path.join(name));
+                    // The earlier version has a renamed field under its alias.
+                    let has_aliases = matches!(shape, Shape::Struct { .. }) && !path.has_alias;
+                    for alias in named.names.iter().filter(|alias| has_aliases && *alias != name) {
+                        self.add(
+                            schema,
+                            named.shape,
+                            value,
+                            FieldPath { has_alias: true, ..path.join(alias) },
+                        );
                     }
                 }
             }
             _ => {}
+        }
+    }
+
+    /// An absent variant counts too, or a change to another one would leave no common path. One with an alias may have been renamed.
+    fn count_variants(&mut self, shape: &Shape, value: &Value, path: FieldPath) {
+        let value = match shape {
+            Shape::Enum(_) => value,
+            Shape::Tagged(tag, _) => value.get(tag).unwrap_or(&Value::Null),
+            _ => return,
+        };
+        for name in shape.named().iter().filter(|variant| variant.names.len() == 1).map(NamedShape::name) {
+            self.count(path.join(name), if value == name || value.get(name).is_some() { "1" } else { "" });
         }
     }
 

@@ -286,3 +286,40 @@ fn the_panic_hook_gets_all_panics_but_those_at_samples() {
     let ended = child.arg("the_panic_hook_gets_all_panics").env("WITH_PANIC_HOOK", "1").output().unwrap();
     assert_eq!(ended.status.code(), Some(42));
 }
+
+#[test]
+fn fields_are_compared_behind_aliases_tags_and_variants_as_keys() {
+    types! {
+        #[derive(PartialEq, Eq, PartialOrd, Ord)] enum Currency { Euro }
+        #[serde(tag = "stage")] enum Stage { Open, Done }
+        struct Renamed { #[serde(alias = "a")] c: u8 }
+    }
+    fn of<T: Serialize + DeserializeOwned>(state: T) -> fields::FieldDigests {
+        fields::FieldDigests::of(&Schema::of::<T>(Json), &serde_json::to_value(state).unwrap())
+    }
+    let euros = |sum: u8| of(BTreeMap::from([(Currency::Euro, sum)]));
+    for (earlier, same, other) in [
+        (euros(30), euros(30), euros(27)),
+        (of(Stage::Open), of(Stage::Open), of(Stage::Done)),
+        (of(Pair { a: 30_u8, b: () }), of(Renamed { c: 30 }), of(Renamed { c: 27 })),
+    ] {
+        assert_eq!([same, other].map(|now| now.agrees_with(&earlier)), [Some(true), Some(false)]);
+    }
+}
+
+#[test]
+fn a_field_that_would_lose_its_data_is_found_whatever_its_new_type_or_place() {
+    types! {
+        #[derive(Default)] struct Sum { #[serde(default)] sum: u64 }
+        struct Nested { #[serde(default)] stats: Sum }
+        struct Optional { total: Option<u64> }
+        struct Aliased { #[serde(default, alias = "sum")] total: u64 }
+        struct Empty {}
+    }
+    fn is_lossy<Old: DeserializeOwned, New: DeserializeOwned>() -> bool {
+        compare::compare(&Schema::of::<Old>(Json), &Schema::of::<New>(Json)).lossy_rename.is_some()
+    }
+    assert!(is_lossy::<Sum, Nested>() && is_lossy::<Sum, Optional>() && is_lossy::<Sum, Aliased>());
+    assert!(is_lossy::<Pair<Sum, Empty>, Pair<Empty, Sum>>());
+    assert!(!is_lossy::<Sum, Empty>() && !is_lossy::<Empty, Sum>() && !is_lossy::<Aliased, Aliased>());
+}
