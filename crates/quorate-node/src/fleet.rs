@@ -33,7 +33,8 @@
 //! ```
 //!
 //! The main group holds the catalog: which groups exist, and where. To create, move or remove a group takes a quorum of the
-//! cluster. Commands and reads take only that of their group, once their node knows the group.
+//! cluster. Commands and reads take only that of their group, once their node knows the group, unless they need the
+//! [time](crate::docs::groups#time-and-timers).
 
 mod backup;
 mod catalog;
@@ -44,6 +45,7 @@ pub(crate) mod decoders;
 mod driver;
 mod entry;
 mod error;
+mod extras;
 mod failure;
 mod framed;
 #[cfg(test)]
@@ -58,6 +60,7 @@ mod replica;
 mod replica_state;
 mod scheduling;
 mod start;
+mod timers;
 mod types;
 mod verify;
 mod wire;
@@ -76,9 +79,11 @@ pub use self::backup::restore::{Restored, recover, rejoin};
 use self::catalog::placements::CatalogPlacements;
 use self::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use self::client::{FleetClient, RetryBudget};
+use self::context::Setup;
 use self::driver::{DriverRequest, InitialSnapshot};
-use self::entry::{LeaderId, LogId, ReplicaId};
+use self::entry::{INDEX_GAP, LeaderId, LogId, ReplicaId};
 pub use self::error::GroupError;
+use self::extras::SavedState;
 pub use self::group::Group;
 pub use self::observe::survey::{FleetSurvey, GroupSurvey};
 pub use self::replay::replay;
@@ -94,9 +99,6 @@ use crate::node::Node;
 use crate::node::untyped::UntypedNode;
 use crate::state::application::ApplicationState;
 use crate::state::state_machine::StateMachine;
-
-/// Log indexes that a group skips when it starts from the snapshot of another group, which may have used further indexes since.
-const INDEX_GAP: u64 = 1_000_000_000;
 
 /// Maximum index of a snapshot from which a group starts.
 const SEED_INDEX_MAX: u64 = 1 << 62;
@@ -126,7 +128,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// # Errors
     ///
-    /// Those of [`Builder::start`]. [`ConfigError::NotForGroups`] for a log-only node, or a state with a [clock](StateMachine::clock).
+    /// Those of [`Builder::start`]. [`ConfigError::NotForGroups`] for a log-only node.
     pub async fn start(
         builder: Builder,
         new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
@@ -147,9 +149,7 @@ impl<S: StateMachine> Fleet<S> {
         if builder.attributes.log_only == Some(true) {
             return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
         }
-        if new_state(0).uses_time() {
-            return Err(ConfigError::NotForGroups { what: "a state with a clock" }.into());
-        }
+        let wake_version = new_state(0).uses_time().then_some(S::WAKE_VERSION);
         let new_state: NewState = Arc::new(move |group| {
             let state = ApplicationState::new(new_state(group));
             (state.clone(), state)
@@ -167,11 +167,12 @@ impl<S: StateMachine> Fleet<S> {
         node.inner().local.fleet().set_placements(Box::new(placements));
         node.inner().backups.leave_to_fleet();
         let dir = builder.data_dir.clone();
-        match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state)).await {
+        match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state, wake_version)).await {
             Ok(client) => {
                 let fleet = Self { client: Arc::new(client), timeout, state: PhantomData };
                 fleet.untyped().serve_queries();
                 node.inner().verifier.set_groups(Box::new(fleet.downgrade()));
+                fleet.untyped().run_timers();
                 fleet.untyped().watch_health();
                 fleet.untyped().watch_start(started);
                 fleet.untyped().repair_replicas();
@@ -227,7 +228,8 @@ impl<S: StateMachine> Fleet<S> {
 
     /// Creates a group with the state of a snapshot. It begins on this node, and this returns when it has moved to its placement.
     ///
-    /// A state that was in a group before gets a call of [`restored`](StateMachine::restored), and continues with greater indexes.
+    /// A state that was in a group before gets a call of [`restored`](StateMachine::restored), and continues with greater indexes. Its
+    /// time does not go back. The request ids of that group are expired here, and its idempotency keys are unknown.
     ///
     /// # Errors
     ///
@@ -240,7 +242,7 @@ impl<S: StateMachine> Fleet<S> {
         placement: Placement,
         snapshot: GroupSnapshot,
     ) -> Result<Group<S>, GroupError> {
-        self.create_in_place_of(None, id, placement, snapshot).await
+        self.create_in_place_of(None, id, placement, snapshot.into()).await
     }
 
     /// As [`create_from`](Self::create_from). `old` is the group to replace, with those of its nodes whose logs the recovery did not
@@ -250,7 +252,7 @@ impl<S: StateMachine> Fleet<S> {
         old: Option<(&GroupPlan, BTreeSet<NodeId>)>,
         id: GroupId,
         placement: Placement,
-        snapshot: GroupSnapshot,
+        snapshot: SavedState,
     ) -> Result<Group<S>, GroupError> {
         let (client, mut budget) = (&self.client, self.client.retry_budget(self.timeout));
         let (old, unasked) = old.unzip();
@@ -260,14 +262,17 @@ impl<S: StateMachine> Fleet<S> {
             let status = client.request(|caller| DriverRequest::GroupStatus(replica_id.since, caller)).await;
             replaced = status.map_or(0, |status| status.snapshot_bytes.saturating_add(status.log_bytes));
         }
-        if !client.setup.log.has_space_for_snapshot(snapshot.state.len() as u64, replaced) {
+        if !client.setup.log.has_space_for_snapshot(snapshot.bytes.len() as u64, replaced) {
             return Err(GroupError::NoSpace { group: id });
         }
         let (setup, node) = (client.setup.clone(), client.setup.node);
-        let loaded = client.setup.host.blocking(move || Self::load(&setup.new_state, id, &snapshot)).await;
+        let loaded = client.setup.host.blocking(move || Self::load(&setup, id, &snapshot)).await;
         let (machine, index) = loaded
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Invalid { cause })?;
+        if machine.header().extras.is_some() {
+            client.check_readers_of_extras(&budget).await?;
+        }
         let change = match old {
             None => CatalogCommand::Create { group: id, placement: placement.clone(), seeded_on: Some(node) },
             Some(&GroupPlan { generation, .. }) => {
@@ -433,16 +438,14 @@ impl<S: StateMachine> Fleet<S> {
     }
 
     /// Reads the first state of a group, and returns it with its index. Blocks.
-    fn load(
-        new_state: &NewState,
-        id: GroupId,
-        snapshot: &GroupSnapshot,
-    ) -> Result<(ReplicaState, u64), String> {
+    fn load(setup: &Setup, id: GroupId, snapshot: &SavedState) -> Result<(ReplicaState, u64), String> {
         if snapshot.index > SEED_INDEX_MAX {
             return Err(format!("the snapshot has index {}, the limit is {SEED_INDEX_MAX}", snapshot.index));
         }
-        let machine = ReplicaState::new(new_state, id, Default::default())?;
-        machine.install_state(&snapshot.state)?;
+        let machine = setup.empty_state(id, Default::default())?;
+        machine.install_state(&snapshot.without_extras().state)?;
+        machine.inherit(snapshot.extras()?);
+        machine.note_stored(snapshot.extras_bytes as u64);
         if snapshot.index == 0 {
             return Ok((machine, 0));
         }

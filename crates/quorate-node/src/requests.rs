@@ -7,4 +7,5 @@ pub(crate) mod admission;
 pub(crate) mod proposals;
 pub(crate) mod queries;
 pub(crate) mod reads;
+pub(crate) mod shared_rounds;
 pub(crate) mod window;

@@ -19,6 +19,7 @@ pub(crate) mod application;
 pub(crate) mod apply;
 pub(crate) mod audit;
 pub(crate) mod check;
+pub(crate) mod client_sessions;
 pub(crate) mod command;
 pub(crate) mod command_types;
 pub(crate) mod disk_state_machine;

@@ -63,7 +63,7 @@ async fn wrong_requests_change_nothing() {
 
     let error = fails!(two.create(1, Placement::voters([2])), GroupError::Exists { group: 1 });
     assert_eq!((error.http_status(), error.may_have_effect()), (409, false));
-    let empty = GroupSnapshot::of(&Lines::default()).unwrap();
+    let empty = GroupSnapshot::at(&Lines::default(), 0).unwrap();
     fails!(two.create_from(1, Placement::voters([2]), empty.clone()), GroupError::Exists { group: 1 });
 
     let error = fails!(two.group(2).propose("a".to_owned()), GroupError::NotFound { group: 2 });
@@ -311,7 +311,7 @@ async fn a_group_begins_with_the_snapshot_of_another() {
     write(&two, 1, "a").await;
     let snapshot = source.snapshot().await.unwrap();
     assert_eq!(Some(snapshot.index), source.status().await.unwrap().applied);
-    assert_eq!(snapshot.state, GroupSnapshot::of(&Lines(vec!["a".to_owned()])).unwrap().state);
+    assert_eq!(snapshot.state, GroupSnapshot::at(&Lines(vec!["a".to_owned()]), 0).unwrap().state);
 
     // The node that creates a group need not be one of its members.
     one.create_from(2, Placement::voters([2, 3]), snapshot.clone()).await.unwrap();
@@ -332,7 +332,7 @@ async fn a_first_state_may_be_larger_than_a_command() {
     let place = Place::new();
     let [one, two] = fleets_with(&place, Limits::default(), |builder| builder.command_bytes_max(2000)).await;
     let state = Lines(numbered("line", 1000).collect());
-    one.create_from(1, Placement::voters([2]), GroupSnapshot::of(&state).unwrap()).await.unwrap();
+    one.create_from(1, Placement::voters([2]), GroupSnapshot::at(&state, 0).unwrap()).await.unwrap();
     assert_eq!(lines(&two, 1).await, state.0);
 }
 

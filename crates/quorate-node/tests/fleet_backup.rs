@@ -86,7 +86,7 @@ async fn a_group_that_is_created_from_a_state_during_the_backup_is_awaited() {
     let [fleet] = fleets(&place).await;
     create(&fleet, 1, &[1]).await;
     world::machine().set_sync_time(place.dir(1).join("groups"), Duration::from_millis(300));
-    let state = GroupSnapshot::of(&Lines(vec!["moved".to_owned()])).unwrap();
+    let state = GroupSnapshot::at(&Lines(vec!["moved".to_owned()]), 0).unwrap();
     let backup = async {
         unhealthy(&fleet, 2, |problem| *problem == HealthProblem::NoReplica).await;
         fleet.backup_to(place.path("backup")).await.unwrap();
@@ -345,7 +345,7 @@ async fn a_recovery_that_cannot_create_a_group_keeps_its_survivor() {
     world::machine().mount(place.dir(1)).unwrap();
     world::machine().disk(place.dir(1)).set_capacity(Some(8 << 20));
     let [one, two, _three, four] = fleets(&place).await;
-    let large = GroupSnapshot::of(&Lines(vec!["x".repeat(256 << 10); 14])).unwrap();
+    let large = GroupSnapshot::at(&Lines(vec!["x".repeat(256 << 10); 14]), 0).unwrap();
     two.create_from(7, Placement::voters([2, 4]), large).await.unwrap();
     four.abort().await;
     remove_lost(&one, &[4]).await;

@@ -17,7 +17,7 @@ fn short_log(builder: Builder) -> Builder {
 }
 
 fn large(megabytes: usize) -> GroupSnapshot {
-    GroupSnapshot::of(&Lines(vec!["x".repeat(1 << 20); megabytes])).unwrap()
+    GroupSnapshot::at(&Lines(vec!["x".repeat(1 << 20); megabytes]), 0).unwrap()
 }
 
 /// The file of a node with this extension that holds `text`, and its position. The node's directory must be a disk of its own.

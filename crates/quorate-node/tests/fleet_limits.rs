@@ -209,7 +209,7 @@ async fn commands_and_responses_must_be_readable_by_all_members() {
 }
 
 #[derive(Default, Clone, Serialize, Deserialize)]
-struct Timed(Time);
+struct Timed(Option<Time>);
 
 impl StateMachine for Timed {
     type Command = ();
@@ -218,17 +218,19 @@ impl StateMachine for Timed {
     fn apply(&mut self, _index: u64, (): ()) {}
 
     fn clock(&mut self) -> Option<&mut Time> {
-        Some(&mut self.0)
+        self.0.as_mut()
     }
 }
 
 #[tokio::test(crate = "world")]
-async fn what_a_fleet_cannot_run_is_refused_at_the_start() {
+async fn what_a_fleet_cannot_run_is_refused() {
     let place = Place::new();
     let builder = || place.builder(1).bootstrap();
-    fails!(Fleet::start(builder(), |_| Timed::default()), StartError::Config(_));
+
     fails!(Fleet::start(builder().log_only(), |_| Lines::default()), StartError::Config(_));
-    start(builder()).await;
+    let fleet = Fleet::start(builder(), |group| Timed((group > 0).then(Time::default))).await.unwrap();
+    let group = fleet.create(1, Placement::voters([1])).await.unwrap();
+    fails!(group.read_stale(|_| ()), GroupError::Failed { cause, .. } if cause.contains("give all states a clock"));
 }
 
 #[tokio::test(crate = "world")]

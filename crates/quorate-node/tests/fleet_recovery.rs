@@ -56,7 +56,7 @@ async fn a_restore_does_not_overwrite_a_survivor_under_an_earlier_id() {
     let place = Place::new();
     let all = three_machines(&place).await;
     let lost = start(place.builder(4).join_as_learner(place.addr(1))).await;
-    let state = fleet::GroupSnapshot::of(&Lines(vec!["first".to_owned()])).unwrap();
+    let state = fleet::GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();
     all[2].create_from(7, Placement::voters([id(&all[2]), 4]), state).await.unwrap();
     all[0].backup_to(place.path("backup")).await.unwrap();
     write(&all[0], 7, "after the backup").await;
@@ -73,7 +73,7 @@ async fn a_restore_does_not_overwrite_a_survivor_under_an_earlier_id() {
 async fn a_restore_does_not_overwrite_a_damaged_survivor() {
     let place = Place::new();
     let [one, two, _three] = fleets(&place).await;
-    let state = fleet::GroupSnapshot::of(&Lines(vec!["first".to_owned()])).unwrap();
+    let state = fleet::GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();
     one.create_from(7, Placement::voters([1, 2]), state).await.unwrap();
     one.backup_to(place.path("backup")).await.unwrap();
     for line in ["after the backup", "unreadable", "last", "very last"] {
@@ -95,7 +95,7 @@ async fn a_restore_does_not_overwrite_a_damaged_survivor() {
 async fn a_restore_does_not_give_up_the_only_copy_on_a_disk_that_is_not_mounted_yet() {
     let place = Place::new();
     let all = three_machines(&place).await;
-    let state = fleet::GroupSnapshot::of(&Lines(vec!["first".to_owned()])).unwrap();
+    let state = fleet::GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();
     all[2].create_from(7, Placement::voters([id(&all[2])]), state).await.unwrap();
     all[0].backup_to(place.path("backup")).await.unwrap();
     write(&all[0], 7, "after the backup").await;
@@ -388,7 +388,7 @@ async fn a_group_that_serves_is_not_named_stateless() {
     let place = Place::new();
     let [one, two, three] = fleets(&place).await;
     let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
-    let state = fleet::GroupSnapshot::of(&Lines(vec!["first".to_owned()])).unwrap();
+    let state = fleet::GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();
     three.create_from(7, Placement::voters([1, 2, 3]), state).await.unwrap();
     write(&one, 7, "second").await;
     four.abort().await;

@@ -19,6 +19,7 @@ mod fleet_backup;
 mod fleet_bit_flips;
 mod fleet_damaged_survivors;
 mod fleet_disks;
+mod fleet_extras;
 mod fleet_faults;
 mod fleet_limits;
 mod fleet_members;

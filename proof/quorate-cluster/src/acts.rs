@@ -158,6 +158,7 @@ verbs! {
     Escape "escape" NO 2,
     Overflow "overflow" NO 1,
     Damage "damage" NO 3,
+    Ticket "ticket" NO 2,
     Split "split" NO 3,
     Failover "failover" NO 3,
     SlowDrop "slow-drop" NO 1,

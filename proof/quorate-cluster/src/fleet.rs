@@ -15,6 +15,7 @@ mod program;
 mod record;
 mod recovery;
 mod replicas;
+mod tickets;
 
 pub(crate) use self::draw::draw;
 pub(crate) use self::play::simulate;
@@ -55,6 +56,8 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("snapshots that did not fit", 1),
     ("states that a replay confirmed", 1),
     ("survivors that rejoined", 1),
+    ("tickets expired on a replica", 1),
+    ("tickets requested again", 1),
     ("ways out of full disks", 1),
 ];
 

@@ -255,6 +255,17 @@ impl Peers {
         }
     }
 
+    pub(crate) async fn group_stamp(
+        &self,
+        leader: Recipient<'_>,
+        within: Duration,
+    ) -> Result<Result<Time, ProposeError>, PeerCallError> {
+        match self.ask_leader(leader, PeerRequest::GroupStamp, within).await? {
+            PeerResponse::GroupStamp(stamp) => Ok(stamp),
+            _ => Err(PeerCallError::Unexpected),
+        }
+    }
+
     pub(crate) async fn members(
         &self,
         leader: Recipient<'_>,

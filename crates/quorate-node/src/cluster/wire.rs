@@ -14,6 +14,7 @@ use crate::api::error::{MembershipError, ProposeError};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
+use crate::api::time::Time;
 use crate::cluster::peers::{BATCH_MAX, BootstrapObjection, Proposed, Redirect, TimeBroadcast, TimeReply};
 use crate::state::command::LogCommand;
 use crate::state::raft_types::{LogId, Vote};
@@ -62,6 +63,8 @@ pub(crate) enum PeerRequest {
     /// The time broadcast, for members that do not know `Topic::Clocks`. It also probes the version: a node that reads no stamps cannot
     /// decode it.
     Time(Option<TimeBroadcast>),
+    /// Ask the leader for a timestamp for the groups of a fleet.
+    GroupStamp,
 }
 
 /// The response to a [`PeerRequest`]. Add new variants at the end.
@@ -93,6 +96,8 @@ pub(crate) enum PeerResponse {
     PurgeWatermark { vote: Vote, end: u64 },
     /// The clocks of the node.
     Time(TimeReply),
+    /// The timestamp.
+    GroupStamp(Result<Time, ProposeError>),
 }
 
 impl From<Redirect> for PeerResponse {

@@ -4,10 +4,12 @@
 //! A background task encodes the records, and the caller reads them as a stream of bytes. [`ordered_reads`] supplies the states of a
 //! backup, and `recovery/survivors.rs` those of a recovery. [`restore`] creates groups from either file.
 
+mod import;
 pub(crate) mod ordered_reads;
 pub(crate) mod restore;
 
 use std::io::Write as _;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +42,9 @@ pub struct SavedGroup {
     /// The term of the entry at that index, in the file of a recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub term: Option<u64>,
+    /// The size of the group's time and idempotency keys, which precede its state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extras_bytes: Option<NonZeroUsize>,
 }
 
 /// What a file is for.
@@ -233,10 +238,13 @@ impl BackupWriter {
         placement: Placement,
         snapshot: &Bytes,
     ) -> Result<(), String> {
-        let (ReplicaHeader { applied, .. }, state) = ReplicaHeader::of(snapshot)?;
+        let (header @ ReplicaHeader { applied, .. }, state) = ReplicaHeader::of(snapshot)?;
         let (index, term) = (applied.map_or(0, |last| last.index), applied.map(|last| last.leader_id.term));
-        self.write_group(SavedGroup { id, generation, placement, index, term }, snapshot.slice_ref(state))
-            .await
+        let extras = header.saved_extras();
+        let bytes =
+            if extras.is_empty() { snapshot.slice_ref(state) } else { [&extras, state].concat().into() };
+        let extras_bytes = NonZeroUsize::new(extras.len());
+        self.write_group(SavedGroup { id, generation, placement, index, term, extras_bytes }, bytes).await
     }
 
     pub(crate) async fn write_group(&mut self, group: SavedGroup, state: Bytes) -> Result<(), String> {

@@ -3,27 +3,32 @@
 //! Each attempt is a [`DriverRequest`]. The driver passes it to a local replica or to another node, and never retries. All attempts of a
 //! call share one [`RetryBudget`]. Changes of the catalog are proposed to the main group instead.
 
+mod prepare;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::watch;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OnceCell, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use super::context::Setup;
 use super::driver::DriverRequest;
-use super::entry::{GroupProposal, Key, ReplicaId, extend};
+use super::entry::{GroupProposal, Key, ReplicaId};
 use super::error::GroupError;
+use super::extras::GroupExtras;
 use super::replica_state::ReplicaState;
 use super::types::GroupId;
 use super::wire::{CallOutcome, LeaderCall};
 use crate::api::builder::GroupLimits;
 use crate::api::error::{NotAccepted, ProposeError, ReadError, StopReason};
 use crate::api::member::{NodeId, Uid};
+use crate::api::time::Time;
 use crate::node::Node;
+use crate::requests::shared_rounds::SharedRounds;
 use crate::state::command::{Format, LogCommand};
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
@@ -37,6 +42,9 @@ pub(crate) struct FleetClient {
     pub(crate) requests: mpsc::Sender<DriverRequest>,
     pub(crate) limits: GroupLimits,
     pub(crate) in_flight: Mutex<CommandsInFlight>,
+    pub(crate) stamps: SharedRounds<Result<Time, ProposeError>>,
+    /// Set once all members are known to read commands with extras.
+    pub(crate) readers_of_extras: OnceCell<()>,
     /// Turns true when the driver has ended and the log is closed.
     pub(crate) down: watch::Receiver<bool>,
 }
@@ -102,7 +110,7 @@ impl FleetClient {
             ReadError::Stopped(reason) => GroupError::Stopped(reason),
             ReadError::Uninitialized => GroupError::Catalog(ProposeError::Uninitialized),
             ReadError::NoLeader(reason) => GroupError::Catalog(reason.into()),
-            _ => GroupError::Catalog(NotAccepted::NoLeader { waited: budget.waited() }.into()),
+            _ => budget.no_catalog(),
         })
     }
 
@@ -136,11 +144,7 @@ impl FleetClient {
         let command = LogCommand::of::<CatalogMachine<()>>(change, false)
             .map_err(|cause| GroupError::Invalid { cause })?;
         let response = self.node.inner().propose(command, None, budget.left()).await;
-        let response = response.map_err(|error| match error {
-            ProposeError::Stopped(reason) => GroupError::Stopped(reason),
-            ProposeError::NotAccepted(NotAccepted::Invalid { cause }) => GroupError::Invalid { cause },
-            error => GroupError::Catalog(error),
-        })?;
+        let response = response.map_err(GroupError::of_catalog)?;
         Format::Json.decode(&response).map_err(|cause| GroupError::NoResponse { cause })?
     }
 
@@ -170,23 +174,30 @@ impl FleetClient {
     pub(crate) async fn propose(
         &self,
         group: GroupId,
-        command: LogCommand,
+        mut command: LogCommand,
         frees_space: bool,
         mut budget: RetryBudget,
     ) -> Result<Bytes, GroupError> {
-        self.check(&command)?;
-        let permit = self.admit(group, command.payload.len())?;
+        let (size, max) = (command.payload.len(), self.limits.command_bytes);
+        if size > max {
+            return Err(GroupError::TooLarge { size, max });
+        }
+        self.check_readers(&command)?;
+        let permit = self.admit(group, size)?;
+        let mut plan = self.plan(group, &budget).await?;
+        if GroupExtras::are_used_by(&command) {
+            Box::pin(self.prepare(&mut command, &budget)).await?;
+        }
         let identity = self.node.inner().local.identity();
         let (node, start) = (session_of(identity.uid(), self.setup.node), identity.incarnation());
         let (number, floor) = (permit.number, permit.floor);
-        let buffer = Vec::with_capacity(permit.bytes + 32);
-        let proposal = extend(buffer, &GroupProposal { node, start, number, floor, command }).into();
-        let (call, mut plan) =
-            (LeaderCall::Propose { proposal, frees_space }, self.plan(group, &budget).await?);
+        let proposal = GroupProposal { node, start, number, floor, command }.encode();
+        let call = LeaderCall::Propose { proposal, frees_space };
         loop {
             match self.call(group, plan.clone(), &call, &mut budget).await? {
                 CallOutcome::Response(response) => return Ok(response),
                 CallOutcome::NoResponse(cause) => return Err(GroupError::NoResponse { cause }),
+                CallOutcome::Rejected(error) => return Err(GroupError::Request(*error)),
                 _ => plan = self.successor(group, &plan, &budget).await?,
             }
         }
@@ -228,11 +239,11 @@ impl FleetClient {
         &self,
         group: GroupId,
         budget: &mut RetryBudget,
-    ) -> Result<Arc<ReplicaState>, GroupError> {
+    ) -> Result<(Key, Arc<ReplicaState>), GroupError> {
         loop {
             let (_, key) = self.local_replica(group, budget).await?;
             match self.machine(group, key, 0, budget).await? {
-                Some(machine) => return Ok(machine),
+                Some(machine) => return Ok((key, machine)),
                 None if budget.pause().await => {}
                 None => return Err(budget.timeout(group)),
             }
@@ -322,6 +333,9 @@ impl FleetClient {
                     may_have_effect |= !matches!(call, LeaderCall::ReadIndex { .. });
                     None
                 }
+                CallOutcome::TooManyKeyBytes => {
+                    break GroupError::Request(NotAccepted::TooManyKeyBytes.into());
+                }
                 CallOutcome::NoSpace => break GroupError::NoSpace { group },
                 CallOutcome::OverQuota { bytes, max } => break GroupError::OverQuota { group, bytes, max },
                 outcome => {
@@ -352,12 +366,9 @@ impl FleetClient {
         Err(if may_have_effect { budget.unknown(group) } else { error })
     }
 
-    /// Rejects a command that is too large, or that a node of the cluster cannot read.
-    fn check(&self, command: &LogCommand) -> Result<(), GroupError> {
-        let (size, max, version) = (command.payload.len(), self.limits.command_bytes, command.version);
-        if size > max {
-            return Err(GroupError::TooLarge { size, max });
-        }
+    /// Rejects a command that a node of the cluster cannot read.
+    fn check_readers(&self, command: &LogCommand) -> Result<(), GroupError> {
+        let version = command.version;
         let is_member = |id| self.node.inner().local.state().members().membership.get_node(&id).is_some();
         if let Some(types) = &self.setup.command_types
             && let Some((member, reads)) = types.unable_member(command, is_member)
@@ -437,6 +448,10 @@ impl RetryBudget {
         sleep_until(if is_last { self.deadline } else { self.part(self.pause).deadline }).await;
         self.pause = self.pause.saturating_mul(2).min(self.pause_max);
         !self.left().is_zero()
+    }
+
+    fn no_catalog(&self) -> GroupError {
+        GroupError::Catalog(NotAccepted::NoLeader { waited: self.waited() }.into())
     }
 
     pub(crate) fn timeout(&self, group: GroupId) -> GroupError {

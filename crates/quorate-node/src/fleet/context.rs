@@ -12,17 +12,18 @@ use quorate_core::{Options, Time};
 use quorate_log::shared::{Position, SharedLog};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::entry::{Key, LeaderId, LogId, ReplicaId};
+use super::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
 use super::links::{Links, OutgoingSnapshot, ResponseTarget};
 use super::replica_state::{FrozenReplica, NewState, ReplicaState};
 use super::scheduling::{ReplicaQueue, ReplicaSemaphore, Workers};
-use super::types::{Counters, Limits};
+use super::timers::TimerQueue;
+use super::types::{Counters, GroupId, Limits};
 use super::wire::{CallOutcome, LinkResponse, ReplicaResponse};
 use crate::api::builder::Builder;
 use crate::api::member::NodeId;
 use crate::node::untyped::UntypedNode;
-use crate::state::audit::Checkpoint;
+use crate::state::audit::{Audited as _, Checkpoint};
 use crate::state::command::unpanicked;
 use crate::state::command_types::CommandTypes;
 use crate::storage::groups_folder::GroupSnapshots;
@@ -45,6 +46,9 @@ pub(crate) struct Setup {
     pub(crate) options: Options,
     pub(crate) limits: Limits,
     pub(crate) new_state: NewState,
+    /// The command version of wake entries. `None` if the states have no clock.
+    pub(crate) wake_version: Option<u32>,
+    pub(crate) timers: Arc<TimerQueue>,
     pub(crate) command_types: Option<Arc<CommandTypes>>,
     pub(crate) log: SharedLog<HostDirectory>,
     pub(crate) snapshots: GroupSnapshots,
@@ -141,6 +145,23 @@ pub(crate) enum CallOrigin {
 pub(crate) type Reader = oneshot::Sender<Result<Arc<ReplicaState>, String>>;
 
 impl Setup {
+    /// The state of a replica before its first entry.
+    pub(crate) fn empty_state(
+        &self,
+        group: GroupId,
+        initial_members: GroupMembership,
+    ) -> Result<ReplicaState, String> {
+        let state = ReplicaState::new(&self.new_state, group, initial_members)?;
+        // A node without a replica stamps commands too, and cannot ask this state.
+        if state.application().wake_version().is_some() && self.wake_version.is_none() {
+            return Err(
+                "its state has a clock, and that of group 0 has none; give all states a clock".to_owned()
+            );
+        }
+        state.publish();
+        Ok(state.with_command_types(self.command_types.clone()))
+    }
+
     /// Exponential backoff: 0, 1, 3, 7, … heartbeat intervals for 0, 1, 2, 3, … consecutive `failures`, up to a limit.
     pub(crate) fn backoff(&self, failures: u32) -> std::time::Duration {
         let wait = self.options.heartbeat_interval.saturating_mul(2_u32.saturating_pow(failures) - 1);

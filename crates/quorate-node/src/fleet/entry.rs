@@ -7,12 +7,18 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::extras::GroupExtras;
 use super::types::GroupId;
 use crate::api::member::NodeId;
 use crate::state::command::{LogCommand, decode, decode_first};
 
 /// The version of labels, entries and snapshots of groups.
 pub(crate) const FORMAT: u8 = 1;
+/// The version of proposals and snapshots with [extras](super::extras).
+pub(crate) const FORMAT_EXTRAS: u8 = 2;
+
+/// Log indexes that a group skips when it starts from the state of another group, which may have used further indexes since.
+pub(crate) const INDEX_GAP: u64 = 1_000_000_000;
 
 /// Replaces a value that was lost to damage: a vote, an entry, or the catalog's revision in the shared log (`CatalogWatermark` in
 /// `driver/reconcile.rs`). No version can decode it as such a value.
@@ -79,7 +85,7 @@ impl Label {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        decode(without_format(bytes)?)
+        decode(split_format(bytes, FORMAT)?.1)
     }
 }
 
@@ -128,18 +134,34 @@ pub(crate) struct GroupProposal {
     pub(crate) command: LogCommand,
 }
 
+impl GroupProposal {
+    /// A proposal with extras ends with its version. Release acaaaa0 stops at that byte. Without it, such a replica would ignore the
+    /// timestamp and the request id, and diverge.
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut bytes = extend(Vec::with_capacity(self.command.payload.len().saturating_add(32)), self);
+        bytes.extend(GroupExtras::are_used_by(&self.command).then_some(FORMAT_EXTRAS));
+        bytes.into()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
+        match decode_first(bytes)? {
+            (proposal, [] | [FORMAT_EXTRAS]) => Ok(proposal),
+            (_, [found, ..]) => Err(other_format(*found, FORMAT_EXTRAS)),
+        }
+    }
+}
+
 /// Appends `value` in postcard. It must contain no sequence of unknown length: postcard would fail, and the result would be empty.
 pub(crate) fn extend(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(value, bytes).unwrap_or_default()
 }
 
-/// Checks the version at the beginning, and returns the rest.
-pub(crate) fn without_format(bytes: &[u8]) -> Result<&[u8], String> {
-    match bytes.split_first() {
-        Some((&FORMAT, rest)) => Ok(rest),
-        Some((found, _)) => {
-            Err(format!("it has format {found}, this version reads {FORMAT}; run the version that wrote it"))
-        }
-        None => Err("it is empty".to_owned()),
-    }
+/// Checks the version at the beginning, and returns it with the rest.
+pub(crate) fn split_format(bytes: &[u8], newest: u8) -> Result<(u8, &[u8]), String> {
+    let (&found, rest) = bytes.split_first().ok_or("it is empty")?;
+    if (FORMAT..=newest).contains(&found) { Ok((found, rest)) } else { Err(other_format(found, newest)) }
+}
+
+fn other_format(found: u8, newest: u8) -> String {
+    format!("it has format {found}, this version reads {newest}; run the version that wrote it")
 }

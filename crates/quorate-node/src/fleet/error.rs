@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::types::GroupId;
-use crate::api::error::{ProposeError, StopReason};
+use crate::api::error::{NotAccepted, ProposeError, StopReason};
 use crate::api::member::NodeId;
 
 /// Why a call on a [`Fleet`](super::Fleet) or a [`Group`](super::Group) failed.
@@ -69,6 +69,14 @@ pub enum GroupError {
     /// This node has stopped.
     #[error("not accepted: {0}")]
     Stopped(StopReason),
+    /// The request id or the idempotency key of the command was rejected, as a [`Node`](crate::Node) would reject it.
+    #[error(transparent)]
+    Request(ProposeError),
+    /// A member may run release acaaaa0, which would stop its replica at the command.
+    #[error(
+        "not accepted: every member must confirm that its groups have time, request ids and idempotency keys, and node {member} {cause}"
+    )]
+    NotUpgraded { member: NodeId, cause: String },
 }
 
 impl GroupError {
@@ -76,7 +84,7 @@ impl GroupError {
     pub fn may_have_effect(&self) -> bool {
         match self {
             Self::OutcomeUnknown { .. } | Self::Timeout { .. } | Self::NoResponse { .. } => true,
-            Self::Catalog(error) => !error.is_refusal(),
+            Self::Catalog(error) | Self::Request(error) => !error.is_refusal(),
             _ => false,
         }
     }
@@ -91,10 +99,23 @@ impl GroupError {
             Self::NotHere { .. } => 421,
             Self::Overloaded { .. } => 429,
             Self::NoResponse { .. } => 500,
-            Self::NoLeader { .. } | Self::NoSpace { .. } | Self::Failed { .. } | Self::Stopped(_) => 503,
+            Self::NoLeader { .. }
+            | Self::NoSpace { .. }
+            | Self::Failed { .. }
+            | Self::NotUpgraded { .. }
+            | Self::Stopped(_) => 503,
             Self::OutcomeUnknown { .. } | Self::Timeout { .. } => 504,
             Self::OverQuota { .. } => 507,
-            Self::Catalog(error) => error.http_status(),
+            Self::Catalog(error) | Self::Request(error) => error.http_status(),
+        }
+    }
+
+    /// The error of a call whose request to the main group has failed.
+    pub(crate) fn of_catalog(error: ProposeError) -> Self {
+        match error {
+            ProposeError::Stopped(reason) => Self::Stopped(reason),
+            ProposeError::NotAccepted(NotAccepted::Invalid { cause }) => Self::Invalid { cause },
+            error => Self::Catalog(error),
         }
     }
 }

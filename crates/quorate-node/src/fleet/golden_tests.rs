@@ -1,4 +1,4 @@
-//! What the groups of a node store and send, as each version wrote it. The files are in `tests/golden/groups-1` and `groups-2`.
+//! What the groups of a node store and send, as each version wrote it. The files are in `tests/golden/group*`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,9 +13,12 @@ use super::types::Placement;
 use super::wire::{
     CallOutcome, LeaderCall, LinkRequest, LinkResponse, PROTOCOL, ReplicaRequest, ReplicaResponse, messages,
 };
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::time::Time;
 use crate::golden_tests::folder;
 use crate::state::application::ApplicationState;
-use crate::state::command::LogCommand;
+use crate::state::command::{CallerRequest, LogCommand, decode};
+use crate::state::idempotency::KeyedRequest;
 use crate::state::state_machine::{Snapshot, StateMachine};
 
 const REPLICA: ReplicaId = ReplicaId { node: 2, since: 40 };
@@ -164,6 +167,37 @@ fn the_formats_of_groups_are_written_as_in_version_1() {
 }
 
 #[test]
+fn extras_are_written_as_in_version_2() {
+    let (machine, command) = (machine(), LogCommand::of::<u64>(&5, true).unwrap());
+    let key = KeyedRequest { key: IdempotencyKey::new(Some(4), "key").unwrap(), digest: 6, needs_time: true };
+    let with_id =
+        |id: &str| command.clone().with_request(CallerRequest { id: id.parse().unwrap(), leader: None });
+    let commands = [
+        LogCommand::wake(0),
+        command.clone().with_key(&key).unwrap(),
+        with_id("a-0-2-1"),
+        with_id("a-0-1-1"),
+    ];
+    let mut files = BTreeMap::new();
+    for (index, mut command) in (0..).zip(commands) {
+        command.set_stamp(Time::from_millis(1000 + index));
+        let proposal = GroupProposal { node: 1, start: 1, number: index, floor: 0, command }.encode();
+        assert!(decode::<GroupProposal>(&proposal).is_err(), "release acaaaa0 must not apply it");
+        let entry =
+            EntryHeader { id: id(index), kind: EntryKind::Command { frees_space: false } }.entry(&proposal);
+        files.insert(format!("entry-{index}"), entry.to_vec());
+        machine.apply(&[entry], &mut Vec::new()).unwrap();
+    }
+    files.insert("snapshot".to_owned(), machine.freeze().unwrap().snapshot().unwrap());
+    files.insert("saved".to_owned(), machine.freeze().unwrap().export().unwrap().bytes.into());
+    golden::check(&folder("group-extras-2"), &files).unwrap();
+
+    let installed = self::machine();
+    installed.install(&files["snapshot"]).unwrap();
+    assert_eq!((sum(&installed), &*installed.header()), (10, &*machine.header()));
+}
+
+#[test]
 fn a_catalog_with_a_renewed_replica_is_written_as_in_version_2() {
     let (mut catalog, renew) =
         (CatalogMachine::<u64>::default(), || CatalogCommand::Renew { group: 7, node: 2, since: 1 });
@@ -204,6 +238,6 @@ fn a_replacement_is_written_as_in_version_2() {
 #[test]
 fn later_versions_are_refused_by_their_number() {
     assert!(Label::decode(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));
-    assert!(machine().install(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));
+    assert!(machine().install(&[3, 0]).unwrap_err().contains("format 3, this version reads 2"));
     assert!(messages::<LinkRequest>(&[2, 0]).unwrap_err().contains("version 2, and this node 1"));
 }

@@ -5,15 +5,22 @@ use std::marker::PhantomData;
 use std::sync::{Arc, TryLockError};
 use std::time::Duration;
 
+use bytes::Bytes;
+use quorate::sessions::RequestId;
 use tokio::time::timeout_at;
 
 use super::client::{FleetClient, RetryBudget};
 use super::driver::DriverRequest;
 use super::error::GroupError;
+use super::extras::SavedState;
 use super::replica_state::ReplicaState;
 use super::types::{GroupId, GroupSnapshot, GroupStatus};
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::node::subscription::Subscription;
 use crate::state::application::ApplicationState;
-use crate::state::command::LogCommand;
+use crate::state::command::{CallerRequest, LogCommand};
+use crate::state::feed::{Feed, FeedError};
+use crate::state::idempotency::{KeyedRequest, decode_keyed, digest_of};
 use crate::state::state_machine::StateMachine;
 
 /// One group of a [`Fleet`](super::Fleet), by its id. Cheap to clone; it keeps the node running, as the fleet's handle does.
@@ -40,12 +47,44 @@ impl<S: StateMachine> Group<S> {
     ///
     /// Unless the error [may have an effect](GroupError::may_have_effect), the command was not and will not be applied.
     pub async fn propose(&self, command: S::Command) -> Result<S::Response, GroupError> {
-        let encoded = LogCommand::of::<S>(&command, false).map_err(|cause| GroupError::Invalid { cause })?;
-        let frees_space = S::frees_space(&command);
-        drop(command);
-        let response =
-            Box::pin(self.client.propose(self.id, encoded, frees_space, self.retry_budget())).await?;
+        self.propose_for_client(None, command).await
+    }
+
+    /// As [`Node::propose_for_client`](crate::Node::propose_for_client): copies with the same id are applied once, through any nodes.
+    ///
+    /// An id names a log index, so a client needs one [`sessions::Client`](crate::sessions::Client) for each group. A group keeps 4,096
+    /// sessions, and 8 MiB of their responses.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose); an error says nothing about other copies. [`GroupError::Request`] if the id is expired or reused.
+    pub async fn propose_for_client(
+        &self,
+        id: Option<RequestId>,
+        command: S::Command,
+    ) -> Result<S::Response, GroupError> {
+        let request = id.map(|id| CallerRequest { id, leader: None });
+        let response = self.send(command, |encoded| Ok(LogCommand { request, ..encoded })).await?;
         S::FORMAT.decode(&response).map_err(|cause| GroupError::NoResponse { cause })
+    }
+
+    /// As [`Node::propose_with_key`](crate::Node::propose_with_key). Each group has keys and limits of its own.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose); an error says nothing about other copies. [`GroupError::Request`] if the key is reused, or
+    /// exceeds a limit.
+    pub async fn propose_with_key(
+        &self,
+        key: IdempotencyKey,
+        command: S::Command,
+    ) -> Result<S::Response, GroupError> {
+        let digest = digest_of::<S>(std::slice::from_ref(&command));
+        let with_key = |encoded: LogCommand| {
+            let needs_time = encoded.stamp().is_some();
+            encoded.with_key(&KeyedRequest { key, digest: digest?, needs_time })
+        };
+        decode_keyed(&self.send(command, with_key).await?).map_err(|cause| GroupError::NoResponse { cause })
     }
 
     /// Reads the state on this node, with all commands that were applied anywhere before this call. A quorum confirms the leader.
@@ -56,7 +95,42 @@ impl<S: StateMachine> Group<S> {
     ///
     /// [`GroupError::NotHere`] if this node has no replica; [`GroupError::NoLeader`] without a quorum.
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
+        Ok(self.read_current(false, read).await?.0)
+    }
+
+    /// As [`read`](Self::read), and also returns the index of the state, after which to [`subscribe`](Self::subscribe).
+    ///
+    /// # Errors
+    ///
+    /// As for [`read`](Self::read).
+    pub async fn read_at<T>(&self, read: impl FnOnce(&S) -> T) -> Result<(T, u64), GroupError> {
         self.read_current(false, read).await
+    }
+
+    /// As [`Node::subscribe`](crate::Node::subscribe), on the replica of this node. If that leaves, the subscription fails with
+    /// [`FeedError::ReplicaEnded`]. It keeps the state in memory until it is dropped.
+    ///
+    /// A group that is removed and created again counts its indexes from the beginning, so its subscribers must read it again.
+    ///
+    /// # Errors
+    ///
+    /// As for [`read_stale`](Self::read_stale).
+    pub async fn subscribe<E: Clone + 'static>(
+        &self,
+        feed: fn(&S) -> &Feed<E>,
+        after: u64,
+    ) -> Result<Subscription<E>, GroupError> {
+        let (key, machine) = self.client.read_stale(self.id, &mut self.retry_budget()).await?;
+        let (state, local) = (self.typed(&machine)?, &self.client.node.inner().local);
+        let divergences = local.state().divergences.clone();
+        let batches = Box::new(move |after, last| {
+            if !divergences.serves(key) {
+                return Err(FeedError::Diverged);
+            }
+            // While a command holds the lock, the subscription waits as if there were no events.
+            state.try_read().map_or(Ok((Vec::new(), after)), |state| feed(&state).batch(after, last))
+        });
+        Ok(Subscription::new(batches, machine, local.lifecycle().clone(), after))
     }
 
     /// Like [`read`](Self::read), but the leader relies on its lease, and asks no quorum. This is as safe only while the clocks of
@@ -66,7 +140,7 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read`](Self::read).
     pub async fn read_by_lease<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
-        self.read_current(true, read).await
+        Ok(self.read_current(true, read).await?.0)
     }
 
     /// Reads the state on this node as it is. It may lack any number of commands.
@@ -76,8 +150,8 @@ impl<S: StateMachine> Group<S> {
     /// [`GroupError::NotHere`] if this node has no replica.
     pub async fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
         let mut budget = self.retry_budget();
-        let machine = self.client.read_stale(self.id, &mut budget).await?;
-        self.look(&machine, &budget, read).await
+        let (_, machine) = self.client.read_stale(self.id, &mut budget).await?;
+        Ok(self.look(&machine, &budget, read).await?.0)
     }
 
     /// The state with all commands that were applied before this call, for a backup or for [another group](super::Fleet::create_from).
@@ -86,6 +160,10 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read`](Self::read).
     pub async fn snapshot(&self) -> Result<GroupSnapshot, GroupError> {
+        Ok(self.save().await?.without_extras())
+    }
+
+    pub(crate) async fn save(&self) -> Result<SavedState, GroupError> {
         let mut budget = self.retry_budget();
         let machine = self.client.read(self.id, false, &mut budget).await?;
         self.export(machine, &budget).await
@@ -99,8 +177,8 @@ impl<S: StateMachine> Group<S> {
     pub async fn snapshot_stale(&self) -> Result<GroupSnapshot, GroupError> {
         let mut budget = self.retry_budget();
         let (plan, key) = self.client.local_replica(self.id, &budget).await?;
-        let machine = self.client.read_stale(self.id, &mut budget).await?;
-        let snapshot = self.export(machine, &budget).await?;
+        let (_, machine) = self.client.read_stale(self.id, &mut budget).await?;
+        let snapshot = self.export(machine, &budget).await?.without_extras();
         // The key of an initial replica equals the generation. Any other replica is empty until it receives the group's state. A caller
         // would take that empty state for the group's, and abandon the replicas that have the data.
         if snapshot.index == 0 && key != plan.generation {
@@ -127,17 +205,42 @@ impl<S: StateMachine> Group<S> {
         }
     }
 
+    /// Encodes a command, lets `complete` add to its envelope, and proposes it.
+    async fn send(
+        &self,
+        command: S::Command,
+        complete: impl FnOnce(LogCommand) -> Result<LogCommand, String>,
+    ) -> Result<Bytes, GroupError> {
+        let encoded = LogCommand::of::<S>(&command, self.client.setup.wake_version.is_some());
+        let encoded = encoded.and_then(complete).map_err(|cause| GroupError::Invalid { cause })?;
+        let frees_space = S::frees_space(&command);
+        drop(command);
+        Box::pin(self.client.propose(self.id, encoded, frees_space, self.retry_budget())).await
+    }
+
+    fn typed(&self, machine: &ReplicaState) -> Result<Arc<ApplicationState<S>>, GroupError> {
+        machine.typed.clone().downcast().map_err(|_| self.failed("its state has another type"))
+    }
+
+    fn failed(&self, cause: &str) -> GroupError {
+        GroupError::Failed { group: self.id, cause: cause.to_owned() }
+    }
+
     fn retry_budget(&self) -> RetryBudget {
         self.client.retry_budget(self.timeout)
     }
 
-    async fn read_current<T>(&self, by_lease: bool, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
+    async fn read_current<T>(
+        &self,
+        by_lease: bool,
+        read: impl FnOnce(&S) -> T,
+    ) -> Result<(T, u64), GroupError> {
         let mut budget = self.retry_budget();
         let machine = Box::pin(self.client.read(self.id, by_lease, &mut budget)).await?;
         self.look(&machine, &budget, read).await
     }
 
-    /// Runs `read` under the read lock of the state.
+    /// Runs `read` under the read lock of the state, and adds the index of that.
     ///
     /// Never blocks: readers of a slow state machine would otherwise occupy the threads that all groups need.
     async fn look<T>(
@@ -145,15 +248,13 @@ impl<S: StateMachine> Group<S> {
         machine: &ReplicaState,
         budget: &RetryBudget,
         read: impl FnOnce(&S) -> T,
-    ) -> Result<T, GroupError> {
-        let failed = |cause: &str| GroupError::Failed { group: self.id, cause: cause.to_owned() };
-        let state: &ApplicationState<S> =
-            machine.typed.downcast_ref().ok_or_else(|| failed("its state has another type"))?;
+    ) -> Result<(T, u64), GroupError> {
+        let state = self.typed(machine)?;
         loop {
             let changed = machine.changed.notified();
             match state.try_read() {
-                Ok(state) => return Ok(read(&state)),
-                Err(TryLockError::Poisoned(_)) => return Err(failed("the state machine panicked")),
+                Ok(locked) => return Ok((read(&locked), state.index().max(machine.applied_index()))),
+                Err(TryLockError::Poisoned(_)) => return Err(self.failed("the state machine panicked")),
                 Err(TryLockError::WouldBlock) => {}
             }
             timeout_at(budget.deadline, changed).await.map_err(|_| budget.timeout(self.id))?;
@@ -164,12 +265,9 @@ impl<S: StateMachine> Group<S> {
         &self,
         machine: Arc<ReplicaState>,
         budget: &RetryBudget,
-    ) -> Result<GroupSnapshot, GroupError> {
+    ) -> Result<SavedState, GroupError> {
         if !timeout_at(budget.deadline, machine.is_whole()).await.map_err(|_| budget.timeout(self.id))? {
-            return Err(GroupError::Failed {
-                group: self.id,
-                cause: "the state machine panicked".to_owned(),
-            });
+            return Err(self.failed("the state machine panicked"));
         }
         let exported = self.client.setup.host.blocking(move || machine.freeze()?.export());
         let exported = timeout_at(budget.deadline, exported).await.map_err(|_| budget.timeout(self.id))?;

@@ -84,6 +84,8 @@ pub(crate) struct GroupReplica {
     first_campaign: Option<(Time, u8)>,
     /// The time under which the driver keeps this replica among its deadlines.
     pub(crate) armed: Option<Time>,
+    /// On a leader: the cluster time under which the node's timer queue has this replica.
+    next_wake: Option<crate::api::time::Time>,
 
     /// On a leader: the callers that wait for the entry at an index, and those that wait for a quorum to confirm a read.
     proposers: VecDeque<(u64, CallOrigin)>,
@@ -154,6 +156,7 @@ impl GroupReplica {
         self.release_campaign(context.now);
         self.serve_reads(context);
         self.work(context);
+        self.set_next_wake(context, self.leads().then(|| self.machine.next_wake()).flatten());
         // A log that was read for a peer can be purged now.
         if self.core.ready().write {
             context.ready.push(self.key());
@@ -250,6 +253,7 @@ impl GroupReplica {
     }
 
     fn end_leadership(&mut self, context: &mut DriverContext) {
+        self.set_next_wake(context, None);
         std::mem::take(&mut self.peers).iter_mut().for_each(|peer| peer.stop_coalescing(context, self.key()));
         // The callers try again at the next leader, which applies their commands once.
         std::mem::take(&mut self.proposers)
@@ -273,6 +277,7 @@ impl GroupReplica {
             .chain(self.snapshots.sender)
             .for_each(|requester| context.respond(requester, ReplicaResponse::Refused));
         self.end_campaign();
+        self.machine.end();
         context.ended.push((self.key(), self.machine.clone()));
         context.dispose(self.key(), self);
     }

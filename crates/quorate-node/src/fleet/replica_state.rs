@@ -1,9 +1,13 @@
 //! The replicated state of one replica: the application's state, the membership, and the sessions that apply each command at most once.
 //!
-//! A snapshot is a [`ReplicaHeader`] followed by the application's bytes. Methods block unless they say otherwise, so workers call them.
+//! A snapshot is a [`ReplicaHeader`], its [`GroupExtras`] if it has any, and the application's bytes. Methods block unless they say
+//! otherwise, so workers call them.
+
+mod published;
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
@@ -12,14 +16,19 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use self::published::PublishedState;
 use super::entry::{
-    EntryHeader, EntryKind, FORMAT, GroupMembership, GroupProposal, LogId, Placed, extend, without_format,
+    EntryHeader, EntryKind, FORMAT, FORMAT_EXTRAS, GroupMembership, GroupProposal, LogId, Placed, extend,
+    split_format,
 };
-use super::types::{GroupId, GroupSnapshot};
+use super::extras::{GroupExtras, SavedState, check_request_index};
+use super::types::GroupId;
 use super::wire::CallOutcome;
+use crate::api::error::ProposeError;
+use crate::api::time::Time;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
 use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
-use crate::state::command::{ApplyReply, decode, decode_first, unpanicked};
+use crate::state::command::{ApplyReply, LogCommand, SessionReply, decode_first, invalid, unpanicked};
 use crate::state::command_types::CommandTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 
@@ -44,6 +53,7 @@ pub(crate) struct ReplicaState {
     header: Mutex<ReplicaHeader>,
     /// A copy that can be read while a command is applied.
     is_sealed: AtomicBool,
+    published: Mutex<PublishedState>,
     /// Notified after a change, for readers that found the state locked.
     pub(crate) changed: Notify,
     audit: Audit,
@@ -68,6 +78,9 @@ pub(crate) struct ReplicaHeader {
     pub(crate) members: GroupMembership,
     sessions: BTreeMap<u64, NodeSession>,
     is_sealed: bool,
+    /// Encoded separately, because release acaaaa0 does not know them.
+    #[serde(skip)]
+    pub(crate) extras: Option<Box<GroupExtras>>,
 }
 
 /// The session of one node in this group, which makes commands apply exactly once (thesis section 6.3).
@@ -104,9 +117,6 @@ impl ReplicaState {
     ) -> Result<Self, String> {
         let (application, typed) = unpanicked(|| new_state(group))
             .map_err(|panic| format!("the function that creates its state panicked: {panic}"))?;
-        if application.wake_version().is_some() {
-            return Err("its state has a clock, which groups do not have; put the time into commands".into());
-        }
         let sessions = BTreeMap::new();
         let header = ReplicaHeader {
             applied: None,
@@ -114,6 +124,7 @@ impl ReplicaState {
             members: initial_members,
             sessions,
             is_sealed: false,
+            extras: None,
         };
         Ok(Self {
             application,
@@ -121,6 +132,7 @@ impl ReplicaState {
             typed,
             header: Mutex::new(header),
             is_sealed: AtomicBool::new(false),
+            published: Mutex::default(),
             changed: Notify::new(),
             audit: Audit::new(0, GROUP_ENTRIES),
         })
@@ -140,6 +152,15 @@ impl ReplicaState {
         let mut header = self.header();
         (header.applied, header.members) = (Some(last), initial_members);
         Applying::begin(self).replaced(Some(last.index));
+        self.published().loaded = last.index;
+        drop(header);
+        self.publish();
+    }
+
+    /// Takes over the extras of the group in which the state was before. Its time never goes back, also if only its clock tells it.
+    pub(crate) fn inherit(&self, mut extras: GroupExtras) {
+        extras.time = extras.time.max(self.application.clock().filter(|time| *time > Time::default()));
+        self.header().extras = (extras != GroupExtras::default()).then(|| Box::new(extras));
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
@@ -182,7 +203,7 @@ impl ReplicaState {
                 None
             }
             EntryKind::Command { .. } => {
-                Some(self.apply_once(header, index, &decode(proposal)?, &mut applying)?)
+                Some(self.apply_once(header, index, &GroupProposal::decode(proposal)?, &mut applying)?)
             }
             EntryKind::Seal => {
                 header.is_sealed = true;
@@ -202,6 +223,14 @@ impl ReplicaState {
         proposal: &GroupProposal,
         applying: &mut Applying<'_>,
     ) -> Result<CallOutcome, String> {
+        let command = &proposal.command;
+        if command.is_wake() {
+            return if header.is_sealed {
+                Ok(CallOutcome::Sealed)
+            } else {
+                self.apply_request(&mut header.extras, index, command, applying)
+            };
+        }
         let session = header.sessions.entry(proposal.node).or_default();
         if proposal.start > session.start {
             *session = NodeSession { start: proposal.start, ..NodeSession::default() };
@@ -222,25 +251,60 @@ impl ReplicaState {
         if header.is_sealed {
             return Ok(CallOutcome::Sealed);
         }
-        let (version, reads) = (proposal.command.version, self.application.command_version());
-        if version > reads {
-            return Err(format!("its command has version {version}, and this program reads up to {reads}"));
-        }
-        if let Some(types) = &self.command_types {
-            types.note(&proposal.command);
-            types.store_usage();
-        }
-        let applied = self.application.apply(ApplyPoint { index, time: None }, &proposal.command, true)?;
-        applying.responded(index, &applied);
-        let outcome = match applied.reply {
-            ApplyReply::Response(response) if response.len() <= RESPONSE_BYTES_MAX => {
-                CallOutcome::Response(response)
-            }
-            ApplyReply::NoResponse(cause) => CallOutcome::NoResponse(cause),
-            _ => CallOutcome::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes")),
-        };
+        let outcome = self.apply_request(&mut header.extras, index, command, applying)?;
         session.outcomes.insert(proposal.number, outcome.clone());
         Ok(outcome)
+    }
+
+    /// Applies the first copy that a node has proposed. Its client may have sent the same request through another node before.
+    fn apply_request(
+        &self,
+        extras: &mut Option<Box<GroupExtras>>,
+        index: u64,
+        command: &LogCommand,
+        applying: &mut Applying<'_>,
+    ) -> Result<CallOutcome, String> {
+        if GroupExtras::are_used_by(command) {
+            extras.get_or_insert_default();
+        }
+        if let Err(error) = check_request_index(index, command) {
+            return Ok(CallOutcome::Rejected(Box::new(error)));
+        }
+        let mut apply = |at| self.apply_command(at, command, applying);
+        let reply = match extras {
+            Some(extras) => extras.apply_once(&*self.application, index, command, apply),
+            None => apply(ApplyPoint { index, time: None }).map(|answer| answer.reply),
+        };
+        Ok(match reply.map_err(|error| error.to_string())?.into_result() {
+            Ok(response) => CallOutcome::Response(response),
+            Err(ProposeError::NoResponse { cause }) => CallOutcome::NoResponse(cause),
+            Err(error) => CallOutcome::Rejected(Box::new(error)),
+        })
+    }
+
+    fn apply_command(
+        &self,
+        at: ApplyPoint,
+        command: &LogCommand,
+        applying: &mut Applying<'_>,
+    ) -> io::Result<SessionReply> {
+        let (version, reads) = (command.version, self.application.command_version());
+        if version > reads {
+            return Err(invalid(format!(
+                "its command has version {version}, and this program reads up to {reads}"
+            )));
+        }
+        if let Some(types) = &self.command_types {
+            types.note(command);
+            types.store_usage();
+        }
+        let mut answer = self.application.apply(at, command, true).map_err(invalid)?;
+        applying.responded(at.index, &answer);
+        if matches!(&answer.reply, ApplyReply::Response(response) if response.len() > RESPONSE_BYTES_MAX) {
+            answer.reply =
+                ApplyReply::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes"));
+        }
+        Ok(answer)
     }
 
     /// Drops the responses of sessions that were idle for [`IDLE_CHECKS_MAX`] calls of this. Does not block.
@@ -269,10 +333,14 @@ impl ReplicaState {
         let (installed, state) = ReplicaHeader::of(snapshot)?;
         let mut header = self.header();
         self.is_sealed.store(installed.is_sealed, Ordering::Release);
+        self.published().loaded = installed.applied.map_or(0, |last| last.index);
         let applying = Applying::begin(self);
         self.install_state(state)?;
         applying.replaced(installed.applied.map(|last| last.index));
+        self.note_stored(installed.extras_bytes());
         *header = installed;
+        drop(header);
+        self.publish();
         Ok(())
     }
 
@@ -303,8 +371,28 @@ impl ReplicaState {
 impl ReplicaHeader {
     /// Splits a snapshot into its header and the application's state.
     pub(crate) fn of(snapshot: &[u8]) -> Result<(Self, &[u8]), String> {
-        let split = without_format(snapshot).and_then(decode_first);
+        let split = split_format(snapshot, FORMAT_EXTRAS).and_then(|(format, bytes)| match format {
+            FORMAT => decode_first(bytes),
+            _ => decode_first(bytes)
+                .map(|((header, extras), state)| (Self { extras: Some(extras), ..header }, state)),
+        });
         split.map_err(|cause| format!("the snapshot cannot be read: {cause}"))
+    }
+
+    /// The extras as they precede the state in a backup. Empty if there are none.
+    pub(crate) fn saved_extras(&self) -> Vec<u8> {
+        let extras = self
+            .extras
+            .as_ref()
+            .map(|extras| extras.for_backup())
+            .filter(|extras| *extras != GroupExtras::default());
+        extras.map_or_else(Vec::new, |extras| extend(Vec::new(), &extras))
+    }
+
+    fn extras_bytes(&self) -> u64 {
+        let size =
+            |extras| postcard::serialize_with_flavor(extras, postcard::ser_flavors::Size::default()).ok();
+        self.extras.as_deref().and_then(size).unwrap_or(0) as u64
     }
 
     pub(crate) fn placed(&self) -> Placed {
@@ -319,14 +407,21 @@ impl FrozenReplica {
 
     /// The snapshot for the disk and for other replicas.
     pub(crate) fn snapshot(self) -> Result<Vec<u8>, String> {
-        let head = extend(vec![FORMAT], &self.header);
+        let head = match &self.header.extras {
+            None => extend(vec![FORMAT], &self.header),
+            Some(extras) => extend(vec![FORMAT_EXTRAS], &(&self.header, extras)),
+        };
         self.write_after(head)
     }
 
-    /// The snapshot for applications.
-    pub(crate) fn export(self) -> Result<GroupSnapshot, String> {
-        let index = self.applied().map_or(0, |applied| applied.index);
-        Ok(GroupSnapshot { index, state: self.write_after(Vec::new())?.into() })
+    pub(crate) fn extras_bytes(&self) -> u64 {
+        self.header.extras_bytes()
+    }
+
+    /// The state for backups and applications.
+    pub(crate) fn export(self) -> Result<SavedState, String> {
+        let (index, extras) = (self.applied().map_or(0, |applied| applied.index), self.header.saved_extras());
+        Ok(SavedState { index, extras_bytes: extras.len(), bytes: self.write_after(extras)?.into() })
     }
 
     fn write_after(mut self, mut bytes: Vec<u8>) -> Result<Vec<u8>, String> {

@@ -21,6 +21,7 @@ use crate::api::error::{ConfigError, StartError, StopReason};
 use crate::api::member::Uid;
 use crate::node::Node;
 use crate::node::start::when_free;
+use crate::requests::shared_rounds::SharedRounds;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::groups_folder::{GroupStorage, OpenError};
 use crate::storage::join_file::is_returning;
@@ -37,6 +38,7 @@ pub(crate) async fn start(
     node: Node<()>,
     catalog: Arc<Catalog>,
     new_state: NewState,
+    wake_version: Option<u32>,
 ) -> Result<FleetClient, StartError> {
     if node.is_log_only() {
         return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
@@ -54,6 +56,8 @@ pub(crate) async fn start(
         options,
         limits,
         new_state,
+        wake_version,
+        timers: Arc::default(),
         command_types: inner.local.state().command_types().cloned(),
         log,
         snapshots,
@@ -93,6 +97,8 @@ pub(crate) async fn start(
         requests,
         limits: builder.limits,
         in_flight: Default::default(),
+        stamps: SharedRounds::new(),
+        readers_of_extras: Default::default(),
         down,
     })
 }

@@ -105,10 +105,23 @@ impl GroupSnapshot {
     /// # Errors
     ///
     /// Those of [`Snapshot::write_snapshot`].
+    #[deprecated(
+        note = "use `GroupSnapshot::at`: a group that starts from this one repeats the log indexes that the state has seen"
+    )]
     pub fn of<S: Snapshot>(state: &S) -> io::Result<Self> {
+        Self::at(state, 0)
+    }
+
+    /// The snapshot of a state that has seen log indexes up to `index`, such as a part of what [`read_at`](super::Group::read_at) has read.
+    /// A group that starts from it continues with greater indexes. Give 0 only for a state that no command has changed.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Snapshot::write_snapshot`].
+    pub fn at<S: Snapshot>(state: &S, index: u64) -> io::Result<Self> {
         let mut bytes = Vec::new();
         S::write_snapshot(state.freeze(), &mut bytes)?;
-        Ok(Self { index: 0, state: bytes.into() })
+        Ok(Self { index, state: bytes.into() })
     }
 }
 

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Key, LeaderId, LogId, ReplicaId, Vote};
+use crate::api::error::ProposeError;
 use crate::api::member::NodeId;
 use crate::state::command::decode_first;
 
@@ -105,6 +106,9 @@ pub(crate) enum CallOutcome {
         bytes: u64,
         max: u64,
     },
+    TooManyKeyBytes,
+    /// The request id or the key of the command was rejected in the log. All attempts have this outcome.
+    Rejected(Box<ProposeError>),
 }
 
 impl LinkRequest {

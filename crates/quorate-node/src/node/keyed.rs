@@ -10,8 +10,8 @@ use crate::api::idempotency_key::IdempotencyKey;
 use crate::cluster::peers::Proposed;
 use crate::node::Node;
 use crate::node::untyped::UntypedNode;
-use crate::state::command::{Format, LogCommand};
-use crate::state::fingerprint::{keyed_digest, mix};
+use crate::state::command::LogCommand;
+use crate::state::idempotency::{decode_keyed, digest_of};
 use crate::state::state_machine::StateMachine;
 
 impl<S: StateMachine> Node<S> {
@@ -65,22 +65,13 @@ impl<S: StateMachine> Node<S> {
         key: IdempotencyKey,
         commands: Vec<S::Command>,
     ) -> Result<Vec<Result<S::Response, ProposeError>>, ProposeError> {
-        let digest = commands.iter().try_fold(1_u64, |digest, command| {
-            S::requested(command).map_or(Ok(0), keyed_digest).map(|requested| mix(digest, requested))
-        });
-        let digest = digest.map_err(|cause| NotAccepted::Invalid { cause })?;
+        let digest = digest_of::<S>(&commands).map_err(|cause| NotAccepted::Invalid { cause })?;
         let encoded: Result<_, _> =
             commands.into_iter().map(|command| self.state.command(&command)).collect();
         let encoded = encoded.map_err(|cause| NotAccepted::Invalid { cause })?;
         let results = self.inner.propose_with_key(key, digest, encoded, self.request_timeout()).await?;
-        let decode = |response: Bytes| {
-            let decoded = response
-                .split_first()
-                .and_then(|(format, bytes)| Some(Format::numbered(*format)?.decode::<S::Response>(bytes)));
-            decoded
-                .unwrap_or_else(|| Err("its format is unknown".to_owned()))
-                .map_err(|cause| ProposeError::NoResponse { cause })
-        };
+        let decode =
+            |response: Bytes| decode_keyed(&response).map_err(|cause| ProposeError::NoResponse { cause });
         Ok(results.into_iter().map(|result| result.and_then(decode)).collect())
     }
 }

@@ -7,6 +7,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
+
 use crate::lifecycle::Lifecycle;
 use crate::state::divergences::MAIN;
 use crate::state::feed::FeedError;
@@ -15,10 +17,23 @@ use crate::state::replicated::ReplicatedState;
 /// Returns the next events of the present state after an index and up to another, and the index up to which they are complete.
 pub(crate) type Batches<E> = Box<dyn Fn(u64, u64) -> Result<(Vec<(u64, E)>, u64), FeedError> + Send + Sync>;
 
-/// The events of a [`Feed`](crate::Feed) in the order of the log, from [`Node::subscribe`](crate::Node::subscribe).
+/// How far the feeds of a state are: that of the main group, or of a replica in a fleet.
+pub(crate) trait FeedProgress: Send + Sync {
+    /// The index of the last applied entry, or why the state offers no events.
+    fn last_index(&self) -> Result<u64, FeedError>;
+
+    /// The index at which the state was opened, or last replaced by a snapshot. Its feeds are complete only after that.
+    fn complete_after(&self) -> u64;
+
+    /// Waits until the events of this index can be read, or [`last_index`](Self::last_index) fails.
+    fn wait_for(&self, index: u64) -> BoxFuture<'_, ()>;
+}
+
+/// The events of a [`Feed`](crate::Feed) in the order of the log, from [`Node::subscribe`](crate::Node::subscribe) or
+/// [`Group::subscribe`](crate::fleet::Group::subscribe).
 pub struct Subscription<E> {
     batches: Batches<E>,
-    state: Arc<ReplicatedState>,
+    state: Arc<dyn FeedProgress>,
     lifecycle: Lifecycle,
     after: u64,
 }
@@ -26,7 +41,7 @@ pub struct Subscription<E> {
 impl<E> Subscription<E> {
     pub(crate) fn new(
         batches: Batches<E>,
-        state: Arc<ReplicatedState>,
+        state: Arc<dyn FeedProgress>,
         lifecycle: Lifecycle,
         after: u64,
     ) -> Self {
@@ -40,19 +55,12 @@ impl<E> Subscription<E> {
     ///
     /// [`FeedError`], which says how to continue.
     pub async fn next(&mut self) -> Result<Vec<(u64, E)>, FeedError> {
-        if !self.state.application.holds_state() {
-            return Err(FeedError::LogOnly);
-        }
         loop {
-            if !self.state.divergences.serves(MAIN) {
-                return Err(FeedError::Diverged);
-            }
             // Later events may belong to a command that is still running, or to a transaction that will fail.
-            let applied = self.state.applied().unwrap_or(0);
+            let applied = self.state.last_index()?;
             let batch = (self.batches)(self.after, applied);
-            // The feeds are complete only after `loaded`: the index at which the state was opened, or last replaced by a snapshot.
-            // Read it after the batch, because a snapshot may have replaced the state just before the batch was taken.
-            let loaded = self.state.loaded();
+            // Read this after the batch, because a snapshot may have replaced the state just before the batch was taken.
+            let loaded = self.state.complete_after();
             if self.after < loaded {
                 return Err(FeedError::Missed { after: self.after, oldest: loaded });
             }
@@ -63,7 +71,7 @@ impl<E> Subscription<E> {
             }
             tokio::select! {
                 biased;
-                () = self.state.wait_applied_index(reached.saturating_add(1)) => {}
+                () = self.state.wait_for(reached.saturating_add(1)) => {}
                 _ = self.lifecycle.stopping() => return Err(FeedError::Stopped),
             }
         }
@@ -72,6 +80,23 @@ impl<E> Subscription<E> {
     /// The index up to which all events have been returned. A subscription after it continues this one, on any member.
     pub fn position(&self) -> u64 {
         self.after
+    }
+}
+
+impl FeedProgress for ReplicatedState {
+    fn last_index(&self) -> Result<u64, FeedError> {
+        if !self.application.holds_state() {
+            return Err(FeedError::LogOnly);
+        }
+        if self.divergences.serves(MAIN) { Ok(self.applied().unwrap_or(0)) } else { Err(FeedError::Diverged) }
+    }
+
+    fn complete_after(&self) -> u64 {
+        self.loaded()
+    }
+
+    fn wait_for(&self, index: u64) -> BoxFuture<'_, ()> {
+        Box::pin(self.wait_applied_index(index))
     }
 }
 

@@ -22,6 +22,7 @@ use crate::state::header::read_header;
 use crate::state::on_disk::{StoreLocation, StoreOpener, UntypedStoreOpener, read_all};
 use crate::state::raft_types::{AppliedPosition, KnownMembers, LogId, NodeConfig, StoredMembership};
 use crate::state::replicated::ReplicatedState;
+use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupInfo, open, restore_time, restored_commands};
 use crate::storage::folders::{LOG, SNAPSHOTS};
@@ -117,9 +118,26 @@ pub fn read_backup<S: StateMachine>(
     machine: S,
 ) -> Result<(S, BackupInfo), BackupError> {
     let (state, replicated, info, _) = load(file.as_ref(), machine)?;
+    Ok((unshared(state, replicated)?, info))
+}
+
+/// As [`read_backup`], for a state that is to continue: checks its types, and also returns its time and the replicated metadata.
+pub(crate) fn read_for_import<S: StateMachine>(
+    file: &Path,
+    machine: S,
+) -> Result<(S, BackupInfo, TimeAndMetadata), BackupError> {
+    let (state, replicated, info, meta) = load(file, machine)?;
+    restored_commands(file, &meta, &ProgramCommands::of::<S>(false, None))?;
+    let extras = replicated.position().extras;
+    Ok((unshared(state, replicated)?, info, extras))
+}
+
+fn unshared<S: StateMachine>(
+    state: Arc<ApplicationState<S>>,
+    replicated: Arc<ReplicatedState>,
+) -> Result<S, StartError> {
     drop(replicated);
-    let unusable = || StartError::Storage { cause: "the state is still in use".to_owned() };
-    Ok((state.into_inner().ok_or_else(unusable)?, info))
+    state.into_inner().ok_or_else(|| StartError::Storage { cause: "the state is still in use".to_owned() })
 }
 
 /// Verifies a backup, or a snapshot from a data directory. Then passes the bytes that

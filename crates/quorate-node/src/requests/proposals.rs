@@ -11,6 +11,7 @@
 mod append;
 mod append_many;
 mod forward;
+mod group_stamps;
 mod keyed;
 
 use std::sync::Arc;

@@ -8,13 +8,12 @@
 //! So readers gather in a round, which is closed before its request is sent. One round is in flight at a time, and the readers that
 //! arrive during it form the next one. Batches grow with the load, and a single reader waits for no timer.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::ReadPolicy;
 use quorate::errors::{LinearizableReadError, RaftError};
 use quorate::raft::linearizable_read::{Linearizer, ReadLogId};
-use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 
 use crate::api::error::{NotAccepted, ReadError, Unanswered};
@@ -24,26 +23,25 @@ use crate::cluster::leadership::{
 };
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, Redirect};
+use crate::requests::shared_rounds::SharedRounds;
 use crate::state::divergences::MAIN;
 use crate::state::raft_types::LogId;
 
 /// Extra time that a reader waits for its round, because the error of the round says more than a timeout.
 const GRACE: Duration = Duration::from_millis(50);
 
-type Round = Arc<OnceCell<Result<LogId, Unanswered>>>;
-
 /// The linearizable reads through this node.
 pub(crate) struct Reads {
     local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
-    rounds: ReadRounds,
+    rounds: SharedRounds<Result<LogId, Unanswered>>,
     meter: Meter,
 }
 
 impl Reads {
     pub(crate) fn new(local: Arc<LocalMember>, leadership: Arc<Leadership>, peers: Arc<Peers>) -> Self {
-        Self { local, leadership, peers, rounds: ReadRounds::default(), meter: Meter::default() }
+        Self { local, leadership, peers, rounds: SharedRounds::new(), meter: Meter::default() }
     }
 
     pub(crate) fn meter(&self) -> &Meter {
@@ -99,11 +97,7 @@ impl Reads {
 
     /// The entry that must be applied before a read that begins now.
     pub(crate) async fn index(&self, within: Duration) -> Result<LogId, Unanswered> {
-        let round = self.rounds.join();
-        // If the reader that sends the request is dropped, another reader of the round sends it again.
-        let asked = round.get_or_init(|| async {
-            let _turn = self.rounds.asking.lock().await;
-            self.rounds.close(&round);
+        let asked = self.rounds.share(|| async {
             let mut attempts = RequestAttempts::new(RequestEffect::Query, within);
             // The leader needs no other node to find itself.
             if self.local.raft().is_leader()
@@ -115,7 +109,7 @@ impl Reads {
                 |id, member, within| async move { self.peers.read_index((id, &member), within).await };
             self.leadership.ask(&mut attempts, |within| self.index_here(within), there).await
         });
-        asked.await.clone()
+        asked.await
     }
 
     /// The leader's side of [`index`](Self::index): confirms with a quorum that this node still leads.
@@ -134,44 +128,5 @@ impl Reads {
             }
             Err(error) => Err(self.leadership.redirect(error.to_string())),
         }
-    }
-}
-
-/// Groups readers into rounds. Each round sends one request to the leader, after all of its readers have joined.
-#[derive(Debug, Default)]
-struct ReadRounds {
-    /// The round that new readers join. It has not sent its request yet.
-    gathering: Mutex<Round>,
-    /// Held by the round whose request is in flight.
-    asking: tokio::sync::Mutex<()>,
-}
-
-impl ReadRounds {
-    fn join(&self) -> Round {
-        self.gathering.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn close(&self, round: &Round) {
-        let mut gathering = self.gathering.lock().unwrap_or_else(PoisonError::into_inner);
-        if Arc::ptr_eq(&gathering, round) {
-            *gathering = Round::default();
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_round_that_has_sent_its_request_accepts_no_readers() {
-        let rounds = ReadRounds::default();
-        let (first, second) = (rounds.join(), rounds.join());
-        assert!(Arc::ptr_eq(&first, &second), "those who come before it asks share a round");
-        rounds.close(&first);
-        let third = rounds.join();
-        assert!(!Arc::ptr_eq(&first, &third), "who comes later must not be given an older answer");
-        rounds.close(&second);
-        assert!(Arc::ptr_eq(&third, &rounds.join()), "a round is closed once");
     }
 }

@@ -50,6 +50,11 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
         None
     }
 
+    /// The time in the [clock](StateMachine::clock) of a state in memory.
+    fn clock(&self) -> Option<Time> {
+        None
+    }
+
     /// See [`StateMachine::next_wake`].
     ///
     /// # Errors
@@ -251,6 +256,10 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
 
     fn wake_version(&self) -> Option<u32> {
         self.uses_time.then_some(S::WAKE_VERSION)
+    }
+
+    fn clock(&self) -> Option<Time> {
+        self.machine.write().unwrap_or_else(PoisonError::into_inner).clock().copied()
     }
 
     fn next_wake(&self) -> Result<Option<Time>, String> {

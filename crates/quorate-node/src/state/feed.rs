@@ -112,6 +112,11 @@ pub enum FeedError {
         "the state of this node differs from that of the majority; use another member, and refill this one"
     )]
     Diverged,
+    /// The replica of a [group](crate::fleet::Group::subscribe) has moved away, has failed, or was removed.
+    #[error(
+        "the replica has left this node: subscribe again on a node of the group, after the last index that you received"
+    )]
+    ReplicaEnded,
 }
 
 struct RecentEvents<E> {

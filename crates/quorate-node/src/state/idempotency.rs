@@ -11,17 +11,21 @@
 use std::sync::Arc;
 use std::{fmt, io};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::alarm::LimitUsage;
 use crate::api::idempotency_key::{IdempotencyKey, KEPT_BYTES_MAX, KEYS_MAX, RETENTION};
 use crate::api::time::Time;
 use crate::state::command::{
-    ApplyReply, ENVELOPE_KEYED, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first, encode, invalid,
+    ApplyReply, ENVELOPE_KEYED, Format, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first, encode,
+    invalid,
 };
 use crate::state::disk_state_machine::RaftMetadataChanges;
+use crate::state::fingerprint::{keyed_digest, mix};
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::shared_map::SharedMap;
+use crate::state::state_machine::StateMachine;
 
 /// Maximum number of expired keys that a new one removes, so that the first one after a pause does not stall the others. Like the
 /// limits, it must be the same in all versions.
@@ -231,6 +235,20 @@ impl KeyIndexes {
         let first = self.by_age.iter_from(&(time, 0)).next();
         first.map(|(_, (_, before))| self.added.minus(*before)).unwrap_or_default()
     }
+}
+
+/// The [digest](KeyedRequest::digest) of a request with these commands.
+pub(crate) fn digest_of<S: StateMachine>(commands: &[S::Command]) -> Result<u64, String> {
+    commands.iter().try_fold(1_u64, |digest, command| {
+        S::requested(command).map_or(Ok(0), keyed_digest).map(|requested| mix(digest, requested))
+    })
+}
+
+/// Decodes the response to a command with a key, which begins with its format.
+pub(crate) fn decode_keyed<T: DeserializeOwned>(response: &[u8]) -> Result<T, String> {
+    let decoded =
+        response.split_first().and_then(|(format, bytes)| Some(Format::numbered(*format)?.decode(bytes)));
+    decoded.unwrap_or_else(|| Err("its format is unknown".to_owned()))
 }
 
 fn is_over_share(own: usize, all: usize, max: usize) -> bool {

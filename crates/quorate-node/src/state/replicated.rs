@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use quorate::metrics::LatencyHistogram;
-use quorate::sessions::{Lookup, RequestId, Sessions};
+use quorate::sessions::{RequestId, Sessions};
 use quorate::type_config::TypeConfigExt as _;
 use quorate::vote::RaftLeaderIdExt as _;
 use quorate::{Instant as _, watch};
@@ -25,6 +25,7 @@ use crate::state::application::ApplicationState;
 use crate::state::application::UntypedStateMachine;
 use crate::state::application::WriteSnapshot;
 use crate::state::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
+use crate::state::client_sessions::{known_reply, record_reply, reply_to_duplicate};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
 use crate::state::command_types::CommandTypes;
 use crate::state::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
@@ -266,7 +267,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
         let id = command.request.as_ref().filter(|_| self.divergences.serves(MAIN))?.id;
         let answer = self.sessions().response(id).cloned();
-        answer.map(|answer| self.reply_to_duplicate(&answer, command))
+        answer.map(|answer| reply_to_duplicate(&*self.application, &answer, command))
     }
 
     /// The same for a request whose id this node has assigned, so that the commands need no comparison.
@@ -275,16 +276,6 @@ impl<C: NodeTypes> ReplicatedState<C> {
             return None;
         }
         self.sessions().response(id).map(|answer| answer.reply.clone())
-    }
-
-    /// The reply to a command whose request id was answered before.
-    ///
-    /// Only a member that has applied the first request itself has its digest, and can detect a reused id. So the comparison may change
-    /// the reply, but never the state.
-    fn reply_to_duplicate(&self, answer: &SessionReply, command: &LogCommand) -> ApplyReply {
-        let requested = || self.application.requested(command);
-        let is_other = answer.requested.is_some_and(|first| requested().is_some_and(|this| this != first));
-        if is_other { ApplyReply::Reused } else { answer.reply.clone() }
     }
 
     /// Applies one entry, and notifies the readers that wait for it. Returns the response to a command, if it
@@ -471,23 +462,24 @@ impl<C: NodeTypes> ReplicatedState<C> {
         };
         let index = entry.log_id.index;
         let _span = tracing::debug_span!(parent: None, "apply", request = %request.id, index);
-        match self.sessions().look_up(index, request.id) {
-            Lookup::New(_) => {}
-            Lookup::Repeated(answer) if is_awaited => return Ok(self.reply_to_duplicate(answer, command)),
-            Lookup::Repeated(_) => return Ok(ApplyReply::EMPTY),
-            Lookup::Expired => return Ok(ApplyReply::Expired(index)),
+        let repeat = |first: &_| {
+            if is_awaited {
+                reply_to_duplicate(&*self.application, first, command)
+            } else {
+                ApplyReply::EMPTY
+            }
+        };
+        if let Some(reply) = known_reply(&mut self.sessions(), (index, request.id), repeat) {
+            return Ok(reply);
         }
         let is_other = |(term, id): &_| C::LeaderId::new_committed(*term, *id) != entry.log_id.leader_id;
         let answer = match request.leader.filter(is_other) {
             Some((term, _)) => ApplyReply::NotLeader(term).into(),
             None => keys.apply_once(at, command, || self.apply_command(entry, at, command, true, apply))?,
         };
-        let (size, reply) =
-            (answer.reply.size(), if is_awaited { answer.reply.clone() } else { ApplyReply::EMPTY });
+        let reply = if is_awaited { answer.reply.clone() } else { ApplyReply::EMPTY };
         // The table was not locked in the meantime, but only this task changes it.
-        if let Lookup::New(new) = self.sessions().look_up(index, request.id) {
-            new.applied(answer, size);
-        }
+        record_reply(&mut self.sessions(), (index, request.id), answer);
         Ok(reply)
     }
 

@@ -105,7 +105,7 @@ impl LogCommand {
     }
 
     /// The timestamp, unless it serves only an idempotency key. A program that adds a clock later must not see that one in a replay.
-    fn application_stamp(&self) -> Option<Time> {
+    pub(crate) fn application_stamp(&self) -> Option<Time> {
         self.stamp().filter(|_| self.keyed().is_none_or(|(request, _)| request.needs_time))
     }
 

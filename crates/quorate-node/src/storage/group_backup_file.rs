@@ -6,7 +6,7 @@
 //! |--:|---|
 //! | 4, 8 | lengths of the description and of the data |
 //! | | the description: a [`BackupRecord`] in JSON |
-//! | | the data: the replicated metadata after the header, the state after a group |
+//! | | the data: the replicated metadata after the header, the state after a group, preceded by its extras if the description has their size |
 //! | 4 | crc32c of the file up to here, without earlier checksums. So records cannot be lost or swapped unnoticed |
 //!
 //! A partial backup ends with [`BackupRecord::Failed`] and [`BackupRecord::Partial`]. Earlier versions stop at the first of these, and

@@ -204,7 +204,9 @@ fn limited(fleet: &Fleet<()>, headers: &HeaderMap) -> Result<Fleet<()>, ApiError
 impl From<GroupError> for ApiError {
     fn from(error: GroupError) -> Self {
         let code = match &error {
-            GroupError::Catalog(error) => return ProposeError::clone(error).into(),
+            GroupError::Catalog(error) | GroupError::Request(error) => {
+                return ProposeError::clone(error).into();
+            }
             GroupError::Overloaded { .. } => return Self::overloaded(RETRY_AFTER_MS, error),
             _ if error.may_have_effect() => return Self::unknown(error),
             GroupError::NotFound { .. } => "no_group",
@@ -215,7 +217,7 @@ impl From<GroupError> for ApiError {
             GroupError::TooLarge { .. } => "too_large",
             GroupError::NoSpace { .. } => "no_space",
             GroupError::OverQuota { .. } => "over_quota",
-            GroupError::TooNew { .. } => "too_new",
+            GroupError::TooNew { .. } | GroupError::NotUpgraded { .. } => "too_new",
             GroupError::Stopped(_) => "stopped",
             _ => "failed",
         };

@@ -190,6 +190,7 @@ impl Play<'_> {
             .zip(catalog.values())
             .map(|(view, placement)| self.placed(view.group, placement, Some(*view)));
         join_all(placed).await.into_iter().collect::<Verdict>()?;
+        self.tickets_end(&catalog).await?;
         self.verified(&catalog).await?;
         self.freed(&catalog).await?;
         self.rested().await?;

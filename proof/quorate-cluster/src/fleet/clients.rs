@@ -208,11 +208,12 @@ async fn change_on(
             (fleet.create(group, renamed(&placement, id_of)).await.map(drop), "groups created")
         }
         Change::Copy(placement, kib) => {
-            let first =
-                GroupSnapshot::of(&Ledger::at(View { group, life: before.id, length: 0 }, kib as usize));
+            let first = GroupSnapshot::at(
+                &Ledger::at(View { group, life: before.id, length: 0 }, kib as usize),
+                index,
+            );
             let first = first.map_err(|error| GroupError::Invalid { cause: error.to_string() })?;
-            let created =
-                fleet.create_from(group, renamed(&placement, id_of), GroupSnapshot { index, ..first }).await;
+            let created = fleet.create_from(group, renamed(&placement, id_of), first).await;
             (created.map(drop), "groups created from a snapshot")
         }
         Change::Place(placement) => {

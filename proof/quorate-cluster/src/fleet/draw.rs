@@ -33,7 +33,11 @@ pub(crate) fn draw(seed: u64) -> Acts {
     draw.add(Verb::Wait, &[]);
     // With a generator of their own, these acts leave the others of a seed as they are.
     let mut own = SeededRng::of(seed, 0, 1);
+    let mut tickets = SeededRng::of(seed, 0, 2);
     for _ in 0..3 + draw.random.below(3) {
+        if tickets.chance(1, 4) {
+            draw.add(Verb::Ticket, &[1 + tickets.below(size), 1 + tickets.below(groups)]);
+        }
         let mut later =
             if own.chance(1, 6) { divergence::draw(&mut own, &draw.nodes, EXTENDED) } else { Vec::new() };
         // The releases stay mixed during the episode.

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use quorate_node::fleet::GroupId;
 use quorate_node::testing::World;
-use quorate_node::{Snapshot, StateMachine};
+use quorate_node::{Feed, Snapshot, StateMachine, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::divergence::application::{Mark, Spot, release};
 use crate::fleet::model::View;
 use crate::fleet::record;
+use crate::fleet::tickets::Tickets;
 
 /// Size of a block of ballast in a snapshot, in bytes.
 const BLOCK_BYTES: usize = 1 << 10;
@@ -31,6 +32,8 @@ pub(crate) struct Ledger {
     /// Blocks that make snapshots large.
     ballast: usize,
     pub(crate) spot: Spot,
+    pub(crate) tickets: Tickets,
+    pub(crate) events: Feed<u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,6 +56,7 @@ pub(crate) enum Load {
     /// Adds or removes the token.
     Token(bool),
     Marked(Mark),
+    Ticket,
 }
 
 impl Ledger {
@@ -61,7 +65,8 @@ impl Ledger {
     }
 
     pub(crate) fn at(view: View, ballast_kib: usize) -> Self {
-        Self { view, has_token: false, ballast: ballast_kib, spot: Spot::default() }
+        let (spot, tickets, events) = Default::default();
+        Self { view, has_token: false, ballast: ballast_kib, spot, tickets, events }
     }
 }
 
@@ -75,16 +80,36 @@ impl StateMachine for Ledger {
             // Unlike `panic!`, this does not call the hook, which reports all other panics.
             std::panic::resume_unwind(Box::new("the state machine is poisoned"));
         }
+        if command.load == Load::Ticket {
+            self.events.push(index, self.tickets.issue(command.id));
+            return (before, false);
+        }
         self.view = before.after(command.id);
         record::check(|model| model.applied(before, index, command.group, command.id));
         match command.load {
-            Load::None | Load::Passing(_) => {}
+            Load::None | Load::Passing(_) | Load::Ticket => {}
             Load::Kept(text) => self.ballast += text.len() / BLOCK_BYTES,
             Load::Trim => self.ballast = 0,
             Load::Token(has_token) => self.has_token = has_token,
             Load::Marked(mark) => return (self.view, self.spot.apply(before.group, index, mark)),
         }
         (self.view, false)
+    }
+
+    fn clock(&mut self) -> Option<&mut Time> {
+        Some(&mut self.tickets.now)
+    }
+
+    fn needs_time(command: &Command) -> bool {
+        command.load == Load::Ticket
+    }
+
+    fn next_wake(&self) -> Option<Time> {
+        self.tickets.expiries.first().copied()
+    }
+
+    fn wake(&mut self, index: u64) {
+        self.events.push(index, self.tickets.expire());
     }
 
     fn restored(&mut self, _index: u64) {
@@ -98,14 +123,14 @@ impl StateMachine for Ledger {
 
 /// A line of JSON, and then the blocks. Each block differs from its neighbours, so a part of a snapshot that is misplaced shows.
 impl Snapshot for Ledger {
-    type Frozen = (View, bool, usize, Spot);
+    type Frozen = (View, bool, usize, Spot, Tickets);
 
     fn compared_version() -> u64 {
         release()
     }
 
     fn freeze(&self) -> Self::Frozen {
-        (self.view, self.has_token, self.ballast, self.spot)
+        (self.view, self.has_token, self.ballast, self.spot, self.tickets.clone())
     }
 
     fn write_snapshot(frozen: Self::Frozen, out: &mut dyn io::Write) -> io::Result<()> {
@@ -116,14 +141,14 @@ impl Snapshot for Ledger {
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self> {
         let (mut input, mut line, mut read) = (io::BufReader::new(input), String::new(), [0; BLOCK_BYTES]);
         input.read_line(&mut line)?;
-        let (view, has_token, ballast, spot) = serde_json::from_str(&line)?;
+        let (view, has_token, ballast, spot, tickets) = serde_json::from_str(&line)?;
         for number in 0..ballast {
             io::Read::read_exact(&mut input, &mut read)?;
             if read != block(number) {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("block {number} differs")));
             }
         }
-        Ok(Self { view, has_token, ballast, spot })
+        Ok(Self { view, has_token, ballast, spot, tickets, events: Feed::default() })
     }
 }
 

@@ -148,6 +148,7 @@ impl Play<'_> {
             Verb::Abandon => self.change(first, Change::Abandon),
             Verb::Wait => self.wait().await,
             Verb::Write => drop(clients.write(first, second, Load::None, true)),
+            Verb::Ticket => self.ask_for_tickets(first, second),
             Verb::Read => drop(clients.read(first, second, Read::Quorum)),
             Verb::Lease => drop(clients.read(first, second, Read::Lease)),
             Verb::Burst => self.burst(first, second).await,

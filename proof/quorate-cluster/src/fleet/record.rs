@@ -25,6 +25,8 @@ pub(crate) struct Record {
     /// The id with which each machine has last started.
     pub(crate) ids: BTreeMap<Machine, NodeId>,
     pub(crate) faults: Faults,
+    /// The group of each ticket that was requested. Their numbers begin at 1.
+    pub(crate) tickets: Vec<GroupId>,
 }
 
 thread_local! {

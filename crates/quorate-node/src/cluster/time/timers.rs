@@ -20,9 +20,9 @@ use crate::requests::proposals::Proposals;
 use quorate_host::Host;
 
 /// Minimum time between two questions to the state, so that a busy leader does not ask after each command.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
+pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Pause after a failure, such as a full disk or a member that cannot read the entry yet.
-const PAUSE_FAILED: Duration = Duration::from_millis(500);
+pub(crate) const PAUSE_FAILED: Duration = Duration::from_millis(500);
 
 /// The timers of a state that uses time.
 pub(crate) struct Timers {
@@ -68,10 +68,7 @@ impl Timers {
         };
         let left = self.time.estimate().map_or(Duration::ZERO, |now| due.saturating_duration_since(now));
         if !left.is_zero() {
-            // Slewing may make the cluster time up to 1 % faster than the clock here, so wait that much less. The estimate may also be
-            // corrected during the wait, so read it again after `INTERVAL`.
-            let wait = (left - left / CORRECTION_PARTS).min(Host::default().paced(INTERVAL));
-            return timeout(wait, changed).await.or(Ok(()));
+            return timeout(wait_for(left), changed).await.or(Ok(()));
         }
         // The clock here may be ahead. No entry is written before a majority agrees.
         let now = self.time.stamp(within).await.map_err(|redirect| redirect.cause)?;
@@ -88,4 +85,12 @@ impl Timers {
             }
         }
     }
+}
+
+/// How long to sleep while so much cluster time is left.
+///
+/// Slewing may make the cluster time up to 1 % faster than the clock here, so wait that much less. The estimate may also be corrected
+/// during the wait, so read it again after `INTERVAL`.
+pub(crate) fn wait_for(left: Duration) -> Duration {
+    (left - left / CORRECTION_PARTS).min(Host::default().paced(INTERVAL))
 }

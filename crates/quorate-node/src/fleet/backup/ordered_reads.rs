@@ -17,8 +17,9 @@ use crate::api::member::NodeId;
 use crate::fleet::Fleet;
 use crate::fleet::catalog::GroupPlan;
 use crate::fleet::error::GroupError;
+use crate::fleet::extras::SavedState;
 use crate::fleet::observe::survey::{QueryError, SilentNodes};
-use crate::fleet::types::{GroupId, GroupSnapshot, HealthProblem};
+use crate::fleet::types::{GroupId, HealthProblem};
 use crate::fleet::wire::{CallOutcome, LeaderCall};
 use crate::storage::group_backup_file::Missing;
 
@@ -95,11 +96,11 @@ impl<'a> OrderedReads<'a> {
             return Ok(true);
         }
         match self.read(group, generation).await {
-            Ok(Some(GroupSnapshot { index, state })) => {
+            Ok(Some(SavedState { index, extras_bytes, bytes })) => {
+                let extras_bytes = extras_bytes.try_into().ok();
                 let placement = self.fleet.plan_of(group, generation).unwrap_or(plan).placement.clone();
-                writer
-                    .write_group(SavedGroup { id: group, generation, placement, index, term: None }, state)
-                    .await?;
+                let saved = SavedGroup { id: group, generation, placement, index, term: None, extras_bytes };
+                writer.write_group(saved, bytes).await?;
                 self.saved.insert(group, (generation, index));
                 // Entry 0 is never a command.
                 return Ok(index > 0);
@@ -111,7 +112,7 @@ impl<'a> OrderedReads<'a> {
     }
 
     /// The current state of a group. `None` if it is removed.
-    async fn read(&mut self, group: GroupId, generation: u64) -> Result<Option<GroupSnapshot>, String> {
+    async fn read(&mut self, group: GroupId, generation: u64) -> Result<Option<SavedState>, String> {
         let (fleet, mut causes) = (self.fleet, BTreeMap::new());
         let mut budget = fleet.client.retry_budget(fleet.timeout);
         let mut is_last = false;

@@ -16,7 +16,8 @@ use crate::fleet::Fleet;
 use crate::fleet::catalog::placements::voters_in_zone_of;
 use crate::fleet::catalog::{CatalogMachine, GroupPlan};
 use crate::fleet::error::GroupError;
-use crate::fleet::types::{GroupId, GroupSnapshot, Limits, Placement};
+use crate::fleet::extras::SavedState;
+use crate::fleet::types::{GroupId, Limits, Placement};
 use crate::offline::inspect::Survivor;
 use crate::offline::recover::RecoverError;
 use crate::state::state_machine::StateMachine;
@@ -26,7 +27,7 @@ use crate::storage::replace::Recovered;
 use quorate_host::fs;
 
 /// Maximum groups that are restored at once, and the size of their states in bytes above which no further one begins.
-const RESTORING_MAX: usize = 32;
+pub(super) const RESTORING_MAX: usize = 32;
 const RESTORING_BYTES_MAX: usize = 16 << 20;
 
 /// What a [restore](Fleet::restore) or a [recovery](Fleet::recover) has done.
@@ -243,7 +244,9 @@ impl Fleet<()> {
         let placement = adapt(id, &saved.placement, &self.candidates().await);
         let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
         let old = old.as_deref().map(|plan| (plan, unasked));
-        self.create_in_place_of(old, id, placement, GroupSnapshot { index, state }).await?;
+        let state =
+            SavedState { index, extras_bytes: saved.extras_bytes.map_or(0, usize::from), bytes: state };
+        self.create_in_place_of(old, id, placement, state).await?;
         Ok(Restored { created: 1, shrunk, truncated, ..Restored::default() })
     }
 
@@ -370,7 +373,7 @@ fn adapt(group: GroupId, old: &Placement, Candidates { members, silent }: &Candi
     Placement { preferred: old.preferred.filter(|node| voters.contains(node)), voters, learners }
 }
 
-fn not_restored(what: String, error: &GroupError) -> BackupError {
+pub(super) fn not_restored(what: String, error: &GroupError) -> BackupError {
     BackupError::NotRestored { what, cause: error.to_string() }
 }
 

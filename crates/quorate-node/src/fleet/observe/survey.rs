@@ -24,9 +24,10 @@ use crate::fleet::catalog::GroupPlan;
 use crate::fleet::catalog::locations::hosting_node;
 use crate::fleet::entry::ReplicaId;
 use crate::fleet::error::GroupError;
+use crate::fleet::extras::SavedState;
 use crate::fleet::recovery::rebuild::Rebuilt;
 use crate::fleet::recovery::survivors::ReplicaReport;
-use crate::fleet::types::{FleetStatus, GroupId, GroupSnapshot, GroupStatus, Placement};
+use crate::fleet::types::{FleetStatus, GroupId, GroupStatus, Placement};
 use crate::fleet::{Fleet, WeakFleet};
 use crate::state::state_machine::StateMachine;
 
@@ -113,6 +114,8 @@ struct StateHead<T> {
 #[derive(Serialize, Deserialize)]
 struct AppliedSample {
     index: u64,
+    #[serde(default)]
+    extras_bytes: usize,
 }
 
 /// The nodes that did not respond, with the end of their pause. Without it, one dead node would cost a timeout for each of its groups.
@@ -238,14 +241,14 @@ impl Fleet<()> {
         node: NodeId,
         group: GroupId,
         generation: u64,
-    ) -> Result<GroupSnapshot, QueryError> {
+    ) -> Result<SavedState, QueryError> {
         let (is_stale, generation) = (false, Some(generation));
-        let (AppliedSample { index }, state) = if node == self.inner().local.id() {
+        let (AppliedSample { index, extras_bytes }, bytes) = if node == self.inner().local.id() {
             self.state_here(group, is_stale, generation).await?
         } else {
             self.fetch(node, FleetQuery::State { group, is_stale, generation }).await?
         };
-        Ok(GroupSnapshot { index, state })
+        Ok(SavedState { index, extras_bytes, bytes })
     }
 
     async fn state_here(
@@ -255,12 +258,17 @@ impl Fleet<()> {
         generation: Option<u64>,
     ) -> Result<(AppliedSample, Bytes), GroupError> {
         let group = self.group(id);
-        let snapshot = if is_stale { group.snapshot_stale().await } else { group.snapshot().await }?;
+        let SavedState { index, extras_bytes, bytes } = match generation {
+            Some(_) => group.save().await?,
+            // An earlier version would take the extras for a part of the state.
+            None if is_stale => group.snapshot_stale().await?.into(),
+            None => group.snapshot().await?.into(),
+        };
         // A read of a sealed group continues with the next group of that id.
         if generation.is_some_and(|generation| self.plan_of(id, generation).is_none()) {
             return Err(GroupError::NotFound { group: id });
         }
-        Ok((AppliedSample { index: snapshot.index }, snapshot.state))
+        Ok((AppliedSample { index, extras_bytes }, bytes))
     }
 
     /// Sends a query whose response is followed by a state.

@@ -5,6 +5,7 @@
 use quorate_core::log::next_index;
 
 use super::GroupReplica;
+use crate::api::time::Time;
 use crate::fleet::context::{APPEND_BYTES_MAX, DriverContext, JobResult};
 use crate::fleet::entry::{Key, LogId};
 use crate::fleet::failure::ReplicaFailure;
@@ -57,7 +58,7 @@ impl GroupReplica {
         } else {
             self.apply_again = Some(Box::new((context.now + self.core.options().heartbeat_interval, last)));
         }
-        let is_over_quota = self.snapshots.bytes > context.setup.limits.group_bytes;
+        let is_over_quota = self.quota_bytes() > context.setup.limits.group_bytes;
         if !outcomes.is_empty()
             && (is_over_quota || self.snapshots.bytes > 0 && !context.setup.log.has_space())
         {
@@ -65,6 +66,12 @@ impl GroupReplica {
             self.compact();
         }
         self.complete_proposals(context, outcomes);
+    }
+
+    pub(super) fn set_next_wake(&mut self, context: &DriverContext, next_wake: Option<Time>) {
+        if std::mem::replace(&mut self.next_wake, next_wake) != next_wake {
+            context.setup.timers.set(self.replica_id(), next_wake);
+        }
     }
 
     pub(crate) fn has_applied(&self, index: u64) -> bool {
@@ -94,5 +101,6 @@ fn apply_up_to(
         machine.apply(&entries, outcomes)?;
         next += entries.len() as u64;
     }
+    machine.publish();
     Ok(())
 }

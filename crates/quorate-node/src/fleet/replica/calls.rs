@@ -22,6 +22,9 @@ impl GroupReplica {
         match call {
             LeaderCall::Propose { proposal, frees_space } => match self.refusal(context, frees_space) {
                 Some(refusal) => context.complete_call(caller, refusal),
+                None if !self.machine.has_key_bytes_for(&proposal) => {
+                    context.complete_call(caller, CallOutcome::TooManyKeyBytes)
+                }
                 None => self.propose(context, EntryKind::Command { frees_space }, &proposal, caller),
             },
             // Only the core can refuse a seal, so that a group can be removed while it is over its quota or the disks are full.
@@ -41,7 +44,7 @@ impl GroupReplica {
             return Some(CallOutcome::NotLeader(None));
         }
         let (log, max) = (&context.setup.log, context.setup.limits.group_bytes);
-        let (bytes, in_log) = (self.snapshots.bytes, log.bytes_of(self.key()));
+        let (bytes, in_log) = (self.quota_bytes(), log.bytes_of(self.key()));
         // Only a snapshot measures the state. Close to the quota, wait for a sixteenth of it in the log, or each command would cause one.
         if bytes > max || bytes.saturating_add(in_log) > max && in_log > max / 16 {
             self.compact();

@@ -35,8 +35,7 @@ struct RecoveredLog {
 impl GroupReplica {
     /// A replica without vote and entries.
     pub(crate) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, String> {
-        let machine = ReplicaState::new(&setup.new_state, label.group, label.initial_members.clone())?;
-        let machine = machine.with_command_types(setup.command_types.clone());
+        let machine = setup.empty_state(label.group, label.initial_members.clone())?;
         Ok(Self::new(setup, now, label, machine, RecoveredLog::default()))
     }
 
@@ -65,9 +64,8 @@ impl GroupReplica {
         if stored.vote.as_deref() == Some(DAMAGED) {
             return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
         }
-        let machine = ReplicaState::new(&setup.new_state, label.group, label.initial_members.clone())?;
+        let machine = setup.empty_state(label.group, label.initial_members.clone())?;
         machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
-        let machine = machine.with_command_types(setup.command_types.clone());
         let mut found =
             RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
         let loaded = match setup.snapshots.load(stored.key) {
@@ -123,6 +121,7 @@ impl GroupReplica {
             }
         }
         found.log = Log::new(purged, ids.runs().iter().copied());
+        machine.publish();
         Ok(Self::new(setup, Time::ZERO, label, machine, found))
     }
 
@@ -174,6 +173,7 @@ impl GroupReplica {
             taking_over: None,
             first_campaign: None,
             armed: None,
+            next_wake: None,
             proposers: VecDeque::new(),
             reads: VecDeque::new(),
             readers: Vec::new(),

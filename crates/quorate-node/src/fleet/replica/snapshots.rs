@@ -89,6 +89,11 @@ impl GroupReplica {
         self.snapshots.bytes
     }
 
+    /// The size that counts for the quota. The extras do not, because no command of the application could free them.
+    pub(super) fn quota_bytes(&self) -> u64 {
+        self.snapshots.bytes.saturating_sub(self.machine.stored_extras_bytes())
+    }
+
     /// Starts the job that freezes the state for a snapshot, if one is due and it is this replica's turn.
     pub(super) fn freeze(&mut self, context: &mut DriverContext) -> bool {
         let is_due = self.core.ready().build && context.now >= self.snapshots.not_before;
@@ -109,13 +114,17 @@ impl GroupReplica {
     ) {
         self.busy_since = None;
         let (group, key, snapshots) = (self.group, self.key(), context.setup.snapshots.clone());
+        let machine = self.machine.clone();
         context.run(key, move || {
-            let last = frozen.applied();
+            let (last, extras_bytes) = (frozen.applied(), frozen.extras_bytes());
             let written = frozen.snapshot().map_err(|error| {
                 tracing::warn!(group, error, "no snapshot; the log is kept");
                 SnapshotWriteError::Other
             });
             let saved = written.and_then(|bytes| save(&snapshots, (group, key), &bytes));
+            if saved.is_ok() {
+                machine.note_stored(extras_bytes);
+            }
             drop(permit);
             Ok(JobResult::Built(saved.map(|bytes| (last, bytes))))
         });

@@ -68,7 +68,7 @@ impl GroupReplica {
         let entries = next_index(self.core.committed()).saturating_sub(next_index(self.core.applied()));
         if self.leader(now).is_none() {
             Some(HealthProblem::NoLeader)
-        } else if self.snapshots.bytes > context.setup.limits.group_bytes {
+        } else if self.quota_bytes() > context.setup.limits.group_bytes {
             Some(HealthProblem::OverQuota)
         } else if let Some(node) = self.node_without_space(context) {
             Some(HealthProblem::NoSpace { node })

@@ -1,0 +1,138 @@
+//! Divides the backup of a single group among the groups of a fleet. Each part is then created as in a [restore](super::restore).
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use super::restore::{Origin, RESTORING_MAX, Restored, not_restored};
+use super::{SavedGroup, blocking};
+use crate::api::member::ClusterId;
+use crate::fleet::Fleet;
+use crate::fleet::entry::extend;
+use crate::fleet::error::GroupError;
+use crate::fleet::extras::GroupExtras;
+use crate::fleet::types::{GroupId, Placement};
+use crate::offline::restore::read_for_import;
+use crate::state::state_machine::StateMachine;
+use crate::storage::backup_file::BackupError;
+
+struct DividedBackup {
+    cluster_id: ClusterId,
+    metadata: Bytes,
+    groups: Vec<(SavedGroup, Bytes)>,
+}
+
+impl<S: StateMachine> Fleet<S> {
+    /// Takes over the data of a single [`Node`](crate::Node): reads its [backup](crate::Node::backup_to) into `empty`, and creates the
+    /// groups that `divide` makes of it. Returns once all are placed. The [guide](crate::docs::groups#from-one-group-to-many) has the steps.
+    ///
+    /// After an error or a crash, call it again with the same backup. Groups that it has created are left as they are, so `divide` must
+    /// return the same each time. It runs on a thread that may block, and all its parts are in memory at once.
+    ///
+    /// No group repeats a log index or a time of the backup. The [replicated metadata](crate::Node::metadata), which has the tokens of a
+    /// service, comes along unless this cluster has its own. Old request ids are expired. **Idempotency keys do not come along.**
+    ///
+    /// # Errors
+    ///
+    /// As for [`read_backup`](crate::read_backup). [`BackupError::NotRestored`] if a group cannot be created, or exists without being from
+    /// this backup.
+    pub async fn import<Old: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
+        &self,
+        backup: impl Into<PathBuf>,
+        empty: Old,
+        divide: impl FnOnce(Old) -> Parts + Send + 'static,
+    ) -> Result<Restored, BackupError> {
+        let file = backup.into();
+        let divided = blocking(move || DividedBackup::read(&file, empty, divide)).await?;
+        Box::pin(self.untyped().import_groups(divided)).await
+    }
+}
+
+impl DividedBackup {
+    /// Blocks.
+    fn read<Old: StateMachine, S: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
+        file: &Path,
+        empty: Old,
+        divide: impl FnOnce(Old) -> Parts,
+    ) -> Result<Self, BackupError> {
+        let (state, info, old) = read_for_import(file, empty)?;
+        let (cluster_id, index) = (info.cluster_id.unwrap_or(ClusterId(0)), info.index);
+        let extras = GroupExtras {
+            time: old.time,
+            imported_from: Some((cluster_id.0, index)),
+            ..GroupExtras::default()
+        };
+        let (extras, mut ids, mut groups) = (extend(Vec::new(), &extras), BTreeSet::new(), Vec::new());
+        for (id, placement, part) in divide(state) {
+            let refused = |cause| BackupError::NotRestored { what: format!("group {id}"), cause };
+            if !ids.insert(id) {
+                return Err(refused("two parts have this id; give each group one state".to_owned()));
+            }
+            let (mut bytes, extras_bytes) = (extras.clone(), extras.len().try_into().ok());
+            S::write_snapshot(part.freeze(), &mut bytes).map_err(|error| refused(error.to_string()))?;
+            groups.push((
+                SavedGroup { id, generation: 0, placement, index, term: None, extras_bytes },
+                bytes.into(),
+            ));
+        }
+        Ok(Self { cluster_id, metadata: old.metadata.bytes, groups })
+    }
+}
+
+impl Fleet<()> {
+    async fn import_groups(&self, backup: DividedBackup) -> Result<Restored, BackupError> {
+        // The tokens must guard the data from its first group on.
+        if !backup.metadata.is_empty() {
+            let restored = self.restore_metadata(backup.metadata).await;
+            restored.map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;
+        }
+        let mut total = Restored::default();
+        for batch in backup.groups.chunks(RESTORING_MAX) {
+            let mut imports = Vec::new();
+            for (group, state) in batch {
+                imports.push(self.import_group(backup.cluster_id, group, state));
+            }
+            for (imported, (group, _)) in join_all(imports).await.into_iter().zip(batch) {
+                let one = imported.map_err(|error| not_restored(format!("group {}", group.id), &error))?;
+                (total.created, total.existing) =
+                    (total.created + one.created, total.existing + one.existing);
+            }
+        }
+        Ok(total)
+    }
+
+    async fn import_group(
+        &self,
+        cluster_id: ClusterId,
+        group: &SavedGroup,
+        state: &Bytes,
+    ) -> Result<Restored, GroupError> {
+        // A restore would make do with fewer voters if a node has not joined yet.
+        self.check(&group.placement, &self.client.retry_budget(self.timeout)).await?;
+        let restored =
+            self.restore_group(Origin { cluster_id, is_stale: false }, group.clone(), state.clone()).await?;
+        // A group from a rehearsal with an older backup must not pass for one of this import.
+        if restored.existing > 0
+            && self.extras_of(group.id).await?.imported_from != Some((cluster_id.0, group.index))
+        {
+            let cause =
+                "it exists, and is not from this backup; remove it, or import into a new cluster".to_owned();
+            return Err(GroupError::Invalid { cause });
+        }
+        Ok(restored)
+    }
+
+    async fn extras_of(&self, group: GroupId) -> Result<GroupExtras, GroupError> {
+        let plan = self.catalog().plan(group).ok_or(GroupError::NotFound { group })?;
+        let mut cause = "it has no replica".to_owned();
+        for node in self.hosts(&plan) {
+            match self.state_on(node, group, plan.generation).await {
+                Ok(state) => return state.extras().map_err(|cause| GroupError::Invalid { cause }),
+                Err(error) => cause = error.to_string(),
+            }
+        }
+        Err(GroupError::Invalid { cause: format!("it exists, and cannot be read: {cause}") })
+    }
+}

@@ -1,0 +1,129 @@
+//! What a group replicates beside the application's state once it uses it: its time, idempotency keys, and the sessions of clients.
+//!
+//! The tables and their rules are those of the main group. Release acaaaa0 has none of this in groups, so entries and snapshots with extras
+//! have a version of their own.
+
+use std::io;
+
+use bytes::Bytes;
+use quorate::sessions::Sessions;
+use serde::{Deserialize, Serialize};
+
+use super::entry::INDEX_GAP;
+use super::types::GroupSnapshot;
+use crate::api::error::{NotAccepted, ProposeError};
+use crate::api::time::Time;
+use crate::state::application::UntypedStateMachine;
+use crate::state::client_sessions::{known_reply, record_reply, reply_to_duplicate};
+use crate::state::command::{ApplyReply, LogCommand, SessionReply, decode};
+use crate::state::idempotency::IdempotencyTable;
+use crate::state::replicated_metadata::ApplyPoint;
+
+/// Maximum sessions of clients in a group, and the size of their responses in bytes. They decide which requests are applied, so they must
+/// be the same in all versions.
+const CLIENT_SESSIONS_MAX: usize = 4096;
+const CLIENT_RESPONSE_BYTES_MAX: usize = 8 << 20;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GroupExtras {
+    /// The newest timestamp that the state has seen, also before this group began.
+    pub(crate) time: Option<Time>,
+    pub(crate) keys: Option<IdempotencyTable>,
+    pub(crate) clients: Option<Sessions<SessionReply>>,
+    /// The cluster and the index of the backup from which the group was [imported](super::Fleet::import).
+    pub(crate) imported_from: Option<(u128, u64)>,
+}
+
+/// The state of a group as a backup holds it.
+pub(crate) struct SavedState {
+    pub(crate) index: u64,
+    /// The size of the extras; 0 if there are none.
+    pub(crate) extras_bytes: usize,
+    /// The extras, and then the application's snapshot.
+    pub(crate) bytes: Bytes,
+}
+
+impl GroupExtras {
+    /// Whether the effect of a command depends on the extras, or changes them.
+    pub(crate) fn are_used_by(command: &LogCommand) -> bool {
+        command.request.is_some() || command.stamp().is_some()
+    }
+
+    /// Advances the time, and calls `apply` unless the request id or the key of the command has a reply already.
+    pub(crate) fn apply_once(
+        &mut self,
+        application: &dyn UntypedStateMachine,
+        index: u64,
+        command: &LogCommand,
+        apply: impl FnOnce(ApplyPoint) -> io::Result<SessionReply>,
+    ) -> io::Result<ApplyReply> {
+        self.time = self.time.max(command.application_stamp());
+        let at = ApplyPoint { index, time: self.time };
+        if command.keyed().is_some() {
+            return Ok(self.keys.get_or_insert_default().apply_once(at, command, || apply(at))?.reply);
+        }
+        let Some(request) = command.request else { return Ok(apply(at)?.reply) };
+        let clients = self.clients.get_or_insert_with(|| first_sessions(index));
+        let repeat = |first: &_| reply_to_duplicate(application, first, command);
+        if let Some(reply) = known_reply(clients, (index, request.id), repeat) {
+            return Ok(reply);
+        }
+        let answer = apply(at)?;
+        let reply = answer.reply.clone();
+        record_reply(clients, (index, request.id), answer);
+        Ok(reply)
+    }
+
+    /// What a backup holds. Sessions are left out, as in a restore of the main group.
+    pub(crate) fn for_backup(&self) -> Self {
+        Self { keys: self.keys.clone(), clients: None, ..*self }
+    }
+}
+
+impl SavedState {
+    pub(crate) fn extras(&self) -> Result<GroupExtras, String> {
+        let extras = match self.bytes.get(..self.extras_bytes) {
+            None => Err("they are cut short".to_owned()),
+            Some([]) => Ok(GroupExtras::default()),
+            Some(bytes) => decode(bytes),
+        };
+        extras.map_err(|cause| format!("the time and the keys of the group cannot be read: {cause}"))
+    }
+
+    pub(crate) fn without_extras(&self) -> GroupSnapshot {
+        GroupSnapshot {
+            index: self.index,
+            state: self.bytes.slice(self.extras_bytes.min(self.bytes.len())..),
+        }
+    }
+}
+
+impl From<GroupSnapshot> for SavedState {
+    fn from(GroupSnapshot { index, state }: GroupSnapshot) -> Self {
+        Self { index, extras_bytes: 0, bytes: state }
+    }
+}
+
+/// Rejects a request id that names a later entry than its own.
+///
+/// Each group counts its indexes by itself. A client that brings index 900 from another group would have a request applied at index 5 here.
+/// Once its session is evicted, a retry would look newer than the eviction, and be applied again.
+pub(crate) fn check_request_index(index: u64, command: &LogCommand) -> Result<(), ProposeError> {
+    let Some(request) = command.request.filter(|request| request.id.after >= index) else { return Ok(()) };
+    let cause = format!(
+        "the request id names index {}, which this group has not reached; use a client of its own for each group, and a new one if the group was created again",
+        request.id.after
+    );
+    Err(NotAccepted::Invalid { cause }.into())
+}
+
+/// The table for the first request with an id, which has this index.
+///
+/// A group that continues a state has skipped indexes, and lacks the sessions of its predecessor. That may have applied any older request.
+fn first_sessions(index: u64) -> Sessions<SessionReply> {
+    let mut sessions = Sessions::with_limits(CLIENT_SESSIONS_MAX, CLIENT_RESPONSE_BYTES_MAX);
+    if index > INDEX_GAP {
+        sessions.restart(index);
+    }
+    sessions
+}

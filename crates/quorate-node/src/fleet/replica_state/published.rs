@@ -1,0 +1,98 @@
+//! What the driver and subscribers need to know of a replica's state. They must not wait for a command, so the workers publish a copy.
+
+use std::sync::{MutexGuard, PoisonError};
+
+use futures_util::future::BoxFuture;
+
+use super::ReplicaState;
+use crate::api::time::Time;
+use crate::fleet::entry::GroupProposal;
+use crate::node::subscription::FeedProgress;
+use crate::state::feed::FeedError;
+use crate::state::idempotency::IdempotencyTable;
+
+#[derive(Default)]
+pub(super) struct PublishedState {
+    next_wake: Option<Time>,
+    keys: Option<IdempotencyTable>,
+    /// See [`FeedProgress::complete_after`]. It rises before the state is replaced.
+    pub(super) loaded: u64,
+    /// The size of the extras in the stored snapshot.
+    extras_bytes: u64,
+    has_ended: bool,
+}
+
+impl ReplicaState {
+    /// Updates the copy after a change. Only this method blocks.
+    pub(crate) fn publish(&self) {
+        let keys = self.header().extras.as_ref().and_then(|extras| extras.keys.clone());
+        let has_timers = self.application.wake_version().is_some() && !self.is_sealed();
+        let next_wake = if has_timers { self.application.next_wake() } else { Ok(None) };
+        let next_wake = next_wake
+            .inspect_err(|cause| tracing::error!(cause, "the timers of a group wait for its next command"));
+        let mut published = self.published();
+        (published.keys, published.next_wake) = (keys, next_wake.unwrap_or_default());
+        drop(published);
+        self.changed.notify_waiters();
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Time> {
+        self.published().next_wake
+    }
+
+    /// The index of the last applied entry; 0 before the first.
+    pub(crate) fn applied_index(&self) -> u64 {
+        self.audit.range().end.saturating_sub(1)
+    }
+
+    /// See [`IdempotencyTable::has_bytes_for`].
+    pub(crate) fn has_key_bytes_for(&self, proposal: &[u8]) -> bool {
+        let keys = self.published().keys.clone();
+        let fits = keys.and_then(|keys| {
+            let command = GroupProposal::decode(proposal).ok()?.command;
+            Some(keys.has_bytes_for(&command.keyed()?.0.key, command.stamp()?))
+        });
+        fits.unwrap_or(true)
+    }
+
+    /// Notes the size of the extras in a snapshot that was stored.
+    pub(crate) fn note_stored(&self, extras_bytes: u64) {
+        self.published().extras_bytes = extras_bytes;
+    }
+
+    pub(crate) fn stored_extras_bytes(&self) -> u64 {
+        self.published().extras_bytes
+    }
+
+    /// Tells the subscribers that no further entry is applied.
+    pub(crate) fn end(&self) {
+        self.published().has_ended = true;
+        self.changed.notify_waiters();
+    }
+
+    pub(super) fn published(&self) -> MutexGuard<'_, PublishedState> {
+        self.published.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl FeedProgress for ReplicaState {
+    fn last_index(&self) -> Result<u64, FeedError> {
+        if self.published().has_ended { Err(FeedError::ReplicaEnded) } else { Ok(self.applied_index()) }
+    }
+
+    fn complete_after(&self) -> u64 {
+        self.published().loaded
+    }
+
+    fn wait_for(&self, index: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            loop {
+                let changed = self.changed.notified();
+                match self.last_index() {
+                    Ok(last) if last < index || self.application.check_whole().is_err() => changed.await,
+                    _ => return,
+                }
+            }
+        })
+    }
+}

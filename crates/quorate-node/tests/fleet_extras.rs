@@ -1,0 +1,207 @@
+//! The state machine of a single node runs in a fleet: with time, timers, a feed, request ids and keys, and with its data.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_node::fleet::{Fleet, Group, GroupError, GroupSnapshot, Limits, Placement};
+use quorate_node::sessions::Client;
+use quorate_node::testing::World;
+use quorate_node::{BackupError, FeedError, IdempotencyKey, NodeId, NotAccepted, ProposeError};
+
+use crate::common::fleet::{eventually, fails, fleets_with, hasty, replica};
+use crate::common::timers::Timers;
+use crate::common::{DEADLINE, Place, within, world};
+
+const SECOND: Duration = Duration::from_secs(1);
+const DAY: u64 = 86_400;
+
+async fn start(place: &Place, id: NodeId) -> Fleet<Timers> {
+    let builder = place.builder(id).snapshot_every(4).snapshot_keep(0).join(place.addr(1));
+    within(Fleet::start(if id == 1 { builder.bootstrap() } else { builder }, |_| Timers::default()))
+        .await
+        .unwrap()
+}
+
+async fn three(place: &Place) -> [Fleet<Timers>; 3] {
+    let all = [start(place, 1).await, start(place, 2).await, start(place, 3).await];
+    for id in [2, 3] {
+        all[0].node().promote_within(id, DEADLINE).await.unwrap();
+    }
+    all
+}
+
+/// Waits until so many timers have rung, and returns how late the last one was.
+async fn rung(group: &Group<Timers>, count: usize) -> Duration {
+    let read = async || group.read(|timers| timers.rung.clone()).await.unwrap_or_default();
+    eventually(read, |rung| rung.len() == count).await[count - 1].1
+}
+
+fn key(text: &str) -> IdempotencyKey {
+    IdempotencyKey::new(None, text).unwrap()
+}
+
+#[tokio::test(crate = "world")]
+async fn timers_ring_on_time_also_after_a_move_a_failover_and_a_restart() {
+    let place = Place::new();
+    let [one, two, three] = three(&place).await;
+    one.create(1, Placement::voters([2])).await.unwrap();
+    let begun = tokio::time::Instant::now();
+    for seconds in [2, 6, 6, 14] {
+        three.group(1).propose(seconds).await.unwrap();
+    }
+    assert!(rung(&two.group(1), 1).await < SECOND / 5 && begun.elapsed() >= 2 * SECOND);
+
+    one.place(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+    replica(&one, 1, |status| status.leader == Some(1)).await;
+    one.abort().await;
+    rung(&three.group(1), 3).await;
+    tokio::join!(two.abort(), three.abort());
+    let all = join_all((1..=3).map(|id| start(&place, id))).await;
+    rung(&all[0].group(1), 4).await;
+    assert!((13..17).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
+}
+
+#[tokio::test(crate = "world")]
+async fn groups_with_distant_timers_stay_quiesced() {
+    let place = Place::new();
+    let [one, _two, _three] = three(&place).await;
+    for id in 0..8 {
+        one.create(id, Placement::voters([1, 2, 3])).await.unwrap().propose(DAY).await.unwrap();
+    }
+    let status = async || one.status().await.unwrap();
+    let (before, catalog) = (eventually(status, |status| status.resting == 8).await, one.node().applied());
+    World::pass(10 * SECOND).await;
+    let after = status().await;
+    assert_eq!(
+        (after.resting, after.counters.proposals, one.node().applied()),
+        (8, before.counters.proposals, catalog)
+    );
+}
+
+#[tokio::test(crate = "world")]
+async fn without_the_catalog_a_command_gets_no_time_and_has_no_effect() {
+    let place = Place::new();
+    let [one, two, three] = three(&place).await;
+    one.create(1, Placement::voters([1])).await.unwrap().propose(DAY).await.unwrap();
+    tokio::join!(two.abort(), three.abort());
+    assert!(!fails!(hasty(&one).group(1).propose(DAY), GroupError::Catalog(_)).may_have_effect());
+    assert_eq!(one.group(1).read(|timers| timers.due.len()).await.unwrap(), 1);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_subscriber_gets_each_event_or_an_error() {
+    let place = Place::new();
+    let [one, two, _three] = three(&place).await;
+    let group = one.create(1, Placement::voters([1])).await.unwrap();
+    let ((), first) = group.read_at(|_| ()).await.unwrap();
+    let mut events = group.subscribe(|timers| &timers.events, first).await.unwrap();
+    for _ in 0..3 {
+        let (index, _) = two.group(1).propose(1).await.unwrap();
+        assert_eq!(within(events.next()).await.unwrap(), [(index, index)]);
+        assert_eq!(within(events.next()).await.unwrap(), [(index + 1, index)]);
+    }
+    one.place(1, Placement::voters([2])).await.unwrap();
+    fails!(events.next(), FeedError::ReplicaEnded);
+    let mut late = two.group(1).subscribe(|timers| &timers.events, first).await.unwrap();
+    fails!(late.next(), FeedError::Missed { .. });
+}
+
+#[tokio::test(crate = "world")]
+async fn a_retry_through_another_node_is_applied_once_also_after_a_move_and_a_restore() {
+    let (place, client) = (Place::new(), Client::new(7));
+    let [one, two, three] = three(&place).await;
+    let (group, other) = (one.create(1, Placement::voters([1])).await.unwrap(), three.group(1));
+    let mut request = client.begin(0);
+    let id = Some(request.id());
+    let first = (
+        group.propose_for_client(id, DAY).await.unwrap(),
+        group.propose_with_key(key("a"), DAY).await.unwrap(),
+    );
+    for (result, reason) in [
+        (other.propose_for_client(id, 9).await, NotAccepted::Reused),
+        (other.propose_with_key(key("a"), 9).await, NotAccepted::KeyReused),
+    ] {
+        assert_eq!(result, Err(GroupError::Request(reason.into())));
+    }
+    let foreign = fails!(other.propose_for_client(Some(client.begin(900).id()), 9), GroupError::Request(_));
+    assert!(foreign.to_string().contains("has not reached"), "{foreign}");
+
+    one.place(1, Placement::voters([2])).await.unwrap();
+    assert_eq!(
+        (
+            other.propose_for_client(id, DAY).await.unwrap(),
+            other.propose_with_key(key("a"), DAY).await.unwrap()
+        ),
+        first
+    );
+
+    one.backup_to(place.path("backup")).await.unwrap();
+    one.remove(1).await.unwrap();
+    one.restore(place.path("backup")).await.unwrap();
+    assert_eq!(other.propose_with_key(key("a"), DAY).await.unwrap(), first.1);
+    let Err(GroupError::Request(ProposeError::Expired { index })) = other.propose_for_client(id, DAY).await
+    else {
+        panic!("a request from before the restore must be expired")
+    };
+    assert_eq!(two.group(1).read(|timers| timers.due.len()).await.unwrap(), 2);
+    assert!(request.expired(index));
+    other.propose_for_client(Some(request.id()), DAY).await.unwrap();
+}
+
+#[tokio::test(crate = "world")]
+async fn keys_do_not_count_for_the_quota() {
+    let (place, mut limits) = (Place::new(), Limits::default());
+    limits.group_bytes = 2000;
+    let [one] = fleets_with(&place, limits, |node| node).await;
+    let group = one.create(1, Placement::voters([1])).await.unwrap();
+    for number in 0..40 {
+        group.propose_with_key(key(&format!("{number:0200}")), "a".to_owned()).await.unwrap();
+    }
+    assert!(group.status().await.unwrap().snapshot_bytes > 2000);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_group_from_a_state_repeats_neither_its_indexes_nor_its_time() {
+    let place = Place::new();
+    let one = start(&place, 1).await;
+    let (_, now) = one.create(1, Placement::voters([1])).await.unwrap().propose(DAY).await.unwrap();
+    let ahead = Timers { now: now + 60 * SECOND, ..Timers::default() };
+    let copy =
+        one.create_from(2, Placement::voters([1]), GroupSnapshot::at(&ahead, 50).unwrap()).await.unwrap();
+    assert!(matches!(copy.propose(DAY).await, Ok((51.., time)) if time == ahead.now));
+}
+
+#[tokio::test(crate = "world")]
+async fn an_import_can_be_repeated_after_a_crash_but_only_with_its_backup() {
+    let place = Place::new();
+    let single = place.builder(4).bootstrap().start(Timers::default()).await.unwrap();
+    single.set_metadata(0, "tokens").await.unwrap();
+    let last = single.propose_many(vec![5; 40]).await.pop().unwrap().unwrap();
+    single.backup_to(place.path("backup")).await.unwrap();
+    single.propose(5).await.unwrap();
+    single.backup_to(place.path("later")).await.unwrap();
+    let divide = |all: Timers| {
+        (0..).zip(all.due).map(|(id, due)| {
+            (id, Placement::voters([2, 3]), Timers { due: [due].into(), ..Timers::default() })
+        })
+    };
+
+    let [one, two, _three] = three(&place).await;
+    tokio::select! {
+        biased;
+        _ = eventually(async || one.groups().len(), |count| *count > 0) => one.abort().await,
+        _ = one.import(place.path("backup"), Timers::default(), divide) => panic!("it was not interrupted"),
+    }
+    let one = start(&place, 1).await;
+    let imported = one.import(place.path("backup"), Timers::default(), divide).await.unwrap();
+    assert_eq!(
+        (imported.created + imported.existing, &one.node().metadata().bytes[..]),
+        (40, &b"tokens"[..])
+    );
+    for group in (0..40).map(|id| two.group(id)) {
+        rung(&group, 1).await;
+        assert!(group.propose(DAY).await.unwrap().0 > last.0);
+    }
+    assert_eq!(two.import(place.path("backup"), Timers::default(), divide).await.unwrap().existing, 40);
+    fails!(two.import(place.path("later"), Timers::default(), divide), BackupError::NotRestored { cause, .. } if cause.contains("not from this backup"));
+}

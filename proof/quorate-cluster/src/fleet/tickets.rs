@@ -1,0 +1,134 @@
+//! The act `ticket`: commands that set a timer, emit events, and are repeated by their clients through other nodes.
+//!
+//! They change only [`Tickets`], which the model does not read. The state itself notices a second copy. So a retry may be applied again
+//! exactly if a removal or a recovery has lost the first one.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_node::fleet::{Fleet, GroupError, GroupId};
+use quorate_node::sessions::RequestId;
+use quorate_node::{IdempotencyKey, Time};
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::checks::{Catalog, answer, unless, until};
+use crate::fleet::ledger::{Command, Ledger, Load};
+use crate::fleet::play::{Play, pick};
+use crate::fleet::program::Machine;
+use crate::fleet::record::{self, count};
+use crate::promise::{Promise, Verdict, ensure};
+
+const LIFETIME: Duration = Duration::from_millis(1500);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tickets {
+    pub(crate) now: Time,
+    /// The time of the last change.
+    changed: Time,
+    issued: BTreeSet<u64>,
+    /// In ascending order.
+    pub(crate) expiries: Vec<Time>,
+    /// The number of changes. Each is an event with its number.
+    changes: u64,
+}
+
+impl Tickets {
+    pub(crate) fn issue(&mut self, ticket: u64) -> u64 {
+        let is_new = self.issued.insert(ticket);
+        record::check(|_| ensure(is_new, Promise::Once, || format!("ticket {ticket} is issued twice")));
+        self.expiries.push(self.now + LIFETIME);
+        self.change()
+    }
+
+    /// Ends at most one ticket, so that the others need further wake entries.
+    pub(crate) fn expire(&mut self) -> u64 {
+        if self.expiries.first().is_some_and(|first| *first <= self.now) {
+            self.expiries.remove(0);
+            count("tickets expired on a replica", 1);
+        }
+        self.change()
+    }
+
+    fn change(&mut self) -> u64 {
+        let (before, now) = (std::mem::replace(&mut self.changed, self.now), self.now);
+        record::check(|_| {
+            ensure(now >= before && now > Time::default(), Promise::Lasts, || {
+                format!("the time goes from {before} to {now}")
+            })
+        });
+        self.changes += 1;
+        self.changes
+    }
+}
+
+impl Play<'_> {
+    /// Subscribes on a node, and asks for one ticket with a request id and one with a key.
+    pub(crate) fn ask_for_tickets(&mut self, node: Machine, group: GroupId) {
+        self.is_calm = false;
+        let clients = &self.cluster.clients;
+        drop(clients.call(node, move |fleet| async move { drop(tokio::spawn(watch(fleet, group))) }));
+        for _ in 0..2 {
+            let ticket = record::with(|record| {
+                record.tickets.push(group);
+                record.tickets.len() as u64
+            });
+            drop(clients.call(node, move |fleet| ask(fleet, group, ticket)));
+        }
+    }
+
+    /// All timers ring without a further command. They do so again after each client has repeated its request.
+    pub(crate) async fn tickets_end(&mut self, catalog: &Catalog) -> Verdict {
+        self.await_expiry(catalog).await?;
+        for (ticket, group) in (1..).zip(record::with(|record| record.tickets.clone())) {
+            let node = pick(&mut self.random, &self.cluster.ids());
+            let repeated =
+                answer(self.cluster.clients.call(node, move |fleet| ask(fleet, group, ticket))).await;
+            count("tickets requested again", repeated.is_ok().into());
+        }
+        self.await_expiry(catalog).await
+    }
+
+    async fn await_expiry(&self, catalog: &Catalog) -> Verdict {
+        let groups = BTreeSet::from_iter(record::with(|record| record.tickets.clone()));
+        for (group, node) in
+            groups.into_iter().filter_map(|group| Some((group, *catalog.get(&group)?.voters.first()?)))
+        {
+            let read = move |fleet: Fleet<Ledger>| async move {
+                fleet.group(group).read(|ledger| ledger.tickets.clone()).await
+            };
+            let have_expired = async || {
+                let tickets = answer(self.cluster.clients.call(node, read)).await?;
+                unless(tickets.expiries.is_empty(), || format!("group {group} has {tickets:?}"))
+            };
+            until(Promise::Ends, have_expired).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn ask(fleet: Fleet<Ledger>, group: GroupId, ticket: u64) -> Result<(), GroupError> {
+    let (handle, command) = (fleet.group(group), Command { group, id: ticket, load: Load::Ticket });
+    let id = RequestId { client: ticket, session: 0, number: 1, after: 0 };
+    match IdempotencyKey::new(None, &ticket.to_string()) {
+        Ok(key) if ticket.is_multiple_of(2) => handle.propose_with_key(key, command).await.map(drop),
+        _ => handle.propose_for_client(Some(id), command).await.map(drop),
+    }
+}
+
+/// Checks that the events have no gap, until the subscription fails.
+async fn watch(fleet: Fleet<Ledger>, group: GroupId) -> Option<()> {
+    let (mut seen, index) = fleet.group(group).read_at(|ledger| ledger.tickets.changes).await.ok()?;
+    let mut events = fleet.group(group).subscribe(|ledger| &ledger.events, index).await.ok()?;
+    drop(fleet);
+    loop {
+        for (_, event) in events.next().await.ok()? {
+            record::check(|_| {
+                ensure(event == seen + 1, Promise::Watches, || {
+                    format!("in group {group}, event {event} follows {seen}")
+                })
+            });
+            seen = event;
+            count("events of groups received", 1);
+        }
+    }
+}
