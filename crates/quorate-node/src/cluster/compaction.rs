@@ -110,6 +110,7 @@ impl SpaceKeeper {
                 (attempts.next, attempts.pause, attempts.grown) = (now, PAUSE_MIN, 0);
             }
         } else if !is_building || space.is_unstored() {
+            // A running snapshot may free space, so the check does not count then, unless a state on disk found no space for its changes.
             attempts.failed_checks = attempts.failed_checks.saturating_add(1);
         }
         let is_due = usage.is_snapshot_due() || (!has_free_space && usage.grown > 0);
@@ -124,6 +125,7 @@ impl SpaceKeeper {
             let _ = self.local.raft().trigger().snapshot().await;
         }
         space.set_tight(usage.is_tight());
+        // Keep `kept` bytes for members that lag, and up to `kept_max` while a member needs the entries after the snapshot that it gets.
         let (kept, kept_max) = usage.kept();
         if let Some(last) = space.last_before(kept_max) {
             let _ = self.local.raft().trigger().purge_log(last).await;
@@ -135,7 +137,7 @@ impl SpaceKeeper {
         self.check_quorum(attempts).await;
     }
 
-    /// Finds out whether so many voters are without space that nothing can be committed. Writes are then rejected.
+    /// Finds out whether so many voters are without space that nothing can be committed. Commands that free no space are then rejected.
     /// Otherwise they would wait in the log, and their outcome would be unknown.
     async fn check_quorum(&self, attempts: &mut CompactionAttempts) {
         let (metrics, now, quorum) = (self.local.metrics(), Instant::now(), &mut attempts.quorum);

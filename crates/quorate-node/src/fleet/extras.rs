@@ -22,7 +22,7 @@ use crate::state::replicated_metadata::ApplyPoint;
 /// Maximum sessions of clients in a group, and the size of their responses in bytes. They decide which requests are applied, so they must
 /// be the same in all versions.
 const CLIENT_SESSIONS_MAX: usize = 4096;
-const CLIENT_RESPONSE_BYTES_MAX: usize = 8 << 20;
+const CLIENT_RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupExtras {

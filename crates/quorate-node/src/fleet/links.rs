@@ -52,6 +52,7 @@ pub(crate) struct Links {
     pub(crate) messages_sent: u64,
 }
 
+/// The state of the [`Link`] to one node.
 enum OutboundStream {
     Down,
     Dialing,
@@ -255,6 +256,8 @@ impl Links {
     }
 
     /// Sends a request, if the link is up. Returns its number.
+    ///
+    /// An append or a heartbeat counts in its window even if that is full, so the caller checks [`LinkWindow::has_capacity_for`] first.
     pub(crate) fn send_request(
         &mut self,
         to: ReplicaId,
@@ -312,7 +315,7 @@ impl Links {
         sent
     }
 
-    /// The links, and the streams from other nodes, that have been silent for `ticks_max` ticks of this node.
+    /// The links, and the streams from other nodes, that have been silent for `ticks_max` ticks of this node, which is one lease.
     ///
     /// When a link ends, each group that has its leader at one end needs a heartbeat of its own, or elects another leader. Under overload,
     /// that adds the most work at the worst time. So a link that is only slow must last: any frame shows that its node is alive. Silence is

@@ -83,7 +83,7 @@ pub(crate) struct ReplicaHeader {
     pub(crate) extras: Option<Box<GroupExtras>>,
 }
 
-/// The session of one node in this group, which makes commands apply exactly once (thesis section 6.3).
+/// The session of one node in this group, which makes commands apply at most once (thesis section 6.3).
 ///
 /// A leader may commit a command and die before it responds. The caller's node proposes it again, and the log then has two copies with the
 /// same request number. The second one only repeats the stored outcome. Sessions are part of snapshots: otherwise, a replica that installed
@@ -224,6 +224,7 @@ impl ReplicaState {
         applying: &mut Applying<'_>,
     ) -> Result<CallOutcome, String> {
         let command = &proposal.command;
+        // A wake entry needs no session: it fires only the timers that are due, so a second copy does no harm.
         if command.is_wake() {
             return if header.is_sealed {
                 Ok(CallOutcome::Sealed)
@@ -298,6 +299,7 @@ impl ReplicaState {
             types.note(command);
             types.store_usage();
         }
+        // The response always counts as awaited, and is encoded: each replica keeps it in the session, for a later copy.
         let mut answer = self.application.apply(at, command, true).map_err(invalid)?;
         applying.responded(at.index, &answer);
         if matches!(&answer.reply, ApplyReply::Response(response) if response.len() > RESPONSE_BYTES_MAX) {

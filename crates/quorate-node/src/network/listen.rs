@@ -46,6 +46,7 @@ pub(crate) async fn listen(options: &Builder, security: &Security) -> Result<(Li
         return Ok((listener, advertised.clone()));
     }
     // The system may have chosen the port. Keep the host as given, because it may be a name.
+    // `Builder::check_addresses` has rejected an address such as `0.0.0.0` without `advertise_addr`.
     let host = addr.rsplit_once(':').map_or(addr.as_str(), |(host, _)| host);
     Ok((listener, format!("{host}:{}", bound.port())))
 }

@@ -174,9 +174,11 @@ impl Proposals {
         if bytes.len() > ReplicatedMetadata::BYTES_MAX {
             return Err(ProposeError::TooLarge { size: bytes.len(), max: ReplicatedMetadata::BYTES_MAX });
         }
+        // Earlier versions cannot read this entry, so check all members before the first change.
         if self.local.state().metadata().revision == 0 {
             self.time.check_readers(within).await?;
         }
+        // The response is a boolean in one byte; see `TimeAndMetadata::reply_to`.
         Ok(*self.propose(LogCommand::set_metadata(replaced, &bytes), None, within).await? == [1])
     }
 
@@ -251,7 +253,8 @@ impl Proposals {
     /// Looks for the results of commands that may have been applied.
     ///
     /// This spares most of the repeated log entries. It also protects the cluster from a command at which the state machine
-    /// panics: this node does not propose it again before it has applied the first copy itself.
+    /// panics: this node tries to apply the first copy itself before it proposes another. That is best effort: if it gets no read index,
+    /// or does not apply up to it in time, the command may be proposed again.
     async fn look_up(&self, attempts: &RequestAttempts, open: &mut Vec<&mut Proposal<'_>>) {
         if !open.iter().any(|proposal| proposal.is_in_doubt()) {
             return;

@@ -1,4 +1,4 @@
-//! A description of a serde type, as one format encodes it.
+//! A description of a serde type, as one format encodes it. `command_types.rs` uses it to keep programs from reading one log differently.
 //!
 //! `trace` derives it from the type's `Deserialize`, `compare` finds what one type reads differently than another wrote it, and `scan`
 //! finds variants and fields in an encoded command. `fields` computes a digest for each field of a state.
@@ -196,7 +196,7 @@ impl Shape {
         }
     }
 
-    /// For messages, and part of the digest.
+    /// For messages, and part of the digest. Do not reword it: members that run different programs compare their digests.
     fn text(&self) -> String {
         let text = match self {
             Self::Scalar(Scalar::Unsigned(bits)) => return format!("u{bits}"),

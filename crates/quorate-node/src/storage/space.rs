@@ -120,6 +120,7 @@ impl DiskUsage {
         self.free.saturating_sub(self.needed)
     }
 
+    /// Whether space counts as short; see [`CATCH_UP_LOGS_MAX`].
     pub(crate) fn is_tight(&self) -> bool {
         self.left() < self.log_bytes().saturating_mul(CATCH_UP_LOGS_MAX)
     }

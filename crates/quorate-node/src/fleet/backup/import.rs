@@ -58,6 +58,7 @@ impl DividedBackup {
         divide: impl FnOnce(Old) -> Parts,
     ) -> Result<Self, BackupError> {
         let (state, info, old) = read_for_import(file, empty)?;
+        // A snapshot that was copied from a data directory has no cluster id.
         let (cluster_id, index) = (info.cluster_id.unwrap_or(ClusterId(0)), info.index);
         let extras = GroupExtras {
             time: old.time,
@@ -72,6 +73,7 @@ impl DividedBackup {
             }
             let (mut bytes, extras_bytes) = (extras.clone(), extras.len().try_into().ok());
             S::write_snapshot(part.freeze(), &mut bytes).map_err(|error| refused(error.to_string()))?;
+            // `restore_group` uses the generation and the term only if the origin is stale, which that of an import is not.
             groups.push((
                 SavedGroup { id, generation: 0, placement, index, term: None, extras_bytes },
                 bytes.into(),
@@ -124,6 +126,7 @@ impl Fleet<()> {
         Ok(restored)
     }
 
+    /// Fetches the whole state of a group, because no query returns only its extras.
     async fn extras_of(&self, group: GroupId) -> Result<GroupExtras, GroupError> {
         let plan = self.catalog().plan(group).ok_or(GroupError::NotFound { group })?;
         let mut cause = "it has no replica".to_owned();

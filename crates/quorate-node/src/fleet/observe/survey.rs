@@ -111,6 +111,7 @@ struct StateHead<T> {
     size: usize,
 }
 
+/// The fields of a [`SavedState`] other than its bytes, which follow in pieces.
 #[derive(Serialize, Deserialize)]
 struct AppliedSample {
     index: u64,
@@ -127,6 +128,7 @@ pub(crate) struct SilentNodes(Mutex<BTreeMap<NodeId, (Instant, String)>>);
 pub(crate) enum QueryError {
     #[error(transparent)]
     Refused(#[from] GroupError),
+    /// No usable response arrived. This includes one that cannot be decoded.
     #[error("no response: {0}")]
     Unreachable(String),
 }
@@ -361,6 +363,7 @@ async fn serve_query(
 ) -> Result<(), QueryError> {
     let query = serde_json::from_slice(&receive(&mut stream).await?).map_err(unreachable)?;
     let fleet = fleet.upgrade().ok_or_else(|| unreachable("this node stops"))?;
+    // A report sends no state, but reads the replica's snapshot into memory.
     let _permit = match query {
         FleetQuery::Status | FleetQuery::Replica(_) => None,
         _ => Some(states.acquire().await),

@@ -18,8 +18,8 @@ use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::links::{PendingRequest, ResponseTarget, SentRequest};
 use crate::fleet::wire::{ReplicaRequest, ReplicaResponse};
 
-/// Responses that may wait for the disk before further requests that would wait are refused. Appends are exempt: the leader
-/// limits how many it has in flight.
+/// Responses that may wait for the disk before further ones are replaced by refusals, although the core has handled their requests.
+/// Appends are exempt: the leader limits how many it has in flight.
 const RESPONSES_WAITING_MAX: usize = 64;
 
 impl GroupReplica {
@@ -175,6 +175,7 @@ impl GroupReplica {
         let SendAppend { ticket, vote, prev, first, commit, .. } = *append;
         // A follower without space uses its reserve only for entries that it takes to be uncommitted. If the group cannot commit without
         // such a follower, that follower needs the committed entries too. So send a commit index that covers none of these entries.
+        // The follower's side is `has_space_for` in `space.rs`.
         let commit = if self.is_blocked_by_space(context) { commit.min(prev) } else { commit };
         let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
         if !self.core.sent(&peer, &ticket, first + entries.len() as u64, bytes) {
@@ -254,6 +255,7 @@ impl GroupReplica {
     ) {
         self.core.peer_lost(&replica_id, ticket);
         let Some(peer) = self.peer(replica_id).filter(|peer| peer.paused_until.is_none()) else { return };
+        // A zero wait still pauses: `run_timers` clears `paused_until` only when the timer fires.
         let mut wait = Duration::ZERO;
         if *response == ReplicaResponse::NO_SPACE {
             wait = context.setup.backoff(peer.refusals);
@@ -331,7 +333,7 @@ impl GroupReplica {
         }
     }
 
-    /// Responds once a write is durable.
+    /// Responds once a write is durable. [`Self::turn`] sends the queued responses.
     pub(super) fn respond_after(
         &mut self,
         context: &mut DriverContext,
