@@ -682,3 +682,12 @@ fn a_misread_snapshot_is_found_also_if_no_entry_follows_it() {
         assert_eq!(alarms.iter().any(|alarm| alarm.kind == AlarmKind::Diverged), forgets);
     }
 }
+
+#[test]
+#[should_panic(expected = "than of the old one's snapshot")]
+fn an_upgrade_finds_a_changed_apply_behind_a_snapshot_and_a_new_version() {
+    let mut cluster = TestCluster::start(1, 1, Account::<0>::default);
+    cluster.propose(Order::PayQuietly(10)).unwrap();
+    cluster.run(1, async |node| drop(node.snapshot().await));
+    cluster.upgrade(Account::<1, 1>::default);
+}

@@ -293,7 +293,7 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
 
     fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<FieldDigests>> {
         let frozen = self.read().freeze();
-        Box::new(move || Some(FieldDigests::of(&S::serde_schema(Format::Json)?, &S::serde_value(frozen)?)))
+        Box::new(move || S::field_digests(frozen))
     }
 
     fn install(&self, input: &mut dyn Read) -> io::Result<()> {

@@ -323,9 +323,15 @@ impl<'a> Applying<'a> {
         record.recall_mismatch();
         // If the snapshot ends at the checkpoint, no entry is replayed up to there. The state is compared now, which also ends a mismatch that
         // was only due to how another program has read this snapshot.
+        let is_comparable = |earlier: &Checkpoint| {
+            earlier.state.is_some() && earlier.schemes.state == self.replica.schemes().state
+        };
+        let has_digest = record.earlier.as_deref().is_some_and(is_comparable);
         let is_at_checkpoint =
             record.earlier.as_ref().is_some_and(|earlier| earlier.responses.range().end == end);
-        record.replay_mismatch.take_if(|(kind, _)| is_at_checkpoint && *kind == DivergenceKind::State);
+        record
+            .replay_mismatch
+            .take_if(|(kind, _)| is_at_checkpoint && has_digest && *kind == DivergenceKind::State);
         let is_compared = is_at_checkpoint && record.replay_mismatch.is_none();
         drop(record);
         if is_compared {

@@ -7,6 +7,7 @@
 pub(crate) mod compare;
 pub(crate) mod fields;
 mod panics;
+mod postcard_value;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;
@@ -110,6 +111,7 @@ impl Schema {
             | Shape::Struct { .. }
             | Shape::Option(_)
             | Shape::List(_)
+            | Shape::Map(_)
             | Shape::Scalar(Scalar::Bytes) => true,
             shape => shape.named().iter().any(has_data),
         })

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::time::Time;
 use crate::state::command::{Format, invalid};
 use crate::state::fingerprint::value_digest;
+use crate::state::schema::fields::FieldDigests;
 use crate::state::schema::{Schema, type_digest};
 
 /// A state that is replicated by applying the same commands in the same order on every node.
@@ -33,7 +34,7 @@ use crate::state::schema::{Schema, type_digest};
 /// |---|---|---|
 /// | add a variant | at the end of the enum | anywhere |
 /// | add a field | no: add a variant | with `#[serde(default)]` |
-/// | rename a variant or a field | yes | with `#[serde(alias = "old")]` |
+/// | rename a variant or a field | yes | with `#[serde(rename = "old")]`, or `alias` |
 /// | remove or reorder | no | reorder only |
 /// | change a type, also to a wider one, or a default | no: add a variant | no: add a variant or a field |
 /// | do something else for an old command | no: add a variant | no: add a variant or a field |
@@ -112,6 +113,7 @@ use crate::state::schema::{Schema, type_digest};
 /// - a new postcard variant after such a value, if the command cannot be written as JSON, such as a map with tuples as keys.
 /// - a swap of unnamed fields of one type, or a postcard variant that replaces another with the same fields.
 /// - that a field of the state is still needed if it is removed or gets `serde(skip)`. Its data is dropped.
+/// - a new `alias` of a field with a default that both commands and the state have. An old member drops it from a new member's snapshot.
 /// - another default value of a JSON field. Like a changed `apply`, it raises the [alarm](crate::docs::divergence).
 /// - the first use of a JSON field without a new `COMMAND_VERSION`, if the old program returns before the node has learned of it: after a
 ///   crash of all nodes at that moment, or in a fleet after a partition.
@@ -387,9 +389,9 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
         None
     }
 
-    /// Such a state as JSON, if that can hold it.
+    /// The digests of the fields of such a state.
     #[doc(hidden)]
-    fn serde_value(_frozen: Self::Frozen) -> Option<serde_json::Value> {
+    fn field_digests(_frozen: Self::Frozen) -> Option<FieldDigests> {
         None
     }
 }
@@ -407,8 +409,8 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
         Some(Schema::of::<S>(format))
     }
 
-    fn serde_value(frozen: S) -> Option<serde_json::Value> {
-        serde_json::to_value(frozen).ok()
+    fn field_digests(frozen: S) -> Option<FieldDigests> {
+        FieldDigests::of_state(&frozen)
     }
 
     fn write_compared(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {

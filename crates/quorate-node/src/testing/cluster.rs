@@ -280,9 +280,10 @@ impl<S: StateMachine> TestCluster<S> {
     /// [Deploys](Self::deploy) a program, and restarts the members one by one. Each stops in order, and catches up before the next.
     ///
     /// Fails the test if the new program reads the commands differently, responds differently to one of those that the cluster has applied,
-    /// or replays a log to another state of the same version.
+    /// or makes another state in memory of these commands than of the old program's snapshot.
     #[track_caller]
     pub fn upgrade<New: StateMachine>(self, program: impl Into<Program<New>>) -> TestCluster<New> {
+        let snapshot = self.newest_snapshot();
         let (mut cluster, mut changed) = (self.deploy(program), None);
         for id in cluster.ids() {
             cluster.shutdown(id);
@@ -303,7 +304,25 @@ impl<S: StateMachine> TestCluster<S> {
         if let Some(divergence) = changed {
             fail(cluster.failure(divergence));
         }
+        if let (Some((last, snapshot)), Some(empty)) = (snapshot, &cluster.program.empty)
+            && let Err(cause) = cluster.machines.trace.compare_with_snapshot(empty(), last, &snapshot)
+        {
+            fail(cluster.failure(format_args!(
+                "the new program {cause}; old commands must keep their effect, and must not fill a new field"
+            )));
+        }
         cluster
+    }
+
+    /// A snapshot of the newest state in memory, with its index.
+    fn newest_snapshot(&self) -> Option<(u64, Vec<u8>)> {
+        let states = self.machines.running().map(|(_, running)| running.node.inner().local.state());
+        let state = states
+            .filter(|state| state.on_disk.is_none() && state.application.holds_state())
+            .max_by_key(|state| state.applied())?;
+        let mut snapshot = Vec::new();
+        state.application.freeze()(&mut snapshot).ok()?;
+        Some((state.applied()?, snapshot))
     }
 
     pub(super) fn find_leader(&mut self) -> Result<NodeId, TestFailure> {

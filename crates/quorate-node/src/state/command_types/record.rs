@@ -164,13 +164,15 @@ impl TypeRecord {
         }
         if matches!(source, RecordSource::OwnDirectory | RecordSource::PeerOfEmpty | RecordSource::Backup) {
             refusal = refusal
-                .or_else(|| misread("Response", self.program.responses.as_ref()?, reader.responses.as_ref()?))
+                .or_else(|| {
+                    misread("Response", self.program.responses.as_ref()?, reader.responses.as_ref()?, reader)
+                })
                 .or_else(|| {
                     self.program
                         .state
                         .iter()
                         .zip(&reader.state)
-                        .find_map(|(written, read)| misread("State", written, read))
+                        .find_map(|(written, read)| misread("State", written, read, reader))
                 });
         }
         (usage, refusal)
@@ -219,7 +221,7 @@ impl TypeUsage {
 }
 
 /// A change of the responses or of the state that would decode without an error, and give other data. Most other changes fail to decode.
-fn misread(name: &str, written: &Schema, read: &Schema) -> Option<String> {
+fn misread(name: &str, written: &Schema, read: &Schema, program: &CommandType) -> Option<String> {
     let comparison = (written.format == read.format).then(|| compare(written, read))?;
     let cause = match written.format {
         Format::Postcard => {
@@ -232,7 +234,11 @@ fn misread(name: &str, written: &Schema, read: &Schema) -> Option<String> {
             explain(comparison.differences.iter().find(is_silent)?, written)
         }
         Format::Json => {
-            let (path, new) = comparison.lossy_rename?;
+            // A command may rename a field with an alias, also in a type that it shares with the state.
+            let in_commands = program.schemas[1].elements();
+            let is_only_in_state = |(_, alias): &(_, String)| in_commands.iter().all(|it| it.name() != alias);
+            let (path, new) =
+                comparison.lossy_rename.or(comparison.added_aliases.into_iter().find(is_only_in_state))?;
             format!(
                 "field `{path}` seems to be renamed to `{new}`, and would lose its data; keep the stored name with `serde(rename)`, and neither add nor remove an alias. If the fields are unrelated, change them in two releases"
             )

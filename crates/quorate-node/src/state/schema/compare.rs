@@ -18,6 +18,8 @@ pub(crate) struct Comparison {
     pub(crate) differences: Vec<TypeDifference>,
     /// The path of a JSON field that the reader ignores, and the new one that may have taken its place, which gets its default.
     pub(crate) lossy_rename: Option<(String, String)>,
+    /// The paths of JSON fields with a default, each with a further name that the reader has for it, and may write.
+    pub(crate) added_aliases: Vec<(String, String)>,
 }
 
 pub(crate) struct TypeDifference {
@@ -270,8 +272,10 @@ impl<'a> Comparer<'a> {
             Some(read) => {
                 let lost = lacked(read, written).filter(|_| self.reader.defaults.contains(&read.shape));
                 let added = lacked(written, read).filter(|_| self.writer.defaults.contains(&written.shape));
+                self.result
+                    .added_aliases
+                    .extend(added.map(|added| (joined(&pair.path, ".", written.name()), added)));
                 lost.map(|lost| (lost, read.name().to_owned()))
-                    .or(added.map(|added| (written.name().to_owned(), added)))
             }
         };
         if let Some((from, to)) = renamed {

@@ -5,10 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::postcard_value::read_value;
 use super::{DEPTH_MAX, NamedShape, Scalar, Schema, Shape, ShapeId};
+use crate::state::command::{Format, encode};
 use crate::state::fingerprint::{mix, mix_bytes};
 
 /// Maximum number of fields that are kept. A recursive type has a path for each of its nodes.
@@ -31,6 +34,17 @@ struct FieldPath {
 }
 
 impl FieldDigests {
+    /// `None` if JSON cannot hold the state, and its type is not fully known.
+    pub(crate) fn of_state<S: Serialize + DeserializeOwned>(state: &S) -> Option<Self> {
+        if let Ok(value) = serde_json::to_value(state) {
+            return Some(Self::of(&Schema::of::<S>(Format::Json), &value));
+        }
+        let schema = Schema::of::<S>(Format::Postcard);
+        let digests = Self::of(&schema, &read_value(&schema, &encode(state).ok()?)?);
+        // A type may write other values in each format, so these paths must differ from those in JSON.
+        Some(Self(digests.0.into_iter().map(|(path, sum)| (mix(path, 2), sum)).collect()))
+    }
+
     pub(crate) fn of(schema: &Schema, state: &Value) -> Self {
         let mut digests = Self::default();
         digests.add(schema, 0, state, FieldPath::default());
@@ -49,7 +63,10 @@ impl FieldDigests {
 
     fn add(&mut self, schema: &Schema, id: ShapeId, value: &Value, path: FieldPath) {
         let shape = schema.resolve(id).1;
-        let path = FieldPath { depth: path.depth + 1, ..path.join(&shape.text()) };
+        // An integer keeps its value in a wider type.
+        let is_integer = matches!(shape, Shape::Scalar(Scalar::Unsigned(_) | Scalar::Signed(_)));
+        let kind = if is_integer { "u64".to_owned() } else { shape.text() };
+        let path = FieldPath { depth: path.depth + 1, ..path.join(&kind) };
         self.count_variants(shape, value, path);
         match (shape, value) {
             _ if path.depth > DEPTH_MAX => {}
@@ -77,18 +94,17 @@ impl FieldDigests {
             }
             (Shape::Map(entry), Value::Object(object)) => {
                 let [keys, values] = schema.resolve(*entry).1.children()[..] else { return };
-                // A variant may be renamed, so only the values count.
-                if let Shape::Enum(_) = schema.resolve(keys).1 {
-                    return object
-                        .values()
-                        .for_each(|value| self.add(schema, values, value, path.join("by variant")));
+                match schema.resolve(keys).1 {
+                    Shape::Scalar(Scalar::String | Scalar::Unsigned(_) | Scalar::Signed(_)) => {}
+                    // These are the fields of a struct with `flatten`, which may change.
+                    Shape::Unknown => return,
+                    // Other keys may contain a name that changes, so only the values count.
+                    _ => {
+                        return object
+                            .values()
+                            .for_each(|value| self.add(schema, values, value, path.join("without keys")));
+                    }
                 }
-                // Other keys are the fields of a struct with `flatten`, which may change.
-                let Shape::Scalar(Scalar::String | Scalar::Unsigned(_) | Scalar::Signed(_)) =
-                    schema.resolve(keys).1
-                else {
-                    return;
-                };
                 self.count(path, "");
                 for (key, value) in object {
                     let path = FieldPath { keys: mix_bytes(path.keys, key.as_bytes()), ..path };
@@ -118,9 +134,13 @@ impl FieldDigests {
 
     /// An absent variant counts too, or a change to another one would leave no common path. One with an alias may have been renamed.
     fn count_variants(&mut self, shape: &Shape, value: &Value, path: FieldPath) {
-        let value = match shape {
-            Shape::Enum(_) => value,
-            Shape::Tagged(tag, _) => value.get(tag).unwrap_or(&Value::Null),
+        let (value, path) = match shape {
+            Shape::Enum(_) => (value, path),
+            // An alias looks like a further variant here, so only enums with the same names are compared.
+            Shape::Tagged(tag, variants) => (
+                value.get(tag).unwrap_or(&Value::Null),
+                variants.iter().map(NamedShape::name).fold(path, FieldPath::join),
+            ),
             _ => return,
         };
         for name in shape.named().iter().filter(|variant| variant.names.len() == 1).map(NamedShape::name) {

@@ -288,17 +288,26 @@ fn the_panic_hook_gets_all_panics_but_those_at_samples() {
 }
 
 #[test]
-fn fields_are_compared_behind_aliases_tags_and_variants_as_keys() {
+fn fields_are_compared_behind_aliases_tags_and_keys_of_any_type() {
     types! {
         #[derive(PartialEq, Eq, PartialOrd, Ord)] enum Currency { Euro }
         #[serde(tag = "stage")] enum Stage { Open, Done }
-        struct Renamed { #[serde(alias = "a")] c: u8 }
+        struct Renamed { #[serde(alias = "a")] c: u32 }
+        #[serde(tag = "stage")] enum Restaged { #[serde(alias = "Open")] Pending, Done }
     }
     fn of<T: Serialize + DeserializeOwned>(state: T) -> fields::FieldDigests {
-        fields::FieldDigests::of(&Schema::of::<T>(Json), &serde_json::to_value(state).unwrap())
+        fields::FieldDigests::of_state(&state).unwrap()
     }
     let euros = |sum: u8| of(BTreeMap::from([(Currency::Euro, sum)]));
+    let keyed = |sum| {
+        of(BTreeMap::from([(
+            (-1_i8, 'a', true),
+            (vec![Some(Two::Sub(sum)), None], Pair { a: 0.5_f32, b: -300 }),
+        )]))
+    };
+    assert_eq!(of(Restaged::Pending).agrees_with(&of(Stage::Open)), None);
     for (earlier, same, other) in [
+        (keyed(300), keyed(300), keyed(270)),
         (euros(30), euros(30), euros(27)),
         (of(Stage::Open), of(Stage::Open), of(Stage::Done)),
         (of(Pair { a: 30_u8, b: () }), of(Renamed { c: 30 }), of(Renamed { c: 27 })),
@@ -317,7 +326,8 @@ fn a_field_that_would_lose_its_data_is_found_whatever_its_new_type_or_place() {
         struct Empty {}
     }
     fn is_lossy<Old: DeserializeOwned, New: DeserializeOwned>() -> bool {
-        compare::compare(&Schema::of::<Old>(Json), &Schema::of::<New>(Json)).lossy_rename.is_some()
+        let comparison = compare::compare(&Schema::of::<Old>(Json), &Schema::of::<New>(Json));
+        comparison.lossy_rename.is_some() || !comparison.added_aliases.is_empty()
     }
     assert!(is_lossy::<Sum, Nested>() && is_lossy::<Sum, Optional>() && is_lossy::<Sum, Aliased>());
     assert!(is_lossy::<Pair<Sum, Empty>, Pair<Empty, Sum>>());
