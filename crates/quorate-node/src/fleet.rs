@@ -53,6 +53,7 @@ mod golden_tests;
 mod group;
 mod links;
 mod observe;
+mod prepare;
 mod recovery;
 mod repair;
 mod replay;
@@ -270,9 +271,7 @@ impl<S: StateMachine> Fleet<S> {
         let (machine, index) = loaded
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Invalid { cause })?;
-        if machine.header().extras.is_some() {
-            client.check_readers_of_extras(&budget).await?;
-        }
+        let now = client.preparer.prepare_seed(&machine, budget.left()).await?;
         let change = match old {
             None => CatalogCommand::Create { group: id, placement: placement.clone(), seeded_on: Some(node) },
             Some(&GroupPlan { generation, .. }) => {
@@ -286,7 +285,7 @@ impl<S: StateMachine> Fleet<S> {
         let snapshots = client.setup.snapshots.clone();
         let stored = client.setup.host.blocking(move || {
             let last = LogId::new(LeaderId { term: 0, node_id: label.replica_id }, index);
-            machine.begin(last, label.initial_members.clone());
+            machine.begin(last, label.initial_members.clone(), now);
             let bytes = machine.freeze()?.snapshot()?;
             snapshots.save(since, &bytes).map_err(|error| error.to_string())?;
             Ok(Box::new(InitialSnapshot { label, machine, snapshot: (last, bytes.len() as u64) }))

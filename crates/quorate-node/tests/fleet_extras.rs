@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_node::fleet::{Fleet, Group, GroupError, GroupSnapshot, Limits, Placement};
+use quorate_node::fleet::{Fleet, Group, GroupError, GroupSnapshot, HealthProblem, Limits, Placement};
 use quorate_node::sessions::Client;
 use quorate_node::testing::World;
-use quorate_node::{BackupError, FeedError, IdempotencyKey, NodeId, NotAccepted, ProposeError};
+use quorate_node::{BackupError, FeedError, IdempotencyKey, Member, Node, NodeId, NotAccepted, ProposeError};
 
 use crate::common::fleet::{eventually, fails, fleets_with, hasty, replica};
 use crate::common::timers::Timers;
@@ -82,10 +82,12 @@ async fn groups_with_distant_timers_stay_quiesced() {
 async fn without_the_catalog_a_command_gets_no_time_and_has_no_effect() {
     let place = Place::new();
     let [one, two, three] = three(&place).await;
-    one.create(1, Placement::voters([1])).await.unwrap().propose(DAY).await.unwrap();
+    one.create(1, Placement::voters([1])).await.unwrap().propose(1).await.unwrap();
+    World::pass(SECOND / 2).await;
     tokio::join!(two.abort(), three.abort());
     assert!(!fails!(hasty(&one).group(1).propose(DAY), GroupError::Catalog(_)).may_have_effect());
     assert_eq!(one.group(1).read(|timers| timers.due.len()).await.unwrap(), 1);
+    replica(&one, 1, |status| status.illness == Some(HealthProblem::TimersOverdue)).await;
 }
 
 #[tokio::test(crate = "world")]
@@ -104,6 +106,7 @@ async fn a_subscriber_gets_each_event_or_an_error() {
     fails!(events.next(), FeedError::ReplicaEnded);
     let mut late = two.group(1).subscribe(|timers| &timers.events, first).await.unwrap();
     fails!(late.next(), FeedError::Missed { .. });
+    fails!(two.group(1).subscribe(|timers| &timers.events, 900), GroupError::Invalid { .. });
 }
 
 #[tokio::test(crate = "world")]
@@ -200,8 +203,62 @@ async fn an_import_can_be_repeated_after_a_crash_but_only_with_its_backup() {
     );
     for group in (0..40).map(|id| two.group(id)) {
         rung(&group, 1).await;
-        assert!(group.propose(DAY).await.unwrap().0 > last.0);
+        let id = Client::new(1).begin(group.read_at(|_| ()).await.unwrap().1).id();
+        assert!(group.propose_for_client(Some(id), DAY).await.unwrap().0 > last.0);
     }
     assert_eq!(two.import(place.path("backup"), Timers::default(), divide).await.unwrap().existing, 40);
+    let shifted = move |all| divide(all).map(|(id, placement, part)| (id + 1, placement, part));
+    fails!(two.import(place.path("backup"), Timers::default(), shifted), BackupError::NotRestored { .. });
+    assert_eq!(two.groups().len(), 40);
     fails!(two.import(place.path("later"), Timers::default(), divide), BackupError::NotRestored { cause, .. } if cause.contains("not from this backup"));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_member_that_never_started_stops_no_timer() {
+    let place = Place::new();
+    let one = start(&place, 1).await;
+    one.create(1, Placement::voters([1])).await.unwrap().propose(5).await.unwrap();
+    one.node().add_learner(2, Member::new("ab".repeat(16).parse().unwrap(), place.addr(2))).await.unwrap();
+    one.shutdown().await;
+    rung(&start(&place, 1).await.group(1), 1).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_broken_link_to_the_leader_of_the_catalog_stops_no_timer() {
+    let (world, mut nodes) = (world::current(), Vec::new());
+    for id in 1..=3 {
+        let process = world.machine([127, 0, 1, id]).start();
+        let started = process.run(async move {
+            let builder = Node::builder(id.into(), "/data", format!("127.0.1.{id}:7000"));
+            let builder = if id == 1 { builder.bootstrap() } else { builder.join("127.0.1.1:7000") };
+            let fleet = Fleet::start(builder, |_| Timers::default()).await.unwrap();
+            fleet.node().promote_within(id.into(), DEADLINE).await.unwrap();
+            fleet.create(id.into(), Placement::voters([id.into()])).await.unwrap().propose(5).await.unwrap();
+            fleet
+        });
+        nodes.push((started.await.unwrap(), process));
+    }
+    world.cut([127, 0, 1, 1], [127, 0, 1, 3]);
+    world.cut([127, 0, 1, 3], [127, 0, 1, 1]);
+    let (three, process) = nodes.pop().unwrap();
+    World::pass(7 * SECOND).await;
+    assert_eq!(
+        process.run(async move { three.group(3).read(|timers| timers.rung.len()).await }).await.unwrap(),
+        Ok(1)
+    );
+}
+
+#[tokio::test(crate = "world")]
+async fn a_key_is_kept_in_a_restored_cluster_whose_time_is_ahead() {
+    let (old, new) = (Place::new(), Place::new());
+    world::machine().set_wall_clock_offset(-7_200_000);
+    let one = start(&old, 1).await;
+    let first =
+        one.create(1, Placement::voters([1])).await.unwrap().propose_with_key(key("a"), DAY).await.unwrap();
+    one.backup_to(old.path("backup")).await.unwrap();
+    one.abort().await;
+    world::machine().set_wall_clock_offset(0);
+    let one = start(&new, 1).await;
+    one.restore(old.path("backup")).await.unwrap();
+    assert_eq!(one.group(1).propose_with_key(key("a"), DAY).await.unwrap(), first);
 }

@@ -255,12 +255,15 @@ impl Peers {
         }
     }
 
+    /// Asks the leader for a timestamp, or another member to relay that request.
     pub(crate) async fn group_stamp(
         &self,
-        leader: Recipient<'_>,
+        to: Recipient<'_>,
+        is_relayed: bool,
         within: Duration,
     ) -> Result<Result<Time, ProposeError>, PeerCallError> {
-        match self.ask_leader(leader, PeerRequest::GroupStamp, within).await? {
+        let request = if is_relayed { PeerRequest::RelayGroupStamp } else { PeerRequest::GroupStamp };
+        match self.ask_leader(to, request, within).await? {
             PeerResponse::GroupStamp(stamp) => Ok(stamp),
             _ => Err(PeerCallError::Unexpected),
         }

@@ -65,6 +65,8 @@ pub(crate) enum PeerRequest {
     Time(Option<TimeBroadcast>),
     /// Ask the leader for a timestamp for the groups of a fleet.
     GroupStamp,
+    /// Ask a member to fetch that timestamp from the leader.
+    RelayGroupStamp,
 }
 
 /// The response to a [`PeerRequest`]. Add new variants at the end.

@@ -248,7 +248,9 @@ impl BackupWriter {
     }
 
     pub(crate) async fn write_group(&mut self, group: SavedGroup, state: Bytes) -> Result<(), String> {
-        self.write(&BackupRecord::Group(group), state).await
+        let record =
+            if group.extras_bytes.is_some() { BackupRecord::GroupWithExtras } else { BackupRecord::Group };
+        self.write(&record(group), state).await
     }
 
     pub(crate) async fn write(

@@ -3,15 +3,13 @@
 //! Each attempt is a [`DriverRequest`]. The driver passes it to a local replica or to another node, and never retries. All attempts of a
 //! call share one [`RetryBudget`]. Changes of the catalog are proposed to the main group instead.
 
-mod prepare;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::watch;
-use tokio::sync::{OnceCell, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
@@ -20,15 +18,14 @@ use super::driver::DriverRequest;
 use super::entry::{GroupProposal, Key, ReplicaId};
 use super::error::GroupError;
 use super::extras::GroupExtras;
+use super::prepare::CommandPreparer;
 use super::replica_state::ReplicaState;
 use super::types::GroupId;
 use super::wire::{CallOutcome, LeaderCall};
 use crate::api::builder::GroupLimits;
 use crate::api::error::{NotAccepted, ProposeError, ReadError, StopReason};
 use crate::api::member::{NodeId, Uid};
-use crate::api::time::Time;
 use crate::node::Node;
-use crate::requests::shared_rounds::SharedRounds;
 use crate::state::command::{Format, LogCommand};
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
@@ -42,9 +39,7 @@ pub(crate) struct FleetClient {
     pub(crate) requests: mpsc::Sender<DriverRequest>,
     pub(crate) limits: GroupLimits,
     pub(crate) in_flight: Mutex<CommandsInFlight>,
-    pub(crate) stamps: SharedRounds<Result<Time, ProposeError>>,
-    /// Set once all members are known to read commands with extras.
-    pub(crate) readers_of_extras: OnceCell<()>,
+    pub(crate) preparer: Arc<CommandPreparer>,
     /// Turns true when the driver has ended and the log is closed.
     pub(crate) down: watch::Receiver<bool>,
 }
@@ -110,7 +105,7 @@ impl FleetClient {
             ReadError::Stopped(reason) => GroupError::Stopped(reason),
             ReadError::Uninitialized => GroupError::Catalog(ProposeError::Uninitialized),
             ReadError::NoLeader(reason) => GroupError::Catalog(reason.into()),
-            _ => budget.no_catalog(),
+            _ => GroupError::no_catalog(budget.waited()),
         })
     }
 
@@ -182,11 +177,11 @@ impl FleetClient {
         if size > max {
             return Err(GroupError::TooLarge { size, max });
         }
-        self.check_readers(&command)?;
+        self.preparer.check_readers(&command)?;
         let permit = self.admit(group, size)?;
         let mut plan = self.plan(group, &budget).await?;
         if GroupExtras::are_used_by(&command) {
-            Box::pin(self.prepare(&mut command, &budget)).await?;
+            Box::pin(self.preparer.prepare(&mut command, budget.left())).await?;
         }
         let identity = self.node.inner().local.identity();
         let (node, start) = (session_of(identity.uid(), self.setup.node), identity.incarnation());
@@ -366,28 +361,6 @@ impl FleetClient {
         Err(if may_have_effect { budget.unknown(group) } else { error })
     }
 
-    /// Rejects a command that a node of the cluster cannot read.
-    fn check_readers(&self, command: &LogCommand) -> Result<(), GroupError> {
-        let version = command.version;
-        let is_member = |id| self.node.inner().local.state().members().membership.get_node(&id).is_some();
-        if let Some(types) = &self.setup.command_types
-            && let Some((member, reads)) = types.unable_member(command, is_member)
-        {
-            return Err(GroupError::TooNew { version, member, reads });
-        }
-        if version == 0 {
-            return Ok(());
-        }
-        let replica = &self.node.inner().local;
-        let members = replica.state().members();
-        let others = members.membership.nodes().filter(|(id, _)| **id != self.setup.node);
-        let readers = others.filter_map(|(id, member)| Some((member.command_version?, *id)));
-        match readers.chain([(replica.state().application.command_version(), self.setup.node)]).min() {
-            Some((reads, member)) if reads < version => Err(GroupError::TooNew { version, member, reads }),
-            _ => Ok(()),
-        }
-    }
-
     /// Admits a command if its group has less in flight than all groups leave free. So a stuck group takes at most about half of the
     /// remaining capacity, and other groups can still propose.
     fn admit(&self, group: GroupId, bytes: usize) -> Result<CommandPermit<'_>, GroupError> {
@@ -448,10 +421,6 @@ impl RetryBudget {
         sleep_until(if is_last { self.deadline } else { self.part(self.pause).deadline }).await;
         self.pause = self.pause.saturating_mul(2).min(self.pause_max);
         !self.left().is_zero()
-    }
-
-    fn no_catalog(&self) -> GroupError {
-        GroupError::Catalog(NotAccepted::NoLeader { waited: self.waited() }.into())
     }
 
     pub(crate) fn timeout(&self, group: GroupId) -> GroupError {

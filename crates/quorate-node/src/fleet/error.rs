@@ -110,6 +110,10 @@ impl GroupError {
         }
     }
 
+    pub(crate) fn no_catalog(waited: Duration) -> Self {
+        Self::Catalog(NotAccepted::NoLeader { waited }.into())
+    }
+
     /// The error of a call whose request to the main group has failed.
     pub(crate) fn of_catalog(error: ProposeError) -> Self {
         match error {

@@ -30,8 +30,8 @@ pub(crate) struct GroupExtras {
     pub(crate) time: Option<Time>,
     pub(crate) keys: Option<IdempotencyTable>,
     pub(crate) clients: Option<Sessions<SessionReply>>,
-    /// The cluster and the index of the backup from which the group was [imported](super::Fleet::import).
-    pub(crate) imported_from: Option<(u128, u64)>,
+    /// A digest that identifies the [import](super::Fleet::import) from which the group came.
+    pub(crate) import: Option<u64>,
 }
 
 /// The state of a group as a backup holds it.
@@ -72,6 +72,13 @@ impl GroupExtras {
         let reply = answer.reply.clone();
         record_reply(clients, (index, request.id), answer);
         Ok(reply)
+    }
+
+    /// Prepares the extras of another group for one that begins at this index and time.
+    pub(crate) fn continue_at(&mut self, index: u64, now: Time) {
+        // The time of this cluster may be hours ahead of that in which the keys were used.
+        self.keys = self.keys.as_ref().map(|keys| keys.renewed(now));
+        self.clients = Some(first_sessions(index));
     }
 
     /// What a backup holds. Sessions are left out, as in a restore of the main group.
@@ -117,7 +124,7 @@ pub(crate) fn check_request_index(index: u64, command: &LogCommand) -> Result<()
     Err(NotAccepted::Invalid { cause }.into())
 }
 
-/// The table for the first request with an id, which has this index.
+/// The table of a group that has had no request with an id before this index.
 ///
 /// A group that continues a state has skipped indexes, and lacks the sessions of its predecessor. That may have applied any older request.
 fn first_sessions(index: u64) -> Sessions<SessionReply> {

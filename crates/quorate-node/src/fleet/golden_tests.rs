@@ -195,6 +195,16 @@ fn extras_are_written_as_in_version_2() {
     let installed = self::machine();
     installed.install(&files["snapshot"]).unwrap();
     assert_eq!((sum(&installed), &*installed.header()), (10, &*machine.header()));
+    for (index, now, has_keys) in [(4, 3_601_001, true), (5, 3_601_002, false)] {
+        let mut command = LogCommand::expire_keys();
+        command.set_stamp(Time::from_millis(now));
+        let proposal = GroupProposal { node: 0, start: 0, number: 0, floor: 0, command }.encode();
+        let entry =
+            EntryHeader { id: id(index), kind: EntryKind::Command { frees_space: true } }.entry(&proposal);
+        installed.apply(&[entry], &mut Vec::new()).unwrap();
+        installed.publish();
+        assert_eq!(installed.next_wake().is_some(), has_keys);
+    }
 }
 
 #[test]

@@ -110,17 +110,24 @@ impl<S: StateMachine> Group<S> {
     /// As [`Node::subscribe`](crate::Node::subscribe), on the replica of this node. If that leaves, the subscription fails with
     /// [`FeedError::ReplicaEnded`]. It keeps the state in memory until it is dropped.
     ///
-    /// A group that is removed and created again counts its indexes from the beginning, so its subscribers must read it again.
+    /// A group that is created or restored again may repeat indexes, so its subscribers must read it again.
     ///
     /// # Errors
     ///
-    /// As for [`read_stale`](Self::read_stale).
+    /// As for [`read`](Self::read). [`GroupError::Invalid`] if the group has not reached `after`.
     pub async fn subscribe<E: Clone + 'static>(
         &self,
         feed: fn(&S) -> &Feed<E>,
         after: u64,
     ) -> Result<Subscription<E>, GroupError> {
         let (key, machine) = self.client.read_stale(self.id, &mut self.retry_budget()).await?;
+        if after > machine.applied_index() && after > self.read_at(|_| ()).await?.1 {
+            let cause = format!(
+                "group {} has no index {after}; read it again, and continue from the index of that state",
+                self.id
+            );
+            return Err(GroupError::Invalid { cause });
+        }
         let (state, local) = (self.typed(&machine)?, &self.client.node.inner().local);
         let divergences = local.state().divergences.clone();
         let batches = Box::new(move |after, last| {

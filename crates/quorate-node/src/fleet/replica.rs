@@ -37,6 +37,7 @@ use super::entry::{EntryHeader, EntryKind, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
 use super::links::ResponseTarget;
 use super::replica_state::ReplicaState;
+use super::timers::GroupTimer;
 use super::types::GroupId;
 use super::wire::{CallOutcome, ReplicaResponse};
 
@@ -84,8 +85,8 @@ pub(crate) struct GroupReplica {
     first_campaign: Option<(Time, u8)>,
     /// The time under which the driver keeps this replica among its deadlines.
     pub(crate) armed: Option<Time>,
-    /// On a leader: the cluster time under which the node's timer queue has this replica.
-    next_wake: Option<crate::api::time::Time>,
+    /// On a leader: its entry in the node's timer queue.
+    next_wake: Option<GroupTimer>,
 
     /// On a leader: the callers that wait for the entry at an index, and those that wait for a quorum to confirm a read.
     proposers: VecDeque<(u64, CallOrigin)>,

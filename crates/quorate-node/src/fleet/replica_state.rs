@@ -148,8 +148,11 @@ impl ReplicaState {
     }
 
     /// Sets the last log id and the membership of a group that starts from a given state.
-    pub(crate) fn begin(&self, last: LogId, initial_members: GroupMembership) {
+    pub(crate) fn begin(&self, last: LogId, initial_members: GroupMembership, now: Option<Time>) {
         let mut header = self.header();
+        if let Some((extras, now)) = header.extras.as_mut().zip(now) {
+            extras.continue_at(last.index, now);
+        }
         (header.applied, header.members) = (Some(last), initial_members);
         Applying::begin(self).replaced(Some(last.index));
         self.published().loaded = last.index;
@@ -159,7 +162,9 @@ impl ReplicaState {
 
     /// Takes over the extras of the group in which the state was before. Its time never goes back, also if only its clock tells it.
     pub(crate) fn inherit(&self, mut extras: GroupExtras) {
-        extras.time = extras.time.max(self.application.clock().filter(|time| *time > Time::default()));
+        extras.time = extras
+            .time
+            .max(self.application.advance_clock(extras.time).filter(|time| *time > Time::default()));
         self.header().extras = (extras != GroupExtras::default()).then(|| Box::new(extras));
     }
 
@@ -225,6 +230,14 @@ impl ReplicaState {
     ) -> Result<CallOutcome, String> {
         let command = &proposal.command;
         // A wake entry needs no session: it fires only the timers that are due, so a second copy does no harm.
+        if let Some(now) = command.key_expiry() {
+            header
+                .extras
+                .get_or_insert_default()
+                .keys
+                .take_if(|keys| keys.end().is_none_or(|end| end <= now));
+            return Ok(CallOutcome::Response(Bytes::new()));
+        }
         if command.is_wake() {
             return if header.is_sealed {
                 Ok(CallOutcome::Sealed)

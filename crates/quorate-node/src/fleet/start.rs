@@ -14,6 +14,7 @@ use super::client::FleetClient;
 use super::context::{Setup, options_of};
 use super::driver::{FleetDriver, OpenedReplicas};
 use super::failure::ReplicaFailure;
+use super::prepare::CommandPreparer;
 use super::replica_state::NewState;
 use super::types::Limits;
 use crate::api::builder::Builder;
@@ -21,7 +22,6 @@ use crate::api::error::{ConfigError, StartError, StopReason};
 use crate::api::member::Uid;
 use crate::node::Node;
 use crate::node::start::when_free;
-use crate::requests::shared_rounds::SharedRounds;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::groups_folder::{GroupStorage, OpenError};
 use crate::storage::join_file::is_returning;
@@ -79,6 +79,7 @@ pub(crate) async fn start(
     };
 
     let ((requests, received), (is_down, down)) = (mpsc::channel(DRIVER_REQUESTS_MAX), watch::channel(false));
+    let preparer = Arc::new(CommandPreparer::new(inner.clone()));
     let lifecycle = inner.local.lifecycle().clone();
     let driver =
         TokioRuntime::spawn(FleetDriver::new(setup.clone(), inner, catalog.clone(), opened, received).run());
@@ -97,8 +98,7 @@ pub(crate) async fn start(
         requests,
         limits: builder.limits,
         in_flight: Default::default(),
-        stamps: SharedRounds::new(),
-        readers_of_extras: Default::default(),
+        preparer,
         down,
     })
 }

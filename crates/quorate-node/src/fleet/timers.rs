@@ -9,17 +9,43 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use super::entry::ReplicaId;
+use super::Fleet;
+use super::driver::DriverRequest;
+use super::entry::{GroupProposal, ReplicaId};
 use super::error::GroupError;
-use super::{Fleet, WeakFleet};
+use super::prepare::CommandPreparer;
+use super::wire::{CallOutcome, LeaderCall};
 use crate::api::time::Time;
 use crate::cluster::time::timers::{PAUSE_FAILED, PAUSE_MIN, wait_for};
+use crate::state::command::LogCommand;
 
 /// Maximum wake entries of a node in flight.
 const WAKES_IN_FLIGHT_MAX: usize = 256;
+/// Delay of a timer from which its group counts as unhealthy.
+const OVERDUE_AFTER: Duration = Duration::from_secs(10);
+
+/// The next thing that a group has to do by itself.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct GroupTimer {
+    pub(crate) due: Time,
+    pub(crate) kind: TimerKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum TimerKind {
+    Wake,
+    /// Otherwise only a new key removes expired ones, and thousands of idle groups would keep theirs in memory.
+    KeyExpiry,
+}
+
+impl GroupTimer {
+    pub(crate) fn is_overdue(self, now: Option<Time>) -> bool {
+        now > Some(self.due + OVERDUE_AFTER)
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct TimerQueue {
@@ -29,7 +55,7 @@ pub(crate) struct TimerQueue {
 
 #[derive(Default)]
 struct QueuedTimers {
-    deadlines: BTreeMap<ReplicaId, Time>,
+    deadlines: BTreeMap<ReplicaId, GroupTimer>,
     /// The same in their order, without the replicas that are being woken.
     waiting: BTreeSet<(Time, ReplicaId)>,
     waking: BTreeSet<ReplicaId>,
@@ -37,10 +63,10 @@ struct QueuedTimers {
 
 impl TimerQueue {
     /// Sets or removes the deadline of a replica.
-    pub(crate) fn set(&self, replica: ReplicaId, deadline: Option<Time>) {
+    pub(crate) fn set(&self, replica: ReplicaId, deadline: Option<GroupTimer>) {
         let mut timers = self.lock();
         if let Some(old) = timers.deadlines.remove(&replica) {
-            timers.waiting.remove(&(old, replica));
+            timers.waiting.remove(&(old.due, replica));
         }
         timers.deadlines.extend(deadline.map(|deadline| (replica, deadline)));
         self.enqueue(&mut timers, replica);
@@ -69,7 +95,8 @@ impl TimerQueue {
     }
 
     fn enqueue(&self, timers: &mut QueuedTimers, replica: ReplicaId) {
-        if let Some(&deadline) = timers.deadlines.get(&replica).filter(|_| !timers.waking.contains(&replica))
+        if let Some(&GroupTimer { due: deadline, .. }) =
+            timers.deadlines.get(&replica).filter(|_| !timers.waking.contains(&replica))
         {
             timers.waiting.insert((deadline, replica));
             if timers.waiting.first() == Some(&(deadline, replica)) {
@@ -84,7 +111,11 @@ impl TimerQueue {
 }
 
 struct TimerTask {
-    fleet: WeakFleet,
+    preparer: Arc<CommandPreparer>,
+    requests: mpsc::Sender<DriverRequest>,
+    wake_version: u32,
+    /// Timeout of each step.
+    within: Duration,
     queue: Arc<TimerQueue>,
     /// Fair, so that groups which are always due do not starve the others.
     in_flight: Semaphore,
@@ -95,9 +126,10 @@ impl Fleet<()> {
     /// Wakes the groups that are due, until the node stops.
     pub(crate) fn run_timers(&self) {
         let task = TimerTask {
-            fleet: self
-                .with_timeout(self.client.setup.options.election_timeout_max.saturating_mul(2))
-                .downgrade(),
+            preparer: self.client.preparer.clone(),
+            requests: self.client.requests.clone(),
+            wake_version: self.client.setup.wake_version.unwrap_or_default(),
+            within: self.client.setup.options.election_timeout_max.saturating_mul(2),
             queue: self.client.setup.timers.clone(),
             in_flight: Semaphore::new(WAKES_IN_FLIGHT_MAX),
             has_warned: AtomicBool::new(false),
@@ -114,7 +146,6 @@ impl TimerTask {
                 biased;
                 Some(()) = waking.next() => {}
                 replicas = &mut due => {
-                    let Some(replicas) = replicas else { return };
                     waking.extend(replicas.into_iter().map(|replica| self.wake(replica)));
                     due.set(self.next_due());
                 }
@@ -122,8 +153,8 @@ impl TimerTask {
         }
     }
 
-    /// Waits until timers may be due, and returns the replicas whose timers are. `None` if the fleet was dropped.
-    async fn next_due(&self) -> Option<Vec<ReplicaId>> {
+    /// Waits until timers may be due, and returns the replicas whose timers are.
+    async fn next_due(&self) -> Vec<ReplicaId> {
         sleep(PAUSE_MIN).await;
         loop {
             let changed = self.queue.has_new_first.notified();
@@ -131,27 +162,24 @@ impl TimerTask {
                 changed.await;
                 continue;
             };
-            let estimate = self.fleet.upgrade()?.node().time();
+            let estimate = self.preparer.node.time.estimate();
             match estimate.map_or(Duration::ZERO, |now| first.saturating_duration_since(now)) {
                 Duration::ZERO => break,
                 left => drop(timeout(wait_for(left), changed).await),
             }
         }
         // The clock here may be ahead. No entry is written before a majority agrees.
-        let fleet = self.fleet.upgrade()?;
-        let now = fleet.client.stamp(&fleet.client.retry_budget(fleet.timeout)).await;
-        drop(fleet);
+        let now = self.preparer.stamp(self.within).await;
         if let Err(error) = &now {
             self.pause_after(error).await;
         }
-        Some(now.map(|now| self.queue.take_due(now)).unwrap_or_default())
+        now.map(|now| self.queue.take_due(now)).unwrap_or_default()
     }
 
     async fn wake(&self, replica: ReplicaId) {
         let permit = self.in_flight.acquire().await;
-        let Some(fleet) = self.fleet.upgrade() else { return };
-        let woken = Box::pin(fleet.client.wake(replica, &fleet.client.retry_budget(fleet.timeout))).await;
-        drop((permit, fleet));
+        let woken = Box::pin(self.propose(replica)).await;
+        drop(permit);
         match woken {
             Ok(true) => self.has_warned.store(false, Ordering::Relaxed),
             // The status of the group says why it commits nothing.
@@ -159,6 +187,26 @@ impl TimerTask {
             Err(error) => self.pause_after(&error).await,
         }
         self.queue.finish(replica);
+    }
+
+    /// Proposes the entry for the timer of a local replica. Returns false if that has not applied it.
+    ///
+    /// It needs no session, because a second one does no harm. Nor is it admitted as commands are: leases must also end in a group that
+    /// is overloaded, or out of space.
+    async fn propose(&self, to: ReplicaId) -> Result<bool, GroupError> {
+        let mut command = match self.queue.lock().deadlines.get(&to).map(|timer| timer.kind) {
+            Some(TimerKind::Wake) => LogCommand::wake(self.wake_version),
+            Some(TimerKind::KeyExpiry) => LogCommand::expire_keys(),
+            None => return Ok(true),
+        };
+        self.preparer.check_readers(&command)?;
+        self.preparer.prepare(&mut command, self.within).await?;
+        let proposal = GroupProposal { node: 0, start: 0, number: 0, floor: 0, command }.encode();
+        let (call, (caller, outcome)) =
+            (LeaderCall::Propose { proposal, frees_space: true }, oneshot::channel());
+        // If the driver has ended, the outcome fails.
+        drop(self.requests.send(DriverRequest::Call { to, call, caller }).await);
+        Ok(matches!(timeout(self.within, outcome).await, Ok(Ok(CallOutcome::Response(_)))))
     }
 
     async fn pause_after(&self, error: &GroupError) {

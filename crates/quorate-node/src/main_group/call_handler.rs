@@ -133,6 +133,9 @@ async fn respond(
     Ok(match request {
         PeerRequest::ReadIndex => PeerResponse::ReadIndex(group.reads.index_here(within).await?),
         PeerRequest::GroupStamp => PeerResponse::GroupStamp(group.proposals.group_stamp_here(within).await?),
+        PeerRequest::RelayGroupStamp => {
+            PeerResponse::GroupStamp(group.proposals.group_stamp_of_leader(&group.peers, within).await)
+        }
         PeerRequest::Members => PeerResponse::Members(group.members.list_here(within).await?),
         PeerRequest::Change(change) => {
             PeerResponse::Changed(group.members.change_here(change, within).await?)

@@ -50,8 +50,8 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
         None
     }
 
-    /// The time in the [clock](StateMachine::clock) of a state in memory.
-    fn clock(&self) -> Option<Time> {
+    /// Sets the [clock](StateMachine::clock) of a state in memory to at least this time, and returns it.
+    fn advance_clock(&self, _time: Option<Time>) -> Option<Time> {
         None
     }
 
@@ -258,8 +258,11 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         self.uses_time.then_some(S::WAKE_VERSION)
     }
 
-    fn clock(&self) -> Option<Time> {
-        self.machine.write().unwrap_or_else(PoisonError::into_inner).clock().copied()
+    fn advance_clock(&self, time: Option<Time>) -> Option<Time> {
+        let mut machine = self.machine.write().unwrap_or_else(PoisonError::into_inner);
+        let clock = machine.clock()?;
+        *clock = time.unwrap_or_default().max(*clock);
+        Some(*clock)
     }
 
     fn next_wake(&self) -> Result<Option<Time>, String> {

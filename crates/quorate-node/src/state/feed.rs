@@ -114,7 +114,7 @@ pub enum FeedError {
     Diverged,
     /// The replica of a [group](crate::fleet::Group::subscribe) has moved away, has failed, or was removed.
     #[error(
-        "the replica has left this node: subscribe again on a node of the group, after the last index that you received"
+        "the replica has left this node: read the group again on one of its nodes, and continue from the index of that state"
     )]
     ReplicaEnded,
 }

@@ -9,6 +9,7 @@
 //! The table is part of the applied position, so a restore or a recovery keeps it. Its copies share their memory.
 
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, io};
 
 use serde::de::DeserializeOwned;
@@ -54,7 +55,7 @@ struct KeyIndexes {
 }
 
 /// What the envelope of a command says about its key.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeyedRequest {
     pub(crate) key: IdempotencyKey,
     /// Digest of what the client requested. The proposer computes it, so that members with different programs store the same.
@@ -63,7 +64,7 @@ pub(crate) struct KeyedRequest {
     pub(crate) needs_time: bool,
 }
 
-#[derive(PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct KeyRecord {
     /// The time and the index of the entry that applied the request.
     applied: (Time, u64),
@@ -92,6 +93,20 @@ impl IdempotencyTable {
     /// The time of the newest key.
     pub(crate) fn time(&self) -> Option<Time> {
         self.0.as_ref()?.by_age.iter().next_back().map(|((time, _), _)| *time)
+    }
+
+    /// The time from which all keys are expired.
+    pub(crate) fn end(&self) -> Option<Time> {
+        Some(self.time()? + RETENTION + Duration::from_millis(1))
+    }
+
+    /// The same keys, as if they had been used at this time.
+    pub(crate) fn renewed(&self, now: Time) -> Self {
+        Self::of(
+            self.records()
+                .map(|record| KeyRecord { applied: (now, record.applied.1), ..record.clone() })
+                .collect(),
+        )
     }
 
     /// Whether the limit on bytes allows a key. Only the leader asks, before the append: the size of a response may differ between

@@ -18,6 +18,8 @@ use crate::state::idempotency::IdempotencyTable;
 const ENVELOPE_WAKE: u8 = 5;
 /// The envelope of a change of the replicated metadata. Its payload is the revision that it replaces, in eight bytes, and then its content.
 const ENVELOPE_METADATA: u8 = 6;
+/// The envelope of an entry that drops the idempotency keys of an idle group in a fleet. Its payload is only the timestamp.
+const ENVELOPE_KEY_EXPIRY: u8 = 9;
 
 /// Maximum size of a *small* command, in bytes. Small commands have their own window on the leader, so they do not wait behind large ones.
 pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
@@ -93,6 +95,16 @@ impl LogCommand {
         Self { envelope: ENVELOPE_WAKE, version, ..Self::new(Bytes::from_static(&[0; STAMP_BYTES])) }
     }
 
+    /// An entry that drops the keys of a group if all are expired, with space for a timestamp. The application does not see it.
+    pub(crate) fn expire_keys() -> Self {
+        Self { envelope: ENVELOPE_KEY_EXPIRY, ..Self::wake(0) }
+    }
+
+    /// The timestamp of such an entry.
+    pub(crate) fn key_expiry(&self) -> Option<Time> {
+        self.stamp().filter(|_| self.envelope == ENVELOPE_KEY_EXPIRY)
+    }
+
     /// Replaces the replicated metadata, if it has this revision.
     pub(crate) fn set_metadata(replaced: u64, bytes: &[u8]) -> Self {
         Self { envelope: ENVELOPE_METADATA, ..Self::new([&replaced.to_le_bytes(), bytes].concat().into()) }
@@ -115,7 +127,8 @@ impl LogCommand {
 
     /// The timestamp of the command; `None` if its envelope has none.
     pub(crate) fn stamp(&self) -> Option<Time> {
-        let is_stamped = matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE | ENVELOPE_KEYED);
+        let is_stamped =
+            matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE | ENVELOPE_KEYED | ENVELOPE_KEY_EXPIRY);
         let stamp = self.payload.first_chunk().filter(|_| is_stamped)?;
         Some(Time::from_millis(u64::from_le_bytes(*stamp)))
     }

@@ -38,6 +38,7 @@ const CAUSES_MAX: usize = 3;
 #[serde(rename_all = "snake_case")]
 pub(crate) enum BackupRecord<G> {
     Head(BackupHeader),
+    #[serde(alias = "group_with_extras")]
     Group(G),
     End(BackupTrailer),
     /// Why the backup was given up. It is in the file, so that the receiver of a stream learns it.
@@ -47,6 +48,9 @@ pub(crate) enum BackupRecord<G> {
         groups: u64,
         missing: Vec<u64>,
     },
+    /// Is read as [`Group`](Self::Group). Earlier versions stop at this name; they would take the extras for a part of the state.
+    #[serde(skip_deserializing)]
+    GroupWithExtras(G),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -15,10 +15,13 @@ use crate::fleet::error::GroupError;
 use crate::fleet::extras::GroupExtras;
 use crate::fleet::types::{GroupId, Placement};
 use crate::offline::restore::read_for_import;
+use crate::state::fingerprint::mix;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::BackupError;
 
 struct DividedBackup {
+    /// Of the backup, and of the ids of the groups.
+    digest: u64,
     cluster_id: ClusterId,
     metadata: Bytes,
     groups: Vec<(SavedGroup, Bytes)>,
@@ -32,7 +35,8 @@ impl<S: StateMachine> Fleet<S> {
     /// return the same each time. It runs on a thread that may block, and all its parts are in memory at once.
     ///
     /// No group repeats a log index or a time of the backup. The [replicated metadata](crate::Node::metadata), which has the tokens of a
-    /// service, comes along unless this cluster has its own. Old request ids are expired. **Idempotency keys do not come along.**
+    /// service, comes along [unless this cluster has other metadata](Restored::kept_metadata). Old request ids are expired.
+    /// **Idempotency keys do not come along.**
     ///
     /// # Errors
     ///
@@ -60,13 +64,13 @@ impl DividedBackup {
         let (state, info, old) = read_for_import(file, empty)?;
         // A snapshot that was copied from a data directory has no cluster id.
         let (cluster_id, index) = (info.cluster_id.unwrap_or(ClusterId(0)), info.index);
-        let extras = GroupExtras {
-            time: old.time,
-            imported_from: Some((cluster_id.0, index)),
-            ..GroupExtras::default()
-        };
+        let mut parts = Vec::from_iter(divide(state));
+        parts.sort_by_key(|(id, ..)| *id);
+        let digest =
+            parts.iter().map(|(id, ..)| *id).chain([cluster_id.0 as u64, index, info.bytes]).fold(1, mix);
+        let extras = GroupExtras { time: old.time, import: Some(digest), ..GroupExtras::default() };
         let (extras, mut ids, mut groups) = (extend(Vec::new(), &extras), BTreeSet::new(), Vec::new());
-        for (id, placement, part) in divide(state) {
+        for (id, placement, part) in parts {
             let refused = |cause| BackupError::NotRestored { what: format!("group {id}"), cause };
             if !ids.insert(id) {
                 return Err(refused("two parts have this id; give each group one state".to_owned()));
@@ -79,22 +83,26 @@ impl DividedBackup {
                 bytes.into(),
             ));
         }
-        Ok(Self { cluster_id, metadata: old.metadata.bytes, groups })
+        Ok(Self { digest, cluster_id, metadata: old.metadata.bytes, groups })
     }
 }
 
 impl Fleet<()> {
     async fn import_groups(&self, backup: DividedBackup) -> Result<Restored, BackupError> {
+        let mut total = Restored::default();
         // The tokens must guard the data from its first group on.
         if !backup.metadata.is_empty() {
-            let restored = self.restore_metadata(backup.metadata).await;
-            restored.map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;
+            let restored = self.restore_metadata(backup.metadata.clone()).await;
+            total.kept_metadata =
+                !restored.map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;
         }
-        let mut total = Restored::default();
-        for batch in backup.groups.chunks(RESTORING_MAX) {
+        // The existing groups come first, so that no group is added to those of another import.
+        let (existing, new): (Vec<_>, Vec<_>) =
+            backup.groups.iter().partition(|(group, _)| self.catalog().plan(group.id).is_some());
+        for batch in existing.chunks(RESTORING_MAX).chain(new.chunks(RESTORING_MAX)) {
             let mut imports = Vec::new();
             for (group, state) in batch {
-                imports.push(self.import_group(backup.cluster_id, group, state));
+                imports.push(self.import_group(&backup, group, state));
             }
             for (imported, (group, _)) in join_all(imports).await.into_iter().zip(batch) {
                 let one = imported.map_err(|error| not_restored(format!("group {}", group.id), &error))?;
@@ -107,7 +115,7 @@ impl Fleet<()> {
 
     async fn import_group(
         &self,
-        cluster_id: ClusterId,
+        &DividedBackup { digest, cluster_id, .. }: &DividedBackup,
         group: &SavedGroup,
         state: &Bytes,
     ) -> Result<Restored, GroupError> {
@@ -116,11 +124,9 @@ impl Fleet<()> {
         let restored =
             self.restore_group(Origin { cluster_id, is_stale: false }, group.clone(), state.clone()).await?;
         // A group from a rehearsal with an older backup must not pass for one of this import.
-        if restored.existing > 0
-            && self.extras_of(group.id).await?.imported_from != Some((cluster_id.0, group.index))
-        {
-            let cause =
-                "it exists, and is not from this backup; remove it, or import into a new cluster".to_owned();
+        if restored.existing > 0 && self.extras_of(group.id).await?.import != Some(digest) {
+            let cause = "it exists, and is not from this backup with these groups; import into a new cluster"
+                .to_owned();
             return Err(GroupError::Invalid { cause });
         }
         Ok(restored)

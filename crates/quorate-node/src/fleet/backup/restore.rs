@@ -51,6 +51,9 @@ pub struct Restored {
     pub truncated: Vec<GroupId>,
     /// Groups that lost their quorum during their [removal](Fleet::remove), and are not recovered. [Abandon](Fleet::abandon) them.
     pub sealed: Vec<GroupId>,
+    /// Whether the cluster has kept its own replicated metadata, such as access tokens, in place of the other one in the file.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub kept_metadata: bool,
 }
 
 /// Where a file comes from. Not a stable API.
@@ -124,9 +127,9 @@ impl<S: StateMachine> Fleet<S> {
             let what = format!("group {}{note}", group.id);
             fleet.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
         };
-        let restored = saved.restore_each(restore).await?;
+        let mut restored = saved.restore_each(restore).await?;
         if !metadata.is_empty() && ids.is_none() {
-            fleet
+            restored.kept_metadata = !fleet
                 .restore_metadata(metadata)
                 .await
                 .map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;

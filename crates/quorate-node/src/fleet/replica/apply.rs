@@ -5,11 +5,11 @@
 use quorate_core::log::next_index;
 
 use super::GroupReplica;
-use crate::api::time::Time;
 use crate::fleet::context::{APPEND_BYTES_MAX, DriverContext, JobResult};
 use crate::fleet::entry::{Key, LogId};
 use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::replica_state::ReplicaState;
+use crate::fleet::timers::GroupTimer;
 use crate::fleet::wire::CallOutcome;
 use quorate_host::HostDirectory;
 
@@ -68,7 +68,7 @@ impl GroupReplica {
         self.complete_proposals(context, outcomes);
     }
 
-    pub(super) fn set_next_wake(&mut self, context: &DriverContext, next_wake: Option<Time>) {
+    pub(super) fn set_next_wake(&mut self, context: &DriverContext, next_wake: Option<GroupTimer>) {
         if std::mem::replace(&mut self.next_wake, next_wake) != next_wake {
             context.setup.timers.set(self.replica_id(), next_wake);
         }

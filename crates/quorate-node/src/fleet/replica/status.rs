@@ -77,6 +77,8 @@ impl GroupReplica {
         {
             // The backlog is at least half of that at which a leader refuses commands, or one job of the state machine has lasted a lease.
             Some(HealthProblem::ApplyLags { entries })
+        } else if self.next_wake.is_some_and(|timer| timer.is_overdue(context.inner.time.estimate())) {
+            Some(HealthProblem::TimersOverdue)
         } else {
             self.member_away(now).map(|node| HealthProblem::MemberAway { node })
         }

@@ -5,15 +5,15 @@ use std::sync::{MutexGuard, PoisonError};
 use futures_util::future::BoxFuture;
 
 use super::ReplicaState;
-use crate::api::time::Time;
 use crate::fleet::entry::GroupProposal;
+use crate::fleet::timers::{GroupTimer, TimerKind};
 use crate::node::subscription::FeedProgress;
 use crate::state::feed::FeedError;
 use crate::state::idempotency::IdempotencyTable;
 
 #[derive(Default)]
 pub(super) struct PublishedState {
-    next_wake: Option<Time>,
+    next_wake: Option<GroupTimer>,
     keys: Option<IdempotencyTable>,
     /// See [`FeedProgress::complete_after`]. It rises before the state is replaced.
     pub(super) loaded: u64,
@@ -30,13 +30,18 @@ impl ReplicaState {
         let next_wake = if has_timers { self.application.next_wake() } else { Ok(None) };
         let next_wake = next_wake
             .inspect_err(|cause| tracing::error!(cause, "the timers of a group wait for its next command"));
+        let timers = [
+            (next_wake.unwrap_or_default(), TimerKind::Wake),
+            (keys.as_ref().and_then(IdempotencyTable::end), TimerKind::KeyExpiry),
+        ];
+        let first = timers.into_iter().filter_map(|(due, kind)| Some(GroupTimer { due: due?, kind })).min();
         let mut published = self.published();
-        (published.keys, published.next_wake) = (keys, next_wake.unwrap_or_default());
+        (published.keys, published.next_wake) = (keys, first);
         drop(published);
         self.changed.notify_waiters();
     }
 
-    pub(crate) fn next_wake(&self) -> Option<Time> {
+    pub(crate) fn next_wake(&self) -> Option<GroupTimer> {
         self.published().next_wake
     }
 

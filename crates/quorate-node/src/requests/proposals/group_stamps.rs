@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+use futures_util::future::select_ok;
+use tokio::time::sleep;
+
 use crate::api::error::ProposeError;
 use crate::api::time::Time;
 use crate::cluster::leadership::{RequestAttempts, RequestEffect};
@@ -21,10 +24,40 @@ use crate::state::command::LogCommand;
 const UNLOGGED_MAX: Duration = Duration::from_millis(250);
 
 impl Proposals {
-    /// Fetches a stamp from the leader.
-    pub(crate) async fn group_stamp(&self, peers: &Peers, within: Duration) -> Result<Time, ProposeError> {
+    /// Fetches a stamp within two election timeouts.
+    pub(crate) async fn group_stamp(&self, peers: &Peers) -> Result<Time, ProposeError> {
+        let within = self.local.timeouts().election_max.saturating_mul(2);
+        tokio::select! {
+            biased;
+            stamp = self.group_stamp_of_leader(peers, within) => stamp,
+            Some(stamp) = self.relayed_group_stamp(peers) => Ok(stamp),
+        }
+    }
+
+    /// Asks the other voters to fetch it, after a while. Otherwise one broken link to the leader would stop the timers of all groups that
+    /// this node leads, although each of them has its quorum.
+    async fn relayed_group_stamp(&self, peers: &Peers) -> Option<Time> {
+        let (timeouts, members) = (self.local.timeouts(), self.local.state().members());
+        sleep(timeouts.election_min / 2).await;
+        let mut relays = Vec::new();
+        for id in members.membership.voter_ids().filter(|id| *id != self.local.id()) {
+            let stamp =
+                peers.group_stamp((id, members.membership.get_node(&id)?), true, timeouts.election_max);
+            relays.push(Box::pin(async { stamp.await.map_err(drop)?.map_err(drop) }));
+        }
+        if relays.is_empty() {
+            return None;
+        }
+        Some(select_ok(relays).await.ok()?.0)
+    }
+
+    pub(crate) async fn group_stamp_of_leader(
+        &self,
+        peers: &Peers,
+        within: Duration,
+    ) -> Result<Time, ProposeError> {
         let mut attempts = RequestAttempts::new(RequestEffect::Query, within);
-        let there = |id, member, within| async move { peers.group_stamp((id, &member), within).await };
+        let there = |id, member, within| async move { peers.group_stamp((id, &member), false, within).await };
         self.leadership.ask(&mut attempts, |within| self.group_stamp_here(within), there).await?
     }
 

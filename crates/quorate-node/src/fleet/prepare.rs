@@ -1,0 +1,123 @@
+//! What the command of a group needs from the main group: members that read it, and a timestamp.
+
+use std::time::Duration;
+
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::catalog::{CatalogCommand, CatalogMachine};
+use super::error::GroupError;
+use super::replica_state::ReplicaState;
+use crate::api::error::{NotAccepted, ProposeError};
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::time::Time;
+use crate::node::untyped::UntypedNode;
+use crate::requests::shared_rounds::SharedRounds;
+use crate::state::command::LogCommand;
+
+/// Serves callers and the timers. It does not keep the node running.
+pub(crate) struct CommandPreparer {
+    pub(crate) node: UntypedNode,
+    stamps: SharedRounds<Result<Time, ProposeError>>,
+    extras_enabled: OnceCell<()>,
+}
+
+impl CommandPreparer {
+    pub(crate) fn new(node: UntypedNode) -> Self {
+        Self { node, stamps: SharedRounds::new(), extras_enabled: OnceCell::new() }
+    }
+
+    /// Rejects a command that a node of the cluster cannot read.
+    pub(crate) fn check_readers(&self, command: &LogCommand) -> Result<(), GroupError> {
+        let version = command.version;
+        let is_member = |id| self.node.local.state().members().membership.get_node(&id).is_some();
+        if let Some(types) = self.node.local.state().command_types()
+            && let Some((member, reads)) = types.unable_member(command, is_member)
+        {
+            return Err(GroupError::TooNew { version, member, reads });
+        }
+        if version == 0 {
+            return Ok(());
+        }
+        let replica = &self.node.local;
+        let members = replica.state().members();
+        let others = members.membership.nodes().filter(|(id, _)| **id != replica.id());
+        let readers = others.filter_map(|(id, member)| Some((member.command_version?, *id)));
+        match readers.chain([(replica.state().application.command_version(), replica.id())]).min() {
+            Some((reads, member)) if reads < version => Err(GroupError::TooNew { version, member, reads }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Prepares a command with [extras](super::extras): enables these, and sets its timestamp if it has space for one.
+    pub(crate) async fn prepare(&self, command: &mut LogCommand, within: Duration) -> Result<(), GroupError> {
+        let begun = Instant::now();
+        self.enable_extras(within).await?;
+        if command.stamp().is_some() {
+            command.set_stamp(self.stamp(within.saturating_sub(begun.elapsed())).await?);
+        }
+        Ok(())
+    }
+
+    /// The same for the first state of a group. Returns the time if it has extras.
+    pub(crate) async fn prepare_seed(
+        &self,
+        state: &ReplicaState,
+        within: Duration,
+    ) -> Result<Option<Time>, GroupError> {
+        if state.header().extras.is_none() {
+            return Ok(None);
+        }
+        let mut wake = LogCommand::wake(0);
+        self.prepare(&mut wake, within).await.map(|()| wake.stamp())
+    }
+
+    /// Makes sure that all present and future members read extras.
+    ///
+    /// Extras came in the same release as idempotency keys. So the first use commits a change of the catalog that has a key, and no effect.
+    /// That asks all members, and from then on an earlier version can neither start nor join. If each node asked the members by itself, a
+    /// learner that never started would stop all timers at the next restart.
+    async fn enable_extras(&self, within: Duration) -> Result<(), GroupError> {
+        let enabled = self.extras_enabled.get_or_try_init(|| async {
+            if self.node.local.state().position().extras.keys.is_used() {
+                return Ok(());
+            }
+            let invalid = |cause| GroupError::Invalid { cause };
+            let key = IdempotencyKey::new(None, "extras").map_err(|error| invalid(error.to_string()))?;
+            let nothing = CatalogCommand::Remove { group: 0, generation: u64::MAX };
+            let nothing = LogCommand::of::<CatalogMachine<()>>(&nothing, false).map_err(invalid)?;
+            match Box::pin(self.node.proposals.propose_with_key(
+                &self.node.peers,
+                key,
+                0,
+                vec![nothing],
+                within,
+            ))
+            .await
+            {
+                Ok(_) => Ok(()),
+                Err(ProposeError::NotAccepted(NotAccepted::KeysTooNew { member, cause })) => {
+                    Err(GroupError::NotUpgraded { member, cause })
+                }
+                Err(error) if error.is_refusal() => Err(GroupError::of_catalog(error)),
+                // The caller's own command has not been sent.
+                Err(_) => Err(GroupError::no_catalog(within)),
+            }
+        });
+        timeout(within, enabled).await.map_err(|_| GroupError::no_catalog(within))?.copied()
+    }
+
+    /// The cluster time, as measured after this call has begun.
+    pub(crate) async fn stamp(&self, within: Duration) -> Result<Time, GroupError> {
+        let (deadline, mut failure) = (Instant::now() + within, GroupError::no_catalog(within));
+        loop {
+            let round = self.stamps.share(|| Box::pin(self.node.proposals.group_stamp(&self.node.peers)));
+            match timeout_at(deadline, round).await.map_err(|_| failure)? {
+                Err(ProposeError::NotAccepted(
+                    reason @ (NotAccepted::NoLeader { .. } | NotAccepted::LeaderUnreachable { .. }),
+                )) => failure = GroupError::Catalog(reason.into()),
+                stamp => return stamp.map_err(GroupError::of_catalog),
+            }
+        }
+    }
+}
