@@ -162,10 +162,14 @@ impl TimerTask {
                 changed.await;
                 continue;
             };
-            let estimate = self.preparer.node.time.estimate();
-            match estimate.map_or(Duration::ZERO, |now| first.saturating_duration_since(now)) {
+            let node = &self.preparer.node;
+            match node.time.estimate().map_or(Duration::ZERO, |now| first.saturating_duration_since(now)) {
                 Duration::ZERO => break,
                 left => drop(timeout(wait_for(left), changed).await),
+            }
+            // Only the leader corrects the estimate. Without contact, it may be slow, or stand still on a node that has just joined.
+            if node.leadership.confirmed(&node.local.metrics()).is_none() {
+                break;
             }
         }
         // The clock here may be ahead. No entry is written before a majority agrees.

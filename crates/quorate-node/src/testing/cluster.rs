@@ -316,7 +316,13 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// A snapshot of the newest state in memory, with its index.
     fn newest_snapshot(&self) -> Option<(u64, Vec<u8>)> {
-        let states = self.machines.running().map(|(_, running)| running.node.inner().local.state());
+        // A test may go back from a faulty program, whose state is no standard.
+        let nodes = self
+            .machines
+            .running()
+            .map(|(_, running)| &running.node)
+            .filter(|node| node.divergences().is_empty());
+        let states = nodes.map(|node| node.inner().local.state());
         let state = states
             .filter(|state| state.on_disk.is_none() && state.application.holds_state())
             .max_by_key(|state| state.applied())?;
