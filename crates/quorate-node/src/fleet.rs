@@ -36,6 +36,7 @@
 //! cluster. Commands and reads take only that of their group, once their node knows the group.
 
 mod backup;
+mod balance;
 mod catalog;
 mod client;
 mod context;
@@ -73,6 +74,7 @@ pub use self::backup::SavedGroup;
 #[doc(hidden)]
 pub use self::backup::restore::{Origin, SavedGroups};
 pub use self::backup::restore::{Restored, recover, rejoin};
+pub use self::balance::{Balancing, BalancingChange, ListedGroup};
 use self::catalog::placements::CatalogPlacements;
 use self::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use self::client::{FleetClient, RetryBudget};
@@ -175,6 +177,7 @@ impl<S: StateMachine> Fleet<S> {
                 fleet.untyped().watch_health();
                 fleet.untyped().watch_start(started);
                 fleet.untyped().repair_replicas();
+                fleet.untyped().balance_groups();
                 fleet.untyped().save_superseded(dir);
                 if let Some(within) = node.inner().joining.deferred_promotion() {
                     node.inner().vote_when_ready(within).await;
@@ -216,8 +219,10 @@ impl<S: StateMachine> Fleet<S> {
     /// # Errors
     ///
     /// [`GroupError::Exists`]; [`GroupError::Invalid`] if the placement has no voter, or names a node that is no member or is leaving.
+    /// Also if it asks for more [copies](Placement::copies) than there are members.
     pub async fn create(&self, id: GroupId, placement: Placement) -> Result<Group<S>, GroupError> {
         let mut budget = self.client.retry_budget(self.timeout);
+        let placement = self.resolve(id, placement, &budget).await?;
         self.check(&placement, &budget).await?;
         let change = CatalogCommand::Create { group: id, placement, seeded_on: None };
         let revision = self.client.change(&change, &budget).await?;
@@ -311,6 +316,7 @@ impl<S: StateMachine> Fleet<S> {
     /// placement or a removal came in between.
     pub async fn place(&self, id: GroupId, placement: Placement) -> Result<(), GroupError> {
         let mut budget = self.client.retry_budget(self.timeout);
+        let placement = self.resolve(id, placement, &budget).await?;
         self.check(&placement, &budget).await?;
         let revision = self.client.change(&CatalogCommand::Place { group: id, placement }, &budget).await?;
         self.until_placed(id, revision, &mut budget).await
@@ -423,6 +429,9 @@ impl<S: StateMachine> Fleet<S> {
         // A node that lags could otherwise place a group on a member that is removed already.
         self.client.refresh(budget).await?;
         self.untyped().confirm_catalog().await;
+        if placement.copies.is_some() {
+            self.check_readers().await?;
+        }
         let members = self.inner().local.state().members();
         let Some(node) = placement.nodes().find(|node| members.membership.get_node(node).is_none()) else {
             return Ok(());
@@ -457,7 +466,9 @@ impl<S: StateMachine> Fleet<S> {
         budget: &mut RetryBudget,
     ) -> Result<(), GroupError> {
         let ended = self.client.until((id, revision), budget, |plan| match plan {
-            Some(plan) if plan.revision == revision => (!plan.is_moving).then_some(true),
+            Some(plan) if plan.revision == revision || plan.requested == Some(revision) => {
+                (!plan.is_moving).then_some(true)
+            }
             _ => Some(false),
         });
         match ended.await {

@@ -16,6 +16,7 @@ mod failed_requests;
 mod feed;
 mod fleet;
 mod fleet_backup;
+mod fleet_balance;
 mod fleet_bit_flips;
 mod fleet_damaged_survivors;
 mod fleet_disks;

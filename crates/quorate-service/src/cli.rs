@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod backup;
+mod balance;
 pub(crate) mod exit;
 pub(crate) mod files;
 mod first_token;
@@ -160,7 +161,11 @@ impl Command {
                 Reach::Offline
             }
             Self::Init | Self::Join(_) | Self::Snapshot => Reach::OneNode,
-            Self::Backup(_) | Self::Verify(_) | Self::Member(admin::MemberCommand::Refill(_)) => Reach::Long,
+            Self::Backup(_)
+            | Self::Verify(_)
+            | Self::Member(admin::MemberCommand::Refill(_) | admin::MemberCommand::Drain { .. }) => {
+                Reach::Long
+            }
             Self::Status(_) | Self::Member(_) | Self::TransferLeader(_) | Self::Token(_) => Reach::Short,
         }
     }

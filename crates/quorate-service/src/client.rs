@@ -321,6 +321,10 @@ impl<S> Client<S> {
         self.post(&format!("/v1/admin/{name}"), body, CallKind::Change).await
     }
 
+    pub(crate) async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        self.json(&backup::get(path, CallKind::Read)).await
+    }
+
     async fn post<T: DeserializeOwned>(
         &self,
         path: &str,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_node::NodeId;
-use quorate_node::fleet::{FleetStatus, FleetSurvey, GroupId, Origin, Placement, SavedGroup};
+use quorate_node::fleet::{Balancing, FleetStatus, FleetSurvey, GroupId, Origin, Placement, SavedGroup};
 use serde::{Deserialize, Serialize};
 
 /// Maximum unhealthy groups in a reply.
@@ -50,6 +50,28 @@ pub struct UnhealthyGroup {
 pub(crate) struct MoveGroup {
     pub(crate) id: GroupId,
     pub(crate) placement: Placement,
+}
+
+/// Response to `GET /v1/balancing`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct BalancingReply {
+    pub(crate) settings: Balancing,
+    /// Groups that the fleet places, and those of them that are moving.
+    pub(crate) automatic: u64,
+    pub(crate) moving: u64,
+    /// The replicas that each drained member still holds.
+    pub(crate) drains: BTreeMap<NodeId, Remaining>,
+}
+
+/// The replicas on a drained member.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Remaining {
+    /// They are moving, or will.
+    pub(crate) leaving: u64,
+    /// Their placements name the member.
+    pub(crate) explicit: u64,
+    /// Their groups use all other members already.
+    pub(crate) without_target: u64,
 }
 
 /// Request to `/v1/admin/remove-group`.

@@ -105,6 +105,9 @@ async fn groups_are_shown_moved_saved_and_restored() {
     std::fs::write(folder.path().join("token"), &token).unwrap();
     for request in [
         "GET /v1/groups",
+        "GET /v1/placements/0",
+        "GET /v1/balancing",
+        "POST /v1/admin/change-balancing",
         "GET /v1/admin/survivors",
         "GET /v1/admin/partial-backup",
         "POST /v1/admin/restore-group",
@@ -130,6 +133,29 @@ async fn groups_are_shown_moved_saved_and_restored() {
     }
     c.says(&format!("group show 1 --token-file {dir}/token"), 0, "1,000,000,0").await;
     c.0.terminate().await;
+}
+
+#[tokio::test]
+async fn a_drain_moves_the_automatic_groups_and_names_what_stays() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b) = (Member::serve(folder.path(), 1, "").await, Member::serve(folder.path(), 2, "").await);
+    a.says("init", 0, "bootstrapped").await;
+    assert_eq!(a.curl("PUT /7", "").await.0, 200);
+    a.says("member drain 9", 1, "node 9 is no member").await;
+    a.says("member drain 1", 1, "with an explicit placement: 1").await;
+    a.says("group move 7 --copies 1", 0, "automatic placement").await;
+    a.says("member drain 1", 1, "that no other member can take: 1").await;
+    a.says("group balance --pause --moves-max 3", 0, "paused").await;
+    a.says(&format!("member add {}", b.1), 0, "learner").await;
+    a.says("member drain 1", 1, "--resume").await;
+    a.says("group balance --resume", 0, "at most 3").await;
+    a.says("member drain 1", 0, "node 1 holds no replicas").await;
+    a.says("group list --node 1 --json", 0, "[]").await;
+    a.says("group list --node 2", 0, "\n    7       1       2  -").await;
+    a.says("group move 7 --copies 2", 1, "not drained").await;
+    a.says("member drain 1 --undo", 0, "again").await;
+    a.says("group move 7 --copies 2", 0, "copies: 2").await;
+    tokio::join!(a.0.terminate(), b.0.terminate());
 }
 
 #[tokio::test]

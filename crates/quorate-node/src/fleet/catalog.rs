@@ -19,6 +19,7 @@ use std::task::Waker;
 
 use serde::{Deserialize, Serialize};
 
+use super::balance::{Balancing, BalancingChange};
 use super::entry::{GroupMembership, Label, ReplicaId};
 use super::error::GroupError;
 use super::types::{GroupId, Placement};
@@ -29,8 +30,8 @@ use crate::state::state_machine::{Snapshot, StateMachine};
 /// Maximum groups in a cluster. Each node holds the plans of all.
 pub(crate) const GROUPS_MAX: usize = 1_000_000;
 
-/// The newest version of the catalog. Version 2 adds [`CatalogCommand::Renew`] and [`CatalogCommand::Replace`], and is written only after
-/// the first of these.
+/// The newest version of the catalog. Version 2 adds the commands from [`CatalogCommand::Renew`] on, and [`Placement::copies()`]. It is
+/// written only after the first of these.
 pub(crate) const VERSION: u32 = 2;
 
 /// The first line of a snapshot of the catalog, in versions 1 and 2.
@@ -53,10 +54,20 @@ pub(crate) struct CatalogView {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Plans {
     /// The log index of the last command, even if it changed no plan, or that of a later restore or recovery.
+    /// This and all other indexes in the catalog, also those in replica ids, include the `offset` of their time.
     pub(crate) revision: u64,
     /// The index at which the catalog was restored or recovered. A replica with an older id may have existed before, and be lost.
     pub(crate) restored: u64,
     pub(crate) groups: BTreeMap<GroupId, Arc<GroupPlan>>,
+    /// The groups in all batches so far. A node knows its replicas by the index of their placement, so each group of a batch takes an
+    /// index of its own, as if it had its own entry.
+    #[serde(default, skip_serializing_if = "is_default")]
+    offset: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) balancing: Balancing,
+    /// The index of the last automatic moves, or change of their settings.
+    #[serde(default, skip_serializing_if = "is_default")]
+    balanced: u64,
     /// Whether a change of version 2 was applied. The header of a snapshot tells it.
     #[serde(skip)]
     pub(crate) is_version_2: bool,
@@ -80,6 +91,9 @@ pub(crate) struct GroupPlan {
     /// Whether the group starts from a snapshot (its seed), which the caller of `create_from` gives to the only initial voter.
     pub(crate) is_seeded: bool,
     pub(crate) is_moving: bool,
+    /// The revision of the last placement by a caller, if the fleet has moved the group since. That caller may still wait for it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) requested: Option<u64>,
     /// See [`Self::before_move`]. Snapshots do not store it.
     #[serde(skip)]
     before_move: Option<Box<GroupMembership>>,
@@ -127,11 +141,45 @@ pub(crate) enum CatalogCommand {
         /// It checks that before it proposes the command (`catalog/placements.rs`); `apply` ignores this field.
         unasked: BTreeSet<NodeId>,
     },
+    /// Creates those of the groups that do not exist.
+    CreateMany {
+        groups: Vec<(GroupId, Placement)>,
+    },
+    /// Automatic moves, which were planned at the revision `basis`.
+    Balance {
+        basis: u64,
+        moves: Vec<(GroupId, Placement)>,
+    },
+    Configure(BalancingChange),
 }
 
 impl CatalogCommand {
     /// Changes no plan, since no group has this generation. Once it is applied, so is each change that the leader has accepted before.
     pub(crate) const BARRIER: Self = Self::Remove { group: 0, generation: 0 };
+
+    /// The groups whose plans it may change.
+    fn groups(&self) -> Vec<GroupId> {
+        match self {
+            Self::Create { group, .. }
+            | Self::Place { group, .. }
+            | Self::Settle { group, .. }
+            | Self::Remove { group, .. }
+            | Self::Renew { group, .. }
+            | Self::Replace { group, .. } => vec![*group],
+            Self::CreateMany { groups } | Self::Balance { moves: groups, .. } => {
+                groups.iter().map(|(group, _)| *group).collect()
+            }
+            Self::Configure(_) => Vec::new(),
+        }
+    }
+
+    fn needs_version_2(&self) -> bool {
+        match self {
+            Self::Create { placement, .. } | Self::Place { placement, .. } => placement.copies.is_some(),
+            Self::Settle { .. } | Self::Remove { .. } => false,
+            _ => true,
+        }
+    }
 }
 
 impl Catalog {
@@ -143,12 +191,12 @@ impl Catalog {
         self.lock().plans.groups.get(&group).cloned()
     }
 
-    /// Changes one group, or with `None` any, and tells the driver.
-    fn change<T>(&self, group: Option<GroupId>, change: impl FnOnce(&mut Plans) -> T) -> T {
+    /// Changes some groups, or with `None` any, and tells the driver.
+    fn change<T>(&self, groups: Option<Vec<GroupId>>, change: impl FnOnce(&mut Plans) -> T) -> T {
         let mut copy = self.lock();
         let result = change(&mut copy.plans);
-        match (group, &mut copy.changed) {
-            (Some(group), Some(changed)) => drop(changed.insert(group)),
+        match (groups, &mut copy.changed) {
+            (Some(groups), Some(changed)) => changed.extend(groups),
             _ => copy.changed = None,
         }
         let driver = copy.driver.take();
@@ -159,21 +207,21 @@ impl Catalog {
 }
 
 impl Plans {
-    fn apply(&mut self, index: u64, change: CatalogCommand) -> Result<u64, GroupError> {
+    pub(super) fn apply(&mut self, index: u64, change: CatalogCommand) -> Result<u64, GroupError> {
+        self.is_version_2 |= change.needs_version_2();
         self.revision = index;
         match change {
             CatalogCommand::Create { group, .. } if self.groups.contains_key(&group) => {
                 Err(GroupError::Exists { group })
             }
-            CatalogCommand::Create { .. } if self.groups.len() >= GROUPS_MAX => {
-                Err(GroupError::Invalid { cause: format!("a cluster has at most {GROUPS_MAX} groups") })
-            }
+            CatalogCommand::Create { .. } if self.groups.len() >= GROUPS_MAX => Err(too_many_groups()),
             CatalogCommand::Create { group, placement, seeded_on } => {
                 self.groups.insert(group, Arc::new(GroupPlan::new(index, placement, seeded_on)));
                 Ok(index)
             }
             CatalogCommand::Place { group, placement } => {
                 let plan = self.plan_mut(group)?;
+                plan.requested = None;
                 if plan.placement != placement {
                     plan.place(index, placement);
                 }
@@ -196,7 +244,6 @@ impl Plans {
                 Ok(index)
             }
             CatalogCommand::Renew { group, node, since } => {
-                self.is_version_2 = true;
                 let plan = self.plan_mut(group)?;
                 if plan.is_placed(ReplicaId { node, since }) {
                     plan.revise(index);
@@ -205,11 +252,50 @@ impl Plans {
                 Ok(plan.revision)
             }
             CatalogCommand::Replace { group, generation, placement, seeded_on, .. } => {
-                self.is_version_2 = true;
                 self.apply(index, CatalogCommand::Remove { group, generation })?;
                 self.apply(index, CatalogCommand::Create { group, placement, seeded_on: Some(seeded_on) })
             }
+            CatalogCommand::CreateMany { groups } => self.create_many(groups),
+            CatalogCommand::Balance { basis, moves } => Ok(self.balance(basis, moves)),
+            CatalogCommand::Configure(change) => {
+                self.balancing.apply(change);
+                self.balanced = index;
+                Ok(index)
+            }
         }
+    }
+
+    fn create_many(&mut self, groups: Vec<(GroupId, Placement)>) -> Result<u64, GroupError> {
+        for (group, placement) in groups {
+            if !self.groups.contains_key(&group) {
+                let index = self.next_index();
+                self.apply(index, CatalogCommand::Create { group, placement, seeded_on: None })?;
+            }
+        }
+        Ok(self.revision)
+    }
+
+    /// Ignores moves that were planned without a later change. Those of a former leader would otherwise add to the moves of its successor
+    /// and exceed the limit, or overwrite a placement that an operator has just given.
+    fn balance(&mut self, basis: u64, moves: Vec<(GroupId, Placement)>) -> u64 {
+        if self.balancing.is_paused || self.balanced > basis {
+            return self.revision;
+        }
+        self.balanced = self.revision;
+        for (group, placement) in moves {
+            let index = self.next_index();
+            if let Some(plan) = self.plan_mut(group).ok().filter(|plan| plan.revision <= basis) {
+                plan.requested.get_or_insert(plan.revision);
+                plan.place(index, placement);
+            }
+        }
+        self.revision
+    }
+
+    /// The index for the next group of a batch.
+    fn next_index(&mut self) -> u64 {
+        (self.offset, self.revision) = (self.offset.saturating_add(1), self.revision.saturating_add(1));
+        self.revision
     }
 
     fn plan_mut(&mut self, group: GroupId) -> Result<&mut GroupPlan, GroupError> {
@@ -234,6 +320,7 @@ impl GroupPlan {
             placement: first,
             is_seeded: seeded_on.is_some(),
             is_moving: false,
+            requested: None,
             before_move: None,
             leader: Arc::default(),
         };
@@ -269,6 +356,11 @@ impl GroupPlan {
     /// So nodes may differ in this value, and applying a change must not depend on it.
     pub(crate) fn before_move(&self) -> Option<&GroupMembership> {
         self.is_moving.then(|| self.before_move.as_deref().unwrap_or(&self.initial_members))
+    }
+
+    /// Whether the fleet may move the group. One that is created from a state must first reach its placement: it may have no state yet.
+    pub(crate) fn is_automatic(&self) -> bool {
+        self.placement.copies.is_some() && !(self.is_moving && self.revision == self.generation)
     }
 
     pub(crate) fn replica_id(&self, node: NodeId) -> Option<ReplicaId> {
@@ -330,22 +422,27 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
     }
 
     fn apply(&mut self, index: u64, change: CatalogCommand) -> Self::Response {
-        let (CatalogCommand::Create { group, .. }
-        | CatalogCommand::Place { group, .. }
-        | CatalogCommand::Settle { group, .. }
-        | CatalogCommand::Remove { group, .. }
-        | CatalogCommand::Renew { group, .. }
-        | CatalogCommand::Replace { group, .. }) = change;
-        self.catalog.change(Some(group), |plans| plans.apply(index, change))
+        self.catalog
+            .change(Some(change.groups()), |plans| plans.apply(index.saturating_add(plans.offset), change))
     }
 
     fn restored(&mut self, index: u64) {
-        self.catalog.change(None, |plans| (plans.revision, plans.restored) = (index, index));
+        self.catalog.change(None, |plans| {
+            plans.restored = index.saturating_add(plans.offset);
+            plans.revision = plans.restored;
+            // Other nodes may take these ids now.
+            plans.balancing.drained.clear();
+        });
     }
 
     /// Moves and removals are how a full disk is emptied.
     fn frees_space(change: &CatalogCommand) -> bool {
-        !matches!(change, CatalogCommand::Create { .. } | CatalogCommand::Replace { .. })
+        !matches!(
+            change,
+            CatalogCommand::Create { .. }
+                | CatalogCommand::CreateMany { .. }
+                | CatalogCommand::Replace { .. }
+        )
     }
 }
 
@@ -375,6 +472,14 @@ impl<S: StateMachine> Snapshot for CatalogMachine<S> {
         self.catalog.change(None, |plans| *plans = read);
         Ok(Self { catalog: self.catalog.clone(), groups: PhantomData })
     }
+}
+
+pub(crate) fn too_many_groups() -> GroupError {
+    GroupError::Invalid { cause: format!("a cluster has at most {GROUPS_MAX} groups") }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 #[cfg(test)]
@@ -420,6 +525,20 @@ mod tests {
         );
         plans.apply(14, place([1, 3])).unwrap();
         assert_eq!(ids_after(plans, 15, renew(11)), [(1, 10), (2, 11), (3, 14)], "it leaves anyway");
+    }
+
+    #[test]
+    fn automatic_moves_yield_to_all_changes_since_they_were_planned() {
+        let plans = &mut Plans::default();
+        let balance = |basis| CatalogCommand::Balance { basis, moves: vec![(7, Placement::voters([3]))] };
+        let create = CatalogCommand::CreateMany { groups: vec![(7, Placement::voters([1]))] };
+        assert_eq!(ids_after(plans, 10, create), [(1, 11)]);
+        let placed = ids_after(plans, 20, place([1, 2]));
+        assert_eq!(ids_after(plans, 30, balance(19)), placed, "a caller has placed the group");
+        assert_eq!(ids_after(plans, 40, balance(29)), placed, "other moves came first");
+        plans.apply(50, CatalogCommand::Configure(BalancingChange::Drain(3))).unwrap();
+        assert_eq!(ids_after(plans, 60, balance(49)), placed, "the settings have changed");
+        assert_eq!(ids_after(plans, 70, balance(50)), [(1, 11), (2, 20), (3, 71)]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What the groups of a node store and send, as each version wrote it. The files are in `tests/golden/groups-1` and `groups-2`.
+//! What the groups of a node store and send, as each version wrote it. The files are in `tests/golden/groups-*`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_log::golden;
 
+use super::balance::BalancingChange;
 use super::catalog::{CatalogCommand, CatalogMachine, GroupPlan};
 use super::entry::{EntryHeader, EntryKind, GroupProposal, Label, LeaderId, LogId, ReplicaId, Vote, extend};
 use super::replica_state::{NewState, ReplicaState};
@@ -199,6 +200,38 @@ fn a_replacement_is_written_as_in_version_2() {
     let mut catalog = CatalogMachine::<u64>::default();
     catalog.apply(5, replace).unwrap();
     assert!(catalog_snapshot(&catalog).starts_with(b"quorate catalog 2\n"));
+}
+
+#[test]
+fn automatic_placement_is_written_as_in_version_2() {
+    use BalancingChange::*;
+    let on = |node| Placement { copies: Some(1), ..Placement::voters([node]) };
+    let mut changes = vec![
+        CatalogCommand::CreateMany { groups: vec![(7, on(1)), (8, on(1))] },
+        CatalogCommand::Balance { basis: 3, moves: vec![(8, on(2))] },
+    ];
+    let settings =
+        [Paused(true), MovesMax(5), AbsenceMax(std::time::Duration::from_secs(9)), Drain(1), Undrain(2)];
+    changes.extend(settings.map(CatalogCommand::Configure));
+    let mut catalog = CatalogMachine::<u64>::default();
+    (1..).zip(changes.clone()).for_each(|(index, change)| drop(catalog.apply(index, change)));
+    let files = [("changes", serde_json::to_vec(&changes).unwrap()), ("catalog", catalog_snapshot(&catalog))];
+    golden::check(&folder("groups-2-balance"), &files.map(|(name, bytes)| (name.to_owned(), bytes)).into())
+        .unwrap();
+
+    let golden = golden::read(&folder("groups-2-balance")).unwrap();
+    assert_eq!(serde_json::from_slice::<Vec<CatalogCommand>>(&golden["changes"]).unwrap(), changes);
+    let mut read = CatalogMachine::<u64>::default().read_snapshot(&mut &golden["catalog"][..]).unwrap();
+    assert_eq!(catalog_snapshot(&read), golden["catalog"]);
+    assert_eq!(read.catalog.plan(8).unwrap().replica_id(2), Some(ReplicaId { node: 2, since: 5 }));
+    assert_eq!(read.apply(8, CatalogCommand::BARRIER), Ok(11), "no index is used twice");
+}
+
+#[test]
+fn a_placement_keeps_its_released_bytes_in_postcard() {
+    let bytes = [3, 1, 2, 3, 1, 4, 1, 2, 42];
+    assert_eq!(extend(Vec::new(), &(placement(), 42_u8)), bytes);
+    assert_eq!(crate::state::command::decode(&bytes), Ok((placement(), 42_u8)));
 }
 
 #[test]

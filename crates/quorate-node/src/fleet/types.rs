@@ -28,12 +28,27 @@ pub struct Placement {
     /// timeouts. That time doubles with each of its recent leadership transfers, up to a factor of 64.
     #[serde(default)]
     pub preferred: Option<NodeId>,
+    /// The number of voters, if the fleet [chooses the nodes](Self::copies()). The other fields are then its present choice.
+    ///
+    /// Only human-readable formats, such as JSON, can serialize a placement that has this number.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "named_only")]
+    pub copies: Option<usize>,
 }
 
 impl Placement {
     /// These voters, and no learners.
     pub fn voters(voters: impl IntoIterator<Item = NodeId>) -> Self {
-        Self { voters: voters.into_iter().collect(), learners: BTreeSet::new(), preferred: None }
+        Self {
+            voters: voters.into_iter().collect(),
+            learners: BTreeSet::new(),
+            preferred: None,
+            copies: None,
+        }
+    }
+
+    /// This number of voters, on nodes that the fleet [chooses and changes](crate::docs::groups#let-the-fleet-place-groups).
+    pub fn copies(copies: usize) -> Self {
+        Self { copies: Some(copies), ..Self::voters([]) }
     }
 
     /// Sets the learners.
@@ -53,8 +68,10 @@ impl Placement {
 
     /// Why no group can be placed like this.
     pub(crate) fn validation_error(&self) -> Option<String> {
-        let count = self.nodes().count();
-        if self.voters.is_empty() {
+        let count = self.nodes().count().max(self.copies.unwrap_or(0));
+        if self.copies.is_some_and(|copies| copies < self.voters.len() || !self.learners.is_empty()) {
+            Some("a group with a number of copies has no learners, and no more voters than that".to_owned())
+        } else if self.voters.is_empty() {
             Some("a group needs a voter".to_owned())
         } else if count > MEMBERS_MAX {
             Some(format!("a group has at most {MEMBERS_MAX} voters and learners, not {count}"))
@@ -64,6 +81,23 @@ impl Placement {
             let non_voter = self.preferred.filter(|node| !self.voters.contains(node));
             non_voter.map(|node| format!("node {node} is preferred as the leader, but is no voter"))
         }
+    }
+}
+
+/// Keeps a field out of positional formats. Applications may have stored placements in postcard before that field existed.
+mod named_only {
+    use serde::ser::Error as _;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(value: &impl Serialize, to: S) -> Result<S::Ok, S::Error> {
+        if !to.is_human_readable() {
+            return Err(S::Error::custom("a placement with a number of copies needs a format such as JSON"));
+        }
+        value.serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<usize>, D::Error> {
+        if from.is_human_readable() { Option::deserialize(from) } else { Ok(None) }
     }
 }
 
@@ -151,6 +185,8 @@ pub struct FleetStatus {
     pub counters: Counters,
     /// The newest version of the catalog that the node reads. It is 0 for a node that reads only version 1.
     pub catalog_version: u32,
+    /// Whether the disk of the shared log has no space for commands.
+    pub is_full: bool,
 }
 
 /// Events of all groups on a node, since it started.

@@ -13,7 +13,7 @@ use crate::api::{
     ReplaceRequest, RuleRequest, SnapshotReply,
 };
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::{Global, output, status, verify};
+use crate::cli::{Global, balance, output, status, verify};
 use crate::client::{Client, ClientError};
 use crate::config::server_address;
 
@@ -30,7 +30,7 @@ const ZONE_REPORTED_WITHIN: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Time for which a removal waits although no group finishes its move. A large state takes minutes to send.
-const MOVES_STALL_MAX: Duration = Duration::from_secs(300);
+pub(super) const MOVES_STALL_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
@@ -83,6 +83,14 @@ pub enum MemberCommand {
         /// With many groups: do not move its replicas. Groups may lose their quorum or their only copy
         #[arg(long)]
         force: bool,
+    },
+    /// With many groups: move the replicas that the cluster places itself off a member, and give it no new ones
+    Drain {
+        /// Id of the member
+        id: NodeId,
+        /// Let the member have replicas again
+        #[arg(long)]
+        undo: bool,
     },
     /// Change what the cluster knows about a member
     Set(SetArgs),
@@ -154,6 +162,10 @@ pub(crate) async fn member(global: &Global, has_groups: bool, command: MemberCom
             change_after_moves(global, &client, "remove", &RemoveRequest { id, force }).await?;
             done(global, &format!("node {id} is no longer a member"))
         }
+        MemberCommand::Drain { .. } if !has_groups => {
+            Err(Failure::new(Exit::Failed, "no_groups", "only a cluster with many groups can drain a member"))
+        }
+        MemberCommand::Drain { id, undo } => balance::drain(global, id, undo).await,
         MemberCommand::Refill(args) => verify::refill(global, args).await,
         MemberCommand::Set(args) => done(global, &set(&client, args).await?),
         MemberCommand::Rule { rule: None } => {

@@ -19,7 +19,7 @@ use crate::cli::admin::{OTHERS_TIMEOUT, TIMEOUT, done, this_node};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{self, thousands};
 use crate::cli::progress::ProgressLine;
-use crate::cli::{Global, backup};
+use crate::cli::{Global, backup, balance};
 use crate::client::{Client, ClientError};
 use crate::groups::{
     GroupsReply, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens, StatePiece, UnhealthyGroup,
@@ -33,6 +33,14 @@ const NAMED_MAX: usize = 100;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
+    /// List the groups with their placements
+    List {
+        /// Only those with a replica on this node
+        #[arg(long, value_name = "NODE")]
+        node: Option<NodeId>,
+    },
+    /// Show how the cluster moves the groups that it places itself, or change that
+    Balance(balance::BalanceArgs),
     /// Show where a group should be, and how each of its replicas is
     Show {
         /// Id of the group
@@ -43,7 +51,7 @@ pub(crate) enum GroupCommand {
         /// Id of the group
         id: GroupId,
         /// Ids of its voters, separated by commas
-        #[arg(long, required = true, value_name = "NODES", value_delimiter = ',')]
+        #[arg(long, required_unless_present = "copies", value_name = "NODES", value_delimiter = ',')]
         voters: Vec<NodeId>,
         /// Ids of nodes that hold its state, but do not vote
         #[arg(long, value_name = "NODES", value_delimiter = ',')]
@@ -51,6 +59,9 @@ pub(crate) enum GroupCommand {
         /// Id of the voter that should lead
         #[arg(long, value_name = "NODE")]
         prefer: Option<NodeId>,
+        /// Let the cluster choose this number of voters, and move them as needed
+        #[arg(long, value_name = "NUMBER", conflicts_with_all = ["voters", "learners", "prefer"])]
+        copies: Option<usize>,
     },
     /// Remove a group, and delete its data
     Remove {
@@ -80,13 +91,15 @@ pub(crate) enum GroupCommand {
 pub(crate) async fn run(global: &Global, command: GroupCommand) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     match command {
+        GroupCommand::List { node } => balance::list_groups(global, node).await,
+        GroupCommand::Balance(args) => balance::configure(global, args).await,
         GroupCommand::Show { id } => {
             let group = client.group(id).await?;
             if global.json { output::json(&group) } else { show(id, &group) }
         }
-        GroupCommand::Move { id, voters, learners, prefer } => {
+        GroupCommand::Move { id, voters, learners, prefer, copies } => {
             let mut placement = Placement::voters(voters).with_learners(learners);
-            placement.preferred = prefer;
+            (placement.preferred, placement.copies) = (prefer, copies);
             let text = format!("group {id} has {}", placed(&placement));
             let client = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
             let Done { .. } = client.admin("move-group", &MoveGroup { id, placement }).await?;
@@ -307,6 +320,13 @@ fn report(restored: &Restored, origin: Origin, has_tokens: Option<bool>) -> Vec<
 
 fn placed(placement: &Placement) -> String {
     let mut text = format!("the voters {}", list(&placement.voters));
+    match placement.copies {
+        Some(copies) if placement.voters.is_empty() => {
+            text = format!("automatic placement (copies: {copies})")
+        }
+        Some(copies) => text = format!("{text} by automatic placement (copies: {copies})"),
+        None => {}
+    }
     if !placement.learners.is_empty() {
         text = format!("{text} and the learners {}", list(&placement.learners));
     }
@@ -318,6 +338,6 @@ fn named(groups: &[GroupId]) -> String {
     format!("{} ({})", groups.len(), list(groups.iter().take(NAMED_MAX)))
 }
 
-fn list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
+pub(super) fn list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
     ids.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

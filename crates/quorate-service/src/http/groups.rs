@@ -1,5 +1,6 @@
 //! The routes of a node with many groups: their status, moves, removals, backups and restores.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use quorate_node::fleet::{Fleet, GroupError, GroupSurvey, Restored};
+use quorate_node::fleet::{BalancingChange, Fleet, GroupError, GroupSurvey, ListedGroup, Restored};
 use quorate_node::{BackupError, ProposeError};
 
 use super::app::{App, time_limit};
@@ -26,7 +27,8 @@ use super::json::JsonBody;
 use super::{RETRY_AFTER_MS, UNBUFFERED};
 use crate::api::Done;
 use crate::groups::{
-    GroupsReply, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens, StatePiece,
+    BalancingReply, GroupsReply, MoveGroup, PIECE_BYTES, Remaining, RemoveGroup, RestoreGroup, RestoreTokens,
+    StatePiece,
 };
 use crate::service::tokens;
 
@@ -35,6 +37,9 @@ const PIECES_MAX: usize = 4096;
 
 /// Time without a new piece after which an upload is dropped.
 const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// Maximum groups in a response of `/v1/placements`.
+const LISTED_MAX: usize = 1000;
 
 type Answer<T> = Result<Json<T>, ApiError>;
 
@@ -49,6 +54,9 @@ pub(super) fn routes(app: &App) -> Router<App> {
     Router::new()
         .route("/v1/groups", get(all))
         .route("/v1/groups/{id}", get(one))
+        .route("/v1/placements/{first}", get(placements))
+        .route("/v1/balancing", get(balancing))
+        .route("/v1/admin/change-balancing", post(change_balancing))
         .route("/v1/admin/move-group", post(place))
         .route("/v1/admin/remove-group", post(remove))
         .route("/v1/admin/partial-backup", get(partial_backup))
@@ -67,6 +75,45 @@ async fn all(Extension(fleet): Extension<Fleet<()>>) -> Json<GroupsReply> {
 async fn one(Extension(fleet): Extension<Fleet<()>>, Path(id): Path<String>) -> Answer<GroupSurvey> {
     let id = id.parse().map_err(|_| ApiError::invalid("the id of a group is a number"))?;
     Ok(Json(fleet.survey_group(id).await?))
+}
+
+async fn placements(
+    Extension(fleet): Extension<Fleet<()>>,
+    Path(first): Path<String>,
+) -> Answer<Vec<ListedGroup>> {
+    let first = first.parse().map_err(|_| ApiError::invalid("the id of a group is a number"))?;
+    Ok(Json(fleet.list_groups(first.., LISTED_MAX)))
+}
+
+async fn balancing(Extension(fleet): Extension<Fleet<()>>) -> Answer<BalancingReply> {
+    let settings = fleet.fetch_balancing().await?;
+    let members = fleet.node().members().members.into_iter().map(|member| member.id);
+    let (drained, others): (BTreeSet<_>, _) = members.partition(|id| settings.drained.contains(id));
+    let drains = drained.into_iter().map(|id| (id, Remaining::default())).collect();
+    let mut reply = BalancingReply { settings, automatic: 0, moving: 0, drains };
+    for ListedGroup { placement, is_moving, nodes, .. } in fleet.list_groups(0.., usize::MAX) {
+        reply.automatic += u64::from(placement.copies.is_some());
+        reply.moving += u64::from(placement.copies.is_some() && is_moving);
+        for (id, remaining) in reply.drains.iter_mut().filter(|(id, _)| nodes.contains(id)) {
+            let is_placed = placement.nodes().any(|node| node == *id);
+            match placement.copies {
+                None if is_placed => remaining.explicit += 1,
+                Some(_) if is_placed && others.is_subset(&placement.voters) => remaining.without_target += 1,
+                _ => remaining.leaving += 1,
+            }
+        }
+    }
+    Ok(Json(reply))
+}
+
+async fn change_balancing(
+    _: Admin,
+    Extension(fleet): Extension<Fleet<()>>,
+    headers: HeaderMap,
+    JsonBody(change): JsonBody<BalancingChange>,
+) -> Answer<Done> {
+    limited(&fleet, &headers)?.change_balancing(change).await?;
+    Ok(DONE)
 }
 
 async fn place(

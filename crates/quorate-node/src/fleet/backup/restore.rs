@@ -13,7 +13,7 @@ use super::{SavedGroup, blocking, store};
 use crate::api::member::{ClusterId, NodeId};
 use crate::api::status::LogPosition;
 use crate::fleet::Fleet;
-use crate::fleet::catalog::placements::voters_in_zone_of;
+use crate::fleet::balance::planner::choose_target;
 use crate::fleet::catalog::{CatalogMachine, GroupPlan};
 use crate::fleet::error::GroupError;
 use crate::fleet::types::{GroupId, GroupSnapshot, Limits, Placement};
@@ -361,13 +361,12 @@ fn adapt(group: GroupId, old: &Placement, Candidates { members, silent }: &Candi
     let turn = group.checked_rem(spare.len() as u64).and_then(|turn| usize::try_from(turn).ok());
     spare.rotate_left(turn.unwrap_or(0));
     while voters.len() < old.voters.len()
-        && let Some(new) = spare.iter().copied().min_by_key(|node| voters_in_zone_of(*node, &voters, members))
+        && let Some(new) = choose_target(spare.iter().copied(), &voters, members, &BTreeMap::new())
     {
-        spare.retain(|node| *node != new);
         voters.insert(new);
     }
     let learners = &(&old.learners & nodes) - &voters;
-    Placement { preferred: old.preferred.filter(|node| voters.contains(node)), voters, learners }
+    Placement { preferred: old.preferred.filter(|node| voters.contains(node)), voters, learners, ..*old }
 }
 
 fn not_restored(what: String, error: &GroupError) -> BackupError {

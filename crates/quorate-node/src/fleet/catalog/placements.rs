@@ -16,6 +16,7 @@ use super::locations::hosting_node;
 use super::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use crate::api::member::NodeId;
 use crate::cluster::members::fleet_hooks::{Drain, DrainPlan, Placements};
+use crate::fleet::balance::planner::choose_target;
 use crate::fleet::observe::ready::Starting;
 use crate::fleet::types::{GroupId, Placement};
 use crate::state::command::LogCommand;
@@ -51,6 +52,16 @@ impl Placements for CatalogPlacements {
                 placement.nodes().chain([seeded_on]).collect()
             }
             Ok(CatalogCommand::Place { placement, .. }) => placement.nodes().collect(),
+            Ok(CatalogCommand::CreateMany { groups }) => {
+                groups.iter().flat_map(|(_, placement)| placement.nodes()).collect()
+            }
+            // A move replaces one voter, so it may keep another one that is leaving too.
+            Ok(CatalogCommand::Balance { moves, .. }) => {
+                let added = |(group, new): (_, Placement)| {
+                    Some(&new.voters - &self.catalog.plan(group)?.placement.voters)
+                };
+                moves.into_iter().filter_map(added).flatten().collect()
+            }
             _ => Vec::new(),
         }
     }
@@ -82,15 +93,16 @@ impl Placements for CatalogPlacements {
                 concerned.push((*group, plan.clone()));
             }
         }
+        let avoided = self.catalog.lock().plans.balancing.drained.clone();
         let mut drained = DrainPlan::default();
         for (group, plan) in concerned {
-            let Some(placement) = without(&plan.placement, &drain.from, drain, &mut load) else {
+            let Some(placement) = without(&plan.placement, &drain.from, drain, &avoided, &mut load) else {
                 drained.stuck.push(group);
                 continue;
             };
             // An earlier attempt may have chosen a node that is now silent or leaving. That move would keep the group on the drained node.
             let failed = failed_targets(&plan, drain);
-            let mut placement = without(&placement, &failed, drain, &mut load).unwrap_or(placement);
+            let mut placement = without(&placement, &failed, drain, &avoided, &mut load).unwrap_or(placement);
             // A learner whose promotion is given up stays a learner.
             let given_up = &(&failed - &drain.from) - &placement.voters;
             let learners = plan.before_move().into_iter().flat_map(|before| &before.learners);
@@ -141,12 +153,13 @@ fn failed_targets(plan: &GroupPlan, drain: &Drain) -> BTreeSet<NodeId> {
 
 /// A placement without the nodes `from`, and with as many voters; `None` if too few remain. `load` counts the replicas of each node.
 ///
-/// The successor takes a role if it has none or a lesser one. Otherwise a spare member does: one that the group does not use yet, in the
-/// zone with the fewest of its voters, with the fewest replicas. A learner that no member can take is left out.
+/// The successor takes a role if it has none or a lesser one. Otherwise a spare member does: one that is not `drained`, and
+/// preferably no learner of the group. A learner that no member can take is left out.
 fn without(
     placement: &Placement,
     from: &BTreeSet<NodeId>,
     drain: &Drain,
+    drained: &BTreeSet<NodeId>,
     load: &mut BTreeMap<NodeId, usize>,
 ) -> Option<Placement> {
     let mut next = placement.clone();
@@ -155,10 +168,10 @@ fn without(
         next.learners.remove(&old);
         let may_take =
             |node: &NodeId| !next.voters.contains(node) && (is_voter || !next.learners.contains(node));
-        let spare = drain.spare.iter().copied().filter(may_take);
-        let in_zone = |node| voters_in_zone_of(node, &next.voters, &drain.zones);
-        let spare =
-            spare.min_by_key(|node| (next.learners.contains(node), in_zone(*node), load.get(node).copied()));
+        let spare = drain.spare.difference(drained).copied().filter(may_take);
+        let unused = spare.clone().filter(|node| !next.learners.contains(node));
+        let spare = choose_target(unused, &next.voters, &drain.zones, load)
+            .or_else(|| choose_target(spare, &next.voters, &drain.zones, load));
         let Some(new) = drain.successor.filter(|node| may_take(node) && !from.contains(node)).or(spare)
         else {
             if is_voter {
@@ -174,16 +187,6 @@ fn without(
     Some(next)
 }
 
-/// The number of voters that fail together with a node; 0 if it has no zone.
-pub(crate) fn voters_in_zone_of(
-    node: NodeId,
-    voters: &BTreeSet<NodeId>,
-    zones: &BTreeMap<NodeId, String>,
-) -> usize {
-    let Some(zone) = zones.get(&node).filter(|zone| !zone.is_empty()) else { return 0 };
-    voters.iter().filter(|voter| zones.get(voter) == Some(zone)).count()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -191,7 +194,7 @@ mod tests {
     fn without_3(placement: &Placement, successor: Option<NodeId>, spare: &[NodeId]) -> Option<Placement> {
         let zones = [(1, "a"), (7, "a")].map(|(node, zone)| (node, zone.to_owned())).into();
         let drain = Drain { from: [3].into(), successor, spare: spare.iter().copied().collect(), zones };
-        without(placement, &drain.from, &drain, &mut [(4, 9), (5, 1), (6, 0)].into())
+        without(placement, &drain.from, &drain, &[8].into(), &mut [(4, 9), (5, 1), (6, 0)].into())
     }
 
     #[test]
@@ -202,7 +205,7 @@ mod tests {
         assert_eq!(without_3(&old, Some(2), &[1, 2, 4, 5, 6]), Some(to(5)));
         assert_eq!(without_3(&old, None, &[1, 2, 6]), Some(Placement::voters([1, 2, 6]).preferring(6)));
         assert_eq!(without_3(&old, None, &[4, 7]), Some(to(4)), "7 is empty, but in the zone of 1");
-        assert_eq!(without_3(&old, None, &[1, 2]), None);
+        assert_eq!(without_3(&old, None, &[1, 2, 8]), None, "8 is drained");
     }
 
     #[test]

@@ -34,6 +34,7 @@ impl FleetDriver {
             ill_count: unhealthy.len(),
             ill: unhealthy.iter().take(NAMED_MAX).filter_map(|(_, key)| self.group_status(*key)).collect(),
             log_bytes: log.bytes(),
+            is_full: !log.has_space(),
             counters: Counters { messages_sent, ..self.context.counters },
             ..status
         }

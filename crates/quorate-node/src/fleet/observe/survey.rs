@@ -180,7 +180,7 @@ impl Fleet<()> {
         plan.replica_ids.iter().filter_map(|replica_id| self.hosting_node(replica_id.node)).collect()
     }
 
-    async fn status_on(&self, node: NodeId) -> Result<FleetStatus, QueryError> {
+    pub(crate) async fn status_on(&self, node: NodeId) -> Result<FleetStatus, QueryError> {
         if node == self.inner().local.id() {
             return Ok(self.status().await?);
         }

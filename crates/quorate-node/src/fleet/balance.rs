@@ -1,0 +1,239 @@
+//! Automatic placement: the calls and settings for groups that have a number of copies instead of nodes.
+//!
+//! The [`planner`] decides, and the [`task`] on the leader of the catalog stores its decisions. They are ordinary moves from there on.
+
+pub(crate) mod planner;
+mod task;
+
+use std::collections::BTreeSet;
+use std::ops::RangeFrom;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use self::planner::{Availability, Planner, Topology};
+use super::Fleet;
+use super::catalog::{CatalogCommand, GROUPS_MAX, too_many_groups};
+use super::client::RetryBudget;
+use super::error::GroupError;
+use super::types::{GroupId, Placement};
+use crate::api::error::NotAccepted;
+use crate::api::member::NodeId;
+use crate::api::status::Members;
+use crate::state::state_machine::StateMachine;
+
+/// Groups in one entry of the catalog, and the bytes that the largest placement takes there.
+const BATCH_GROUPS: usize = 1024;
+const PLACEMENT_BYTES: usize = 512;
+
+/// How the fleet moves the groups that have a [number of copies](Placement::copies). The catalog stores this; backups do not.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Balancing {
+    /// Whether the fleet begins no moves, not even to replace a lost copy. Moves in flight go on.
+    pub is_paused: bool,
+    /// Maximum moves in flight in the cluster. The default is 256. Those that wait for a failed node do not count.
+    pub moves_max: usize,
+    /// Time after which a member that does not respond loses its replicas. The default is five minutes.
+    pub absence_max: Duration,
+    /// The nodes that give up their replicas, and get no new ones.
+    pub drained: BTreeSet<NodeId>,
+}
+
+/// A change of the [`Balancing`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum BalancingChange {
+    /// Sets [`Balancing::is_paused`].
+    Paused(bool),
+    /// Sets [`Balancing::moves_max`], to 1 or more.
+    MovesMax(usize),
+    /// Sets [`Balancing::absence_max`].
+    AbsenceMax(Duration),
+    /// Adds a member to [`Balancing::drained`].
+    Drain(NodeId),
+    /// Lets a drained member have replicas again.
+    Undrain(NodeId),
+}
+
+/// One group, as the catalog [lists](Fleet::list_groups) it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ListedGroup {
+    /// The group.
+    pub id: GroupId,
+    /// Where it is, or is moving to.
+    pub placement: Placement,
+    /// Whether it has not arrived there yet.
+    pub is_moving: bool,
+    /// The nodes that hold a replica, including those that it is leaving.
+    pub nodes: BTreeSet<NodeId>,
+}
+
+impl<S: StateMachine> Fleet<S> {
+    /// Creates empty groups, about a thousand with each entry of the catalog. Groups that exist stay as they are.
+    ///
+    /// # Errors
+    ///
+    /// As for [`create`](Self::create). After any error, some of the groups may exist: call this again. The timeout holds for each entry.
+    pub async fn create_many(
+        &self,
+        ids: impl IntoIterator<Item = GroupId>,
+        placement: Placement,
+    ) -> Result<(), GroupError> {
+        let mut ids = Vec::from_iter(ids.into_iter().take(GROUPS_MAX + 1));
+        if ids.len() > GROUPS_MAX {
+            return Err(too_many_groups());
+        }
+        self.read_catalog().await?;
+        self.check_readers().await?;
+        ids.retain(|id| self.catalog().plan(*id).is_none());
+        for ids in ids.chunks(self.batch_size()) {
+            let mut budget = self.client.retry_budget(self.timeout);
+            let groups = self.resolve_all(ids, &placement, &budget).await?;
+            let Some(&(first, ref placement)) = groups.first() else { break };
+            self.check(placement, &budget).await?;
+            let revision = self.client.change(&CatalogCommand::CreateMany { groups }, &budget).await?;
+            self.client.until((first, revision), &mut budget, |_| Some(())).await;
+        }
+        Ok(())
+    }
+
+    /// Up to `count` groups in ascending order, as far as this node knows.
+    pub fn list_groups(&self, ids: RangeFrom<GroupId>, count: usize) -> Vec<ListedGroup> {
+        let copy = self.catalog().lock();
+        let listed = copy.plans.groups.range(ids).take(count).map(|(&id, plan)| ListedGroup {
+            id,
+            placement: plan.placement.clone(),
+            is_moving: plan.is_moving,
+            nodes: plan.replica_ids.iter().map(|replica_id| replica_id.node).collect(),
+        });
+        listed.collect()
+    }
+
+    /// The settings of automatic placement. This node's catalog then has all changes from before this call.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::Catalog`] if the cluster has no quorum.
+    pub async fn fetch_balancing(&self) -> Result<Balancing, GroupError> {
+        self.read_catalog().await.map(|()| self.balancing())
+    }
+
+    /// Changes a setting of automatic placement for the cluster. Does not wait for the moves that follow.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::Invalid`] for a limit of 0, the drain of a node that is no member, or if a member may run release acaaaa0.
+    pub async fn change_balancing(&self, change: BalancingChange) -> Result<(), GroupError> {
+        let budget = self.client.retry_budget(self.timeout);
+        match change {
+            BalancingChange::MovesMax(0) => {
+                let cause = "the limit of moves is at least 1; pause the balancing instead".to_owned();
+                return Err(GroupError::Invalid { cause });
+            }
+            BalancingChange::Drain(node) => self.check(&Placement::voters([node]), &budget).await?,
+            _ => self.client.refresh(&budget).await?,
+        }
+        self.check_readers().await?;
+        self.client.change(&CatalogCommand::Configure(change), &budget).await.map(drop)
+    }
+
+    /// Chooses the nodes of a placement that has only a number of copies. Returns any other one as it is.
+    pub(super) async fn resolve(
+        &self,
+        id: GroupId,
+        placement: Placement,
+        budget: &RetryBudget,
+    ) -> Result<Placement, GroupError> {
+        Ok(self.resolve_all(&[id], &placement, budget).await?.pop().map_or(placement, |(_, chosen)| chosen))
+    }
+
+    /// Fails unless all members read version 2 of the catalog. An earlier one would stop at its commands, or drop a number of copies.
+    pub(super) async fn check_readers(&self) -> Result<(), GroupError> {
+        let Some(node) = self.untyped().unconfirmed_readers().await.into_keys().next() else { return Ok(()) };
+        let cause = format!(
+            "node {node} has not confirmed that it reads version 2 of the catalog; start it with this version, or remove it"
+        );
+        Err(GroupError::Invalid { cause })
+    }
+
+    async fn resolve_all(
+        &self,
+        ids: &[GroupId],
+        placement: &Placement,
+        budget: &RetryBudget,
+    ) -> Result<Vec<(GroupId, Placement)>, GroupError> {
+        let Some(copies) = placement.copies.filter(|copies| *placement == Placement::copies(*copies)) else {
+            return Ok(ids.iter().map(|id| (*id, placement.clone())).collect());
+        };
+        self.client.refresh(budget).await?;
+        let members = self.inner().fetch_members(budget.left()).await;
+        let no_leader = |_| GroupError::Catalog(NotAccepted::NoLeader { waited: self.timeout }.into());
+        let topology = self.topology(&members.map_err(no_leader)?);
+        let plans = self.catalog().lock().plans.clone();
+        let mut planner = Planner::new(&plans, &topology);
+        let chosen = ids.iter().map(|id| {
+            let old = plans.groups.get(id).map_or(placement, |plan| &plan.placement);
+            Some((*id, planner.place(*id, old, copies)?))
+        });
+        chosen.collect::<Option<_>>().ok_or_else(|| GroupError::Invalid {
+            cause: format!("{copies} copies need as many members that are not drained; let more nodes join"),
+        })
+    }
+
+    /// The members in a list of the leader, without what only the balancer knows: long absences, full disks and stopped replicas.
+    fn topology(&self, members: &Members) -> Topology {
+        let (local, drained) = (&self.inner().local, self.balancing().drained);
+        let (known, timeout) = (local.state().members(), self.client.setup.options.election_timeout_max);
+        let mut topology = Topology::default();
+        for member in &members.members {
+            let responds = member.id == members.from
+                || member.last_contact_ms.is_some_and(|ms| Duration::from_millis(ms) < timeout);
+            let is_leaving = drained.contains(&member.id) || local.fleet().is_draining(member.id);
+            let availability = match (responds, is_leaving) {
+                (true, false) => Availability::Up,
+                (false, false) => Availability::Silent,
+                (true, true) => Availability::Draining,
+                (false, true) => Availability::Gone,
+            };
+            topology.nodes.insert(member.id, availability);
+            topology.zones.insert(member.id, known.settings.of(member.id).zone);
+        }
+        topology
+    }
+
+    fn balancing(&self) -> Balancing {
+        self.catalog().lock().plans.balancing.clone()
+    }
+
+    fn batch_size(&self) -> usize {
+        (self.client.limits.command_bytes / PLACEMENT_BYTES).clamp(1, BATCH_GROUPS)
+    }
+}
+
+impl Balancing {
+    pub(super) fn apply(&mut self, change: BalancingChange) {
+        match change {
+            BalancingChange::Paused(is_paused) => self.is_paused = is_paused,
+            BalancingChange::MovesMax(moves) => self.moves_max = moves,
+            BalancingChange::AbsenceMax(time) => self.absence_max = time,
+            BalancingChange::Drain(node) => _ = self.drained.insert(node),
+            BalancingChange::Undrain(node) => _ = self.drained.remove(&node),
+        }
+    }
+}
+
+/// These values are part of the catalog's format: a snapshot leaves them out.
+impl Default for Balancing {
+    fn default() -> Self {
+        Self {
+            is_paused: false,
+            moves_max: 256,
+            absence_max: Duration::from_secs(300),
+            drained: BTreeSet::new(),
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! A fleet places the groups that have a number of copies, and moves them as its members change.
+
+use std::time::Duration;
+
+use quorate_node::fleet::BalancingChange::{AbsenceMax, Drain, MovesMax, Paused, Undrain};
+use quorate_node::fleet::{Fleet, GroupError, ListedGroup, Placement};
+use quorate_node::{NodeId, ProposeError, StateMachine};
+use tokio::time::sleep;
+
+use crate::common::fleet::{Lines, eventually, fails, fleets, start, write};
+use crate::common::{Place, within, world};
+
+fn listed(fleet: &Fleet<Lines>) -> Vec<ListedGroup> {
+    fleet.list_groups(0.., usize::MAX)
+}
+
+/// Waits until nothing moves, and nodes 1 to `N` have these numbers of replicas.
+async fn until_shares<const N: usize>(fleet: &Fleet<Lines>, shares: [usize; N]) {
+    let look = async || {
+        let groups = listed(fleet);
+        let share = |at| groups.iter().filter(|group| group.nodes.contains(&(at as NodeId + 1))).count();
+        (std::array::from_fn(share), groups.iter().any(|group| group.is_moving))
+    };
+    eventually(look, |found| *found == (shares, false)).await;
+}
+
+async fn create(fleet: &Fleet<Lines>, groups: u64) {
+    fleet.create_many(0..groups, Placement::copies(3)).await.unwrap();
+    for group in 0..groups {
+        write(fleet, group, "first").await;
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_new_node_gets_its_share_of_replicas_and_leaders_while_clients_write() {
+    let place = Place::new();
+    let [one, two, _three] = fleets(&place).await;
+    create(&two, 24).await;
+    two.create_many(0..24, Placement::voters([1])).await.unwrap();
+    one.change_balancing(MovesMax(2)).await.unwrap();
+    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
+    let clients = async {
+        for turn in 0.. {
+            assert_eq!(write(&two, turn % 24, turn).await as u64, 2 + turn / 24);
+            assert!(listed(&one).iter().filter(|group| group.is_moving).count() <= 2);
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! { biased; () = until_shares(&one, [18; 4]) => {}, () = clients => {} }
+    eventually(async || four.survey().await, |all| all.nodes.values().all(|node| node.leading == 6)).await;
+    let before = listed(&one);
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(listed(&one), before);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_drain_waits_during_a_pause_outlasts_the_leader_and_can_be_undone() {
+    let place = Place::new();
+    let [one, two, _three, _four] = fleets(&place).await;
+    create(&one, 8).await;
+    one.change_balancing(Paused(true)).await.unwrap();
+    one.change_balancing(Drain(4)).await.unwrap();
+    one.create(99, Placement::voters([4])).await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    until_shares(&two, [6, 6, 6, 7]).await;
+    one.change_balancing(Paused(false)).await.unwrap();
+    one.abort().await;
+    let _one = start(place.builder(1)).await;
+    until_shares(&two, [8, 8, 8, 1]).await;
+    two.remove(99).await.unwrap();
+    two.change_balancing(Undrain(4)).await.unwrap();
+    until_shares(&two, [6; 4]).await;
+    within(two.node().remove(3)).await.unwrap();
+    assert!(listed(&two).iter().all(|group| group.placement.copies == Some(3)));
+}
+
+#[tokio::test(crate = "world")]
+async fn an_absent_node_loses_its_replicas_after_the_set_time_and_gets_new_ones() {
+    let place = Place::new();
+    let [one, _two, _three, four] = fleets(&place).await;
+    create(&one, 8).await;
+    one.change_balancing(AbsenceMax(Duration::from_secs(8))).await.unwrap();
+    four.abort().await;
+    sleep(Duration::from_secs(7)).await;
+    until_shares(&one, [6; 4]).await;
+    until_shares(&one, [8, 8, 8, 0]).await;
+    let _four = start(place.builder(4)).await;
+    until_shares(&one, [6; 4]).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_move_whose_target_becomes_full_is_taken_back() {
+    let place = Place::new();
+    world::machine().mount(place.dir(2)).unwrap();
+    let [one] = fleets(&place).await;
+    one.create_many(0..2, Placement::copies(1)).await.unwrap();
+    for turn in 0..8 {
+        write(&one, turn % 2, "x".repeat(1 << 20)).await;
+    }
+    let _two = start(place.builder(2).join_as_learner(place.addr(1))).await;
+    while !listed(&one).iter().any(|group| group.is_moving) {
+        sleep(Duration::from_millis(1)).await;
+    }
+    world::machine().disk(place.dir(2)).set_capacity(Some(0));
+    until_shares(&one, [2, 0]).await;
+    world::machine().disk(place.dir(2)).set_capacity(None);
+    until_shares(&one, [1, 1]).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn groups_that_are_restored_on_too_few_nodes_get_their_copies_back() {
+    let place = Place::new();
+    let [one, _two, _three] = fleets(&place).await;
+    create(&one, 4).await;
+    one.backup_to(place.path("backup")).await.unwrap();
+    let four = start(place.builder(4).bootstrap().join(place.addr(4))).await;
+    assert_eq!(four.restore(place.path("backup")).await.unwrap().shrunk, 4);
+    let five = start(place.builder(5).join(place.addr(4))).await;
+    until_shares(&four, [0, 0, 0, 4, 4]).await;
+    assert_eq!(write(&five, 3, "second").await, 2);
+}
+
+#[tokio::test(crate = "world")]
+async fn bad_requests_are_refused_and_the_first_use_needs_all_members() {
+    let place = Place::new();
+    let [one, _two, three] = fleets(&place).await;
+    for placement in
+        [0, 4, usize::MAX].map(Placement::copies).into_iter().chain([Placement::copies(1).with_learners([1])])
+    {
+        fails!(one.create(1, placement), GroupError::Invalid { .. });
+    }
+    fails!(one.create_many(0.., Placement::copies(1)), GroupError::Invalid { .. });
+    fails!(one.change_balancing(MovesMax(0)), GroupError::Invalid { .. });
+    three.abort().await;
+    fails!(one.create(1, Placement::copies(1)), GroupError::Invalid { cause } if cause.contains("node 3"));
+    fails!(one.create_many([1], Placement::voters([1])), GroupError::Invalid { .. });
+    fails!(one.change_balancing(Paused(true)), GroupError::Invalid { .. });
+}
+
+#[tokio::test(crate = "world")]
+async fn an_application_may_have_placements_in_its_commands() {
+    #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    struct Last(Option<Placement>);
+
+    impl StateMachine for Last {
+        type Command = Placement;
+        type Response = Option<Placement>;
+
+        fn apply(&mut self, _index: u64, placement: Placement) -> Option<Placement> {
+            self.0.replace(placement)
+        }
+    }
+
+    let place = Place::new();
+    for last in [None, Some(Placement::voters([5]))] {
+        let node = place.builder(1).bootstrap().start(Last::default()).await.unwrap();
+        assert_eq!(node.propose(Placement::voters([5])).await.unwrap(), last);
+        fails!(node.propose(Placement::copies(3)), ProposeError::NotAccepted(_));
+        node.shutdown().await;
+    }
+}
