@@ -161,6 +161,12 @@ verbs! {
     Split "split" NO 3,
     Failover "failover" NO 3,
     SlowDrop "slow-drop" NO 1,
+    Balance "balance" NO 4,
+    Drain "drain" NO 1,
+    Pause "pause" NO 0,
+    Away "away" NO 1,
+    AwaitMove "await-move" NO 0,
+    Balanced "balanced" NO 0,
     Serve "serve" NO 1,
     Prompt "prompt" NO 0,
 }

@@ -1,6 +1,7 @@
 //! The workload `fleet`: simulated nodes with many groups, whose replicas report each command to a model.
 
 mod backups;
+mod balance;
 mod checks;
 mod clients;
 mod cluster;
@@ -23,6 +24,7 @@ use crate::acts::{Act, Acts, Verb, Workload};
 /// The basic situations, which a search with `--floor` must reach.
 pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("added variants rejected", 1),
+    ("automatic moves seen", 1),
     ("backups during a split", 1),
     ("changed programs noticed", 1),
     ("clusters recovered", 1),
@@ -63,7 +65,7 @@ pub(crate) fn parse(text: &str) -> Result<Acts, String> {
     use Verb::*;
     let machines = |&Act { verb, numbers: [first, second, third, fourth] }: &Act| match verb {
         Pass | Lag | Serve | Backup | Isolate | Lose | Split | CreateFrom => [0, 0],
-        RemoveGroup | Abandon | Burst | Bloat | Escape | SlowDrop => [0, 0],
+        RemoveGroup | Abandon | Burst | Bloat | Escape | SlowDrop | Balance => [0, 0],
         Cut | Block | Bridge | Survive => [first, second],
         Damage => [first, third],
         Failover => [second, 0],

@@ -4,6 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Promise {
     Agree,
+    Balances,
     Catalog,
     Conditions,
     Copies,

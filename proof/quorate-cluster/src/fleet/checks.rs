@@ -165,6 +165,7 @@ impl Play<'_> {
         for backup in std::mem::take(&mut self.backups) {
             self.restore(backup, was_calm).await?;
         }
+        self.rebalance().await?;
         let (nodes, mut catalog) = (self.cluster.ids(), self.catalog().await?);
         let known: BTreeSet<_> =
             record::model(|model| model.groups.keys().chain(catalog.keys()).copied().collect());
@@ -459,10 +460,12 @@ impl Play<'_> {
 /// The groups that exist for certain, with their placements and moves.
 fn certain_groups() -> Vec<(GroupId, Vec<Placement>, Vec<Placement>)> {
     record::model(|model| {
-        let is_vacated = |placed: &Placement| placed.nodes().any(|node| model.vacated.contains(&node));
+        let may_move = |placed: &Placement| {
+            placed.copies.is_some() || placed.nodes().any(|node| model.vacated.contains(&node))
+        };
         let there = model.groups.iter().filter(|(_, group)| {
             let is_there = group.there_since.is_some() && group.queued_removals == 0;
-            is_there && !group.placements.iter().chain(&group.moves).any(is_vacated)
+            is_there && !group.placements.iter().chain(&group.moves).any(may_move)
         });
         there.map(|(id, group)| (*id, group.placements.clone(), group.moves.clone())).collect()
     })

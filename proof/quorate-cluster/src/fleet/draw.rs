@@ -54,6 +54,8 @@ pub(crate) fn draw(seed: u64) -> Acts {
     // Last, because each later check would have to visit the crowd.
     if draw.chance(16) {
         draw.failover();
+    } else if own.chance(1, 4) {
+        draw.balancing();
     } else if draw.chance(4) {
         draw.power_failure_of_new_group();
     } else if draw.nodes.len() > 4 && draw.chance(2) {
@@ -462,6 +464,48 @@ impl Draw {
     fn swap(&mut self, node: u64) {
         self.nodes.retain(|other| *other != node);
         self.add_node();
+    }
+}
+
+/// Automatic placement.
+impl Draw {
+    fn balancing(&mut self) {
+        let (groups, copies) = (6 + self.random.below(8), self.random.pick([1, 2, 3, 3, 3, 3]));
+        let (moves_max, zones) = (self.random.pick([1, 2, 64]), self.random.pick([0, 0, 2, 3]));
+        self.add(Verb::Balance, &[groups, copies, moves_max, zones]);
+        for _ in 0..2 {
+            let node = self.node();
+            match self.random.below(8) {
+                0 | 1 => self.operation(),
+                2 => self.add(Verb::Away, &[node]),
+                _ => self.automatic_moves(node),
+            }
+        }
+    }
+
+    /// A node joins or is drained, and a fault may meet the moves that follow.
+    fn automatic_moves(&mut self, drained: u64) {
+        self.add(Verb::Clients, &[]);
+        if self.chance(5) {
+            self.add(Verb::Pause, &[]);
+        }
+        if self.nodes.len() < 5 && self.chance(2) {
+            self.add_node();
+            self.add(Verb::Join, &[]);
+        } else {
+            self.add(Verb::Drain, &[drained]);
+        }
+        self.add(Verb::AwaitMove, &[]);
+        let victim = self.node();
+        match self.random.below(4) {
+            0 => {}
+            1 => self.add_one_of([Verb::Kill, Verb::Fill], &[victim]),
+            _ => {
+                self.fault(victim);
+                self.faults();
+            }
+        }
+        self.add(Verb::Balanced, &[]);
     }
 }
 

@@ -109,7 +109,8 @@ impl Play<'_> {
         before.iter().zip(settled_groups()).try_for_each(|((group, before), (_, found))| {
             let wanted = renamed(before, |machine| if machine == old { new } else { machine });
             ensure(
-                (&found.voters, &found.learners) == (&wanted.voters, &wanted.learners),
+                found.copies.is_some()
+                    || (&found.voters, &found.learners) == (&wanted.voters, &wanted.learners),
                 Promise::Copies,
                 || format!("group {group} has the placement {found:?} instead of {wanted:?}"),
             )
@@ -195,6 +196,7 @@ impl Play<'_> {
     /// Until the next check, the product may give the replicas of these machines to others.
     pub(crate) fn vacate(&mut self, machines: impl IntoIterator<Item = Machine>) {
         self.unsettle();
+        self.balance.is_disturbed = true;
         record::model(|model| model.vacated.extend(machines));
     }
 

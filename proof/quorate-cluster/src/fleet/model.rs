@@ -289,7 +289,10 @@ impl Model {
         let possible: Vec<_> = known.changes.values().map(|(placement, _)| placement.as_ref()).collect();
         let may_lack = found.is_none() && known.changes.values().all(|(_, end)| end.is_none());
         let is_refilled = |old: &Option<&Placement>| {
-            old.zip(found).is_some_and(|(old, new)| refills(old, new, &vacated, voters_max))
+            // `balance.rs` judges the nodes of a group that has a number of copies.
+            old.zip(found).is_some_and(|(old, new)| {
+                old.copies == new.copies && (old.copies.is_some() || refills(old, new, &vacated, voters_max))
+            })
         };
         ensure(
             may_lack || possible.contains(&found) || possible.iter().any(is_refilled),

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::acts::{Act, Verb, Workload, digits};
 use crate::divergence::{self, end_defect, keeps_defect};
 use crate::fleet::backups::Backup;
+use crate::fleet::balance::Balance;
 use crate::fleet::checks::answer;
 use crate::fleet::clients::{Clients, Read};
 use crate::fleet::cluster::{Cluster, QUOTA_BYTES};
@@ -45,6 +46,7 @@ pub(crate) struct Play<'a> {
     pub(crate) dead: Option<Machine>,
     /// The groups that may be over their quota.
     pub(crate) bloated: BTreeSet<GroupId>,
+    pub(crate) balance: Balance,
 }
 
 pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
@@ -54,9 +56,9 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
         let mut random = Random::new(!seed);
         let cluster = Cluster::new(&world, &mut random, acts.has(&divergence::VERBS));
         let calls = call_at_random(cluster.clients.clone(), Random::new(random.below(u64::MAX)), &is_busy);
-        let (is_calm, is_settled, backups, dead, bloated) = Default::default();
+        let (is_calm, is_settled, backups, dead, bloated, balance) = Default::default();
         let mut play =
-            Play { cluster, random, is_busy: &is_busy, is_calm, is_settled, backups, dead, bloated };
+            Play { cluster, random, is_busy: &is_busy, is_calm, is_settled, backups, dead, bloated, balance };
         let all = async {
             for act in acts.0.iter().chain([&Act::new(Verb::Check, &[])]) {
                 note(format_args!("== {act}"));
@@ -167,6 +169,12 @@ impl Play<'_> {
             Verb::Failover => self.failover(first, second, Duration::from_micros(third)).await?,
             Verb::Rot => self.rot(first).await?,
             Verb::SlowDrop => self.drop_slowly(first).await?,
+            Verb::Balance => self.begin_balancing([first, second, third, fourth]).await?,
+            Verb::Drain => self.drain_node(first).await?,
+            Verb::Pause => self.pause_balancing().await?,
+            Verb::Away => self.stay_away(first).await?,
+            Verb::AwaitMove => self.await_move().await?,
+            Verb::Balanced => self.balanced().await?,
             Verb::Serve => self.serve(first).await?,
             Verb::Prompt => self.prompt().await?,
             Verb::Check => self.check().await?,
@@ -182,6 +190,7 @@ impl Play<'_> {
             _ => {}
         }
         self.is_calm = false;
+        self.balance.is_disturbed |= verb != Verb::Heal;
         let (all, cluster) = (self.cluster.ids(), &mut self.cluster);
         match verb {
             Verb::Kill => cluster.kill(node),

@@ -118,6 +118,7 @@ pub(crate) fn machine_of(id: NodeId) -> Machine {
 pub(crate) fn renamed(placement: &Placement, name: impl Fn(u64) -> u64) -> Placement {
     let mut renamed = Placement::voters(placement.voters.iter().copied().map(&name))
         .with_learners(placement.learners.iter().copied().map(&name));
+    renamed.copies = placement.copies;
     renamed.preferred = placement.preferred.map(name);
     renamed
 }

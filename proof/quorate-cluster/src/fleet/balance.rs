@@ -1,0 +1,270 @@
+//! The groups that the fleet places itself. Their placements are watched while they move, and judged when they rest.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_node::AttributesChange;
+use quorate_node::fleet::{BalancingChange, Fleet, GroupError, GroupId, ListedGroup, Placement};
+use tokio::time::{Instant, sleep};
+
+use crate::acts::Verb;
+use crate::fleet::checks::{answer, unless, until};
+use crate::fleet::ledger::Ledger;
+use crate::fleet::model::Change;
+use crate::fleet::play::Play;
+use crate::fleet::program::{Machine, id_of, machine_of, renamed};
+use crate::fleet::record::{self, count};
+use crate::promise::{Promise, Verdict, Violation, broken, ensure};
+
+/// The first id of these groups, and their maximum number.
+const FIRST: GroupId = 50;
+const GROUPS_MAX: u64 = 40;
+/// Time after which an absent node loses its replicas.
+const ABSENCE: Duration = Duration::from_secs(6);
+/// Time for which even placements must stay. The balancer looks once in a second.
+const STEADY: Duration = Duration::from_millis(2500);
+/// Maximum time until they do. A node that was full gets no replicas for 20 s.
+const BALANCED_WITHIN: Duration = Duration::from_secs(90);
+
+/// What the operator has asked for.
+#[derive(Default)]
+pub(crate) struct Balance {
+    /// 0 before the act `balance`.
+    moves_max: usize,
+    drained: BTreeSet<Machine>,
+    /// The groups when the pause began.
+    paused: Option<Vec<ListedGroup>>,
+    /// Whether a fault or a removal has happened since the last check. Moves that wait for a failed node, and those of a removal, may
+    /// exceed the limit.
+    pub(crate) is_disturbed: bool,
+}
+
+/// One node's catalog, with machines instead of node ids.
+#[derive(Default, PartialEq)]
+struct Layout {
+    groups: Vec<ListedGroup>,
+    zones: BTreeMap<Machine, String>,
+}
+
+impl Play<'_> {
+    /// Creates the groups, and then divides the nodes among the zones, so that replicas have to move.
+    pub(crate) async fn begin_balancing(&mut self, [groups, copies, moves_max, zones]: [u64; 4]) -> Verdict {
+        if self.balance.moves_max > 0 || !(1..=self.cluster.ids().len() as u64).contains(&copies) {
+            return Ok(());
+        }
+        self.calm().await?;
+        self.balance.moves_max = moves_max.max(1) as usize;
+        self.configure(BalancingChange::MovesMax(self.balance.moves_max)).await?;
+        self.configure(BalancingChange::AbsenceMax(ABSENCE)).await?;
+        let (at, end, placement) =
+            (self.operator(), FIRST + groups.min(GROUPS_MAX), move || Placement::copies(copies as usize));
+        let create =
+            move |fleet: Fleet<Ledger>| async move { fleet.create_many(FIRST..end, placement()).await };
+        until(Promise::Serves, async || answer(self.cluster.clients.call(at, create)).await).await?;
+        for group in FIRST..end {
+            record::model(|model| {
+                let (before, change) = (model.begin(group), Change::Create(placement()));
+                model.changing(&before, &change);
+                model.changed(&before, &change, true)
+            })?;
+        }
+        for machine in self.cluster.ids().into_iter().filter(|_| zones > 0) {
+            let set = move |fleet: Fleet<Ledger>| async move {
+                let mut change = AttributesChange::default();
+                change.zone = Some(format!("z{}", machine % zones));
+                fleet.node().set_attributes(id_of(machine), change).await
+            };
+            until(Promise::Serves, async || answer(self.cluster.clients.call(at, set)).await).await?;
+        }
+        self.check_busily().await
+    }
+
+    pub(crate) async fn drain_node(&mut self, machine: Machine) -> Verdict {
+        if self.balance.moves_max == 0 || !self.cluster.ids().contains(&machine) {
+            return Ok(());
+        }
+        self.balance.drained.insert(machine);
+        self.configure(BalancingChange::Drain(id_of(machine))).await
+    }
+
+    pub(crate) async fn pause_balancing(&mut self) -> Verdict {
+        if self.balance.moves_max > 0 {
+            self.calm().await?;
+            self.configure(BalancingChange::Paused(true)).await?;
+            self.balance.paused = Some(self.layout().await?.automatic().cloned().collect());
+        }
+        Ok(())
+    }
+
+    /// A node dies. It keeps its replicas for most of the set time, and then loses them.
+    pub(crate) async fn stay_away(&mut self, machine: Machine) -> Verdict {
+        if self.balance.moves_max == 0 || self.others(machine).is_none() {
+            return Ok(());
+        }
+        self.calm().await?;
+        let before = self.layout().await?.replicas(machine);
+        self.fault(Verb::Kill, machine, 0);
+        sleep(ABSENCE * 2 / 3).await;
+        let after = self.layout().await?.replicas(machine);
+        ensure(after == before, Promise::Balances, || {
+            format!("node {machine} has {after} of its {before} replicas after a short absence")
+        })?;
+        self.balanced().await
+    }
+
+    /// Waits until a move is in flight, so that the next fault meets it.
+    pub(crate) async fn await_move(&mut self) -> Verdict {
+        self.limit_faults();
+        let end = Instant::now() + STEADY;
+        while Instant::now() < end && self.layout().await?.moving() == 0 {
+            sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    }
+
+    /// Ends a pause and all drains, and waits until the groups are even.
+    pub(crate) async fn rebalance(&mut self) -> Verdict {
+        for machine in std::mem::take(&mut self.balance.drained) {
+            self.configure(BalancingChange::Undrain(id_of(machine))).await?;
+        }
+        if self.balance.paused.take().is_some() {
+            self.configure(BalancingChange::Paused(false)).await?;
+        }
+        self.balanced().await?;
+        self.balance.is_disturbed = false;
+        Ok(())
+    }
+
+    /// The groups become even and stay so, also beside a node that is dead or full. During a pause, they stay as they are.
+    pub(crate) async fn balanced(&mut self) -> Verdict {
+        if self.balance.moves_max == 0 {
+            return Ok(());
+        }
+        self.limit_faults();
+        let (began, mut changed, mut last) = (Instant::now(), Instant::now(), Layout::default());
+        loop {
+            let layout = self.layout().await?;
+            if layout != last {
+                self.judge_moves(&layout).map_err(|why| Violation(Promise::Balances, why))?;
+                count("automatic moves seen", layout.moving() as u64);
+                (last, changed) = (layout, Instant::now());
+            }
+            let even = last.automatic().filter(|_| self.balance.paused.is_none()).try_for_each(|group| {
+                self.judge_rest(&last, group).map_err(|why| format!("{why}: {group:?}"))
+            });
+            let rests = even.and(unless(changed.elapsed() >= STEADY, || "the moves do not end".to_owned()));
+            match rests {
+                Ok(()) => return Ok(()),
+                Err(why) if began.elapsed() > BALANCED_WITHIN => return broken(Promise::Balances, why),
+                Err(_) => {
+                    sleep(Duration::from_millis(if self.balance.is_disturbed { 250 } else { 70 })).await
+                }
+            }
+        }
+    }
+
+    /// What must hold at any moment.
+    fn judge_moves(&self, layout: &Layout) -> Result<(), String> {
+        let (Balance { moves_max, paused, is_disturbed, .. }, moving) = (&self.balance, layout.moving());
+        unless(*is_disturbed || moving <= *moves_max, || {
+            format!("{moving} moves are in flight, the limit is {moves_max}")
+        })?;
+        unless(paused.as_ref().is_none_or(|before| layout.automatic().eq(before)), || {
+            "groups move during a pause".to_owned()
+        })?;
+        let shrunk = record::model(|model| model.voters_max);
+        layout.automatic().try_for_each(|group| {
+            let voters = Some(group.placement.voters.len());
+            unless(voters == group.placement.copies || shrunk.is_some() && voters >= shrunk, || {
+                format!("a copy is missing: {group:?}")
+            })
+        })
+    }
+
+    /// No single move would improve the placement of a group.
+    fn judge_rest(&self, layout: &Layout, group: &ListedGroup) -> Result<(), String> {
+        let (Placement { voters, preferred, copies, .. }, healthy) =
+            (&group.placement, self.cluster.healthy());
+        let is_dead = |node: &Machine| !self.cluster.is_alive(*node);
+        let leaves = |node: &Machine| is_dead(node) || self.balance.drained.contains(node);
+        let takers = &healthy - &self.balance.drained;
+        let spare = &takers - voters;
+        let lacks_quorum = voters.len() < 3 && group.nodes.iter().any(is_dead);
+        let lacks_target = group.is_moving && spare.is_empty() && !voters.is_subset(&healthy);
+        if lacks_quorum || lacks_target {
+            return Ok(());
+        }
+        unless(!group.is_moving, || "a move does not end".to_owned())?;
+        for (old, new) in voters.iter().flat_map(|old| spare.iter().map(move |new| (*old, *new))) {
+            let cost = |node, added| {
+                let zone = layout.zones.get(&node).filter(|zone| !zone.is_empty());
+                let near =
+                    voters.iter().filter(|it| **it != old && zone.is_some() && layout.zones.get(it) == zone);
+                (near.count(), layout.replicas(node) + added)
+            };
+            unless(Some(voters.len()) == *copies, || format!("node {new} should get a copy"))?;
+            unless(!leaves(&old) && cost(old, 0) <= cost(new, 1), || {
+                format!("a replica should move from node {old} to node {new}")
+            })?;
+        }
+        let leads = |node| layout.groups.iter().filter(|it| it.placement.preferred == Some(node)).count();
+        takers.intersection(voters).try_for_each(|new| {
+            unless(preferred.is_some_and(|old| !leaves(&old) && leads(old) <= leads(*new) + 1), || {
+                format!("node {new} should lead")
+            })
+        })
+    }
+
+    /// Heals, unless the only fault is one dead or full node of three or more.
+    fn limit_faults(&mut self) {
+        let (all, fit) = (self.cluster.ids(), self.cluster.callers());
+        let is_simple = match Vec::from_iter(all.iter().filter(|node| !fit.contains(node)))[..] {
+            [] => true,
+            [node] => all.len() > 2 && (!self.cluster.is_alive(*node) || self.cluster.is_only_full()),
+            _ => false,
+        };
+        if !is_simple || record::with(|record| !record.poisoned.is_empty()) {
+            self.fault(Verb::Heal, 0, 0);
+        }
+    }
+
+    async fn configure(&mut self, change: BalancingChange) -> Verdict {
+        self.limit_faults();
+        self.unsettle();
+        let call = move |fleet: Fleet<Ledger>| async move { fleet.change_balancing(change).await };
+        until(Promise::Serves, async || answer(self.cluster.clients.call(self.observer(), call)).await).await
+    }
+
+    async fn layout(&self) -> Result<Layout, Violation> {
+        let fetch = |fleet: Fleet<Ledger>| async move {
+            fleet.fetch_balancing().await?;
+            let mut groups = fleet.list_groups(0.., usize::MAX);
+            for group in &mut groups {
+                group.placement = renamed(&group.placement, machine_of);
+                group.nodes = group.nodes.iter().copied().map(machine_of).collect();
+            }
+            let zones =
+                fleet.node().attributes().into_iter().map(|(id, it)| (machine_of(id), it.zone)).collect();
+            Ok::<_, GroupError>(Layout { groups, zones })
+        };
+        until(Promise::Serves, async || answer(self.cluster.clients.call(self.observer(), fetch)).await).await
+    }
+
+    fn observer(&self) -> Machine {
+        self.cluster.healthy().first().copied().unwrap_or(0)
+    }
+}
+
+impl Layout {
+    fn automatic(&self) -> impl Iterator<Item = &ListedGroup> {
+        self.groups.iter().filter(|group| group.placement.copies.is_some())
+    }
+
+    fn moving(&self) -> usize {
+        self.automatic().filter(|group| group.is_moving).count()
+    }
+
+    fn replicas(&self, node: Machine) -> usize {
+        self.groups.iter().filter(|group| group.placement.nodes().any(|it| it == node)).count()
+    }
+}
