@@ -170,7 +170,7 @@ async fn a_group_from_a_state_repeats_neither_its_indexes_nor_its_time() {
     let (_, now) = one.create(1, Placement::voters([1])).await.unwrap().propose(DAY).await.unwrap();
     let ahead = Timers { now: now + 60 * SECOND, ..Timers::default() };
     let copy =
-        one.create_from(2, Placement::voters([1]), GroupSnapshot::at(&ahead, 50).unwrap()).await.unwrap();
+        one.create_from(2, Placement::copies(1), GroupSnapshot::at(&ahead, 50).unwrap()).await.unwrap();
     assert!(matches!(copy.propose(DAY).await, Ok((51.., time)) if time == ahead.now));
 }
 
@@ -185,7 +185,11 @@ async fn an_import_can_be_repeated_after_a_crash_but_only_with_its_backup() {
     single.backup_to(place.path("later")).await.unwrap();
     let divide = |all: Timers| {
         (0..).zip(all.due).map(|(id, due)| {
-            (id, Placement::voters([2, 3]), Timers { due: [due].into(), ..Timers::default() })
+            (
+                id,
+                if id % 4 == 0 { Placement::copies(3) } else { Placement::voters([2]) },
+                Timers { due: [due].into(), ..Timers::default() },
+            )
         })
     };
 

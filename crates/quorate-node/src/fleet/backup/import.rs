@@ -88,7 +88,10 @@ impl DividedBackup {
 }
 
 impl Fleet<()> {
-    async fn import_groups(&self, backup: DividedBackup) -> Result<Restored, BackupError> {
+    async fn import_groups(&self, mut backup: DividedBackup) -> Result<Restored, BackupError> {
+        self.choose_nodes(&mut backup.groups)
+            .await
+            .map_err(|error| not_restored("the backup".to_owned(), &error))?;
         let mut total = Restored::default();
         // The tokens must guard the data from its first group on.
         if !backup.metadata.is_empty() {
@@ -111,6 +114,20 @@ impl Fleet<()> {
             }
         }
         Ok(total)
+    }
+
+    /// Chooses the nodes of all groups with the same number of copies together. One by one, concurrent groups would all get the same.
+    async fn choose_nodes(&self, groups: &mut [(SavedGroup, Bytes)]) -> Result<(), GroupError> {
+        for copies in BTreeSet::from_iter(groups.iter().filter_map(|(group, _)| group.placement.copies)) {
+            let asked = Placement::copies(copies);
+            let alike = Vec::from_iter(
+                groups.iter_mut().map(|(group, _)| group).filter(|group| group.placement == asked),
+            );
+            let ids = Vec::from_iter(alike.iter().map(|group| group.id));
+            let chosen = self.resolve_all(&ids, &asked, &self.client.retry_budget(self.timeout)).await?;
+            alike.into_iter().zip(chosen).for_each(|(group, (_, placement))| group.placement = placement);
+        }
+        Ok(())
     }
 
     async fn import_group(
