@@ -17,6 +17,7 @@ use quorate_node::{
 use serde::{Deserialize, Serialize};
 
 use crate::common::fleet::{eventually, fails};
+use crate::common::timers::FiledTimers;
 use crate::common::{Place, book, world};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -690,4 +691,21 @@ fn an_upgrade_finds_a_changed_apply_behind_a_snapshot_and_a_new_version() {
     cluster.propose(Order::PayQuietly(10)).unwrap();
     cluster.run(1, async |node| drop(node.snapshot().await));
     cluster.upgrade(Account::<1, 1>::default);
+}
+
+#[test]
+#[should_panic(expected = "than of the old one's snapshot")]
+fn an_upgrade_finds_a_changed_wake_on_disk() {
+    let mut cluster = TestCluster::start(1, 1, Program::on_disk(FiledTimers::open));
+    cluster.propose(1).unwrap();
+    cluster.pass(MINUTE);
+    cluster.upgrade(Program::on_disk(|folder| Ok(FiledTimers::open(folder)?.forgetful())));
+}
+
+#[test]
+fn an_upgrade_accepts_the_same_program_on_disk() {
+    let mut cluster = TestCluster::start(1, 1, Program::on_disk(FiledTimers::open));
+    cluster.propose(1).unwrap();
+    cluster.pass(MINUTE);
+    assert!(cluster.upgrade(Program::on_disk(FiledTimers::open)).propose(1).is_ok());
 }

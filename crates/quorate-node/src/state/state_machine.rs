@@ -113,7 +113,8 @@ use crate::state::schema::{Schema, type_digest};
 /// - a new postcard variant after such a value, if the command cannot be written as JSON, such as a map with tuples as keys.
 /// - a swap of unnamed fields of one type, or a postcard variant that replaces another with the same fields.
 /// - that a field of the state is still needed if it is removed or gets `serde(skip)`. Its data is dropped.
-/// - a new `alias` of a field with a default that both commands and the state have. An old member drops it from a new member's snapshot.
+/// - a new `alias` of a field with a default that both commands and the state have. An old member drops it from a new member's snapshot,
+///   and the old program cannot come back.
 /// - another default value of a JSON field. Like a changed `apply`, it raises the [alarm](crate::docs::divergence).
 /// - the first use of a JSON field without a new `COMMAND_VERSION`, if the old program returns before the node has learned of it: after a
 ///   crash of all nodes at that moment, or in a fleet after a partition.

@@ -32,6 +32,12 @@ pub(super) type RealFolders = Arc<OnceLock<io::Result<Temporary>>>;
 
 type Start<S> = dyn Fn(Builder, RealFolders) -> LocalBoxFuture<'static, Result<Node<S>, StartError>>;
 
+pub(super) enum StateSource<'a> {
+    /// The commands up to an index. Their responses must be the recorded ones.
+    Log(&'a CommandTrace, u64),
+    Snapshot(&'a [u8]),
+}
+
 /// What each machine of a [`TestCluster`](super::TestCluster) runs. Cheap to clone.
 ///
 /// A function that returns the empty state, such as `Queue::default`, converts to a program without options and tasks.
@@ -40,8 +46,8 @@ pub struct Program<S> {
     pub(super) start: Rc<Start<S>>,
     /// Returns the state before any command. `None` for a state on disk.
     pub(super) empty: Option<Rc<dyn Fn() -> S>>,
-    /// Applies the commands of a cluster to an empty state, and compares the responses.
-    pub(super) replay: Rc<dyn Fn(&CommandTrace) -> Result<(), Failed>>,
+    /// Builds a state outside of the cluster, and returns its digest.
+    pub(super) rebuild: Rc<dyn Fn(StateSource<'_>) -> Result<u64, Failed>>,
     heartbeat: Duration,
     options: Vec<Rc<dyn Fn(NodeId, Builder) -> Builder>>,
     pub(super) tasks: Vec<Rc<dyn Fn(Node<S>) -> BoxFuture<'static, ()>>>,
@@ -52,14 +58,21 @@ impl<S: StateMachine> Program<S> {
     pub fn new(empty: impl Fn() -> S + 'static) -> Self {
         let empty = Rc::new(empty);
         let (state, replayed) = (empty.clone(), empty.clone());
-        let replay = move |trace: &CommandTrace| {
+        let rebuild = move |source: StateSource<'_>| {
             let state = ApplicationState::new(replayed());
-            Ok(trace.replay::<S>(&mut |at, command, is_awaited| Ok(state.apply(at, command, is_awaited)?))?)
+            match source {
+                StateSource::Log(trace, last) => trace
+                    .replay::<S>(last, &mut |at, command, is_awaited| {
+                        Ok(state.apply(at, command, is_awaited)?)
+                    })?,
+                StateSource::Snapshot(mut bytes) => state.install(&mut bytes)?,
+            }
+            Ok(digest(&*state))
         };
         Self {
             start: Rc::new(move |builder, _| Box::pin(builder.start(state()))),
             empty: Some(empty),
-            replay: Rc::new(replay),
+            rebuild: Rc::new(rebuild),
             heartbeat: HEARTBEAT,
             options: Vec::new(),
             tasks: Vec::new(),
@@ -124,11 +137,16 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
     pub fn on_disk(open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static) -> Self {
         let open = Arc::new(open);
         let replayed = open.clone();
-        let replay = move |trace: &CommandTrace| {
+        let rebuild = move |source: StateSource<'_>| {
             let folder = Temporary::new()?;
-            replayed(folder.path())?.apply(Batch::new(Box::new(|apply| {
-                Ok(trace.replay::<Disk<S>>(apply).map(|()| Vec::new())?)
-            })))
+            let state = replayed(folder.path())?;
+            match source {
+                StateSource::Log(trace, last) => state.apply(Batch::new(Box::new(|apply| {
+                    Ok(trace.replay::<Disk<S>>(last, apply).map(|()| Vec::new())?)
+                })))?,
+                StateSource::Snapshot(mut bytes) => state.read_snapshot(&mut bytes)?,
+            }
+            Ok(digest(&*ApplicationState::new(Disk::new(state))))
         };
         let start = move |builder: Builder, real: RealFolders| -> LocalBoxFuture<'static, _> {
             let open = open.clone();
@@ -137,12 +155,17 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
         Self {
             start: Rc::new(start),
             empty: None,
-            replay: Rc::new(replay),
+            rebuild: Rc::new(rebuild),
             heartbeat: HEARTBEAT,
             options: Vec::new(),
             tasks: Vec::new(),
         }
     }
+}
+
+/// 0 for a state that cannot be compared.
+fn digest(state: &dyn UntypedStateMachine) -> u64 {
+    state.schemes().state.digest(state.freeze_compared(), &|| true).unwrap_or(0)
 }
 
 /// The real folder for the simulated folder of a state. A file in the simulated one names it, because the node may remove a state,
@@ -174,7 +197,7 @@ impl<S> Clone for Program<S> {
         Self {
             start: self.start.clone(),
             empty: self.empty.clone(),
-            replay: self.replay.clone(),
+            rebuild: self.rebuild.clone(),
             heartbeat: self.heartbeat,
             options: self.options.clone(),
             tasks: self.tasks.clone(),

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::api::member::NodeId;
-use crate::state::application::{ApplicationState, UntypedStateMachine as _};
 use crate::state::audit::{Audited, Schemes};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, unpanicked};
 use crate::state::disk_state_machine::ApplyCommand;
@@ -92,8 +91,8 @@ impl CommandTrace {
     }
 
     /// Applies the recorded commands to an empty state of the type `S`, and fails at the first response that differs from the recorded one.
-    pub(super) fn replay<S: StateMachine>(&self, apply: ApplyCommand<'_>) -> Result<(), String> {
-        for traced in self.lock().commands.values() {
+    pub(super) fn replay<S: StateMachine>(&self, last: u64, apply: ApplyCommand<'_>) -> Result<(), String> {
+        for (_, traced) in self.lock().commands.range(..=last) {
             let now = apply(traced.at, &traced.command, true)
                 .map_err(|cause| format!("cannot apply {}: {cause}", traced.shown::<S>()))?;
             let (ApplyReply::Response(before), ApplyReply::Response(now)) = (&traced.reply, &now.reply)
@@ -117,32 +116,9 @@ impl CommandTrace {
         Ok(())
     }
 
-    /// Checks that a new program makes the same state of the commands up to the index `last` as of the old program's snapshot there.
-    ///
-    /// Otherwise two members would differ after the upgrade, if only one of them had taken that snapshot. Both states have the new type, so
-    /// this works across any change of the versions.
-    pub(super) fn compare_with_snapshot<S: StateMachine>(
-        &self,
-        empty: S,
-        last: u64,
-        mut snapshot: &[u8],
-    ) -> Result<(), String> {
-        let (log, state, scheme) = (self.lock(), ApplicationState::new(empty), Schemes::of::<S>().state);
-        if log.bytes >= TRACE_BYTES_MAX {
-            return Ok(());
-        }
-        for (_, traced) in log.commands.range(..=last) {
-            state.apply(traced.at, &traced.command, false)?;
-        }
-        let digest = || scheme.digest(state.freeze_compared(), &|| true);
-        let replayed = digest();
-        state
-            .install(&mut snapshot)
-            .map_err(|error| format!("cannot read a snapshot of the old one: {error}"))?;
-        if replayed == digest() {
-            return Ok(());
-        }
-        Err(format!("makes another state of the log up to index {last} than of the old one's snapshot there"))
+    /// Whether all commands were recorded.
+    pub(super) fn is_complete(&self) -> bool {
+        self.lock().bytes < TRACE_BYTES_MAX
     }
 
     fn lock(&self) -> MutexGuard<'_, TracedLog> {

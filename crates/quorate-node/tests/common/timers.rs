@@ -61,6 +61,7 @@ impl StateMachine for Timers {
 pub struct FiledTimers {
     file: PathBuf,
     stored: Mutex<(Timers, BTreeMap<Vec<u8>, Vec<u8>>)>,
+    is_forgetful: bool,
     events: Feed<u64>,
 }
 
@@ -71,7 +72,12 @@ impl FiledTimers {
         let file = folder.join("timers");
         let stored =
             std::fs::read(&file).map_or(Ok(Default::default()), |bytes| postcard::from_bytes(&bytes))?;
-        Ok(Self { file, stored: Mutex::new(stored), events: Feed::default() })
+        Ok(Self { file, stored: Mutex::new(stored), events: Feed::default(), is_forgetful: false })
+    }
+
+    /// A changed program, which does not keep the timers that have rung.
+    pub fn forgetful(self) -> Self {
+        Self { is_forgetful: true, ..self }
     }
 }
 
@@ -94,6 +100,7 @@ impl DiskStateMachine for FiledTimers {
             |timers, index, now| {
                 timers.now = now;
                 timers.ring().into_iter().for_each(|id| self.events.push(index, id));
+                timers.rung.retain(|_| !self.is_forgetful);
                 Ok(())
             },
         )?;

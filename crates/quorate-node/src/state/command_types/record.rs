@@ -236,7 +236,9 @@ fn misread(name: &str, written: &Schema, read: &Schema, program: &CommandType) -
         Format::Json => {
             // A command may rename a field with an alias, also in a type that it shares with the state.
             let in_commands = program.schemas[1].elements();
-            let is_only_in_state = |(_, alias): &(_, String)| in_commands.iter().all(|it| it.name() != alias);
+            let has = |name: &str| in_commands.iter().any(|it| it.name() == name);
+            let is_only_in_state =
+                |(path, alias): &(String, String)| !(has(alias) && path.rsplit('.').next().is_some_and(has));
             let (path, new) =
                 comparison.lossy_rename.or(comparison.added_aliases.into_iter().find(is_only_in_state))?;
             format!(
