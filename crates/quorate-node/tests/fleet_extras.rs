@@ -253,16 +253,23 @@ async fn a_broken_link_to_the_leader_of_the_catalog_stops_no_timer() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_key_is_kept_in_a_restored_cluster_whose_time_is_ahead() {
-    let (old, new) = (Place::new(), Place::new());
-    world::machine().set_wall_clock_offset(-7_200_000);
-    let one = start(&old, 1).await;
-    let first =
-        one.create(1, Placement::voters([1])).await.unwrap().propose_with_key(key("a"), DAY).await.unwrap();
-    one.backup_to(old.path("backup")).await.unwrap();
-    one.abort().await;
-    world::machine().set_wall_clock_offset(0);
-    let one = start(&new, 1).await;
-    one.restore(old.path("backup")).await.unwrap();
-    assert_eq!(one.group(1).propose_with_key(key("a"), DAY).await.unwrap(), first);
+async fn a_key_is_kept_in_a_restored_cluster_with_another_time() {
+    for offset_ms in [-7_200_000, 7_200_000] {
+        let (old, new) = (Place::new(), Place::new());
+        world::machine().set_wall_clock_offset(offset_ms);
+        let one = start(&old, 1).await;
+        let first = one
+            .create(1, Placement::voters([1]))
+            .await
+            .unwrap()
+            .propose_with_key(key("a"), DAY)
+            .await
+            .unwrap();
+        one.backup_to(old.path("backup")).await.unwrap();
+        one.abort().await;
+        world::machine().set_wall_clock_offset(0);
+        let one = start(&new, 1).await;
+        one.restore(old.path("backup")).await.unwrap();
+        assert_eq!(one.group(1).propose_with_key(key("a"), DAY).await.unwrap(), first);
+    }
 }

@@ -76,8 +76,8 @@ impl GroupExtras {
 
     /// Prepares the extras of another group for one that begins at this index and time.
     pub(crate) fn continue_at(&mut self, index: u64, now: Time) {
-        // The time of this cluster may be hours ahead of that in which the keys were used.
-        self.keys = self.keys.as_ref().map(|keys| keys.renewed(now));
+        // The time of this cluster may be hours ahead of that in which the keys were used, or behind it.
+        self.keys = self.keys.as_ref().map(|keys| keys.renewed(now.max(self.time.unwrap_or_default())));
         self.clients = Some(first_sessions(index));
     }
 

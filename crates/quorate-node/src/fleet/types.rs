@@ -326,7 +326,7 @@ impl fmt::Display for HealthProblem {
                 "an old replica that the cluster has given up while this node was no member; see the alarm of this node if it stays",
             ),
             Self::NoLeader => f.write_str("no leader; check that a majority of its voters is up, or if they are lost, recover the group"),
-            Self::TimersOverdue => f.write_str("its timers are overdue; check that the catalog has a quorum, and that all members run the same program"),
+            Self::TimersOverdue => f.write_str("its timers are overdue; unless it is working off a backlog, check that the catalog has a quorum, and that all members run the same program"),
             Self::OverQuota => f.write_str("over its quota; delete data, or split the group"),
             Self::ApplyLags { entries } => write!(f, "the state machine is {entries} entries behind"),
             Self::MemberAway { node } => write!(f, "its replica on node {node} does not respond"),

@@ -32,7 +32,8 @@ impl<S: StateMachine> Fleet<S> {
     /// groups that `divide` makes of it. Returns once all are placed. The [guide](crate::docs::groups#from-one-group-to-many) has the steps.
     ///
     /// After an error or a crash, call it again with the same backup. Groups that it has created are left as they are, so `divide` must
-    /// return the same each time. It runs on a thread that may block, and all its parts are in memory at once.
+    /// return the same each time; after changing it, import into a new cluster. It runs on a thread that may block, and
+    /// all its parts are in memory at once.
     ///
     /// No group repeats a log index or a time of the backup. The [replicated metadata](crate::Node::metadata), which has the tokens of a
     /// service, comes along [unless this cluster has other metadata](Restored::kept_metadata). Old request ids are expired.
@@ -98,6 +99,11 @@ impl Fleet<()> {
             let restored = self.restore_metadata(backup.metadata.clone()).await;
             total.kept_metadata =
                 !restored.map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;
+        }
+        if total.kept_metadata {
+            tracing::warn!(
+                "the cluster keeps its own replicated metadata, such as tokens; that of the backup is not imported"
+            );
         }
         // The existing groups come first, so that no group is added to those of another import.
         let (existing, new): (Vec<_>, Vec<_>) =
