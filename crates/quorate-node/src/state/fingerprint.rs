@@ -131,7 +131,9 @@ impl DigestSerializer {
 
     /// For a struct or an enum with this name.
     fn named(self, name: &str) -> Self {
-        self.container(|own| own == name)
+        // Most types have no parameters. Parsing their names would take almost half of the time for a small command.
+        let is_plain = || self.type_name.strip_suffix(name).is_some_and(|path| path.ends_with(':'));
+        if self.mode != DigestMode::Order || is_plain() { self } else { self.container(|own| own == name) }
     }
 
     /// If the Rust type is not the container that serde describes, it was converted (`serde(into)`), and a list may stand for a hash map.
