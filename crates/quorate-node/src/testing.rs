@@ -9,6 +9,7 @@ mod program;
 mod search;
 mod settle;
 mod trace;
+mod upgrade;
 
 use std::any::Any;
 use std::fmt;

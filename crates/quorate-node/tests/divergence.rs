@@ -709,3 +709,21 @@ fn an_upgrade_accepts_the_same_program_on_disk() {
     cluster.pass(MINUTE);
     assert!(cluster.upgrade(Program::on_disk(FiledTimers::open)).propose(1).is_ok());
 }
+
+#[test]
+#[should_panic(expected = "opening a state must not change its data")]
+fn an_upgrade_finds_a_migration_that_loses_data() {
+    let mut cluster = TestCluster::start(1, 1, Program::on_disk(FiledTimers::open));
+    cluster.propose(100_000).unwrap();
+    cluster.upgrade(Program::on_disk(|folder| Ok(FiledTimers::open(folder)?.without_timers())));
+}
+
+#[test]
+fn settle_finds_what_a_snapshot_of_a_state_on_disk_omits() {
+    let mut cluster = TestCluster::start(1, 1, Program::on_disk(FiledTimers::open));
+    cluster.propose(1).unwrap();
+    let failure = cluster
+        .settle_by(|state| quorate_node::DiskStateMachine::notes(&**state).unwrap().len())
+        .unwrap_err();
+    assert!(failure.to_string().contains("a snapshot does not restore"), "{failure}");
+}

@@ -12,7 +12,6 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
-use super::program::StateSource;
 use super::program::{DATA, Program, RealFolders};
 use super::trace::CommandTrace;
 use super::{Random, TestFailure, fail, text_of};
@@ -262,7 +261,7 @@ impl<S: StateMachine> TestCluster<S> {
             _ => self.ids().into_iter().fold(builder, |builder, other| builder.join(addr(other))),
         };
         let start = async { (self.program.start)(builder, self.machines.real_folders.clone()).await };
-        let start = OBSERVER.scope(self.machines.trace.observer(id, self.program.empty.is_some()), start);
+        let start = OBSERVER.scope(self.machines.trace.observer(id, self.program.is_in_memory), start);
         let node = self.machines.call(id, &process, start).inspect_err(|_| process.kill())?;
         for task in &self.program.tasks {
             self.machines.spawn(id, &process, process.with(|| task(node.clone())));
@@ -276,74 +275,6 @@ impl<S: StateMachine> TestCluster<S> {
     /// in the middle of an upgrade. Methods that name the state reach only members whose state has the new type.
     pub fn deploy<New: StateMachine>(self, program: impl Into<Program<New>>) -> TestCluster<New> {
         TestCluster { program: program.into(), machines: self.machines }
-    }
-
-    /// [Deploys](Self::deploy) a program, and restarts the members one by one. Each stops in order, and catches up before the next.
-    ///
-    /// Fails the test if the new program reads the commands differently, responds differently to one of those that the cluster has applied,
-    /// or makes another state of these commands than of the old program's snapshot.
-    #[track_caller]
-    pub fn upgrade<New: StateMachine>(self, program: impl Into<Program<New>>) -> TestCluster<New> {
-        let snapshot = self.newest_snapshot();
-        let (mut cluster, mut changed) = (self.deploy(program), None);
-        for id in cluster.ids() {
-            cluster.shutdown(id);
-            cluster.restart(id);
-            let wait_timeout = cluster.wait_timeout();
-            if let Err(error) = cluster.run(id, async |node| node.ready(wait_timeout).await) {
-                fail(cluster.failure(format_args!("node {id} is not ready after its upgrade: {error}")));
-            }
-            let divergences = cluster.run(id, async |node| node.divergences());
-            changed =
-                changed.or(divergences.into_iter().find(|divergence| divergence.differs_from.is_empty()));
-        }
-        if let Err(cause) = (cluster.program.rebuild)(StateSource::Log(&cluster.machines.trace, u64::MAX)) {
-            fail(cluster.failure(format_args!(
-                "the new program {cause}; old commands must keep their effect, so add a variant instead"
-            )));
-        }
-        if let Some(divergence) = changed {
-            fail(cluster.failure(divergence));
-        }
-        if let Some(Err(cause)) = snapshot.map(|(last, bytes)| cluster.compare_with_snapshot(last, &bytes)) {
-            fail(cluster.failure(format_args!("the new program {cause}")));
-        }
-        cluster
-    }
-
-    /// Checks that this program makes the same state of the commands up to the index `last` as of the old program's snapshot there.
-    ///
-    /// Otherwise two members would differ after the upgrade, if only one of them had taken that snapshot. Both states have the new type, so
-    /// this works across any change of the versions.
-    fn compare_with_snapshot(&self, last: u64, snapshot: &[u8]) -> Result<(), String> {
-        let (rebuild, trace) = (&self.program.rebuild, &self.machines.trace);
-        let read = rebuild(StateSource::Snapshot(snapshot)).map_err(|cause| {
-            format!("cannot read a snapshot of the old one: {cause}; a new field needs `serde(default)`")
-        })?;
-        if !trace.is_complete()
-            || rebuild(StateSource::Log(trace, last)).map_err(|cause| cause.to_string())? == read
-        {
-            return Ok(());
-        }
-        Err(format!(
-            "makes another state of the log up to index {last} than of the old one's snapshot there; old commands must keep their effect, and must not fill a new field"
-        ))
-    }
-
-    /// A snapshot of the newest state, with its index.
-    fn newest_snapshot(&self) -> Option<(u64, Vec<u8>)> {
-        // A test may go back from a faulty program, whose state is no standard.
-        let nodes = self
-            .machines
-            .running()
-            .map(|(_, running)| &running.node)
-            .filter(|node| node.divergences().is_empty());
-        let states = nodes.map(|node| node.inner().local.state());
-        let state =
-            states.filter(|state| state.application.holds_state()).max_by_key(|state| state.applied())?;
-        let mut snapshot = Vec::new();
-        state.application.freeze()(&mut snapshot).ok()?;
-        Some((state.applied()?, snapshot))
     }
 
     pub(super) fn find_leader(&mut self) -> Result<NodeId, TestFailure> {

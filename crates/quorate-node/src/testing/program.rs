@@ -44,10 +44,9 @@ pub(super) enum StateSource<'a> {
 #[must_use = "a program does nothing until a cluster runs it"]
 pub struct Program<S> {
     pub(super) start: Rc<Start<S>>,
-    /// Returns the state before any command. `None` for a state on disk.
-    pub(super) empty: Option<Rc<dyn Fn() -> S>>,
-    /// Builds a state outside of the cluster, and returns its digest.
-    pub(super) rebuild: Rc<dyn Fn(StateSource<'_>) -> Result<u64, Failed>>,
+    pub(super) is_in_memory: bool,
+    /// Builds a state outside of the cluster, and shows it to a function.
+    rebuild: Rc<dyn Fn(StateSource<'_>, &mut dyn FnMut(&S)) -> Result<(), Failed>>,
     heartbeat: Duration,
     options: Vec<Rc<dyn Fn(NodeId, Builder) -> Builder>>,
     pub(super) tasks: Vec<Rc<dyn Fn(Node<S>) -> BoxFuture<'static, ()>>>,
@@ -57,8 +56,8 @@ impl<S: StateMachine> Program<S> {
     /// A program with a state in memory. `empty` returns the state before any command, at each start of a node.
     pub fn new(empty: impl Fn() -> S + 'static) -> Self {
         let empty = Rc::new(empty);
-        let (state, replayed) = (empty.clone(), empty.clone());
-        let rebuild = move |source: StateSource<'_>| {
+        let (state, replayed) = (empty.clone(), empty);
+        let rebuild = move |source: StateSource<'_>, visit: &mut dyn FnMut(&S)| {
             let state = ApplicationState::new(replayed());
             match source {
                 StateSource::Log(trace, last) => trace
@@ -67,11 +66,12 @@ impl<S: StateMachine> Program<S> {
                     })?,
                 StateSource::Snapshot(mut bytes) => state.install(&mut bytes)?,
             }
-            Ok(digest(&*state))
+            visit(&state.read());
+            Ok(())
         };
         Self {
             start: Rc::new(move |builder, _| Box::pin(builder.start(state()))),
-            empty: Some(empty),
+            is_in_memory: true,
             rebuild: Rc::new(rebuild),
             heartbeat: HEARTBEAT,
             options: Vec::new(),
@@ -89,6 +89,7 @@ impl<S: StateMachine> Program<S> {
     /// Changes the options of each node at each start. Leave its addresses and its way into the cluster as they are.
     ///
     /// Unlike in production, `snapshot_every` is 100 and `snapshot_keep` is 10, so that short tests write, load and send snapshots.
+    /// A state on disk is sent only once its log has tens of megabytes; `settle_by` tries its snapshot instead.
     pub fn options(mut self, options: impl Fn(NodeId, Builder) -> Builder + 'static) -> Self {
         self.options.push(Rc::new(options));
         self
@@ -106,6 +107,13 @@ impl<S: StateMachine> Program<S> {
             Box::pin(async move { drop(task.await) })
         }));
         self
+    }
+
+    /// Builds a state outside of the cluster, and reads it.
+    pub(super) fn rebuild<T>(&self, source: StateSource<'_>, read: impl Fn(&S) -> T) -> Result<T, Failed> {
+        let mut value = None;
+        (self.rebuild)(source, &mut |state| value = Some(read(state)))?;
+        Ok(value.ok_or("the state was not built")?)
     }
 
     /// The timeouts of node 1.
@@ -137,7 +145,7 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
     pub fn on_disk(open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static) -> Self {
         let open = Arc::new(open);
         let replayed = open.clone();
-        let rebuild = move |source: StateSource<'_>| {
+        let rebuild = move |source: StateSource<'_>, visit: &mut dyn FnMut(&Disk<S>)| {
             let folder = Temporary::new()?;
             let state = replayed(folder.path())?;
             match source {
@@ -146,7 +154,8 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
                 })))?,
                 StateSource::Snapshot(mut bytes) => state.read_snapshot(&mut bytes)?,
             }
-            Ok(digest(&*ApplicationState::new(Disk::new(state))))
+            visit(&Disk::new(state));
+            Ok(())
         };
         let start = move |builder: Builder, real: RealFolders| -> LocalBoxFuture<'static, _> {
             let open = open.clone();
@@ -154,18 +163,13 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
         };
         Self {
             start: Rc::new(start),
-            empty: None,
+            is_in_memory: false,
             rebuild: Rc::new(rebuild),
             heartbeat: HEARTBEAT,
             options: Vec::new(),
             tasks: Vec::new(),
         }
     }
-}
-
-/// 0 for a state that cannot be compared.
-fn digest(state: &dyn UntypedStateMachine) -> u64 {
-    state.schemes().state.digest(state.freeze_compared(), &|| true).unwrap_or(0)
 }
 
 /// The real folder for the simulated folder of a state. A file in the simulated one names it, because the node may remove a state,
@@ -196,7 +200,7 @@ impl<S> Clone for Program<S> {
     fn clone(&self) -> Self {
         Self {
             start: self.start.clone(),
-            empty: self.empty.clone(),
+            is_in_memory: self.is_in_memory,
             rebuild: self.rebuild.clone(),
             heartbeat: self.heartbeat,
             options: self.options.clone(),

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::io;
 
+use super::program::StateSource;
 use super::{TestCluster, TestFailure};
 use crate::api::error::StopReason;
 use crate::api::member::NodeId;
@@ -16,7 +16,7 @@ const LINE_CHARS_MAX: usize = 200;
 
 impl<S: StateMachine> TestCluster<S> {
     /// Lets time pass until all running members have applied the same entries, and compares their states with `==`. So the order of
-    /// a `HashMap` does not count. A state in memory must also equal what its snapshot restores.
+    /// a `HashMap` does not count. A state must also equal what its snapshot restores.
     ///
     /// Members that are down or halted are left out. End cuts and full disks first.
     ///
@@ -101,11 +101,10 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     fn check_snapshot(&self, id: NodeId, compare: Compare<'_, S>) -> Result<(), TestFailure> {
-        let Some(empty) = &self.program.empty else { return Ok(()) };
         let compared = self.read_stale(id, |state| {
             let mut snapshot = Vec::new();
             S::write_snapshot(state.freeze(), &mut snapshot)?;
-            io::Result::Ok(compare(state, &empty().read_snapshot(&mut snapshot.as_slice())?))
+            self.program.rebuild(StateSource::Snapshot(&snapshot), |restored| compare(state, restored))
         });
         match compared {
             Ok(None) => Ok(()),

@@ -75,6 +75,12 @@ impl FiledTimers {
         Ok(Self { file, stored: Mutex::new(stored), events: Feed::default(), is_forgetful: false })
     }
 
+    /// A faulty migration.
+    pub fn without_timers(self) -> Self {
+        self.stored.lock().unwrap().0.due.clear();
+        self
+    }
+
     /// A changed program, which does not keep the timers that have rung.
     pub fn forgetful(self) -> Self {
         Self { is_forgetful: true, ..self }
