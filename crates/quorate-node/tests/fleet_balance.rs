@@ -159,3 +159,64 @@ async fn an_application_may_have_placements_in_its_commands() {
         node.shutdown().await;
     }
 }
+
+async fn learner(place: &Place, id: NodeId) -> Fleet<Lines> {
+    start(place.builder(id).join_as_learner(place.addr(1))).await
+}
+
+#[tokio::test(crate = "world")]
+async fn two_dead_targets_are_replaced_also_for_a_group_from_a_state() {
+    let place = Place::new();
+    let [one] = fleets(&place).await;
+    let state = one.create(0, Placement::copies(1)).await.unwrap().snapshot().await.unwrap();
+    for id in [2, 3] {
+        learner(&place, id).await.abort().await;
+    }
+    let hasty = one.with_timeout(Duration::from_secs(2));
+    fails!(hasty.place(0, Placement::copies(3)), GroupError::Timeout { .. });
+    fails!(hasty.create_from(1, Placement::copies(3), state), GroupError::Timeout { .. });
+    let _others = (learner(&place, 4).await, learner(&place, 5).await);
+    until_shares(&one, [2, 0, 0, 2, 2]).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_full_node_gets_no_new_group() {
+    let place = Place::new();
+    world::machine().mount(place.dir(2)).unwrap();
+    let ([one], two) = (fleets(&place).await, learner(&place, 2).await);
+    one.create_many(0..4, Placement::voters([1])).await.unwrap();
+    let group = one.create(4, Placement::copies(1)).await.unwrap();
+    write(&one, 4, "first").await;
+    world::machine().disk(place.dir(2)).set_capacity(Some(0));
+    while group.propose("x".repeat(1 << 19)).await.is_ok() {}
+    eventually(async || two.status().await.unwrap(), |status| status.is_full).await;
+    one.create(5, Placement::copies(1)).await.unwrap();
+    assert_eq!(one.placement(5).unwrap().voters, [1].into());
+}
+
+#[tokio::test(crate = "world")]
+async fn a_follower_creates_no_group_on_a_member_that_is_being_removed() {
+    let place = Place::new();
+    let [one, two, _three, _four] = fleets(&place).await;
+    create(&one, 8).await;
+    world::slow_down();
+    let (removed, created) = tokio::join!(one.node().remove(4), async {
+        eventually(async || listed(&one), |groups| groups.iter().any(|group| group.is_moving)).await;
+        two.create(100, Placement::copies(3)).await
+    });
+    assert!(removed.is_ok() && created.is_ok(), "{removed:?} {created:?}");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_restore_avoids_a_drained_node() {
+    let place = Place::new();
+    let [one, _two] = fleets(&place).await;
+    one.create(0, Placement::copies(1)).await.unwrap();
+    one.backup_to(place.path("backup")).await.unwrap();
+    one.remove(0).await.unwrap();
+    for change in [Paused(true), Drain(1)] {
+        one.change_balancing(change).await.unwrap();
+    }
+    one.restore(place.path("backup")).await.unwrap();
+    assert_eq!(one.placement(0).unwrap().voters, [2].into());
+}

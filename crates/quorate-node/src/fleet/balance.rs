@@ -9,7 +9,9 @@ use std::collections::BTreeSet;
 use std::ops::RangeFrom;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use self::planner::{Availability, Planner, Topology};
 use super::Fleet;
@@ -172,7 +174,8 @@ impl<S: StateMachine> Fleet<S> {
         self.client.refresh(budget).await?;
         let members = self.inner().fetch_members(budget.left()).await;
         let no_leader = |_| GroupError::Catalog(NotAccepted::NoLeader { waited: self.timeout }.into());
-        let topology = self.topology(&members.map_err(no_leader)?);
+        let mut topology = self.topology(&members.map_err(no_leader)?);
+        self.untyped().add_reports(&mut topology).await;
         let plans = self.catalog().lock().plans.clone();
         let mut planner = Planner::new(&plans, &topology);
         let chosen = ids.iter().map(|id| {
@@ -211,6 +214,25 @@ impl<S: StateMachine> Fleet<S> {
 
     fn batch_size(&self) -> usize {
         (self.client.limits.command_bytes / PLACEMENT_BYTES).clamp(1, BATCH_GROUPS)
+    }
+}
+
+impl Fleet<()> {
+    /// Adds what only other members know: whose disk is full, and whom the leader is removing. Both kinds of node tend to have the fewest
+    /// replicas, and would get all new groups.
+    async fn add_reports(&self, topology: &mut Topology) {
+        let within = self.client.setup.options.election_timeout_min;
+        let asked =
+            Vec::from_iter(topology.nodes.iter().filter(|(_, it)| it.responds()).map(|(node, _)| *node));
+        let ask = |node| async move { Some((node, timeout(within, self.status_on(node)).await.ok()?.ok()?)) };
+        for (node, status) in join_all(asked.into_iter().map(ask)).await.into_iter().flatten() {
+            let full = status.is_full.then_some((node, Availability::Full));
+            for (node, reported) in
+                status.removing.into_iter().map(|node| (node, Availability::Draining)).chain(full)
+            {
+                topology.nodes.entry(node).and_modify(|known| *known = reported.max(*known));
+            }
+        }
     }
 }
 

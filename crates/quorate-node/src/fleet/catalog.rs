@@ -94,6 +94,9 @@ pub(crate) struct GroupPlan {
     /// The revision of the last placement by a caller, if the fleet has moved the group since. That caller may still wait for it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) requested: Option<u64>,
+    /// The revision at which the move of a group with a number of copies began. Each redirection has a later one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) move_began: Option<u64>,
     /// See [`Self::before_move`]. Snapshots do not store it.
     #[serde(skip)]
     before_move: Option<Box<GroupMembership>>,
@@ -230,7 +233,7 @@ impl Plans {
             CatalogCommand::Settle { group, revision } => {
                 let plan = self.plan_mut(group)?;
                 if plan.revision == revision {
-                    (plan.is_moving, plan.before_move) = (false, None);
+                    (plan.is_moving, plan.before_move, plan.move_began) = (false, None, None);
                     let placed: Vec<_> =
                         plan.placement.nodes().filter_map(|node| plan.replica_id(node)).collect();
                     plan.replica_ids.retain(|replica_id| placed.contains(replica_id));
@@ -321,6 +324,7 @@ impl GroupPlan {
             is_seeded: seeded_on.is_some(),
             is_moving: false,
             requested: None,
+            move_began: None,
             before_move: None,
             leader: Arc::default(),
         };
@@ -331,6 +335,8 @@ impl GroupPlan {
     }
 
     fn place(&mut self, index: u64, placement: Placement) {
+        let began = if self.is_moving { self.move_began.unwrap_or(self.revision) } else { index };
+        self.move_began = placement.copies.map(|_| began);
         self.revise(index);
         for node in placement.nodes() {
             if self.replica_id(node).is_none() {
@@ -358,9 +364,16 @@ impl GroupPlan {
         self.is_moving.then(|| self.before_move.as_deref().unwrap_or(&self.initial_members))
     }
 
-    /// Whether the fleet may move the group. One that is created from a state must first reach its placement: it may have no state yet.
+    /// Whether the fleet may move the group.
     pub(crate) fn is_automatic(&self) -> bool {
-        self.placement.copies.is_some() && !(self.is_moving && self.revision == self.generation)
+        self.placement.copies.is_some()
+    }
+
+    /// Whether the move in progress has added this replica, also before a redirection.
+    pub(crate) fn is_added(&self, replica_id: &ReplicaId) -> bool {
+        self.is_moving
+            && replica_id.since >= self.move_began.unwrap_or(self.revision)
+            && !self.initial_members.voters.iter().any(|voters| voters.contains(replica_id))
     }
 
     pub(crate) fn replica_id(&self, node: NodeId) -> Option<ReplicaId> {

@@ -28,7 +28,8 @@ pub struct Placement {
     /// timeouts. That time doubles with each of its recent leadership transfers, up to a factor of 64.
     #[serde(default)]
     pub preferred: Option<NodeId>,
-    /// The number of voters, if the fleet [chooses the nodes](Self::copies()). The other fields are then its present choice.
+    /// The number of voters, if the fleet [chooses the nodes](Self::copies()). The other fields are then its present choice. Set this
+    /// to `None` when you change them, or the fleet may move the group back.
     ///
     /// Only human-readable formats, such as JSON, can serialize a placement that has this number.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "named_only")]
@@ -200,6 +201,8 @@ pub struct FleetStatus {
     pub catalog_version: u32,
     /// Whether the disk of the shared log has no space for commands.
     pub is_full: bool,
+    /// On the leader of the catalog: the members whose replicas it is moving away, to remove them.
+    pub removing: Vec<NodeId>,
 }
 
 /// Events of all groups on a node, since it started.

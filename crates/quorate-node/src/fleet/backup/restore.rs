@@ -244,7 +244,11 @@ impl Fleet<()> {
                 self.end_keeping().await;
             }
         }
-        let placement = adapt(id, &saved.placement, &self.candidates().await);
+        let mut candidates = self.candidates().await;
+        if saved.placement.copies.is_some() {
+            candidates.avoid(&self.catalog().lock().plans.balancing.drained, saved.placement.voters.len());
+        }
+        let placement = adapt(id, &saved.placement, &candidates);
         let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
         let old = old.as_deref().map(|plan| (plan, unasked));
         let state =
@@ -343,6 +347,17 @@ struct Candidates {
     members: BTreeMap<NodeId, String>,
     /// Members that do not respond. They stay in placements that name them, and are added to no other: a restore would wait for them.
     silent: BTreeSet<NodeId>,
+}
+
+impl Candidates {
+    /// Leaves out these members, if enough others respond.
+    fn avoid(&mut self, avoided: &BTreeSet<NodeId>, needed: usize) {
+        if self.members.keys().filter(|node| !avoided.contains(node) && !self.silent.contains(node)).count()
+            >= needed
+        {
+            self.members.retain(|node, _| !avoided.contains(node));
+        }
+    }
 }
 
 /// Whether a group is created from a state, and may never have reached a placement. Its first replica stays in the plan until then.

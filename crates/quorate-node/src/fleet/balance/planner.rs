@@ -56,7 +56,9 @@ pub(crate) fn next_moves(plans: &Plans, topology: &Topology) -> BTreeMap<GroupId
         plans.groups.iter().filter(|(id, plan)| plan.is_automatic() && topology.has_quorum(**id, plan));
     let (in_flight, idle): (Vec<_>, Vec<_>) =
         movable.partition(|(id, plan)| plan.is_moving && topology.failed_target(**id, plan).is_none());
-    let free = plans.balancing.moves_max.saturating_sub(in_flight.len());
+    // The same holds for the first move of a group that is created from a state: it may never get that.
+    let busy = in_flight.iter().filter(|(_, plan)| plan.move_began != Some(plan.generation)).count();
+    let free = plans.balancing.moves_max.saturating_sub(busy);
     for rule in [Planner::redirect, Planner::refill, Planner::even_replicas, Planner::even_leaders] {
         for &(&id, plan) in &idle {
             if moves.len() >= free {
@@ -204,23 +206,19 @@ impl Topology {
 
     /// Whether a majority responds, without the nodes that a move adds. During a move, the catalog does not know the voters exactly.
     fn has_quorum(&self, id: GroupId, plan: &GroupPlan) -> bool {
-        let old = plan.replica_ids.iter().filter(|it| !plan.is_moving || it.since < plan.revision);
+        let old = plan.replica_ids.iter().filter(|it| !plan.is_added(it));
         let responding = old.clone().filter(|it| self.of(id, it.node).responds()).count();
         responding >= quorate_core::quorum::majority(old.count().min(plan.placement.voters.len()))
     }
 
     /// A voter for which a move may wait in vain.
     fn failed_target(&self, id: GroupId, plan: &GroupPlan) -> Option<NodeId> {
-        let is_new = |node| plan.replica_ids.iter().all(|it| it.node != node || it.since == plan.revision);
-        // After a redirection, the target may be a replica from an earlier revision.
-        let voters = plan.placement.voters.iter().copied().filter(|_| plan.is_moving);
-        let is_redirected =
-            plan.replica_ids.len() > plan.placement.voters.len() && !voters.clone().any(is_new);
-        voters.into_iter().find(|node| match self.of(id, *node) {
-            Availability::Up | Availability::Draining => false,
-            Availability::Full | Availability::Silent => is_new(*node),
-            Availability::Gone => is_new(*node) || is_redirected,
-        })
+        let is_new = |node| plan.replica_ids.iter().all(|it| it.node != node || plan.is_added(it));
+        plan.placement
+            .voters
+            .iter()
+            .copied()
+            .find(|node| is_new(*node) && self.of(id, *node) != Availability::Up)
     }
 }
 

@@ -24,6 +24,8 @@ impl FleetDriver {
             let running = self.replicas.get(&key).map(|replica| replica.group);
             running.or_else(|| self.absent.get(&key).map(|absent| absent.group))
         };
+        let local = self.context.inner.local.clone();
+        let members = local.state().members();
         let (groups, messages_sent) =
             (self.catalog.lock().plans.groups.len(), self.context.links.messages_sent);
         FleetStatus {
@@ -35,6 +37,12 @@ impl FleetDriver {
             ill: unhealthy.iter().take(NAMED_MAX).filter_map(|(_, key)| self.group_status(*key)).collect(),
             log_bytes: log.bytes(),
             is_full: !log.has_space(),
+            removing: members
+                .membership
+                .nodes()
+                .map(|(node, _)| *node)
+                .filter(|node| local.fleet().is_draining(*node))
+                .collect(),
             counters: Counters { messages_sent, ..self.context.counters },
             ..status
         }
