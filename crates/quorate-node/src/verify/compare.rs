@@ -231,9 +231,12 @@ impl<'a> Comparison<'a> {
         query: &'q AuditQuery,
     ) -> Vec<impl Future<Output = (NodeId, Result<T, String>)> + use<'q, T>> {
         let asked = self.evidence.participants.iter().filter(|(node, _)| nodes.contains(node));
-        let asked = asked.map(|(node, it)| (self.verifier.clone(), *node, it.key));
+        let schemes = |node| self.evidence.summaries.get(node).map(|summary| summary.schemes);
+        let asked = asked.map(|(node, it)| (self.verifier.clone(), *node, it.key, schemes(node)));
         asked
-            .map(|(verifier, node, key)| async move { (node, verifier.ask(node, key, query).await) })
+            .map(|(verifier, node, key, schemes)| async move {
+                (node, verifier.ask_program(node, key, schemes, query).await)
+            })
             .collect()
     }
 }

@@ -86,11 +86,25 @@ impl Verifier {
         key: u64,
         query: &AuditQuery,
     ) -> Result<T, String> {
+        self.ask_program(node, key, None, query).await
+    }
+
+    /// The same, but fails unless the member still has these schemes.
+    ///
+    /// A member may restart with another version between two queries of a comparison. Its new digest would then be compared as one of the
+    /// version in its summary, and raise a false alarm.
+    pub(super) async fn ask_program<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        node: NodeId,
+        key: u64,
+        schemes: Option<Schemes>,
+        query: &AuditQuery,
+    ) -> Result<T, String> {
         let within = match query {
             AuditQuery::Digest { .. } | AuditQuery::Refill { .. } => LONG_QUERY_MAX,
             _ => self.local.timeouts().election_max.saturating_mul(2),
         };
-        let body = serde_json::to_vec(&(key, query)).map_err(|error| error.to_string())?;
+        let body = serde_json::to_vec(&(key, schemes, query)).map_err(|error| error.to_string())?;
         if node == self.local.id() {
             let response = timeout(within, self.respond(&body)).await.map_err(|_| "it does not respond")?;
             return response
@@ -119,10 +133,13 @@ impl Verifier {
         fn json(response: Result<impl Serialize, String>) -> serde_json::Result<Vec<u8>> {
             serde_json::to_vec(&response)
         }
-        let (key, query) = serde_json::from_slice(body)?;
+        let (key, schemes, query): (_, Option<Schemes>, _) = serde_json::from_slice(body)?;
         let Some(replica) = self.replica(key).await else {
             return json(Err::<(), _>("its replica does not run".to_owned()));
         };
+        if schemes.is_some_and(|schemes| schemes != replica.schemes()) {
+            return json(Err::<(), _>("it has restarted with another version; try again".to_owned()));
+        }
         match query {
             AuditQuery::Summary => json(Ok(self.summary(key, &*replica))),
             AuditQuery::Checksums(indexes) => {
