@@ -152,8 +152,15 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
                 StateSource::Log(trace, last) => state.apply(Batch::new(Box::new(|apply| {
                     Ok(trace.replay::<Disk<S>>(last, apply).map(|()| Vec::new())?)
                 })))?,
-                StateSource::Snapshot(mut bytes) => state.read_snapshot(&mut bytes)?,
+                StateSource::Snapshot(mut bytes) => {
+                    state.read_snapshot(&mut bytes)?;
+                    // A node refuses that too.
+                    if !bytes.is_empty() {
+                        return Err(format!("`read_snapshot` left {} bytes", bytes.len()).into());
+                    }
+                }
             }
+            state.shown();
             visit(&Disk::new(state));
             Ok(())
         };

@@ -9,8 +9,8 @@ impl<S: StateMachine> TestCluster<S> {
     /// [Deploys](Self::deploy) a program, and restarts the members one by one. Each stops in order, and catches up before the next.
     ///
     /// Fails the test if the new program reads the commands differently, responds differently to one of those that the cluster has applied,
-    /// or makes another state of these commands than of the old program's snapshot, or than its members have, as after a faulty migration.
-    /// States are compared up to 64 MiB of commands, and the old snapshot needs a member that runs.
+    /// or makes another state of these commands than of the old program's snapshot, or than one member has, as after a faulty migration.
+    /// States are compared up to 64 MiB of commands, and the old snapshot needs a member that runs. Call `settle` afterwards.
     #[track_caller]
     pub fn upgrade<New: StateMachine>(self, program: impl Into<Program<New>>) -> TestCluster<New> {
         let snapshot = self.newest_snapshot();
@@ -44,7 +44,7 @@ impl<S: StateMachine> TestCluster<S> {
         cluster
     }
 
-    /// Checks that this program makes the same state of the log as of the old program's snapshot, and as its members have now.
+    /// Checks that this program makes the same state of the log as of the old program's snapshot, and as a member has now.
     ///
     /// Otherwise two members would differ after the upgrade, if one of them had replayed the log. All these states have the new type, so
     /// this works across any change of the versions.
