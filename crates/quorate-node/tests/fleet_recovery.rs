@@ -147,8 +147,8 @@ async fn the_file_of_an_interrupted_recovery_does_not_replace_a_newer_survivor()
 
 #[tokio::test(crate = "world")]
 async fn a_learner_that_is_ahead_does_not_hide_a_lost_quorum() {
-    let mut reached = 0;
-    for attempt in 0..6 {
+    // The random delays of packets decide whether an attempt reaches the state.
+    for attempt in 0..40 {
         let place = Place::new();
         let [one, two, three] = fleets(&place).await;
         one.create(7, Placement::voters([2]).with_learners([1])).await.unwrap();
@@ -170,12 +170,12 @@ async fn a_learner_that_is_ahead_does_not_hide_a_lost_quorum() {
         if replica(&three, 7, |_| true).await.voters.len() < 2 {
             continue;
         }
-        reached += 1;
         let recovered = one.recover(place.path("survivors")).await;
         let read = try_lines(&three, 7).await;
         assert_eq!(read, Ok(vec!["first".to_owned()]), "attempt {attempt}: {recovered:?}");
+        return;
     }
-    assert!(reached > 0, "the state was not reached");
+    panic!("the state was not reached");
 }
 
 #[tokio::test(crate = "world")]
