@@ -56,12 +56,14 @@ mod links;
 mod observe;
 mod prepare;
 mod recovery;
+mod relay;
 mod repair;
 mod replay;
 mod replica;
 mod replica_state;
 mod scheduling;
 mod start;
+mod tasks;
 mod timers;
 mod types;
 mod verify;
@@ -87,8 +89,9 @@ use self::driver::{DriverRequest, InitialSnapshot};
 use self::entry::{INDEX_GAP, LeaderId, LogId, ReplicaId};
 pub use self::error::GroupError;
 use self::extras::SavedState;
-pub use self::group::Group;
+pub use self::group::{Group, GroupLocation};
 pub use self::observe::survey::{FleetSurvey, GroupSurvey};
+pub use self::relay::{RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX, RelayError};
 pub use self::replay::replay;
 use self::replica_state::{NewState, ReplicaState};
 pub use self::types::{
@@ -203,6 +206,11 @@ impl<S: StateMachine> Fleet<S> {
     /// A handle whose calls take at most `timeout`, instead of the [request timeout](Builder::request_timeout).
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// The maximum time of a call with this handle.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     /// A handle that manages groups without knowing their type. Do not propose or read with it. Not a stable API.

@@ -1,7 +1,7 @@
 //! Access tokens: which client may read and write, and who may change the cluster.
 //!
 //! Until the first token exists, every client may do everything. The tokens are replicated, so each node checks requests by
-//! itself. Only an [extension](crate::extension) can have tokens with a prefix.
+//! itself. Only an [extension](crate::extension) and a fleet can have tokens with a prefix.
 //!
 //! The cluster holds only the SHA-256 digest of a token. A token has 256 random bits, so it cannot be found from its digest
 //! or guessed, and attempts to do so need no limit.

@@ -32,6 +32,15 @@ pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
 /// Response header of a linearizable query: the log index of the state that was read.
 pub const INDEX_HEADER: &str = "quorate-index";
 
+/// Response header of a group's query or feed: a number that changes if the group is created again. An index is valid only with it.
+pub const GENERATION_HEADER: &str = "quorate-generation";
+
+/// Response header of a group's routes: the client address of a node that serves this request without a further hop.
+pub const REPLICA_HEADER: &str = "quorate-replica";
+
+/// Error code: the request id names an index that the group has not reached, for example because it was created again.
+pub(crate) const FOREIGN_REQUEST: &str = "foreign_request_id";
+
 /// Time after which a node closes an idle connection. Load balancers keep theirs open for one minute, or ten, and must close
 /// them first: a request on a connection that the node is closing fails.
 pub const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(620);

@@ -180,6 +180,13 @@ impl Profile {
         paths: "beside the routes of the application, there are /v1/groups, /v1/groups/ID",
         ..Self::PLAIN
     };
+
+    /// The same with the routes of [`Service::in_groups`](crate::Service::in_groups).
+    pub(crate) const SERVED_GROUPS: Self = Self {
+        paths: "this cluster has many groups, so name one (`Client::in_group`); there are /v1/groups/ID/command, /v1/groups/ID/query, \
+                /v1/groups/ID/feed, /v1/groups/ID, /v1/groups",
+        ..Self::PLAIN
+    };
 }
 
 /// A change of the access tokens, and who asks for it.

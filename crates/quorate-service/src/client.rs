@@ -5,6 +5,7 @@ mod backup;
 pub(crate) mod call;
 mod connect;
 pub(crate) mod http;
+mod request_ids;
 mod route;
 mod state;
 mod tokens;
@@ -13,7 +14,6 @@ mod verify;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -31,8 +31,12 @@ use tokio::time::Instant;
 pub use self::backup::BackupStream;
 pub(crate) use self::call::{Attempt, Call, CallKind, decode, served_within};
 use self::http::{Http, HttpResponse, NoResponse};
+use self::request_ids::RequestIds;
 use self::route::Route;
-use crate::api::{CLUSTER_HEADER, ErrorBody, GroupsReply, LEADER_HEADER, Outcome, StatusReply};
+use self::state::ChosenGroup;
+use crate::api::{
+    CLUSTER_HEADER, ErrorBody, GroupsReply, LEADER_HEADER, Outcome, REPLICA_HEADER, StatusReply,
+};
 
 /// Upper limit for the timeout of a request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
@@ -52,10 +56,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 pub struct Client<S = ()> {
     http: Http,
     route: Arc<Mutex<Route>>,
-    /// The ids for writes.
-    sessions: Arc<sessions::Client>,
-    /// The greatest log index that a server reported for them.
-    applied: Arc<AtomicU64>,
+    ids: Arc<RequestIds>,
+    group: Option<Arc<ChosenGroup>>,
     timeout: Duration,
     unreachable_max: Duration,
     attempt_max: Duration,
@@ -166,8 +168,8 @@ impl<S> Client<S> {
         Self {
             http: Http::new(None, None),
             route,
-            sessions: Arc::new(sessions::Client::new(rand::random())),
-            applied: Arc::default(),
+            ids: Arc::default(),
+            group: None,
             timeout,
             unreachable_max: Duration::MAX,
             attempt_max: ATTEMPT_MAX,
@@ -274,8 +276,7 @@ impl<S> Client<S> {
     }
 
     async fn status_with(&self, query: Vec<(&str, &str)>) -> Result<StatusReply, ClientError> {
-        self.json(&Call { method: Method::GET, path: "/v1/status", query, body: None, kind: CallKind::Read })
-            .await
+        self.json(&Call::new(Method::GET, "/v1/status", CallKind::Read).with_query(query)).await
     }
 
     /// Returns which voters must agree, as the leader knows it. With `explain`, also which losses they survive.
@@ -285,8 +286,7 @@ impl<S> Client<S> {
     /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
     pub async fn quorum(&self, explain: bool) -> Result<QuorumStatus, ClientError> {
         let query = if explain { vec![("explain", "true")] } else { Vec::new() };
-        self.json(&Call { method: Method::GET, path: "/v1/quorum", query, body: None, kind: CallKind::Read })
-            .await
+        self.json(&Call::new(Method::GET, "/v1/quorum", CallKind::Read).with_query(query)).await
     }
 
     /// Returns the totals of an application with [many groups](crate::Service::fleet), and the unhealthy groups of the whole cluster.
@@ -361,11 +361,10 @@ impl<S> Client<S> {
         read: impl Fn(&str, HttpResponse) -> Result<T, String>,
     ) -> Result<T, ClientError> {
         let (started, deadline) = (Instant::now(), self.deadline());
-        let mut attempts = AttemptResults::default();
-        let mut write =
-            (call.kind == CallKind::Write).then(|| self.sessions.begin(self.applied.load(Ordering::Relaxed)));
+        let (mut attempts, ids) = (AttemptResults::default(), self.ids.source(call.group));
+        let mut write = (call.kind == CallKind::Write).then(|| ids.begin());
         loop {
-            let server = self.route().current();
+            let server = self.route().next(call.group, &attempts.tried);
             let begun = Instant::now();
             let id = write.as_ref().map(sessions::Request::id);
             if !attempts.tried.contains(&server) {
@@ -397,7 +396,7 @@ impl<S> Client<S> {
                     return Err(attempts.qualify(call.kind, error).after(write.as_ref(), self.final_codes));
                 }
                 Err(AttemptFailure::Expired { index, cause }) => {
-                    self.applied.fetch_max(index, Ordering::Relaxed);
+                    ids.note_applied(index);
                     if write.as_mut().is_some_and(|write| write.expired(index)) && begun < deadline {
                         continue;
                     }
@@ -407,8 +406,9 @@ impl<S> Client<S> {
             };
             let took = begun.elapsed();
             attempts.note(call.kind, &server, stage, took, &cause);
-            // Servers do not propose a write whose id names no log index.
-            if let Some(write) = write.as_mut().filter(|write| stage.is_in_doubt() && write.id().after > 0) {
+            // Servers do not propose a write whose id names no log index, except to a group.
+            let is_proposed = call.group.is_some() || id.is_some_and(|id| id.after > 0);
+            if let Some(write) = write.as_mut().filter(|_| stage.is_in_doubt() && is_proposed) {
                 write.unanswered();
             }
             if is_final {
@@ -528,6 +528,12 @@ impl<S> Client<S> {
             self.http.assign(leader, response.headers.get(CLUSTER_HEADER).cloned());
             self.route().follow(leader);
         }
+        if let Some(group) = call.group {
+            let replica = response.header(REPLICA_HEADER);
+            replica
+                .inspect(|replica| self.http.assign(replica, response.headers.get(CLUSTER_HEADER).cloned()));
+            self.route().prefer(group, replica.or(response.status.is_success().then_some(server)));
+        }
         if response.status == StatusCode::MISDIRECTED_REQUEST {
             self.http.assign(server, None);
             self.route().forget(server);
@@ -580,8 +586,8 @@ impl<S> Clone for Client<S> {
         Self {
             http: self.http.clone(),
             route: self.route.clone(),
-            sessions: self.sessions.clone(),
-            applied: self.applied.clone(),
+            ids: self.ids.clone(),
+            group: self.group.clone(),
             ..*self
         }
     }

@@ -1,5 +1,7 @@
 //! JSON types of the routes for [many groups](crate::Service::fleet).
 
+pub(crate) mod scope;
+
 use std::collections::BTreeMap;
 
 use quorate_node::NodeId;
@@ -42,6 +44,15 @@ pub struct UnhealthyGroup {
     pub nodes: Vec<NodeId>,
     /// The cause, and what to do.
     pub text: String,
+}
+
+/// Request to `/v1/admin/create-groups`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CreateGroups {
+    /// A [`GroupSet`](scope::GroupSet).
+    pub(crate) ids: String,
+    pub(crate) placement: Placement,
 }
 
 /// Request to `/v1/admin/move-group`.

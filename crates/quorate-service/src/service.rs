@@ -1,6 +1,8 @@
 //! An application, described once for its command line and its HTTP interface.
 
 pub(crate) mod command_line;
+mod reads;
+mod relay;
 mod running;
 mod state;
 mod storage;
@@ -11,33 +13,34 @@ use std::path::Path;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::routing::MethodRouter;
+
 use futures_util::future::BoxFuture;
-use quorate_node::fleet::{Fleet, GroupId, Limits};
+use quorate_node::fleet::{Fleet, Group, GroupId, Limits};
 use quorate_node::{Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::storage::{DiskStorage, InGroups, InMemory, ServiceStorage};
+use self::reads::ReadHandlers;
+use self::storage::{DiskStorage, InGroups, InMemory, ServiceStorage, WithOwnRoutes};
 pub(crate) use self::tokens::TOKENS_MAX as METADATA_TOKENS_MAX;
-use crate::http::app::App;
 
 /// Creates a part of a service for a node that has started.
-type ForNode<S, T> = Arc<dyn Fn(Node<S>) -> T + Send + Sync>;
+type ForNode<H, T> = Arc<dyn Fn(H) -> T + Send + Sync>;
 
 /// A state machine with its routes and tasks. [`main`](Self::main) makes it a program, and
 /// [`Server::open`](crate::Server::open) serves it for a node that you have started yourself.
+///
+/// `H` is the handle that routes and tasks get: a [`Node`], or [a `Fleet`](Service::in_groups).
 #[must_use = "a service does nothing until it is run"]
-pub struct Service<S: StateMachine> {
+pub struct Service<S: StateMachine, H = Node<S>> {
     name: &'static str,
-    storage: Arc<dyn ServiceStorage<S>>,
+    storage: Arc<dyn ServiceStorage<S, H>>,
     configure: Arc<dyn Fn(Builder) -> Builder + Send + Sync>,
     accept: Arc<dyn Fn(&S::Command) -> bool + Send + Sync>,
-    query: Option<ForNode<S, MethodRouter<App>>>,
-    feed: Option<ForNode<S, MethodRouter<App>>>,
-    routes: Vec<ForNode<S, Router>>,
-    public_routes: Vec<ForNode<S, Router>>,
-    tasks: Vec<ForNode<S, BoxFuture<'static, ()>>>,
+    reads: ReadHandlers<S>,
+    routes: Vec<ForNode<H, Router>>,
+    public_routes: Vec<ForNode<H, Router>>,
+    tasks: Vec<ForNode<H, BoxFuture<'static, ()>>>,
 }
 
 impl<S: DiskStateMachine> Service<Disk<S>> {
@@ -50,9 +53,36 @@ impl<S: DiskStateMachine> Service<Disk<S>> {
     }
 }
 
-impl Service<()> {
-    /// Describes an application with [many groups](crate#many-groups) on each node. `limits` and `new_state` are as for
+impl<S: StateMachine> Service<S, Fleet<S>> {
+    /// Describes an application with [many groups](crate#many-groups), each with a state of its own. `limits` and `new_state` are as for
     /// [`Fleet::start_with`].
+    ///
+    /// Commands, queries and the feed are under `/v1/groups/ID`, on every node. [`main`](Self::main) adds the command `group`.
+    #[doc(alias = "multi-raft")]
+    pub fn in_groups(
+        name: &'static str,
+        limits: Limits,
+        new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
+    ) -> Self {
+        Self::with_storage(name, Arc::new(InGroups { limits, new_state: Arc::new(new_state) }))
+    }
+
+    /// As [`task`](Self::task), once for each replica of each group. See [`Fleet::run_on_replicas`].
+    pub fn group_task<F>(self, task: impl Fn(Group<S>) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let task = Arc::new(task);
+        self.task(move |fleet| {
+            let task = task.clone();
+            async move { drop(fleet.run_on_replicas(move |group| task(group)).await) }
+        })
+    }
+}
+
+impl Service<()> {
+    /// As [`in_groups`](Service::in_groups), for an application whose clients use only its own routes, and do not name groups. The other
+    /// methods of this service see only the node of the catalog, and no state.
     ///
     /// `routes` is called once the fleet has started, and may spawn tasks that run until [`Fleet::stopped`]. Its routes are guarded as
     /// those of [`routes`](Self::routes). There is no `/v1/command`, because only the application knows the group of a command.
@@ -66,7 +96,7 @@ impl Service<()> {
     ) -> Self {
         Self::with_storage(
             name,
-            Arc::new(InGroups { limits, new_state: Arc::new(new_state), routes: Arc::new(routes) }),
+            Arc::new(WithOwnRoutes(InGroups { limits, new_state: Arc::new(new_state) }, Arc::new(routes))),
         )
     }
 }
@@ -77,18 +107,22 @@ impl<S: StateMachine> Service<S> {
     pub fn new(name: &'static str, empty: impl Fn() -> S + Send + Sync + 'static) -> Self {
         Self::with_storage(name, Arc::new(InMemory(empty)))
     }
+}
 
+impl<S: StateMachine, H: 'static> Service<S, H> {
     /// Adds routes. Once the cluster has access tokens, `GET` and `HEAD` need the role `read`, and other methods the role `write`.
     ///
     /// The paths `/`, `/page.*`, `/v1/*`, `/metrics`, `/healthz` and `/readyz` are taken; axum panics at a conflict. The fallback
     /// of the router is not used. A handler that streams a body without a length must limit it itself.
-    pub fn routes(mut self, routes: impl Fn(Node<S>) -> Router + Send + Sync + 'static) -> Self {
+    ///
+    /// In a fleet, a token that is limited to groups may use a route only if its parameter `{group}` is one of these.
+    pub fn routes(mut self, routes: impl Fn(H) -> Router + Send + Sync + 'static) -> Self {
         self.routes.push(Arc::new(routes));
         self
     }
 
     /// As [`routes`](Self::routes), for routes that need no token, such as a page without data.
-    pub fn public_routes(mut self, routes: impl Fn(Node<S>) -> Router + Send + Sync + 'static) -> Self {
+    pub fn public_routes(mut self, routes: impl Fn(H) -> Router + Send + Sync + 'static) -> Self {
         self.public_routes.push(Arc::new(routes));
         self
     }
@@ -111,25 +145,29 @@ impl<S: StateMachine> Service<S> {
     }
 
     /// As [`query`](Self::query), for a state that may be unreadable on this member. The client then tries another member.
-    pub fn try_query<Q, A>(self, answer: impl Fn(&S, Q) -> Result<A, Failed> + Send + Sync + 'static) -> Self
+    pub fn try_query<Q, A>(
+        mut self,
+        answer: impl Fn(&S, Q) -> Result<A, Failed> + Send + Sync + 'static,
+    ) -> Self
     where
         Q: DeserializeOwned + Send + 'static,
         A: Serialize + Send + 'static,
     {
-        let (answer, detach) = (Arc::new(answer), self.storage.detach());
-        Self { query: Some(Arc::new(move |node| state::query(node, detach, answer.clone()))), ..self }
+        self.reads.query = Some(reads::query_handler(self.storage.detach(), answer));
+        self
     }
 
     /// Offers the events of a [`Feed`] of the state at `/v1/feed`.
-    pub fn feed<E: Clone + Serialize + Send + 'static>(self, feed: fn(&S) -> &Feed<E>) -> Self {
-        Self { feed: Some(Arc::new(move |node| state::feed(node, feed))), ..self }
+    pub fn feed<E: Clone + Serialize + Send + 'static>(mut self, feed: fn(&S) -> &Feed<E>) -> Self {
+        self.reads.feed = Some(reads::feed_handler(feed));
+        self
     }
 
     /// Adds a task that runs on each member with a state, once that member belongs to a cluster. It is dropped at shutdown. If it
     /// panics, the command `serve` ends with an error.
     ///
     /// For work that only one member should do, call [`Node::run_on_leader`] in it.
-    pub fn task<F>(mut self, task: impl Fn(Node<S>) -> F + Send + Sync + 'static) -> Self
+    pub fn task<F>(mut self, task: impl Fn(H) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -143,14 +181,13 @@ impl<S: StateMachine> Service<S> {
         Self { configure: Arc::new(move |builder| configure(before(builder))), ..self }
     }
 
-    fn with_storage(name: &'static str, storage: Arc<dyn ServiceStorage<S>>) -> Self {
+    fn with_storage(name: &'static str, storage: Arc<dyn ServiceStorage<S, H>>) -> Self {
         Self {
             name,
             storage,
             configure: Arc::new(|builder| builder),
             accept: Arc::new(|_| true),
-            query: None,
-            feed: None,
+            reads: ReadHandlers { query: None, feed: None },
             routes: Vec::new(),
             public_routes: Vec::new(),
             tasks: Vec::new(),
@@ -158,15 +195,14 @@ impl<S: StateMachine> Service<S> {
     }
 }
 
-impl<S: StateMachine> Clone for Service<S> {
+impl<S: StateMachine, H> Clone for Service<S, H> {
     fn clone(&self) -> Self {
         Self {
             name: self.name,
             storage: self.storage.clone(),
             configure: self.configure.clone(),
             accept: self.accept.clone(),
-            query: self.query.clone(),
-            feed: self.feed.clone(),
+            reads: self.reads.clone(),
             routes: self.routes.clone(),
             public_routes: self.public_routes.clone(),
             tasks: self.tasks.clone(),
@@ -174,7 +210,7 @@ impl<S: StateMachine> Clone for Service<S> {
     }
 }
 
-impl<S: StateMachine> fmt::Debug for Service<S> {
+impl<S: StateMachine, H> fmt::Debug for Service<S, H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Service").field("name", &self.name).finish_non_exhaustive()
     }

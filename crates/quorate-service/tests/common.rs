@@ -29,8 +29,8 @@ pub(crate) trait Summing: StateMachine<Command = u64, Response = u64> {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Sum {
-    total: u64,
-    totals: Feed<u64>,
+    pub(crate) total: u64,
+    pub(crate) totals: Feed<u64>,
 }
 
 impl StateMachine for Sum {
@@ -135,7 +135,10 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn start<S: StateMachine>(service: Service<S>, line: &str) -> Self {
+    pub(crate) fn start<S: StateMachine, H: Clone + Send + Sync + 'static>(
+        service: Service<S, H>,
+        line: &str,
+    ) -> Self {
         let ((print, printed), (terminate, terminated)) = (watch::channel(String::new()), oneshot::channel());
         let (hangup, hangups) = mpsc::unbounded_channel();
         let print = Box::new(move |_, bytes: &[u8]| {

@@ -4,5 +4,6 @@
 mod clients;
 mod common;
 mod extension;
+mod group_clients;
 mod groups;
 mod operators;

@@ -35,7 +35,10 @@ const INTERNAL: &[&str] = &[
     "service/http/listener.rs BUFFER_BYTES_MAX",
     "service/http/reconnect.rs ID_BYTES_MAX",
     "service/http/delegated_auth.rs",
-    "service/service/state.rs DISK_QUERIES_MAX",
+    "service/service/reads.rs DISK_QUERIES_MAX",
+    // The server has no groups. The guide of the service has these limits.
+    "service/groups/scope.rs",
+    "service/service/relay.rs",
 ];
 
 const UNITS: &[(&str, u64)] = &[("bytes", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("s", 1)];

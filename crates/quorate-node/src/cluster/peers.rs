@@ -86,6 +86,8 @@ pub(crate) enum StreamPurpose {
     Groups = 1,
     /// One request about them, for an operator.
     Question = 2,
+    /// One request of the application.
+    Relay = 3,
 }
 
 /// A frame stream that a member has opened.
@@ -205,15 +207,17 @@ impl Peers {
         id: NodeId,
         member: &Member,
     ) -> Result<FrameStream, CallError> {
-        self.transport
-            .open_frame_stream::<NodeConfig>(
-                &id,
-                member,
-                StreamPurpose::Question as u32,
-                Lane::Bulk,
-                STREAM_OPEN_TIMEOUT,
-            )
-            .await
+        self.open_stream((id, member), StreamPurpose::Question, STREAM_OPEN_TIMEOUT).await
+    }
+
+    /// Opens a frame stream on the connection for entries.
+    pub(crate) async fn open_stream(
+        &self,
+        (id, member): Recipient<'_>,
+        purpose: StreamPurpose,
+        within: Duration,
+    ) -> Result<FrameStream, CallError> {
+        self.transport.open_frame_stream::<NodeConfig>(&id, member, purpose as u32, Lane::Bulk, within).await
     }
 
     /// Returns the frame streams that members open from now on. They are refused before, and after the result is dropped.

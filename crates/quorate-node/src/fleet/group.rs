@@ -1,5 +1,6 @@
 //! [`Group`], the typed handle of one group. It encodes commands and runs the closures of reads; routing and retries are in `client.rs`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::{Arc, TryLockError};
@@ -9,6 +10,7 @@ use bytes::Bytes;
 use quorate::sessions::RequestId;
 use tokio::time::timeout_at;
 
+use super::catalog::locations::hosting_node;
 use super::client::{FleetClient, RetryBudget};
 use super::driver::DriverRequest;
 use super::error::GroupError;
@@ -16,6 +18,7 @@ use super::extras::SavedState;
 use super::replica_state::ReplicaState;
 use super::types::{GroupId, GroupSnapshot, GroupStatus};
 use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::member::NodeId;
 use crate::node::subscription::Subscription;
 use crate::state::application::ApplicationState;
 use crate::state::command::{CallerRequest, LogCommand};
@@ -32,6 +35,20 @@ pub struct Group<S> {
     pub(crate) id: GroupId,
     pub(crate) timeout: Duration,
     pub(crate) state: PhantomData<fn() -> S>,
+}
+
+/// Where the replicas of a group are, as far as one node knows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupLocation {
+    /// Differs from that of each earlier group with this id.
+    pub generation: u64,
+    /// Whether this node has a replica.
+    pub is_here: bool,
+    /// The other members with a replica, and their [addresses for clients](crate::Builder::client_addr).
+    pub others: BTreeMap<NodeId, String>,
+    /// The node on which a call last found the leader, or else the one that should lead.
+    pub leader: Option<NodeId>,
 }
 
 impl<S: StateMachine> Group<S> {
@@ -193,6 +210,24 @@ impl<S: StateMachine> Group<S> {
             return Err(GroupError::Failed { group: self.id, cause });
         }
         Ok(snapshot)
+    }
+
+    /// Where the group is. This asks another node only if this one does not know the group.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::NotFound`], or [`GroupError::Catalog`] if the cluster has no quorum to confirm that.
+    pub async fn locate(&self) -> Result<GroupLocation, GroupError> {
+        let plan = self.client.plan(self.id, &self.retry_budget()).await?;
+        let (here, members) = (self.client.setup.node, self.client.node.inner().local.state().members());
+        let hosts = plan.replica_ids.iter().filter_map(|replica_id| hosting_node(&members, replica_id.node));
+        let with_address = |node| Some((node, members.membership.get_node(&node)?.client_addr.clone()));
+        Ok(GroupLocation {
+            generation: plan.generation,
+            is_here: plan.replica_id(here).is_some(),
+            others: hosts.filter(|node| *node != here).filter_map(with_address).collect(),
+            leader: plan.last_leader().map(|replica_id| replica_id.node).or(plan.placement.preferred),
+        })
     }
 
     /// The status of the replica on this node.

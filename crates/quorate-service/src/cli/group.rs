@@ -21,8 +21,10 @@ use crate::cli::output::{self, thousands};
 use crate::cli::progress::ProgressLine;
 use crate::cli::{Global, backup, balance};
 use crate::client::{Client, ClientError};
+use crate::groups::scope::GroupSet;
 use crate::groups::{
-    GroupsReply, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens, StatePiece, UnhealthyGroup,
+    CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens, StatePiece,
+    UnhealthyGroup,
 };
 
 /// Timeout for the restore of one group, until it has reached all its nodes.
@@ -33,6 +35,14 @@ const NAMED_MAX: usize = 100;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
+    /// Create empty groups that the cluster places itself; those that exist stay as they are
+    Create {
+        /// Ids of the groups, such as 1-100,200
+        ids: GroupSet,
+        /// Number of voters of each
+        #[arg(long, value_name = "NUMBER", default_value_t = 3)]
+        copies: usize,
+    },
     /// List the groups with their placements
     List {
         /// Only those with a replica on this node
@@ -91,6 +101,12 @@ pub(crate) enum GroupCommand {
 pub(crate) async fn run(global: &Global, command: GroupCommand) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     match command {
+        GroupCommand::Create { ids, copies } => {
+            let request = CreateGroups { ids: ids.to_string(), placement: Placement::copies(copies) };
+            let Done { .. } =
+                client.with_timeout(global.timeout(OTHERS_TIMEOUT)).admin("create-groups", &request).await?;
+            done(global, &format!("these groups exist: {ids}"))
+        }
         GroupCommand::List { node } => balance::list_groups(global, node).await,
         GroupCommand::Balance(args) => balance::configure(global, args).await,
         GroupCommand::Show { id } => {

@@ -11,6 +11,7 @@ use crate::cli::exit::Failure;
 use crate::cli::files::{OutputFile, PRIVATE, STDOUT};
 use crate::cli::{Global, output};
 use crate::client::{Client, ClientError};
+use crate::groups::scope::GroupSet;
 use crate::secret::Secret;
 
 /// Longer than the default request timeout of the nodes, so that their error response still arrives.
@@ -27,6 +28,9 @@ pub enum TokenCommand {
         /// Allow only names with this prefix, if the application supports it
         #[arg(long, default_value = "")]
         prefix: String,
+        /// Allow only the routes of these groups, such as 1-100,200
+        #[arg(long, value_name = "IDS", conflicts_with = "prefix", hide = true)]
+        groups: Option<GroupSet>,
         /// Write the token to this file, which only its owner can read, instead of printing it. Nothing is created if that is
         /// not possible
         #[arg(long, value_name = "FILE")]
@@ -44,7 +48,12 @@ pub enum TokenCommand {
 pub(crate) async fn run(global: &Global, command: TokenCommand) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     match command {
-        TokenCommand::Create { role, prefix, to } => create(global, &client, role, &prefix, to).await,
+        TokenCommand::Create { role, groups: Some(groups), to, .. } => {
+            // Fails unless the cluster is a fleet. The key-value server would take the groups for a prefix of keys.
+            client.groups().await?;
+            create(global, &client, role, &groups.token_prefix(), to).await
+        }
+        TokenCommand::Create { role, prefix, to, .. } => create(global, &client, role, &prefix, to).await,
         TokenCommand::List => {
             let tokens = client.tokens().await?;
             if global.json {

@@ -54,7 +54,7 @@ impl<S> Client<S> {
 }
 
 pub(super) fn get(path: &str, kind: CallKind) -> Call<'_> {
-    Call { method: Method::GET, path, query: Vec::new(), body: None, kind }
+    Call::new(Method::GET, path, kind)
 }
 
 impl BackupStream {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Method, Request, header};
+use quorate_node::fleet::GroupId;
 use quorate_node::sessions::RequestId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -31,6 +32,8 @@ pub struct Call<'a> {
     pub body: Option<(Bytes, &'static str)>,
     /// How the request is retried.
     pub kind: CallKind,
+    /// The group of a fleet to which the request goes.
+    pub(crate) group: Option<GroupId>,
 }
 
 /// One attempt to send a request.
@@ -62,7 +65,7 @@ impl<'a> Call<'a> {
     /// A request without parameters or a body.
     #[inline]
     pub fn new(method: Method, path: &'a str, kind: CallKind) -> Self {
-        Self { method, path, query: Vec::new(), body: None, kind }
+        Self { method, path, query: Vec::new(), body: None, kind, group: None }
     }
 
     /// Sets the query parameters.
@@ -86,7 +89,7 @@ impl<'a> Call<'a> {
             ClientError::Refused(body.into())
         })?;
         let body = Some((json.into(), "application/json"));
-        Ok(Self { method: Method::POST, path, query: Vec::new(), body, kind })
+        Ok(Self { method: Method::POST, path, query: Vec::new(), body, kind, group: None })
     }
 
     /// The request for one server, which is to respond within the given time.

@@ -1,8 +1,12 @@
 //! Selects the server for the next request.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_node::fleet::GroupId;
 use tokio::time::Instant;
+
+use super::request_ids::GROUPS_MAX;
 
 /// Time for which a leader is not followed after its advertised address has failed. It may be unreachable from here, for example
 /// through a tunnel.
@@ -27,6 +31,8 @@ pub(super) struct Route {
     /// When each server that the user has not named failed to respond, unless it has responded since.
     failed: Vec<(String, Instant)>,
     members_due: Option<Instant>,
+    /// The server to try first for each group of a fleet. Otherwise all requests would go through the leader of the catalog.
+    preferred: BTreeMap<GroupId, String>,
 }
 
 impl Route {
@@ -39,6 +45,7 @@ impl Route {
             responding: None,
             failed: Vec::new(),
             members_due: None,
+            preferred: BTreeMap::new(),
         };
         for server in servers {
             route.add(&server);
@@ -61,6 +68,31 @@ impl Route {
         self.servers.get(self.current).cloned().unwrap_or_default()
     }
 
+    /// Returns the server for the next attempt of a request.
+    pub(super) fn next(&self, group: Option<GroupId>, tried: &[String]) -> String {
+        let preferred = group.and_then(|group| self.preferred.get(&group));
+        preferred
+            .filter(|server| self.servers.contains(server) && !tried.contains(server))
+            .cloned()
+            .unwrap_or_else(|| self.current())
+    }
+
+    /// Sets or removes the first server for a group.
+    pub(super) fn prefer(&mut self, group: GroupId, server: Option<&str>) {
+        self.preferred.remove(&group);
+        if let Some(server) = server.filter(|server| self.may_follow(server)) {
+            if self.preferred.len() >= GROUPS_MAX {
+                self.preferred.pop_first();
+            }
+            self.add(server);
+            self.preferred.insert(group, server.to_owned());
+        }
+    }
+
+    fn may_follow(&self, server: &str) -> bool {
+        self.follows && !self.failed.iter().any(|(failed, at)| failed == server && at.elapsed() < AVOIDED_FOR)
+    }
+
     /// Returns all servers, starting with the one to use next.
     pub(super) fn servers(&self) -> Vec<String> {
         let mut servers = self.servers.clone();
@@ -79,9 +111,7 @@ impl Route {
 
     /// Uses the leader from now on.
     pub(super) fn follow(&mut self, leader: &str) {
-        if self.follows
-            && !self.failed.iter().any(|(failed, at)| failed == leader && at.elapsed() < AVOIDED_FOR)
-        {
+        if self.may_follow(leader) {
             self.add(leader);
             if let Some(at) = self.servers.iter().position(|known| known == leader) {
                 self.current = at;
@@ -134,6 +164,7 @@ impl Route {
     /// Leaves a server that has not responded, for one that the request has not `tried`: the one that has responded last, or else
     /// the first of the user's. Returns whether there is another one.
     pub(super) fn leave_silent(&mut self, server: &str, tried: &[String]) -> bool {
+        self.preferred.retain(|_, preferred| preferred != server);
         self.failed.retain(|(failed, at)| failed != server && at.elapsed() < AVOIDED_FOR);
         if self.servers.iter().skip(self.given).any(|learned| learned == server) {
             self.failed.push((server.to_owned(), Instant::now()));

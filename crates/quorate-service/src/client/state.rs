@@ -1,16 +1,36 @@
 //! Commands, queries and events of an application.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hyper::Method;
 use quorate_node::StateMachine;
+use quorate_node::fleet::GroupId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::http::HttpResponse;
 use super::{ATTEMPT_MAX, Call, CallKind, Client, ClientError, decode};
-use crate::api::{FeedPage, INDEX_HEADER};
+use crate::api::{FOREIGN_REQUEST, FeedPage, GENERATION_HEADER, INDEX_HEADER};
+
+/// The group to which a client sends commands and queries.
+pub(super) struct ChosenGroup {
+    id: GroupId,
+    /// The generation of the last index that the caller got; 0 before the first.
+    generation: AtomicU64,
+}
 
 impl<S: StateMachine> Client<S> {
+    /// Returns a client whose commands, queries and events are those of one [group](crate::Service::in_groups). This is cheap: it shares
+    /// connections and sessions with this client.
+    ///
+    /// Keep one such client for each subscriber. It remembers the generation of the group, so that [`events`](Self::events) fails if the
+    /// group was removed and created again.
+    pub fn in_group(&self, id: GroupId) -> Self {
+        Self { group: Some(Arc::new(ChosenGroup { id, generation: AtomicU64::new(0) })), ..self.clone() }
+    }
+
     /// Proposes a command, and returns its response. The command is applied once, however often it has to be sent.
     ///
     /// # Errors
@@ -18,7 +38,20 @@ impl<S: StateMachine> Client<S> {
     /// [`ClientError`]. After [`ClientError::OutcomeUnknown`], or if the future is dropped, the command may have been applied, or
     /// may still be.
     pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ClientError> {
-        self.post("/v1/command", command, CallKind::Write).await
+        let path = self.path("command");
+        let call = self.addressed(Call::post(&path, command, CallKind::Write)?);
+        let mut is_first = true;
+        loop {
+            match (self.json(&call).await, call.group) {
+                // The sessions are those of an earlier group with this id. A refusal means that no copy was applied.
+                (Err(ClientError::Refused(body)), Some(group))
+                    if body.code == FOREIGN_REQUEST && std::mem::take(&mut is_first) =>
+                {
+                    self.ids.forget(group)
+                }
+                (result, _) => return result,
+            }
+        }
     }
 
     /// Sends a [query](crate::Service::query). The answer includes every command that was acknowledged before.
@@ -27,7 +60,7 @@ impl<S: StateMachine> Client<S> {
     ///
     /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
     pub async fn query<A: DeserializeOwned>(&self, query: &impl Serialize) -> Result<A, ClientError> {
-        self.post("/v1/query", query, CallKind::Read).await
+        self.json(&self.addressed(Call::post(&self.path("query"), query, CallKind::Read)?)).await
     }
 
     /// As [`query`](Self::query), from the local state of the contacted member, which may be outdated.
@@ -36,8 +69,11 @@ impl<S: StateMachine> Client<S> {
     ///
     /// As [`query`](Self::query).
     pub async fn query_stale<A: DeserializeOwned>(&self, query: &impl Serialize) -> Result<A, ClientError> {
-        self.json(&Call { query: vec![("stale", "true")], ..Call::post("/v1/query", query, CallKind::Read)? })
-            .await
+        self.json(&Call {
+            query: vec![("stale", "true")],
+            ..self.addressed(Call::post(&self.path("query"), query, CallKind::Read)?)
+        })
+        .await
     }
 
     /// As [`query`](Self::query), and also returns the index after which to ask for [`events`](Self::events). See
@@ -50,10 +86,10 @@ impl<S: StateMachine> Client<S> {
         &self,
         query: &impl Serialize,
     ) -> Result<(A, u64), ClientError> {
-        self.send(&Call::post("/v1/query", query, CallKind::Read)?, |_, response| {
+        self.send(&self.addressed(Call::post(&self.path("query"), query, CallKind::Read)?), |_, response| {
             let index = response.header(INDEX_HEADER).and_then(|index| index.parse().ok());
             let index = index.ok_or_else(|| format!("the header {INDEX_HEADER} is missing"))?;
-            Ok((decode(&response)?, index))
+            Ok((self.decode_positioned(&response)?, index))
         })
         .await
     }
@@ -76,16 +112,37 @@ impl<S: StateMachine> Client<S> {
     }
 
     async fn feed_page<E: DeserializeOwned>(&self, after: u64) -> Result<FeedPage<E>, ClientError> {
-        let after = after.to_string();
-        let call = Call {
-            method: Method::GET,
-            path: "/v1/feed",
-            query: vec![("after", &after)],
-            body: None,
-            kind: CallKind::Read,
-        };
-        let call = &call;
-        self.on_any_member(|client| async move { client.json(call).await }).await
+        let (path, after) = (self.path("feed"), after.to_string());
+        let generation = self.group.as_ref().map(|group| group.generation.load(Ordering::Relaxed));
+        let generation =
+            generation.filter(|generation| *generation > 0).map(|generation| generation.to_string());
+        let query =
+            [("after", &*after)].into_iter().chain(generation.as_deref().map(|it| ("generation", it)));
+        let call = &self.addressed(Call::new(Method::GET, &path, CallKind::Read).with_query(query.collect()));
+        match call.group {
+            // The server asks all replicas.
+            Some(_) => self.send(call, |_, response| self.decode_positioned(&response)).await,
+            None => self.on_any_member(|client| async move { client.json(call).await }).await,
+        }
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.group
+            .as_ref()
+            .map_or_else(|| format!("/v1/{name}"), |group| format!("/v1/groups/{}/{name}", group.id))
+    }
+
+    fn addressed<'a>(&self, call: Call<'a>) -> Call<'a> {
+        Call { group: self.group.as_ref().map(|group| group.id), ..call }
+    }
+
+    /// Decodes a response that gives the caller an index, and remembers the generation of that.
+    fn decode_positioned<T: DeserializeOwned>(&self, response: &HttpResponse) -> Result<T, String> {
+        let value = decode(response)?;
+        if let Some((group, generation)) = self.group.as_ref().zip(response.header(GENERATION_HEADER)) {
+            group.generation.store(generation.parse().unwrap_or(0), Ordering::Relaxed);
+        }
+        Ok(value)
     }
 }
 

@@ -23,6 +23,7 @@ use crate::api::{
     RevokeRequest, RuleRequest, SnapshotReply, StatusReply, TokenInfo, TokenList, VotersRequest,
 };
 use crate::application::{TokenChange, TokenRequest};
+use crate::groups::scope::GroupSet;
 
 type Answer<T> = Result<Json<T>, ApiError>;
 
@@ -182,11 +183,16 @@ async fn create_token(
     headers: HeaderMap,
     grant: Grant,
     Requested(id): Requested,
-    JsonBody(NewToken { digest, role, prefix }): JsonBody<NewToken>,
+    JsonBody(NewToken { digest, role, mut prefix }): JsonBody<NewToken>,
 ) -> Answer<Done> {
     let digest: Digest = digest.parse().map_err(ApiError::invalid)?;
     if !prefix.is_empty() && !app.hosted.checks_prefixes() {
-        return Err(ApiError::invalid("this application does not enforce prefixes: leave out the prefix"));
+        if app.hosted.fleet().is_none() {
+            return Err(ApiError::invalid(
+                "this application does not enforce prefixes: leave out the prefix",
+            ));
+        }
+        prefix = GroupSet::of_token(&prefix).map_err(ApiError::invalid)?.token_prefix();
     }
     change_tokens(&app, &headers, &grant, id, TokenChange::Create(Token { digest, role, prefix })).await
 }

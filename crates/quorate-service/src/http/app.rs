@@ -140,8 +140,7 @@ where
 /// If `text` is no id, or names no log index. A client knows no index before its first write, and the error `expired` gives it one. Such
 /// a write must not be proposed: later, it could not be distinguished from a delayed copy.
 pub async fn request_id(node: &Node<()>, text: &str) -> Result<RequestId, ApiError> {
-    let id: RequestId =
-        text.parse().map_err(|error| ApiError::invalid(format!("{REQUEST_HEADER} is {text:?}: {error}")))?;
+    let id = parse_request_id(text)?;
     if id.after > 0 {
         return Ok(id);
     }
@@ -151,4 +150,8 @@ pub async fn request_id(node: &Node<()>, text: &str) -> Result<RequestId, ApiErr
         node.read(|_| ()).await?;
     }
     Err(ApiError::expired(applied(), "the request id names no log index yet"))
+}
+
+pub(crate) fn parse_request_id(text: &str) -> Result<RequestId, ApiError> {
+    text.parse().map_err(|error| ApiError::invalid(format!("{REQUEST_HEADER} is {text:?}: {error}")))
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use axum::extract::{FromRequestParts, Request, State};
+use axum::extract::{FromRequestParts, MatchedPath, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
@@ -24,6 +24,7 @@ use super::revocable::RevocableBody;
 use super::routes::MiddlewareState;
 use crate::access::{AccessError, Digest, Token, TokenId, TokenRole, Tokens};
 use crate::application::TokenSource;
+use crate::groups::scope;
 use crate::secret::digest_of;
 
 /// Maximum time to ask the leader about a token that this node does not know.
@@ -84,11 +85,10 @@ pub(super) async fn authorize(
             Ok(Grant(None)) if !terms.is_served_locked && app.authorizer.is_locked.load(Ordering::SeqCst) => {
                 return ApiError::locked().into_response();
             }
-            Ok(Grant(Some(token))) if !token.prefix.is_empty() && !app.hosted.checks_prefixes() => {
-                let error = "this application does not enforce prefixes: use a token without one";
-                return ApiError::new(StatusCode::FORBIDDEN, "forbidden", error).into_response();
-            }
             Ok(grant) => {
+                if let Err(error) = check_prefix(app, &grant, &request) {
+                    return ApiError::new(StatusCode::FORBIDDEN, "forbidden", error).into_response();
+                }
                 // The extractor `Admin` also runs before the body is read.
                 if terms.is_checked_once || role == TokenRole::Admin {
                     request = request.map(|body| RevocableBody::body(body, app, &grant));
@@ -101,6 +101,19 @@ pub(super) async fn authorize(
     next.run(request).await
 }
 
+/// Checks the prefix of a token, unless the application does.
+fn check_prefix(app: &App, grant: &Grant, request: &Request) -> Result<(), String> {
+    let Some(token) = grant.token().filter(|token| !token.prefix.is_empty() && !app.hosted.checks_prefixes())
+    else {
+        return Ok(());
+    };
+    if app.hosted.fleet().is_none() {
+        return Err("this application does not enforce prefixes: use a token without one".to_owned());
+    }
+    let route = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str);
+    scope::check_token(&token.prefix, route, request.uri().path())
+}
+
 /// Whether a health check may tell this client its reasons. They name files and addresses, and that of a stop may quote a command.
 pub(super) async fn may_see_details(app: &App, headers: &HeaderMap) -> bool {
     let digest = presented(headers);
@@ -108,7 +121,8 @@ pub(super) async fn may_see_details(app: &App, headers: &HeaderMap) -> bool {
         return matches!(timeout(DELEGATED_MAX, app.delegated.admit(&app.node, digest)).await, Ok(Ok(())));
     }
     let tokens = app.authorizer.tokens();
-    tokens.is_empty() || digest.is_some_and(|digest| find(&tokens, &digest).is_some())
+    let covers_all_groups = |token: Arc<Token>| token.prefix.is_empty() || app.hosted.fleet().is_none();
+    tokens.is_empty() || digest.and_then(|digest| find(&tokens, &digest)).is_some_and(covers_all_groups)
 }
 
 impl Authorizer {

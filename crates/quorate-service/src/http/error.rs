@@ -146,6 +146,16 @@ impl ApiError {
         self
     }
 
+    /// The error with which another member has responded to a relayed request.
+    pub(crate) fn of_member(node: NodeId, status: u16, body: ErrorBody) -> Self {
+        let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+        Self { status, body: Box::new(ErrorBody { error: format!("node {node}: {}", body.error), ..body }) }
+    }
+
+    pub(crate) fn code(&self) -> &str {
+        &self.body.code
+    }
+
     /// The HTTP status code.
     pub fn status(&self) -> u16 {
         self.status.as_u16()

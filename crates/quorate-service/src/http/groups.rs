@@ -26,9 +26,10 @@ use super::error::ApiError;
 use super::json::JsonBody;
 use super::{RETRY_AFTER_MS, UNBUFFERED};
 use crate::api::Done;
+use crate::groups::scope::GroupSet;
 use crate::groups::{
-    BalancingReply, GroupsReply, MoveGroup, PIECE_BYTES, Remaining, RemoveGroup, RestoreGroup, RestoreTokens,
-    StatePiece,
+    BalancingReply, CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, Remaining, RemoveGroup, RestoreGroup,
+    RestoreTokens, StatePiece,
 };
 use crate::service::tokens;
 
@@ -53,10 +54,11 @@ pub(super) fn routes(app: &App) -> Router<App> {
     let Some(fleet) = app.hosted.fleet() else { return Router::new() };
     Router::new()
         .route("/v1/groups", get(all))
-        .route("/v1/groups/{id}", get(one))
+        .route("/v1/groups/{group}", get(one))
         .route("/v1/placements/{first}", get(placements))
         .route("/v1/balancing", get(balancing))
         .route("/v1/admin/change-balancing", post(change_balancing))
+        .route("/v1/admin/create-groups", post(create))
         .route("/v1/admin/move-group", post(place))
         .route("/v1/admin/remove-group", post(remove))
         .route("/v1/admin/partial-backup", get(partial_backup))
@@ -113,6 +115,17 @@ async fn change_balancing(
     JsonBody(change): JsonBody<BalancingChange>,
 ) -> Answer<Done> {
     limited(&fleet, &headers)?.change_balancing(change).await?;
+    Ok(DONE)
+}
+
+async fn create(
+    _: Admin,
+    Extension(fleet): Extension<Fleet<()>>,
+    headers: HeaderMap,
+    JsonBody(CreateGroups { ids, placement }): JsonBody<CreateGroups>,
+) -> Answer<Done> {
+    let ids: GroupSet = ids.parse().map_err(ApiError::invalid)?;
+    limited(&fleet, &headers)?.create_many(ids.ids(), placement).await?;
     Ok(DONE)
 }
 

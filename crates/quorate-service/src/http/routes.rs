@@ -83,7 +83,7 @@ impl Terms {
             // Browsers send no token with the question whether they may send one.
             "/v1/live" if *method == Method::OPTIONS => None,
             "/v1/status" | "/v1/quorum" | "/v1/live" | "/metrics" => Some(TokenRole::Read),
-            "/v1/groups" | "/v1/groups/{id}" | "/v1/placements/{first}" | "/v1/balancing" => {
+            "/v1/groups" | "/v1/groups/{group}" | "/v1/placements/{first}" | "/v1/balancing" => {
                 Some(TokenRole::Read)
             }
             _ => Some(TokenRole::Admin),

@@ -33,7 +33,7 @@ enum Either<C: Subcommand> {
 enum WithGroups<C: Subcommand> {
     #[command(flatten)]
     Own(C),
-    /// Show, move, remove, restore and recover groups
+    /// Create, show, move, remove, restore and recover groups
     #[command(subcommand)]
     Group(GroupCommand),
 }
@@ -61,7 +61,7 @@ pub fn parse<T: Parser>() -> T {
     cli::parse::main(T::command())
 }
 
-impl<S: StateMachine> Service<S> {
+impl<S: StateMachine, H: Clone + Send + Sync + 'static> Service<S, H> {
     /// Runs the command that the arguments of this process name: `serve`, `status`, `member`, `backup` and the others of
     /// [`Command`]. It starts a runtime, so call it from a plain `main`.
     pub fn main(self) -> ExitCode {
@@ -127,7 +127,11 @@ impl<S: StateMachine> Service<S> {
             .mut_subcommand("serve", hide("state"))
             .mut_subcommand("restore", |restore| hide("state")(restore).hide(self.has_groups()))
             .mut_subcommand("backup", |backup| backup.mut_arg("partial", |it| it.hide(!self.has_groups())))
-            .mut_subcommand("token", |token| token.mut_subcommand("create", hide("prefix")))
+            .mut_subcommand("token", |token| {
+                token.mut_subcommand("create", |create| {
+                    hide("prefix")(create).mut_arg("groups", |it| it.hide(!self.has_groups()))
+                })
+            })
     }
 
     async fn carry_out(self, global: Global, command: Command) -> Result<(), Failure> {

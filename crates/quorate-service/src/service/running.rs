@@ -11,7 +11,9 @@ use quorate_node::fleet::Fleet;
 use quorate_node::{Node, StateMachine};
 use tokio::task::JoinSet;
 
-use super::storage::Started;
+use super::relay::GroupReads;
+use super::state::{ServedStates, StateRoutes};
+use super::storage::{Started, StartedStates};
 use super::tokens::MetadataTokens;
 use super::{Service, state};
 use crate::access::{AccessError, TokenRole};
@@ -21,12 +23,15 @@ use crate::http::app::App;
 use crate::http::error::ApiError;
 use crate::http::routes::{JSON_BYTES_MAX, Terms, guard, public};
 
-pub(super) struct RunningService<S: StateMachine> {
-    service: Service<S>,
-    node: Node<S>,
-    untyped: Node<()>,
+pub(super) struct RunningService<S: StateMachine, H> {
+    service: Service<S, H>,
+    handle: H,
+    node: Node<()>,
+    state: Arc<StateRoutes<S>>,
     tokens: Arc<MetadataTokens>,
-    fleet: Option<(Fleet<()>, Router)>,
+    fleet: Option<Fleet<()>>,
+    /// The routes of [`Service::fleet`], which take the place of that for commands.
+    group_routes: Option<Router>,
 }
 
 impl Server {
@@ -40,43 +45,46 @@ impl Server {
     }
 }
 
-impl<S: StateMachine> RunningService<S> {
-    pub(super) fn hosted(service: Service<S>, Started { node, fleet }: Started<S>) -> Arc<dyn Hosted> {
-        Arc::new(Self {
-            service,
-            untyped: node.untyped(),
-            tokens: MetadataTokens::new(node.untyped()),
-            node,
-            fleet,
-        })
+impl<S: StateMachine, H: Clone + Send + Sync + 'static> RunningService<S, H> {
+    pub(super) fn hosted(
+        service: Service<S, H>,
+        Started { handle, states }: Started<S, H>,
+    ) -> Arc<dyn Hosted> {
+        let (accept, reads) = (service.accept.clone(), service.reads.clone());
+        let (node, fleet, group_routes, states) = match states {
+            StartedStates::Node(node) => (node.untyped(), None, None, ServedStates::Node(node)),
+            StartedStates::Catalog(node, fleet, routes) => {
+                (node.untyped(), Some(fleet), Some(routes), ServedStates::Node(node))
+            }
+            StartedStates::Groups(fleet) => {
+                let groups = Box::new(GroupReads::new(fleet.clone(), reads.clone()));
+                (fleet.node().clone(), Some(fleet.untyped()), None, ServedStates::Groups(groups))
+            }
+        };
+        let (state, tokens) =
+            (Arc::new(StateRoutes { states, accept, reads }), MetadataTokens::new(node.clone()));
+        Arc::new(Self { service, handle, node, state, tokens, fleet, group_routes })
     }
 }
 
-impl<S: StateMachine> Hosted for RunningService<S> {
+impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningService<S, H> {
     fn node(&self) -> &Node<()> {
-        &self.untyped
+        &self.node
     }
 
     fn fleet(&self) -> Option<&Fleet<()>> {
-        self.fleet.as_ref().map(|(fleet, _)| fleet)
+        self.fleet.as_ref()
     }
 
     fn routes(&self, app: &App) -> Router {
-        let Self { service, node, .. } = self;
-        let mut of_state = match &self.fleet {
-            Some((_, routes)) => Router::new().merge(routes.clone().with_state(())),
-            None => Router::new().route("/v1/command", state::command(node.clone(), service.accept.clone())),
-        };
-        for (path, route) in [("/v1/query", &service.query), ("/v1/feed", &service.feed)] {
-            if let Some(route) = route {
-                of_state = of_state.route(path, route(node.clone()));
-            }
-        }
-        let merged = |all: &[super::ForNode<S, Router>], first: Router| {
-            let routes = all.iter().fold(first, |merged, routes| merged.merge(routes(node.clone())));
+        let Self { service, handle, group_routes, .. } = self;
+        let of_state =
+            self.state.router(app, group_routes.is_none()).merge(group_routes.clone().unwrap_or_default());
+        let merged = |all: &[super::ForNode<H, Router>], first: Router| {
+            let routes = all.iter().fold(first, |merged, routes| merged.merge(routes(handle.clone())));
             routes.layer(DefaultBodyLimit::max(JSON_BYTES_MAX))
         };
-        guard(merged(&service.routes, of_state.with_state(app.clone())), app, terms)
+        guard(merged(&service.routes, of_state), app, terms)
             .merge(public(merged(&service.public_routes, Router::new()), app))
     }
 
@@ -100,7 +108,13 @@ impl<S: StateMachine> Hosted for RunningService<S> {
                 }
             }
             let mut tasks: JoinSet<()> =
-                self.service.tasks.iter().map(|task| task(self.node.clone())).collect();
+                self.service.tasks.iter().map(|task| task(self.handle.clone())).collect();
+            let state = self.state.clone();
+            tasks.spawn(async move {
+                if let ServedStates::Groups(groups) = &state.states {
+                    groups.serve().await;
+                }
+            });
             while let Some(ended) = tasks.join_next().await {
                 if let Err(error) = ended {
                     return format!("a task of the application has failed: {error}");
@@ -112,7 +126,7 @@ impl<S: StateMachine> Hosted for RunningService<S> {
 }
 
 fn terms(method: &Method, route: &str) -> Terms {
-    let is_read = [Method::GET, Method::HEAD].contains(method) || route == "/v1/query";
+    let is_read = [Method::GET, Method::HEAD].contains(method) || state::is_query(route);
     let role = if is_read { TokenRole::Read } else { TokenRole::Write };
     Terms { is_read, is_checked_once: true, may_raise_limit: true, ..Terms::new(method, Some(role)) }
 }

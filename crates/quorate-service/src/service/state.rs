@@ -1,161 +1,211 @@
-//! `/v1/command`, `/v1/query` and `/v1/feed`: the state of an application, for clients that are no members.
+//! The routes `command`, `query` and `feed`: the state of an application, for clients that are no members. They are under `/v1`, or in a
+//! fleet under `/v1/groups/{group}`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{MethodRouter, get, post};
-use quorate_host::Host;
-use quorate_node::{Failed, Feed, FeedError, Node, ProposeError, ReadError, StateMachine};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use axum::routing::{get, post};
+use quorate_node::fleet::{GroupError, GroupId};
+use quorate_node::{FeedError, Node, NotAccepted, ProposeError, StateMachine};
+use serde_json::value::RawValue;
 
-use super::storage::Detach;
-use crate::api::{FeedEvent, FeedPage, INDEX_HEADER};
-use crate::http::app::{App, Requested, time_limit};
+use super::reads::{FeedRead, LocalState, QueryRead, ReadHandlers, StateAnswer, StateRead};
+use super::relay::GroupReads;
+use crate::api::{
+    CLUSTER_HEADER, FOREIGN_REQUEST, GENERATION_HEADER, INDEX_HEADER, REPLICA_HEADER, REQUEST_HEADER,
+};
+use crate::groups::scope::group_in_path;
+use crate::http::app::{App, parse_request_id, request_id, time_limit};
 use crate::http::authorize::Grant;
-use crate::http::closed;
 use crate::http::error::ApiError;
 use crate::http::idempotency::Keyed;
 use crate::http::json::JsonBody;
 use crate::http::query::Params;
 
-/// Maximum number of concurrent queries of a state on disk. Further ones wait, so that they leave threads for the log.
-const DISK_QUERIES_MAX: usize = 64;
+/// The beginning of the routes of a group.
+const GROUP_ROUTES: &str = "/v1/groups/{group}";
 
 /// Maximum time that a request waits for events. Its client then asks again, and so finds out if the member has lost its cluster.
 const FEED_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Proposes a command. Copies with the same request id or idempotency key are applied once.
-pub(super) fn command<S: StateMachine>(
-    node: Node<S>,
-    accept: Arc<dyn Fn(&S::Command) -> bool + Send + Sync>,
-) -> MethodRouter<App> {
-    post(move |uri: Uri, headers: HeaderMap, Keyed(key), Requested(id), JsonBody(command)| async move {
-        Params::of(&uri)?.finish()?;
-        if !accept(&command) {
-            let error = "the application does not accept this command from clients: use its own routes";
-            return Err(ApiError::new(StatusCode::FORBIDDEN, "command_refused", error));
-        }
-        let node = limited(&node, &headers)?;
-        let response = match key {
-            Some(key) => node.propose_with_key(key, command).await?,
-            None => node.propose_for_client(id, command).await?,
+/// The states that these routes serve.
+pub(super) enum ServedStates<S> {
+    Node(Node<S>),
+    Groups(Box<GroupReads<S>>),
+}
+
+pub(super) struct StateRoutes<S: StateMachine> {
+    pub(super) states: ServedStates<S>,
+    pub(super) accept: Arc<dyn Fn(&S::Command) -> bool + Send + Sync>,
+    pub(super) reads: ReadHandlers<S>,
+}
+
+type RouteState<S> = State<(Arc<StateRoutes<S>>, App)>;
+
+impl<S: StateMachine> StateRoutes<S> {
+    /// `has_commands` is false for the catalog of a fleet.
+    pub(super) fn router(self: &Arc<Self>, app: &App, has_commands: bool) -> Router {
+        let base = if matches!(self.states, ServedStates::Node(_)) { "/v1" } else { GROUP_ROUTES };
+        let routes = [
+            has_commands.then(|| ("command", post(command::<S>))),
+            self.reads.query.is_some().then(|| ("query", post(query::<S>))),
+            self.reads.feed.is_some().then(|| ("feed", get(feed::<S>))),
+        ];
+        let add = |router: Router<_>, (name, route)| router.route(&format!("{base}/{name}"), route);
+        routes.into_iter().flatten().fold(Router::new(), add).with_state((self.clone(), app.clone()))
+    }
+
+    async fn read(
+        &self,
+        app: &App,
+        grant: &Grant,
+        uri: &Uri,
+        limit: Duration,
+        read: StateRead,
+    ) -> Result<Response, ApiError> {
+        let (answered, address) = match &self.states {
+            ServedStates::Node(node) => {
+                (self.reads.answer(LocalState::Node(node.with_timeout(limit)), read).await, None)
+            }
+            ServedStates::Groups(groups) => Box::pin(groups.answer(group_of(uri)?, read, limit)).await,
         };
-        json(&response).map_err(|error| ProposeError::NoResponse { cause: error.to_string() }.into())
-    })
+        // The read may have brought newer tokens.
+        app.authorizer.check(grant)?;
+        let response = answered.map(|StateAnswer { body, index, generation }| {
+            let mut response = json(Box::<str>::from(body).into_string());
+            for (name, number) in [(INDEX_HEADER, index), (GENERATION_HEADER, generation)] {
+                response
+                    .headers_mut()
+                    .extend(number.map(|number| (HeaderName::from_static(name), number.into())));
+            }
+            response
+        });
+        Ok(with_replica(response.into_response(), app, address))
+    }
+}
+
+/// Whether a route only reads, although its method is `POST`.
+pub(super) fn is_query(route: &str) -> bool {
+    route == "/v1/query" || route.strip_prefix(GROUP_ROUTES) == Some("/query")
+}
+
+/// Proposes a command. Copies with the same request id or idempotency key are applied once.
+async fn command<S: StateMachine>(
+    State((routes, app)): RouteState<S>,
+    (uri, headers, Keyed(key)): (Uri, HeaderMap, Keyed),
+    JsonBody(command): JsonBody<S::Command>,
+) -> Result<Response, ApiError> {
+    Params::of(&uri)?.finish()?;
+    if !(routes.accept)(&command) {
+        let error = "the application does not accept this command from clients: use its own routes";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "command_refused", error));
+    }
+    let (id, limit) =
+        (headers.get(REQUEST_HEADER).map(|id| id.to_str().unwrap_or_default()), limit_of(&headers)?);
+    let encode = |response: S::Response| {
+        serde_json::to_string(&response)
+            .map(json)
+            .map_err(|error| ProposeError::NoResponse { cause: error.to_string() })
+    };
+    match &routes.states {
+        ServedStates::Node(node) => {
+            let node = node.with_timeout(limit);
+            Ok(encode(match (key, id) {
+                (Some(key), _) => node.propose_with_key(key, command).await?,
+                (None, Some(id)) => {
+                    node.propose_for_client(Some(request_id(&app.node, id).await?), command).await?
+                }
+                (None, None) => node.propose_for_client(None, command).await?,
+            })?)
+        }
+        ServedStates::Groups(groups) => {
+            let group = groups.fleet.with_timeout(limit.min(groups.fleet.timeout())).group(group_of(&uri)?);
+            // This node may know no index of the group, so an id without one is proposed too. The group accepts it until it has first
+            // evicted a session, and after that responds with an index.
+            let response = encode(match key {
+                Some(key) => group.propose_with_key(key, command).await?,
+                None => group
+                    .propose_for_client(id.map(parse_request_id).transpose()?, command)
+                    .await
+                    .map_err(refused)?,
+            })?;
+            // The hint must not delay the response if the group has just been removed.
+            let location = groups.fleet.with_timeout(Duration::ZERO).group(group.id()).locate().await.ok();
+            Ok(with_replica(response, &app, location.and_then(|mut it| it.others.remove(&it.leader?))))
+        }
+    }
 }
 
 /// Answers a query, linearizably unless it has the parameter `stale`.
-pub(super) fn query<S: StateMachine, Q: DeserializeOwned + Send + 'static, A: Serialize + Send + 'static>(
-    node: Node<S>,
-    detach: Option<Detach<S>>,
-    answer: Arc<impl Fn(&S, Q) -> Result<A, Failed> + Send + Sync + 'static>,
-) -> MethodRouter<App> {
-    let places = Arc::new(Semaphore::new(DISK_QUERIES_MAX));
-    post(
-        move |State(app): State<App>, grant: Grant, uri: Uri, headers: HeaderMap, JsonBody(query)| async move {
-            let mut params = Params::of(&uri)?;
-            let is_stale = params.flag("stale")?;
-            params.finish()?;
-            let node = limited(&node, &headers)?;
-            let (answered, index) = match detach {
-                None => read(&node, is_stale, |state| answer(state, query)).await?,
-                Some(detach) => {
-                    let (state, index) = read(&node, is_stale, detach).await?;
-                    // The place stays with the thread, also if the client gives up.
-                    let place = places.acquire_owned().await;
-                    let answered = Host::default().blocking(move || (answer(&state, query), place)).await;
-                    (answered.map_err(ApiError::failed)?.0, index)
-                }
-            };
-            // The read may have brought newer tokens.
-            app.authorizer.check(&grant)?;
-            let answered = answered.map_err(|error| {
-                ApiError::unavailable(
-                    "io",
-                    format!("this member cannot read its state: {error}; use another member"),
-                )
-            })?;
-            let mut response = json(&answered).map_err(ApiError::failed)?;
-            response
-                .headers_mut()
-                .extend(index.map(|index| (header::HeaderName::from_static(INDEX_HEADER), index.into())));
-            Ok::<_, ApiError>(response)
-        },
-    )
+async fn query<S: StateMachine>(
+    State((routes, app)): RouteState<S>,
+    (grant, uri, headers): (Grant, Uri, HeaderMap),
+    JsonBody(query): JsonBody<Box<RawValue>>,
+) -> Result<Response, ApiError> {
+    let mut params = Params::of(&uri)?;
+    let is_stale = params.flag("stale")?;
+    params.finish()?;
+    routes
+        .read(&app, &grant, &uri, limit_of(&headers)?, StateRead::Query(QueryRead { query, is_stale }))
+        .await
 }
 
 /// Returns the next events after the index in the parameter `after`, or none if there are none for a while. Without the
 /// parameter, it returns the present index at once.
-pub(super) fn feed<S: StateMachine, E: Clone + Serialize + Send + 'static>(
-    node: Node<S>,
-    feed: fn(&S) -> &Feed<E>,
-) -> MethodRouter<App> {
-    get(move |State(app): State<App>, grant: Grant, uri: Uri, headers: HeaderMap| async move {
-        let mut params = Params::of(&uri)?;
-        let after = params.number("after")?;
-        params.finish()?;
-        let limit = time_limit(&headers)?.unwrap_or(Duration::MAX);
-        let waited = sleep(if after.is_some() { FEED_WAIT_MAX.min(limit / 2) } else { Duration::ZERO });
-        let ((), newest) = node.with_timeout(limit).read_at(|_| ()).await?;
-        let after = after.unwrap_or(newest);
-        if after > newest {
-            return Err(dropped(format!(
-                "there is no index {after}, the newest is {newest}: it belongs to another cluster; read the state again, and \
-                 continue from its index"
-            )));
-        }
-        let mut subscription = node.subscribe(feed, after);
-        let events = tokio::select! {
-            biased;
-            events = subscription.next() => events?,
-            () = closed(app.closing.clone()) => return Err(FeedError::Stopped.into()),
-            () = waited => Vec::new(),
-        };
-        app.authorizer.check(&grant)?;
-        let events = events.into_iter().map(|(index, event)| FeedEvent { index, event }).collect();
-        json(&FeedPage { events, after: subscription.position() }).map_err(ApiError::failed)
-    })
-}
-
-/// The node, with the time limit that the client sent.
-fn limited<S: StateMachine>(node: &Node<S>, headers: &HeaderMap) -> Result<Node<S>, ApiError> {
-    Ok(node.with_timeout(time_limit(headers)?.unwrap_or(Duration::MAX)))
-}
-
-/// Reads the state. Also returns its index, unless the read is stale.
-async fn read<S: StateMachine, T>(
-    node: &Node<S>,
-    is_stale: bool,
-    read: impl FnOnce(&S) -> T,
-) -> Result<(T, Option<u64>), ReadError> {
-    if is_stale {
-        return Ok((node.read_stale(read), None));
+async fn feed<S: StateMachine>(
+    State((routes, app)): RouteState<S>,
+    (grant, uri, headers): (Grant, Uri, HeaderMap),
+) -> Result<Response, ApiError> {
+    let mut params = Params::of(&uri)?;
+    let after = params.number("after")?;
+    let generation =
+        if matches!(routes.states, ServedStates::Node(_)) { None } else { params.number("generation")? };
+    params.finish()?;
+    let limit = limit_of(&headers)?;
+    let wait = if after.is_some() { FEED_WAIT_MAX.min(limit / 2) } else { Duration::ZERO };
+    tokio::select! {
+        biased;
+        response = routes.read(&app, &grant, &uri, limit, StateRead::Feed(FeedRead { after, generation, wait })) => response,
+        () = app.closed() => Err(FeedError::Stopped.into()),
     }
-    node.read_at(read).await.map(|(value, index)| (value, Some(index)))
 }
 
-fn json(value: &impl Serialize) -> serde_json::Result<Response> {
-    let kind = [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))];
-    Ok((kind, serde_json::to_vec(value)?).into_response())
+fn group_of(uri: &Uri) -> Result<GroupId, ApiError> {
+    group_in_path(GROUP_ROUTES, uri.path()).ok_or_else(|| ApiError::invalid("the id of a group is a number"))
 }
 
-fn dropped(error: impl ToString) -> ApiError {
-    ApiError::new(StatusCode::GONE, "dropped", error)
+fn limit_of(headers: &HeaderMap) -> Result<Duration, ApiError> {
+    Ok(time_limit(headers)?.unwrap_or(Duration::MAX))
 }
 
-impl From<FeedError> for ApiError {
-    fn from(error: FeedError) -> Self {
-        match error {
-            FeedError::Missed { .. } => dropped(error),
-            FeedError::Diverged => Self::unavailable("diverged", error),
-            FeedError::LogOnly => Self::unavailable("log_only", error),
-            _ => Self::unavailable("stopped", error),
+fn refused(error: GroupError) -> ApiError {
+    match error {
+        GroupError::Request(ProposeError::NotAccepted(NotAccepted::Invalid { .. })) => {
+            ApiError::conflict(FOREIGN_REQUEST, error)
+        }
+        error => error.into(),
+    }
+}
+
+/// Names the node that serves the group without a further hop.
+fn with_replica(mut response: Response, app: &App, address: Option<String>) -> Response {
+    if let Some((address, cluster)) = address
+        .filter(|address| !address.is_empty())
+        .and_then(|address| Some((address, app.node.cluster_id()?)))
+    {
+        for (name, value) in [(REPLICA_HEADER, address), (CLUSTER_HEADER, cluster.to_string())] {
+            response.headers_mut().extend(
+                HeaderValue::try_from(value).ok().map(|value| (HeaderName::from_static(name), value)),
+            );
         }
     }
+    response
+}
+
+fn json(body: String) -> Response {
+    ([(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response()
 }

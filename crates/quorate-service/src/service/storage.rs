@@ -21,17 +21,25 @@ use crate::config::StatePlace;
 /// Returns a handle of a state that can be read on another thread, without a lock.
 pub(super) type Detach<S> = fn(&S) -> S;
 
-pub(super) trait ServiceStorage<S>: Send + Sync {
-    fn place(&self) -> &'static StatePlace;
+pub(super) trait ServiceStorage<S, H = Node<S>>: Send + Sync {
+    fn place(&self) -> &'static StatePlace {
+        &StatePlace::Memory
+    }
+
+    fn profile(&self) -> &'static Profile {
+        &Profile::SERVICE
+    }
 
     /// `None` if the state is read in place.
-    fn detach(&self) -> Option<Detach<S>>;
+    fn detach(&self) -> Option<Detach<S>> {
+        None
+    }
 
     fn has_groups(&self) -> bool {
         false
     }
 
-    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<S>, StartError>>;
+    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<S, H>, StartError>>;
 
     fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError>;
 
@@ -41,15 +49,21 @@ pub(super) trait ServiceStorage<S>: Send + Sync {
 }
 
 /// A node that runs.
-pub(super) struct Started<S> {
-    pub(super) node: Node<S>,
-    /// Its groups if it has many, and the routes to them.
-    pub(super) fleet: Option<(Fleet<()>, Router)>,
+pub(super) struct Started<S, H = Node<S>> {
+    pub(super) handle: H,
+    pub(super) states: StartedStates<S>,
 }
 
-impl<S> From<Node<S>> for Started<S> {
+pub(super) enum StartedStates<S> {
+    Node(Node<S>),
+    Groups(Fleet<S>),
+    /// The node of a catalog, with its groups and the application's routes to them.
+    Catalog(Node<S>, Fleet<()>, Router),
+}
+
+impl<S: StateMachine> From<Node<S>> for Started<S> {
     fn from(node: Node<S>) -> Self {
-        Self { node, fleet: None }
+        Self { handle: node.clone(), states: StartedStates::Node(node) }
     }
 }
 
@@ -57,8 +71,13 @@ impl<S> From<Node<S>> for Started<S> {
 pub(super) struct InGroups<S> {
     pub(super) limits: Limits,
     pub(super) new_state: Arc<dyn Fn(GroupId) -> S + Send + Sync>,
-    pub(super) routes: Arc<dyn Fn(Fleet<S>) -> Router + Send + Sync>,
 }
+
+/// Runs a fleet that only the application's routes reach.
+pub(super) struct WithOwnRoutes<S>(
+    pub(super) InGroups<S>,
+    pub(super) Arc<dyn Fn(Fleet<S>) -> Router + Send + Sync>,
+);
 
 /// Creates an empty state.
 pub(super) struct InMemory<F>(pub(super) F);
@@ -67,14 +86,6 @@ pub(super) struct InMemory<F>(pub(super) F);
 pub(super) struct DiskStorage<S>(pub(super) Arc<dyn Fn(&Path) -> Result<S, Failed> + Send + Sync>);
 
 impl<S: StateMachine, F: Fn() -> S + Send + Sync> ServiceStorage<S> for InMemory<F> {
-    fn place(&self) -> &'static StatePlace {
-        &StatePlace::Memory
-    }
-
-    fn detach(&self) -> Option<Detach<S>> {
-        None
-    }
-
     fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<S>, StartError>> {
         Box::pin(builder.start(self.0()).map_ok(Started::from))
     }
@@ -125,13 +136,9 @@ impl<S: DiskStateMachine> ServiceStorage<Disk<S>> for DiskStorage<S> {
     }
 }
 
-impl<S: StateMachine> ServiceStorage<()> for InGroups<S> {
-    fn place(&self) -> &'static StatePlace {
-        &StatePlace::Memory
-    }
-
-    fn detach(&self) -> Option<Detach<()>> {
-        None
+impl<S: StateMachine> ServiceStorage<()> for WithOwnRoutes<S> {
+    fn profile(&self) -> &'static Profile {
+        &Profile::GROUPS
     }
 
     fn has_groups(&self) -> bool {
@@ -139,10 +146,40 @@ impl<S: StateMachine> ServiceStorage<()> for InGroups<S> {
     }
 
     fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<()>, StartError>> {
-        let (limits, new_state, routes) = (self.limits, self.new_state.clone(), self.routes.clone());
+        let routes = self.1.clone();
+        Box::pin(self.0.start(builder).map_ok(move |Started { handle: fleet, .. }| Started {
+            handle: fleet.node().clone(),
+            states: StartedStates::Catalog(fleet.node().clone(), fleet.untyped(), routes(fleet)),
+        }))
+    }
+
+    fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
+        self.0.restore(file, dir, id)
+    }
+
+    fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
+        self.0.recover(dir, others, lose_entries)
+    }
+
+    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+        self.0.replay(dir, backup)
+    }
+}
+
+impl<S: StateMachine> ServiceStorage<S, Fleet<S>> for InGroups<S> {
+    fn profile(&self) -> &'static Profile {
+        &Profile::SERVED_GROUPS
+    }
+
+    fn has_groups(&self) -> bool {
+        true
+    }
+
+    fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<S, Fleet<S>>, StartError>> {
+        let (limits, new_state) = (self.limits, self.new_state.clone());
         Box::pin(async move {
             let fleet = Fleet::start_with(builder, limits, move |group| new_state(group)).await?;
-            Ok(Started { node: fleet.node().clone(), fleet: Some((fleet.untyped(), routes(fleet))) })
+            Ok(Started { handle: fleet.clone(), states: StartedStates::Groups(fleet) })
         })
     }
 
@@ -162,13 +199,13 @@ impl<S: StateMachine> ServiceStorage<()> for InGroups<S> {
     }
 }
 
-impl<S: StateMachine> Application for Service<S> {
+impl<S: StateMachine, H: Clone + Send + Sync + 'static> Application for Service<S, H> {
     fn name(&self) -> &'static str {
         self.name
     }
 
     fn profile(&self) -> &'static Profile {
-        if self.has_groups() { &Profile::GROUPS } else { &Profile::SERVICE }
+        self.storage.profile()
     }
 
     fn has_groups(&self) -> bool {

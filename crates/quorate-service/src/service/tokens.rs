@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use quorate_node::Node;
+use quorate_node::{Node, ProposeError};
 
 use crate::access::{AccessError, Digest, Token, TokenRole, Tokens, invalid};
 use crate::application::{TokenChange, TokenRequest, TokenSource};
@@ -12,6 +12,9 @@ use crate::http::error::ApiError;
 
 /// The first bytes of the replicated metadata, with the version of its format.
 const MARK: &[u8] = b"tokens\x01";
+
+/// The same while a token has a prefix. Release acaaaa0 would ignore that, and let the token do everything. It admits no client instead.
+const MARK_WITH_PREFIXES: &[u8] = b"tokens\x02";
 
 /// Maximum number of tokens. They fit into the replicated metadata.
 pub(crate) const TOKENS_MAX: usize = 400;
@@ -69,6 +72,13 @@ impl MetadataTokens {
     /// Changes the newest tokens, by compare-and-set. So the token of the client is valid at the log index of the change.
     pub async fn change(&self, request: TokenRequest) -> Result<Result<(), AccessError>, ApiError> {
         let node = self.node.with_timeout(request.within);
+        // Prefixes came in the same release as idempotency keys.
+        if matches!(&request.change, TokenChange::Create(token) if !token.prefix.is_empty())
+            && !node.accepts_idempotency_keys().await?
+        {
+            let error = "a member may run release acaaaa0, which cannot limit a token: start all members with this version";
+            return Err(ApiError::conflict("too_old", error));
+        }
         for _ in 0..ATTEMPTS {
             node.read(|()| ()).await?;
             let metadata = node.metadata();
@@ -82,7 +92,13 @@ impl MetadataTokens {
                 );
                 return Err(ApiError::conflict("too_many_tokens", error));
             }
-            if node.set_metadata(metadata.revision, encode(&tokens).map_err(ApiError::failed)?).await? {
+            let stored =
+                node.set_metadata(metadata.revision, encode(&tokens).map_err(ApiError::failed)?).await;
+            if let Err(ProposeError::TooLarge { size, max }) = stored {
+                let error = format!("the tokens would take {size} bytes, the limit is {max}: revoke some");
+                return Err(ApiError::conflict("too_many_tokens", error));
+            }
+            if stored? {
                 return Ok(Ok(()));
             }
         }
@@ -125,7 +141,8 @@ fn deny_all() -> Tokens {
 }
 
 fn encode(tokens: &Tokens) -> io::Result<Vec<u8>> {
-    let mut bytes = MARK.to_vec();
+    let mut bytes =
+        if tokens.iter().all(|token| token.prefix.is_empty()) { MARK } else { MARK_WITH_PREFIXES }.to_vec();
     tokens.write(&mut bytes).map(|()| bytes)
 }
 
@@ -133,7 +150,10 @@ pub(crate) fn decode(metadata: &[u8]) -> io::Result<Tokens> {
     if metadata.is_empty() {
         return Ok(Tokens::default());
     }
-    let tokens = metadata.strip_prefix(MARK).and_then(|mut bytes| Tokens::read(&mut bytes).ok());
+    let tokens = metadata
+        .strip_prefix(MARK)
+        .or_else(|| metadata.strip_prefix(MARK_WITH_PREFIXES))
+        .and_then(|mut bytes| Tokens::read(&mut bytes).ok());
     tokens.ok_or_else(|| {
         invalid("the replicated metadata holds no access tokens that this version reads: upgrade this node, and do not call set_metadata")
     })
@@ -152,5 +172,11 @@ mod tests {
         assert_eq!(encode(&tokens).unwrap(), stored);
         assert!((1..stored.len()).all(|cut| decode(&stored[..cut]).is_err()));
         assert!(MARK.len() + 4 + TOKENS_MAX * (stored.len() - MARK.len() - 4) <= 16 * 1024);
+    }
+
+    #[test]
+    fn a_prefix_needs_the_second_format() {
+        let stored = [b"tokens\x02\x01\0\0\0", &[7; 32][..], b"\x01\x08\0\0\0groups:7"].concat();
+        assert_eq!(encode(&decode(&stored).unwrap()).unwrap(), stored);
     }
 }

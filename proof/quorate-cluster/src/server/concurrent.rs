@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 use super::check::Late;
 use super::model::ClusterId;
 use super::network::Network;
-use super::notebook::Notebook;
+use super::notebook::{Notebook, REGISTERS};
 use super::world::{ANSWER_MAX, World};
 use crate::acts::Workload;
 use crate::promise::{Promise, Trouble, Violation, broken};
@@ -78,8 +78,6 @@ struct History {
 enum AnyClient {
     Server(Client),
     Service(quorate_service::Client<Notebook>),
-    /// The routes of a fleet are the application's own, so this sends each request once, to any of these nodes.
-    Fleet(Vec<SocketAddr>, Duration),
 }
 
 /// One client.
@@ -255,7 +253,7 @@ impl World {
         }
         Ok(match self.terms.workload {
             Workload::Service => AnyClient::Service(service),
-            Workload::ServiceFleet => AnyClient::Fleet(servers.to_vec(), timeout),
+            Workload::ServiceFleet => AnyClient::Service(service.in_group(REGISTERS)),
             _ => AnyClient::Server(server),
         })
     }

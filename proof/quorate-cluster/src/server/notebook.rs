@@ -19,6 +19,9 @@ pub(crate) const VARIABLE: &str = "QUORATE_CLUSTER_NOTEBOOK";
 /// Number of groups of a fleet.
 const GROUPS: u64 = 4;
 
+/// One more group, for the concurrent clients. One member has no replica of it, and relays their reads.
+pub(crate) const REGISTERS: GroupId = GROUPS;
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Notebook<const VERSION: u32 = 0> {
     group: GroupId,
@@ -51,7 +54,7 @@ pub(crate) fn service<const VERSION: u32>() -> Service<Notebook<VERSION>> {
 }
 
 /// The same with the keys spread over groups. The routes `/notes/command` and `/notes/query` stand for those under `/v1`.
-pub(crate) fn fleet() -> Service<()> {
+pub(crate) fn fleet() -> Service<Notebook, Fleet<Notebook>> {
     let routes = |fleet| {
         let routes = [
             ("/notes/groups", post(create_groups)),
@@ -63,14 +66,17 @@ pub(crate) fn fleet() -> Service<()> {
             .fold(Router::new(), |router, (path, route)| router.route(path, route))
             .with_state(fleet)
     };
-    Service::fleet("notebook", Limits::default(), |group| Notebook { group, ..Notebook::default() }, routes)
+    Service::in_groups("notebook", Limits::default(), |group| Notebook { group, ..Notebook::default() })
+        .query(Notebook::range)
+        .routes(routes)
 }
 
-/// Places each group on all members, so that it needs the same majority as the cluster.
+/// Places the groups of the keys on all members, so that they need the same majority as the cluster.
 async fn create_groups(State(fleet): State<Fleet<Notebook>>) -> Result<(), ApiError> {
     let members = fleet.node().members().members;
-    for group in 0..GROUPS {
-        match fleet.create(group, Placement::voters(members.iter().map(|member| member.id))).await {
+    for group in 0..=REGISTERS {
+        let voters = members.iter().skip(usize::from(group == REGISTERS && members.len() > 1));
+        match fleet.create(group, Placement::voters(voters.map(|member| member.id))).await {
             Ok(_) | Err(GroupError::Exists { .. }) => {}
             Err(error) => return Err(error.into()),
         }

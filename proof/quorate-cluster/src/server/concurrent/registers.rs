@@ -1,20 +1,16 @@
 //! Concurrent clients that read, write, delete and compare-and-set single keys.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_check::linearizability::{Operation, What};
-use quorate_host::Host;
 use quorate_server::client::{ClientError, Consistency};
 use quorate_server::machine::{Expect, Value};
-use serde_json::json;
 
 use super::{AnyClient, SharedHistory, Worker, body};
 use crate::server::http::{Request, Response, Silence};
 use crate::server::network::exchange;
 use crate::server::notebook::Edit;
-use crate::server::store::JSON;
 
 /// Number of keys. They are few, so that operations meet.
 const KEYS: u64 = 3;
@@ -127,10 +123,9 @@ impl From<ClientError> for Failure {
 
 impl AnyClient {
     async fn get(&self, key: &str) -> Result<Option<Value>, Failure> {
-        let range = match self {
+        let range: serde_json::Value = match self {
             Self::Server(client) => return Ok(client.get(key, Consistency::Linearizable).await?),
             Self::Service(client) => client.query(&key).await?,
-            Self::Fleet(servers, timeout) => post(servers, *timeout, "/notes/query", json!(key)).await?,
         };
         let text = range.pointer("/entries/0/value/text").and_then(|text| text.as_str());
         let revision = range.pointer("/entries/0/revision").and_then(|revision| revision.as_u64());
@@ -147,10 +142,6 @@ impl AnyClient {
         };
         let written = match (self, value.map(body), expect) {
             (Self::Service(client), ..) => return Ok(client.propose(&edit).await?.revision),
-            (Self::Fleet(servers, timeout), ..) => {
-                let edited = post(servers, *timeout, "/notes/command", json!(edit)).await?;
-                return Ok(edited.get("revision").ok_or(Failure::Unknown)?.as_u64());
-            }
             (Self::Server(client), None, _) => return Ok(client.delete(key).await.map(|_| Some(0))?),
             (Self::Server(client), Some(value), None) => client.put(key, value).await,
             (Self::Server(client), Some(value), Some(0)) => client.cas(key, &Expect::Absent, &value).await,
@@ -163,16 +154,6 @@ impl AnyClient {
             written => Ok(Some(written?.revision)),
         }
     }
-}
-
-async fn post(
-    servers: &[SocketAddr],
-    within: Duration,
-    path: &str,
-    body: serde_json::Value,
-) -> Result<serde_json::Value, Failure> {
-    let server = servers.get(Host::default().random() as usize % servers.len()).ok_or(Failure::NoEffect)?;
-    send(&Request::new(*server, ("POST", path, &body.to_string()), JSON, within)).await
 }
 
 async fn send(request: &Request) -> Result<serde_json::Value, Failure> {

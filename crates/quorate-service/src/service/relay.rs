@@ -1,0 +1,242 @@
+//! Answers a read of a group on any node: from the local replica if that can, and otherwise through the nodes of the others.
+//!
+//! The node that has the client checks its token. Members trust each other, and never pass a read on a second time.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use quorate_node::fleet::{Fleet, GroupId, RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX};
+use quorate_node::{NodeId, StateMachine};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::reads::{Answered, LocalState, ReadHandlers, StateAnswer, StateRead, dropped};
+use crate::api::ErrorBody;
+use crate::http::error::ApiError;
+
+/// Maximum reads that a node relays at once. A group gets at most half of what the others leave free.
+const RELAYED_MAX: usize = 1024;
+/// Time for one replica to catch up in the first round. It doubles with each round.
+const FIRST_ATTEMPT: Duration = Duration::from_millis(500);
+/// Pause between two rounds, as a fraction of that time.
+const PAUSE_DIVISOR: u32 = 10;
+/// Time for which a node is asked last after it did not respond.
+const AVOIDED_FOR: Duration = Duration::from_secs(10);
+
+/// The error code for a read that only a node with a replica can serve now.
+const NOT_RELAYED: &str = "not_relayed";
+
+pub(super) struct GroupReads<S> {
+    pub(super) fleet: Fleet<S>,
+    handlers: ReadHandlers<S>,
+    relayed: Mutex<RelayLoad>,
+}
+
+#[derive(Default)]
+struct RelayLoad {
+    total: usize,
+    by_group: BTreeMap<GroupId, usize>,
+    /// When each node last failed to respond.
+    silent: BTreeMap<NodeId, Instant>,
+}
+
+/// A relayed read in flight, until this is dropped.
+struct RelayPermit<'a>(&'a Mutex<RelayLoad>, GroupId);
+
+#[derive(Serialize, Deserialize)]
+struct ReplicaRead {
+    group: GroupId,
+    within: Duration,
+    read: StateRead,
+}
+
+/// An answer, or the status and the body of an error.
+type RelayedAnswer = Result<StateAnswer, (u16, ErrorBody)>;
+
+impl<S: StateMachine> GroupReads<S> {
+    pub(super) fn new(fleet: Fleet<S>, handlers: ReadHandlers<S>) -> Self {
+        Self { fleet, handlers, relayed: Mutex::default() }
+    }
+
+    /// Asks the replicas in turn, and again while one of them waits for a leader or catches up. Also returns the address to which the
+    /// client should send its next read, if that is another one.
+    pub(super) async fn answer(
+        &self,
+        group: GroupId,
+        mut read: StateRead,
+        limit: Duration,
+    ) -> (Answered, Option<String>) {
+        let (began, limit, mut attempt) = (Instant::now(), limit.min(self.fleet.timeout()), FIRST_ATTEMPT);
+        let left = || limit.saturating_sub(began.elapsed());
+        let cause = format!("no member has a replica of group {group}: see `group show {group}`");
+        let mut failure = ApiError::unavailable("unreachable", cause);
+        loop {
+            let replicas = match self.replicas(group, left()).await {
+                Ok(replicas) => replicas,
+                Err(error) => return (Err(error), None),
+            };
+            let mut may_pass = false;
+            for (node, address) in replicas.into_iter().map(Option::unzip) {
+                if let StateRead::Feed(feed) = &mut read {
+                    feed.wait = feed.wait.min(left() / 2);
+                }
+                let request = ReplicaRead { group, within: attempt.min(left() / 2), read: read.clone() };
+                let answered = match node {
+                    None => self.answer_here(request).await,
+                    Some(node) => self.relay(node, &request, left()).await,
+                };
+                match answered {
+                    Err(error) if error.code() == NOT_RELAYED => return (Err(error), address),
+                    // A replica that has restarted or has just arrived has fewer events than the others.
+                    Err(error) if matches!(error.status(), 410 | 503) => {
+                        may_pass |= matches!(error.code(), "no_leader" | "leader_unreachable" | "lagging");
+                        if rank(&error) >= rank(&failure) {
+                            failure = error;
+                        }
+                    }
+                    answered => return (answered, address),
+                }
+            }
+            if !may_pass || failure.status() == 410 && attempt > FIRST_ATTEMPT || left() < attempt / 2 {
+                return (Err(failure), None);
+            }
+            sleep(attempt / PAUSE_DIVISOR).await;
+            attempt = attempt.saturating_mul(2);
+        }
+    }
+
+    /// Serves the reads of other members.
+    pub(super) async fn serve(&self) {
+        let respond = |request: Bytes| async move {
+            let answered = match serde_json::from_slice(&request) {
+                // A panic in a query ends only its own request, as it does for a client of this node.
+                Ok(request) => AssertUnwindSafe(self.answer_here(request))
+                    .catch_unwind()
+                    .await
+                    .unwrap_or_else(|_| Err(ApiError::failed("the query panicked"))),
+                Err(error) => Err(misread(&error)),
+            };
+            let response = encode(answered);
+            if response.len() <= RELAY_RESPONSE_BYTES_MAX {
+                response
+            } else {
+                encode(Err(too_large("answer", RELAY_RESPONSE_BYTES_MAX)))
+            }
+        };
+        self.fleet.serve_relayed(respond).await;
+    }
+
+    /// The nodes to ask, in order, with their addresses for clients. `None` is this node.
+    async fn replicas(
+        &self,
+        group: GroupId,
+        within: Duration,
+    ) -> Result<Vec<Option<(NodeId, String)>>, ApiError> {
+        let location = self.fleet.with_timeout(within).group(group).locate().await?;
+        let mut others = Vec::from_iter(location.others);
+        let mut load = lock(&self.relayed);
+        load.silent.retain(|_, since| since.elapsed() < AVOIDED_FOR);
+        others.sort_by_key(|(node, _)| (load.silent.get(node).copied(), Some(*node) != location.leader));
+        Ok(location.is_here.then_some(None).into_iter().chain(others.into_iter().map(Some)).collect())
+    }
+
+    /// A group that is removed and created again counts its indexes from the beginning. So an index is valid only with its generation:
+    /// otherwise a subscriber would take the events of the new group for those that follow the state of the old one.
+    async fn answer_here(&self, ReplicaRead { group: id, within, mut read }: ReplicaRead) -> Answered {
+        let group = self.fleet.with_timeout(within).group(id);
+        let generation = group.locate().await?.generation;
+        let mut is_other = false;
+        if let StateRead::Feed(feed) = &mut read
+            && feed.generation.is_some_and(|wanted| wanted != generation)
+        {
+            // This node's catalog may lag. A linearizable read of the present index brings it up to date.
+            (is_other, feed.after, feed.wait) = (true, None, Duration::ZERO);
+        }
+        let answer = self.handlers.answer(LocalState::Group(group.clone()), read).await?;
+        if group.locate().await?.generation != generation {
+            Err(ApiError::unavailable(
+                "lagging",
+                format!("group {id} was created again during the read: try again"),
+            ))
+        } else if is_other {
+            Err(dropped(format!(
+                "group {id} was created again: read its state, and continue from the index of that"
+            )))
+        } else {
+            Ok(StateAnswer { generation: Some(generation), ..answer })
+        }
+    }
+
+    async fn relay(&self, node: NodeId, request: &ReplicaRead, within: Duration) -> Answered {
+        let encoded = serde_json::to_vec(request).map_err(ApiError::failed)?;
+        if encoded.len() > RELAY_REQUEST_BYTES_MAX {
+            return Err(too_large("query", RELAY_REQUEST_BYTES_MAX));
+        }
+        let _permit = RelayPermit::take(&self.relayed, request.group)?;
+        let response =
+            self.fleet.with_timeout(within).relay(node, encoded.into()).await.map_err(|error| {
+                lock(&self.relayed).silent.insert(node, Instant::now());
+                ApiError::unavailable("unreachable", format!("cannot read group {}: {error}", request.group))
+            })?;
+        let answer: RelayedAnswer = serde_json::from_slice(&response).map_err(|error| misread(&error))?;
+        answer.map_err(|(status, body)| ApiError::of_member(node, status, body))
+    }
+}
+
+impl<'a> RelayPermit<'a> {
+    fn take(relayed: &'a Mutex<RelayLoad>, group: GroupId) -> Result<Self, ApiError> {
+        let mut load = lock(relayed);
+        if load.total + load.by_group.get(&group).unwrap_or(&0) >= RELAYED_MAX {
+            let error = format!("this node relays too many reads: try again, or ask a node of group {group}");
+            return Err(ApiError::unavailable(NOT_RELAYED, error));
+        }
+        load.total += 1;
+        *load.by_group.entry(group).or_default() += 1;
+        Ok(Self(relayed, group))
+    }
+}
+
+impl Drop for RelayPermit<'_> {
+    fn drop(&mut self) {
+        let mut load = lock(self.0);
+        load.total -= 1;
+        let left = load.by_group.remove(&self.1).filter(|count| *count > 1);
+        load.by_group.extend(left.map(|count| (self.1, count - 1)));
+    }
+}
+
+/// How much an error tells the client. Of those of all replicas, it gets the highest.
+fn rank(error: &ApiError) -> u8 {
+    match error.code() {
+        "unreachable" => 0,
+        "lagging" => 1,
+        "dropped" => 3,
+        _ => 2,
+    }
+}
+
+fn encode(answered: Answered) -> Bytes {
+    let answer: RelayedAnswer = answered.map_err(|error| (error.status(), error.body()));
+    serde_json::to_vec(&answer).unwrap_or_default().into()
+}
+
+fn too_large(what: &str, max: usize) -> ApiError {
+    let error =
+        format!("the {what} exceeds the {max} bytes that members relay: ask a node of the group directly");
+    ApiError::unavailable(NOT_RELAYED, error)
+}
+
+fn misread(error: &serde_json::Error) -> ApiError {
+    ApiError::unavailable(
+        "too_new",
+        format!("cannot decode a message of another member: {error}; complete the upgrade"),
+    )
+}
+
+fn lock(relayed: &Mutex<RelayLoad>) -> MutexGuard<'_, RelayLoad> {
+    relayed.lock().unwrap_or_else(PoisonError::into_inner)
+}
