@@ -85,6 +85,8 @@ impl Transport {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_concurrent_streams(options.requests_per_connection_max)
+            // While this process is paused, all requests of a member may time out. The default would close its connection after 20 of them.
+            .http2_max_pending_accept_reset_streams(Some(options.requests_per_connection_max as usize))
             .add_service(service)
             .serve_with_incoming(admitted_stream);
         let mut serving = pin!(serving);

@@ -57,7 +57,7 @@ pub struct Client<S = ()> {
     http: Http,
     route: Arc<Mutex<Route>>,
     ids: Arc<RequestIds>,
-    group: Option<Arc<ChosenGroup>>,
+    group: Option<ChosenGroup>,
     timeout: Duration,
     unreachable_max: Duration,
     attempt_max: Duration,

@@ -67,7 +67,8 @@ impl<S: StateMachine> Service<S, Fleet<S>> {
         Self::with_storage(name, Arc::new(InGroups { limits, new_state: Arc::new(new_state) }))
     }
 
-    /// As [`task`](Self::task), once for each replica of each group. See [`Fleet::run_on_replicas`].
+    /// Adds a task that runs on each replica of each group, with [`Fleet::run_on_replicas`]. For work that only one replica should do, let
+    /// the task claim it with a command.
     pub fn group_task<F>(self, task: impl Fn(Group<S>) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = ()> + Send + 'static,

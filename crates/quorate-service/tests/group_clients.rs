@@ -34,6 +34,7 @@ impl Pair {
         for id in [1, 2] {
             let begun = begun.clone();
             let service = service().group_task(move |group| {
+                assert_ne!(group.id(), 3, "this ends no node");
                 let (mut alive, ended) = oneshot::channel();
                 drop(begun.send((id, group.id(), ended)));
                 async move { alive.closed().await }
@@ -111,9 +112,19 @@ async fn tasks_and_clients_follow_a_group_that_moves() {
     let mut pair = Pair::start().await;
     let (node, group, ended) = within(pair.tasks.recv()).await.unwrap();
     assert_eq!((node, group), (1, 1));
-    pair.ok("group move 1 --voters 2").await;
+    let client = pair.client().in_group(1);
+    client.propose(&5).await.unwrap();
+    let never_empty = async {
+        loop {
+            assert_eq!(client.query_stale::<String>(&()).await.unwrap(), "5");
+        }
+    };
+    tokio::select! {
+        _ = pair.ok("group move 1 --voters 2") => {}
+        () = never_empty => {}
+    }
     within(ended).await.unwrap_err();
-    for expected in [(1, 2), (1, 3), (2, 1)] {
+    for expected in [(1, 2), (2, 1)] {
         assert_eq!(within(pair.tasks.recv()).await.map(|(node, group, _)| (node, group)), Some(expected));
     }
     // The first node leads the catalog, and does not relay so large an answer.
@@ -132,10 +143,17 @@ async fn a_client_notices_a_group_that_was_created_again() {
     for (line, total) in [(&*format!("group restore --from {file} 1"), 5), ("group create 1 --copies 1", 0)] {
         pair.ok("group remove 1").await;
         pair.ok(line).await;
+        let id = format!("ab-0-1-{}", pair.curl("GET /v1/groups/1/index", &[], "").await.1);
+        assert_eq!(
+            pair.curl("POST /v1/groups/1/command", &[("quorate-request", &id)], "0").await,
+            (200, total.to_string())
+        );
         for count in 1..=5 {
             assert_eq!(client.propose(&1).await, Ok(total + count));
         }
+        client.clone().query_at::<String>(&()).await.unwrap();
         assert_eq!(code(client.events::<u64>(&mut index).await), "dropped");
+        assert_eq!(code(client.in_group(1).events::<u64>(&mut index).await), "invalid");
     }
 }
 
@@ -152,10 +170,13 @@ async fn a_token_is_limited_to_its_groups() {
         );
     }
     for (role, command) in [("read", 403), ("write", 200)] {
-        let token = pair
-            .ok(&format!("token create --role {role} --groups 0-1,3 --token-file {}", file.display()))
-            .await;
-        let bearer = format!("Bearer {}", token.lines().last().unwrap());
+        let (file, to) = (file.display(), pair.folder.path().join(role));
+        pair.ok(&format!(
+            "token create --role {role} --groups 0-1,3 --token-file {file} --to {}",
+            to.display()
+        ))
+        .await;
+        let bearer = format!("Bearer {}", std::fs::read_to_string(to).unwrap().trim());
         let status = async |request| pair.curl(request, &[("authorization", &bearer)], "1").await.0;
         assert_eq!(status("POST /v1/groups/1/command").await, command);
         for request in ["POST /v1/groups/3/query", "GET /v1/groups/1/feed", "GET /v1/groups/1", "GET /own/1"]

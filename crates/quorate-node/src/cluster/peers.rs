@@ -41,7 +41,7 @@ const LEADER_TIMEOUT_SHARE: f64 = 0.8;
 /// Timeout for opening a frame stream, including the connection.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum frame streams that are accepted, but not taken yet.
-const STREAMS_WAITING_MAX: usize = 256;
+const STREAMS_WAITING_MAX: usize = 1024;
 
 /// The result of a change of the members or of the leader.
 pub(crate) type Changed = Result<(), MembershipError>;
@@ -83,11 +83,22 @@ pub(crate) enum Topic {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StreamPurpose {
     /// The messages of many groups.
-    Groups = 1,
+    Groups,
     /// One request about them, for an operator.
-    Question = 2,
-    /// One request of the application.
-    Relay = 3,
+    Question,
+    /// One request of the application, on one of its channels.
+    Relay(u8),
+}
+
+impl StreamPurpose {
+    /// Its number on the wire.
+    fn kind(self) -> u32 {
+        match self {
+            Self::Groups => 1,
+            Self::Question => 2,
+            Self::Relay(channel) => 256 + u32::from(channel),
+        }
+    }
 }
 
 /// A frame stream that a member has opened.
@@ -194,7 +205,7 @@ impl Peers {
             .open_frame_stream::<NodeConfig>(
                 &id,
                 member,
-                StreamPurpose::Groups as u32,
+                StreamPurpose::Groups.kind(),
                 lane,
                 STREAM_OPEN_TIMEOUT,
             )
@@ -217,7 +228,7 @@ impl Peers {
         purpose: StreamPurpose,
         within: Duration,
     ) -> Result<FrameStream, CallError> {
-        self.transport.open_frame_stream::<NodeConfig>(&id, member, purpose as u32, Lane::Bulk, within).await
+        self.transport.open_frame_stream::<NodeConfig>(&id, member, purpose.kind(), Lane::Bulk, within).await
     }
 
     /// Returns the frame streams that members open from now on. They are refused before, and after the result is dropped.
@@ -228,7 +239,7 @@ impl Peers {
     /// Returns the incoming frame streams with this purpose.
     pub(crate) fn accept(&self, purpose: StreamPurpose) -> mpsc::Receiver<AcceptedStream> {
         let (accepted, streams) = mpsc::channel(STREAMS_WAITING_MAX);
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner).insert(purpose as u32, accepted);
+        self.streams.lock().unwrap_or_else(PoisonError::into_inner).insert(purpose.kind(), accepted);
         streams
     }
 

@@ -127,10 +127,11 @@ pub(crate) fn check_request_index(index: u64, command: &LogCommand) -> Result<()
 /// The table of a group that has had no request with an id before this index.
 ///
 /// A group that continues a state has skipped indexes, and lacks the sessions of its predecessor. That may have applied any older request.
+/// The limit lies within the gap or after it, so that a request with a recent index of this group is accepted.
 fn first_sessions(index: u64) -> Sessions<SessionReply> {
     let mut sessions = Sessions::with_limits(CLIENT_SESSIONS_MAX, CLIENT_RESPONSE_BYTES_MAX);
     if index > INDEX_GAP {
-        sessions.restart(index);
+        sessions.restart(index - INDEX_GAP / 2);
     }
     sessions
 }

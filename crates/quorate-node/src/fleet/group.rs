@@ -17,6 +17,7 @@ use super::error::GroupError;
 use super::extras::SavedState;
 use super::replica_state::ReplicaState;
 use super::types::{GroupId, GroupSnapshot, GroupStatus};
+use super::wire::{CallOutcome, LeaderCall};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::member::NodeId;
 use crate::node::subscription::Subscription;
@@ -45,6 +46,8 @@ pub struct GroupLocation {
     pub generation: u64,
     /// Whether this node has a replica.
     pub is_here: bool,
+    /// Whether a move in progress has added that replica. It may be empty, or far behind.
+    pub is_arriving: bool,
     /// The other members with a replica, and their [addresses for clients](crate::Builder::client_addr).
     pub others: BTreeMap<NodeId, String>,
     /// The node on which a call last found the leader, or else the one that should lead.
@@ -167,7 +170,8 @@ impl<S: StateMachine> Group<S> {
         Ok(self.read_current(true, read).await?.0)
     }
 
-    /// Reads the state on this node as it is. It may lack any number of commands.
+    /// Reads the state on this node as it is. It may lack any number of commands, and all of them while the replica
+    /// [arrives](GroupLocation::is_arriving).
     ///
     /// # Errors
     ///
@@ -212,6 +216,25 @@ impl<S: StateMachine> Group<S> {
         Ok(snapshot)
     }
 
+    /// A recent log index of the group, from its leader, with which a client [begins](crate::sessions::Client::begin) its requests. This
+    /// works on any node.
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::NoLeader`] without a quorum.
+    pub async fn fetch_index(&self) -> Result<u64, GroupError> {
+        let mut budget = self.retry_budget();
+        loop {
+            let (plan, call) =
+                (self.client.plan(self.id, &budget).await?, LeaderCall::ReadIndex { by_lease: true });
+            match Box::pin(self.client.call(self.id, plan, &call, &mut budget)).await? {
+                CallOutcome::Index(index) => return Ok(index),
+                _ if budget.pause().await => {}
+                _ => return Err(budget.timeout(self.id)),
+            }
+        }
+    }
+
     /// Where the group is. This asks another node only if this one does not know the group.
     ///
     /// # Errors
@@ -225,6 +248,7 @@ impl<S: StateMachine> Group<S> {
         Ok(GroupLocation {
             generation: plan.generation,
             is_here: plan.replica_id(here).is_some(),
+            is_arriving: plan.replica_id(here).is_some_and(|replica_id| plan.is_added(&replica_id)),
             others: hosts.filter(|node| *node != here).filter_map(with_address).collect(),
             leader: plan.last_leader().map(|replica_id| replica_id.node).or(plan.placement.preferred),
         })

@@ -43,7 +43,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// If the member does not accept the request within an election timeout, or does not respond within the timeout of this handle. Also
     /// beyond [`RELAY_REQUEST_BYTES_MAX`] and [`RELAY_RESPONSE_BYTES_MAX`].
-    pub async fn relay(&self, node: NodeId, request: Bytes) -> Result<Bytes, RelayError> {
+    pub async fn relay(&self, node: NodeId, channel: u8, request: Bytes) -> Result<Bytes, RelayError> {
         let failed = |cause: &str| RelayError { node, cause: cause.to_owned() };
         if request.len() > RELAY_REQUEST_BYTES_MAX {
             return Err(failed("the request is too large"));
@@ -52,7 +52,8 @@ impl<S: StateMachine> Fleet<S> {
         let member = member.ok_or_else(|| failed("it is no member of the cluster"))?;
         let exchange = async {
             let within = self.client.setup.options.election_timeout_max;
-            let opened = self.inner().peers.open_stream((node, &member), StreamPurpose::Relay, within).await;
+            let opened =
+                self.inner().peers.open_stream((node, &member), StreamPurpose::Relay(channel), within).await;
             let mut stream = opened.map_err(|error| failed(&error.reason().to_string()))?;
             stream.sender.send(request);
             stream.receiver.next().await.ok_or_else(|| failed("it is overloaded, or the connection broke"))
@@ -60,10 +61,10 @@ impl<S: StateMachine> Fleet<S> {
         timeout(self.timeout, Box::pin(exchange)).await.map_err(|_| failed("the time is over"))?
     }
 
-    /// Responds to the requests that other members [`relay`](Self::relay), until the node stops, or this is dropped or called again.
-    /// `quorate-service` calls it for its own routes.
-    pub async fn serve_relayed<F: Future<Output = Bytes>>(&self, respond: impl Fn(Bytes) -> F) {
-        let mut streams = self.inner().peers.accept(StreamPurpose::Relay);
+    /// Responds to the requests that other members [`relay`](Self::relay) on a channel, until the node stops, or this is dropped or
+    /// called again with that channel. `quorate-service` uses channel 255. All responses run in this task, so spawn slow ones.
+    pub async fn serve_relayed<F: Future<Output = Bytes>>(&self, channel: u8, respond: impl Fn(Bytes) -> F) {
+        let mut streams = self.inner().peers.accept(StreamPurpose::Relay(channel));
         let (respond, undelivered) = (&respond, &Semaphore::new(UNDELIVERED_BYTES_MAX));
         let served = stream::poll_fn(|cx| streams.poll_recv(cx)).for_each_concurrent(
             SERVED_MAX,

@@ -1,10 +1,11 @@
 //! Runs a task of the application for each group that has a replica on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::resume_unwind;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::future::{FutureExt as _, select};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use tokio::sync::oneshot;
@@ -19,6 +20,8 @@ use crate::state::state_machine::StateMachine;
 
 /// Pause between a change of the catalog and the next scan of it. A balancing changes it thousands of times.
 const SCAN_PAUSE: Duration = Duration::from_millis(100);
+/// Pause before a task that has panicked begins again.
+const RESTART_PAUSE: Duration = Duration::from_secs(10);
 
 impl<S: StateMachine> Fleet<S> {
     /// Spawns `task` once for each replica that this node has or gets, and drops it shortly after that replica has left. Returns when the
@@ -26,15 +29,13 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// A group with three replicas has three tasks. The group stays idle while they wait for its [events](Group::subscribe).
     ///
-    /// # Panics
-    ///
-    /// If a task panics.
-    pub async fn run_on_replicas<F>(&self, task: impl Fn(Group<S>) -> F) -> StopReason
+    /// A task that panics is logged, and begins again after ten seconds. The other groups go on.
+    pub async fn run_on_replicas<F>(&self, task: impl Fn(Group<S>) -> F + Send + Sync + 'static) -> StopReason
     where
         F: Future<Output = ()> + Send + 'static,
     {
         // Dropping a sender cancels its task.
-        let (mut running, mut handles) = (BTreeMap::<_, oneshot::Sender<()>>::new(), FuturesUnordered::new());
+        let (mut running, task) = (BTreeMap::<_, oneshot::Sender<()>>::new(), Arc::new(task));
         let local = &self.inner().local;
         loop {
             let next = local.state().applied().map_or(0, |applied| applied.saturating_add(1));
@@ -42,10 +43,9 @@ impl<S: StateMachine> Fleet<S> {
             running.retain(|replica, _| replicas.contains(replica));
             for (group, key) in replicas {
                 running.entry((group, key)).or_insert_with(|| {
-                    let ((cancel, cancelled), task) = (oneshot::channel(), Box::pin(task(self.group(group))));
-                    handles.push(TokioRuntime::spawn(async {
-                        drop(futures_util::future::select(cancelled, task).await)
-                    }));
+                    let (cancel, cancelled) = oneshot::channel();
+                    let task = Box::pin(restart_after_panics(task.clone(), self.group(group)));
+                    TokioRuntime::spawn(select(cancelled, task).map(drop));
                     cancel
                 });
             }
@@ -53,17 +53,9 @@ impl<S: StateMachine> Fleet<S> {
                 local.state().wait_applied_index(next).await;
                 sleep(SCAN_PAUSE).await;
             };
-            let panicked = async {
-                loop {
-                    if let Err(error) = handles.next().await? {
-                        return error.try_into_panic().ok();
-                    }
-                }
-            };
             tokio::select! {
                 biased;
                 reason = local.lifecycle().stopping() => return reason,
-                Some(panic) = panicked => resume_unwind(panic),
                 () = changed => {}
             }
         }
@@ -72,5 +64,19 @@ impl<S: StateMachine> Fleet<S> {
     fn local_replicas(&self) -> BTreeSet<(GroupId, Key)> {
         let (copy, node) = (self.catalog().lock(), self.client.setup.node);
         copy.plans.groups.iter().filter_map(|(id, plan)| Some((*id, plan.replica_id(node)?.since))).collect()
+    }
+}
+
+/// The data of one group can make its task panic on each replica, and after each start. That must not end their nodes.
+async fn restart_after_panics<S: StateMachine, F: Future<Output = ()>>(
+    task: Arc<impl Fn(Group<S>) -> F>,
+    group: Group<S>,
+) {
+    while AssertUnwindSafe(async { task(group.clone()).await }).catch_unwind().await.is_err() {
+        tracing::error!(
+            group = group.id(),
+            "the task of a group has panicked; starting it again after a pause"
+        );
+        sleep(RESTART_PAUSE).await;
     }
 }

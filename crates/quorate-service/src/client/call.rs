@@ -82,12 +82,8 @@ impl<'a> Call<'a> {
 
     /// A request with a body in JSON.
     pub fn post(path: &'a str, body: &impl Serialize, kind: CallKind) -> Result<Self, ClientError> {
-        let json = serde_json::to_vec(body).map_err(|error| {
-            let (code, error) = ("invalid".to_owned(), format!("the request has no form in JSON: {error}"));
-            let body =
-                ErrorBody { code, outcome: Outcome::NotAccepted, error, retry_after_ms: None, index: None };
-            ClientError::Refused(body.into())
-        })?;
+        let json = serde_json::to_vec(body)
+            .map_err(|error| invalid(format!("the request has no form in JSON: {error}")))?;
         let body = Some((json.into(), "application/json"));
         Ok(Self { method: Method::POST, path, query: Vec::new(), body, kind, group: None })
     }
@@ -134,4 +130,12 @@ pub fn served_within(left: Duration) -> Duration {
 /// Describes a response that cannot be parsed. Names the field if a node of another version sent it.
 fn misread(error: &serde_json::Error) -> String {
     if error.is_data() { error.to_string() } else { "it is not JSON".to_owned() }
+}
+
+/// The error for a request that the client does not send.
+pub(super) fn invalid(error: String) -> ClientError {
+    let code = "invalid".to_owned();
+    ClientError::Refused(
+        ErrorBody { code, outcome: Outcome::NotAccepted, error, retry_after_ms: None, index: None }.into(),
+    )
 }

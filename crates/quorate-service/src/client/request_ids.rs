@@ -1,7 +1,7 @@
 //! The sources of request ids. An id names a log index, so each group of a fleet needs a source of its own.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_node::fleet::GroupId;
@@ -20,6 +20,7 @@ pub(super) struct IdSource {
     sessions: sessions::Client,
     /// The greatest log index that a server has reported.
     applied: AtomicU64,
+    has_index: AtomicBool,
 }
 
 impl RequestIds {
@@ -47,13 +48,22 @@ impl IdSource {
         self.sessions.begin(self.applied.load(Ordering::Relaxed))
     }
 
+    pub(super) fn has_index(&self) -> bool {
+        self.has_index.load(Ordering::Acquire)
+    }
+
     pub(super) fn note_applied(&self, index: u64) {
         self.applied.fetch_max(index, Ordering::Relaxed);
+        self.has_index.store(true, Ordering::Release);
     }
 }
 
 impl Default for IdSource {
     fn default() -> Self {
-        Self { sessions: sessions::Client::new(rand::random()), applied: AtomicU64::new(0) }
+        Self {
+            sessions: sessions::Client::new(rand::random()),
+            applied: AtomicU64::new(0),
+            has_index: AtomicBool::new(false),
+        }
     }
 }

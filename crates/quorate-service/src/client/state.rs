@@ -1,6 +1,5 @@
 //! Commands, queries and events of an application.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -9,7 +8,9 @@ use quorate_node::StateMachine;
 use quorate_node::fleet::GroupId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
+use super::call::invalid;
 use super::http::HttpResponse;
 use super::{ATTEMPT_MAX, Call, CallKind, Client, ClientError, decode};
 use crate::api::{FOREIGN_REQUEST, FeedPage, GENERATION_HEADER, INDEX_HEADER};
@@ -25,10 +26,20 @@ impl<S: StateMachine> Client<S> {
     /// Returns a client whose commands, queries and events are those of one [group](crate::Service::in_groups). This is cheap: it shares
     /// connections and sessions with this client.
     ///
-    /// Keep one such client for each subscriber. It remembers the generation of the group, so that [`events`](Self::events) fails if the
-    /// group was removed and created again.
+    /// A group that is removed and created again repeats indexes. So call [`events`](Self::events) on the client that has made the
+    /// [`query_at`](Self::query_at): it remembers the [generation](Self::generation) of that index.
     pub fn in_group(&self, id: GroupId) -> Self {
-        Self { group: Some(Arc::new(ChosenGroup { id, generation: AtomicU64::new(0) })), ..self.clone() }
+        self.in_generation(id, 0)
+    }
+
+    /// As [`in_group`](Self::in_group), for a subscriber that continues from a saved index and its generation.
+    pub fn in_generation(&self, id: GroupId, generation: u64) -> Self {
+        Self { group: Some(ChosenGroup { id, generation: generation.into() }), ..self.clone() }
+    }
+
+    /// The generation of the group at the last [`query_at`](Self::query_at) of this client. Those of its clones do not change it.
+    pub fn generation(&self) -> Option<u64> {
+        Some(self.group.as_ref()?.generation.load(Ordering::Relaxed)).filter(|generation| *generation > 0)
     }
 
     /// Proposes a command, and returns its response. The command is applied once, however often it has to be sent.
@@ -40,18 +51,36 @@ impl<S: StateMachine> Client<S> {
     pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         let path = self.path("command");
         let call = self.addressed(Call::post(&path, command, CallKind::Write)?);
-        let mut is_first = true;
-        loop {
-            match (self.json(&call).await, call.group) {
-                // The sessions are those of an earlier group with this id. A refusal means that no copy was applied.
-                (Err(ClientError::Refused(body)), Some(group))
-                    if body.code == FOREIGN_REQUEST && std::mem::take(&mut is_first) =>
-                {
-                    self.ids.forget(group)
-                }
-                (result, _) => return result,
+        let Some(group) = call.group else { return self.json(&call).await };
+        let deadline = self.deadline();
+        match self.propose_in(group, &call, deadline).await {
+            // The sessions are those of an earlier group with this id. A refusal means that no copy was applied.
+            Err(ClientError::Refused(body)) if body.code == FOREIGN_REQUEST => {
+                self.ids.forget(group);
+                self.propose_in(group, &call, deadline).await
             }
+            result => result,
         }
+    }
+
+    /// Fetches an index before the first command. A group that has evicted sessions rejects an id without one, and if an attempt was lost
+    /// before, the outcome would then be unknown.
+    async fn propose_in(
+        &self,
+        group: GroupId,
+        call: &Call<'_>,
+        deadline: Instant,
+    ) -> Result<S::Response, ClientError> {
+        let timed = || self.with_timeout(deadline.saturating_duration_since(Instant::now()));
+        let ids = self.ids.source(Some(group));
+        if !ids.has_index() {
+            ids.note_applied(
+                timed()
+                    .json(&self.addressed(Call::new(Method::GET, &self.path("index"), CallKind::Read)))
+                    .await?,
+            );
+        }
+        timed().json(call).await
     }
 
     /// Sends a [query](crate::Service::query). The answer includes every command that was acknowledged before.
@@ -113,15 +142,14 @@ impl<S: StateMachine> Client<S> {
 
     async fn feed_page<E: DeserializeOwned>(&self, after: u64) -> Result<FeedPage<E>, ClientError> {
         let (path, after) = (self.path("feed"), after.to_string());
-        let generation = self.group.as_ref().map(|group| group.generation.load(Ordering::Relaxed));
-        let generation =
-            generation.filter(|generation| *generation > 0).map(|generation| generation.to_string());
+        let generation = self.generation().map(|generation| generation.to_string());
         let query =
             [("after", &*after)].into_iter().chain(generation.as_deref().map(|it| ("generation", it)));
         let call = &self.addressed(Call::new(Method::GET, &path, CallKind::Read).with_query(query.collect()));
         match call.group {
-            // The server asks all replicas.
-            Some(_) => self.send(call, |_, response| self.decode_positioned(&response)).await,
+            Some(_) if generation.is_none() => Err(invalid("the generation of this index is unknown: keep the client of `query_at`, or use `in_generation`".to_owned())),
+// The server asks all replicas.
+Some(_) => self.json(call).await,
             None => self.on_any_member(|client| async move { client.json(call).await }).await,
         }
     }
@@ -173,5 +201,11 @@ impl<S> Client<S> {
             }
         }
         Err(ClientError::Refused(dropped))
+    }
+}
+
+impl Clone for ChosenGroup {
+    fn clone(&self) -> Self {
+        Self { id: self.id, generation: self.generation.load(Ordering::Relaxed).into() }
     }
 }

@@ -173,7 +173,7 @@ impl StateAnswer {
 }
 
 /// The error of a read. It has no unknown outcome, and the client does not choose the replica.
-fn unread(error: GroupError) -> ApiError {
+pub(super) fn unread(error: GroupError) -> ApiError {
     match error {
         GroupError::Timeout { .. } | GroupError::NotHere { .. } => ApiError::unavailable("lagging", error),
         error => error.into(),

@@ -3,22 +3,23 @@
 //! The node that has the client checks its token. Members trust each other, and never pass a read on a second time.
 
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt as _;
-use quorate_node::fleet::{Fleet, GroupId, RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX};
+use quorate_host::Host;
+use quorate_node::fleet::{Fleet, GroupId, GroupLocation, RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX};
 use quorate_node::{NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::reads::{Answered, LocalState, ReadHandlers, StateAnswer, StateRead, dropped};
+use super::reads::{Answered, LocalState, QueryRead, ReadHandlers, StateAnswer, StateRead, dropped};
+use crate::access::TokenId;
 use crate::api::ErrorBody;
 use crate::http::error::ApiError;
 
-/// Maximum reads that a node relays at once. A group gets at most half of what the others leave free.
+/// Maximum reads that a node relays at once. Each [`RelayShare`] gets at most half of what the others leave free.
 const RELAYED_MAX: usize = 1024;
 /// Time for one replica to catch up in the first round. It doubles with each round.
 const FIRST_ATTEMPT: Duration = Duration::from_millis(500);
@@ -27,25 +28,34 @@ const PAUSE_DIVISOR: u32 = 10;
 /// Time for which a node is asked last after it did not respond.
 const AVOIDED_FOR: Duration = Duration::from_secs(10);
 
+const CHANNEL: u8 = 255;
+
 /// The error code for a read that only a node with a replica can serve now.
 const NOT_RELAYED: &str = "not_relayed";
 
 pub(super) struct GroupReads<S> {
     pub(super) fleet: Fleet<S>,
     handlers: ReadHandlers<S>,
-    relayed: Mutex<RelayLoad>,
+    relayed: Arc<Mutex<RelayLoad>>,
 }
 
 #[derive(Default)]
 struct RelayLoad {
     total: usize,
-    by_group: BTreeMap<GroupId, usize>,
+    by_share: BTreeMap<RelayShare, usize>,
     /// When each node last failed to respond.
     silent: BTreeMap<NodeId, Instant>,
 }
 
+/// What a relayed read counts for: its token if that is limited to groups, and otherwise its group.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RelayShare {
+    Token(TokenId),
+    Group(GroupId),
+}
+
 /// A relayed read in flight, until this is dropped.
-struct RelayPermit<'a>(&'a Mutex<RelayLoad>, GroupId);
+struct RelayPermit<'a>(&'a Mutex<RelayLoad>, RelayShare);
 
 #[derive(Serialize, Deserialize)]
 struct ReplicaRead {
@@ -59,14 +69,19 @@ type RelayedAnswer = Result<StateAnswer, (u16, ErrorBody)>;
 
 impl<S: StateMachine> GroupReads<S> {
     pub(super) fn new(fleet: Fleet<S>, handlers: ReadHandlers<S>) -> Self {
-        Self { fleet, handlers, relayed: Mutex::default() }
+        let relayed = Arc::<Mutex<RelayLoad>>::default();
+        let load = relayed.clone();
+        fleet.node().watch_limit("relayed_reads", "send clients to the nodes of their groups", move || {
+            (lock(&load).total, RELAYED_MAX)
+        });
+        Self { fleet, handlers, relayed }
     }
 
     /// Asks the replicas in turn, and again while one of them waits for a leader or catches up. Also returns the address to which the
     /// client should send its next read, if that is another one.
     pub(super) async fn answer(
         &self,
-        group: GroupId,
+        (group, share): (GroupId, RelayShare),
         mut read: StateRead,
         limit: Duration,
     ) -> (Answered, Option<String>) {
@@ -79,18 +94,28 @@ impl<S: StateMachine> GroupReads<S> {
                 Ok(replicas) => replicas,
                 Err(error) => return (Err(error), None),
             };
+            // This node may not know which of them are up, so it must not name the same one to each retry.
+            let any_address = || {
+                replicas
+                    .iter()
+                    .flatten()
+                    .min_by_key(|_| Host::default().random())
+                    .map(|(_, address)| address.clone())
+            };
             let mut may_pass = false;
-            for (node, address) in replicas.into_iter().map(Option::unzip) {
+            for (number, (node, address)) in replicas.iter().cloned().map(Option::unzip).enumerate() {
+                // A node may freeze after it has accepted the read.
+                let within = if number + 1 < replicas.len() { left() / 3 * 2 } else { left() };
                 if let StateRead::Feed(feed) = &mut read {
                     feed.wait = feed.wait.min(left() / 2);
                 }
                 let request = ReplicaRead { group, within: attempt.min(left() / 2), read: read.clone() };
                 let answered = match node {
                     None => self.answer_here(request).await,
-                    Some(node) => self.relay(node, &request, left()).await,
+                    Some(node) => self.relay(node, share, &request, within).await,
                 };
                 match answered {
-                    Err(error) if error.code() == NOT_RELAYED => return (Err(error), address),
+                    Err(error) if error.code() == NOT_RELAYED => return (Err(error), any_address()),
                     // A replica that has restarted or has just arrived has fewer events than the others.
                     Err(error) if matches!(error.status(), 410 | 503) => {
                         may_pass |= matches!(error.code(), "no_leader" | "leader_unreachable" | "lagging");
@@ -102,7 +127,8 @@ impl<S: StateMachine> GroupReads<S> {
                 }
             }
             if !may_pass || failure.status() == 410 && attempt > FIRST_ATTEMPT || left() < attempt / 2 {
-                return (Err(failure), None);
+                let address = any_address().filter(|_| failure.code() == "unreachable");
+                return (Err(failure), address);
             }
             sleep(attempt / PAUSE_DIVISOR).await;
             attempt = attempt.saturating_mul(2);
@@ -110,14 +136,18 @@ impl<S: StateMachine> GroupReads<S> {
     }
 
     /// Serves the reads of other members.
-    pub(super) async fn serve(&self) {
+    pub(super) async fn serve(self: &Arc<Self>) {
         let respond = |request: Bytes| async move {
             let answered = match serde_json::from_slice(&request) {
-                // A panic in a query ends only its own request, as it does for a client of this node.
-                Ok(request) => AssertUnwindSafe(self.answer_here(request))
-                    .catch_unwind()
-                    .await
-                    .unwrap_or_else(|_| Err(ApiError::failed("the query panicked"))),
+                // In a task of its own, a slow query or a panic affects only its own request, as for a client of this node.
+                Ok(request) => {
+                    let this = self.clone();
+                    let mut task = JoinSet::from_iter([async move { this.answer_here(request).await }]);
+                    task.join_next()
+                        .await
+                        .and_then(Result::ok)
+                        .unwrap_or_else(|| Err(ApiError::failed("the query panicked")))
+                }
                 Err(error) => Err(misread(&error)),
             };
             let response = encode(answered);
@@ -127,7 +157,7 @@ impl<S: StateMachine> GroupReads<S> {
                 encode(Err(too_large("answer", RELAY_RESPONSE_BYTES_MAX)))
             }
         };
-        self.fleet.serve_relayed(respond).await;
+        self.fleet.serve_relayed(CHANNEL, respond).await;
     }
 
     /// The nodes to ask, in order, with their addresses for clients. `None` is this node.
@@ -148,7 +178,11 @@ impl<S: StateMachine> GroupReads<S> {
     /// otherwise a subscriber would take the events of the new group for those that follow the state of the old one.
     async fn answer_here(&self, ReplicaRead { group: id, within, mut read }: ReplicaRead) -> Answered {
         let group = self.fleet.with_timeout(within).group(id);
-        let generation = group.locate().await?.generation;
+        let GroupLocation { generation, is_arriving, .. } = group.locate().await?;
+        // A new replica begins empty. It must catch up first, or a stale query would see all data vanish during a move.
+        if let StateRead::Query(QueryRead { is_stale: is_stale @ true, .. }) = &mut read {
+            *is_stale = !is_arriving && group.status().await.is_ok_and(|status| status.applied.is_some());
+        }
         let mut is_other = false;
         if let StateRead::Feed(feed) = &mut read
             && feed.generation.is_some_and(|wanted| wanted != generation)
@@ -171,14 +205,20 @@ impl<S: StateMachine> GroupReads<S> {
         }
     }
 
-    async fn relay(&self, node: NodeId, request: &ReplicaRead, within: Duration) -> Answered {
+    async fn relay(
+        &self,
+        node: NodeId,
+        share: RelayShare,
+        request: &ReplicaRead,
+        within: Duration,
+    ) -> Answered {
         let encoded = serde_json::to_vec(request).map_err(ApiError::failed)?;
         if encoded.len() > RELAY_REQUEST_BYTES_MAX {
             return Err(too_large("query", RELAY_REQUEST_BYTES_MAX));
         }
-        let _permit = RelayPermit::take(&self.relayed, request.group)?;
+        let _permit = RelayPermit::take(&self.relayed, share)?;
         let response =
-            self.fleet.with_timeout(within).relay(node, encoded.into()).await.map_err(|error| {
+            self.fleet.with_timeout(within).relay(node, CHANNEL, encoded.into()).await.map_err(|error| {
                 lock(&self.relayed).silent.insert(node, Instant::now());
                 ApiError::unavailable("unreachable", format!("cannot read group {}: {error}", request.group))
             })?;
@@ -188,15 +228,15 @@ impl<S: StateMachine> GroupReads<S> {
 }
 
 impl<'a> RelayPermit<'a> {
-    fn take(relayed: &'a Mutex<RelayLoad>, group: GroupId) -> Result<Self, ApiError> {
+    fn take(relayed: &'a Mutex<RelayLoad>, share: RelayShare) -> Result<Self, ApiError> {
         let mut load = lock(relayed);
-        if load.total + load.by_group.get(&group).unwrap_or(&0) >= RELAYED_MAX {
-            let error = format!("this node relays too many reads: try again, or ask a node of group {group}");
+        if load.total + load.by_share.get(&share).unwrap_or(&0) >= RELAYED_MAX {
+            let error = "this node relays too many reads: try again, or ask a node of the group";
             return Err(ApiError::unavailable(NOT_RELAYED, error));
         }
         load.total += 1;
-        *load.by_group.entry(group).or_default() += 1;
-        Ok(Self(relayed, group))
+        *load.by_share.entry(share).or_default() += 1;
+        Ok(Self(relayed, share))
     }
 }
 
@@ -204,8 +244,8 @@ impl Drop for RelayPermit<'_> {
     fn drop(&mut self) {
         let mut load = lock(self.0);
         load.total -= 1;
-        let left = load.by_group.remove(&self.1).filter(|count| *count > 1);
-        load.by_group.extend(left.map(|count| (self.1, count - 1)));
+        let left = load.by_share.remove(&self.1).filter(|count| *count > 1);
+        load.by_share.extend(left.map(|count| (self.1, count - 1)));
     }
 }
 

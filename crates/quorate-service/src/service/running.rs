@@ -57,7 +57,7 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> RunningService<S, H> {
                 (node.untyped(), Some(fleet), Some(routes), ServedStates::Node(node))
             }
             StartedStates::Groups(fleet) => {
-                let groups = Box::new(GroupReads::new(fleet.clone(), reads.clone()));
+                let groups = Arc::new(GroupReads::new(fleet.clone(), reads.clone()));
                 (fleet.node().clone(), Some(fleet.untyped()), None, ServedStates::Groups(groups))
             }
         };

@@ -9,12 +9,12 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use quorate_node::fleet::{GroupError, GroupId};
+use quorate_node::fleet::{Group, GroupError, GroupId};
 use quorate_node::{FeedError, Node, NotAccepted, ProposeError, StateMachine};
 use serde_json::value::RawValue;
 
-use super::reads::{FeedRead, LocalState, QueryRead, ReadHandlers, StateAnswer, StateRead};
-use super::relay::GroupReads;
+use super::reads::{FeedRead, LocalState, QueryRead, ReadHandlers, StateAnswer, StateRead, unread};
+use super::relay::{GroupReads, RelayShare};
 use crate::api::{
     CLUSTER_HEADER, FOREIGN_REQUEST, GENERATION_HEADER, INDEX_HEADER, REPLICA_HEADER, REQUEST_HEADER,
 };
@@ -35,7 +35,7 @@ const FEED_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The states that these routes serve.
 pub(super) enum ServedStates<S> {
     Node(Node<S>),
-    Groups(Box<GroupReads<S>>),
+    Groups(Arc<GroupReads<S>>),
 }
 
 pub(super) struct StateRoutes<S: StateMachine> {
@@ -49,8 +49,14 @@ type RouteState<S> = State<(Arc<StateRoutes<S>>, App)>;
 impl<S: StateMachine> StateRoutes<S> {
     /// `has_commands` is false for the catalog of a fleet.
     pub(super) fn router(self: &Arc<Self>, app: &App, has_commands: bool) -> Router {
-        let base = if matches!(self.states, ServedStates::Node(_)) { "/v1" } else { GROUP_ROUTES };
+        let (base, index) = match &self.states {
+            ServedStates::Node(_) => ("/v1", None),
+            ServedStates::Groups(groups) => {
+                (GROUP_ROUTES, Some(("index", get(index::<S>).with_state(groups.clone()))))
+            }
+        };
         let routes = [
+            index,
             has_commands.then(|| ("command", post(command::<S>))),
             self.reads.query.is_some().then(|| ("query", post(query::<S>))),
             self.reads.feed.is_some().then(|| ("feed", get(feed::<S>))),
@@ -71,7 +77,13 @@ impl<S: StateMachine> StateRoutes<S> {
             ServedStates::Node(node) => {
                 (self.reads.answer(LocalState::Node(node.with_timeout(limit)), read).await, None)
             }
-            ServedStates::Groups(groups) => Box::pin(groups.answer(group_of(uri)?, read, limit)).await,
+            ServedStates::Groups(groups) => {
+                let (group, limited) =
+                    (group_of(uri)?, grant.token().filter(|token| !token.prefix.is_empty()));
+                let share =
+                    limited.map_or(RelayShare::Group(group), |token| RelayShare::Token(token.digest.id()));
+                Box::pin(groups.answer((group, share), read, limit)).await
+            }
         };
         // The read may have brought newer tokens.
         app.authorizer.check(grant)?;
@@ -123,9 +135,8 @@ async fn command<S: StateMachine>(
             })?)
         }
         ServedStates::Groups(groups) => {
-            let group = groups.fleet.with_timeout(limit.min(groups.fleet.timeout())).group(group_of(&uri)?);
-            // This node may know no index of the group, so an id without one is proposed too. The group accepts it until it has first
-            // evicted a session, and after that responds with an index.
+            let group = timed_group(groups, &uri, limit)?;
+            // Unlike above, an id with the index 0 is proposed: a new group has no other index.
             let response = encode(match key {
                 Some(key) => group.propose_with_key(key, command).await?,
                 None => group
@@ -172,6 +183,26 @@ async fn feed<S: StateMachine>(
         response = routes.read(&app, &grant, &uri, limit, StateRead::Feed(FeedRead { after, generation, wait })) => response,
         () = app.closed() => Err(FeedError::Stopped.into()),
     }
+}
+
+/// Returns a recent index of a group, for the first request id of a client.
+async fn index<S: StateMachine>(
+    State(groups): State<Arc<GroupReads<S>>>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    Params::of(&uri)?.finish()?;
+    Ok(json(
+        timed_group(&groups, &uri, limit_of(&headers)?)?.fetch_index().await.map_err(unread)?.to_string(),
+    ))
+}
+
+fn timed_group<S: StateMachine>(
+    groups: &GroupReads<S>,
+    uri: &Uri,
+    limit: Duration,
+) -> Result<Group<S>, ApiError> {
+    Ok(groups.fleet.with_timeout(limit.min(groups.fleet.timeout())).group(group_of(uri)?))
 }
 
 fn group_of(uri: &Uri) -> Result<GroupId, ApiError> {
