@@ -450,11 +450,20 @@ impl<D: Directory> SharedLog<D> {
 
     /// Whether there is still space for entries after a snapshot of `bytes` bytes has replaced one of `replaced` bytes.
     pub fn has_space_for_snapshot(&self, bytes: u64, replaced: u64) -> bool {
-        // A snapshot that becomes the largest one also raises the space that is kept free for the next.
-        let raised = bytes.saturating_sub(self.inner.snapshot_bytes.load(Ordering::Relaxed));
-        let (state, grown) = (self.log.shared.lock(), bytes.saturating_sub(replaced));
-        grown == 0
-            || self.free_for_entries(&state) > state.queued.saturating_add(grown).saturating_add(raised)
+        self.fits_snapshot(&self.log.shared.lock(), self.log.available_bytes_max(), bytes, replaced)
+    }
+
+    /// The same for a snapshot of unknown size that is about to reach `bytes` bytes, of which `written` are on the disk. Blocks.
+    pub fn has_space_for_stream(&self, bytes: u64, written: u64, replaced: u64) -> bool {
+        // The writer's last measurement may include any share of the written bytes, so ask the disk.
+        let free = self.log.shared.directory.free().unwrap_or(u64::MAX).saturating_add(written);
+        let state = self.log.shared.lock();
+        let usable = free.saturating_add(self.inner.spare_bytes.load(Ordering::Relaxed));
+        let segments = usable.checked_div(state.segment_bytes).unwrap_or(0);
+        let available = segments.saturating_mul(state.record_max()).saturating_add(state.left());
+        // The replaced snapshot frees its space only at the end. Until then, the log must be able to store votes.
+        let kept = state.segment_bytes.min(free / 2);
+        free >= bytes.saturating_add(kept) && self.fits_snapshot(&state, available, bytes, replaced)
     }
 
     /// Key and index of an entry that cannot be copied because it is damaged. No segment from its own on is removed until the entry is
@@ -490,13 +499,24 @@ impl<D: Directory> SharedLog<D> {
         self.inner.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn fits_snapshot(&self, state: &LogBuffer, available: u64, bytes: u64, replaced: u64) -> bool {
+        // A snapshot that becomes the largest one also raises the space that is kept free for the next.
+        let raised = bytes.saturating_sub(self.inner.snapshot_bytes.load(Ordering::Relaxed));
+        let grown = bytes.saturating_sub(replaced);
+        grown == 0
+            || self.without_reserve(state, available)
+                > state.queued.saturating_add(grown).saturating_add(raised)
+    }
+
     /// Bytes that the disk has for entries, as last measured by the writer.
     fn free_for_entries(&self, state: &LogBuffer) -> u64 {
+        self.without_reserve(state, self.log.available_bytes_max())
+    }
+
+    /// The share of the `available` bytes that entries may use.
+    fn without_reserve(&self, state: &LogBuffer, available: u64) -> u64 {
         let reserved = state.record_max().saturating_mul(SEGMENTS_RESERVED);
-        self.log
-            .available_bytes_max()
-            .saturating_sub(reserved)
-            .saturating_sub(self.inner.snapshot_bytes.load(Ordering::Relaxed))
+        available.saturating_sub(reserved).saturating_sub(self.inner.snapshot_bytes.load(Ordering::Relaxed))
     }
 
     /// Changes the table and stages the records for it under one lock. So the order of the records is that of the changes.

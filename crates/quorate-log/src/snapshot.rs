@@ -10,6 +10,7 @@ use crate::error::{LogError, READING};
 use crate::files::{Directory, SYNC_EVERY, StoredFile};
 use crate::format::{FILE_HEADER, decode_block, encode_block, take_u32, take_u64};
 use crate::segment::TEMPORARY;
+use crate::shared::Snapshots;
 
 const MAGIC: [u8; 8] = *b"QRTSNAP\n";
 const PREFIX: &str = "snapshot-";
@@ -86,24 +87,7 @@ impl<D: Directory> SnapshotStore<D> {
         let newest = taken.iter().filter_map(|name| sequence_of(name.trim_end_matches(TEMPORARY))).max();
         let name = snapshot_name(newest.unwrap_or(0).saturating_add(1));
         let temporary = format!("{name}{TEMPORARY}");
-        let file =
-            self.directory.create(&temporary).map_err(|error| self.failed("creating", &name, &error))?;
-        let mut writer = SnapshotWriter {
-            store: self.clone(),
-            name,
-            temporary: Some(temporary),
-            file,
-            position: FILE_HEADER as u64,
-            synced: 0,
-            buffer: Vec::new(),
-            crc: 0,
-            meta_len: meta.len() as u32,
-            data_len: 0,
-        };
-        // The header is written last. Reserve its space now, because the disk may be full by then.
-        let begun = writer.file.write_at(&[0; FILE_HEADER], 0).and_then(|()| writer.put(meta));
-        begun.map_err(|error| writer.store.failed("writing", &writer.name, &error))?;
-        Ok(writer)
+        SnapshotWriter::create(Destination::Store(self.clone()), name, temporary, meta)
     }
 
     /// Finds the newest intact snapshot. Reads and verifies each candidate in full.
@@ -206,15 +190,46 @@ impl<D: Directory> SnapshotStore<D> {
     fn lock_sizes(&self) -> MutexGuard<'_, SnapshotSizes> {
         self.sizes.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
 
-    fn failed(&self, operation: &'static str, name: &str, error: &io::Error) -> LogError {
-        LogError::io_or_full(operation, name, &self.directory, error)
+/// The owner of the file that a [`SnapshotWriter`] writes.
+pub(crate) enum Destination<D: Directory> {
+    Store(SnapshotStore<D>),
+    /// The group of a shared log with this key.
+    Group(Snapshots<D>, u64),
+}
+
+impl<D: Directory> Destination<D> {
+    fn directory(&self) -> &D {
+        match self {
+            Self::Store(store) => &store.directory,
+            Self::Group(snapshots, _) => &snapshots.directory,
+        }
+    }
+
+    fn write(&self, file: &D::File, bytes: &[u8], position: u64) -> io::Result<()> {
+        let store = match self {
+            Self::Store(store) => store,
+            Self::Group(snapshots, _) => {
+                snapshots.check_space(bytes.len() as u64)?;
+                return file.write_at(bytes, position);
+            }
+        };
+        while let Err(error) = file.write_at(bytes, position) {
+            let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+            if !is_full || !store.remove_older()? {
+                return Err(error);
+            }
+        }
+        let mut sizes = store.lock_sizes();
+        sizes.unfinished = sizes.unfinished.saturating_add(bytes.len() as u64);
+        Ok(())
     }
 }
 
 /// Writes a snapshot: write the data, then call [`SnapshotWriter::finish`].
 pub struct SnapshotWriter<D: Directory> {
-    store: SnapshotStore<D>,
+    destination: Destination<D>,
     name: String,
     /// Temporary file name; `None` once the snapshot is finished.
     temporary: Option<String>,
@@ -229,28 +244,62 @@ pub struct SnapshotWriter<D: Directory> {
 }
 
 impl<D: Directory> SnapshotWriter<D> {
+    pub(crate) fn create(
+        destination: Destination<D>,
+        name: String,
+        temporary: String,
+        meta: &[u8],
+    ) -> Result<Self, LogError> {
+        let directory = destination.directory();
+        let file = directory
+            .create(&temporary)
+            .map_err(|error| LogError::io_or_full("creating", &name, directory, &error))?;
+        let mut writer = Self {
+            destination,
+            name,
+            temporary: Some(temporary),
+            file,
+            position: FILE_HEADER as u64,
+            synced: 0,
+            buffer: Vec::new(),
+            crc: 0,
+            meta_len: meta.len() as u32,
+            data_len: 0,
+        };
+        // The header is written last. Reserve its space now, because the disk may be full by then.
+        let begun = writer.file.write_at(&[0; FILE_HEADER], 0).and_then(|()| writer.put(meta));
+        begun.map_err(|error| writer.failed("writing", &error))?;
+        Ok(writer)
+    }
+
     /// Makes the snapshot durable and the newest one, verifies it by reading it back, then removes older ones.
     ///
     /// # Errors
     /// [`LogError::NoSpace`], [`LogError::Io`] or [`LogError::SnapshotCorrupt`]. The newest intact snapshot is kept.
     pub fn finish(mut self) -> Result<SnapshotReader<D>, LogError> {
         let Some(temporary) = self.temporary.clone() else { return Err(LogError::Closed) };
+        self.complete_file().map_err(|error| self.failed("publishing", &error))?;
+        let store = match &self.destination {
+            Destination::Store(store) => store,
+            Destination::Group(snapshots, key) => {
+                let reader = snapshots.replace(*key, &temporary)?;
+                self.temporary = None;
+                return snapshots.sync().map(|()| reader);
+            }
+        };
         // Choose the number now: the newest snapshot is the one finished last, not the one begun last.
-        let newest = self.store.sequences()?.last().copied().unwrap_or(0);
+        let newest = store.sequences()?.last().copied().unwrap_or(0);
         self.name = snapshot_name(newest.saturating_add(1));
-        let published = self.flush_buffer().and_then(|()| {
-            self.file.write_at(&encode_lengths(self.meta_len, self.data_len, self.crc), 0)?;
-            self.file.sync_data()?;
-            self.store.directory.rename(&temporary, &self.name)?;
+        let published = store.directory.rename(&temporary, &self.name).and_then(|()| {
             self.temporary = None;
-            self.store.directory.sync()
+            store.directory.sync()
         });
-        published.map_err(|error| self.store.failed("publishing", &self.name, &error))?;
+        published.map_err(|error| self.failed("publishing", &error))?;
         let sequence = sequence_of(&self.name).unwrap_or_default();
         // Verify before removing older snapshots: they are needed if this one is damaged.
-        let reader = self.store.read(sequence)?;
-        self.store.remove_old()?;
-        self.store.measure(sequence)?;
+        let reader = store.read(sequence)?;
+        store.remove_old()?;
+        store.measure(sequence)?;
         Ok(reader)
     }
 
@@ -263,13 +312,13 @@ impl<D: Directory> SnapshotWriter<D> {
         let Some(temporary) = self.temporary.clone() else { return Err(LogError::Closed) };
         let mut meta = vec![0; self.meta_len as usize];
         let file = self.flush_buffer().and_then(|()| {
-            let file = self.store.directory.open(&temporary)?;
-            self.store.directory.remove(&temporary)?;
+            let file = self.destination.directory().open(&temporary)?;
+            self.destination.directory().remove(&temporary)?;
             self.temporary = None;
             file.read_at(&mut meta, FILE_HEADER as u64)?;
             Ok(file)
         });
-        let file = file.map_err(|error| self.store.failed("writing", &self.name, &error))?;
+        let file = file.map_err(|error| self.failed("writing", &error))?;
         let begin = (FILE_HEADER as u64).saturating_add(u64::from(self.meta_len));
         let (name, meta_crc) = (self.name.clone(), crc32c::crc32c(&meta));
         let (data_len, crc) = (self.data_len, self.crc);
@@ -282,12 +331,23 @@ impl<D: Directory> SnapshotWriter<D> {
     /// [`LogError::NoSpace`] or [`LogError::Io`].
     pub fn sync(&mut self) -> Result<(), LogError> {
         let synced = self.flush_buffer().and_then(|()| self.file.sync_data());
-        synced.map_err(|error| self.store.failed("writing", &self.name, &error))
+        synced.map_err(|error| self.failed("writing", &error))
     }
 
     /// Size of the data written so far, in bytes.
     pub fn data_len(&self) -> u64 {
         self.data_len
+    }
+
+    /// Writes the rest of the data and the header, durably.
+    fn complete_file(&mut self) -> io::Result<()> {
+        self.flush_buffer()?;
+        self.file.write_at(&encode_lengths(self.meta_len, self.data_len, self.crc), 0)?;
+        self.file.sync_data()
+    }
+
+    pub(crate) fn failed(&self, operation: &'static str, error: &io::Error) -> LogError {
+        LogError::io_or_full(operation, &self.name, self.destination.directory(), error)
     }
 
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -296,17 +356,9 @@ impl<D: Directory> SnapshotWriter<D> {
     }
 
     fn flush_buffer(&mut self) -> io::Result<()> {
-        while let Err(error) = self.file.write_at(&self.buffer, self.position) {
-            let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-            if !is_full || !self.store.remove_older()? {
-                return Err(error);
-            }
-        }
+        self.destination.write(&self.file, &self.buffer, self.position)?;
         self.crc = crc32c::crc32c_append(self.crc, &self.buffer);
         self.position = self.position.saturating_add(self.buffer.len() as u64);
-        let mut sizes = self.store.lock_sizes();
-        sizes.unfinished = sizes.unfinished.saturating_add(self.buffer.len() as u64);
-        drop(sizes);
         self.buffer.clear();
         if self.position.saturating_sub(self.synced) >= SYNC_EVERY {
             self.file.sync_data()?;
@@ -331,12 +383,13 @@ impl<D: Directory> Write for SnapshotWriter<D> {
 
 impl<D: Directory> Drop for SnapshotWriter<D> {
     fn drop(&mut self) {
-        let written = self.position.saturating_sub(FILE_HEADER as u64);
-        let mut sizes = self.store.lock_sizes();
-        sizes.unfinished = sizes.unfinished.saturating_sub(written);
-        drop(sizes);
+        if let Destination::Store(store) = &self.destination {
+            let written = self.position.saturating_sub(FILE_HEADER as u64);
+            let mut sizes = store.lock_sizes();
+            sizes.unfinished = sizes.unfinished.saturating_sub(written);
+        }
         if let Some(temporary) = self.temporary.take()
-            && let Err(error) = self.store.directory.remove(&temporary)
+            && let Err(error) = self.destination.directory().remove(&temporary)
         {
             tracing::warn!(%error, file = temporary, "could not remove an unfinished snapshot");
         }
@@ -387,15 +440,19 @@ impl<D: Directory> SnapshotReader<D> {
         let meta_crc = crc32c::crc32c(&meta);
         let mut reader =
             SnapshotReader { file, name, meta, begin, data_len, read: 0, running: meta_crc, meta_crc, crc };
-        let checked = io::copy(&mut reader, &mut io::sink());
-        checked.map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => {
-                LogError::SnapshotCorrupt { file: reader.name.clone(), what: "it fails its checksum".into() }
-            }
-            _ => LogError::io(READING, &reader.name, &error),
-        })?;
+        io::copy(&mut reader, &mut io::sink()).map_err(|error| reader.classify(&error))?;
         reader.rewind();
         Ok(reader)
+    }
+
+    /// Converts an error of a read from this snapshot, so that [`LogError::is_damage`] applies.
+    pub fn classify(&self, error: &io::Error) -> LogError {
+        match error.kind() {
+            io::ErrorKind::InvalidData => {
+                LogError::SnapshotCorrupt { file: self.name.clone(), what: "it fails its checksum".into() }
+            }
+            _ => LogError::io(READING, &self.name, error),
+        }
     }
 
     /// The metadata passed to [`SnapshotStore::create`].
@@ -414,7 +471,7 @@ impl<D: Directory> SnapshotReader<D> {
     }
 
     /// CRC-32C of the data alone.
-    pub(crate) fn data_crc(&self) -> u32 {
+    pub fn data_crc(&self) -> u32 {
         let data_len = usize::try_from(self.data_len).unwrap_or(usize::MAX);
         self.crc ^ crc32c::crc32c_combine(self.meta_crc, 0, data_len)
     }

@@ -61,6 +61,8 @@ mod replay;
 mod replica;
 mod replica_state;
 mod scheduling;
+mod snapshot_files;
+mod spool;
 mod start;
 mod timers;
 mod types;
@@ -86,7 +88,7 @@ use self::context::Setup;
 use self::driver::{DriverRequest, InitialSnapshot};
 use self::entry::{INDEX_GAP, LeaderId, LogId, ReplicaId};
 pub use self::error::GroupError;
-use self::extras::SavedState;
+use self::extras::{GroupExtras, SavedState};
 pub use self::group::Group;
 pub use self::observe::survey::{FleetSurvey, GroupSurvey};
 pub use self::replay::replay;
@@ -102,6 +104,7 @@ use crate::node::Node;
 use crate::node::untyped::UntypedNode;
 use crate::state::application::ApplicationState;
 use crate::state::state_machine::StateMachine;
+use crate::storage::state_bytes::read_checked;
 
 /// Maximum index of a snapshot from which a group starts.
 const SEED_INDEX_MAX: u64 = 1 << 62;
@@ -269,11 +272,12 @@ impl<S: StateMachine> Fleet<S> {
             let status = client.request(|caller| DriverRequest::GroupStatus(replica_id.since, caller)).await;
             replaced = status.map_or(0, |status| status.snapshot_bytes.saturating_add(status.log_bytes));
         }
-        if !client.setup.log.has_space_for_snapshot(snapshot.bytes.len() as u64, replaced) {
+        let bytes = snapshot.bytes.len();
+        if !client.setup.log.has_space_for_snapshot(bytes, replaced) {
             return Err(GroupError::NoSpace { group: id });
         }
         let (setup, node) = (client.setup.clone(), client.setup.node);
-        let loaded = client.setup.host.blocking(move || Self::load(&setup, id, &snapshot)).await;
+        let loaded = client.setup.host.blocking(move || Self::load(&setup, id, snapshot)).await;
         let (machine, index) = loaded
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Invalid { cause })?;
@@ -288,13 +292,13 @@ impl<S: StateMachine> Fleet<S> {
         let since = client.change(&change, &budget).await?;
         client.until((id, since), &mut budget, |_| Some(())).await.ok_or_else(|| budget.unknown(id))?;
         let label = GroupPlan::new(since, placement, Some(node)).label(id, ReplicaId { node, since });
-        let snapshots = client.setup.snapshots.clone();
+        let setup = client.setup.clone();
         let stored = client.setup.host.blocking(move || {
             let last = LogId::new(LeaderId { term: 0, node_id: label.replica_id }, index);
             machine.begin(last, label.initial_members.clone(), now);
-            let bytes = machine.freeze()?.snapshot()?;
-            snapshots.save(since, &bytes).map_err(|error| error.to_string())?;
-            Ok(Box::new(InitialSnapshot { label, machine, snapshot: (last, bytes.len() as u64) }))
+            let stored = snapshot_files::store(&setup, since, machine.freeze()?, Some(bytes));
+            let bytes = stored.map_err(|error| error.to_string())?;
+            Ok(Box::new(InitialSnapshot { label, machine, snapshot: (last, bytes) }))
         });
         let seed = match stored.await.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(seed) => seed,
@@ -447,13 +451,16 @@ impl<S: StateMachine> Fleet<S> {
     }
 
     /// Reads the first state of a group, and returns it with its index. Blocks.
-    fn load(setup: &Setup, id: GroupId, snapshot: &SavedState) -> Result<(ReplicaState, u64), String> {
+    fn load(setup: &Setup, id: GroupId, mut snapshot: SavedState) -> Result<(ReplicaState, u64), String> {
         if snapshot.index > SEED_INDEX_MAX {
             return Err(format!("the snapshot has index {}, the limit is {SEED_INDEX_MAX}", snapshot.index));
         }
         let machine = setup.empty_state(id, Default::default())?;
-        machine.install_state(&snapshot.without_extras().state)?;
-        machine.inherit(snapshot.extras()?);
+        let extras = GroupExtras::read(&mut snapshot.bytes, snapshot.extras_bytes)
+            .map_err(|error| error.to_string())?;
+        read_checked(snapshot.bytes, |state| machine.install_state(state))
+            .map_err(|error| error.to_string())??;
+        machine.inherit(extras);
         machine.note_stored(snapshot.extras_bytes as u64);
         if snapshot.index == 0 {
             return Ok((machine, 0));

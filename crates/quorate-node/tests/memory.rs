@@ -1,6 +1,6 @@
 //! A snapshot that is larger than the memory limit of a node.
 //!
-//! This test needs its own process, because the limit applies to all threads. A node that exceeds it aborts the
+//! These tests need their own process, because the limit applies to all threads. A node that exceeds it aborts the
 //! process.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
@@ -11,10 +11,14 @@ use std::io::{self, Read, Write};
 
 use cap::Cap;
 use common::{DEADLINE, Place, within};
+use quorate_node::fleet::{Fleet, Placement};
 use quorate_node::{Builder, Node, Snapshot, StateMachine};
 
 #[global_allocator]
 static MEMORY: Cap<System> = Cap::new(System, usize::MAX);
+
+/// Held by the test that sets the limit.
+static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Size of the snapshot in bytes.
 const SNAPSHOT_BYTES: usize = 96 << 20;
@@ -54,10 +58,8 @@ impl Snapshot for Long {
         let mut number = None;
         for _ in 0..SNAPSHOT_BYTES / PIECE_BYTES {
             input.read_exact(&mut piece)?;
-            for word in piece.as_chunks::<8>().0 {
-                let found = u64::from_le_bytes(*word);
-                assert_eq!(*number.get_or_insert(found), found);
-            }
+            let first = *number.get_or_insert(u64::from_le_bytes(*piece.first_chunk().unwrap()));
+            assert!(piece == first.to_le_bytes().repeat(PIECE_BYTES / 8));
         }
         Ok(Self(number.unwrap()))
     }
@@ -73,6 +75,7 @@ async fn start(builder: Builder) -> Node<Long> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_larger_than_memory_is_built_sent_installed_and_read_back() {
+    let _turn = TURN.lock().await;
     let place = Place::new();
     let one = start(builder(&place, 1).bootstrap()).await;
     within(one.propose(7)).await.unwrap();
@@ -93,5 +96,40 @@ async fn a_snapshot_larger_than_memory_is_built_sent_installed_and_read_back() {
     within(two.shutdown()).await;
     let two = start(builder(&place, 2)).await;
     assert_eq!(within(two.read_within(|state| state.0, DEADLINE)).await.unwrap(), 7);
+    MEMORY.set_limit(usize::MAX).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_larger_than_memory_is_moved_loaded_backed_up_restored_and_recovered() {
+    let _turn = TURN.lock().await;
+    let place = Place::new();
+    let start = async |builder: Builder| {
+        within(Fleet::start(builder.snapshot_every(8).verify_every(None), |_| Long::default())).await.unwrap()
+    };
+    let read = async |fleet: &Fleet<Long>| fleet.group(1).read(|state| state.0).await.unwrap();
+    let one = start(builder(&place, 1).bootstrap()).await;
+    let two = start(builder(&place, 2).join_as_learner(place.addr(1))).await;
+    let group = one.create(1, Placement::voters([1])).await.unwrap();
+    MEMORY.set_limit(MEMORY.allocated() + HEADROOM_BYTES).unwrap();
+    for _ in 0..8 {
+        group.propose(7).await.unwrap();
+    }
+    common::fleet::replica(&one, 1, |status| status.snapshot_bytes > 0).await;
+    one.place(1, Placement::voters([2])).await.unwrap();
+    assert!(two.status().await.unwrap().counters.snapshots_installed > 0);
+    within(two.shutdown()).await;
+    let two = start(builder(&place, 2)).await;
+    assert_eq!(read(&two).await, 7);
+
+    one.backup_to(place.path("backup")).await.unwrap();
+    one.remove(1).await.unwrap();
+    assert_eq!(one.restore(place.path("backup")).await.unwrap().created, 1);
+    assert_eq!(read(&two).await, 7);
+
+    one.place(1, Placement::voters([1, 2])).await.unwrap();
+    within(two.abort()).await;
+    one.node().force_remove(2).await.unwrap();
+    assert_eq!(one.recover(place.path("survivors")).await.unwrap().created, 1);
+    assert_eq!(read(&one).await, 7);
     MEMORY.set_limit(usize::MAX).unwrap();
 }

@@ -1,16 +1,16 @@
-//! The snapshots of the groups of a shared log: one file for each key, in the format of all snapshot files.
+//! The snapshots of the groups of a shared log: one file for each key, with the writer and the reader of all snapshot files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-use crate::error::{LogError, READING};
-use crate::files::{Directory, SYNC_EVERY, StoredFile};
+use crate::error::LogError;
+use crate::files::{Directory, StoredFile};
 use crate::segment::TEMPORARY;
-use crate::snapshot::{SnapshotReader, encode_header};
+use crate::snapshot::{Destination, SnapshotReader, SnapshotWriter};
 
 const PREFIX: &str = "group-";
 const SUFFIX: &str = ".snap";
@@ -18,7 +18,7 @@ const SUFFIX: &str = ".snap";
 /// The snapshots of the groups; clones share them. All methods block. Calls for different keys may run at the same time.
 #[derive(Debug, Clone)]
 pub struct Snapshots<D: Directory> {
-    directory: D,
+    pub(crate) directory: D,
     owner: u128,
     /// Number of saves, which gives each temporary file its own name.
     saves: Arc<AtomicU64>,
@@ -54,40 +54,41 @@ impl<D: Directory> Snapshots<D> {
         Arc::clone(&self.largest)
     }
 
-    /// Replaces the snapshot of a group atomically. It is durable on return.
+    /// Begins a snapshot of a group. [`SnapshotWriter::finish`] replaces the old one atomically; dropping the writer removes the file.
+    ///
+    /// `bytes` is its expected size. If that is unknown, pass 0, and ask
+    /// [`has_space_for_stream`](super::SharedLog::has_space_for_stream) as it grows.
     ///
     /// # Errors
-    /// [`LogError::NoSpace`], [`LogError::Shortage`] or [`LogError::Io`]. The group then has its old snapshot or the new one.
-    pub fn save(&self, key: u64, bytes: &[u8]) -> Result<(), LogError> {
-        // A write that cannot succeed would fill the disk for a moment, and the log of all groups with it.
-        if self.directory.free().is_ok_and(|free| free < bytes.len() as u64) {
-            return Err(LogError::NoSpace { directory: self.directory.location() });
-        }
-        let (name, meta) = (file_name(key), self.meta(key));
-        let head = [encode_header(&meta, bytes.len() as u64, crc32c::crc32c(bytes))?, meta].concat();
+    /// [`LogError::NoSpace`], [`LogError::Shortage`] or [`LogError::Io`].
+    pub fn create(&self, key: u64, bytes: u64) -> Result<SnapshotWriter<D>, LogError> {
+        self.check_space(bytes)?;
+        let name = file_name(key);
         let temporary = format!("{name}.{}{TEMPORARY}", self.saves.fetch_add(1, Ordering::Relaxed));
-        let saved =
-            self.write(&temporary, &head, bytes).and_then(|()| self.directory.rename(&temporary, &name));
-        if let Err(error) = saved {
-            // If this fails too, the next opening removes the file.
-            let _ = self.directory.remove(&temporary);
-            return Err(LogError::io_or_full("writing", &name, &self.directory, &error));
-        }
-        self.set_size(key, Some(bytes.len() as u64));
-        self.sync()
+        SnapshotWriter::create(Destination::Group(self.clone(), key), name, temporary, &self.meta(key))
     }
 
-    /// The snapshot of a group; `None` if it has none.
+    /// Replaces the snapshot of a group atomically by these bytes. It is durable on return.
+    ///
+    /// # Errors
+    /// Those of [`create`](Self::create) and [`SnapshotWriter::finish`]. The group then has its old snapshot or the new one.
+    pub fn save(&self, key: u64, bytes: &[u8]) -> Result<(), LogError> {
+        let mut writer = self.create(key, bytes.len() as u64)?;
+        writer.write_all(bytes).map_err(|error| writer.failed("writing", &error))?;
+        writer.finish().map(drop)
+    }
+
+    /// Opens and verifies the snapshot of a group; `None` if it has none.
     ///
     /// # Errors
     /// [`LogError::SnapshotCorrupt`], [`LogError::FormatTooNew`], [`LogError::Shortage`] or [`LogError::Io`].
-    pub fn load(&self, key: u64) -> Result<Option<Bytes>, LogError> {
+    pub fn reader(&self, key: u64) -> Result<Option<SnapshotReader<D>>, LogError> {
         let name = file_name(key);
         let file = match self.directory.open(&name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(|error| LogError::io("opening", &name, &error))?,
         };
-        let mut reader = SnapshotReader::<D>::verified(file, name.clone())?;
+        let reader = SnapshotReader::<D>::verified(file, name.clone())?;
         if reader.meta() != self.meta(key) {
             return Err(LogError::SnapshotCorrupt {
                 file: name,
@@ -95,8 +96,17 @@ impl<D: Directory> Snapshots<D> {
             });
         }
         self.set_size(key, Some(reader.data_len()));
+        Ok(Some(reader))
+    }
+
+    /// Reads the whole snapshot of a group into memory; `None` if it has none.
+    ///
+    /// # Errors
+    /// As for [`reader`](Self::reader).
+    pub fn load(&self, key: u64) -> Result<Option<Bytes>, LogError> {
+        let Some(mut reader) = self.reader(key)? else { return Ok(None) };
         let mut bytes = Vec::with_capacity(usize::try_from(reader.data_len()).unwrap_or(0));
-        reader.read_to_end(&mut bytes).map_err(|error| LogError::io(READING, &name, &error))?;
+        reader.read_to_end(&mut bytes).map_err(|error| reader.classify(&error))?;
         Ok(Some(bytes.into()))
     }
 
@@ -137,18 +147,22 @@ impl<D: Directory> Snapshots<D> {
         self.largest.store(ordered.last().map_or(0, |(size, _)| *size), Ordering::Relaxed);
     }
 
-    fn write(&self, name: &str, head: &[u8], bytes: &[u8]) -> io::Result<()> {
-        let file = self.directory.create(name)?;
-        file.write_at(head, 0)?;
-        let mut position = head.len() as u64;
-        for (number, chunk) in bytes.chunks(SYNC_EVERY as usize).enumerate() {
-            if number > 0 {
-                file.sync_data()?;
-            }
-            file.write_at(chunk, position)?;
-            position = position.saturating_add(chunk.len() as u64);
+    /// Makes a durable file the snapshot of a group. It is verified first, because the group keeps no older snapshot.
+    pub(crate) fn replace(&self, key: u64, temporary: &str) -> Result<SnapshotReader<D>, LogError> {
+        let name = file_name(key);
+        let failed = |error| LogError::io_or_full("publishing", &name, &self.directory, &error);
+        let reader = SnapshotReader::verified(self.directory.open(temporary).map_err(failed)?, name.clone())?;
+        self.directory.rename(temporary, &name).map_err(failed)?;
+        self.set_size(key, Some(reader.data_len()));
+        Ok(reader)
+    }
+
+    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), LogError> {
+        // A write that cannot succeed would fill the disk for a moment, and the log of all groups with it.
+        if bytes > 0 && self.directory.free().is_ok_and(|free| free < bytes) {
+            return Err(LogError::NoSpace { directory: self.directory.location() });
         }
-        file.sync_data()
+        Ok(())
     }
 
     /// The metadata of a snapshot, which tells it from a file that was renamed or copied.
@@ -160,7 +174,7 @@ impl<D: Directory> Snapshots<D> {
         self.directory.list().map_err(|error| LogError::io("listing", self.directory.location(), &error))
     }
 
-    fn sync(&self) -> Result<(), LogError> {
+    pub(crate) fn sync(&self) -> Result<(), LogError> {
         self.directory.sync().map_err(|error| LogError::io("syncing", self.directory.location(), &error))
     }
 }

@@ -22,13 +22,14 @@ use tokio::sync::mpsc;
 use super::Fleet;
 use super::backup::ordered_reads::OrderedReads;
 use super::catalog::GroupPlan;
-use super::observe::survey::{PIECE_BYTES, pieces};
 use super::replica_state::ReplicaHeader;
 use super::types::{GroupId, Placement};
 use crate::api::error::{ReadError, StartError};
+use crate::state::command::invalid;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupFile, BackupInfo, PartialBackup};
 use crate::storage::group_backup_file::{BackupHeader, BackupRecord, BackupTrailer, Encoder};
+use crate::storage::state_bytes::{PIECE_BYTES, StateBytes};
 use quorate_host::Host;
 
 /// What a file says about a group, beside its state. Not a stable API.
@@ -79,7 +80,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// Each group is consistent by itself, and holds every command that was acknowledged before this call. **The backup is no snapshot
     /// across groups**: they are read one after the other, in the order of their creation, and those that are created during the backup
-    /// are added at its end. One state is in memory at a time.
+    /// are added at its end. A large state passes through a [temporary file](crate::docs::groups#snapshots).
     ///
     /// Data that moves between groups during the backup is in the file at least once, if its target stores it before its source drops it,
     /// and one of these holds:
@@ -236,21 +237,27 @@ impl BackupWriter {
         &mut self,
         (id, generation): (GroupId, u64),
         placement: Placement,
-        snapshot: &Bytes,
+        snapshot: StateBytes,
     ) -> Result<(), String> {
-        let (header @ ReplicaHeader { applied, .. }, state) = ReplicaHeader::of(snapshot)?;
+        let read =
+            snapshot.unblocked(|mut rest| Ok((ReplicaHeader::read(&mut rest)?.map_err(invalid)?, rest)));
+        let ((header @ ReplicaHeader { applied, .. }, ahead), rest) =
+            read.await.map_err(|error| error.to_string())?;
         let (index, term) = (applied.map_or(0, |last| last.index), applied.map(|last| last.leader_id.term));
         let extras = header.saved_extras();
-        let bytes =
-            if extras.is_empty() { snapshot.slice_ref(state) } else { [&extras, state].concat().into() };
         let extras_bytes = NonZeroUsize::new(extras.len());
-        self.write_group(SavedGroup { id, generation, placement, index, term, extras_bytes }, bytes).await
+        let state = [StateBytes::Memory([extras, ahead].concat().into()), rest];
+        self.write_group(SavedGroup { id, generation, placement, index, term, extras_bytes }, &state).await
     }
 
-    pub(crate) async fn write_group(&mut self, group: SavedGroup, state: Bytes) -> Result<(), String> {
+    pub(crate) async fn write_group(
+        &mut self,
+        group: SavedGroup,
+        state: &[StateBytes],
+    ) -> Result<(), String> {
         let record =
             if group.extras_bytes.is_some() { BackupRecord::GroupWithExtras } else { BackupRecord::Group };
-        self.write(&record(group), state).await
+        self.write_joined(&record(group), state).await
     }
 
     pub(crate) async fn write(
@@ -258,11 +265,25 @@ impl BackupWriter {
         record: &BackupRecord<SavedGroup>,
         data: Bytes,
     ) -> Result<(), String> {
-        let begin = self.encoder.begin(record, data.len()).map_err(|error| error.to_string())?;
-        self.send(begin).await?;
-        for piece in pieces(data) {
-            let piece = self.encoder.data(piece);
-            self.send(piece).await?;
+        self.write_joined(record, &[data.into()]).await
+    }
+
+    /// Writes a record with the concatenation of `data`. After an error, the file fails its verification.
+    async fn write_joined(
+        &mut self,
+        record: &BackupRecord<SavedGroup>,
+        data: &[StateBytes],
+    ) -> Result<(), String> {
+        let begin = self.encoder.begin(record, data.iter().map(StateBytes::len).sum());
+        self.send(begin.map_err(|error| error.to_string())?).await?;
+        for bytes in data {
+            let mut pieces = bytes.clone().pieces();
+            while let Some(piece) = pieces.next().await {
+                let piece =
+                    piece.inspect_err(|error| tracing::error!(%error, "cannot read a state for a backup"));
+                let piece = self.encoder.data(piece.map_err(|error| error.to_string())?);
+                self.send(piece).await?;
+            }
         }
         self.send(self.encoder.end()).await
     }

@@ -3,6 +3,7 @@
 //! A replica never blocks. It queues blocking work as a job, and receives the [`JobResult`] in a later round.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,13 +11,14 @@ use quorate_core::message::{Ticket, WriteSeq};
 use quorate_core::work::SendAppend;
 use quorate_core::{Options, Time};
 use quorate_log::shared::{Position, SharedLog};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
 use super::links::{Links, OutgoingSnapshot, ResponseTarget};
 use super::replica_state::{FrozenReplica, NewState, ReplicaState};
-use super::scheduling::{ReplicaQueue, ReplicaSemaphore, Workers};
+use super::scheduling::{DropOnWorker, DropQueue, ReplicaQueue, ReplicaSemaphore, Workers};
+use super::snapshot_files::IncomingFile;
 use super::timers::TimerQueue;
 use super::types::{Counters, GroupId, Limits};
 use super::wire::{CallOutcome, LinkResponse, ReplicaResponse};
@@ -75,6 +77,10 @@ pub(crate) struct DriverContext {
     pub(crate) building: ReplicaSemaphore,
     /// Permits to send a snapshot.
     pub(crate) sending: ReplicaSemaphore,
+    /// Permits to keep the file of a received snapshot open.
+    pub(crate) receiving: Arc<Semaphore>,
+    /// The files of transfers that have ended early. Each tick passes them to a worker.
+    pub(crate) dropped: (DropQueue, mpsc::UnboundedReceiver<Box<dyn Send>>),
     /// Permits to campaign. They limit the concurrent elections after the failure of a node that led many groups.
     pub(crate) campaigning: ReplicaSemaphore,
     /// The states of replicas that have ended. A reader may still hold one, and would free it on a thread of the runtime if it held the
@@ -113,13 +119,18 @@ pub(crate) enum JobResult {
         first: Option<u64>,
         failure: ReplicaFailure,
     },
-    Frozen(Box<FrozenReplica>, OwnedSemaphorePermit),
+    /// With the size of its snapshot, if that was measured.
+    Frozen(Box<FrozenReplica>, Option<u64>, OwnedSemaphorePermit),
     /// The last entry of a snapshot and its size, or why it could not be stored.
     Built(Result<(Option<LogId>, u64), SnapshotWriteError>),
-    Loaded {
+    /// The next part of a snapshot for a peer.
+    PartRead {
         peer: ReplicaId,
         sending: Box<OutgoingSnapshot>,
+        part: Bytes,
     },
+    /// The file to which a received part was added.
+    PartStored(ResponseTarget, Result<DropOnWorker<IncomingFile>, SnapshotWriteError>),
     /// The size of a received snapshot, or why it could not be stored.
     Installed(Result<u64, SnapshotWriteError>),
     /// A transient error has kept the snapshot of a removed replica.
@@ -133,6 +144,25 @@ pub(crate) enum JobResult {
 pub(crate) enum SnapshotWriteError {
     NoSpace,
     Other,
+}
+
+impl SnapshotWriteError {
+    /// Logs an error, and classifies it.
+    pub(crate) fn reported(group: GroupId, error: &io::Error) -> Self {
+        tracing::warn!(group, %error, "cannot store a snapshot; trying again later");
+        match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace,
+            _ => Self::Other,
+        }
+    }
+
+    /// The response to the sender of the snapshot.
+    pub(crate) fn response(self) -> ReplicaResponse {
+        match self {
+            Self::NoSpace => ReplicaResponse::NO_SPACE,
+            Self::Other => ReplicaResponse::Refused,
+        }
+    }
 }
 
 /// The destination for the outcome of a call: a task on this node, or another node.
@@ -212,6 +242,9 @@ impl DriverContext {
         let unused: Vec<_> =
             self.ended.extract_if(.., |(_, machine)| Arc::strong_count(machine) == 1).collect();
         unused.into_iter().for_each(|(key, machine)| self.dispose(key, machine));
+        while let Ok(file) = self.dropped.1.try_recv() {
+            self.dispose(0, file);
+        }
     }
 
     /// Deletes the snapshot of a replica that is gone. After a transient error the driver repeats that, and otherwise the next start does.

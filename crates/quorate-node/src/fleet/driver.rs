@@ -12,6 +12,7 @@ mod audit;
 mod budget;
 mod damage;
 mod incoming;
+mod receptions;
 mod reconcile;
 mod status;
 mod superseded;
@@ -28,7 +29,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use futures_util::task::AtomicWaker;
 use quorate_core::Time;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
 
 pub(crate) use self::audit::AuditRequest;
@@ -191,6 +192,8 @@ impl FleetDriver {
             unsynced: VecDeque::new(),
             building: ReplicaSemaphore::new(setup.limits.snapshots),
             sending: ReplicaSemaphore::new(setup.limits.snapshots),
+            receiving: Arc::new(Semaphore::new(receptions::files_max(setup.limits))),
+            dropped: mpsc::unbounded_channel(),
             campaigning: ReplicaSemaphore::new(CAMPAIGNS_MAX),
             ended: Vec::new(),
             counters: Default::default(),
@@ -456,6 +459,7 @@ impl FleetDriver {
     fn take_result(&mut self, key: Key, done: JobResult) {
         match done {
             JobResult::Nothing => return,
+            JobResult::PartStored(requester, file) => return self.part_stored(key, requester, file),
             JobResult::DeletionFailed => return self.undeleted.push(key),
             _ => {}
         }

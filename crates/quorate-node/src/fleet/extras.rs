@@ -5,7 +5,6 @@
 
 use std::io;
 
-use bytes::Bytes;
 use quorate::sessions::Sessions;
 use serde::{Deserialize, Serialize};
 
@@ -15,9 +14,10 @@ use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::time::Time;
 use crate::state::application::UntypedStateMachine;
 use crate::state::client_sessions::{known_reply, record_reply, reply_to_duplicate};
-use crate::state::command::{ApplyReply, LogCommand, SessionReply, decode};
+use crate::state::command::{ApplyReply, LogCommand, SessionReply, decode, invalid};
 use crate::state::idempotency::IdempotencyTable;
 use crate::state::replicated_metadata::ApplyPoint;
+use crate::storage::state_bytes::StateBytes;
 
 /// Maximum sessions of clients in a group, and the size of their responses in bytes. They decide which requests are applied, so they must
 /// be the same in all versions.
@@ -40,7 +40,7 @@ pub(crate) struct SavedState {
     /// The size of the extras; 0 if there are none.
     pub(crate) extras_bytes: usize,
     /// The extras, and then the application's snapshot.
-    pub(crate) bytes: Bytes,
+    pub(crate) bytes: StateBytes,
 }
 
 impl GroupExtras {
@@ -85,29 +85,21 @@ impl GroupExtras {
     pub(crate) fn for_backup(&self) -> Self {
         Self { keys: self.keys.clone(), clients: None, ..*self }
     }
-}
 
-impl SavedState {
-    pub(crate) fn extras(&self) -> Result<GroupExtras, String> {
-        let extras = match self.bytes.get(..self.extras_bytes) {
-            None => Err("they are cut short".to_owned()),
-            Some([]) => Ok(GroupExtras::default()),
-            Some(bytes) => decode(bytes),
+    /// Takes the extras from the beginning of a [`SavedState`]. Blocks.
+    pub(crate) fn read(saved: &mut StateBytes, extras_bytes: usize) -> io::Result<Self> {
+        let extras = match extras_bytes {
+            0 => Ok(Self::default()),
+            _ if extras_bytes as u64 > saved.len() => Err("they are cut short".to_owned()),
+            _ => decode(&saved.split_to(extras_bytes)?),
         };
-        extras.map_err(|cause| format!("the time and the keys of the group cannot be read: {cause}"))
-    }
-
-    pub(crate) fn without_extras(&self) -> GroupSnapshot {
-        GroupSnapshot {
-            index: self.index,
-            state: self.bytes.slice(self.extras_bytes.min(self.bytes.len())..),
-        }
+        extras.map_err(|cause| invalid(format!("the time and the keys of the group cannot be read: {cause}")))
     }
 }
 
 impl From<GroupSnapshot> for SavedState {
     fn from(GroupSnapshot { index, state }: GroupSnapshot) -> Self {
-        Self { index, extras_bytes: 0, bytes: state }
+        Self { index, extras_bytes: 0, bytes: state.into() }
     }
 }
 

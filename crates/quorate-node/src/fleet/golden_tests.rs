@@ -190,7 +190,10 @@ fn extras_are_written_as_in_version_2() {
         machine.apply(&[entry], &mut Vec::new()).unwrap();
     }
     files.insert("snapshot".to_owned(), machine.freeze().unwrap().snapshot().unwrap());
-    files.insert("saved".to_owned(), machine.freeze().unwrap().export().unwrap().bytes.into());
+    files.insert(
+        "saved".to_owned(),
+        machine.freeze().unwrap().export(Default::default()).unwrap().bytes.into_bytes().unwrap().into(),
+    );
     golden::check(&folder("group-extras-2"), &files).unwrap();
 
     let installed = self::machine();

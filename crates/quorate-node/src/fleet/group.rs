@@ -13,7 +13,8 @@ use super::client::{FleetClient, RetryBudget};
 use super::driver::DriverRequest;
 use super::error::GroupError;
 use super::extras::SavedState;
-use super::replica_state::ReplicaState;
+use super::replica_state::{FrozenReplica, ReplicaState};
+use super::spool::{SPOOL_TIME, Spool};
 use super::types::{GroupId, GroupSnapshot, GroupStatus};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::node::subscription::Subscription;
@@ -167,13 +168,16 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read`](Self::read).
     pub async fn snapshot(&self) -> Result<GroupSnapshot, GroupError> {
-        Ok(self.save().await?.without_extras())
+        let mut budget = self.retry_budget();
+        let machine = self.client.read(self.id, false, &mut budget).await?;
+        self.export(machine, &budget, Duration::ZERO, FrozenReplica::without_extras).await
     }
 
     pub(crate) async fn save(&self) -> Result<SavedState, GroupError> {
         let mut budget = self.retry_budget();
         let machine = self.client.read(self.id, false, &mut budget).await?;
-        self.export(machine, &budget).await
+        let spool = Spool::new(&self.client.setup);
+        self.export(machine, &budget, SPOOL_TIME, |frozen| frozen.export(spool)).await
     }
 
     /// The state on this node as it is, for a group that has lost its quorum.
@@ -185,7 +189,7 @@ impl<S: StateMachine> Group<S> {
         let mut budget = self.retry_budget();
         let (plan, key) = self.client.local_replica(self.id, &budget).await?;
         let (_, machine) = self.client.read_stale(self.id, &mut budget).await?;
-        let snapshot = self.export(machine, &budget).await?.without_extras();
+        let snapshot = self.export(machine, &budget, Duration::ZERO, FrozenReplica::without_extras).await?;
         // The key of an initial replica equals the generation. Any other replica is empty until it receives the group's state. A caller
         // would take that empty state for the group's, and abandon the replicas that have the data.
         if snapshot.index == 0 && key != plan.generation {
@@ -268,16 +272,19 @@ impl<S: StateMachine> Group<S> {
         }
     }
 
-    async fn export(
+    async fn export<T: Send + 'static>(
         &self,
         machine: Arc<ReplicaState>,
         budget: &RetryBudget,
-    ) -> Result<SavedState, GroupError> {
+        extra_time: Duration,
+        write: impl FnOnce(FrozenReplica) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, GroupError> {
         if !timeout_at(budget.deadline, machine.is_whole()).await.map_err(|_| budget.timeout(self.id))? {
             return Err(self.failed("the state machine panicked"));
         }
-        let exported = self.client.setup.host.blocking(move || machine.freeze()?.export());
-        let exported = timeout_at(budget.deadline, exported).await.map_err(|_| budget.timeout(self.id))?;
+        let exported = self.client.setup.host.blocking(move || write(machine.freeze()?));
+        let exported =
+            timeout_at(budget.deadline + extra_time, exported).await.map_err(|_| budget.timeout(self.id))?;
         let exported = exported.unwrap_or_else(|error| Err(error.to_string()));
         exported.map_err(|cause| GroupError::Failed { group: self.id, cause })
     }

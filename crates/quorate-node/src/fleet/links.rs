@@ -16,11 +16,12 @@ use futures_util::stream::FuturesUnordered;
 use quorate_core::Time;
 use quorate_core::message::Ticket;
 use quorate_grpc::{FrameStream, Lane};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 use super::entry::{Key, LogId, ReplicaId, Vote};
 use super::framed::Framed;
-use super::scheduling::{LinkWindow, ReplicaQueue};
+use super::scheduling::{DropOnWorker, LinkWindow, ReplicaQueue};
+use super::snapshot_files::OutgoingFile;
 use super::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest};
 use crate::api::member::NodeId;
 use crate::node::untyped::UntypedNode;
@@ -118,13 +119,12 @@ pub(crate) struct OutgoingSnapshot {
     pub(crate) vote: Vote,
     pub(crate) last: Option<LogId>,
     pub(crate) offset: u64,
-    /// What is not sent yet.
-    pub(crate) rest: Bytes,
-    pub(crate) permit: Option<OwnedSemaphorePermit>,
+    /// Empty once the last part is read.
+    pub(crate) file: DropOnWorker<OutgoingFile>,
 }
 
 /// The stream and the number of a received request, for its response.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ResponseTarget {
     pub(crate) stream: StreamId,
     pub(crate) number: u64,

@@ -74,8 +74,8 @@ fn replay_replica(
     let damaged =
         || Ok(Replay::impossible(Some(label.group), "the replica is damaged; use another member".to_owned()));
     let state = ReplicaState::new(new_state, label.group, label.initial_members.clone())?;
-    if let Some(snapshot) = storage.snapshots.load(stored.key).map_err(|error| error.to_string())? {
-        state.install(&snapshot)?;
+    if let Some(snapshot) = storage.snapshots.reader(stored.key).map_err(|error| error.to_string())? {
+        state.install_file(snapshot).map_err(|error| error.to_string())??;
     }
     let mut trial = ReplayTrial::begin(&state, checkpoint);
     let committed = trial.entries(stored.committed);

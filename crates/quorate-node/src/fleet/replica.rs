@@ -329,12 +329,12 @@ impl GroupReplica {
                 self.read_failed(context, (peer, ticket), first, failure)
             }
             JobResult::Read { peer, append, entries } => self.send_entries(context, peer, &append, entries),
-            JobResult::Frozen(frozen, permit) => self.build(context, *frozen, permit),
+            JobResult::Frozen(frozen, size, permit) => self.build(context, *frozen, size, permit),
             JobResult::Built(built) => self.built(context, built),
-            JobResult::Loaded { peer, sending } => self.send_part(context, peer, sending),
+            JobResult::PartRead { peer, sending, part } => self.send_part(context, peer, sending, part),
             JobResult::Installed(bytes) => self.installed(context, bytes),
             JobResult::Failed(failure) => self.fail(failure),
-            JobResult::DeletionFailed | JobResult::Nothing => {}
+            JobResult::PartStored(..) | JobResult::DeletionFailed | JobResult::Nothing => {}
         }
     }
 }

@@ -7,22 +7,25 @@ mod published;
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_host::HostDirectory;
+use quorate_log::{LogError, SnapshotReader};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use self::published::PublishedState;
 use super::entry::{
-    EntryHeader, EntryKind, FORMAT, FORMAT_EXTRAS, GroupMembership, GroupProposal, LogId, Placed, extend,
+    EntryHeader, EntryKind, FORMAT, FORMAT_EXTRAS, GroupMembership, GroupProposal, LogId, extend,
     split_format,
 };
 use super::extras::{GroupExtras, SavedState, check_request_index};
-use super::types::GroupId;
+use super::spool::Spool;
+use super::types::{GroupId, GroupSnapshot};
 use super::wire::CallOutcome;
 use crate::api::error::ProposeError;
 use crate::api::time::Time;
@@ -31,9 +34,13 @@ use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, decode_first, invalid, unpanicked};
 use crate::state::command_types::CommandTypes;
 use crate::state::replicated_metadata::ApplyPoint;
+use crate::storage::state_bytes::{StateBytes, read_checked, write_checked};
 
 /// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// Bytes that are read for the first attempt to decode the header of a snapshot.
+const HEADER_READ_BYTES: usize = 4096;
 
 /// Interval between the calls of [`ReplicaState::expire_responses`], and the number of them for which an idle session keeps its responses.
 pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -81,6 +88,14 @@ pub(crate) struct ReplicaHeader {
     /// Encoded separately, because release acaaaa0 does not know them.
     #[serde(skip)]
     pub(crate) extras: Option<Box<GroupExtras>>,
+}
+
+/// The first fields of a [`ReplicaHeader`]. Unlike the sessions, they always fit into the first part of a transfer.
+#[derive(Deserialize)]
+pub(crate) struct SnapshotPosition {
+    pub(crate) applied: Option<LogId>,
+    pub(crate) members_at: Option<LogId>,
+    pub(crate) members: GroupMembership,
 }
 
 /// The session of one node in this group, which makes commands apply at most once (thesis section 6.3).
@@ -343,14 +358,28 @@ impl ReplicaState {
         Ok(FrozenReplica { header: header.clone(), write })
     }
 
+    /// Replaces everything by a stored snapshot, and returns its size. The outer error is that of the disk.
+    pub(crate) fn install_file(
+        &self,
+        mut file: SnapshotReader<HostDirectory>,
+    ) -> Result<Result<u64, String>, LogError> {
+        let installed = read_checked(&mut file, |snapshot| self.install_from(snapshot));
+        Ok(installed.map_err(|error| file.classify(&error))?.map(|()| file.data_len()))
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn install(&self, mut snapshot: &[u8]) -> Result<(), String> {
+        self.install_from(&mut snapshot)
+    }
+
     /// Replaces everything by a snapshot.
-    pub(crate) fn install(&self, snapshot: &[u8]) -> Result<(), String> {
-        let (installed, state) = ReplicaHeader::of(snapshot)?;
+    pub(crate) fn install_from(&self, snapshot: &mut dyn Read) -> Result<(), String> {
+        let (installed, ahead) = ReplicaHeader::read(snapshot).map_err(|error| error.to_string())??;
         let mut header = self.header();
         self.is_sealed.store(installed.is_sealed, Ordering::Release);
         self.published().loaded = installed.applied.map_or(0, |last| last.index);
         let applying = Applying::begin(self);
-        self.install_state(state)?;
+        self.install_state(&mut ahead.as_slice().chain(snapshot))?;
         applying.replaced(installed.applied.map(|last| last.index));
         self.note_stored(installed.extras_bytes());
         *header = installed;
@@ -376,14 +405,36 @@ impl ReplicaState {
     }
 
     /// Replaces the application's state.
-    pub(crate) fn install_state(&self, mut state: &[u8]) -> Result<(), String> {
-        let installed = self.application.install(&mut state);
+    pub(crate) fn install_state(&self, state: &mut dyn Read) -> Result<(), String> {
+        let installed = self.application.install(state);
         self.changed.notify_waiters();
         installed.map_err(|error| format!("the snapshot cannot be read: {error}"))
     }
 }
 
+impl SnapshotPosition {
+    /// Decodes the beginning of a snapshot. Does not block.
+    pub(crate) fn of(part: &[u8]) -> Result<Self, String> {
+        let decoded = split_format(part, FORMAT_EXTRAS).and_then(|(_, bytes)| decode_first(bytes));
+        decoded.map(|(position, _)| position).map_err(|cause| format!("the snapshot cannot be read: {cause}"))
+    }
+}
+
 impl ReplicaHeader {
+    /// Reads the header of a snapshot. Also returns the first bytes of the application's state, which were read with it.
+    ///
+    /// The format does not store the length of the header, so this reads twice as much until it decodes.
+    pub(crate) fn read(snapshot: &mut dyn Read) -> io::Result<Result<(Self, Vec<u8>), String>> {
+        let mut bytes = Vec::new();
+        loop {
+            let more = snapshot.take(bytes.len().max(HEADER_READ_BYTES) as u64).read_to_end(&mut bytes)?;
+            match Self::of(&bytes) {
+                Err(_) if more > 0 && split_format(&bytes, FORMAT_EXTRAS).is_ok() => {}
+                decoded => return Ok(decoded.map(|(header, ahead)| (header, ahead.to_vec()))),
+            }
+        }
+    }
+
     /// Splits a snapshot into its header and the application's state.
     pub(crate) fn of(snapshot: &[u8]) -> Result<(Self, &[u8]), String> {
         let split = split_format(snapshot, FORMAT_EXTRAS).and_then(|(format, bytes)| match format {
@@ -409,10 +460,6 @@ impl ReplicaHeader {
             |extras| postcard::serialize_with_flavor(extras, postcard::ser_flavors::Size::default()).ok();
         self.extras.as_deref().and_then(size).unwrap_or(0) as u64
     }
-
-    pub(crate) fn placed(&self) -> Placed {
-        Placed::new(self.members_at, self.members.membership())
-    }
 }
 
 impl FrozenReplica {
@@ -420,30 +467,51 @@ impl FrozenReplica {
         self.header.applied
     }
 
-    /// The snapshot for the disk and for other replicas.
-    pub(crate) fn snapshot(self) -> Result<Vec<u8>, String> {
+    /// Writes the snapshot for the disk and for other replicas.
+    pub(crate) fn write_snapshot(self, out: impl Write) -> io::Result<()> {
         let head = match &self.header.extras {
             None => extend(vec![FORMAT], &self.header),
             Some(extras) => extend(vec![FORMAT_EXTRAS], &(&self.header, extras)),
         };
-        self.write_after(head)
+        self.write_after(&head, out)
+    }
+
+    pub(crate) fn spooled(self, mut spool: Spool) -> Result<StateBytes, String> {
+        self.write_snapshot(&mut spool).and_then(|()| spool.finish()).map_err(unwritten)
+    }
+
+    /// The whole snapshot in memory.
+    pub(crate) fn snapshot(self) -> Result<Vec<u8>, String> {
+        let mut bytes = Vec::new();
+        self.write_snapshot(&mut bytes).map(|()| bytes).map_err(unwritten)
     }
 
     pub(crate) fn extras_bytes(&self) -> u64 {
         self.header.extras_bytes()
     }
 
-    /// The state for backups and applications.
-    pub(crate) fn export(self) -> Result<SavedState, String> {
+    /// The state for backups.
+    pub(crate) fn export(self, mut spool: Spool) -> Result<SavedState, String> {
         let (index, extras) = (self.applied().map_or(0, |applied| applied.index), self.header.saved_extras());
-        Ok(SavedState { index, extras_bytes: extras.len(), bytes: self.write_after(extras)?.into() })
+        let bytes = self.write_after(&extras, &mut spool).and_then(|()| spool.finish()).map_err(unwritten)?;
+        Ok(SavedState { index, extras_bytes: extras.len(), bytes })
     }
 
-    fn write_after(mut self, mut bytes: Vec<u8>) -> Result<Vec<u8>, String> {
-        let written = unpanicked(|| (self.write)(&mut bytes).map_err(|error| error.to_string()));
-        written.unwrap_or_else(Err).map_err(|cause| format!("the snapshot cannot be written: {cause}"))?;
-        Ok(bytes)
+    /// The state for applications.
+    pub(crate) fn without_extras(self) -> Result<GroupSnapshot, String> {
+        let (index, mut state) = (self.applied().map_or(0, |applied| applied.index), Vec::new());
+        self.write_after(&[], &mut state).map_err(unwritten)?;
+        Ok(GroupSnapshot { index, state: state.into() })
     }
+
+    fn write_after(mut self, head: &[u8], mut out: impl Write) -> io::Result<()> {
+        out.write_all(head)?;
+        write_checked(out, |out| unpanicked(|| (self.write)(out)).map_err(io::Error::other)?)
+    }
+}
+
+fn unwritten(error: io::Error) -> String {
+    format!("the snapshot cannot be written: {error}")
 }
 
 #[cfg(test)]

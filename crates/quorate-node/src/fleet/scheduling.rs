@@ -131,6 +131,43 @@ impl LinkWindow {
     }
 }
 
+/// Takes the values of [`DropOnWorker`] back to the driver. It holds only open files, which their permits limit.
+pub(crate) type DropQueue = mpsc::UnboundedSender<Box<dyn Send>>;
+
+/// A file that the driver holds between two jobs.
+///
+/// A transfer can end in many places, for example with its link. To close or remove a large file there would block the driver.
+pub(crate) struct DropOnWorker<T: Send + 'static>(Option<(Box<T>, DropQueue)>);
+
+impl<T: Send> DropOnWorker<T> {
+    pub(crate) fn new(value: Option<T>, queue: DropQueue) -> Self {
+        Self(value.map(|value| (Box::new(value), queue)))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    pub(crate) fn take(&mut self) -> Option<T> {
+        self.0.take().map(|(value, _)| *value)
+    }
+}
+
+impl<T: Send> Default for DropOnWorker<T> {
+    fn default() -> Self {
+        Self(None)
+    }
+}
+
+impl<T: Send> Drop for DropOnWorker<T> {
+    fn drop(&mut self) {
+        if let Some((value, queue)) = self.0.take() {
+            // If the driver has stopped, the value is dropped here.
+            let _ = queue.send(value);
+        }
+    }
+}
+
 /// Threads for blocking jobs, with results of the type `T`.
 ///
 /// Most jobs take microseconds, less than it takes to wake a thread. So one thread runs them in order, and another one starts only when

@@ -113,7 +113,7 @@ pub struct Limits {
     /// A group takes a snapshot when its last one and its log exceed the quota together. While the snapshot alone does, the group
     /// accepts only commands that [free space](crate::StateMachine::frees_space).
     pub group_bytes: u64,
-    /// Maximum snapshots that are written at once, and maximum ones that are sent. Each is held in memory. The default is 4.
+    /// Maximum snapshots that are written at once, and maximum ones that are sent. Twice as many may arrive. The default is 4.
     pub snapshots: usize,
     /// Maximum threads for state machines. A slow group occupies one of them. The default is 64.
     pub workers: usize,

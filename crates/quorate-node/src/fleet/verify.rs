@@ -11,6 +11,7 @@ use super::backup::{BackupWriter, store};
 use super::driver::{AuditRequest, DriverRequest};
 use super::entry::Key;
 use super::replica_state::ReplicaState;
+use super::spool::Spool;
 use super::{Fleet, GroupError, GroupId, WeakFleet};
 use crate::api::member::NodeId;
 use crate::api::verification::{RefillError, Refilled, Verification};
@@ -128,15 +129,16 @@ impl Fleet<()> {
         let head = self.file_header(true).await.map_err(|error| error.to_string())?;
         let state = self.state_of(key).await;
         let (plan, state) = self.catalog().plan(group).zip(state).ok_or("the replica does not run")?;
-        let snapshot = self.client.setup.host.blocking(move || state.freeze()?.snapshot()).await;
-        let snapshot = Bytes::from(snapshot.map_err(|error| error.to_string())??);
-        if !self.client.setup.log.has_space_for_snapshot(snapshot.len() as u64, 0) {
+        let spool = Spool::new(&self.client.setup);
+        let snapshot = self.client.setup.host.blocking(move || state.freeze()?.spooled(spool)).await;
+        let snapshot = snapshot.map_err(|error| error.to_string())??;
+        if !self.client.setup.log.has_space_for_snapshot(snapshot.len(), 0) {
             return Err("the disk has no space for it".to_owned());
         }
         let (mut writer, bytes) = BackupWriter::new();
         let write = async move {
             writer.write(&BackupRecord::Head(head), Bytes::new()).await?;
-            writer.write_rebuilt((group, plan.generation), plan.placement.clone(), &snapshot).await?;
+            writer.write_rebuilt((group, plan.generation), plan.placement.clone(), snapshot).await?;
             writer
                 .write(
                     &BackupRecord::End(BackupTrailer { groups: 1, ..BackupTrailer::default() }),

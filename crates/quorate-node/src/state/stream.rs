@@ -186,7 +186,8 @@ fn write_pieces(write: &mut WriteSnapshot, take: impl FnMut(&[u8]) -> io::Result
     out.flush()
 }
 
-struct ChunkWriter<F>(F);
+/// Passes the written bytes to a function, in pieces of a limited size.
+pub(crate) struct ChunkWriter<F>(pub(crate) F);
 
 impl<F: FnMut(&[u8]) -> io::Result<()>> Write for ChunkWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::error::StartError;
 use crate::api::member::{ClusterId, NodeId};
 use crate::storage::backup_file::{BackupError, BackupInfo};
+use crate::storage::state_bytes::{FileRange, IN_MEMORY_BYTES_MAX, PIECE_BYTES, StateBytes};
 use quorate_host::fs::File;
 
 const MAGIC: [u8; 16] = *b"quorate: groups\n";
@@ -105,7 +107,7 @@ pub(crate) struct Encoder {
 /// Reads records, and checks each before it is returned. All methods block.
 #[derive(Debug)]
 pub(crate) struct Decoder {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     file: File,
     size: u64,
     offset: u64,
@@ -133,7 +135,7 @@ impl Encoder {
     pub(crate) fn begin(
         &mut self,
         record: &BackupRecord<impl Serialize>,
-        data_len: usize,
+        data_len: u64,
     ) -> serde_json::Result<Bytes> {
         let (json, mut bytes) = (serde_json::to_vec(record)?, Vec::new());
         if !std::mem::replace(&mut self.has_begun, true) {
@@ -141,7 +143,7 @@ impl Encoder {
             bytes.extend(VERSION.to_le_bytes());
         }
         bytes.extend(u32::try_from(json.len()).unwrap_or(u32::MAX).to_le_bytes());
-        bytes.extend((data_len as u64).to_le_bytes());
+        bytes.extend(data_len.to_le_bytes());
         bytes.extend(json);
         Ok(self.data(bytes.into()))
     }
@@ -206,14 +208,18 @@ impl Decoder {
             return Err(StartError::FormatTooNew { file: this.path, found, max: VERSION }.into());
         }
         match this.next::<IgnoredAny>()? {
-            (BackupRecord::Head(head), metadata) => Ok((this, head, metadata)),
+            (BackupRecord::Head(head), metadata) => Ok((
+                this,
+                head,
+                metadata.into_bytes().map_err(|error| BackupError::io("read", path, &error))?,
+            )),
             _ => Err(this.damaged("it has no head")),
         }
     }
 
-    pub(crate) fn next<G: DeserializeOwned>(&mut self) -> Result<(BackupRecord<G>, Bytes), BackupError> {
+    pub(crate) fn next<G: DeserializeOwned>(&mut self) -> Result<(BackupRecord<G>, StateBytes), BackupError> {
         let (json_len, data_len) = (u32::from_le_bytes(self.array()?), u64::from_le_bytes(self.array()?));
-        let (json, data) = (self.bytes(json_len.into())?, self.bytes(data_len)?);
+        let (json, data) = (self.bytes(json_len.into())?, self.data(data_len)?);
         let expected = self.checksum;
         if u32::from_le_bytes(self.array()?) != expected {
             return Err(self.damaged(&format!("the checksum before byte {} is wrong", self.offset)));
@@ -223,7 +229,20 @@ impl Decoder {
         self.checksum = expected;
         // The error of the parser would quote the file.
         let record = serde_json::from_slice(&json).map_err(|_| self.damaged("a record cannot be read"))?;
-        Ok((record, data.into()))
+        Ok((record, data))
+    }
+
+    /// Large data is only added to the checksum here. Its user reads it again.
+    fn data(&mut self, len: u64) -> Result<StateBytes, BackupError> {
+        if len <= IN_MEMORY_BYTES_MAX as u64 {
+            return Ok(StateBytes::Memory(self.bytes(len)?.into()));
+        }
+        let (file, offset, checksum) = (self.file.clone(), self.offset, self.checksum);
+        for done in (0..len).step_by(PIECE_BYTES) {
+            self.bytes((len - done).min(PIECE_BYTES as u64))?;
+        }
+        let read_at = Arc::new(move |buffer: &mut [u8], offset| file.read_at(buffer, offset));
+        Ok(StateBytes::File(FileRange { read_at, offset, len, checksum, expected: self.checksum }))
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], BackupError> {

@@ -12,7 +12,7 @@ use crate::api::member::ClusterId;
 use crate::fleet::Fleet;
 use crate::fleet::entry::extend;
 use crate::fleet::error::GroupError;
-use crate::fleet::extras::GroupExtras;
+use crate::fleet::extras::{GroupExtras, SavedState};
 use crate::fleet::types::{GroupId, Placement};
 use crate::offline::restore::read_for_import;
 use crate::state::fingerprint::mix;
@@ -161,7 +161,11 @@ impl Fleet<()> {
         let mut cause = "it has no replica".to_owned();
         for node in self.hosts(&plan) {
             match self.state_on(node, group, plan.generation).await {
-                Ok(state) => return state.extras().map_err(|cause| GroupError::Invalid { cause }),
+                Ok(SavedState { bytes, extras_bytes, .. }) => {
+                    let extras =
+                        bytes.unblocked(move |mut bytes| GroupExtras::read(&mut bytes, extras_bytes));
+                    return extras.await.map_err(|error| GroupError::Invalid { cause: error.to_string() });
+                }
                 Err(error) => cause = error.to_string(),
             }
         }

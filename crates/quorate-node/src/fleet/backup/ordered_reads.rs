@@ -100,7 +100,7 @@ impl<'a> OrderedReads<'a> {
                 let extras_bytes = extras_bytes.try_into().ok();
                 let placement = self.fleet.plan_of(group, generation).unwrap_or(plan).placement.clone();
                 let saved = SavedGroup { id: group, generation, placement, index, term: None, extras_bytes };
-                writer.write_group(saved, bytes).await?;
+                writer.write_group(saved, &[bytes]).await?;
                 self.saved.insert(group, (generation, index));
                 // Entry 0 is never a command.
                 return Ok(index > 0);

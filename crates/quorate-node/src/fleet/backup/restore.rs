@@ -24,11 +24,12 @@ use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupFile, open_file};
 use crate::storage::group_backup_file::{BackupRecord, BackupTrailer, Decoder, Verified, verify};
 use crate::storage::replace::Recovered;
+use crate::storage::state_bytes::StateBytes;
 use quorate_host::fs;
 
 /// Maximum groups that are restored at once, and the size of their states in bytes above which no further one begins.
 pub(super) const RESTORING_MAX: usize = 32;
-const RESTORING_BYTES_MAX: usize = 16 << 20;
+const RESTORING_BYTES_MAX: u64 = 16 << 20;
 
 /// What a [restore](Fleet::restore) or a [recovery](Fleet::recover) has done.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,9 +126,9 @@ impl<S: StateMachine> Fleet<S> {
             }
             let note = if origin.is_stale { ", of which the file may hold the only copy now," } else { "" };
             let what = format!("group {}{note}", group.id);
-            fleet.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
+            fleet.restore_state(origin, group, state).await.map_err(|error| not_restored(what, &error))
         };
-        let mut restored = saved.restore_each(restore).await?;
+        let mut restored = saved.for_each_state(restore).await?;
         if !metadata.is_empty() && ids.is_none() {
             restored.kept_metadata = !fleet
                 .restore_metadata(metadata)
@@ -216,6 +217,15 @@ impl Fleet<()> {
         origin: Origin,
         saved: SavedGroup,
         state: Bytes,
+    ) -> Result<Restored, GroupError> {
+        self.restore_state(origin, saved, state.into()).await
+    }
+
+    async fn restore_state(
+        &self,
+        origin: Origin,
+        saved: SavedGroup,
+        state: StateBytes,
     ) -> Result<Restored, GroupError> {
         let SavedGroup { id, index, .. } = saved;
         self.read_catalog().await?;
@@ -419,10 +429,26 @@ impl SavedGroups {
         blocking(move || if fs::exists(&path) { Err(refusal(&path)) } else { Ok(()) }).await
     }
 
-    /// Passes each group to `restore`, several small ones at once, and adds up the results.
+    /// Passes each group to `restore`, with its state in memory, and adds up the results.
     pub async fn restore_each<E: From<BackupError>, F: Future<Output = Result<Restored, E>>>(
         self,
         restore: impl Fn(SavedGroup, Bytes) -> F,
+    ) -> Result<Restored, E> {
+        let (restore, path) = (&restore, &self.decoder.path.clone());
+        let load = |group, state: StateBytes| async move {
+            let state = state
+                .unblocked(StateBytes::into_bytes)
+                .await
+                .map_err(|error| BackupError::io("read", path, &error))?;
+            restore(group, state).await
+        };
+        self.for_each_state(load).await
+    }
+
+    /// Passes each group to `restore`, several small ones at once. A large state stays in the file.
+    async fn for_each_state<E: From<BackupError>, F: Future<Output = Result<Restored, E>>>(
+        self,
+        restore: impl Fn(SavedGroup, StateBytes) -> F,
     ) -> Result<Restored, E> {
         let (mut decoder, mut total) = (self.decoder, self.named);
         let mut is_read = false;
@@ -451,11 +477,11 @@ impl SavedGroups {
 }
 
 /// Groups with their states.
-type Batch = Vec<(SavedGroup, Bytes)>;
+type Batch = Vec<(SavedGroup, StateBytes)>;
 
 /// Reads the groups that are restored together, and tells whether they are the last. Blocks.
 fn next_groups(decoder: &mut Decoder) -> Result<(Batch, bool), BackupError> {
-    let (mut groups, mut bytes) = (Vec::new(), 0_usize);
+    let (mut groups, mut bytes) = (Vec::new(), 0_u64);
     while groups.len() < RESTORING_MAX && bytes < RESTORING_BYTES_MAX {
         let (BackupRecord::Group(group), state) = decoder.next()? else { return Ok((groups, true)) };
         bytes = bytes.saturating_add(state.len());

@@ -80,17 +80,17 @@ impl FleetDriver {
         });
     }
 
-    /// Whether the disk has space for a snapshot of the replica `key`, and for the entries of all groups afterwards.
+    /// The disk space that a new snapshot of the replica `key` frees, in bytes.
     ///
     /// A damaged replica of the same group gives its space back when this one has taken its place.
-    pub(super) fn has_space_for_snapshot(&self, key: Key, bytes: u64) -> bool {
-        let (Some(replica), log) = (self.replicas.get(&key), &self.context.setup.log) else { return false };
+    pub(super) fn replaced_bytes(&self, key: Key) -> u64 {
+        let (Some(replica), log) = (self.replicas.get(&key), &self.context.setup.log) else { return 0 };
         let older = self.keys_by_group.range((replica.group, 0)..(replica.group, key));
         let damaged = older.filter_map(|(_, key)| {
             let absent = self.absent.get(key).filter(|absent| absent.problem != HealthProblem::Superseded)?;
             Some(absent.snapshot_bytes.saturating_add(log.bytes_of(*key)))
         });
-        log.has_space_for_snapshot(bytes, damaged.fold(replica.snapshot_bytes(), u64::saturating_add))
+        damaged.fold(replica.snapshot_bytes(), u64::saturating_add)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Dispatches the messages of other nodes to the replicas, and handles frame streams that open or end.
 //!
 //! Heartbeats and changes of a coalesced set are handled at once and in order, because leases depend on them. All other messages wait in
-//! the backlog for the budget of a round. The parts of a snapshot are collected here.
+//! the backlog for the budget of a round.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,8 @@ use serde::de::DeserializeOwned;
 use super::FleetDriver;
 use crate::api::member::NodeId;
 use crate::fleet::catalog::locations;
-use crate::fleet::entry::{Key, Vote};
 use crate::fleet::links::{NetworkEvent, PendingRequest, ResponseTarget, StreamId};
-use crate::fleet::replica::Reception;
 use crate::fleet::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest, ReplicaResponse, messages};
-
-/// Snapshots that may arrive at once, for each one that a node may send at once.
-const RECEPTIONS_PER_SENDING: usize = 2;
 
 /// Leases after which a snapshot is given up whose next part does not arrive. Its sender may have lost its leadership.
 const RECEPTION_LEASES_MAX: u32 = 10;
@@ -93,7 +88,7 @@ impl FleetDriver {
                         self.context.respond(requester, ReplicaResponse::Refused)
                     }
                     ReplicaRequest::Snapshot { vote, offset, bytes, is_last } => {
-                        self.take_part(requester, to, (vote, offset), &bytes, is_last);
+                        self.take_part(requester, to, (vote, offset), bytes, is_last);
                     }
                     request => {
                         self.wake(to, |replica, context| replica.receive(context, requester, request));
@@ -131,43 +126,6 @@ impl FleetDriver {
                     None => {}
                 }
             }
-        }
-    }
-
-    /// Adds a part to the snapshot for a replica, if it continues what the same leader has sent on the same stream.
-    fn take_part(
-        &mut self,
-        requester: ResponseTarget,
-        key: Key,
-        (vote, offset): (Vote, u64),
-        part: &[u8],
-        is_last: bool,
-    ) {
-        let (stream, heard) = (requester.stream, self.context.now);
-        let most = self.context.setup.limits.snapshots.max(1).saturating_mul(RECEPTIONS_PER_SENDING);
-        let reception = match self.receptions.remove(&key) {
-            _ if offset == 0 && (is_last || self.receptions.len() < most) => {
-                Some(Reception { stream, vote, bytes: Vec::new(), heard })
-            }
-            earlier => {
-                earlier.filter(|it| (it.stream, it.vote, it.bytes.len() as u64) == (stream, vote, offset))
-            }
-        };
-        let Some(mut reception) = reception else {
-            return self.context.respond(requester, ReplicaResponse::Refused);
-        };
-        // The size is known only at the end. Give up as soon as the parts so far do not fit.
-        let bytes = offset.saturating_add(part.len() as u64);
-        if !self.has_space_for_snapshot(key, bytes) {
-            self.context.dispose(key, reception);
-            return self.context.respond(requester, ReplicaResponse::NO_SPACE);
-        }
-        reception.bytes.extend_from_slice(part);
-        if is_last {
-            self.wake(key, |replica, context| replica.offer(context, requester, reception));
-        } else {
-            self.receptions.insert(key, Reception { heard, ..reception });
-            self.context.respond(requester, ReplicaResponse::Received);
         }
     }
 
@@ -219,7 +177,7 @@ impl FleetDriver {
         if let Some(heard) = self.context.links.heard(stream) {
             self.wake_all(|replica, _| replica.lose_stream(stream, heard));
         }
-        self.receptions.retain(|_, reception| reception.stream != stream);
+        self.receptions.retain(|_, reception| reception.requester.stream != stream);
         self.context.links.close(stream);
     }
 }

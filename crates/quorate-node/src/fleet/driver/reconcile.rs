@@ -272,9 +272,7 @@ impl FleetDriver {
 
     pub(super) fn delete(&mut self, group: GroupId, key: Key) -> Result<(), LogError> {
         self.keys_by_group.remove(&(group, key));
-        if let Some(reception) = self.receptions.remove(&key) {
-            self.context.dispose(key, reception);
-        }
+        self.receptions.remove(&key);
         if let Some(replica) = self.replicas.remove(&key) {
             replica.end(&mut self.context);
         }

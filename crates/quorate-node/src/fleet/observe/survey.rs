@@ -27,18 +27,19 @@ use crate::fleet::error::GroupError;
 use crate::fleet::extras::SavedState;
 use crate::fleet::recovery::rebuild::Rebuilt;
 use crate::fleet::recovery::survivors::ReplicaReport;
+use crate::fleet::spool::Spool;
 use crate::fleet::types::{FleetStatus, GroupId, GroupStatus, Placement};
 use crate::fleet::{Fleet, WeakFleet};
 use crate::state::state_machine::StateMachine;
+use crate::storage::state_bytes::StateBytes;
 
 /// Maximum time that a member has to tell its status.
 const STATUS_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum wait for the next frame of a state. The first one waits for a quorum, and for the state to be written.
 const SILENCE_MAX: Duration = Duration::from_secs(50);
-/// Size of a piece of a state in bytes, and the maximum number of pieces in flight.
-pub(crate) const PIECE_BYTES: usize = 256 * 1024;
+/// Maximum pieces of a state in flight.
 const PIECES_MAX: usize = 4;
-/// Maximum queries that are answered at once, and maximum states among them. Each state is held in memory.
+/// Maximum queries that are answered at once, and maximum states among them. Each state takes a temporary file.
 const QUERIES_MAX: usize = 64;
 pub(crate) const STATES_MAX: usize = 4;
 /// Maximum groups that a survey names.
@@ -108,7 +109,7 @@ enum FleetQuery {
 struct StateHead<T> {
     #[serde(flatten)]
     about: T,
-    size: usize,
+    size: u64,
 }
 
 /// The fields of a [`SavedState`] other than its bytes, which follow in pieces.
@@ -217,7 +218,7 @@ impl Fleet<()> {
         node: NodeId,
         group: GroupId,
         replica_id: ReplicaId,
-    ) -> Result<(Rebuilt, Bytes), QueryError> {
+    ) -> Result<(Rebuilt, StateBytes), QueryError> {
         if node == self.inner().local.id() {
             return Ok(self.rebuilt_here(group, replica_id).await?);
         }
@@ -230,7 +231,7 @@ impl Fleet<()> {
         node: NodeId,
         group: GroupId,
         replica_id: ReplicaId,
-    ) -> Result<Bytes, QueryError> {
+    ) -> Result<StateBytes, QueryError> {
         if node == self.inner().local.id() {
             return Ok(self.remains_here(group, replica_id).await?);
         }
@@ -258,7 +259,7 @@ impl Fleet<()> {
         id: GroupId,
         is_stale: bool,
         generation: Option<u64>,
-    ) -> Result<(AppliedSample, Bytes), GroupError> {
+    ) -> Result<(AppliedSample, StateBytes), GroupError> {
         let group = self.group(id);
         let SavedState { index, extras_bytes, bytes } = match generation {
             Some(_) => group.save().await?,
@@ -278,14 +279,24 @@ impl Fleet<()> {
         &self,
         node: NodeId,
         query: FleetQuery,
-    ) -> Result<(T, Bytes), QueryError> {
+    ) -> Result<(T, StateBytes), QueryError> {
         let (StateHead { about, size }, mut stream) = self.query(node, query).await?;
-        let mut state = Vec::new();
-        while state.len() < size {
-            state.extend_from_slice(&receive(&mut stream).await?);
+        // A failure of the local disk must not count as silence of the other node.
+        let unstored = |error| GroupError::Invalid {
+            cause: format!("cannot store a temporary copy of the state: {error}"),
+        };
+        let (mut spool, mut received) = (Spool::new(&self.client.setup), 0_u64);
+        while received < size {
+            let piece = receive(&mut stream).await?;
             stream.sender.send(Bytes::new());
+            if received == 0 && piece.len() as u64 == size {
+                return Ok((about, piece.into()));
+            }
+            received = received.saturating_add(piece.len() as u64);
+            spool = spool.push(piece).await.map_err(unstored)?;
         }
-        Ok((about, state.into()))
+        let state = self.client.setup.host.blocking(move || spool.finish()).await;
+        Ok((about, state.and_then(|state| state).map_err(unstored)?))
     }
 
     async fn query<T: DeserializeOwned>(
@@ -363,7 +374,7 @@ async fn serve_query(
 ) -> Result<(), QueryError> {
     let query = serde_json::from_slice(&receive(&mut stream).await?).map_err(unreachable)?;
     let fleet = fleet.upgrade().ok_or_else(|| unreachable("this node stops"))?;
-    // A report sends no state, but reads the replica's snapshot into memory.
+    // A report sends no state, but verifies the replica's whole snapshot.
     let _permit = match query {
         FleetQuery::Status | FleetQuery::Replica(_) => None,
         _ => Some(states.acquire().await),
@@ -388,20 +399,17 @@ async fn serve_query(
 
 async fn send_state<T: Serialize>(
     mut stream: FrameStream,
-    state: Result<(T, Bytes), GroupError>,
+    state: Result<(T, StateBytes), GroupError>,
 ) -> Result<(), QueryError> {
     send(&stream, &state.as_ref().map(|(about, state)| StateHead { about, size: state.len() }))?;
-    for (number, piece) in pieces(state?.1).enumerate() {
+    let mut pieces = state?.1.pieces().enumerate();
+    while let Some((number, piece)) = pieces.next().await {
         if number >= PIECES_MAX {
             receive(&mut stream).await?;
         }
-        stream.sender.send(piece);
+        stream.sender.send(piece.map_err(unreachable)?);
     }
     Ok(())
-}
-
-pub(crate) fn pieces(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
-    std::iter::from_fn(move || (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(PIECE_BYTES))))
 }
 
 fn send(stream: &FrameStream, value: &impl Serialize) -> Result<(), QueryError> {

@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::rebuild::{Rebuilt, StateReplay};
 use crate::fleet::entry::{EntryHeader, LeaderId, LogId};
 use crate::fleet::replica_state::ReplicaHeader;
+use crate::fleet::spool::Spool;
+use crate::storage::state_bytes::StateBytes;
 
 /// All that can be read of a replica.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -48,15 +50,19 @@ struct Merged {
 }
 
 /// Builds the state of the newest log, up to its first entry that no survivor has. Blocks.
-pub(crate) fn rebuild(replay: &StateReplay, survivors: &[Remains]) -> Result<(Rebuilt, Bytes), String> {
+pub(crate) fn rebuild(
+    replay: &StateReplay,
+    survivors: &[Remains],
+    spool: Spool,
+) -> Result<(Rebuilt, StateBytes), String> {
     let Merged { log, snapshot, goal } = merge(survivors);
-    let snapshot = snapshot.as_ref().map(|(_, snapshot)| &snapshot[..]);
-    let machine = replay.run(snapshot, u64::MAX, |indexes, visit| {
+    let snapshot = snapshot.map(|(_, snapshot)| snapshot.into());
+    let machine = replay.run(snapshot.as_ref(), u64::MAX, |indexes, visit| {
         let mut entries = indexes.map_while(|index| log.entries.get(&index)?.1.as_ref());
         let _ = entries.all(visit);
         Ok(())
     })?;
-    Rebuilt::of(&machine, goal)
+    Rebuilt::of(&machine, goal, spool)
 }
 
 fn merge(survivors: &[Remains]) -> Merged {

@@ -1,7 +1,7 @@
 //! Builds the state of a replica from its snapshot and its entries in the shared log, for a recovery. The state ends before the first entry
 //! that is damaged or cannot be applied. The replica need not run.
 //!
-//! Entries that are not known to be committed count too: the lost leader may have acknowledged them. Nothing on the disk is changed.
+//! Entries that are not known to be committed count too: the lost leader may have acknowledged them. The replica is not changed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,9 +15,11 @@ use serde::{Deserialize, Serialize};
 use super::merge::Remains;
 use crate::fleet::context::{APPEND_BYTES_MAX, Setup};
 use crate::fleet::entry::{EntryHeader, EntryKind, GroupMembership, Key, LogId, Vote};
-use crate::fleet::replica_state::{NewState, ReplicaHeader, ReplicaState};
+use crate::fleet::replica_state::{FrozenReplica, NewState, ReplicaHeader, ReplicaState};
+use crate::fleet::spool::Spool;
 use crate::fleet::types::GroupId;
 use crate::state::command::decode;
+use crate::storage::state_bytes::{StateBytes, read_checked, write_checked};
 
 /// Maximum attempts to read a replica whose log is purged during the read.
 const ATTEMPTS_MAX: usize = 4;
@@ -70,13 +72,16 @@ impl StateReplay {
     /// Applies the entries below `end` to a snapshot, up to the first one that cannot be applied. `each_entry` visits a range of them.
     pub(crate) fn run(
         &self,
-        snapshot: Option<&[u8]>,
+        snapshot: Option<&StateBytes>,
         mut end: u64,
         each_entry: impl Fn(Range<u64>, &mut dyn FnMut(&Bytes) -> bool) -> Result<(), String>,
     ) -> Result<ReplicaState, String> {
         loop {
             let machine = ReplicaState::new(&self.new_state, self.group, self.initial_members.clone())?;
-            snapshot.map_or(Ok(()), |snapshot| machine.install(snapshot))?;
+            if let Some(snapshot) = snapshot.cloned() {
+                read_checked(snapshot, |snapshot| machine.install_from(snapshot))
+                    .map_err(|error| error.to_string())??;
+            }
             let (first, mut failure) = (next_index(machine.header().applied.as_ref()), None);
             each_entry(first..end, &mut |entry| {
                 failure = machine.apply(std::slice::from_ref(entry), &mut Vec::new()).err();
@@ -92,10 +97,14 @@ impl StateReplay {
 
 impl Rebuilt {
     /// Describes a state, and takes its snapshot. It is whole if it has reached the entry `goal`.
-    pub(crate) fn of(machine: &ReplicaState, goal: Option<LogId>) -> Result<(Self, Bytes), String> {
+    pub(crate) fn of(
+        machine: &ReplicaState,
+        goal: Option<LogId>,
+        spool: Spool,
+    ) -> Result<(Self, StateBytes), String> {
         let last = machine.header().applied;
         let rebuilt = Self { last, is_whole: goal.is_some() && last == goal, is_sealed: machine.is_sealed() };
-        Ok((rebuilt, machine.freeze()?.snapshot()?.into()))
+        Ok((rebuilt, machine.freeze()?.spooled(spool)?))
     }
 }
 
@@ -105,7 +114,7 @@ impl StoredReplica {
     }
 
     /// A snapshot of the state after the last entry that can be read and applied.
-    pub(crate) fn rebuild(&self) -> Result<(Rebuilt, Bytes), String> {
+    pub(crate) fn rebuild(&self) -> Result<(Rebuilt, StateBytes), String> {
         self.read_stable(|stored| {
             let (snapshot, log_end) = self.best_start(stored)?;
             let end = next_index(log_end.last.as_ref());
@@ -114,17 +123,23 @@ impl StoredReplica {
                 group: self.group,
                 initial_members: self.initial_members.clone(),
             };
-            let machine = replay.run(snapshot.as_deref(), end, |indexes, visit| {
+            let machine = replay.run(snapshot.as_ref(), end, |indexes, visit| {
                 self.each_entry(indexes.start, indexes.end, visit)
             })?;
-            Rebuilt::of(&machine, log_end.last.filter(|_| log_end.is_whole))
+            Rebuilt::of(&machine, log_end.last.filter(|_| log_end.is_whole), Spool::new(&self.setup))
         })
     }
 
     /// All that can be read, including the entries after a damaged one.
     pub(crate) fn remains(&self) -> Result<Remains, String> {
         self.read_stable(|stored| {
-            let snapshots = self.stored_snapshot()?.into_iter().chain(self.running_snapshot()).collect();
+            let file = self
+                .stored_snapshot()?
+                .map(StateBytes::into_bytes)
+                .transpose()
+                .map_err(|error| error.to_string())?;
+            let running = self.frozen().and_then(|frozen| frozen.snapshot().ok());
+            let snapshots = file.into_iter().chain(running.map(Bytes::from)).collect();
             let (mut entries, mut next) = (Vec::new(), stored.first);
             while next < stored.end {
                 let count = entries.len();
@@ -162,10 +177,10 @@ impl StoredReplica {
     }
 
     /// The snapshot from which the most entries can be reached, and the end of these.
-    fn best_start(&self, stored: &StoredGroup) -> Result<(Option<Bytes>, LogEnd), String> {
+    fn best_start(&self, stored: &StoredGroup) -> Result<(Option<StateBytes>, LogEnd), String> {
         let file = self.stored_snapshot()?;
-        let of_file = self.scan(stored, file.as_deref())?;
-        if let Some(snapshot) = (!of_file.is_whole).then(|| self.running_snapshot()).flatten() {
+        let of_file = self.scan(stored, file.as_ref())?;
+        if let Some(snapshot) = (!of_file.is_whole).then(|| self.running_snapshot()).transpose()?.flatten() {
             let of_memory = self.scan(stored, Some(&snapshot))?;
             if of_memory.last > of_file.last {
                 return Ok((Some(snapshot), of_memory));
@@ -174,18 +189,34 @@ impl StoredReplica {
         Ok((file, of_file))
     }
 
-    fn stored_snapshot(&self) -> Result<Option<Bytes>, String> {
-        let file = self.readable(self.setup.snapshots.load(self.key))?.flatten();
-        Ok(file.filter(|snapshot| ReplicaHeader::of(snapshot).is_ok()))
+    fn stored_snapshot(&self) -> Result<Option<StateBytes>, String> {
+        let Some(file) = self.readable(self.setup.snapshots.reader(self.key))?.flatten() else {
+            return Ok(None);
+        };
+        let snapshot = StateBytes::from(file);
+        Ok(header_of(&snapshot)?.map(|_| snapshot))
     }
 
-    fn running_snapshot(&self) -> Option<Bytes> {
-        Some(self.running.as_ref()?.freeze().ok()?.snapshot().ok()?.into())
+    /// `None` if the state machine cannot write it. An error of the disk fails the recovery, which would otherwise lose this state.
+    fn running_snapshot(&self) -> Result<Option<StateBytes>, String> {
+        let (Some(frozen), mut spool, mut is_written) = (self.frozen(), Spool::new(&self.setup), false)
+        else {
+            return Ok(None);
+        };
+        let stored = write_checked(&mut spool, |out| {
+            is_written = frozen.write_snapshot(out).is_ok();
+            Ok(())
+        });
+        Ok(is_written.then_some(stored.and_then(|()| spool.finish()).map_err(|error| error.to_string())?))
+    }
+
+    fn frozen(&self) -> Option<FrozenReplica> {
+        self.running.as_ref()?.freeze().ok()
     }
 
     /// Follows the log from a snapshot, or from its beginning.
-    fn scan(&self, stored: &StoredGroup, snapshot: Option<&[u8]>) -> Result<LogEnd, String> {
-        let header = snapshot.map(ReplicaHeader::of).transpose()?.map(|(header, _)| header);
+    fn scan(&self, stored: &StoredGroup, snapshot: Option<&StateBytes>) -> Result<LogEnd, String> {
+        let header = snapshot.map(header_of).transpose()?.flatten();
         let (mut last, mut members) =
             header.map_or((None, self.initial_members.clone()), |header| (header.applied, header.members));
         // A snapshot of the leader can be durable before the log is truncated. If the log has a different id at the snapshot's last
@@ -279,6 +310,12 @@ impl StoredReplica {
             Err(error) => Err(error.to_string()),
         }
     }
+}
+
+/// `None` if the header cannot be decoded.
+fn header_of(snapshot: &StateBytes) -> Result<Option<ReplicaHeader>, String> {
+    let read = ReplicaHeader::read(&mut snapshot.clone()).map_err(|error| error.to_string())?;
+    Ok(read.ok().map(|(header, _)| header))
 }
 
 /// Whether damage to the shared log may have destroyed the last entries (the vote is empty), or the whole replica (it has no label).

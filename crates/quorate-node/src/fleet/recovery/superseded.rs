@@ -284,14 +284,14 @@ impl Fleet<()> {
         let rebuilt = self.on_blocking_thread(group, move || stored.rebuild()).await;
         let (rebuilt, snapshot) = rebuilt.map_err(|error| error.to_string())?;
         // The file must leave space for the entries of the groups that run.
-        if !self.client.setup.log.has_space_for_snapshot(snapshot.len() as u64, 0) {
+        if !self.client.setup.log.has_space_for_snapshot(snapshot.len(), 0) {
             return Err("the disk has no space for it".to_owned());
         }
         let voters: BTreeSet<_> =
             log.members.voters.last().into_iter().flatten().map(|replica_id| replica_id.node).collect();
         let placement =
             Placement::voters(if voters.is_empty() { [self.client.setup.node].into() } else { voters });
-        writer.write_rebuilt((group, *generation), placement, &snapshot).await?;
+        writer.write_rebuilt((group, *generation), placement, snapshot).await?;
         end.groups = end.groups.saturating_add(1);
         end.truncated.extend((!rebuilt.is_whole).then_some(group));
         Ok(rebuilt.last)

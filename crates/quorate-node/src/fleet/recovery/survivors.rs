@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use quorate_core::Membership;
 use quorate_core::quorum::Quorum;
@@ -28,10 +27,12 @@ use crate::fleet::driver::DriverRequest;
 use crate::fleet::entry::{LogId, ReplicaId, extend};
 use crate::fleet::error::GroupError;
 use crate::fleet::observe::survey::{QueryError, STATES_MAX, SilentNodes};
+use crate::fleet::spool::Spool;
 use crate::fleet::types::{GroupId, GroupStatus, HealthProblem};
 use crate::fleet::wire::{CallOutcome, LeaderCall};
 use crate::state::command::decode;
 use crate::storage::group_backup_file::BackupTrailer;
+use crate::storage::state_bytes::StateBytes;
 
 /// Maximum attempts to examine a group whose replicas change.
 const ATTEMPTS_MAX: usize = 3;
@@ -79,7 +80,7 @@ enum SalvagedState {
     /// It waits for its first state.
     Stateless,
     /// With the snapshot of the rebuilt state.
-    State(Rebuilt, Bytes),
+    State(Rebuilt, StateBytes),
 }
 
 impl Fleet<()> {
@@ -98,7 +99,7 @@ impl Fleet<()> {
                 SalvagedState::Stateless => end.stateless.push(id),
                 SalvagedState::State(Rebuilt { is_sealed: true, .. }, _) => end.sealed.push(id),
                 SalvagedState::State(Rebuilt { is_whole, .. }, snapshot) => {
-                    writer.write_rebuilt((id, plan.generation), plan.placement.clone(), &snapshot).await?;
+                    writer.write_rebuilt((id, plan.generation), plan.placement.clone(), snapshot).await?;
                     end.groups = end.groups.saturating_add(1);
                     end.truncated.extend((!is_whole).then_some(id));
                 }
@@ -117,8 +118,9 @@ impl Fleet<()> {
             let is_stateless = is_unfinished(plan) && self.is_unseeded(group, plan, backoff).await;
             return Ok(if is_stateless { SalvagedState::Stateless } else { SalvagedState::Intact });
         };
-        let mut best: Option<(Rebuilt, Bytes)> = None;
-        let reached = |best: &Option<(Rebuilt, Bytes)>| best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
+        let mut best: Option<(Rebuilt, StateBytes)> = None;
+        let reached =
+            |best: &Option<(Rebuilt, StateBytes)>| best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
         // The newest replica may fail to apply an entry that another one has applied, for example with an older program.
         for &SurvivingReplica { host, replica_id, ref log, .. } in &survivors {
             if reached(&best) >= log.last {
@@ -151,7 +153,7 @@ impl Fleet<()> {
         group: GroupId,
         plan: &GroupPlan,
         survivors: &[SurvivingReplica],
-    ) -> Result<(Rebuilt, Bytes), String> {
+    ) -> Result<(Rebuilt, StateBytes), String> {
         let mut remains = Vec::new();
         for &SurvivingReplica { host, replica_id, .. } in survivors {
             let read = self.remains_on(host, group, replica_id).await;
@@ -159,8 +161,16 @@ impl Fleet<()> {
         }
         let (setup, initial_members) = (self.client.setup.clone(), plan.initial_members.clone());
         let merged = self.on_blocking_thread(group, move || {
-            let remains = remains.into_iter().map(|bytes| decode(&bytes)).collect::<Result<Vec<_>, _>>()?;
-            merge::rebuild(&StateReplay { new_state: setup.new_state, group, initial_members }, &remains)
+            let remains = remains
+                .into_iter()
+                .map(|bytes| decode(&bytes.into_bytes().map_err(|error| error.to_string())?))
+                .collect::<Result<Vec<_>, _>>()?;
+            let spool = Spool::new(&setup);
+            merge::rebuild(
+                &StateReplay { new_state: setup.new_state, group, initial_members },
+                &remains,
+                spool,
+            )
         });
         merged.await.map_err(|error| error.to_string())
     }
@@ -385,7 +395,7 @@ impl Fleet<()> {
         &self,
         group: GroupId,
         replica_id: ReplicaId,
-    ) -> Result<(Rebuilt, Bytes), GroupError> {
+    ) -> Result<(Rebuilt, StateBytes), GroupError> {
         let (_, stored) = self.stored_replica(group, replica_id).await?;
         self.on_blocking_thread(group, move || stored.rebuild()).await
     }
@@ -395,9 +405,12 @@ impl Fleet<()> {
         &self,
         group: GroupId,
         replica_id: ReplicaId,
-    ) -> Result<Bytes, GroupError> {
+    ) -> Result<StateBytes, GroupError> {
         let (_, stored) = self.stored_replica(group, replica_id).await?;
-        self.on_blocking_thread(group, move || Ok(extend(Vec::new(), &stored.remains()?).into())).await
+        self.on_blocking_thread(group, move || {
+            Ok(StateBytes::Memory(extend(Vec::new(), &stored.remains()?).into()))
+        })
+        .await
     }
 
     async fn stored_replica(

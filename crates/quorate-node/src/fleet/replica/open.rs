@@ -68,14 +68,14 @@ impl GroupReplica {
         machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
         let mut found =
             RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
-        let loaded = match setup.snapshots.load(stored.key) {
+        let loaded = match setup.snapshots.reader(stored.key) {
             // The log still has all entries.
             Err(error) if error.is_damage() && stored.purged.is_none() => None,
             loaded => loaded?,
         };
         if let Some(snapshot) = loaded {
-            machine.install(&snapshot)?;
-            found.snapshot = machine.header().applied.map(|last| (last, snapshot.len() as u64));
+            let bytes = machine.install_file(snapshot)??;
+            found.snapshot = machine.header().applied.map(|last| (last, bytes));
         }
         let snapshot = found.snapshot.map(|(last, _)| last);
         let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;

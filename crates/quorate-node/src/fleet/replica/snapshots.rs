@@ -1,23 +1,19 @@
-//! The snapshots of a replica: building, sending and installing. Each is one file, and is held in memory while it is used.
+//! The snapshots of a replica: building, sending and installing. Each is one file, which workers stream (`snapshot_files.rs`).
 
 use bytes::Bytes;
 use quorate_core::log::next_index;
 use quorate_core::{Install, Time};
-use quorate_log::LogError;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::GroupReplica;
 use crate::fleet::context::{DriverContext, JobResult, SnapshotWriteError};
-use crate::fleet::entry::{Key, LogId, ReplicaId, Vote};
+use crate::fleet::entry::{LogId, Placed, ReplicaId, Vote};
 use crate::fleet::failure::ReplicaFailure;
-use crate::fleet::links::{OutgoingSnapshot, ResponseTarget, SentRequest, StreamId};
-use crate::fleet::replica_state::{FrozenReplica, ReplicaHeader};
-use crate::fleet::types::GroupId;
+use crate::fleet::links::{OutgoingSnapshot, ResponseTarget, SentRequest};
+use crate::fleet::replica_state::{FrozenReplica, SnapshotPosition};
+use crate::fleet::scheduling::DropOnWorker;
+use crate::fleet::snapshot_files::{self, IncomingFile, OutgoingFile};
 use crate::fleet::wire::{ReplicaRequest, ReplicaResponse};
-use crate::storage::groups_folder::GroupSnapshots;
-
-/// Size of the parts in which a snapshot is sent. One is in flight at a time, so entries of other groups wait little.
-const PART_BYTES: usize = 512 << 10;
 
 #[derive(Default)]
 pub(super) struct ReplicaSnapshots {
@@ -31,16 +27,23 @@ pub(super) struct ReplicaSnapshots {
     failures: u32,
     not_before: Time,
     pub(super) lacks_space: bool,
-    /// One that waits for its installation, and who sent it.
-    received: Option<Vec<u8>>,
+    /// The disk is nearly full, so the next one is measured before it is written.
+    needs_size: bool,
+    /// The file and the last part of one that waits for its installation, and who sent it.
+    received: Option<Box<(DropOnWorker<IncomingFile>, Bytes)>>,
     pub(super) sender: Option<ResponseTarget>,
 }
 
 /// A snapshot that is arriving.
 pub(crate) struct Reception {
-    pub(crate) stream: StreamId,
+    /// The request of its latest part.
+    pub(crate) requester: ResponseTarget,
     pub(crate) vote: Vote,
-    pub(crate) bytes: Vec<u8>,
+    pub(crate) position: SnapshotPosition,
+    /// The offset of the next part.
+    pub(crate) offset: u64,
+    /// Empty while a job writes to it.
+    pub(crate) file: DropOnWorker<IncomingFile>,
     /// When its last part arrived.
     pub(crate) heard: Time,
 }
@@ -99,9 +102,13 @@ impl GroupReplica {
         let is_due = self.core.ready().build && context.now >= self.snapshots.not_before;
         let permit = is_due.then(|| context.building.try_acquire(self.key())).flatten();
         let Some(permit) = permit.filter(|_| self.core.next_build()) else { return false };
-        let machine = self.machine.clone();
+        let (machine, needs_size) = (self.machine.clone(), self.snapshots.needs_size);
         self.snapshots.is_writing = true;
-        context.run(self.key(), move || Ok(JobResult::Frozen(Box::new(machine.freeze()?), permit)));
+        context.run(self.key(), move || {
+            // A frozen state can be written only once. No entry is applied during this job, so the second one is equal.
+            let size = if needs_size { snapshot_files::measure(machine.freeze()?).ok() } else { None };
+            Ok(JobResult::Frozen(Box::new(machine.freeze()?), size, permit))
+        });
         true
     }
 
@@ -110,18 +117,16 @@ impl GroupReplica {
         &mut self,
         context: &mut DriverContext,
         frozen: FrozenReplica,
+        size: Option<u64>,
         permit: OwnedSemaphorePermit,
     ) {
         self.busy_since = None;
-        let (group, key, snapshots) = (self.group, self.key(), context.setup.snapshots.clone());
+        let (group, key, setup) = (self.group, self.key(), context.setup.clone());
         let machine = self.machine.clone();
         context.run(key, move || {
             let (last, extras_bytes) = (frozen.applied(), frozen.extras_bytes());
-            let written = frozen.snapshot().map_err(|error| {
-                tracing::warn!(group, error, "no snapshot; the log is kept");
-                SnapshotWriteError::Other
-            });
-            let saved = written.and_then(|bytes| save(&snapshots, (group, key), &bytes));
+            let saved = snapshot_files::store(&setup, key, frozen, size)
+                .map_err(|error| SnapshotWriteError::reported(group, &error));
             if saved.is_ok() {
                 machine.note_stored(extras_bytes);
             }
@@ -136,7 +141,10 @@ impl GroupReplica {
         built: Result<(Option<LogId>, u64), SnapshotWriteError>,
     ) {
         let snapshots = &mut self.snapshots;
-        (snapshots.is_writing, snapshots.lacks_space) = (false, built == Err(SnapshotWriteError::NoSpace));
+        // Only an attempt with a known size may use the reserve of the disk, so only its failure shows that the snapshot does not fit.
+        let is_full = built == Err(SnapshotWriteError::NoSpace);
+        (snapshots.is_writing, snapshots.lacks_space) = (false, is_full && snapshots.needs_size);
+        snapshots.needs_size = is_full;
         self.core.built(built.ok().and_then(|(last, _)| last));
         let Ok((last, bytes)) = built else {
             snapshots.failures = snapshots.failures.saturating_add(1);
@@ -165,26 +173,34 @@ impl GroupReplica {
         let Some(permit) = context.sending.try_acquire(key) else { return };
         let Some(work) = self.core.next_snapshot(context.now, &peer) else { return };
         let session = self.core.peer_ready(&peer).session;
-        context.run(key, move || {
-            let (ticket, vote) = (work.ticket, work.vote);
-            let loaded = snapshots.load(key).map_err(ReplicaFailure::from);
-            let rest = match loaded
-                .and_then(|bytes| bytes.ok_or(ReplicaFailure::Damage("its snapshot is missing".to_owned())))
-            {
-                Ok(bytes) => bytes,
+        let (ticket, vote, file) = (work.ticket, work.vote, DropOnWorker::default());
+        let sending = Box::new(OutgoingSnapshot { ticket, session, vote, last: None, offset: 0, file });
+        self.read_part(context, peer, sending, move || {
+            let reader =
+                snapshots.reader(key)?.ok_or(ReplicaFailure::Damage("its snapshot is missing".to_owned()))?;
+            Ok(OutgoingFile { reader, _permit: permit })
+        });
+    }
+
+    /// Starts the job that reads the next part from the file that `open` returns.
+    fn read_part(
+        &self,
+        context: &mut DriverContext,
+        peer: ReplicaId,
+        mut sending: Box<OutgoingSnapshot>,
+        open: impl FnOnce() -> Result<OutgoingFile, ReplicaFailure> + Send + 'static,
+    ) {
+        let (queue, ticket) = (context.dropped.0.clone(), sending.ticket);
+        context.run(self.key(), move || {
+            let (part, file) = match open().and_then(|file| Ok(file.next_part(sending.offset)?)) {
+                Ok(read) => read,
                 Err(failure) => return Ok(JobResult::ReadFailed { peer, ticket, first: None, failure }),
             };
-            let last = ReplicaHeader::of(&rest)?.0.applied;
-            let sending = Box::new(OutgoingSnapshot {
-                ticket,
-                session,
-                vote,
-                last,
-                offset: 0,
-                rest,
-                permit: Some(permit),
-            });
-            Ok(JobResult::Loaded { peer, sending })
+            if sending.offset == 0 {
+                sending.last = SnapshotPosition::of(&part)?.applied;
+            }
+            sending.file = DropOnWorker::new(file, queue);
+            Ok(JobResult::PartRead { peer, sending, part })
         });
     }
 
@@ -193,19 +209,15 @@ impl GroupReplica {
         context: &mut DriverContext,
         peer: ReplicaId,
         mut sending: Box<OutgoingSnapshot>,
+        bytes: Bytes,
     ) {
         // `session` identifies the core's replication stream to this peer. Drop a transfer of an earlier stream.
         if self.core.peer_ready(&peer).session != sending.session {
             return;
         }
-        let bytes = sending.rest.split_to(sending.rest.len().min(PART_BYTES));
-        let (vote, offset, is_last) = (sending.vote, sending.offset, sending.rest.is_empty());
+        let (vote, offset, is_last) = (sending.vote, sending.offset, sending.file.is_empty());
         sending.offset += bytes.len() as u64;
-        if is_last {
-            // Release the permit now: the response waits for the peer's state machine, which may take any time.
-            (sending.rest, sending.permit) = (Bytes::new(), None);
-            context.counters.snapshots_sent += 1;
-        }
+        context.counters.snapshots_sent += u64::from(is_last);
         self.send_request(
             context,
             peer,
@@ -218,38 +230,34 @@ impl GroupReplica {
         &mut self,
         context: &mut DriverContext,
         peer: ReplicaId,
-        sending: Box<OutgoingSnapshot>,
+        mut sending: Box<OutgoingSnapshot>,
         response: &ReplicaResponse,
     ) {
-        match response {
-            ReplicaResponse::Received if !sending.rest.is_empty() => self.send_part(context, peer, sending),
-            ReplicaResponse::Installed(vote) if sending.rest.is_empty() => {
+        match (response, sending.file.take()) {
+            (ReplicaResponse::Received, Some(file)) => self.read_part(context, peer, sending, || Ok(file)),
+            (ReplicaResponse::Installed(vote), None) => {
                 self.core.snapshot_answer(context.now, &peer, &sending.ticket, sending.last.as_ref(), vote);
             }
-            _ => {
+            (_, file) => {
                 self.pause(context, peer, &sending.ticket, response);
-                context.dispose(self.key(), sending.rest);
+                context.dispose(self.key(), file);
             }
         }
     }
 
     // --- Installing.
 
-    /// Offers a snapshot that has arrived whole.
-    pub(crate) fn offer(
-        &mut self,
-        context: &mut DriverContext,
-        requester: ResponseTarget,
-        reception: Reception,
-    ) {
-        let Reception { vote, bytes, .. } = reception;
-        let Ok((header @ ReplicaHeader { applied: Some(last), .. }, _)) = ReplicaHeader::of(&bytes) else {
+    /// Offers a snapshot whose last part has arrived.
+    pub(crate) fn offer(&mut self, context: &mut DriverContext, reception: Reception, part: Bytes) {
+        let Reception { requester, vote, position, file, .. } = reception;
+        let SnapshotPosition { applied: Some(last), members_at, members } = position else {
             return context.respond(requester, ReplicaResponse::Refused);
         };
-        match self.core.install(context.now, &vote, &last, header.placed()) {
+        match self.core.install(context.now, &vote, &last, Placed::new(members_at, members.membership())) {
             Install::Accepted => {
-                self.note_followed(header.members_at, header.members.plan);
-                (self.snapshots.received, self.snapshots.sender) = (Some(bytes), Some(requester));
+                self.note_followed(members_at, members.plan);
+                (self.snapshots.received, self.snapshots.sender) =
+                    (Some(Box::new((file, part))), Some(requester));
             }
             Install::Covered(reply) | Install::HigherVote(reply) => {
                 self.respond_after(
@@ -268,15 +276,14 @@ impl GroupReplica {
         if self.snapshots.is_writing || self.core.next_install().is_none() {
             return false;
         }
-        let bytes = self.snapshots.received.take().unwrap_or_default();
-        let (group, key) = (self.group, self.key());
-        let (snapshots, machine) = (context.setup.snapshots.clone(), self.machine.clone());
-        context.run(key, move || {
-            let saved = save(&snapshots, (group, key), &bytes);
-            if saved.is_ok() {
-                machine.install(&bytes)?;
-            }
-            Ok(JobResult::Installed(saved))
+        let (mut file, part) = *self.snapshots.received.take().unwrap_or_default();
+        let (group, setup, machine) = (self.group, context.setup.clone(), self.machine.clone());
+        context.run(self.key(), move || {
+            let file = file.take().ok_or_else(|| "the snapshot to install was not received".to_owned())?;
+            Ok(JobResult::Installed(match file.finish(&setup, &part) {
+                Ok(stored) => Ok(machine.install_file(stored)??),
+                Err(error) => Err(SnapshotWriteError::reported(group, &error)),
+            }))
         });
         true
     }
@@ -298,27 +305,10 @@ impl GroupReplica {
                     ReplicaResponse::Installed(reply.message),
                 );
             }
-            (Some(requester), None) if bytes == Err(SnapshotWriteError::NoSpace) => {
-                context.respond(requester, ReplicaResponse::NO_SPACE)
+            (Some(requester), None) => {
+                context.respond(requester, bytes.err().unwrap_or(SnapshotWriteError::Other).response())
             }
-            (Some(requester), None) => context.respond(requester, ReplicaResponse::Refused),
             (None, _) => {}
         }
     }
-}
-
-/// Stores the snapshot of a replica, and returns its size. Blocks.
-fn save(
-    snapshots: &GroupSnapshots,
-    (group, key): (GroupId, Key),
-    bytes: &[u8],
-) -> Result<u64, SnapshotWriteError> {
-    snapshots.save(key, bytes).map(|()| bytes.len() as u64).map_err(|error| {
-        tracing::warn!(group, %error, "cannot store a snapshot; trying again later");
-        if matches!(error, LogError::NoSpace { .. }) {
-            SnapshotWriteError::NoSpace
-        } else {
-            SnapshotWriteError::Other
-        }
-    })
 }

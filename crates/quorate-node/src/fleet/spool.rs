@@ -1,0 +1,81 @@
+//! Collects the state of a group for a backup or a recovery, in a snapshot file without a name.
+//!
+//! The state cannot go straight to its reader. Backup files and queries name its size first, a frozen state can be written only once, and
+//! a backup asks another replica if a transfer breaks.
+
+use std::io::{self, Read as _, Write};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_host::{Host, HostDirectory};
+use quorate_log::SnapshotWriter;
+
+use super::context::Setup;
+use crate::storage::state_bytes::{IN_MEMORY_BYTES_MAX, PIECE_BYTES, StateBytes};
+
+/// Time to write a state, in addition to the request timeout. That alone is too short to bring a large state to the disk.
+pub(crate) const SPOOL_TIME: Duration = Duration::from_secs(40);
+
+/// A small state stays in memory. So does one for which the disk has no space: a backup must be possible on a full node. Writes block.
+#[derive(Default)]
+pub(crate) struct Spool {
+    /// `None` if the disk is not used.
+    setup: Option<Box<Setup>>,
+    file: Option<Box<SnapshotWriter<HostDirectory>>>,
+    /// The bytes after those in the file.
+    buffer: Vec<u8>,
+}
+
+impl Spool {
+    pub(crate) fn new(setup: &Setup) -> Self {
+        Self { setup: Some(Box::new(setup.clone())), ..Self::default() }
+    }
+
+    /// Adds a piece without blocking.
+    pub(crate) async fn push(mut self, piece: Bytes) -> io::Result<Self> {
+        Host::default().blocking(move || self.write_all(&piece).map(|()| self)).await?
+    }
+
+    /// Blocks.
+    pub(crate) fn finish(self) -> io::Result<StateBytes> {
+        let Some(mut file) = self.file else { return Ok(StateBytes::Memory(self.buffer.into())) };
+        file.write_all(&self.buffer)?;
+        Ok(file.finish_unnamed()?.into())
+    }
+
+    fn spill(&mut self) -> io::Result<()> {
+        let Some(setup) = &self.setup else { return Ok(()) };
+        let written = self.file.as_ref().map_or(0, |file| file.data_len());
+        // The backup may be written to the same disk, so leave space for a second copy.
+        let needed = written.saturating_add(self.buffer.len() as u64).saturating_mul(2);
+        if setup.log.has_space_for_stream(needed, written, 0) {
+            // The key appears only in the temporary name.
+            self.file = self.file.take().or_else(|| setup.snapshots.create(0, 0).ok().map(Box::new));
+            if let Some(file) = &mut self.file {
+                return file.write_all(&self.buffer).map(|()| self.buffer.clear());
+            }
+        }
+        tracing::warn!("the disk cannot take a temporary copy of a group's state; holding it in memory");
+        let mut bytes = Vec::new();
+        if let Some(file) = self.file.take() {
+            file.finish_unnamed()?.read_to_end(&mut bytes)?;
+        }
+        bytes.append(&mut self.buffer);
+        (self.setup, self.buffer) = (None, bytes);
+        Ok(())
+    }
+}
+
+impl Write for Spool {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes);
+        if self.buffer.len().saturating_add(piece.len()) > IN_MEMORY_BYTES_MAX {
+            self.spill()?;
+        }
+        self.buffer.write(piece)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

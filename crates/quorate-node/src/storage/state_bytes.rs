@@ -1,0 +1,161 @@
+//! [`StateBytes`]: the encoded state of a group on its way to or from a backup. A small one is in memory, and a large one in a file.
+
+use std::io::{self, BufReader, Read, Write};
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use quorate_host::{Host, HostDirectory};
+use quorate_log::SnapshotReader;
+
+use crate::state::command::invalid;
+
+/// Size of the pieces in which a state is passed on, in bytes.
+pub(crate) const PIECE_BYTES: usize = 256 * 1024;
+/// Maximum size of a state that needs no file, in bytes.
+pub(crate) const IN_MEMORY_BYTES_MAX: usize = 1 << 20;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub(crate) enum StateBytes {
+    Memory(Bytes),
+    File(FileRange),
+}
+
+/// The unread part of a state in an open file. If the file has changed, the last read fails.
+#[derive(Clone)]
+pub(crate) struct FileRange {
+    pub(crate) read_at: Arc<dyn Fn(&mut [u8], u64) -> io::Result<usize> + Send + Sync>,
+    pub(crate) offset: u64,
+    pub(crate) len: u64,
+    /// The running crc32c before these bytes, and after them.
+    pub(crate) checksum: u32,
+    pub(crate) expected: u32,
+}
+
+impl StateBytes {
+    pub(crate) fn len(&self) -> u64 {
+        match self {
+            Self::Memory(bytes) => bytes.len() as u64,
+            Self::File(range) => range.len,
+        }
+    }
+
+    /// Reads all bytes into memory. Blocks.
+    pub(crate) fn into_bytes(mut self) -> io::Result<Bytes> {
+        self.split_to(usize::MAX)
+    }
+
+    /// Removes up to `count` bytes from the beginning, and returns them. Blocks.
+    pub(crate) fn split_to(&mut self, count: usize) -> io::Result<Bytes> {
+        let count = count.min(self.len().try_into().unwrap_or(usize::MAX));
+        if let Self::Memory(bytes) = self {
+            return Ok(bytes.split_to(count));
+        }
+        let mut piece = vec![0; count];
+        self.read_exact(&mut piece).map(|()| piece.into())
+    }
+
+    /// Runs `read` on a thread that may block, if the bytes are in a file.
+    pub(crate) async fn unblocked<T: Send + 'static>(
+        self,
+        read: impl FnOnce(Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        match self {
+            Self::Memory(_) => read(self),
+            Self::File(_) => Host::default().blocking(move || read(self)).await?,
+        }
+    }
+
+    pub(crate) fn pieces(self) -> BoxStream<'static, io::Result<Bytes>> {
+        let next = |mut rest: Self| {
+            let piece = rest.split_to(PIECE_BYTES)?;
+            Ok((!piece.is_empty()).then_some((piece, rest)))
+        };
+        stream::try_unfold(self, move |rest| rest.unblocked(next)).boxed()
+    }
+}
+
+impl Read for StateBytes {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let range = match self {
+            Self::Memory(bytes) => return bytes.reader().read(buffer),
+            Self::File(range) => range,
+        };
+        let wanted = buffer.len().min(range.len.try_into().unwrap_or(usize::MAX));
+        let buffer = buffer.get_mut(..wanted).unwrap_or_default();
+        let read = (range.read_at)(buffer, range.offset)?;
+        range.checksum = crc32c::crc32c_append(range.checksum, buffer.get(..read).unwrap_or_default());
+        (range.offset, range.len) =
+            (range.offset.saturating_add(read as u64), range.len.saturating_sub(read as u64));
+        if read == 0 && wanted > 0 || range.len == 0 && range.checksum != range.expected {
+            return Err(invalid(
+                "the file of a state has changed while it was read; check the disk, and try again",
+            ));
+        }
+        Ok(read)
+    }
+}
+
+impl From<Bytes> for StateBytes {
+    fn from(bytes: Bytes) -> Self {
+        Self::Memory(bytes)
+    }
+}
+
+impl From<SnapshotReader<HostDirectory>> for StateBytes {
+    fn from(file: SnapshotReader<HostDirectory>) -> Self {
+        let (len, expected) = (file.data_len(), file.data_crc());
+        let read_at = Arc::new(move |buffer: &mut [u8], offset| file.read_at(buffer, offset));
+        Self::File(FileRange { read_at, offset: 0, len, checksum: 0, expected })
+    }
+}
+
+/// Lends a buffered `input` to the application, and then reads the rest, because only the last read verifies the checksum. Blocks.
+///
+/// An error of `input` takes precedence over the result. Otherwise a damaged file would look like a fault of the state machine.
+pub(crate) fn read_checked<T>(input: impl Read, read: impl FnOnce(&mut dyn Read) -> T) -> io::Result<T> {
+    let mut input = BufReader::new(ErrorLatch { stream: input, error: None });
+    let result = read(&mut input);
+    let rest = io::copy(&mut input, &mut io::sink());
+    input.into_inner().error.map_or(rest, Err).map(|_| result)
+}
+
+/// Lends `out` to the application, and fails if a write has failed. A `BufWriter` that is dropped hides that, and truncates the snapshot.
+pub(crate) fn write_checked(
+    out: impl Write,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut out = ErrorLatch { stream: out, error: None };
+    let written = write(&mut out);
+    out.error.map_or(written, Err)
+}
+
+/// Keeps the first error of a stream, and repeats it.
+struct ErrorLatch<S> {
+    stream: S,
+    error: Option<io::Error>,
+}
+
+impl<S> ErrorLatch<S> {
+    fn call<T>(&mut self, call: impl FnOnce(&mut S) -> io::Result<T>) -> io::Result<T> {
+        let result = self.error.take().map_or_else(|| call(&mut self.stream), Err);
+        result.map_err(|error| io::Error::other(self.error.insert(error).to_string()))
+    }
+}
+
+impl<S: Read> Read for ErrorLatch<S> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.call(|stream| stream.read(buffer))
+    }
+}
+
+impl<S: Write> Write for ErrorLatch<S> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.call(|stream| stream.write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.call(Write::flush)
+    }
+}

@@ -1,0 +1,212 @@
+//! Faults in the middle of the stream of a group's snapshot. `memory.rs` shows that it is a stream.
+
+use std::cell::RefCell;
+use std::io::{self, Read, Write};
+
+use quorate_log::Directory as _;
+use quorate_log::sim_disk::SimDisk;
+use quorate_node::fleet::{Fleet, GroupError, HealthProblem, Placement};
+use quorate_node::{Builder, NodeId, Snapshot, StateMachine};
+
+use crate::common::fleet::{eventually, fails, replica};
+use crate::common::recovery::pass;
+use crate::common::{Place, until, within, world};
+
+const MIB: u64 = 1 << 20;
+const DISK_BYTES: u64 = 32 * MIB;
+
+thread_local! {
+    /// Called after each MiB of a snapshot that a state writes or reads.
+    static HOOK: RefCell<Box<dyn FnMut()>> = RefCell::new(Box::new(|| ()));
+}
+
+/// A state whose snapshot has this many MiB. It ignores the errors of its writes, as a dropped `BufWriter` does.
+#[derive(Default)]
+struct Generated(u8);
+
+impl StateMachine for Generated {
+    type Command = u8;
+    type Response = String;
+
+    /// The session keeps the response, so the header of a snapshot exceeds one part.
+    fn apply(&mut self, _index: u64, size: u8) -> String {
+        self.0 = size;
+        "x".repeat(if size == 6 { 600 << 10 } else { 0 })
+    }
+
+    fn frees_space(size: &u8) -> bool {
+        *size == 0
+    }
+}
+
+impl Snapshot for Generated {
+    type Frozen = u8;
+
+    fn freeze(&self) -> u8 {
+        self.0
+    }
+
+    fn write_snapshot(size: u8, out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(&[size])?;
+        for byte in 0..size {
+            _ = out.write_all(&vec![byte; MIB as usize]);
+            HOOK.with_borrow_mut(|hook| hook());
+        }
+        Ok(())
+    }
+
+    fn read_snapshot(&self, input: &mut dyn Read) -> io::Result<Self> {
+        let (mut size, mut piece) = ([0], vec![0; MIB as usize]);
+        input.read_exact(&mut size)?;
+        for byte in 0..size[0] {
+            input.read_exact(&mut piece)?;
+            if piece != vec![byte; MIB as usize] {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            HOOK.with_borrow_mut(|hook| hook());
+        }
+        Ok(Self(size[0]))
+    }
+}
+
+async fn start(builder: Builder) -> Fleet<Generated> {
+    let builder = builder.snapshot_every(8).snapshot_keep(0).verify_every(None);
+    within(Fleet::start(builder, |_| Generated::default())).await.unwrap()
+}
+
+fn disk(place: &Place, node: NodeId) -> SimDisk {
+    world::machine().disk(place.dir(node).join("groups"))
+}
+
+/// The snapshot file with this ending, once it has 2 MiB.
+fn large_file(disk: &SimDisk, ending: &str) -> Option<String> {
+    let is_it = |name: &String| {
+        name.contains("group-") && name.ends_with(ending) && disk.file_len(name) > Some(2 * MIB)
+    };
+    disk.list().unwrap().into_iter().find(is_it)
+}
+
+async fn size_on(fleet: &Fleet<Generated>) -> u8 {
+    eventually(async || fleet.group(1).read(|state| state.0).await, Result::is_ok).await.unwrap()
+}
+
+/// Two nodes with the segments of a small disk, and without a limit. Node 1 has the snapshot of group 1.
+async fn pair(place: &Place, size: u8) -> [Fleet<Generated>; 2] {
+    for node in [1, 2] {
+        world::machine().mount(place.dir(node).join("groups")).unwrap();
+        disk(place, node).set_capacity(Some(DISK_BYTES));
+    }
+    let one = start(place.builder(1).bootstrap()).await;
+    let two = start(place.builder(2).join_as_learner(place.addr(1))).await;
+    [1, 2].into_iter().for_each(|node| disk(place, node).set_capacity(None));
+    one.create(1, Placement::voters([1])).await.unwrap();
+    resize(&one, size).await;
+    replica(&one, 1, |status| status.snapshot_bytes > u64::from(size) * MIB).await;
+    [one, two]
+}
+
+/// Sends enough commands for a snapshot. The last ones are refused if that does not fit.
+async fn resize(fleet: &Fleet<Generated>, size: u8) {
+    for _ in 0..8 {
+        _ = fleet.group(1).propose(size).await;
+    }
+}
+
+/// Adds node 2 to group 1, and returns in the middle of the transfer.
+async fn begin_transfer(place: &Place, one: &Fleet<Generated>) {
+    world::slow_down();
+    tokio::select! {
+        biased;
+        () = until(|| large_file(&disk(place, 2), ".tmp").is_some()) => {}
+        placed = one.place(1, Placement::voters([1, 2])) => panic!("no temporary file was seen: {placed:?}"),
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn an_interrupted_transfer_leaves_no_file_and_is_repeated() {
+    let place = Place::new();
+    let [one, two] = pair(&place, 6).await;
+    begin_transfer(&place, &one).await;
+    one.abort().await;
+    until(|| large_file(&disk(&place, 2), "").is_none()).await;
+
+    let one = start(place.builder(1)).await;
+    begin_transfer(&place, &one).await;
+    one.place(1, Placement::voters([1])).await.unwrap();
+    until(|| large_file(&disk(&place, 2), "").is_none()).await;
+
+    one.place(1, Placement::voters([2])).await.unwrap();
+    assert_eq!(size_on(&two).await, 6);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_transfer_to_a_disk_that_fills_up_leaves_space_for_other_groups() {
+    let place = Place::new();
+    let [one, two] = pair(&place, 30).await;
+    one.create(2, Placement::voters([2])).await.unwrap();
+    begin_transfer(&place, &one).await;
+    disk(&place, 2).set_capacity(Some(DISK_BYTES));
+    within(async {
+        while one.group(1).status().await.unwrap().illness != Some(HealthProblem::NoSpace { node: 2 }) {
+            assert!(disk(&place, 2).free().unwrap() > 8 * MIB);
+            two.group(2).propose(1).await.unwrap();
+            world::pause().await;
+        }
+    })
+    .await;
+    assert_eq!(large_file(&disk(&place, 2), ""), None);
+    disk(&place, 2).set_capacity(None);
+    assert_eq!(size_on(&two).await, 30);
+}
+
+#[tokio::test(crate = "world")]
+async fn damage_at_either_end_of_a_transfer_is_never_installed() {
+    for (node, ending, offset, built) in [(1, ".snap", 5 * MIB, 2), (2, ".tmp", MIB, 1)] {
+        let place = Place::new();
+        let [one, two] = pair(&place, 6).await;
+        begin_transfer(&place, &one).await;
+        let disk = disk(&place, node);
+        disk.rot(&large_file(&disk, ending).unwrap(), offset, |byte| byte ^ 1);
+        assert_eq!(size_on(&two).await, 6);
+        let counters = one.status().await.unwrap().counters;
+        assert_eq!((counters.snapshots_built, counters.snapshots_sent), (built, node));
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn damage_while_the_state_machine_reads_is_repaired() {
+    let place = Place::new();
+    let [one, two] = pair(&place, 6).await;
+    let mut once = Some(disk(&place, 2));
+    HOOK.set(Box::new(move || {
+        if let Some(disk) = once.take() {
+            disk.rot(&large_file(&disk, ".snap").unwrap(), 3 * MIB, |byte| byte ^ 1);
+        }
+    }));
+    begin_transfer(&place, &one).await;
+    assert_eq!(size_on(&two).await, 6);
+    assert_eq!(one.status().await.unwrap().counters.snapshots_sent, 2);
+}
+
+#[tokio::test(crate = "world")]
+async fn an_own_snapshot_uses_the_reserve_of_the_disk_only_if_it_fits() {
+    let place = Place::new();
+    let [one, _two] = pair(&place, 0).await;
+    let other = one.create(2, Placement::voters([1])).await.unwrap();
+    let (disk, (sample, free)) = (disk(&place, 1), std::sync::mpsc::channel());
+    disk.set_capacity(Some(DISK_BYTES));
+    HOOK.set(Box::new(move || _ = sample.send(disk.free().unwrap())));
+    resize(&one, 40).await;
+    pass(3).await;
+    fails!(one.group(1).propose(1), GroupError::NoSpace { group: 1 });
+    other.propose(1).await.unwrap();
+    assert!(free.try_iter().min().unwrap() > 8 * MIB);
+
+    // The disk has no space for a temporary copy either.
+    assert!(one.backup_to(place.path("backup")).await.unwrap().bytes > 40 * MIB);
+
+    one.group(1).propose(0).await.unwrap();
+    replica(&one, 1, |status| status.illness.is_none()).await;
+    resize(&one, 20).await;
+    replica(&one, 1, |status| status.snapshot_bytes > 20 * MIB).await;
+}
