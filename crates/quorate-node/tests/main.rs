@@ -28,6 +28,7 @@ mod fleet_overload;
 mod fleet_recovery;
 mod fleet_rejoin;
 mod fleet_salvage;
+mod fleet_skip;
 mod fleet_snapshots;
 mod fleet_superseded;
 mod history;

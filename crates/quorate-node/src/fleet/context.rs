@@ -23,7 +23,7 @@ use super::timers::TimerQueue;
 use super::types::{Counters, GroupId, Limits};
 use super::wire::{CallOutcome, LinkResponse, ReplicaResponse};
 use crate::api::builder::Builder;
-use crate::api::member::NodeId;
+use crate::api::member::{GroupEntryId, NodeId};
 use crate::node::untyped::UntypedNode;
 use crate::state::audit::{Audited as _, Checkpoint};
 use crate::state::command::unpanicked;
@@ -54,6 +54,7 @@ pub(crate) struct Setup {
     pub(crate) command_types: Option<Arc<CommandTypes>>,
     pub(crate) log: SharedLog<HostDirectory>,
     pub(crate) snapshots: GroupSnapshots,
+    pub(crate) skipped: Arc<[GroupEntryId]>,
     /// Whether the node may have [superseded](super::recovery::superseded) replicas.
     pub(crate) is_returning: bool,
     /// The checkpoints of the last stop. Only set while the start opens the replicas.

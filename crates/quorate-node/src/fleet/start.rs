@@ -61,6 +61,7 @@ pub(crate) async fn start(
         command_types: inner.local.state().command_types().cloned(),
         log,
         snapshots,
+        skipped: inner.local.identity().group_skips().entries().collect(),
         is_returning,
         checkpoints: Arc::default(),
     };

@@ -9,7 +9,9 @@ use crate::fleet::context::{APPEND_BYTES_MAX, DriverContext, JobResult};
 use crate::fleet::entry::{Key, LogId};
 use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::replica_state::ReplicaState;
+use crate::fleet::skip::with_remedy;
 use crate::fleet::timers::GroupTimer;
+use crate::fleet::types::GroupId;
 use crate::fleet::wire::CallOutcome;
 use quorate_host::HostDirectory;
 
@@ -32,9 +34,10 @@ impl GroupReplica {
 
     fn apply(&self, context: &mut DriverContext, last: LogId) {
         let (key, log, machine) = (self.key(), context.setup.log.clone(), self.machine.clone());
+        let group = (self.group, self.generation);
         context.run(key, move || {
             let mut outcomes = Vec::new();
-            match apply_up_to(&log, key, &machine, last.index, &mut outcomes) {
+            match apply_up_to(&log, key, group, &machine, last.index, &mut outcomes) {
                 Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
                 Err(ReplicaFailure::Transient(cause)) => {
                     tracing::debug!(cause, "cannot read the entries to apply; trying again");
@@ -88,6 +91,7 @@ impl GroupReplica {
 fn apply_up_to(
     log: &quorate_log::shared::SharedLog<HostDirectory>,
     key: Key,
+    group: (GroupId, u64),
     machine: &ReplicaState,
     last: u64,
     outcomes: &mut Vec<(u64, CallOutcome)>,
@@ -98,7 +102,7 @@ fn apply_up_to(
         if entries.is_empty() {
             return Err(ReplicaFailure::Damage(format!("its log lacks the committed entry {next}")));
         }
-        machine.apply(&entries, outcomes)?;
+        machine.apply(&entries, outcomes).map_err(|cause| with_remedy(cause, group, machine, &entries))?;
         next += entries.len() as u64;
     }
     machine.publish();

@@ -5,7 +5,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use quorate_core::log::{Log, next_index};
 use quorate_core::message::EntryIds;
 use quorate_core::{Stored, Time};
@@ -19,6 +18,7 @@ use crate::fleet::entry::{
 };
 use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::replica_state::ReplicaState;
+use crate::fleet::skip;
 use crate::state::audit::Audited;
 use crate::state::command::decode;
 
@@ -61,6 +61,7 @@ impl GroupReplica {
         label: &Label,
         stored: &StoredGroup,
     ) -> Result<Box<Self>, ReplicaFailure> {
+        skip::blank(setup, label)?;
         if stored.vote.as_deref() == Some(DAMAGED) {
             return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
         }
@@ -113,7 +114,9 @@ impl GroupReplica {
                 match kind {
                     _ if id.index < covered => {}
                     _ if Some(id.index) <= committed => {
-                        machine.apply(std::slice::from_ref::<Bytes>(&entry), &mut Vec::new())?;
+                        let (group, entries) = ((label.group, label.generation), &[entry]);
+                        let applied = machine.apply(entries, &mut Vec::new());
+                        applied.map_err(|cause| skip::with_remedy(cause, group, &machine, entries))?;
                     }
                     EntryKind::Members(members) => found.members.push((Some(id), members)),
                     _ => {}
