@@ -62,6 +62,9 @@ mod replay;
 mod replica;
 mod replica_state;
 mod scheduling;
+mod skip;
+mod snapshot_files;
+mod spool;
 mod start;
 mod tasks;
 mod timers;
@@ -88,8 +91,8 @@ use self::context::Setup;
 use self::driver::{DriverRequest, InitialSnapshot};
 use self::entry::{INDEX_GAP, LeaderId, LogId, ReplicaId};
 pub use self::error::GroupError;
-use self::extras::SavedState;
 pub use self::group::{Group, GroupLocation};
+use self::extras::{GroupExtras, SavedState};
 pub use self::observe::survey::{FleetSurvey, GroupSurvey};
 pub use self::relay::{RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX, RelayError};
 pub use self::replay::replay;
@@ -100,11 +103,13 @@ pub use self::types::{
 use self::wire::LeaderCall;
 use crate::api::builder::Builder;
 use crate::api::error::{ConfigError, StartError, StopReason};
+pub use crate::api::member::GroupEntryId;
 use crate::api::member::NodeId;
 use crate::node::Node;
 use crate::node::untyped::UntypedNode;
 use crate::state::application::ApplicationState;
 use crate::state::state_machine::StateMachine;
+use crate::storage::state_bytes::read_checked;
 
 /// Maximum index of a snapshot from which a group starts.
 const SEED_INDEX_MAX: u64 = 1 << 62;
@@ -162,8 +167,10 @@ impl<S: StateMachine> Fleet<S> {
         });
         let machine = CatalogMachine::<S>::default();
         let (catalog, timeout) = (machine.catalog.clone(), builder.timeouts.request);
-        let node =
-            Builder { has_groups: true, ..builder.clone() }.start_for::<_, S>(machine).await?.untyped();
+        let node = Builder { has_groups: true, find_group_entries: Some(skip::find), ..builder.clone() }
+            .start_for::<_, S>(machine)
+            .await?
+            .untyped();
         if builder.members.is_empty() && node.inner().is_rejoining() {
             node.shutdown().await;
             return Err(ConfigError::RejoinsWithoutAddress.into());
@@ -277,11 +284,12 @@ impl<S: StateMachine> Fleet<S> {
             let status = client.request(|caller| DriverRequest::GroupStatus(replica_id.since, caller)).await;
             replaced = status.map_or(0, |status| status.snapshot_bytes.saturating_add(status.log_bytes));
         }
-        if !client.setup.log.has_space_for_snapshot(snapshot.bytes.len() as u64, replaced) {
+        let bytes = snapshot.bytes.len();
+        if !client.setup.log.has_space_for_snapshot(bytes, replaced) {
             return Err(GroupError::NoSpace { group: id });
         }
         let (setup, node) = (client.setup.clone(), client.setup.node);
-        let loaded = client.setup.host.blocking(move || Self::load(&setup, id, &snapshot)).await;
+        let loaded = client.setup.host.blocking(move || Self::load(&setup, id, snapshot)).await;
         let (machine, index) = loaded
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Invalid { cause })?;
@@ -296,13 +304,13 @@ impl<S: StateMachine> Fleet<S> {
         let since = client.change(&change, &budget).await?;
         client.until((id, since), &mut budget, |_| Some(())).await.ok_or_else(|| budget.unknown(id))?;
         let label = GroupPlan::new(since, placement, Some(node)).label(id, ReplicaId { node, since });
-        let snapshots = client.setup.snapshots.clone();
+        let setup = client.setup.clone();
         let stored = client.setup.host.blocking(move || {
             let last = LogId::new(LeaderId { term: 0, node_id: label.replica_id }, index);
             machine.begin(last, label.initial_members.clone(), now);
-            let bytes = machine.freeze()?.snapshot()?;
-            snapshots.save(since, &bytes).map_err(|error| error.to_string())?;
-            Ok(Box::new(InitialSnapshot { label, machine, snapshot: (last, bytes.len() as u64) }))
+            let stored = snapshot_files::store(&setup, since, machine.freeze()?, Some(bytes));
+            let bytes = stored.map_err(|error| error.to_string())?;
+            Ok(Box::new(InitialSnapshot { label, machine, snapshot: (last, bytes) }))
         });
         let seed = match stored.await.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(seed) => seed,
@@ -455,13 +463,16 @@ impl<S: StateMachine> Fleet<S> {
     }
 
     /// Reads the first state of a group, and returns it with its index. Blocks.
-    fn load(setup: &Setup, id: GroupId, snapshot: &SavedState) -> Result<(ReplicaState, u64), String> {
+    fn load(setup: &Setup, id: GroupId, mut snapshot: SavedState) -> Result<(ReplicaState, u64), String> {
         if snapshot.index > SEED_INDEX_MAX {
             return Err(format!("the snapshot has index {}, the limit is {SEED_INDEX_MAX}", snapshot.index));
         }
         let machine = setup.empty_state(id, Default::default())?;
-        machine.install_state(&snapshot.without_extras().state)?;
-        machine.inherit(snapshot.extras()?);
+        let extras = GroupExtras::read(&mut snapshot.bytes, snapshot.extras_bytes)
+            .map_err(|error| error.to_string())?;
+        read_checked(snapshot.bytes, |state| machine.install_state(state))
+            .map_err(|error| error.to_string())??;
+        machine.inherit(extras);
         machine.note_stored(snapshot.extras_bytes as u64);
         if snapshot.index == 0 {
             return Ok((machine, 0));
