@@ -55,6 +55,8 @@ mod group;
 mod links;
 mod observe;
 mod prepare;
+#[cfg(feature = "testing")]
+pub(crate) mod probe;
 mod recovery;
 mod repair;
 mod replay;

@@ -1,10 +1,13 @@
 //! A cluster for the tests of an application: its own state machine and tasks on simulated machines, in virtual time.
 //!
 //! [`TestCluster`] takes commands and faults one by one. [`Search`] draws them from seeds, and shortens a sequence that fails.
-//! [`docs::testing`](crate::docs::testing) shows both. Needs the feature `testing`.
+//! [`docs::testing`](crate::docs::testing) shows both, for one group and for fleets. Needs the feature `testing`.
 
 mod cluster;
 mod faults;
+mod groups;
+mod kind;
+mod moves;
 mod program;
 mod search;
 mod settle;
@@ -18,6 +21,8 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 pub use self::cluster::{Task, TestCluster};
+pub use self::groups::TestGroup;
+pub use self::kind::{ClusterKind, ManyGroups, OneGroup};
 pub use self::program::Program;
 pub use self::search::{Outcome, Search};
 // For our own simulators: whole machines, and the storage of a node.
@@ -66,6 +71,11 @@ impl Random {
     pub fn pick<T: Clone, const N: usize>(&mut self, choices: [T; N]) -> T {
         const { assert!(N > 0, "there must be a choice") };
         choices[self.below(N as u64) as usize].clone()
+    }
+
+    fn choose<T>(&mut self, choices: Vec<T>) -> Option<T> {
+        let position = self.below(choices.len() as u64);
+        choices.into_iter().nth(position as usize)
     }
 }
 

@@ -1,9 +1,12 @@
 //! The cluster for the tests of applications, as an application uses it.
 
+mod fleets;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use quorate_node::testing::{Program, Search, TestCluster, TestFailure, World};
@@ -324,7 +327,9 @@ fn new_commands_wait_for_the_end_of_an_upgrade() -> anyhow::Result<()> {
 }
 
 /// A sum and its Raft metadata in a real file. As some storage engines do, it refuses to open a file twice.
-struct Ledger(PathBuf, Mutex<(u64, BTreeMap<Vec<u8>, Vec<u8>>)>);
+///
+/// The flag stands for a cache that `shown` fills. The mistake: it reads only four digits of a snapshot.
+struct Ledger(PathBuf, Mutex<(u64, BTreeMap<Vec<u8>, Vec<u8>>)>, AtomicBool);
 
 impl Ledger {
     fn open(folder: &Path) -> Result<Self, Failed> {
@@ -332,7 +337,7 @@ impl Ledger {
         std::fs::File::create_new(file.with_extension("lock"))?;
         let stored =
             std::fs::read(&file).map_or(Ok(Default::default()), |bytes| postcard::from_bytes(&bytes))?;
-        Ok(Self(file, Mutex::new(stored)))
+        Ok(Self(file, Mutex::new(stored), false.into()))
     }
 
     fn sum(&self) -> u64 {
@@ -370,6 +375,10 @@ impl DiskStateMachine for Ledger {
         Ok(self.1.lock().unwrap().1.clone().into_iter().collect())
     }
 
+    fn shown(&self) {
+        self.2.store(true, Ordering::Relaxed);
+    }
+
     fn sync(&self) -> Result<(), Failed> {
         Ok(())
     }
@@ -383,7 +392,7 @@ impl DiskStateMachine for Ledger {
     }
 
     fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
-        self.1.lock().unwrap().0 = std::io::read_to_string(input)?.parse()?;
+        self.1.lock().unwrap().0 = std::io::read_to_string(input.take(4))?.parse()?;
         Ok(())
     }
 }
@@ -404,4 +413,19 @@ fn a_state_on_disk_has_real_files_until_the_cluster_ends() -> anyhow::Result<()>
     drop(cluster);
     assert!(!file.exists());
     Ok(())
+}
+
+#[test]
+fn a_state_on_disk_from_a_snapshot_is_shown_before_it_is_compared() -> Result<(), TestFailure> {
+    let mut cluster = TestCluster::start(1, 1, Program::on_disk(Ledger::open));
+    assert!(cluster.read_stale(1, |ledger| ledger.2.load(Ordering::Relaxed)));
+    cluster.settle_by(|ledger| ledger.2.load(Ordering::Relaxed))
+}
+
+#[test]
+fn a_state_on_disk_must_read_its_whole_snapshot() {
+    let mut cluster = TestCluster::start(1, 1, Program::on_disk(Ledger::open));
+    cluster.propose(123_456).unwrap();
+    let failure = cluster.settle_by(|_| ()).unwrap_err().to_string();
+    assert!(failure.contains("`read_snapshot` left 2 bytes"), "{failure}");
 }

@@ -15,7 +15,7 @@ pub(crate) const PART_PAIRS_MAX: usize = 100;
 pub(crate) type Starts = BTreeMap<String, GroupId>;
 type Pairs = BTreeMap<String, String>;
 
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Range {
     /// First key, inclusive. `None` until a split has brought all pairs.
     start: Option<String>,
@@ -27,7 +27,7 @@ pub(crate) struct Range {
 }
 
 /// Pairs on their way to a new range.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Part {
     pub(crate) to: GroupId,
     start: String,

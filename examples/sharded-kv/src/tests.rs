@@ -1,24 +1,29 @@
-//! Splits that are interrupted, repeated and concurrent, on a simulated node.
+//! Splits that are interrupted, repeated and concurrent, in a test cluster.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_host::fs;
 use quorate_node::fleet::{Fleet, Placement};
-use quorate_node::testing::World;
+use quorate_node::testing::{ManyGroups, Program, TestCluster};
 use quorate_node::{Node, StateMachine as _};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::range::{Command, FIRST, PART_PAIRS_MAX, Range, Response};
 use crate::store::Store;
 
+fn start(size: u64) -> TestCluster<Range, ManyGroups> {
+    TestCluster::start(1, size, Program::fleet([FIRST], Range::new).placement(Placement::voters(1..=size)))
+}
+
 fn with_store(test: impl AsyncFnOnce(Store)) {
-    World::new(1).block_on(async {
-        let builder = Node::builder(1, "/data", "127.0.0.1:7500").bootstrap();
-        let fleet = Fleet::start(builder, Range::new).await.unwrap();
-        fleet.create(FIRST, Placement::voters([1])).await.unwrap();
-        test(Store::new(fleet)).await;
-    });
+    finish(start(1), test);
+}
+
+/// Runs a test on node 1, and compares the replicas and snapshots of all ranges.
+fn finish(mut cluster: TestCluster<Range, ManyGroups>, test: impl AsyncFnOnce(Store)) {
+    cluster.run(1, async |fleet| test(Store::new(fleet.clone())).await);
+    cluster.settle().unwrap();
 }
 
 /// Each key gets itself as its value.
@@ -53,6 +58,22 @@ fn a_split_may_be_dropped_at_any_point() {
 }
 
 #[test]
+fn splits_lose_no_key_under_faults() {
+    const KEYS: [&str; 4] = ["b", "d", "a", "c"];
+    let program = Program::fleet([FIRST], Range::new).task(async |fleet| {
+        for key in KEYS {
+            sleep(Duration::from_secs(20)).await;
+            let _ = Store::new(fleet.clone()).split(key).await;
+        }
+    });
+    let (mut cluster, keys) = (TestCluster::start(1, 3, program), KEYS.map(str::to_owned));
+    cluster.run(1, async |fleet| fill(&Store::new(fleet.clone()), &keys).await);
+    cluster.pass_with_faults(Duration::from_secs(180));
+    assert!(cluster.groups().len() > 2, "{:?}", cluster.groups());
+    finish(cluster, async |store| check(&store, &keys).await);
+}
+
+#[test]
 fn a_restored_cluster_completes_a_split_from_any_point() {
     with_store(async |store| {
         let keys: Vec<_> = (0..PART_PAIRS_MAX + 20).map(|number| format!("{number:03}")).collect();
@@ -61,7 +82,8 @@ fn a_restored_cluster_completes_a_split_from_any_point() {
         for step in 1.. {
             let is_complete = polled(1, split.as_mut()).await;
             store.fleet.backup_to("/backup").await.unwrap();
-            let builder = Node::builder(1, "/restored", "127.0.0.1:7501").bootstrap();
+            // A second cluster on the simulated machine of node 1.
+            let builder = Node::builder(1, "/restored", "10.0.0.1:7501").insecure_peers().bootstrap();
             let fleet = Fleet::start(builder, Range::new).await.unwrap();
             fleet.restore("/backup").await.unwrap();
             check(&Store::new(fleet.clone()), &keys).await;
@@ -76,11 +98,8 @@ fn a_restored_cluster_completes_a_split_from_any_point() {
 
 #[test]
 fn a_range_splits_although_its_placement_names_a_removed_node() {
-    with_store(async |store| {
-        let builder = Node::builder(2, "/other", "127.0.0.1:7501").join_as_learner("127.0.0.1:7500");
-        let other = Fleet::start(builder, Range::new).await.unwrap();
+    finish(start(2), async |store| {
         store.fleet.place(FIRST, Placement::voters([1]).with_learners([2])).await.unwrap();
-        other.abort().await;
         store.fleet.node().force_remove(2).await.unwrap();
         let keys = ["a", "b"].map(str::to_owned);
         fill(&store, &keys).await;

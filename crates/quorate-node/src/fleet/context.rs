@@ -56,6 +56,8 @@ pub(crate) struct Setup {
     pub(crate) is_returning: bool,
     /// The checkpoints of the last stop. Only set while the start opens the replicas.
     pub(crate) checkpoints: Arc<BTreeMap<Key, Checkpoint>>,
+    #[cfg(feature = "testing")]
+    pub(crate) probe: Option<Arc<super::probe::FleetProbe>>,
 }
 
 /// Everything in the driver but the replicas.

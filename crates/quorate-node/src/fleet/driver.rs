@@ -339,6 +339,10 @@ impl FleetDriver {
             let Some(key) = self.context.ready.pop() else { break };
             self.turn(key);
         }
+        #[cfg(feature = "testing")]
+        if let Some(probe) = &self.context.setup.probe {
+            self.absent.values().for_each(|absent| probe.note_problem(absent.group, &absent.problem));
+        }
         let DriverContext { setup, links, workers, ready, building, sending, campaigning, unsynced, .. } =
             &mut self.context;
         [building, sending, campaigning].into_iter().for_each(|semaphore| semaphore.wake_waiting(ready));

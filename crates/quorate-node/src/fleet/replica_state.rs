@@ -57,6 +57,8 @@ pub(crate) struct ReplicaState {
     /// Notified after a change, for readers that found the state locked.
     pub(crate) changed: Notify,
     audit: Audit,
+    #[cfg(feature = "testing")]
+    pub(crate) observer: std::sync::OnceLock<crate::state::replicated::ApplyObserver>,
 }
 
 impl Audited for ReplicaState {
@@ -135,6 +137,8 @@ impl ReplicaState {
             published: Mutex::default(),
             changed: Notify::new(),
             audit: Audit::new(0, GROUP_ENTRIES),
+            #[cfg(feature = "testing")]
+            observer: Default::default(),
         })
     }
 
@@ -315,6 +319,8 @@ impl ReplicaState {
         // The response always counts as awaited, and is encoded: each replica keeps it in the session, for a later copy.
         let mut answer = self.application.apply(at, command, true).map_err(invalid)?;
         applying.responded(at.index, &answer);
+        #[cfg(feature = "testing")]
+        self.observer.get().inspect(|observe| observe(self, at, command, &answer));
         if matches!(&answer.reply, ApplyReply::Response(response) if response.len() > RESPONSE_BYTES_MAX) {
             answer.reply =
                 ApplyReply::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes"));

@@ -63,6 +63,8 @@ pub(crate) async fn start(
         snapshots,
         is_returning,
         checkpoints: Arc::default(),
+        #[cfg(feature = "testing")]
+        probe: super::probe::PROBE.try_with(Arc::clone).ok(),
     };
     let (dir, cluster) = (builder.data_dir.clone(), node.cluster_id());
     let checkpoints =

@@ -12,15 +12,19 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
+use super::moves::InjectedMove;
 use super::program::{DATA, Program, RealFolders};
 use super::trace::CommandTrace;
-use super::{Random, TestFailure, fail, text_of};
+use super::{ClusterKind, OneGroup, Random, TestFailure, fail, text_of};
 use crate::api::builder::{Timeouts, millis};
-use crate::api::error::{ProposeError, ReadError, StartError, StopReason};
+use crate::api::error::{StartError, StopReason};
 use crate::api::member::NodeId;
 use crate::api::status::Role;
+use crate::fleet::probe::{FleetProbe, PROBE};
+use crate::fleet::{Fleet, GroupId};
 use crate::node::Node;
 use crate::node::start::OBSERVER;
+use crate::state::application::ApplicationState;
 use crate::state::state_machine::StateMachine;
 use quorate_host::simulated::{Machine, Process, World};
 
@@ -40,12 +44,15 @@ const USUAL_HEARTBEAT_MS: u64 = 100;
 /// Time is virtual, and passes only within the methods that wait. The seed decides all delays and timeouts, and what a power failure
 /// leaves. So the same calls with the same seed repeat a run.
 ///
+/// With a [`Program::fleet`], each member is a [`Fleet`]. Commands, reads and [`leader`](Self::leader) then refer to the program's first
+/// group, and [`group`](Self::group) reaches the others.
+///
 /// # Panics
 ///
 /// Methods fail the test if they name a member that does not exist, call one that does not run, or wait for an hour of virtual time.
 /// So does a panic of a [task](Program::task). A cluster cannot be used inside an async runtime.
-pub struct TestCluster<S> {
-    pub(super) program: Program<S>,
+pub struct TestCluster<S, K: ClusterKind = OneGroup> {
+    pub(super) program: Program<S, K>,
     pub(super) machines: TestMachines,
 }
 
@@ -58,6 +65,9 @@ pub(super) struct TestMachines {
     /// The links that are cut, in both directions.
     pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
     pub(super) trace: CommandTrace,
+    /// The first of the groups with which a fleet has started.
+    pub(super) first_group: Option<GroupId>,
+    pub(super) moves: Vec<InjectedMove>,
     /// The first panic of a task.
     panic: Arc<OnceLock<String>>,
     /// Dropped after the storage engines, which the members and the world hold.
@@ -74,29 +84,52 @@ pub(super) struct TestMember {
 pub(super) struct RunningMember {
     pub(super) process: Process,
     pub(super) node: Node<()>,
-    /// The `Node` with the state of its program, which may be an earlier one.
+    pub(super) fleet: Option<Fleet<()>>,
+    pub(super) probe: Arc<FleetProbe>,
+    /// The `Node` or `Fleet` with the state of its program, which may be an earlier one.
     typed: Box<dyn Any>,
 }
 
 /// A future that runs in the process of a member, from [`TestCluster::spawn`]. It continues if this is dropped.
 pub struct Task<T>(BoxFuture<'static, Option<T>>);
 
-impl<S: StateMachine> TestCluster<S> {
+impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
     /// Starts `size` voters with the ids 1, 2, 3 and so on. Node 1 bootstraps the cluster, and the others join it.
     #[track_caller]
-    pub fn start(seed: u64, size: u64, program: impl Into<Program<S>>) -> Self {
+    pub fn start(seed: u64, size: u64, program: impl Into<Program<S, K>>) -> Self {
         if tokio::runtime::Handle::try_current().is_ok() {
             fail("a test cluster has runtimes of its own; use #[test] instead of #[tokio::test]");
         }
         if size == 0 {
             fail("a test cluster needs a member");
         }
-        let (members, cuts, trace, panic, real_folders) = Default::default();
-        let (world, random) = (World::new(seed), Random::new(!seed));
-        let machines = TestMachines { members, world, seed, random, cuts, trace, panic, real_folders };
-        let mut cluster = Self { program: program.into(), machines };
+        let (members, cuts, trace, moves, panic, real_folders) = Default::default();
+        let (world, random, mut program) = (World::new(seed), Random::new(!seed), program.into());
+        let first_group = program.fleet.groups.first().copied();
+        let machines = TestMachines {
+            members,
+            world,
+            seed,
+            random,
+            cuts,
+            trace,
+            first_group,
+            moves,
+            panic,
+            real_folders,
+        };
+        // Tasks may rely on the groups, and those need the members.
+        let deferred_tasks = first_group.map(|_| std::mem::take(&mut program.tasks));
+        let mut cluster = Self { program, machines };
         for _ in 0..size {
             cluster.add_member();
+        }
+        if let Some(tasks) = deferred_tasks {
+            if let Err(failure) = cluster.create_groups() {
+                fail(failure);
+            }
+            cluster.program.tasks = tasks;
+            (1..=size).for_each(|id| cluster.start_tasks(id));
         }
         cluster
     }
@@ -135,10 +168,10 @@ impl<S: StateMachine> TestCluster<S> {
     ///
     /// # Errors
     ///
-    /// [`ProposeError`], for example without a quorum.
+    /// [`ProposeError`](crate::ProposeError), or in a fleet [`GroupError`](crate::fleet::GroupError), for example without a quorum.
     #[track_caller]
-    pub fn propose(&mut self, command: S::Command) -> Result<S::Response, ProposeError> {
-        self.propose_on(self.best(), command)
+    pub fn propose(&mut self, command: S::Command) -> Result<S::Response, K::ProposeError> {
+        self.propose_on(self.best(None), command)
     }
 
     /// Proposes a command on this member.
@@ -147,47 +180,47 @@ impl<S: StateMachine> TestCluster<S> {
     ///
     /// As [`propose`](Self::propose).
     #[track_caller]
-    pub fn propose_on(&mut self, id: NodeId, command: S::Command) -> Result<S::Response, ProposeError> {
-        self.run(id, async |node| node.propose(command).await)
+    pub fn propose_on(&mut self, id: NodeId, command: S::Command) -> Result<S::Response, K::ProposeError> {
+        self.propose_in(self.default_group(), id, command)
     }
 
     /// Proposes a command on this member, and returns at once. So the next fault can meet the command in flight.
     #[track_caller]
-    pub fn submit(&mut self, id: NodeId, command: S::Command) -> Task<Result<S::Response, ProposeError>> {
-        self.spawn(id, |node| async move { node.propose(command).await })
+    pub fn submit(&mut self, id: NodeId, command: S::Command) -> Task<Result<S::Response, K::ProposeError>> {
+        self.submit_in(self.default_group(), id, command)
     }
 
     /// Reads as [`Node::read`] does, on a running member that reaches the most others.
     ///
     /// # Errors
     ///
-    /// [`ReadError`], for example without a quorum.
+    /// [`ReadError`](crate::ReadError), or in a fleet [`GroupError`](crate::fleet::GroupError), for example without a quorum.
     #[track_caller]
-    pub fn read<T>(&mut self, read: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
-        self.run(self.best(), async |node| node.read(read).await)
+    pub fn read<T>(&mut self, read: impl FnOnce(&S) -> T) -> Result<T, K::ReadError> {
+        self.read_in(self.default_group(), read)
     }
 
     /// Reads the present state of this member. No time passes.
     #[track_caller]
     pub fn read_stale<T>(&self, id: NodeId, read: impl FnOnce(&S) -> T) -> T {
-        let (process, node) = self.node(id);
-        process.with(|| node.read_stale(read))
+        self.read_stale_in(self.default_group(), id, read)
     }
 
-    /// Runs async code in the process of a member, and lets time pass until it is complete. For all other methods of [`Node`].
+    /// Runs async code in the process of a member, and lets time pass until it is complete. For all other methods of [`Node`]
+    /// or [`Fleet`].
     #[track_caller]
-    pub fn run<T>(&mut self, id: NodeId, code: impl AsyncFnOnce(&Node<S>) -> T) -> T {
-        let (process, node) = self.node(id);
+    pub fn run<T>(&mut self, id: NodeId, code: impl AsyncFnOnce(&K::Handle<S>) -> T) -> T {
+        let (RunningMember { process, .. }, node) = self.node(id);
         self.machines.call(id, process, async { code(node).await })
     }
 
     /// Starts async code in the process of a member, and returns at once. Its panic fails the test.
     #[track_caller]
-    pub fn spawn<F>(&mut self, id: NodeId, code: impl FnOnce(Node<S>) -> F) -> Task<F::Output>
+    pub fn spawn<F>(&mut self, id: NodeId, code: impl FnOnce(K::Handle<S>) -> F) -> Task<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let (process, node) = self.node(id);
+        let (RunningMember { process, .. }, node) = self.node(id);
         self.machines.spawn(id, process, process.with(|| code(node.clone())))
     }
 
@@ -218,21 +251,15 @@ impl<S: StateMachine> TestCluster<S> {
     pub fn pass_until(
         &mut self,
         within: Duration,
-        mut condition: impl FnMut(&S) -> bool,
+        condition: impl FnMut(&S) -> bool,
     ) -> Result<(), TestFailure> {
-        let met = self.poll(within, |cluster| {
-            cluster.with_state().into_iter().find(|id| cluster.read_stale(*id, &mut condition))
-        });
-        met.map(drop).ok_or_else(|| self.failure(format_args!("the condition is not met within {within:?}")))
+        self.pass_until_in(self.default_group(), within, condition)
     }
 
     /// Lets time pass until a running member leads, and a quorum confirms that. Fails the test after 30 election timeouts.
     #[track_caller]
     pub fn leader(&mut self) -> NodeId {
-        match self.find_leader() {
-            Ok(id) => id,
-            Err(failure) => fail(failure),
-        }
+        self.leader_in(self.machines.first_group)
     }
 
     /// Starts a member again with the present program and its data directory. Kills it first if it runs. Fails the test if the node
@@ -260,33 +287,136 @@ impl<S: StateMachine> TestCluster<S> {
             1 => builder.bootstrap(),
             _ => self.ids().into_iter().fold(builder, |builder, other| builder.join(addr(other))),
         };
-        let start = async { (self.program.start)(builder, self.machines.real_folders.clone()).await };
-        let start = OBSERVER.scope(self.machines.trace.observer(id, self.program.is_in_memory), start);
-        let node = self.machines.call(id, &process, start).inspect_err(|_| process.kill())?;
-        for task in &self.program.tasks {
-            self.machines.spawn(id, &process, process.with(|| task(node.clone())));
-        }
+        let (real_folders, limits) = (self.machines.real_folders.clone(), self.program.fleet.limits);
+        let start = async { (self.program.start)(builder, real_folders, limits).await };
+        let probe = self.machines.trace.probe(id);
+        let start = if K::HAS_GROUPS {
+            PROBE.scope(probe.clone(), start).left_future()
+        } else {
+            OBSERVER.scope(self.machines.trace.observer(id, self.program.is_in_memory), start).right_future()
+        };
+        let handle = self.machines.call(id, &process, start).inspect_err(|_| process.kill())?;
+        let (node, fleet) = K::untyped::<S>(&handle);
         self.machines.member(id).running =
-            Some(RunningMember { process, node: node.untyped(), typed: Box::new(node) });
+            Some(RunningMember { process, node, fleet, probe, typed: Box::new(handle) });
+        self.start_tasks(id);
         Ok(())
     }
 
     /// Replaces the program for all later starts. Members keep the old one until their [`restart`](Self::restart), so a test can stop
     /// in the middle of an upgrade. Methods that name the state reach only members whose state has the new type.
-    pub fn deploy<New: StateMachine>(self, program: impl Into<Program<New>>) -> TestCluster<New> {
+    pub fn deploy<New: StateMachine>(self, program: impl Into<Program<New, K>>) -> TestCluster<New, K> {
         TestCluster { program: program.into(), machines: self.machines }
     }
 
-    pub(super) fn find_leader(&mut self) -> Result<NodeId, TestFailure> {
+    fn start_tasks(&self, id: NodeId) {
+        let (RunningMember { process, .. }, node) = self.node(id);
+        for task in &self.program.tasks {
+            self.machines.spawn(id, process, process.with(|| task(node.clone())));
+        }
+    }
+
+    #[track_caller]
+    pub(super) fn propose_in(
+        &mut self,
+        group: Option<GroupId>,
+        id: NodeId,
+        command: S::Command,
+    ) -> Result<S::Response, K::ProposeError> {
+        self.run(id, async |node| K::propose::<S>(node.clone(), group.unwrap_or(0), command).await)
+    }
+
+    #[track_caller]
+    pub(super) fn submit_in(
+        &mut self,
+        group: Option<GroupId>,
+        id: NodeId,
+        command: S::Command,
+    ) -> Task<Result<S::Response, K::ProposeError>> {
+        self.spawn(id, |node| K::propose::<S>(node, group.unwrap_or(0), command))
+    }
+
+    #[track_caller]
+    pub(super) fn read_in<T>(
+        &mut self,
+        group: Option<GroupId>,
+        read: impl FnOnce(&S) -> T,
+    ) -> Result<T, K::ReadError> {
+        self.run(self.best(group), async |node| K::read(node, group.unwrap_or(0), read).await)
+    }
+
+    #[track_caller]
+    pub(super) fn read_stale_in<T>(
+        &self,
+        group: Option<GroupId>,
+        id: NodeId,
+        read: impl FnOnce(&S) -> T,
+    ) -> T {
+        let (RunningMember { process, probe, typed, .. }, _) = self.node(id);
+        if let Some(node) = typed.downcast_ref::<Node<S>>() {
+            return process.with(|| node.read_stale(read));
+        }
+        let Some(state) = group.and_then(|group| probe.typed(group)?.downcast::<ApplicationState<S>>().ok())
+        else {
+            let report = self.machines.report_on(group);
+            fail(self.failure_in(group, format_args!("node {id} runs no replica{report}")));
+        };
+        process.with(|| read(&state.read()))
+    }
+
+    #[track_caller]
+    pub(super) fn pass_until_in(
+        &mut self,
+        group: Option<GroupId>,
+        within: Duration,
+        mut condition: impl FnMut(&S) -> bool,
+    ) -> Result<(), TestFailure> {
+        let met = self.poll(within, |cluster| {
+            cluster.with_state(group).into_iter().find(|id| cluster.read_stale_in(group, *id, &mut condition))
+        });
+        met.map(drop)
+            .ok_or_else(|| self.failure_in(group, format_args!("the condition is not met within {within:?}")))
+    }
+
+    #[track_caller]
+    pub(super) fn leader_in(&mut self, group: Option<GroupId>) -> NodeId {
+        match self.find_leader(group) {
+            Ok(id) => id,
+            Err(failure) => fail(failure),
+        }
+    }
+
+    pub(super) fn find_leader(&mut self, group: Option<GroupId>) -> Result<NodeId, TestFailure> {
+        // Right after a restart of all members, their catalogs may lack the newest groups.
+        if self.machines.lacks(group) {
+            self.find_leader(None)?;
+        }
         let within = self.timeouts().heartbeat;
         let found = self.poll(self.wait_timeout(), |cluster| {
-            let (id, running) = cluster.machines.leading()?;
-            cluster.machines.call(id, &running.process, running.node.ready(within)).ok()?;
-            cluster.machines.leading().map(|(id, _)| id).filter(|still| *still == id)
+            let leader = cluster.machines.confirmed_leader(group, within);
+            (leader.is_some() || cluster.machines.lacks(group)).then_some(leader)
         });
-        found.ok_or_else(|| {
-            self.failure(format_args!("no leader after {:?}{}", self.wait_timeout(), self.machines.report()))
-        })
+        let Some(found) = found else {
+            let report = self.machines.report_on(group);
+            return Err(
+                self.failure_in(group, format_args!("no leader after {:?}{report}", self.wait_timeout()))
+            );
+        };
+        found.ok_or_else(|| self.failure_in(group, "no leader, because the group does not exist"))
+    }
+
+    /// As [`poll`](Self::poll) with the usual timeout. Gives up early if the group is removed, or a replica of the fleet has stopped.
+    #[track_caller]
+    pub(super) fn poll_group<T>(
+        &mut self,
+        group: Option<GroupId>,
+        mut look: impl FnMut(&Self) -> Option<T>,
+    ) -> Option<T> {
+        self.poll(self.wait_timeout(), |cluster| {
+            let has_stopped =
+                cluster.machines.running().any(|(_, running)| running.probe.failure.get().is_some());
+            if has_stopped || cluster.machines.lacks(group) { Some(None) } else { look(cluster).map(Some) }
+        })?
     }
 
     /// Lets time pass until `look` finds something. Looks often at first, and then once in each heartbeat.
@@ -307,22 +437,31 @@ impl<S: StateMachine> TestCluster<S> {
         }
     }
 
-    /// The running members that hold a state of the present type.
-    pub(super) fn with_state(&self) -> Vec<NodeId> {
+    /// The running members that run the present type of program, and hold a state of this group.
+    pub(super) fn with_state(&self, group: Option<GroupId>) -> Vec<NodeId> {
+        let replicas = self.machines.replicas(group);
+        // A new replica is empty at first. That may be a state which its group never had.
+        let is_filled =
+            |id| group.is_none() || replicas.get(&id).is_some_and(|replica| replica.applied.is_some());
         let has_state =
-            |running: &RunningMember| running.typed.is::<Node<S>>() && !running.node.is_log_only();
-        self.machines.running().filter(|(_, running)| has_state(running)).map(|(id, _)| id).collect()
+            |running: &RunningMember| running.typed.is::<K::Handle<S>>() && !running.node.is_log_only();
+        self.machines
+            .running()
+            .filter(|(id, running)| has_state(running) && is_filled(*id))
+            .map(|(id, _)| id)
+            .collect()
     }
 
-    /// The member that takes calls: a leader, unless another one reaches more members.
+    /// The member that takes calls: a leader, unless another one reaches more members. Those on which `group` is placed come first.
     #[track_caller]
-    fn best(&self) -> NodeId {
-        let leader = self.machines.leading().map(|(id, _)| id);
+    pub(super) fn best(&self, group: Option<GroupId>) -> NodeId {
+        let (leader, listed) = (self.machines.leading().map(|(id, _)| id), self.machines.listed(group));
+        let is_placed = |id| listed.iter().flat_map(|listed| listed.placement.nodes()).any(|node| node == id);
         match self
-            .with_state()
+            .with_state(None)
             .into_iter()
             .rev()
-            .max_by_key(|id| (self.machines.reach(*id), Some(*id) == leader))
+            .max_by_key(|id| (is_placed(*id), self.machines.reach(*id), Some(*id) == leader))
         {
             Some(id) => id,
             None => fail(self.failure(format_args!("no member runs this program{}", self.machines.report()))),
@@ -330,14 +469,12 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     #[track_caller]
-    fn node(&self, id: NodeId) -> (&Process, &Node<S>) {
-        let Some(RunningMember { process, typed, .. }) =
-            self.machines.members.get(&id).and_then(|member| member.running.as_ref())
-        else {
+    fn node(&self, id: NodeId) -> (&RunningMember, &K::Handle<S>) {
+        let Some(running) = self.machines.members.get(&id).and_then(|member| member.running.as_ref()) else {
             fail(self.failure(format_args!("node {id} does not run{}", self.machines.report())));
         };
-        match typed.downcast_ref() {
-            Some(node) => (process, node),
+        match running.typed.downcast_ref() {
+            Some(node) => (running, node),
             None => fail(self.failure(format_args!("node {id} runs an earlier program; restart it first"))),
         }
     }
@@ -379,8 +516,27 @@ impl TestMachines {
         self.running().filter(|(_, running)| leads(running)).max_by_key(|(_, running)| token(running))
     }
 
+    /// The leader of a group, if a quorum confirms it `within` this time. It has then applied all acknowledged commands.
+    pub(super) fn confirmed_leader(&self, group: Option<GroupId>, within: Duration) -> Option<NodeId> {
+        let Some(group) = group else {
+            let (id, running) = self.leading()?;
+            if running.fleet.is_some() {
+                // The readiness of a fleet also depends on its groups, whose failures must not be blamed on the catalog.
+                self.call(id, &running.process, running.node.inner().wait_linearizable(within)).ok()?;
+            } else {
+                self.call(id, &running.process, running.node.ready(within)).ok()?;
+            }
+            return self.leading().map(|(id, _)| id).filter(|still| *still == id);
+        };
+        self.running().find_map(|(id, running)| {
+            running.probe.typed(group)?;
+            let fleet = running.fleet.as_ref()?.with_timeout(within);
+            self.call(id, &running.process, fleet.confirm_leadership(group)).then_some(id)
+        })
+    }
+
     /// Number of running members that this one reaches.
-    fn reach(&self, id: NodeId) -> usize {
+    pub(super) fn reach(&self, id: NodeId) -> usize {
         self.running().filter(|(other, _)| !self.cuts.contains(&(id, *other))).count()
     }
 
@@ -408,7 +564,7 @@ impl TestMachines {
         }
     }
 
-    fn spawn<F>(&self, id: NodeId, process: &Process, task: F) -> Task<F::Output>
+    pub(super) fn spawn<F>(&self, id: NodeId, process: &Process, task: F) -> Task<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
     {
@@ -478,7 +634,7 @@ impl Drop for TestMachines {
     }
 }
 
-impl<S> fmt::Debug for TestCluster<S> {
+impl<S, K: ClusterKind> fmt::Debug for TestCluster<S, K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.machines.failure(format_args!("a test cluster{}", self.machines.report())))
     }

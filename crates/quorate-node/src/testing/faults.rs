@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::cluster::{DISK_BYTES, RunningMember, TestCluster, ip};
 use super::program::DATA;
-use super::{Random, fail};
+use super::{ClusterKind, Random, fail};
 use crate::api::builder::millis;
 use crate::api::member::NodeId;
 use crate::state::state_machine::StateMachine;
@@ -16,8 +16,14 @@ const CLOCK_ERROR_MAX_MS: u64 = 365 * 24 * 3600 * 1000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SequenceStep {
     Fault(MemberFault, FaultTarget),
+    /// Moves a group off one of its voters. The seed chooses both.
+    Move {
+        seed: u64,
+    },
     Repair,
-    Pass { ms: u64 },
+    Pass {
+        ms: u64,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +46,7 @@ pub(super) enum FaultTarget {
     All,
 }
 
-impl<S: StateMachine> TestCluster<S> {
+impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
     /// Ends the process of a member at once, as `SIGKILL` does. What it has written stays.
     #[track_caller]
     pub fn kill(&mut self, id: NodeId) {
@@ -59,9 +65,12 @@ impl<S: StateMachine> TestCluster<S> {
     #[track_caller]
     pub fn shutdown(&mut self, id: NodeId) {
         self.resume(id);
-        if let Some(RunningMember { process, node, .. }) = &self.machines.member(id).running {
-            let (process, node) = (process.clone(), node.clone());
-            self.machines.call(id, &process, async move { node.shutdown().await });
+        if let Some(RunningMember { process, node, fleet, .. }) = &self.machines.member(id).running {
+            let (process, node, fleet) = (process.clone(), node.clone(), fleet.clone());
+            match fleet {
+                Some(fleet) => self.machines.call(id, &process, async move { fleet.shutdown().await }),
+                None => self.machines.call(id, &process, async move { node.shutdown().await }),
+            }
         }
         self.kill(id);
     }
@@ -138,7 +147,8 @@ impl<S: StateMachine> TestCluster<S> {
         self.machines.member(id).machine.advance_monotonic_clock(by);
     }
 
-    /// Ends all faults of network, disks and wall clocks, resumes halted members, and starts those that are down.
+    /// Ends all faults of network, disks and wall clocks, resumes halted members, and starts those that are down. In a fleet, also waits
+    /// until the groups that faults have [moved](super::TestGroup::move_from) are back.
     ///
     /// A node that has stopped by itself stays so, for [`settle`](Self::settle) to report.
     #[track_caller]
@@ -155,19 +165,21 @@ impl<S: StateMachine> TestCluster<S> {
                 self.restart(id);
             }
         }
+        self.undo_moves();
     }
 
     /// Lets time pass with faults that the seed chooses, and ends with a [`repair`](Self::repair).
     ///
     /// All faults above occur, except wrong clock rates and jumps of the monotonic clock. On average, at least half aim at the leader.
     /// Each affects one member, but some power failures affect all. A fault lasts up to three election timeouts, or six if a second one
-    /// is added. Up to twelve without a fault follow.
+    /// is added. Up to twelve without a fault follow. In a fleet, that leader is the catalog's, and half of the faults come right after
+    /// the start of a [move](super::TestGroup::move_from).
     #[track_caller]
     pub fn pass_with_faults(&mut self, time: Duration) {
         let (end, election) = (self.elapsed().saturating_add(time), self.timeouts().election_max);
         while self.elapsed() < end {
             let size = self.ids().len() as u64;
-            let mut steps = draw_faults(&mut self.machines.random, size, election);
+            let mut steps = draw_faults(&mut self.machines.random, size, election, K::HAS_GROUPS);
             steps.push(SequenceStep::Pass { ms: self.machines.random.below(millis(election) * 12) });
             for step in steps {
                 let left = millis(end.saturating_sub(self.elapsed()));
@@ -191,6 +203,12 @@ impl<S: StateMachine> TestCluster<S> {
             SequenceStep::Pass { ms } => {
                 calls.push(format!("pass(Duration::from_millis({ms}))"));
                 self.pass(Duration::from_millis(ms));
+            }
+            SequenceStep::Move { seed } => {
+                if let Some((group, id)) = self.draw_move(seed) {
+                    calls.push(format!("group({group}).move_from({id})"));
+                    self.move_from(group, id);
+                }
             }
             SequenceStep::Repair => {
                 calls.push("repair()".to_owned());
@@ -245,8 +263,19 @@ impl MemberFault {
 }
 
 /// One fault or two, the time that they last, and the step that ends them.
-pub(super) fn draw_faults(random: &mut Random, size: u64, election: Duration) -> Vec<SequenceStep> {
+pub(super) fn draw_faults(
+    random: &mut Random,
+    size: u64,
+    election: Duration,
+    with_moves: bool,
+) -> Vec<SequenceStep> {
     let mut steps = Vec::new();
+    if with_moves && random.pick([true, false]) {
+        steps.push(SequenceStep::Move { seed: random.below(u64::MAX) });
+        // The fault meets the move in progress, or the group at its new place.
+        let pause_max = random.pick([50, millis(election)]);
+        steps.push(SequenceStep::Pass { ms: random.below(pause_max) });
+    }
     for is_first in [true, false].into_iter().take(random.pick([1, 1, 1, 2])) {
         let member = FaultTarget::Member(random.below(size));
         let target = random.pick([FaultTarget::Leader, member]);

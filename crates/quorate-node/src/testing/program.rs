@@ -9,9 +9,11 @@ use std::{fmt, io};
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 
 use super::trace::CommandTrace;
+use super::{ClusterKind, ManyGroups, OneGroup};
 use crate::api::builder::{Builder, Timeouts};
 use crate::api::error::StartError;
 use crate::api::member::NodeId;
+use crate::fleet::{Fleet, GroupId, Limits, Placement};
 use crate::node::Node;
 use crate::state::application::{ApplicationState, UntypedStateMachine};
 use crate::state::disk_state_machine::Batch;
@@ -30,7 +32,9 @@ const LINK: &str = "real-folder";
 /// The real folders of one cluster's states on disk. They are created on demand.
 pub(super) type RealFolders = Arc<OnceLock<io::Result<Temporary>>>;
 
-type Start<S> = dyn Fn(Builder, RealFolders) -> LocalBoxFuture<'static, Result<Node<S>, StartError>>;
+type Start<H> = dyn Fn(Builder, RealFolders, Limits) -> LocalBoxFuture<'static, Result<H, StartError>>;
+/// Builds the state of a group outside of the cluster, and shows it to a function.
+type Rebuild<S> = dyn Fn(GroupId, StateSource<'_>, &mut dyn FnMut(&S)) -> Result<(), Failed>;
 
 pub(super) enum StateSource<'a> {
     /// The commands up to an index. Their responses must be the recorded ones.
@@ -42,43 +46,67 @@ pub(super) enum StateSource<'a> {
 ///
 /// A function that returns the empty state, such as `Queue::default`, converts to a program without options and tasks.
 #[must_use = "a program does nothing until a cluster runs it"]
-pub struct Program<S> {
-    pub(super) start: Rc<Start<S>>,
+pub struct Program<S, K: ClusterKind = OneGroup> {
+    pub(super) start: Rc<Start<K::Handle<S>>>,
     pub(super) is_in_memory: bool,
-    /// Builds a state outside of the cluster, and shows it to a function.
-    rebuild: Rc<dyn Fn(StateSource<'_>, &mut dyn FnMut(&S)) -> Result<(), Failed>>,
+    rebuild: Rc<Rebuild<S>>,
     heartbeat: Duration,
     options: Vec<Rc<dyn Fn(NodeId, Builder) -> Builder>>,
-    pub(super) tasks: Vec<Rc<dyn Fn(Node<S>) -> BoxFuture<'static, ()>>>,
+    pub(super) tasks: Vec<Rc<dyn Fn(K::Handle<S>) -> BoxFuture<'static, ()>>>,
+    pub(super) fleet: FleetOptions,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct FleetOptions {
+    /// The groups with which a cluster starts.
+    pub(super) groups: Vec<GroupId>,
+    pub(super) placement: Option<Placement>,
+    pub(super) limits: Limits,
 }
 
 impl<S: StateMachine> Program<S> {
     /// A program with a state in memory. `empty` returns the state before any command, at each start of a node.
     pub fn new(empty: impl Fn() -> S + 'static) -> Self {
         let empty = Rc::new(empty);
-        let (state, replayed) = (empty.clone(), empty);
-        let rebuild = move |source: StateSource<'_>, visit: &mut dyn FnMut(&S)| {
-            let state = ApplicationState::new(replayed());
-            match source {
-                StateSource::Log(trace, last) => trace
-                    .replay::<S>(last, &mut |at, command, is_awaited| {
-                        Ok(state.apply(at, command, is_awaited)?)
-                    })?,
-                StateSource::Snapshot(mut bytes) => state.install(&mut bytes)?,
-            }
-            visit(&state.read());
-            Ok(())
-        };
-        Self {
-            start: Rc::new(move |builder, _| Box::pin(builder.start(state()))),
-            is_in_memory: true,
-            rebuild: Rc::new(rebuild),
-            heartbeat: HEARTBEAT,
-            options: Vec::new(),
-            tasks: Vec::new(),
-        }
+        let state = empty.clone();
+        Self::of(Rc::new(move |builder, _, _| Box::pin(builder.start(state()))), in_memory(move |_| empty()))
+    }
+}
+
+impl<S: StateMachine> Program<S, ManyGroups> {
+    /// A program whose members are fleets. `new_state` is that of [`Fleet::start`].
+    ///
+    /// A cluster that starts with this program creates the `groups`, before any task begins. An upgrade creates none. Tasks and tests may
+    /// create and remove others, which get the same faults and checks.
+    pub fn fleet(
+        groups: impl IntoIterator<Item = GroupId>,
+        new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
+    ) -> Self {
+        let new_state = Arc::new(new_state);
+        let empty = move |group| new_state(group);
+        let rebuild = in_memory(empty.clone());
+        let mut program = Self::of(
+            Rc::new(move |builder, _, limits| Box::pin(Fleet::start_with(builder, limits, empty.clone()))),
+            rebuild,
+        );
+        program.fleet.groups.extend(groups);
+        program
     }
 
+    /// Sets the placement of the program's groups. By default, it is three [copies](Placement::copies()), or fewer in a smaller cluster.
+    pub fn placement(mut self, placement: Placement) -> Self {
+        self.fleet.placement = Some(placement);
+        self
+    }
+
+    /// Sets the limits of each fleet, as [`Fleet::start_with`] does.
+    pub fn limits(mut self, limits: Limits) -> Self {
+        self.fleet.limits = limits;
+        self
+    }
+}
+
+impl<S: StateMachine, K: ClusterKind> Program<S, K> {
     /// Sets the heartbeat, and scales the timeouts and background checks of the nodes with it. 3 s by default, so an election begins
     /// after 15 to 30 s. At 100 ms, all of them are as in production, and idle time costs about 30 times as much.
     pub fn heartbeat(mut self, interval: Duration) -> Self {
@@ -100,7 +128,7 @@ impl<S: StateMachine> Program<S> {
     /// Tokio's timers, channels and `spawn` work there, on virtual time. Its sockets, files and threads do not.
     pub fn task<F: Future<Output: Send> + Send + 'static>(
         mut self,
-        task: impl Fn(Node<S>) -> F + 'static,
+        task: impl Fn(K::Handle<S>) -> F + 'static,
     ) -> Self {
         self.tasks.push(Rc::new(move |node| {
             let task = task(node);
@@ -109,10 +137,20 @@ impl<S: StateMachine> Program<S> {
         self
     }
 
+    fn of(start: Rc<Start<K::Handle<S>>>, rebuild: Rc<Rebuild<S>>) -> Self {
+        let (options, tasks, fleet) = Default::default();
+        Self { start, is_in_memory: true, rebuild, heartbeat: HEARTBEAT, options, tasks, fleet }
+    }
+
     /// Builds a state outside of the cluster, and reads it.
-    pub(super) fn rebuild<T>(&self, source: StateSource<'_>, read: impl Fn(&S) -> T) -> Result<T, Failed> {
+    pub(super) fn rebuild<T>(
+        &self,
+        group: Option<GroupId>,
+        source: StateSource<'_>,
+        read: impl Fn(&S) -> T,
+    ) -> Result<T, Failed> {
         let mut value = None;
-        (self.rebuild)(source, &mut |state| value = Some(read(state)))?;
+        (self.rebuild)(group.unwrap_or(0), source, &mut |state| value = Some(read(state)))?;
         Ok(value.ok_or("the state was not built")?)
     }
 
@@ -145,7 +183,7 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
     pub fn on_disk(open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static) -> Self {
         let open = Arc::new(open);
         let replayed = open.clone();
-        let rebuild = move |source: StateSource<'_>, visit: &mut dyn FnMut(&Disk<S>)| {
+        let rebuild = move |_, source: StateSource<'_>, visit: &mut dyn FnMut(&Disk<S>)| {
             let folder = Temporary::new()?;
             let state = replayed(folder.path())?;
             match source {
@@ -164,19 +202,33 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
             visit(&Disk::new(state));
             Ok(())
         };
-        let start = move |builder: Builder, real: RealFolders| -> LocalBoxFuture<'static, _> {
+        let start = move |builder: Builder, real: RealFolders, _| -> LocalBoxFuture<'static, _> {
             let open = open.clone();
             Box::pin(builder.start_on_disk(move |folder| open(&real_folder(&real, folder)?)))
         };
-        Self {
-            start: Rc::new(start),
-            is_in_memory: false,
-            rebuild: Rc::new(rebuild),
-            heartbeat: HEARTBEAT,
-            options: Vec::new(),
-            tasks: Vec::new(),
-        }
+        Self { is_in_memory: false, ..Self::of(Rc::new(start), Rc::new(rebuild)) }
     }
+}
+
+fn in_memory<S: StateMachine>(empty: impl Fn(GroupId) -> S + 'static) -> Rc<Rebuild<S>> {
+    Rc::new(move |group, source, visit| {
+        let state = ApplicationState::new(empty(group));
+        match source {
+            StateSource::Log(trace, last) => {
+                if let Some(seed) = trace.seed() {
+                    state
+                        .install(&mut &*seed)
+                        .map_err(|cause| format!("cannot read the group's first state: {cause}"))?;
+                }
+                trace.replay::<S>(last, &mut |at, command, is_awaited| {
+                    Ok(state.apply(at, command, is_awaited)?)
+                })?;
+            }
+            StateSource::Snapshot(mut bytes) => state.install(&mut bytes)?,
+        }
+        visit(&state.read());
+        Ok(())
+    })
 }
 
 /// The real folder for the simulated folder of a state. A file in the simulated one names it, because the node may remove a state,
@@ -203,7 +255,7 @@ impl<S: StateMachine, F: Fn() -> S + 'static> From<F> for Program<S> {
     }
 }
 
-impl<S> Clone for Program<S> {
+impl<S, K: ClusterKind> Clone for Program<S, K> {
     fn clone(&self) -> Self {
         Self {
             start: self.start.clone(),
@@ -212,11 +264,12 @@ impl<S> Clone for Program<S> {
             heartbeat: self.heartbeat,
             options: self.options.clone(),
             tasks: self.tasks.clone(),
+            fleet: self.fleet.clone(),
         }
     }
 }
 
-impl<S> fmt::Debug for Program<S> {
+impl<S, K: ClusterKind> fmt::Debug for Program<S, K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Program").field("tasks", &self.tasks.len()).finish_non_exhaustive()
     }

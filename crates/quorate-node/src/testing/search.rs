@@ -1,14 +1,15 @@
 //! Draws sequences of commands and faults from seeds, and shortens one that fails.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::faults::{SequenceStep, draw_faults};
 use super::settle::{Compare, difference};
-use super::{Program, Random, TestCluster, TestFailure, text_of};
+use super::{ClusterKind, OneGroup, Program, Random, TestCluster, TestFailure, text_of};
 use crate::api::builder::millis;
-use crate::api::error::ProposeError;
+use crate::fleet::GroupId;
 use crate::state::state_machine::StateMachine;
 
 /// Maximum number of runs to shorten a sequence.
@@ -21,12 +22,14 @@ const COMMANDS_PER_FAULT: u64 = 6;
 /// Each seed starts a [`TestCluster`], and submits commands to its members while [faults](TestCluster::pass_with_faults) come and go.
 /// Then it ends all faults, and [settles](TestCluster::settle) the cluster. A seed fails if that fails, if a rule is broken, or if a task
 /// or the state machine panics.
+///
+/// With a [`Program::fleet`], each command goes to a random group, and each rule must hold for each group.
 #[must_use = "a search does nothing until it is run"]
-pub struct Search<S: StateMachine> {
-    program: Program<S>,
+pub struct Search<S: StateMachine, K: ClusterKind = OneGroup> {
+    program: Program<S, K>,
     generate: Box<dyn Fn(&mut Random) -> S::Command>,
     always: Vec<(String, Box<dyn Fn(&S) -> bool>)>,
-    finally: Vec<(String, Box<dyn Fn(&S, &[Outcome<S>]) -> bool>)>,
+    finally: Vec<(String, Box<dyn Fn(&S, &[Outcome<S, K>]) -> bool>)>,
     seeds: Range<u64>,
     size: u64,
     commands: usize,
@@ -34,16 +37,16 @@ pub struct Search<S: StateMachine> {
 
 /// A command that a [`Search`] has submitted, and the result that its caller got.
 #[non_exhaustive]
-pub struct Outcome<S: StateMachine> {
+pub struct Outcome<S: StateMachine, K: ClusterKind = OneGroup> {
     /// The command.
     pub command: S::Command,
     /// `None` if the caller's process has ended first. The command may have been applied then.
-    pub result: Option<Result<S::Response, ProposeError>>,
+    pub result: Option<Result<S::Response, K::ProposeError>>,
 }
 
 #[derive(Clone, Copy)]
 enum Act {
-    /// Submits the command of this seed to the running member at this position, modulo their number.
+    /// Submits the command of this seed to the running member at this position, modulo their number. The seed also chooses the group.
     Submit {
         seed: u64,
         position: u64,
@@ -59,10 +62,10 @@ struct FailedRun {
     calls: Vec<String>,
 }
 
-impl<S: StateMachine<Command: Debug>> Search<S> {
+impl<S: StateMachine<Command: Debug>, K: ClusterKind> Search<S, K> {
     /// A search with the commands that `generate` draws. It must return the same command for the same random numbers.
     pub fn new(
-        program: impl Into<Program<S>>,
+        program: impl Into<Program<S, K>>,
         generate: impl Fn(&mut Random) -> S::Command + 'static,
     ) -> Self {
         let (program, generate) = (program.into(), Box::new(generate));
@@ -85,8 +88,8 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
     }
 
     /// Adds a rule for the settled state at the end. It gets all commands in the order of their submission, which need not be the order
-    /// in which they were applied.
-    pub fn finally(mut self, rule: &str, holds: impl Fn(&S, &[Outcome<S>]) -> bool + 'static) -> Self {
+    /// in which they were applied. In a fleet, it gets each group with the commands for that group.
+    pub fn finally(mut self, rule: &str, holds: impl Fn(&S, &[Outcome<S, K>]) -> bool + 'static) -> Self {
         self.finally.push((rule.to_owned(), Box::new(holds)));
         self
     }
@@ -159,7 +162,8 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
             acts.push(Act::Step(SequenceStep::Pass { ms: random.below(pause_max) }));
             // Halved, because the steps of a fault, one per command, take about the other half of the interval.
             if faults.len() == 0 && random.below(COMMANDS_PER_FAULT / 2) == 0 {
-                faults = draw_faults(&mut random, self.size, timeouts.election_max).into_iter();
+                faults =
+                    draw_faults(&mut random, self.size, timeouts.election_max, K::HAS_GROUPS).into_iter();
             }
             acts.extend(faults.next().map(Act::Step));
         }
@@ -183,62 +187,82 @@ impl<S: StateMachine<Command: Debug>> Search<S> {
         calls: &mut Vec<String>,
         rule: &mut Option<String>,
     ) -> Result<(), TestFailure> {
-        let mut cluster = TestCluster::<S>::start(seed, self.size, self.program.clone());
+        let mut cluster = TestCluster::<S, K>::start(seed, self.size, self.program.clone());
         let (command, mut submitted) = (|seed| (self.generate)(&mut Random::new(seed)), Vec::new());
         for act in acts.iter().chain([&Act::Step(SequenceStep::Repair)]) {
             match *act {
                 Act::Step(step) => cluster.play(step, calls),
                 Act::Submit { seed, position } => {
-                    let Some(id) = cluster.with_state().into_iter().cycle().nth(position as usize) else {
-                        continue;
-                    };
-                    calls.push(format!("submit({id}, {:?})", command(seed)));
-                    submitted.push((seed, cluster.submit(id, command(seed))));
+                    let id = cluster.with_state(None).into_iter().cycle().nth(position as usize);
+                    let group = Random::new(!seed).choose(cluster.application_groups());
+                    let Some((id, group)) = id.zip(group) else { continue };
+                    let receiver = group.map(|group| format!("group({group}).")).unwrap_or_default();
+                    calls.push(format!("{receiver}submit({id}, {:?})", command(seed)));
+                    submitted.push((seed, group, cluster.submit_in(group, id, command(seed))));
                 }
             }
             self.check_always(&cluster, rule)?;
         }
         // `settle` alone would not wait for commands that have not reached a leader yet. Each ends within its timeout.
-        let (mut outcomes, pause) =
-            (Vec::new(), SequenceStep::Pass { ms: millis(cluster.timeouts().election_max) });
-        for (seed, mut task) in submitted {
+        let (mut outcomes, pause) = (
+            BTreeMap::<_, Vec<_>>::new(),
+            SequenceStep::Pass { ms: millis(cluster.timeouts().election_max) },
+        );
+        for (seed, group, mut task) in submitted {
             let result = loop {
                 match task.take() {
                     Some(result) => break result,
                     None => cluster.play(pause, calls),
                 }
             };
-            outcomes.push(Outcome { command: command(seed), result });
+            outcomes.entry(group).or_default().push(Outcome { command: command(seed), result });
         }
         calls.push("settle()?".to_owned());
         cluster.settle_with(compare)?;
         self.check_always(&cluster, rule)?;
-        for (name, holds) in &self.finally {
-            let id = cluster.with_state().into_iter().take(1);
-            check(&cluster, id, name, rule, |state| holds(state, &outcomes))?;
+        for group in cluster.application_groups() {
+            let outcomes = outcomes.remove(&group).unwrap_or_default();
+            // The group may have begun to move while later ones settled, so a replica may be behind.
+            let replicas = cluster.machines.replicas(group);
+            let newest = cluster
+                .with_state(group)
+                .into_iter()
+                .rev()
+                .max_by_key(|id| replicas.get(id).map(|replica| replica.applied));
+            for (name, holds) in &self.finally {
+                check(&cluster, group, newest, name, rule, |state| holds(state, &outcomes))?;
+            }
         }
         Ok(())
     }
 
-    fn check_always(&self, cluster: &TestCluster<S>, rule: &mut Option<String>) -> Result<(), TestFailure> {
+    fn check_always(
+        &self,
+        cluster: &TestCluster<S, K>,
+        rule: &mut Option<String>,
+    ) -> Result<(), TestFailure> {
         cluster.check_none_stopped()?;
-        self.always
-            .iter()
-            .try_for_each(|(name, holds)| check(cluster, cluster.with_state(), name, rule, holds))
+        for (name, holds) in &self.always {
+            for group in cluster.application_groups() {
+                check(cluster, group, cluster.with_state(group), name, rule, holds)?;
+            }
+        }
+        Ok(())
     }
 }
 
 /// Checks a rule on some members. Leaves its name in `rule` unless it holds.
-fn check<S: StateMachine>(
-    cluster: &TestCluster<S>,
+fn check<S: StateMachine, K: ClusterKind>(
+    cluster: &TestCluster<S, K>,
+    group: Option<GroupId>,
     ids: impl IntoIterator<Item = u64>,
     name: &str,
     rule: &mut Option<String>,
     holds: impl Fn(&S) -> bool,
 ) -> Result<(), TestFailure> {
     *rule = Some(name.to_owned());
-    if let Some(id) = ids.into_iter().find(|id| !cluster.read_stale(*id, &holds)) {
-        return Err(cluster.failure(format_args!("node {id} breaks the rule {name:?}")));
+    if let Some(id) = ids.into_iter().find(|id| !cluster.read_stale_in(group, *id, &holds)) {
+        return Err(cluster.failure_in(group, format_args!("node {id} breaks the rule {name:?}")));
     }
     *rule = None;
     Ok(())
@@ -259,7 +283,11 @@ fn shrink(
             let (start, mut shorter) = (end.saturating_sub(length), acts.clone());
             shorter.drain(start..end);
             if let Some(again) = attempt(&shorter).filter(|again| again.rule == found.rule) {
-                (acts, found) = (shorter, again);
+                acts = shorter;
+                // Fewer acts may take more calls, if the failure then shows only once the cluster settles.
+                if again.calls.len() <= found.calls.len() {
+                    found = again;
+                }
             }
             (end, runs) = (start, runs + 1);
         }
@@ -270,13 +298,13 @@ fn shrink(
     found
 }
 
-impl<S: StateMachine> Debug for Search<S> {
+impl<S: StateMachine, K: ClusterKind> Debug for Search<S, K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Search").field("seeds", &self.seeds).finish_non_exhaustive()
     }
 }
 
-impl<S: StateMachine<Command: Debug, Response: Debug>> Debug for Outcome<S> {
+impl<S: StateMachine<Command: Debug, Response: Debug>, K: ClusterKind> Debug for Outcome<S, K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Outcome").field("command", &self.command).field("result", &self.result).finish()
     }

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use super::program::StateSource;
-use super::{TestCluster, TestFailure};
+use super::{ClusterKind, TestCluster, TestFailure};
 use crate::api::error::StopReason;
 use crate::api::member::NodeId;
+use crate::fleet::GroupId;
 use crate::state::state_machine::StateMachine;
 
 /// Maximum number of lines that a failure shows of each of two states.
@@ -14,16 +15,17 @@ const LINES_MAX: usize = 8;
 /// Maximum characters of each such line.
 const LINE_CHARS_MAX: usize = 200;
 
-impl<S: StateMachine> TestCluster<S> {
+impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
     /// Lets time pass until all running members have applied the same entries, and compares their states with `==`. So the order of
     /// a `HashMap` does not count. A state must also equal what its snapshot restores.
     ///
-    /// Members that are down or halted are left out. End cuts and full disks first.
+    /// Members that are down or halted are left out. End cuts and full disks first. In a fleet, this settles one group after the
+    /// other, and waits for its move.
     ///
     /// # Errors
     ///
     /// The first command at which responses or states differ, and the fields that do.
-    /// Or that a node has stopped by itself, that there is no leader, or that a member does
+    /// Or that a node or a replica has stopped by itself, that there is no leader, or that a member does
     /// not catch up within 30 election timeouts.
     pub fn settle(&mut self) -> Result<(), TestFailure>
     where
@@ -42,37 +44,63 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     pub(super) fn settle_with(&mut self, compare: Compare<'_, S>) -> Result<(), TestFailure> {
-        let caught_up = self.catch_up();
-        self.check_none_stopped()?;
-        let (applied, ids) = (caught_up?, self.with_state());
-        let differ =
-            |left, right| self.read_stale(left, |left| self.read_stale(right, |right| compare(left, right)));
+        if K::HAS_GROUPS {
+            self.catch_up(None)?;
+        }
+        for group in self.application_groups() {
+            match self.catch_up(group) {
+                Err(_) if self.machines.lacks(group) => self.check_none_stopped()?,
+                applied => self.compare_replicas(group, applied?, compare)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn compare_replicas(
+        &self,
+        group: Option<GroupId>,
+        applied: u64,
+        compare: Compare<'_, S>,
+    ) -> Result<(), TestFailure> {
+        let (ids, replicas) = (self.with_state(group), self.machines.replicas(group));
+        let differ = |left, right| {
+            self.read_stale_in(group, left, |left| {
+                self.read_stale_in(group, right, |right| compare(left, right))
+            })
+        };
         let Some((&first, others)) = ids.split_first() else { return Ok(()) };
         // A field that snapshots lack also makes members differ, so this comes first.
-        self.check_snapshot(first, compare)?;
+        self.check_snapshot(group, first, compare)?;
         let differing: Vec<_> =
             others.iter().filter_map(|&other| Some((other, differ(first, other)?))).collect();
-        let members =
-            self.machines.running().map(|(id, running)| (id, running.node.inner().local.state().loaded()));
-        let began = self.machines.trace.first_difference::<S>(&members.collect(), !differing.is_empty());
+        // The responses of a member that the group has left count too. Otherwise a move would hide a difference.
+        let members = self
+            .machines
+            .running()
+            .map(|(id, _)| (id, replicas.get(&id).map_or(0, |replica| replica.loaded)));
+        let began =
+            self.machines.trace_of(group).first_difference::<S>(&members.collect(), !differing.is_empty());
         let Some((other, [left, right])) = differing.first() else {
             return began.map_or(Ok(()), |began| {
-                Err(self
-                    .failure(format_args!("{began}; `apply` must depend on the state and the command alone")))
+                Err(self.failure_in(
+                    group,
+                    format_args!("{began}; `apply` must depend on the state and the command alone"),
+                ))
             });
         };
         let began = began.map(|began| format!("\n{began}")).unwrap_or_default();
         let all: Vec<_> = differing.iter().map(|(id, _)| format!("node {id}")).collect();
-        Err(self.failure(format_args!(
+        Err(self.failure_in(group, format_args!(
             "at index {applied}, the state of node {first} differs from that of {}; `apply` must depend on the state and the command alone, \
              and snapshots must hold the whole state{began}\nnode {first}:{left}\nnode {other}:{right}",
             all.join(" and ")
         )))
     }
 
-    /// Fails if a node has stopped, and was neither shut down nor removed.
+    /// Fails if a replica has stopped, or a node that was neither shut down nor removed.
     pub(super) fn check_none_stopped(&self) -> Result<(), TestFailure> {
         for (id, member) in &self.machines.members {
+            self.check_replicas_run(*id)?;
             match member.running.as_ref().and_then(|running| running.node.stop_reason()) {
                 None | Some(StopReason::Shutdown | StopReason::Removed { .. }) => {}
                 Some(reason) => return Err(self.failure(format_args!("node {id} has stopped: {reason}"))),
@@ -81,38 +109,55 @@ impl<S: StateMachine> TestCluster<S> {
         Ok(())
     }
 
-    /// Returns the index that all running members have applied. It is not before any command that was acknowledged.
-    fn catch_up(&mut self) -> Result<u64, TestFailure> {
+    pub(super) fn check_replicas_run(&self, id: NodeId) -> Result<(), TestFailure> {
+        let failure =
+            self.machines.members.get(&id).and_then(|member| member.running.as_ref()?.probe.failure.get());
+        let Some((group, cause)) = failure else { return Ok(()) };
+        Err(self.failure_in(Some(*group), format_args!("the replica on node {id} has stopped: {cause}")))
+    }
+
+    /// Returns the index that all running replicas of a group have applied. It is not before any command that was acknowledged.
+    pub(super) fn catch_up(&mut self, group: Option<GroupId>) -> Result<u64, TestFailure> {
         self.check_none_stopped()?;
-        self.find_leader()?;
-        let applied = self.poll(self.wait_timeout(), |cluster| {
-            let mut all = cluster.machines.running().map(|(_, running)| running.node.applied());
-            let first = all.next()??;
-            all.all(|applied| applied == Some(first)).then_some(first)
+        let within = self.timeouts().heartbeat;
+        let acknowledged = self.poll_group(group, |Self { machines, .. }| {
+            let leader = machines.confirmed_leader(group, within)?;
+            machines.replicas(group).get(&leader)?.applied
         });
-        let report = || self.machines.report();
-        applied.ok_or_else(|| {
-            self.failure(format_args!(
-                "a member does not catch up within {:?}{}",
-                self.wait_timeout(),
-                report()
-            ))
+        let applied = acknowledged.ok_or("no leader after").and_then(|acknowledged| {
+            let applied = self.poll_group(group, |Self { machines, .. }| {
+                let mut all = machines.replicas(group).into_values().map(|replica| replica.applied);
+                // A move may have removed the leader's replica since.
+                let first = all.next()?.filter(|first| *first >= acknowledged)?;
+                (all.all(|applied| applied == Some(first)) && machines.is_in_place(group)).then_some(first)
+            });
+            applied.ok_or("a member does not catch up within")
+        });
+        self.check_none_stopped()?;
+        applied.map_err(|cause| {
+            let report = self.machines.report_on(group);
+            self.failure_in(group, format_args!("{cause} {:?}{report}", self.wait_timeout()))
         })
     }
 
-    fn check_snapshot(&self, id: NodeId, compare: Compare<'_, S>) -> Result<(), TestFailure> {
-        let compared = self.read_stale(id, |state| {
+    fn check_snapshot(
+        &self,
+        group: Option<GroupId>,
+        id: NodeId,
+        compare: Compare<'_, S>,
+    ) -> Result<(), TestFailure> {
+        let compared = self.read_stale_in(group, id, |state| {
             let mut snapshot = Vec::new();
             S::write_snapshot(state.freeze(), &mut snapshot)?;
-            self.program.rebuild(StateSource::Snapshot(&snapshot), |restored| compare(state, restored))
+            self.program.rebuild(group, StateSource::Snapshot(&snapshot), |restored| compare(state, restored))
         });
         match compared {
             Ok(None) => Ok(()),
-            Ok(Some([state, restored])) => Err(self.failure(format_args!(
+            Ok(Some([state, restored])) => Err(self.failure_in(group, format_args!(
                 "a snapshot does not restore the state of node {id}; if a field is not meant to be replicated, leave it out with \
                  `settle_by`\nnode {id}:{state}\nfrom its snapshot:{restored}"
             ))),
-            Err(error) => Err(self.failure(format_args!("a snapshot of node {id} cannot be written and read: {error}"))),
+            Err(error) => Err(self.failure_in(group, format_args!("a snapshot of node {id} cannot be written and read: {error}"))),
         }
     }
 }

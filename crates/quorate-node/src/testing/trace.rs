@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::api::member::NodeId;
+use crate::fleet::GroupId;
+use crate::fleet::probe::FleetProbe;
 use crate::state::audit::{Audited, Schemes};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, unpanicked};
 use crate::state::disk_state_machine::ApplyCommand;
@@ -13,7 +15,7 @@ use crate::state::replicated::ApplyObserver;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
 
-/// Maximum size of the recorded commands and responses, in bytes. Later ones are not recorded.
+/// Maximum size of the recorded commands, responses and first states of all groups, in bytes. Later ones are not recorded.
 const TRACE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Approximate size of a record without these, in bytes.
 const RECORD_BYTES: usize = 512;
@@ -22,16 +24,31 @@ const DIGESTED_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum characters that a failure shows of a command or a response.
 const SHOWN_CHARS_MAX: usize = 400;
 
+/// A group of a fleet with its generation, or `None` for the main group.
+pub(super) type TraceKey = Option<(GroupId, u64)>;
+
+/// The commands of one group. The default is the main group of a new cluster.
 #[derive(Clone, Default)]
-pub(super) struct CommandTrace(Arc<Mutex<TracedLog>>);
+pub(super) struct CommandTrace {
+    pub(super) key: TraceKey,
+    all: Arc<Mutex<TracedLogs>>,
+}
+
+#[derive(Default)]
+struct TracedLogs {
+    logs: BTreeMap<TraceKey, TracedLog>,
+    bytes: usize,
+    /// The sum of the sizes of the states that were digested.
+    digested_bytes: usize,
+}
 
 #[derive(Default)]
 struct TracedLog {
+    /// The snapshot of the state with which the group began, unless it began empty.
+    seed: Option<Arc<[u8]>>,
     commands: BTreeMap<u64, TracedCommand>,
-    bytes: usize,
-    /// The estimated size of the state, and the sum of the sizes that were digested.
+    /// The estimated size of the state.
     state_bytes: usize,
-    digested_bytes: usize,
 }
 
 struct TracedCommand {
@@ -50,14 +67,48 @@ struct TracedResult {
 }
 
 impl CommandTrace {
+    /// The trace of another group of the same cluster.
+    pub(super) fn of(&self, key: TraceKey) -> Self {
+        Self { key, all: self.all.clone() }
+    }
+
+    /// The traces of all groups that have had a replica, also of removed ones.
+    pub(super) fn all(&self) -> Vec<Self> {
+        self.lock().logs.keys().map(|key| self.of(*key)).collect()
+    }
+
+    pub(super) fn group(&self) -> Option<GroupId> {
+        self.key.map(|(group, _)| group)
+    }
+
+    pub(super) fn seed(&self) -> Option<Arc<[u8]>> {
+        self.lock().log(self.key).seed.clone()
+    }
+
+    /// Records what the replicas of a member's fleet apply.
+    pub(super) fn probe(&self, node: NodeId) -> Arc<FleetProbe> {
+        let main = self.clone();
+        FleetProbe::new(Box::new(move |key, seed| {
+            if let Some(seed) = seed.filter(|_| main.is_complete()).and_then(snapshot_of) {
+                let mut all = main.lock();
+                all.bytes += seed.len();
+                all.log(Some(key)).state_bytes = seed.len();
+                all.log(Some(key)).seed = Some(seed.into());
+            }
+            main.of(Some(key)).observer(node, true)
+        }))
+    }
+
     /// Records what a member applies. A state on disk cannot be read within a transaction, so only `in_memory` ones are digested.
     pub(super) fn observer(&self, node: NodeId, in_memory: bool) -> ApplyObserver {
+        // An upgrade also checks the state of a group without commands.
+        self.lock().log(self.key);
         let trace = self.clone();
         Arc::new(move |replica, at, command, reply| {
-            let mut log = trace.lock();
-            log.add(at, command, reply);
-            let state = if in_memory { log.digest(replica, command) } else { None };
-            if let Some(traced) = log.commands.get_mut(&at.index) {
+            let mut all = trace.lock();
+            all.add(trace.key, at, command, reply);
+            let state = if in_memory { all.digest(trace.key, replica, command) } else { None };
+            if let Some(traced) = all.log(trace.key).commands.get_mut(&at.index) {
                 traced.results.insert(
                     node,
                     TracedResult { schemes: replica.schemes(), response: reply.checksum, state },
@@ -73,7 +124,7 @@ impl CommandTrace {
         members: &BTreeMap<NodeId, u64>,
         states: bool,
     ) -> Option<String> {
-        self.lock().commands.iter().find_map(|(index, traced)| {
+        self.lock().log(self.key).commands.iter().find_map(|(index, traced)| {
             let is_current = |node| members.get(node).is_some_and(|loaded| index > loaded || states);
             let mut results = traced.results.iter().filter(|(node, _)| is_current(*node));
             let (first, one) = results.next()?;
@@ -90,16 +141,18 @@ impl CommandTrace {
         })
     }
 
-    /// Applies the recorded commands to an empty state of the type `S`, and fails at the first response that differs from the recorded one.
+    /// Applies the recorded commands to a first state of the type `S`, and fails at the first response that differs from the recorded one.
     pub(super) fn replay<S: StateMachine>(&self, last: u64, apply: ApplyCommand<'_>) -> Result<(), String> {
-        for (_, traced) in self.lock().commands.range(..=last) {
+        for (_, traced) in self.lock().log(self.key).commands.range(..=last) {
             let now = apply(traced.at, &traced.command, true)
                 .map_err(|cause| format!("cannot apply {}: {cause}", traced.shown::<S>()))?;
             let (ApplyReply::Response(before), ApplyReply::Response(now)) = (&traced.reply, &now.reply)
             else {
                 continue;
             };
-            if before == now || traced.command.request.is_none() {
+            // The main group encodes no response to a command without a request id.
+            let is_unawaited = self.key.is_none() && traced.command.request.is_none();
+            if before == now || is_unawaited {
                 continue;
             }
             // The new type reads both, so that aliases, defaults and the order of a hash map make no difference.
@@ -121,34 +174,37 @@ impl CommandTrace {
         self.lock().bytes < TRACE_BYTES_MAX
     }
 
-    fn lock(&self) -> MutexGuard<'_, TracedLog> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, TracedLogs> {
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl TracedLog {
-    fn add(&mut self, at: ApplyPoint, command: &LogCommand, reply: &SessionReply) {
-        if self.bytes < TRACE_BYTES_MAX && !self.commands.contains_key(&at.index) {
+impl TracedLogs {
+    fn log(&mut self, key: TraceKey) -> &mut TracedLog {
+        self.logs.entry(key).or_default()
+    }
+
+    fn add(&mut self, key: TraceKey, at: ApplyPoint, command: &LogCommand, reply: &SessionReply) {
+        if self.bytes < TRACE_BYTES_MAX && !self.log(key).commands.contains_key(&at.index) {
             self.bytes += RECORD_BYTES + command.payload.len() + reply.reply.size();
             // The payload is a part of a larger buffer.
             let command = LogCommand { payload: command.payload.to_vec().into(), ..command.clone() };
-            self.commands.insert(
+            self.log(key).commands.insert(
                 at.index,
                 TracedCommand { at, command, reply: reply.reply.clone(), results: BTreeMap::new() },
             );
         }
     }
 
-    fn digest(&mut self, replica: &dyn Audited, command: &LogCommand) -> Option<u64> {
-        self.state_bytes += command.payload.len();
-        self.digested_bytes = self.digested_bytes.saturating_add(self.state_bytes);
+    fn digest(&mut self, key: TraceKey, replica: &dyn Audited, command: &LogCommand) -> Option<u64> {
+        let log = self.logs.get_mut(&key)?;
+        log.state_bytes += command.payload.len();
+        self.digested_bytes = self.digested_bytes.saturating_add(log.state_bytes);
         if self.digested_bytes > DIGESTED_BYTES_MAX {
             return None;
         }
-        if self.commands.len().is_power_of_two() {
-            let mut snapshot = Vec::new();
-            unpanicked(|| replica.application().freeze()(&mut snapshot)).ok()?.ok()?;
-            self.state_bytes = snapshot.len();
+        if log.commands.len().is_power_of_two() {
+            log.state_bytes = snapshot_of(replica)?.len();
         }
         replica.digest().ok()
     }
@@ -163,6 +219,13 @@ impl TracedCommand {
         };
         format!("log entry {} ({command})", self.at.index)
     }
+}
+
+/// The application's part of a snapshot.
+pub(super) fn snapshot_of(replica: &dyn Audited) -> Option<Vec<u8>> {
+    let mut snapshot = Vec::new();
+    unpanicked(|| replica.application().freeze()(&mut snapshot)).ok()?.ok()?;
+    Some(snapshot)
 }
 
 /// Commands and responses need not implement `Debug`.

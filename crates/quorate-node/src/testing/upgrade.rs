@@ -1,45 +1,59 @@
 //! A rolling upgrade of a test cluster, and the checks that the new program keeps the effect of all old commands.
 
+use std::collections::BTreeMap;
+
 use super::program::{Program, StateSource};
-use super::{TestCluster, fail};
+use super::trace::{CommandTrace, TraceKey, snapshot_of};
+use super::{ClusterKind, TestCluster, fail};
 use crate::state::audit::Schemes;
 use crate::state::state_machine::StateMachine;
 
-impl<S: StateMachine> TestCluster<S> {
+impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
     /// [Deploys](Self::deploy) a program, and restarts the members one by one. Each stops in order, and catches up before the next.
     ///
     /// Fails the test if the new program reads the commands differently, responds differently to one of those that the cluster has applied,
     /// or makes another state of these commands than of the old program's snapshot, or than one member has, as after a faulty migration.
     /// States are compared up to 64 MiB of commands, and the old snapshot needs a member that runs. Call `settle` afterwards.
+    ///
+    /// In a fleet, this holds for each group. One that was created from a state is replayed from that state.
     #[track_caller]
-    pub fn upgrade<New: StateMachine>(self, program: impl Into<Program<New>>) -> TestCluster<New> {
-        let snapshot = self.newest_snapshot();
+    pub fn upgrade<New: StateMachine>(self, program: impl Into<Program<New, K>>) -> TestCluster<New, K> {
+        let mut before = self.newest_snapshots();
         let (mut cluster, mut changed) = (self.deploy(program), None);
         for id in cluster.ids() {
             cluster.shutdown(id);
             cluster.restart(id);
             let wait_timeout = cluster.wait_timeout();
-            if let Err(error) = cluster.run(id, async |node| node.ready(wait_timeout).await) {
+            let ready = cluster.run(id, async |node| K::untyped::<New>(node).0.ready(wait_timeout).await);
+            if let Err(failure) = cluster.check_replicas_run(id) {
+                fail(failure);
+            }
+            if let Err(error) = ready {
                 fail(cluster.failure(format_args!("node {id} is not ready after its upgrade: {error}")));
             }
-            let divergences = cluster.run(id, async |node| node.divergences());
+            let divergences = cluster.run(id, async |node| K::untyped::<New>(node).0.divergences());
             changed =
                 changed.or(divergences.into_iter().find(|divergence| divergence.differs_from.is_empty()));
         }
-        if let Err(cause) =
-            cluster.program.rebuild(StateSource::Log(&cluster.machines.trace, u64::MAX), |_| ())
-        {
-            fail(cluster.failure(format_args!(
-                "the new program {cause}; old commands must keep their effect, so add a variant instead"
-            )));
+        let traces = cluster.machines.trace.all();
+        for trace in &traces {
+            if let Err(cause) =
+                cluster.program.rebuild(trace.group(), StateSource::Log(trace, u64::MAX), |_| ())
+            {
+                let advice = "old commands must keep their effect, so add a variant instead";
+                fail(cluster.failure_in(trace.group(), format_args!("the new program {cause}; {advice}")));
+            }
         }
         if let Some(divergence) = changed {
             fail(cluster.failure(divergence));
         }
-        if let Some(Err(cause)) =
-            cluster.machines.trace.is_complete().then(|| cluster.compare_states(snapshot))
-        {
-            fail(cluster.failure(format_args!("the new program {cause}")));
+        let mut after = cluster.newest_snapshots();
+        for trace in traces.iter().filter(|trace| trace.is_complete()) {
+            if let Err(cause) =
+                cluster.compare_states(trace, before.remove(&trace.key), after.remove(&trace.key))
+            {
+                fail(cluster.failure_in(trace.group(), format_args!("the new program {cause}")));
+            }
         }
         cluster
     }
@@ -48,7 +62,12 @@ impl<S: StateMachine> TestCluster<S> {
     ///
     /// Otherwise two members would differ after the upgrade, if one of them had replayed the log. All these states have the new type, so
     /// this works across any change of the versions.
-    fn compare_states(&self, old: Option<(u64, Vec<u8>)>) -> Result<(), String> {
+    fn compare_states(
+        &self,
+        trace: &CommandTrace,
+        old: Option<(u64, Vec<u8>)>,
+        upgraded: Option<(u64, Vec<u8>)>,
+    ) -> Result<(), String> {
         let sources = [
             (
                 old,
@@ -56,7 +75,7 @@ impl<S: StateMachine> TestCluster<S> {
                 "old commands must keep their effect, and must not fill a new field",
             ),
             (
-                self.newest_snapshot(),
+                upgraded,
                 "a member's upgraded state",
                 "opening a state must not change its data; do that with a command",
             ),
@@ -64,9 +83,9 @@ impl<S: StateMachine> TestCluster<S> {
         let hint = if self.program.is_in_memory { "; a new field needs `serde(default)`" } else { "" };
         for (snapshot, what, advice) in sources {
             let Some((last, bytes)) = snapshot else { continue };
-            let read = self.program.rebuild(StateSource::Snapshot(&bytes), digest);
+            let read = self.program.rebuild(trace.group(), StateSource::Snapshot(&bytes), digest);
             let read = read.map_err(|cause| format!("cannot read {what}: {cause}{hint}"))??;
-            let replayed = self.program.rebuild(StateSource::Log(&self.machines.trace, last), digest);
+            let replayed = self.program.rebuild(trace.group(), StateSource::Log(trace, last), digest);
             if replayed.map_err(|cause| cause.to_string())?? != read {
                 return Err(format!(
                     "makes another state of the log up to index {last} than of {what} there; {advice}"
@@ -76,20 +95,21 @@ impl<S: StateMachine> TestCluster<S> {
         Ok(())
     }
 
-    /// A snapshot of the newest state, with its index.
-    fn newest_snapshot(&self) -> Option<(u64, Vec<u8>)> {
-        // A test may go back from a faulty program, whose state is no standard.
-        let nodes = self
-            .machines
-            .running()
-            .map(|(_, running)| &running.node)
-            .filter(|node| node.divergences().is_empty());
-        let states = nodes.map(|node| node.inner().local.state());
-        let state =
-            states.filter(|state| state.application.holds_state()).max_by_key(|state| state.applied())?;
-        let mut snapshot = Vec::new();
-        state.application.freeze()(&mut snapshot).ok()?;
-        Some((state.applied()?, snapshot))
+    /// A snapshot of the newest state of each group, with its index.
+    fn newest_snapshots(&self) -> BTreeMap<TraceKey, (u64, Vec<u8>)> {
+        let newest = |group| {
+            let mut replicas = self.machines.replicas(group);
+            // A test may go back from a faulty program, whose state is no standard.
+            let agreeing = self.machines.running().filter(|(_, running)| {
+                running.node.divergences().iter().all(|divergence| divergence.group != group)
+            });
+            let replica = agreeing
+                .filter_map(|(id, _)| replicas.remove(&id))
+                .filter(|replica| replica.state.application().holds_state())
+                .max_by_key(|replica| replica.applied)?;
+            Some((self.machines.trace_of(group).key, (replica.applied?, snapshot_of(&*replica.state)?)))
+        };
+        self.application_groups().into_iter().filter_map(newest).collect()
     }
 }
 

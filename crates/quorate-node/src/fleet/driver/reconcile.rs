@@ -262,6 +262,8 @@ impl FleetDriver {
         let setup = &self.context.setup;
         setup.log.create(key, &label.encode())?;
         setup.log.purge(key, last.index, &extend(Vec::new(), &last))?;
+        #[cfg(feature = "testing")]
+        setup.probe.iter().for_each(|probe| probe.observe(&label, &machine, true));
         self.absent.remove(&key);
         self.replicas.insert(key, GroupReplica::seeded(setup, self.context.now, &label, machine, snapshot));
         if plan.generation == label.generation {

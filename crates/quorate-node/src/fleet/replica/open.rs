@@ -65,6 +65,8 @@ impl GroupReplica {
             return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
         }
         let machine = setup.empty_state(label.group, label.initial_members.clone())?;
+        #[cfg(feature = "testing")]
+        setup.probe.iter().for_each(|probe| probe.observe(label, &machine, false));
         machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
         let mut found =
             RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
@@ -146,6 +148,9 @@ impl GroupReplica {
         let followed = std::iter::once(committed).chain(effective).map(|(id, members)| (id, members.plan));
         let mut snapshots = ReplicaSnapshots::default();
         snapshots.bytes = found.snapshot.map_or(0, |(_, bytes)| bytes);
+        let machine = Arc::new(machine);
+        #[cfg(feature = "testing")]
+        setup.probe.iter().for_each(|probe| probe.add(label, &machine));
         Box::new(Self {
             group: label.group,
             generation: label.generation,
@@ -156,7 +161,7 @@ impl GroupReplica {
                 now,
                 setup.host.random(),
             ),
-            machine: Arc::new(machine),
+            machine,
             plan: None,
             followed: followed.collect(),
             report_at: Time::ZERO,
