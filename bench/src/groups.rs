@@ -19,7 +19,7 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// Interval at which leaders are counted.
 const POLL: Duration = Duration::from_millis(50);
 /// Maximum time of a part, besides its measurement.
-const PART_MAX: Duration = Duration::from_secs(30);
+const PART_MAX: Duration = Duration::from_secs(180);
 
 /// Nodes 1, 2 and 3, which each hold a replica of every group.
 #[expect(async_fn_in_trait, reason = "only writes run in other tasks")]
@@ -46,6 +46,16 @@ pub trait Nodes: Send + Sync + 'static {
         None
     }
 
+    /// Sets the timer of a group again. If groups have none, this is any write.
+    async fn renew_timer(&self, node: u64, group: u64) {
+        self.write(node, group, 0).await;
+    }
+
+    /// Measures how a fourth node gets its share of the groups.
+    async fn measure_join(&self, _groups: u64) {
+        println!("  this subject does not place groups");
+    }
+
     /// Stops a node without a leadership transfer.
     async fn abort(&self, node: u64);
 }
@@ -53,10 +63,10 @@ pub trait Nodes: Send + Sync + 'static {
 /// Measures one part and prints its figures. The arguments are `PART GROUPS [SECONDS]`.
 pub fn main<N: Nodes>(arguments: &[String]) -> ExitCode {
     let number = |at: usize| arguments.get(at).and_then(|text| text.parse::<u64>().ok()).filter(|n| *n > 0);
-    let (Some(part @ ("idle" | "writes" | "failover")), Some(groups)) =
+    let (Some(part @ ("idle" | "writes" | "failover" | "join")), Some(groups)) =
         (arguments.first().map(String::as_str), number(1))
     else {
-        eprintln!("arguments: idle|writes|failover GROUPS [SECONDS]");
+        eprintln!("arguments: idle|writes|failover|join GROUPS [SECONDS]");
         return ExitCode::from(2);
     };
     let time = Duration::from_secs(number(2).unwrap_or(5));
@@ -66,11 +76,13 @@ pub fn main<N: Nodes>(arguments: &[String]) -> ExitCode {
         match part {
             "idle" => idle(&*nodes, groups, time).await,
             "writes" => writes(&nodes, groups, time).await,
+            "join" => nodes.measure_join(groups).await,
             _ => failover(&*nodes, groups).await,
         }
     };
-    if runtime.block_on(async { tokio::time::timeout(PART_MAX + time, measure).await }).is_err() {
-        println!("  did not finish within {} s", (PART_MAX + time).as_secs());
+    let limit = PART_MAX + 3 * time;
+    if runtime.block_on(async { tokio::time::timeout(limit, measure).await }).is_err() {
+        println!("  did not finish within {} s", limit.as_secs());
     }
     runtime.shutdown_background();
     ExitCode::SUCCESS
@@ -84,6 +96,10 @@ async fn idle(nodes: &impl Nodes, groups: u64, time: Duration) {
     print("memory of an idle replica", (resident_kib() - memory) / 3.0 / groups as f64, 1, "KiB");
     print("CPU of an idle node", share, 2, "% of a core");
     print("the same before the first group", empty, 2, "% of a core");
+    for_each_group(groups, |group| nodes.renew_timer(leader_of(group), group)).await;
+    sleep(SETTLE + time).await;
+    print("CPU soon after a command to each group", cpu_share(time).await, 2, "% of a core");
+    print("memory of a replica then", (resident_kib() - memory) / 3.0 / groups as f64, 1, "KiB");
 }
 
 async fn writes(nodes: &Arc<impl Nodes>, groups: u64, time: Duration) {
@@ -141,9 +157,7 @@ async fn failover(nodes: &impl Nodes, groups: u64) {
 /// Creates the groups, and lets them come to rest.
 async fn create(nodes: &impl Nodes, groups: u64) {
     let begun = Instant::now();
-    stream::iter(0..groups)
-        .for_each_concurrent(CREATING_MAX, |group| nodes.create(group, leader_of(group)))
-        .await;
+    for_each_group(groups, |group| nodes.create(group, leader_of(group))).await;
     all_lead(nodes, &[1, 2, 3], groups).await;
     print("all groups are created and lead after", begun.elapsed().as_secs_f64(), 2, "s");
     // A fleet may still hand groups over to their preferred nodes. That would count as idle work, or as lost leaderships.
@@ -154,6 +168,11 @@ async fn create(nodes: &impl Nodes, groups: u64) {
         sleep(POLL).await;
     }
     sleep(SETTLE).await;
+}
+
+/// Makes a call for each group, several at a time.
+pub async fn for_each_group<F: Future<Output = ()>>(groups: u64, call: impl FnMut(u64) -> F) {
+    stream::iter(0..groups).for_each_concurrent(CREATING_MAX, call).await;
 }
 
 fn leader_of(group: u64) -> u64 {
@@ -174,7 +193,7 @@ async fn cpu_share(time: Duration) -> f64 {
 }
 
 /// CPU time of this process, in steps of 10 ms. Unlike `schedstat`, it includes threads that have ended.
-fn cpu_seconds() -> f64 {
+pub fn cpu_seconds() -> f64 {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let Some((_, fields)) = stat.rsplit_once(')') else { return f64::NAN };
     fields.split_whitespace().skip(11).take(2).map(|ticks| ticks.parse().unwrap_or(f64::NAN)).sum::<f64>()
@@ -187,6 +206,7 @@ fn resident_kib() -> f64 {
     line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(f64::NAN)
 }
 
-fn print(what: &str, value: f64, decimals: usize, unit: &str) {
+/// Prints one figure.
+pub fn print(what: &str, value: f64, decimals: usize, unit: &str) {
     println!("  {what:<40} {value:>9.decimals$} {unit}");
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 use super::Bench;
 
 pub(super) const HELP: &str = "  groups        memory, idle CPU, writes and failover with many groups; or one of groups/SUBJECT, groups/PART and
-                groups/SUBJECT/PART, with the subjects fleet, quorate and openraft, and the parts idle, writes and failover
+                groups/SUBJECT/PART, with the subjects fleet, quorate and openraft, and the parts idle, writes, failover and join
 ";
 
 /// One measurement.
@@ -24,6 +24,7 @@ pub(super) fn selected(only: &str) -> Vec<Part> {
             Part { subject, name, groups }
         })
     });
+    let parts = parts.chain([Part { subject: "fleet", name: "join", groups: 10_000 }]);
     let is_wanted = |Part { subject, name, .. }: &Part| match only.strip_prefix("groups/") {
         Some(rest) => rest == *subject || rest == *name || rest.split_once('/') == Some((*subject, *name)),
         None => only == "groups",
@@ -41,7 +42,9 @@ pub(super) fn run(bench: &Bench, parts: &[Part]) -> Result<(), String> {
             command.arg(format!("{subject}-groups"));
             (command, "a Raft for each; in memory, by function calls")
         };
-        command.args([*name, groups.to_string().as_str(), if bench.quick { "2" } else { "5" }]);
+        // The background work of an idle fleet has a period of 30 s.
+        let seconds = if (*subject, *name) == ("fleet", "idle") { "30" } else { "5" };
+        command.args([*name, groups.to_string().as_str(), if bench.quick { "2" } else { seconds }]);
         crate::print(&format!("\ngroups/{subject}/{name}: {groups} groups, {setting}\n"))?;
         crate::print(&bench.output(command)?.0)?;
     }
@@ -55,6 +58,6 @@ mod tests {
     #[test]
     fn only_selects_a_subject_a_part_or_both() {
         let names = ["groups", "groups/fleet", "groups/idle", "groups/openraft/writes", "groups/", "library"];
-        assert_eq!(names.map(|only| selected(only).len()), [9, 3, 3, 1, 0, 0]);
+        assert_eq!(names.map(|only| selected(only).len()), [10, 4, 3, 1, 0, 0]);
     }
 }
