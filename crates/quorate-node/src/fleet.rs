@@ -43,6 +43,7 @@ mod client;
 mod context;
 #[cfg(feature = "testing")]
 pub(crate) mod decoders;
+mod deduplication;
 mod driver;
 mod entry;
 mod error;

@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate_host::Host;
 use tokio::sync::Semaphore;
 
 use crate::api::builder::Builder;
@@ -67,6 +68,9 @@ pub(crate) trait VerifiedGroups: Send + Sync {
     fn replica(&self, key: u64) -> BoxFuture<'_, Option<Arc<dyn Audited>>>;
 
     fn replicas(&self, filter: ReplicaFilter) -> BoxFuture<'_, Vec<LocalReplica>>;
+
+    /// Minimum interval of background work that visits all replicas. It grows with their number, so that an idle node stays idle.
+    fn scan_interval(&self) -> Duration;
 
     /// Transfers the leadership of an outvoted replica. Returns false if the node no longer has the replica.
     fn sideline(&self, key: u64) -> BoxFuture<'_, bool>;
@@ -164,6 +168,13 @@ impl Verifier {
             Ok(()) => *stored = present,
             Err(error) => tracing::debug!(%error, "cannot store which replicas differ; trying again"),
         }
+    }
+
+    /// The pause before the next look at all replicas: this one, or a longer one in a large fleet.
+    fn scan_pause(&self, pause: Duration) -> Duration {
+        Host::default()
+            .paced(pause)
+            .max(self.groups.get().map_or(Duration::ZERO, |groups| groups.scan_interval()))
     }
 
     fn participants(&self, group: Option<u64>) -> Participants {

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use quorate_node::fleet::BalancingChange::{AbsenceMax, Drain, MovesMax, Paused, Undrain};
 use quorate_node::fleet::{Fleet, GroupError, ListedGroup, Placement};
-use quorate_node::{NodeId, ProposeError, StateMachine};
+use quorate_node::{Node, NodeId, ProposeError, StateMachine};
 use tokio::time::sleep;
 
-use crate::common::fleet::{Lines, eventually, fails, fleets, start, write};
+use crate::common::fleet::{Lines, eventually, fails, fleets, hasty, start, write};
 use crate::common::{Place, within, world};
 
 fn listed(fleet: &Fleet<Lines>) -> Vec<ListedGroup> {
@@ -129,6 +131,7 @@ async fn bad_requests_are_refused_and_the_first_use_needs_all_members() {
     {
         fails!(one.create(1, placement), GroupError::Invalid { .. });
     }
+    fails!(one.create(1, Placement::copies(2).preferring(1)), GroupError::Invalid { cause } if cause.contains("chooses the leader"));
     fails!(one.create_many(0.., Placement::copies(1)), GroupError::Invalid { .. });
     fails!(one.change_balancing(MovesMax(0)), GroupError::Invalid { .. });
     three.abort().await;
@@ -219,4 +222,63 @@ async fn a_restore_avoids_a_drained_node() {
     }
     one.restore(place.path("backup")).await.unwrap();
     assert_eq!(one.placement(0).unwrap().voters, [2].into());
+}
+
+#[tokio::test(crate = "world")]
+async fn more_stopped_replicas_than_a_status_names_do_not_block_a_drain() {
+    let place = Place::new();
+    let ([one], two) = (fleets(&place).await, learner(&place, 2).await);
+    one.change_balancing(Drain(1)).await.unwrap();
+    one.create_many(0..104, Placement::copies(1)).await.unwrap();
+    join_all((0..103).map(async |group| hasty(&two).group(group).propose("panic".to_owned()).await)).await;
+    for change in [Paused(true), MovesMax(1), Undrain(1), Drain(2), Paused(false)] {
+        one.change_balancing(change).await.unwrap();
+    }
+    until_shares(&one, [1, 103]).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_move_across_a_cut_link_does_not_block_the_others() {
+    let (world, mut nodes) = (world::current(), Vec::new());
+    world.cut([127, 0, 1, 2], [127, 0, 1, 3]);
+    for id in 1..=3 {
+        let process = world.machine([127, 0, 1, id]).start();
+        let started = process.run(async move {
+            let builder = Node::builder(id.into(), "/data", format!("127.0.1.{id}:7000"))
+                .heartbeat(Duration::from_millis(40))
+                .election_timeout(Duration::from_millis(200), Duration::from_millis(300));
+            let fleet =
+                start(if id == 1 { builder.bootstrap() } else { builder.join_as_learner("127.0.1.1:7000") })
+                    .await;
+            if id == 2 {
+                for (group, node) in [(1, 1), (0, 2)] {
+                    fleet.create(group, Placement::copies(1)).await.unwrap();
+                    fleet.change_balancing(Paused(true)).await.unwrap();
+                    fleet.change_balancing(Drain(node)).await.unwrap();
+                }
+                fleet.change_balancing(MovesMax(1)).await.unwrap();
+                fleet.change_balancing(Paused(false)).await.unwrap();
+            }
+            fleet
+        });
+        nodes.push((started.await.unwrap(), process));
+    }
+    let held =
+        async || Vec::from_iter(listed(&nodes[0].0).into_iter().map(|group| Vec::from_iter(group.nodes)));
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(held().await, [vec![2, 3], vec![1]]);
+    eventually(held, |held| *held == [vec![2, 3], vec![3]]).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_node_tells_its_status_while_many_queries_wait_for_states() {
+    let place = Place::new();
+    let ([one], _two, three) = (fleets(&place).await, learner(&place, 2).await, learner(&place, 3).await);
+    one.create(0, Placement::voters([2, 3])).await.unwrap();
+    three.abort().await;
+    for backup in join_all((0..200).map(|_| one.backup())).await {
+        tokio::spawn(backup.unwrap().count());
+    }
+    sleep(Duration::from_secs(1)).await;
+    assert!(one.survey().await.nodes.contains_key(&2));
 }

@@ -269,7 +269,102 @@ async fn a_key_is_kept_in_a_restored_cluster_with_another_time() {
         one.abort().await;
         world::machine().set_wall_clock_offset(0);
         let one = start(&new, 1).await;
+        one.create(2, Placement::voters([1])).await.unwrap().propose(DAY).await.unwrap();
         one.restore(old.path("backup")).await.unwrap();
         assert_eq!(one.group(1).propose_with_key(key("a"), DAY).await.unwrap(), first);
     }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_new_cluster_continues_a_time_that_is_not_the_date() {
+    for (offset_ms, imports) in [(-7_200_000, false), (7_200_000, false), (-7_200_000, true)] {
+        let (old, new) = (Place::new(), Place::new());
+        world::machine().set_wall_clock_offset(offset_ms);
+        let single = old.builder(4).bootstrap().start(Timers::default()).await.unwrap();
+        let (fleet, begun) = (start(&old, 1).await, tokio::time::Instant::now());
+        single.propose(8).await.unwrap();
+        fleet.create(1, Placement::voters([1])).await.unwrap().propose(8).await.unwrap();
+        world::machine().set_wall_clock_offset(0);
+        World::pass(SECOND).await;
+        single.backup_to(old.path("single")).await.unwrap();
+        fleet.backup_to(old.path("fleet")).await.unwrap();
+        tokio::join!(single.abort(), fleet.abort());
+
+        let (one, two) = (start(&new, 1).await, start(&new, 2).await);
+        if imports {
+            let whole = |all| [(1, Placement::voters([1]), all)];
+            two.import(old.path("single"), Timers::default(), whole).await.unwrap();
+        } else {
+            two.restore(old.path("fleet")).await.unwrap();
+        }
+        assert!(rung(&one.group(1), 1).await < SECOND && begun.elapsed() > 7 * SECOND);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn two_restores_of_one_backup_use_different_indexes() {
+    let place = Place::new();
+    let one = start(&place, 1).await;
+    let mut used = vec![one.create(1, Placement::voters([1])).await.unwrap().propose(DAY).await.unwrap().0];
+    one.backup_to(place.path("backup")).await.unwrap();
+    for _ in 0..2 {
+        one.remove(1).await.unwrap();
+        one.restore(place.path("backup")).await.unwrap();
+        let (index, _) = one.group(1).propose(DAY).await.unwrap();
+        assert!(used.iter().all(|used| used.abs_diff(index) > 1_000_000), "{index} after {used:?}");
+        used.push(index);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_retry_gets_its_response_in_a_group_that_is_over_its_quota() {
+    let (place, mut limits) = (Place::new(), Limits::default());
+    limits.group_bytes = 2000;
+    let [one] = fleets_with(&place, limits, |node| node).await;
+    let group = one.create(1, Placement::voters([1])).await.unwrap();
+    let (id, line) = (|client| Some(Client::new(client).begin(0).id()), || "x".repeat(1100));
+    for _ in 0..2 {
+        assert_eq!(group.propose_for_client(id(1), line()).await, Ok(1));
+        assert_eq!(group.propose_with_key(key("a"), line()).await, Ok(2));
+        while group.propose(line()).await.is_ok() {}
+    }
+    fails!(group.propose_for_client(id(2), line()), GroupError::OverQuota { .. });
+    fails!(group.propose_with_key(key("b"), line()), GroupError::OverQuota { .. });
+    fails!(group.propose_for_client(id(1), String::new()), GroupError::Request(_));
+    fails!(group.propose_with_key(key("a"), String::new()), GroupError::Request(_));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_node_limits_the_keys_and_sessions_of_all_groups_and_spares_the_small_ones() {
+    let (place, mut limits) = (Place::new(), Limits::default());
+    (limits.key_bytes, limits.session_bytes) = (4000, 2000);
+    let [one, two] = fleets_with(&place, limits, |node| node).await;
+    one.create_many(0..3, Placement::voters([1, 2]).preferring(1)).await.unwrap();
+    let keyed = async |group, number: u64| {
+        two.group(group).propose_with_key(key(&number.to_string()), String::new()).await
+    };
+    for number in 0..10 {
+        keyed(number % 2, number).await.unwrap();
+    }
+    assert_eq!(keyed(0, 10).await, Err(GroupError::Request(NotAccepted::TooManyKeyBytes.into())));
+    assert_eq!([keyed(0, 0).await, keyed(2, 0).await, keyed(2, 1).await], [Ok(1), Ok(1), Ok(2)]);
+    assert!(one.prometheus().await.contains(r#"quorate_limit_max{limit="group_key_bytes"} 4000"#));
+
+    let request = async |group, client| {
+        two.group(group).propose_for_client(Some(Client::new(client).begin(0).id()), String::new()).await
+    };
+    request(2, 0).await.unwrap();
+    for client in 0..9 {
+        request(client % 2, client).await.unwrap();
+    }
+    World::pass(2 * SECOND).await;
+    assert!((1..2000).contains(&two.status().await.unwrap().session_bytes));
+    fails!(request(0, 0), GroupError::Request(ProposeError::Expired { .. }));
+    assert_eq!([request(0, 8).await, request(2, 0).await], [Ok(10), Ok(3)]);
+
+    for group in 0..3 {
+        one.remove(group).await.unwrap();
+    }
+    eventually(async || two.status().await.unwrap(), |status| status.key_bytes + status.session_bytes == 0)
+        .await;
 }

@@ -155,7 +155,12 @@ async fn a_drain_moves_the_automatic_groups_and_names_what_stays() {
     a.says("group move 7 --copies 2", 1, "not drained").await;
     a.says("member drain 1 --undo", 0, "again").await;
     a.says("group move 7 --copies 2", 0, "copies: 2").await;
-    tokio::join!(a.0.terminate(), b.0.terminate());
+    a.says("group move 7 --copies 1", 0, "copies: 1").await;
+    a.says("member drain 1", 0, "node 1 holds no replicas").await;
+    b.0.terminate().await;
+    a.says("member drain 1 --undo", 0, "again").await;
+    a.says("member drain 2 --timeout 5", 6, "group 7 is unhealthy (on node 2: no response").await;
+    a.0.terminate().await;
 }
 
 #[tokio::test]

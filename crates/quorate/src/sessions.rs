@@ -270,6 +270,11 @@ impl<R> Sessions<R> {
         self.sessions.len()
     }
 
+    /// The sum of the [sizes](New::applied) of all responses.
+    pub fn response_bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Whether there are no sessions.
     pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()

@@ -80,7 +80,7 @@ pub enum NotAccepted {
     TooManyKeys,
     /// The same for the size of these keys and their responses.
     #[error(
-        "the responses for the idempotency keys of the last hour have reached their limit ({} MiB), or this client's share of it; try again later, or use request ids",
+        "the responses for the idempotency keys of the last hour have reached their limit ({} MiB), or this client's share of it, or in a fleet the limit of their node; try again later, or use request ids",
         KEPT_BYTES_MAX >> 20
     )]
     TooManyKeyBytes,

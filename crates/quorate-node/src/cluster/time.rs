@@ -41,6 +41,7 @@ use crate::cluster::leadership::Leadership;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{ClockReport, PeerCallError, Peers, Redirect, TimeBroadcast, TimeReply};
 use crate::requests::reads::Reads;
+use crate::state::quorums::Quorums;
 use crate::state::raft_types::StoredMembership;
 use crate::storage::time_file::{Anchor, TimeRecord, WALL_STEP_MIN};
 use quorate_host::Host;
@@ -126,6 +127,25 @@ impl ClusterTime {
     pub(crate) fn dated(&self) -> Option<(Time, Time)> {
         let record = self.record.borrow().filter(|record| !record.confirmed.is_zero())?;
         Some((Time::default() + record.confirmed, Time::default() + record.date))
+    }
+
+    /// Lets a time that has not begun continue from what [`dated`](Self::dated) has returned in another cluster. Returns whether a quorum
+    /// has responded.
+    ///
+    /// The record has term 0 and no anchor. So any record of a leader overrules it, and it cannot change a time that has just begun.
+    pub(crate) async fn begin_from(&self, (time, date): (Time, Time), within: Duration) -> bool {
+        let record = Some(TimeRecord { anchor: None, ..TimeRecord::of_backup(time, date) });
+        let (membership, mut requests) = (self.membership(), Vec::new());
+        for (&id, member) in membership.nodes() {
+            requests.push(async move {
+                match id == self.local.id() {
+                    true => timeout(within, self.receive(record)).await.is_ok().then_some(id),
+                    false => self.peers.clocks((id, member), record, within).await.is_ok().then_some(id),
+                }
+            });
+        }
+        let responded = join_all(requests).await;
+        Quorums::of(membership.membership()).can_commit(|id| responded.contains(&Some(*id)))
     }
 
     /// The time for a command that has arrived at this leader.

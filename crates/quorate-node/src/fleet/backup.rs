@@ -159,7 +159,7 @@ impl Fleet<()> {
         let members = self.inner().local.state().members();
         let members =
             members.membership.nodes().map(|(id, member)| (*id, member.peer_addr.clone())).collect();
-        Ok(BackupHeader { cluster_id, index, members, is_stale })
+        Ok(BackupHeader { cluster_id, index, members, is_stale, time_and_date: self.inner().time.dated() })
     }
 
     async fn save(

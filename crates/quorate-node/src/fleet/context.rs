@@ -12,6 +12,7 @@ use quorate_core::{Options, Time};
 use quorate_log::shared::{Position, SharedLog};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use super::deduplication::NodeUsage;
 use super::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
 use super::links::{Links, OutgoingSnapshot, ResponseTarget};
@@ -49,6 +50,7 @@ pub(crate) struct Setup {
     /// The command version of wake entries. `None` if the states have no clock.
     pub(crate) wake_version: Option<u32>,
     pub(crate) timers: Arc<TimerQueue>,
+    pub(crate) deduplication: NodeUsage,
     pub(crate) command_types: Option<Arc<CommandTypes>>,
     pub(crate) log: SharedLog<HostDirectory>,
     pub(crate) snapshots: GroupSnapshots,
@@ -158,6 +160,7 @@ impl Setup {
                 "its state has a clock, and that of group 0 has none; give all states a clock".to_owned()
             );
         }
+        state.count_in(&self.deduplication);
         state.publish();
         Ok(state.with_command_types(self.command_types.clone()))
     }

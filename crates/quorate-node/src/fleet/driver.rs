@@ -54,6 +54,9 @@ use crate::state::raft_types::KnownMembers;
 /// Maximum messages in the backlog, above which no stream is read. Only nodes of earlier versions send that many on their control streams.
 const BACKLOG_MAX: usize = 1 << 16;
 
+/// Maximum groups that begin to evict sessions in one election timeout.
+const EVICTIONS_MAX: usize = 1024;
+
 /// Maximum time for which running jobs delay the stop of the node.
 const JOBS_STOP_MAX: Duration = Duration::from_secs(5);
 
@@ -86,6 +89,8 @@ pub(crate) enum DriverRequest {
     DeleteSuperseded(Vec<Key>),
     Audit(AuditRequest),
     Status(oneshot::Sender<FleetStatus>),
+    /// The groups whose replicas have failed or are damaged.
+    Stopped(oneshot::Sender<Vec<GroupId>>),
     GroupStatus(Key, oneshot::Sender<GroupStatus>),
     /// Transfers all leaderships. The response is whether some transfers are still in progress.
     Leave(oneshot::Sender<bool>),
@@ -127,6 +132,8 @@ pub(crate) struct FleetDriver {
     next_tick: Time,
     /// When the replicas next drop the responses of idle sessions.
     next_expiry: Time,
+    /// When the leaders may next evict sessions of clients.
+    next_eviction: Time,
     /// Since when writes wait for the disk without any becoming durable.
     disk_waits_since: Option<Time>,
     durable_signal: Arc<DurableSignal>,
@@ -223,6 +230,7 @@ impl FleetDriver {
             deadlines: BinaryHeap::new(),
             next_tick: Time::ZERO,
             next_expiry: Time::ZERO + EXPIRY_INTERVAL,
+            next_eviction: Time::ZERO,
             disk_waits_since: None,
             durable_signal,
             has_log_changed: true,
@@ -434,6 +442,7 @@ impl FleetDriver {
             DriverRequest::Superseded(caller) => drop(caller.send(self.superseded())),
             DriverRequest::DeleteSuperseded(keys) => self.delete_superseded(keys)?,
             DriverRequest::Status(caller) => drop(caller.send(self.status())),
+            DriverRequest::Stopped(caller) => drop(caller.send(self.stopped())),
             DriverRequest::GroupStatus(key, caller) => {
                 if let Some(status) = self.group_status(key) {
                     let _ = caller.send(status);
@@ -532,6 +541,23 @@ impl FleetDriver {
         if now >= self.next_expiry {
             self.next_expiry = now + EXPIRY_INTERVAL;
             self.replicas.values().for_each(|replica| replica.expire_responses());
+        }
+        self.evict_sessions();
+    }
+
+    /// See [`deduplication`](super::deduplication).
+    fn evict_sessions(&mut self) {
+        let (now, setup) = (self.context.now, &self.context.setup);
+        let limit = setup.limits.session_bytes;
+        if now < self.next_eviction || setup.deduplication.get().session_bytes <= limit {
+            return;
+        }
+        self.next_eviction = now + setup.options.election_timeout_max;
+        let leaders = self.replicas.iter().filter(|(_, replica)| replica.leads());
+        let large =
+            leaders.filter_map(|(key, replica)| Some((*key, replica.state().sessions_to_keep(limit)?)));
+        for (key, keep) in Vec::from_iter(large.take(EVICTIONS_MAX)) {
+            self.wake(key, |replica, context| replica.evict_sessions(context, keep));
         }
     }
 }

@@ -105,6 +105,10 @@ pub(crate) enum EntryKind {
     },
     /// The group is removed. Later commands and reads fail.
     Seal,
+    /// Evicts the sessions of clients, except for the newest ones. Only a group with extras gets this entry.
+    EvictSessions {
+        keep: usize,
+    },
 }
 
 impl EntryHeader {

@@ -74,6 +74,30 @@ impl GroupExtras {
         Ok(reply)
     }
 
+    /// The reply that is stored for the request id or the key of a command.
+    pub(crate) fn stored_reply(&self, command: &LogCommand) -> Option<SessionReply> {
+        match command.keyed() {
+            Some((request, _)) => {
+                self.keys.as_ref()?.stored_reply(&request, command.stamp()?).map(Into::into)
+            }
+            None => self.clients.as_ref()?.response(command.request?.id).cloned(),
+        }
+    }
+
+    /// Keeps this number of sessions, those with the newest requests. A retry in any other one is expired from then on.
+    pub(crate) fn evict_sessions(&mut self, keep: usize) {
+        let Some(clients) = &mut self.clients else { return };
+        let mut indexes = Vec::from_iter(
+            clients.keys().filter_map(|(client, session)| clients.applied_at(client, session)),
+        );
+        indexes.sort_unstable();
+        if let Some(last_evicted) = indexes.into_iter().nth_back(keep) {
+            let mut eviction = clients.part([]);
+            eviction.restart(last_evicted);
+            clients.absorb(eviction);
+        }
+    }
+
     /// Prepares the extras of another group for one that begins at this index and time.
     pub(crate) fn continue_at(&mut self, index: u64, now: Time) {
         // The time of this cluster may be hours ahead of that in which the keys were used, or behind it.

@@ -1,5 +1,6 @@
 //! What the command of a group needs from the main group: members that read it, and a timestamp.
 
+use std::sync::Once;
 use std::time::Duration;
 
 use tokio::sync::OnceCell;
@@ -15,16 +16,20 @@ use crate::node::untyped::UntypedNode;
 use crate::requests::shared_rounds::SharedRounds;
 use crate::state::command::LogCommand;
 
+/// Difference between the times of two clusters from which a restore warns.
+const TIME_DIFFERENCE_MAX_MS: i128 = 1000;
+
 /// Serves callers and the timers. It does not keep the node running.
 pub(crate) struct CommandPreparer {
     pub(crate) node: UntypedNode,
     stamps: SharedRounds<Result<Time, ProposeError>>,
     extras_enabled: OnceCell<()>,
+    time_warning: Once,
 }
 
 impl CommandPreparer {
     pub(crate) fn new(node: UntypedNode) -> Self {
-        Self { node, stamps: SharedRounds::new(), extras_enabled: OnceCell::new() }
+        Self { node, stamps: SharedRounds::new(), extras_enabled: OnceCell::new(), time_warning: Once::new() }
     }
 
     /// Rejects a command that a node of the cluster cannot read.
@@ -70,6 +75,27 @@ impl CommandPreparer {
         }
         let mut wake = LogCommand::wake(0);
         self.prepare(&mut wake, within).await.map(|()| wake.stamp())
+    }
+
+    /// Lets the cluster's time continue from that of a backup, unless it has begun. This node's catalog must be up to date.
+    ///
+    /// A time that has begun cannot go back. Nor can a restored group have an offset to it: states hold points in time, and applications
+    /// pass these to other groups, for example in a split.
+    pub(crate) async fn continue_time(&self, saved: Option<(Time, Time)>) -> Result<(), GroupError> {
+        let Some(saved) = saved else { return Ok(()) };
+        if self.node.local.state().time().is_none() {
+            let within = self.node.local.timeouts().election_max;
+            let has_quorum = self.node.time.begin_from(saved, within).await;
+            return if has_quorum { Ok(()) } else { Err(GroupError::no_catalog(within)) };
+        }
+        let ahead = |(time, date): (Time, Time)| i128::from(time.as_millis()) - i128::from(date.as_millis());
+        let early_ms = self.node.time.dated().map_or(0, |own| ahead(own) - ahead(saved));
+        if early_ms > TIME_DIFFERENCE_MAX_MS {
+            self.time_warning.call_once(|| {
+                tracing::warn!(early_ms, "the time of this cluster is ahead of that of the backup, so restored timers ring early; to avoid that, restore into a new cluster");
+            });
+        }
+        Ok(())
     }
 
     /// Makes sure that all present and future members read extras.

@@ -24,7 +24,6 @@ use super::entry::{
 use super::extras::{GroupExtras, SavedState, check_request_index};
 use super::types::GroupId;
 use super::wire::CallOutcome;
-use crate::api::error::ProposeError;
 use crate::api::time::Time;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
 use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
@@ -210,6 +209,10 @@ impl ReplicaState {
             EntryKind::Command { .. } => {
                 Some(self.apply_once(header, index, &GroupProposal::decode(proposal)?, &mut applying)?)
             }
+            EntryKind::EvictSessions { keep } => {
+                header.extras.iter_mut().for_each(|extras| extras.evict_sessions(keep));
+                None
+            }
             EntryKind::Seal => {
                 header.is_sealed = true;
                 self.is_sealed.store(true, Ordering::Release);
@@ -289,11 +292,7 @@ impl ReplicaState {
             Some(extras) => extras.apply_once(&*self.application, index, command, apply),
             None => apply(ApplyPoint { index, time: None }).map(|answer| answer.reply),
         };
-        Ok(match reply.map_err(|error| error.to_string())?.into_result() {
-            Ok(response) => CallOutcome::Response(response),
-            Err(ProposeError::NoResponse { cause }) => CallOutcome::NoResponse(cause),
-            Err(error) => CallOutcome::Rejected(Box::new(error)),
-        })
+        reply.map(CallOutcome::from).map_err(|error| error.to_string())
     }
 
     fn apply_command(

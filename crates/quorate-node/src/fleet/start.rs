@@ -58,6 +58,7 @@ pub(crate) async fn start(
         new_state,
         wake_version,
         timers: Arc::default(),
+        deduplication: Default::default(),
         command_types: inner.local.state().command_types().cloned(),
         log,
         snapshots,

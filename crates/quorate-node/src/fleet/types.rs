@@ -72,6 +72,8 @@ impl Placement {
         let count = self.nodes().count().max(self.copies.unwrap_or(0));
         if self.copies.is_some_and(|copies| copies < self.voters.len() || !self.learners.is_empty()) {
             Some("a group with a number of copies has no learners, and no more voters than that".to_owned())
+        } else if self.copies.is_some() && self.voters.is_empty() && self.preferred.is_some() {
+            Some("the fleet chooses the leader of a group with a number of copies; prefer none, or name the voters".to_owned())
         } else if self.voters.is_empty() {
             Some("a group needs a voter".to_owned())
         } else if count > MEMBERS_MAX {
@@ -117,11 +119,26 @@ pub struct Limits {
     pub snapshots: usize,
     /// Maximum threads for state machines. A slow group occupies one of them. The default is 64.
     pub workers: usize,
+    /// Memory for the idempotency keys of all replicas, in bytes. The default is 512 MiB.
+    ///
+    /// Above it, each group that this node leads refuses further keys, unless it has less than an even share of the limit. Followers
+    /// keep what their leaders accept.
+    pub key_bytes: u64,
+    /// The same for the sessions of clients with request ids. The default is 256 MiB. Above it, such a group evicts the older half of its
+    /// sessions, whose retries are then [expired](crate::ProposeError::Expired).
+    pub session_bytes: u64,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { log_bytes: 256 << 20, group_bytes: 1 << 30, snapshots: 4, workers: 64 }
+        Self {
+            log_bytes: 256 << 20,
+            group_bytes: 1 << 30,
+            snapshots: 4,
+            workers: 64,
+            key_bytes: 512 << 20,
+            session_bytes: 256 << 20,
+        }
     }
 }
 
@@ -203,6 +220,10 @@ pub struct FleetStatus {
     pub is_full: bool,
     /// On the leader of the catalog: the members whose replicas it is moving away, to remove them.
     pub removing: Vec<NodeId>,
+    /// Estimated memory for idempotency keys; see [`Limits::key_bytes`].
+    pub key_bytes: u64,
+    /// Estimated memory for the sessions of clients; see [`Limits::session_bytes`].
+    pub session_bytes: u64,
 }
 
 /// Events of all groups on a node, since it started.
@@ -306,6 +327,12 @@ pub enum HealthProblem {
     Superseded,
     /// This node leads, and a timer of the state has been due for ten seconds.
     TimersOverdue,
+}
+
+impl HealthProblem {
+    pub(crate) fn has_stopped(&self) -> bool {
+        matches!(self, Self::Failed { .. } | Self::Damaged { .. })
+    }
 }
 
 impl fmt::Display for HealthProblem {

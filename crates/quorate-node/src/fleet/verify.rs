@@ -23,6 +23,10 @@ use crate::verify::{LocalReplica, Participant, Participants, ReplicaFilter, Veri
 /// Maximum wait for the new replica of a refill. The move continues afterwards.
 const REFILL_WAIT_MAX: Duration = Duration::from_secs(600);
 
+/// The [`VerifiedGroups::scan_interval`] for each group, and its maximum. A visit takes a few microseconds.
+const SCAN_MS_PER_GROUP: u64 = 3;
+const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
 impl<S: StateMachine> Fleet<S> {
     /// Compares the replicas of a group, as [`Node::verify`](crate::Node::verify) does. It works on any node, and wakes no idle group.
     ///
@@ -72,6 +76,11 @@ impl VerifiedGroups for WeakFleet {
                 .await
                 .unwrap_or_default()
         })
+    }
+
+    fn scan_interval(&self) -> Duration {
+        let groups = self.upgrade().map_or(0, |fleet| fleet.catalog().lock().plans.groups.len());
+        Duration::from_millis(groups as u64 * SCAN_MS_PER_GROUP).min(SCAN_INTERVAL_MAX)
     }
 
     fn sideline(&self, key: Key) -> BoxFuture<'_, bool> {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::entry::{Key, LeaderId, LogId, ReplicaId, Vote};
 use crate::api::error::ProposeError;
 use crate::api::member::NodeId;
-use crate::state::command::decode_first;
+use crate::state::command::{ApplyReply, decode_first};
 
 /// The version of the messages.
 pub(crate) const PROTOCOL: u8 = 1;
@@ -137,6 +137,16 @@ impl LinkResponse {
                 | Self::StopCoalescing { .. }
                 | Self::Replica { response: ReplicaResponse::Coalesced, .. }
         ) || *self == Self::DISK_FULL
+    }
+}
+
+impl From<ApplyReply> for CallOutcome {
+    fn from(reply: ApplyReply) -> Self {
+        match reply.into_result() {
+            Ok(response) => Self::Response(response),
+            Err(ProposeError::NoResponse { cause }) => Self::NoResponse(cause),
+            Err(error) => Self::Rejected(Box::new(error)),
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use quorate::{LogId as RawLogId, Membership};
 
 use crate::api::error::{StartError, is_lack_of_space};
 use crate::api::member::{ClusterId, Member, NodeId};
+use crate::api::time::Time;
 use crate::atomic_files::create_whole;
 use crate::state::application::{ApplicationState, UntypedStateMachine as _};
 use crate::state::command_types::ProgramCommands;
@@ -24,7 +25,9 @@ use crate::state::raft_types::{AppliedPosition, KnownMembers, LogId, NodeConfig,
 use crate::state::replicated::ReplicatedState;
 use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::state_machine::StateMachine;
-use crate::storage::backup_file::{BackupError, BackupInfo, open, restore_time, restored_commands};
+use crate::storage::backup_file::{
+    BackupError, BackupInfo, open, restore_time, restored_commands, time_and_date,
+};
 use crate::storage::folders::{LOG, SNAPSHOTS};
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
@@ -37,7 +40,7 @@ const GAP_MIN: u64 = 1_000_000_000;
 /// Limit of the random part of that distance. It separates clusters that continue the same state, for example two that
 /// were restored from one backup. After hundreds of restores, indexes are still below 2^53, up to which JSON numbers are
 /// exact in every language.
-const GAP_RANDOM: u64 = 1 << 44;
+pub(crate) const GAP_RANDOM: u64 = 1 << 44;
 
 /// Creates the data directory of a new cluster that begins with the state of a backup. Its only member is the node with
 /// this id; start it without `bootstrap` or `join`, and let further nodes join it, with empty directories.
@@ -121,15 +124,16 @@ pub fn read_backup<S: StateMachine>(
     Ok((unshared(state, replicated)?, info))
 }
 
-/// As [`read_backup`], for a state that is to continue: checks its types, and also returns its time and the replicated metadata.
+/// As [`read_backup`], for a state that is to continue: checks its types, and also returns its time, the replicated metadata,
+/// and its [`time_and_date`].
 pub(crate) fn read_for_import<S: StateMachine>(
     file: &Path,
     machine: S,
-) -> Result<(S, BackupInfo, TimeAndMetadata), BackupError> {
+) -> Result<(S, BackupInfo, TimeAndMetadata, Option<(Time, Time)>), BackupError> {
     let (state, replicated, info, meta) = load(file, machine)?;
     restored_commands(file, &meta, &ProgramCommands::of::<S>(false, None))?;
     let extras = replicated.position().extras;
-    Ok((unshared(state, replicated)?, info, extras))
+    Ok((unshared(state, replicated)?, info, extras, time_and_date(&meta)))
 }
 
 fn unshared<S: StateMachine>(

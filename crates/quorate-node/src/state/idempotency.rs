@@ -119,6 +119,25 @@ impl IdempotencyTable {
         !is_over_share(own.bytes, all.bytes, KEPT_BYTES_MAX)
     }
 
+    /// The number of keys and their bytes, including expired ones that are not removed yet.
+    pub(crate) fn size(&self) -> (usize, usize) {
+        let usage = self.0.as_ref().map(|table| table.usage_since(Time::default())).unwrap_or_default();
+        (usage.keys, usage.bytes)
+    }
+
+    /// Whether the table would have more keys after this one: it is new, and removes no expired one.
+    pub(crate) fn grows_by(&self, key: &IdempotencyKey, now: Time) -> bool {
+        self.0.as_ref().is_none_or(|table| table.by_key.get(key).is_none())
+            && self.records().next().is_none_or(|oldest| oldest.applied.0 >= oldest_kept(now))
+    }
+
+    /// The reply to a request whose key is known, and not expired.
+    pub(crate) fn stored_reply(&self, request: &KeyedRequest, now: Time) -> Option<ApplyReply> {
+        let first =
+            self.0.as_ref()?.by_key.get(&request.key).filter(|it| it.applied.0 >= oldest_kept(now))?;
+        Some(if first.request.digest == request.digest { first.reply.clone() } else { ApplyReply::KeyReused })
+    }
+
     /// Calls `apply`, unless the command has a key that is known, or for which there is no space.
     pub(crate) fn apply_once(
         &mut self,

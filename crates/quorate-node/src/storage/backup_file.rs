@@ -254,9 +254,12 @@ pub(crate) fn open(file: &Path) -> Result<Opened, BackupError> {
 /// Lets the time in a new data directory continue from that of a backup. Without this, it would jump to the date, and end leases early
 /// if it was behind. Blocks.
 pub(crate) fn restore_time(meta: &[u8], dir: &Path) -> io::Result<()> {
-    let meta = serde_json::from_slice::<Meta>(meta).ok();
-    meta.and_then(|meta| meta.time_and_date)
-        .map_or(Ok(()), |(time, date)| TimeRecord::of_backup(time, date).write(dir))
+    time_and_date(meta).map_or(Ok(()), |(time, date)| TimeRecord::of_backup(time, date).write(dir))
+}
+
+/// The cluster's time when a backup was taken, and the date at that time.
+pub(crate) fn time_and_date(meta: &[u8]) -> Option<(Time, Time)> {
+    serde_json::from_slice::<Meta>(meta).ok()?.time_and_date
 }
 
 /// The record of command types for a directory that is restored from a backup. Refuses a program that is older than the state.

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::error::StartError;
 use crate::api::member::{ClusterId, NodeId};
+use crate::api::time::Time;
 use crate::storage::backup_file::{BackupError, BackupInfo};
 use quorate_host::fs::File;
 
@@ -61,6 +62,9 @@ pub(crate) struct BackupHeader {
     pub(crate) members: BTreeMap<NodeId, String>,
     /// Whether the states come from the survivors of groups without a quorum.
     pub(crate) is_stale: bool,
+    /// The cluster's time, if it uses one, and the date at that time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) time_and_date: Option<(Time, Time)>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -53,7 +53,7 @@ impl Verifier {
     pub(super) async fn keep_checkpoints(&self) {
         let (mut next, mut has_failed) = (Instant::now(), false);
         loop {
-            sleep(Host::default().paced(INTERVAL)).await;
+            sleep(self.scan_pause(INTERVAL)).await;
             // A start replays next to nothing on a state on disk.
             let is_time = Instant::now() >= next && self.local.state().on_disk.is_none();
             let is_due = move |_, state: &dyn Audited| {

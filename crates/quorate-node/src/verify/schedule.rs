@@ -42,7 +42,14 @@ impl Verifier {
     /// Keeps the alarms and the file `diverged` current, and the outvoted replicas of a fleet from leading.
     async fn keep_findings(&self) {
         loop {
-            sleep(Host::default().paced(RESPONSES_INTERVAL)).await;
+            // An outvoted replica may get the leadership back, and must not keep it for long.
+            let is_calm = self.local.state().divergences.lock().is_empty();
+            sleep(if is_calm {
+                self.scan_pause(RESPONSES_INTERVAL)
+            } else {
+                Host::default().paced(RESPONSES_INTERVAL)
+            })
+            .await;
             if let Some(groups) = self.groups.get() {
                 let keys = Vec::from_iter(
                     self.local.state().divergences.lock().keys().copied().filter(|key| *key != MAIN),
@@ -69,7 +76,7 @@ impl Verifier {
             record.changed > record.responses_compared
         };
         loop {
-            sleep(Host::default().paced(RESPONSES_INTERVAL)).await;
+            sleep(self.scan_pause(RESPONSES_INTERVAL)).await;
             for (group, key) in self.due(Box::new(is_due)).await {
                 let Some(state) = self.replica(key).await else { continue };
                 let end = state.audit().range().end;

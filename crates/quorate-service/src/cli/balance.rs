@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_node::NodeId;
-use quorate_node::fleet::{BalancingChange, ListedGroup};
+use quorate_node::fleet::{BalancingChange, GroupSurvey, ListedGroup};
 use tokio::time::{Instant, sleep};
 
 use crate::api::{Done, REPLICAS_MOVING};
@@ -19,6 +19,8 @@ use crate::groups::{BalancingReply, Remaining};
 
 /// Pause between two requests for the progress of a drain.
 const POLL_PAUSE: Duration = Duration::from_millis(500);
+/// Maximum groups in which a drain that does not end looks for the cause.
+const EXAMINED_MAX: usize = 8;
 
 #[derive(Debug, Args)]
 pub(crate) struct BalanceArgs {
@@ -36,13 +38,18 @@ pub(crate) struct BalanceArgs {
     absence_max: Option<u64>,
 }
 
-pub(super) async fn list_groups(global: &Global, node: Option<NodeId>) -> Result<(), Failure> {
-    let (client, mut groups, mut next) = (global.client(TIMEOUT), Vec::new(), Some(0));
+async fn fetch_groups(client: &Client, node: Option<NodeId>) -> Result<Vec<ListedGroup>, Failure> {
+    let (mut groups, mut next) = (Vec::new(), Some(0));
     while let Some(first) = next {
         let page: Vec<ListedGroup> = client.get_json(&format!("/v1/placements/{first}")).await?;
         next = page.last().and_then(|last| last.id.checked_add(1)).filter(|next| *next > first);
         groups.extend(page.into_iter().filter(|group| node.is_none_or(|node| group.nodes.contains(&node))));
     }
+    Ok(groups)
+}
+
+pub(super) async fn list_groups(global: &Global, node: Option<NodeId>) -> Result<(), Failure> {
+    let groups = fetch_groups(&global.client(TIMEOUT), node).await?;
     if global.json {
         return output::json(&groups);
     }
@@ -132,12 +139,33 @@ async fn await_drain(global: &Global, client: &Client, id: NodeId) -> Result<Rem
         if started.elapsed() >= global.timeout(Duration::MAX)
             || progressed.elapsed() >= global.timeout(MOVES_STALL_MAX)
         {
-            return Err(unfinished(describe(id, remaining)));
+            let obstacle =
+                find_obstacle(client, id).await.map(|cause| format!("; {cause}")).unwrap_or_default();
+            return Err(unfinished(describe(id, remaining) + &obstacle));
         }
         total = remaining.leaving.max(total);
         line.count(total - remaining.leaving, Some(total), "replicas");
         sleep(POLL_PAUSE).await;
     }
+}
+
+/// Why one of the groups on a drained node does not leave it.
+async fn find_obstacle(client: &Client, drained: NodeId) -> Option<String> {
+    let mut groups = fetch_groups(client, Some(drained)).await.ok()?;
+    groups.retain(|group| group.is_moving || group.placement.copies.is_some());
+    groups.sort_by_key(|group| !group.is_moving);
+    for ListedGroup { id, .. } in groups.iter().take(EXAMINED_MAX) {
+        let survey: GroupSurvey = client.get_json(&format!("/v1/groups/{id}")).await.ok()?;
+        let problems = Vec::from_iter(survey.replicas.into_iter().filter_map(|(node, status)| {
+            let problem = status.map_or_else(Some, |status| Some(status.illness?.to_string()))?;
+            Some(format!("on node {node}: {problem}"))
+        }));
+        if !problems.is_empty() {
+            return Some(format!("group {id} is unhealthy ({})", problems.join("; ")));
+        }
+    }
+    let cause = "none is moving: the members that could take them are down or full (see `status`), or other moves come first";
+    (!groups.first()?.is_moving).then(|| cause.to_owned())
 }
 
 fn describe(id: NodeId, Remaining { leaving, explicit, without_target }: Remaining) -> String {

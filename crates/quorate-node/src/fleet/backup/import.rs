@@ -22,7 +22,7 @@ use crate::storage::backup_file::BackupError;
 struct DividedBackup {
     /// Of the backup, and of the ids of the groups.
     digest: u64,
-    cluster_id: ClusterId,
+    origin: Origin,
     metadata: Bytes,
     groups: Vec<(SavedGroup, Bytes)>,
 }
@@ -62,7 +62,7 @@ impl DividedBackup {
         empty: Old,
         divide: impl FnOnce(Old) -> Parts,
     ) -> Result<Self, BackupError> {
-        let (state, info, old) = read_for_import(file, empty)?;
+        let (state, info, old, time_and_date) = read_for_import(file, empty)?;
         // A snapshot that was copied from a data directory has no cluster id.
         let (cluster_id, index) = (info.cluster_id.unwrap_or(ClusterId(0)), info.index);
         let mut parts = Vec::from_iter(divide(state));
@@ -84,7 +84,8 @@ impl DividedBackup {
                 bytes.into(),
             ));
         }
-        Ok(Self { digest, cluster_id, metadata: old.metadata.bytes, groups })
+        let origin = Origin { cluster_id, is_stale: false, time_and_date };
+        Ok(Self { digest, origin, metadata: old.metadata.bytes, groups })
     }
 }
 
@@ -138,14 +139,13 @@ impl Fleet<()> {
 
     async fn import_group(
         &self,
-        &DividedBackup { digest, cluster_id, .. }: &DividedBackup,
+        &DividedBackup { digest, origin, .. }: &DividedBackup,
         group: &SavedGroup,
         state: &Bytes,
     ) -> Result<Restored, GroupError> {
         // A restore would make do with fewer voters if a node has not joined yet.
         self.check(&group.placement, &self.client.retry_budget(self.timeout)).await?;
-        let restored =
-            self.restore_group(Origin { cluster_id, is_stale: false }, group.clone(), state.clone()).await?;
+        let restored = self.restore_group(origin, group.clone(), state.clone()).await?;
         // A group from a rehearsal with an older backup must not pass for one of this import.
         if restored.existing > 0 && self.extras_of(group.id).await?.import != Some(digest) {
             let cause = "it exists, and is not from this backup with these groups; import into a new cluster"

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{SavedGroup, blocking, store};
 use crate::api::member::{ClusterId, NodeId};
 use crate::api::status::LogPosition;
+use crate::api::time::Time;
 use crate::fleet::Fleet;
 use crate::fleet::balance::planner::choose_target;
 use crate::fleet::catalog::{CatalogMachine, GroupPlan};
@@ -20,6 +21,7 @@ use crate::fleet::extras::SavedState;
 use crate::fleet::types::{GroupId, Limits, Placement};
 use crate::offline::inspect::Survivor;
 use crate::offline::recover::RecoverError;
+use crate::offline::restore::GAP_RANDOM;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupFile, open_file};
 use crate::storage::group_backup_file::{BackupRecord, BackupTrailer, Decoder, Verified, verify};
@@ -63,6 +65,9 @@ pub struct Origin {
     pub cluster_id: ClusterId,
     /// Whether a recovery wrote it.
     pub is_stale: bool,
+    /// The cluster's time, if it uses one, and the date at that time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_and_date: Option<(Time, Time)>,
 }
 
 /// A verified file with groups. Not a stable API.
@@ -218,7 +223,10 @@ impl Fleet<()> {
         state: Bytes,
     ) -> Result<Restored, GroupError> {
         let SavedGroup { id, index, .. } = saved;
+        // A group that was restored from this file before has used the indexes after the fixed gap.
+        let index = index.saturating_add(self.client.setup.host.random() % GAP_RANDOM);
         self.read_catalog().await?;
+        self.client.preparer.continue_time(origin.time_and_date).await?;
         let old = self.catalog().plan(id);
         let replica_ids = old.iter().flat_map(|plan| &plan.replica_ids);
         let unasked = replica_ids
@@ -403,7 +411,11 @@ impl SavedGroups {
                 end: BackupTrailer { groups, lost, sealed, stateless, truncated }, missing, ..
             } = verify(&path, file.clone())?;
             let (decoder, head, metadata) = Decoder::open(&path, file)?;
-            let origin = Origin { cluster_id: head.cluster_id, is_stale: head.is_stale };
+            let origin = Origin {
+                cluster_id: head.cluster_id,
+                is_stale: head.is_stale,
+                time_and_date: head.time_and_date,
+            };
             let named = Restored { lost, missing, truncated, sealed, stateless, ..Restored::default() };
             Ok(Self { origin, count: groups, metadata, named, decoder })
         })

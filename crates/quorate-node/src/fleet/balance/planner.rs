@@ -24,6 +24,8 @@ pub(crate) struct Topology {
     pub(crate) zones: BTreeMap<NodeId, String>,
     /// Replicas that have stopped, although their node responds.
     pub(crate) stopped: BTreeSet<(GroupId, NodeId)>,
+    /// Moves that do not end for an unknown reason, by their group and revision.
+    pub(crate) stalled: BTreeSet<(GroupId, u64)>,
 }
 
 /// Whether a node takes replicas, keeps them, or gives them up. Ordered from best to worst.
@@ -57,7 +59,8 @@ pub(crate) fn next_moves(plans: &Plans, topology: &Topology) -> BTreeMap<GroupId
     let (in_flight, idle): (Vec<_>, Vec<_>) =
         movable.partition(|(id, plan)| plan.is_moving && topology.failed_target(**id, plan).is_none());
     // The same holds for the first move of a group that is created from a state: it may never get that.
-    let busy = in_flight.iter().filter(|(_, plan)| plan.move_began != Some(plan.generation)).count();
+    let busy = in_flight.iter().filter(|(_, plan)| plan.move_began != Some(plan.generation));
+    let busy = busy.filter(|(id, plan)| !topology.stalled.contains(&(**id, plan.revision))).count();
     let free = plans.balancing.moves_max.saturating_sub(busy);
     for rule in [Planner::redirect, Planner::refill, Planner::even_replicas, Planner::even_leaders] {
         for &(&id, plan) in &idle {

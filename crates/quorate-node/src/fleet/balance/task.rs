@@ -3,7 +3,7 @@
 //! Its moves and settings are in the catalog, so the next leader continues them. Only its observations begin again: after an election,
 //! an absent node gets the whole time to return.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -19,6 +19,13 @@ use crate::fleet::{Fleet, WeakFleet};
 /// its snapshot does not fit, and would otherwise begin again at once.
 const REPORT_TIMEOUTS: u32 = 20;
 
+/// Election timeouts after which a move is stalled if no move has ended in that time, and after which it is in any case.
+///
+/// No node may know why a move hangs, for example if only the link between the group's leader and the target is cut. A stalled move goes
+/// on, but no longer counts for the limit. While other moves end, it more likely waits for its turn to send a snapshot.
+const STALL_TIMEOUTS: u32 = 60;
+const MOVE_TIMEOUTS_MAX: u32 = 1800;
+
 /// The minimum pause after a round, as a multiple of the time that the planner took.
 const PAUSE_FACTOR: u32 = 4;
 
@@ -31,8 +38,10 @@ struct Balancer {
     surveyed: Option<Instant>,
     /// The revision of the catalog and the members for which no move was to begin. While these stay, the planner does not run.
     planned: Option<(u64, Topology)>,
-    /// Whether moves were in flight then. Their targets are watched.
-    is_moving: bool,
+    /// The moves in flight, by their group and revision, and when each was first seen. Their targets are watched.
+    moves: BTreeMap<(GroupId, u64), Instant>,
+    move_ended: Option<Instant>,
+    stalled: BTreeSet<(GroupId, u64)>,
 }
 
 impl Fleet<()> {
@@ -60,16 +69,18 @@ impl Balancer {
     /// Returns the pause until the next round, if that should follow soon.
     async fn round(&mut self, fleet: &Fleet<()>) -> Option<Duration> {
         let seen = self.observe(fleet)?;
-        if fleet.balancing().is_paused || !self.is_moving && self.planned.as_ref() == Some(&seen) {
+        if fleet.balancing().is_paused || self.moves.is_empty() && self.planned.as_ref() == Some(&seen) {
             return None;
         }
         if !fleet.catalog().lock().plans.groups.values().any(|plan| plan.is_automatic()) {
-            (self.planned, self.is_moving) = (Some(seen), false);
+            self.planned = Some(seen);
+            self.note_moves(&BTreeSet::new());
             return None;
         }
         if self.surveyed.is_none_or(|at| at.elapsed() >= fleet.timeout) {
             self.survey(fleet, &seen.1).await;
         }
+        self.find_stalled(fleet.timeout);
         let (seen, pause) = (self.observe(fleet)?, fleet.client.setup.options.heartbeat_interval);
         if self.planned.as_ref() == Some(&seen) {
             return Some(pause);
@@ -77,14 +88,16 @@ impl Balancer {
         let ((_, topology), began) = (seen, Instant::now());
         let plans = fleet.catalog().lock().plans.clone();
         let planned = fleet.client.setup.host.blocking(move || {
-            let is_moving = plans.groups.values().any(|plan| plan.is_automatic() && plan.is_moving);
-            (next_moves(&plans, &topology), is_moving, plans.revision, topology)
+            let moving = plans.groups.iter().filter(|(_, plan)| plan.is_automatic() && plan.is_moving);
+            let moving = BTreeSet::from_iter(moving.map(|(id, plan)| (*id, plan.revision)));
+            (next_moves(&plans, &topology), moving, plans.revision, topology)
         });
-        let (moves, is_moving, basis, topology) = planned.await.ok()?;
+        let (moves, moving, basis, topology) = planned.await.ok()?;
+        self.note_moves(&moving);
         let pause = pause.max(began.elapsed() * PAUSE_FACTOR);
         if moves.is_empty() {
-            (self.planned, self.is_moving) = (Some((basis, topology)), is_moving);
-            return is_moving.then_some(pause);
+            self.planned = Some((basis, topology));
+            return (!moving.is_empty()).then_some(pause);
         }
         let moves = Vec::from_iter(moves.into_iter().take(fleet.batch_size()));
         tracing::debug!(groups = moves.len(), "balancing groups");
@@ -93,6 +106,30 @@ impl Balancer {
         let stored = fleet.client.change(&change, &budget).await;
         stored.inspect_err(|error| tracing::debug!(%error, "cannot store moves; trying again")).ok()?;
         Some(pause)
+    }
+
+    fn note_moves(&mut self, moving: &BTreeSet<(GroupId, u64)>) {
+        let now = Instant::now();
+        if self.moves.keys().any(|known| !moving.contains(known)) {
+            self.move_ended = Some(now);
+        }
+        self.moves = moving.iter().map(|id| (*id, self.moves.get(id).copied().unwrap_or(now))).collect();
+        self.stalled.retain(|id| moving.contains(id));
+    }
+
+    fn find_stalled(&mut self, timeout: Duration) {
+        let (now, known) = (Instant::now(), self.stalled.len());
+        let is_older = |at: Instant, timeouts| now - at >= timeout.saturating_mul(timeouts);
+        let is_blocked = self.move_ended.is_none_or(|at| is_older(at, STALL_TIMEOUTS));
+        let timeouts = if is_blocked { STALL_TIMEOUTS } else { MOVE_TIMEOUTS_MAX };
+        self.stalled.extend(self.moves.iter().filter(|(_, at)| is_older(**at, timeouts)).map(|(id, _)| *id));
+        if let Some((first_group, _)) = self.stalled.first().filter(|_| self.stalled.len() > known) {
+            tracing::warn!(
+                moves = self.stalled.len(),
+                first_group,
+                "automatic moves do not end; see the status of their groups"
+            );
+        }
     }
 
     /// The revision of the catalog, and the members. `None` while this leader has no quorum, and so cannot judge who is absent.
@@ -115,6 +152,7 @@ impl Balancer {
                 *availability = Availability::Full;
             }
         }
+        topology.stalled.clone_from(&self.stalled);
         topology.stopped = self.stopped.keys().copied().collect();
         Some((fleet.catalog().lock().plans.revision, topology))
     }
@@ -123,15 +161,21 @@ impl Balancer {
     async fn survey(&mut self, fleet: &Fleet<()>, topology: &Topology) {
         let nodes = topology.nodes.iter().filter(|(_, it)| it.responds());
         let queries = nodes.map(|(&node, _)| async move {
-            Some((node, timeout(fleet.timeout, fleet.status_on(node)).await.ok()?.ok()?))
+            let status = timeout(fleet.timeout, fleet.status_on(node)).await.ok()?.ok()?;
+            let mut stopped = None;
+            if status.ill_count > status.ill.len() {
+                stopped = timeout(fleet.timeout, fleet.stopped_on(node)).await.ok().and_then(Result::ok);
+            }
+            Some((node, status, stopped.unwrap_or_default()))
         });
         let (statuses, now) = (join_all(queries).await, Instant::now());
-        for (node, status) in statuses.into_iter().flatten() {
+        for (node, status, stopped) in statuses.into_iter().flatten() {
+            self.stopped.extend(stopped.into_iter().map(|group| ((group, node), now)));
             self.full.extend(status.is_full.then_some((node, now)));
             for replica in status.ill {
                 match replica.illness {
                     Some(HealthProblem::NoSpace { node }) => _ = self.full.insert(node, now),
-                    Some(HealthProblem::Failed { .. } | HealthProblem::Damaged { .. }) => {
+                    Some(problem) if problem.has_stopped() => {
                         self.stopped.insert((replica.id, node), now);
                     }
                     _ => {}

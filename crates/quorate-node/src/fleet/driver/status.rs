@@ -3,10 +3,12 @@
 use super::FleetDriver;
 use crate::fleet::catalog;
 use crate::fleet::entry::Key;
-use crate::fleet::types::{Counters, FleetStatus, GroupStatus};
+use crate::fleet::types::{Counters, FleetStatus, GroupId, GroupStatus};
 
 /// Maximum groups that a status names, in each of its lists.
 const NAMED_MAX: usize = 100;
+/// Maximum stopped replicas that the balancer learns of. Their ids must fit into a frame.
+const STOPPED_MAX: usize = 100_000;
 
 impl FleetDriver {
     pub(super) fn status(&mut self) -> FleetStatus {
@@ -28,6 +30,7 @@ impl FleetDriver {
         let members = local.state().members();
         let (groups, messages_sent) =
             (self.catalog.lock().plans.groups.len(), self.context.links.messages_sent);
+        let usage = self.context.setup.deduplication.get();
         FleetStatus {
             groups,
             catalog_version: catalog::VERSION,
@@ -36,6 +39,8 @@ impl FleetDriver {
             ill_count: unhealthy.len(),
             ill: unhealthy.iter().take(NAMED_MAX).filter_map(|(_, key)| self.group_status(*key)).collect(),
             log_bytes: log.bytes(),
+            key_bytes: usage.key_bytes,
+            session_bytes: usage.session_bytes,
             is_full: !log.has_space(),
             removing: members
                 .membership
@@ -46,6 +51,11 @@ impl FleetDriver {
             counters: Counters { messages_sent, ..self.context.counters },
             ..status
         }
+    }
+
+    pub(super) fn stopped(&self) -> Vec<GroupId> {
+        let stopped = self.absent.values().filter(|absent| absent.problem.has_stopped());
+        stopped.map(|absent| absent.group).take(STOPPED_MAX).collect()
     }
 
     pub(super) fn group_status(&mut self, key: Key) -> Option<GroupStatus> {

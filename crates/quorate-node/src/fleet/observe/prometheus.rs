@@ -13,8 +13,9 @@ use crate::fleet::catalog::GROUPS_MAX;
 use crate::fleet::types::{FleetStatus, GroupId};
 use crate::observe::prometheus::MetricsText;
 use crate::state::state_machine::StateMachine;
+use crate::verify::VerifiedGroups as _;
 
-/// Interval at which the alarm looks at all replicas.
+/// Minimum interval at which the alarm looks at all replicas.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// Maximum time that the metrics wait for the status of the groups. Those of the node should arrive in any case.
@@ -43,10 +44,15 @@ impl Fleet<()> {
         self.node().watch_limit("groups", "remove or merge groups", move || {
             (counted.upgrade().map_or(0, |fleet| fleet.catalog().lock().plans.groups.len()), GROUPS_MAX)
         });
+        let (usage, max) = (self.client.setup.deduplication.clone(), self.client.setup.limits.key_bytes);
+        let advice = "groups refuse new idempotency keys at the limit; let busy clients use request ids, or raise `Limits::key_bytes`";
+        self.node().watch_limit("group_key_bytes", advice, move || {
+            [usage.get().key_bytes, max].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)).into()
+        });
         self.inner().local.lifecycle().spawn(async move {
             let (mut before, mut worst) = (BTreeSet::new(), None);
             loop {
-                sleep(CHECK_EVERY).await;
+                sleep(if before.is_empty() { fleet.scan_interval().max(CHECK_EVERY) } else { CHECK_EVERY }).await;
                 let Some(fleet) = fleet.upgrade() else { return };
                 let Some((unhealthy, mut phrases)) = fleet.unhealthy_groups().await else { continue };
                 // Keep naming one group while it is unhealthy, so that the text does not change with each check.
@@ -102,6 +108,12 @@ fn render(text: &mut MetricsText, status: &FleetStatus) {
         text.single(name, "gauge", help, Some(value));
     }
     text.single("group_log_bytes", "gauge", "Size of the log that the groups share.", Some(status.log_bytes));
+    text.single(
+        "group_session_bytes",
+        "gauge",
+        "Memory for the sessions of clients.",
+        Some(status.session_bytes),
+    );
     let counters = &status.counters;
     for (name, help, value) in [
         (

@@ -22,6 +22,7 @@ use crate::api::member::NodeId;
 use crate::cluster::peers::StreamPurpose;
 use crate::fleet::catalog::GroupPlan;
 use crate::fleet::catalog::locations::hosting_node;
+use crate::fleet::driver::DriverRequest;
 use crate::fleet::entry::ReplicaId;
 use crate::fleet::error::GroupError;
 use crate::fleet::extras::SavedState;
@@ -39,8 +40,11 @@ const SILENCE_MAX: Duration = Duration::from_secs(50);
 pub(crate) const PIECE_BYTES: usize = 256 * 1024;
 const PIECES_MAX: usize = 4;
 /// Maximum queries that are answered at once, and maximum states among them. Each state is held in memory.
-const QUERIES_MAX: usize = 64;
+const QUERIES_MAX: usize = STATE_QUERIES_MAX + 64;
 pub(crate) const STATES_MAX: usize = 4;
+/// Maximum queries that have or await a permit for a state. Further ones get no response. They may wait for a minute, and if they took
+/// all places, this node would tell no status, and look dead.
+const STATE_QUERIES_MAX: usize = 128;
 /// Maximum groups that a survey names.
 const NAMED_MAX: usize = 100;
 /// The pause of queries to a node that did not respond, as a multiple of the time that the failed query took.
@@ -78,6 +82,7 @@ pub struct GroupSurvey {
 #[serde(rename_all = "snake_case")]
 enum FleetQuery {
     Status,
+    Stopped,
     Replica(GroupId),
     /// Only earlier versions ask for a stale state, and name no generation.
     State {
@@ -190,6 +195,18 @@ impl Fleet<()> {
             return Ok(self.status().await?);
         }
         Ok(self.query(node, FleetQuery::Status).await?.0)
+    }
+
+    /// The groups whose replicas on a node have stopped. A status names only the first ones.
+    pub(crate) async fn stopped_on(&self, node: NodeId) -> Result<Vec<GroupId>, QueryError> {
+        if node == self.inner().local.id() {
+            return Ok(self.stopped_here().await?);
+        }
+        Ok(self.query(node, FleetQuery::Stopped).await?.0)
+    }
+
+    async fn stopped_here(&self) -> Result<Vec<GroupId>, GroupError> {
+        self.client.request(DriverRequest::Stopped).await.ok_or_else(|| self.client.stopped())
     }
 
     pub(crate) async fn replica_on(&self, node: NodeId, group: GroupId) -> Result<GroupStatus, QueryError> {
@@ -311,7 +328,7 @@ impl Fleet<()> {
     pub(crate) fn serve_queries(&self) {
         let (fleet, mut streams) = (self.downgrade(), self.inner().peers.accept(StreamPurpose::Question));
         self.inner().local.lifecycle().spawn(async move {
-            let (fleet, states) = (&fleet, &Semaphore::new(STATES_MAX));
+            let (fleet, states) = (&fleet, &[STATE_QUERIES_MAX, STATES_MAX].map(Semaphore::new));
             let served = stream::poll_fn(|cx| streams.poll_recv(cx)).for_each_concurrent(
                 QUERIES_MAX,
                 |(node, _, stream)| async move {
@@ -358,18 +375,22 @@ impl SilentNodes {
 
 async fn serve_query(
     fleet: &WeakFleet,
-    states: &Semaphore,
+    [state_queries, states]: &[Semaphore; 2],
     mut stream: FrameStream,
 ) -> Result<(), QueryError> {
     let query = serde_json::from_slice(&receive(&mut stream).await?).map_err(unreachable)?;
     let fleet = fleet.upgrade().ok_or_else(|| unreachable("this node stops"))?;
     // A report sends no state, but reads the replica's snapshot into memory.
     let _permit = match query {
-        FleetQuery::Status | FleetQuery::Replica(_) => None,
-        _ => Some(states.acquire().await),
+        FleetQuery::Status | FleetQuery::Stopped | FleetQuery::Replica(_) => None,
+        _ => Some((
+            state_queries.try_acquire().map_err(|_| unreachable("too many queries wait for states"))?,
+            states.acquire().await,
+        )),
     };
     match query {
         FleetQuery::Status => send(&stream, &fleet.status().await),
+        FleetQuery::Stopped => send(&stream, &fleet.stopped_here().await),
         FleetQuery::Replica(group) => send(&stream, &fleet.group(group).status().await),
         FleetQuery::Report { group, replica_id } => {
             send(&stream, &fleet.report_here(group, replica_id).await)

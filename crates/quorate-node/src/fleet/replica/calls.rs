@@ -21,8 +21,8 @@ impl GroupReplica {
     pub(crate) fn call(&mut self, context: &mut DriverContext, call: LeaderCall, caller: CallOrigin) {
         match call {
             LeaderCall::Propose { proposal, frees_space } => match self.refusal(context, frees_space) {
-                Some(refusal) => context.complete_call(caller, refusal),
-                None if !self.machine.has_key_bytes_for(&proposal) => {
+                Some(refusal) => context.complete_call(caller, self.unless_retry(refusal, &proposal)),
+                None if !self.machine.has_key_bytes_for(&proposal, context.setup.limits.key_bytes) => {
                     context.complete_call(caller, CallOutcome::TooManyKeyBytes)
                 }
                 None => self.propose(context, EntryKind::Command { frees_space }, &proposal, caller),
@@ -31,6 +31,27 @@ impl GroupReplica {
             LeaderCall::Seal => self.propose(context, EntryKind::Seal, &Bytes::new(), caller),
             LeaderCall::ReadIndex { by_lease } => self.read(context, by_lease, caller),
         }
+    }
+
+    /// On a leader: proposes to evict all sessions of clients but the newest ones.
+    pub(crate) fn evict_sessions(&mut self, context: &DriverContext, keep: usize) {
+        if self.refusal(context, true).is_none()
+            && let Ok(id) = self.core.propose(context.now, 1)
+        {
+            self.unwritten.push_back(EntryHeader { id, kind: EntryKind::EvictSessions { keep } }.entry(&[]));
+        }
+    }
+
+    /// Gives the retry of a client its stored response instead of a final refusal. The first copy may be the very command that has
+    /// exceeded the quota, and the client would conclude that it had no effect. The response is committed, so it needs no further entry.
+    fn unless_retry(&self, refusal: CallOutcome, proposal: &[u8]) -> CallOutcome {
+        let awaited = match refusal {
+            CallOutcome::OverQuota { .. } => self.core.log().last(),
+            // Later entries may wait for space for any time.
+            CallOutcome::NoSpace => self.core.committed(),
+            _ => return refusal,
+        };
+        self.machine.stored_outcome(proposal, self.core.applied() < awaited).unwrap_or(refusal)
     }
 
     /// Why this replica accepts no command now. It may also start a remedy: a leadership transfer, or a snapshot.

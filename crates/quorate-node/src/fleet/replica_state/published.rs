@@ -5,9 +5,13 @@ use std::sync::{MutexGuard, PoisonError};
 use futures_util::future::BoxFuture;
 
 use super::ReplicaState;
+use crate::fleet::deduplication::{NodeUsage, UsageShare};
 use crate::fleet::entry::GroupProposal;
 use crate::fleet::timers::{GroupTimer, TimerKind};
+use crate::fleet::wire::CallOutcome;
 use crate::node::subscription::FeedProgress;
+use crate::state::client_sessions::reply_to_duplicate;
+use crate::state::command::unpanicked;
 use crate::state::feed::FeedError;
 use crate::state::idempotency::IdempotencyTable;
 
@@ -20,12 +24,16 @@ pub(super) struct PublishedState {
     /// The size of the extras in the stored snapshot.
     extras_bytes: u64,
     has_ended: bool,
+    usage: UsageShare,
 }
 
 impl ReplicaState {
     /// Updates the copy after a change. Only this method blocks.
     pub(crate) fn publish(&self) {
-        let keys = self.header().extras.as_ref().and_then(|extras| extras.keys.clone());
+        let header = self.header();
+        let keys = header.extras.as_ref().and_then(|extras| extras.keys.clone());
+        self.published().usage.count(header.extras.as_deref());
+        drop(header);
         let has_timers = self.application.wake_version().is_some() && !self.is_sealed();
         let next_wake = if has_timers { self.application.next_wake() } else { Ok(None) };
         let next_wake = next_wake
@@ -50,12 +58,41 @@ impl ReplicaState {
         self.audit.range().end.saturating_sub(1)
     }
 
-    /// See [`IdempotencyTable::has_bytes_for`].
-    pub(crate) fn has_key_bytes_for(&self, proposal: &[u8]) -> bool {
+    /// Counts the keys and sessions for a node, from the next [`publish`](Self::publish) on.
+    pub(crate) fn count_in(&self, node: &NodeUsage) {
+        self.published().usage = node.share();
+    }
+
+    /// See [`UsageShare::sessions_to_keep`].
+    pub(crate) fn sessions_to_keep(&self, node_limit: u64) -> Option<usize> {
+        self.published().usage.sessions_to_keep(node_limit)
+    }
+
+    /// The outcome that is stored for the request id or the key of a proposal. [`CallOutcome::Busy`] if that is not known yet, because
+    /// the state is being changed, or `lags` behind entries that may include the request.
+    pub(crate) fn stored_outcome(&self, proposal: &[u8], lags: bool) -> Option<CallOutcome> {
+        let command = GroupProposal::decode(proposal).ok()?.command;
+        if self.is_sealed() || command.request.is_none() && command.keyed().is_none() {
+            return None;
+        }
+        let stored = self.header.try_lock().ok().map(|header| header.extras.as_ref()?.stored_reply(&command));
+        match stored {
+            Some(Some(first)) => {
+                unpanicked(|| reply_to_duplicate(&*self.application, &first, &command).into()).ok()
+            }
+            Some(None) if !lags => None,
+            _ => Some(CallOutcome::Busy),
+        }
+    }
+
+    /// Whether the limits of the [group](IdempotencyTable::has_bytes_for) and of its node allow the key of a proposal.
+    pub(crate) fn has_key_bytes_for(&self, proposal: &[u8], node_limit: u64) -> bool {
         let keys = self.published().keys.clone();
         let fits = keys.and_then(|keys| {
             let command = GroupProposal::decode(proposal).ok()?.command;
-            Some(keys.has_bytes_for(&command.keyed()?.0.key, command.stamp()?))
+            let (key, now) = (command.keyed()?.0.key, command.stamp()?);
+            let is_node_full = self.published().usage.has_too_many_keys(node_limit);
+            Some(keys.has_bytes_for(&key, now) && !(is_node_full && keys.grows_by(&key, now)))
         });
         fits.unwrap_or(true)
     }

@@ -11,7 +11,7 @@ fn apply(plans: &mut Plans, command: CatalogCommand) {
 
 fn topology(nodes: NodeId, zones: u64) -> Topology {
     let zones = (1..=nodes).filter_map(|node| Some((node, node.checked_rem(zones)?.to_string()))).collect();
-    Topology { nodes: (1..=nodes).map(|node| (node, Up)).collect(), zones, stopped: BTreeSet::new() }
+    Topology { nodes: (1..=nodes).map(|node| (node, Up)).collect(), zones, ..Topology::default() }
 }
 
 fn created(groups: u64, copies: usize, topology: &Topology) -> Plans {
