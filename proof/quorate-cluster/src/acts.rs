@@ -159,6 +159,8 @@ verbs! {
     Overflow "overflow" NO 1,
     Damage "damage" NO 3,
     Ticket "ticket" NO 2,
+    ClockRate "clock-rate" NO 2,
+    Import "import" NO 1,
     Split "split" NO 3,
     Failover "failover" NO 3,
     SlowDrop "slow-drop" NO 1,

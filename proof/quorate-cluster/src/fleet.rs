@@ -7,6 +7,7 @@ mod clients;
 mod cluster;
 mod disks;
 mod draw;
+mod import;
 mod ledger;
 mod members;
 mod model;
@@ -40,6 +41,8 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("groups created from a snapshot", 1),
     ("groups recovered", 1),
     ("groups removed", 1),
+    ("groups that a repeated import created", 1),
+    ("groups that a repeated import kept", 1),
     ("groups that served during a fault", 1),
     ("late disks that returned under a new id", 1),
     ("leaders lost under overload", 1),
@@ -60,6 +63,7 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("survivors that rejoined", 1),
     ("tickets expired on a replica", 1),
     ("tickets requested again", 1),
+    ("tickets that lasted beside a wrong clock", 1),
     ("ways out of full disks", 1),
 ];
 
@@ -67,7 +71,7 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
 pub(crate) fn parse(text: &str) -> Result<Acts, String> {
     use Verb::*;
     let machines = |&Act { verb, numbers: [first, second, third, fourth] }: &Act| match verb {
-        Pass | Lag | Serve | Backup | Isolate | Lose | Split | CreateFrom => [0, 0],
+        Pass | Lag | Serve | Backup | Isolate | Lose | Split | CreateFrom | Import => [0, 0],
         RemoveGroup | Abandon | Burst | Bloat | Escape | SlowDrop | Balance => [0, 0],
         Cut | Block | Bridge | Survive => [first, second],
         Damage => [first, third],

@@ -24,7 +24,7 @@ use crate::simulation::events::note;
 const OLD: GroupId = 99;
 const NEW: GroupId = 0;
 /// The machine on which backups are stored and restored.
-const ARCHIVE: Machine = 200;
+pub(crate) const ARCHIVE: Machine = 200;
 const FILE: &str = "/backup";
 /// Time for which the receiver of a backup stalls. A split takes less.
 const STALL: Duration = Duration::from_millis(600);

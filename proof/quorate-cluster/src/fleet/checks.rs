@@ -165,6 +165,7 @@ impl Play<'_> {
         for backup in std::mem::take(&mut self.backups) {
             self.restore(backup, was_calm).await?;
         }
+        self.complete_import().await?;
         self.rebalance().await?;
         let (nodes, mut catalog) = (self.cluster.ids(), self.catalog().await?);
         let known: BTreeSet<_> =

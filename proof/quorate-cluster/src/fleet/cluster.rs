@@ -218,6 +218,10 @@ impl<'a> Cluster<'a> {
         self.impose();
     }
 
+    pub(crate) fn set_clock_rate(&mut self, id: Machine, permille: u64) {
+        self.change(id, |node| node.machine.set_clock_rate(permille.try_into().unwrap_or(u32::MAX)));
+    }
+
     pub(crate) fn fill(&mut self, id: Machine) {
         self.change(id, |node| {
             node.machine.disk(DATA).set_capacity(Some(0));
@@ -300,6 +304,7 @@ impl<'a> Cluster<'a> {
     fn mend(&mut self, id: Machine) {
         self.change(id, |node| {
             node.machine.fail_power_after(None);
+            node.machine.set_clock_rate(1000);
             node.machine.disk(DATA).set_capacity(Some(DISK_BYTES));
             (node.loses_power, node.is_full) = (false, false);
         });

@@ -58,12 +58,19 @@ pub(crate) fn draw(seed: u64) -> Acts {
     // Last, because each later check would have to visit the crowd.
     if draw.chance(16) {
         draw.failover();
-    } else if own.chance(1, 4) {
+        return Acts(draw.acts);
+    }
+    if own.chance(1, 4) {
         draw.balancing();
     } else if draw.chance(4) {
         draw.power_failure_of_new_group();
     } else if draw.nodes.len() > 4 && draw.chance(2) {
         draw.decommission_beside_silent_voter();
+    }
+    match tickets.below(6) {
+        0 => draw.import(),
+        1 => draw.timers(),
+        _ => {}
     }
     Acts(draw.acts)
 }
@@ -510,6 +517,56 @@ impl Draw {
             }
         }
         self.add(Verb::Balanced, &[]);
+    }
+}
+
+/// Imports and the time.
+impl Draw {
+    /// Faults meet two attempts at an import. The next check completes it.
+    fn import(&mut self) {
+        let [voters, ..] = self.placement();
+        self.add(Verb::Heal, &[]);
+        self.add(Verb::Clients, &[]);
+        for _ in 0..2 {
+            let (victim, ms) = (self.node(), self.random.below(120));
+            if self.chance(3) {
+                self.wrong_clock(victim);
+            }
+            self.add(Verb::Import, &[voters]);
+            self.add(Verb::Pass, &[ms]);
+            if self.chance(3) {
+                self.add(Verb::PowerFailAll, &[]);
+                self.add(Verb::Heal, &[]);
+            }
+            self.fault(victim);
+            self.add(Verb::Pass, &[2000]);
+        }
+        if self.chance(3) {
+            self.operation();
+        }
+    }
+
+    /// Timers run while one clock goes wrong, and another fault may hit any node.
+    fn timers(&mut self) {
+        let (wrong, victim, group) = (self.node(), self.node(), self.group());
+        self.add(Verb::Heal, &[]);
+        self.add(Verb::Ticket, &[victim, group]);
+        self.pass();
+        self.wrong_clock(wrong);
+        self.add(Verb::Ticket, &[wrong, group]);
+        self.changes();
+        self.fault(victim);
+        for node in self.nodes.clone() {
+            self.add(Verb::Ticket, &[node, group]);
+            self.add(Verb::Pass, &[700]);
+        }
+    }
+
+    fn wrong_clock(&mut self, node: u64) {
+        match self.random.pick([None, None, Some(0), Some(3000)]) {
+            Some(permille) => self.add(Verb::ClockRate, &[node, permille]),
+            None => self.add_one_of([Verb::ClockAhead, Verb::ClockBack], &[node]),
+        }
     }
 }
 

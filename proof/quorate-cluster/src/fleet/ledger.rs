@@ -105,7 +105,7 @@ impl StateMachine for Ledger {
     }
 
     fn next_wake(&self) -> Option<Time> {
-        self.tickets.expiries.first().copied()
+        self.tickets.expiries.first().map(|(expiry, _)| *expiry)
     }
 
     fn wake(&mut self, index: u64) {

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -17,6 +18,7 @@ use crate::fleet::balance::Balance;
 use crate::fleet::checks::answer;
 use crate::fleet::clients::{Clients, Read};
 use crate::fleet::cluster::{Cluster, QUOTA_BYTES};
+use crate::fleet::import::Import;
 use crate::fleet::ledger::Load;
 use crate::fleet::model::Change;
 use crate::fleet::program::Machine;
@@ -47,18 +49,30 @@ pub(crate) struct Play<'a> {
     /// The groups that may be over their quota.
     pub(crate) bloated: BTreeSet<GroupId>,
     pub(crate) balance: Balance,
+    pub(crate) import: Option<Import>,
 }
 
 pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
     let (acts, seed) = (Workload::Fleet.parse(&run.acts).map_err(Trouble::Cannot)?, run.seed);
-    let (world, is_busy) = (World::new(seed), Cell::new(false));
+    let (world, is_busy) = (Rc::new(World::new(seed)), Cell::new(false));
+    record::with(|record| record.world = Rc::downgrade(&world));
     world.block_on(async {
         let mut random = Random::new(!seed);
         let cluster = Cluster::new(&world, &mut random, acts.has(&divergence::VERBS));
         let calls = call_at_random(cluster.clients.clone(), Random::new(random.below(u64::MAX)), &is_busy);
-        let (is_calm, is_settled, backups, dead, bloated, balance) = Default::default();
-        let mut play =
-            Play { cluster, random, is_busy: &is_busy, is_calm, is_settled, backups, dead, bloated, balance };
+        let (is_calm, is_settled, backups, dead, bloated, balance, import) = Default::default();
+        let mut play = Play {
+            cluster,
+            random,
+            is_busy: &is_busy,
+            is_calm,
+            is_settled,
+            backups,
+            dead,
+            bloated,
+            balance,
+            import,
+        };
         let all = async {
             for act in acts.0.iter().chain([&Act::new(Verb::Check, &[])]) {
                 note(format_args!("== {act}"));
@@ -145,6 +159,7 @@ impl Play<'_> {
                 self.bloated.extend((fourth << 10 > QUOTA_BYTES / 2).then_some(first));
                 clients.copy(self.operator(), first, second, self.placement(third, 0, 0), fourth);
             }
+            Verb::Import => self.import(self.placement(first, 0, 0)).await?,
             Verb::Place => self.change(first, Change::Place(self.placement(second, third, fourth))),
             Verb::RemoveGroup => self.change(first, Change::Remove),
             Verb::Abandon => self.change(first, Change::Abandon),
@@ -188,6 +203,10 @@ impl Play<'_> {
         match verb {
             Verb::Kill | Verb::PowerFail if self.is_calm => self.dead = Some(node),
             Verb::Start | Verb::Heal => self.dead = None,
+            Verb::ClockAhead | Verb::ClockBack | Verb::ClockRate => record::with(|record| {
+                record.wrong_clocks.insert(node);
+                record.may_time_jump |= 2 * record.wrong_clocks.len() >= self.cluster.ids().len();
+            }),
             _ => {}
         }
         self.is_calm = false;
@@ -201,6 +220,7 @@ impl Play<'_> {
             Verb::PowerFail => cluster.fail_power(node),
             Verb::PowerFailAt => cluster.fail_power_after(node, number),
             Verb::PowerFailAll => all.into_iter().for_each(|each| cluster.fail_power(each)),
+            Verb::ClockRate => cluster.set_clock_rate(node, number),
             Verb::Fill => cluster.fill(node),
             Verb::Heal => cluster.heal(),
             _ => cluster.inflict(Act::new(verb, &[node, number])),

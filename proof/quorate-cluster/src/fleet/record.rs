@@ -2,10 +2,13 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Weak;
+use std::time::Duration;
 
 use quorate_check::Tally;
 use quorate_node::NodeId;
 use quorate_node::fleet::GroupId;
+use quorate_node::testing::World;
 
 use crate::faults::Faults;
 use crate::fleet::model::Model;
@@ -27,6 +30,12 @@ pub(crate) struct Record {
     pub(crate) faults: Faults,
     /// The group of each ticket that was requested. Their numbers begin at 1.
     pub(crate) tickets: Vec<GroupId>,
+    /// The virtual time of the first request for each ticket whose lifetime is checked.
+    pub(crate) requested: BTreeMap<u64, Duration>,
+    /// The machines that have had a wrong clock, and whether the others were ever no majority.
+    pub(crate) wrong_clocks: BTreeSet<Machine>,
+    pub(crate) may_time_jump: bool,
+    pub(crate) world: Weak<World>,
 }
 
 thread_local! {
@@ -50,6 +59,11 @@ pub(crate) fn check(tell: impl FnOnce(&mut Model) -> Verdict) {
         note(format_args!("{promise:?} is broken: {what}"));
         with(|record| _ = record.violation.get_or_insert(Violation(promise, what)));
     }
+}
+
+/// The virtual time since the run began. No clock of a machine affects it.
+pub(crate) fn elapsed() -> Duration {
+    with(|record| record.world.upgrade()).map_or(Duration::ZERO, |world| world.elapsed())
 }
 
 pub(crate) fn count(event: &str, times: u64) {

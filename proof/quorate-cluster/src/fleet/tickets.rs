@@ -12,13 +12,16 @@ use quorate_node::{IdempotencyKey, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::fleet::checks::{Catalog, answer, unless, until};
+use crate::fleet::import::{IMPORTED, IMPORTED_TICKET};
 use crate::fleet::ledger::{Command, Ledger, Load};
 use crate::fleet::play::{Play, pick};
 use crate::fleet::program::Machine;
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, ensure};
 
-const LIFETIME: Duration = Duration::from_millis(1500);
+pub(crate) const LIFETIME: Duration = Duration::from_millis(1500);
+/// What a group promises of that while most clocks are right: 91 %, less 0.2 s.
+const LIFETIME_MIN: Duration = Duration::from_millis(1165);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tickets {
@@ -26,8 +29,8 @@ pub(crate) struct Tickets {
     /// The time of the last change.
     changed: Time,
     issued: BTreeSet<u64>,
-    /// In ascending order.
-    pub(crate) expiries: Vec<Time>,
+    /// In ascending order, each with its ticket.
+    pub(crate) expiries: Vec<(Time, u64)>,
     /// The number of changes. Each is an event with its number.
     changes: u64,
 }
@@ -36,14 +39,14 @@ impl Tickets {
     pub(crate) fn issue(&mut self, ticket: u64) -> u64 {
         let is_new = self.issued.insert(ticket);
         record::check(|_| ensure(is_new, Promise::Once, || format!("ticket {ticket} is issued twice")));
-        self.expiries.push(self.now + LIFETIME);
+        self.expiries.push((self.now + LIFETIME, ticket));
         self.change()
     }
 
     /// Ends at most one ticket, so that the others need further wake entries.
     pub(crate) fn expire(&mut self) -> u64 {
-        if self.expiries.first().is_some_and(|first| *first <= self.now) {
-            self.expiries.remove(0);
+        if self.expiries.first().is_some_and(|(first, _)| *first <= self.now) {
+            check_lifetime(self.expiries.remove(0).1);
             count("tickets expired on a replica", 1);
         }
         self.change()
@@ -65,6 +68,8 @@ impl Play<'_> {
     /// Subscribes on a node, and asks for one ticket with a request id and one with a key.
     pub(crate) fn ask_for_tickets(&mut self, node: Machine, group: GroupId) {
         self.is_calm = false;
+        // The time of the fleet may now begin before an import continues that of its backup.
+        record::with(|record| record.requested.remove(&IMPORTED_TICKET));
         let clients = &self.cluster.clients;
         drop(clients.call(node, move |fleet| async move { drop(tokio::spawn(watch(fleet, group))) }));
         for _ in 0..2 {
@@ -72,6 +77,7 @@ impl Play<'_> {
                 record.tickets.push(group);
                 record.tickets.len() as u64
             });
+            note_request(ticket);
             drop(clients.call(node, move |fleet| ask(fleet, group, ticket)));
         }
     }
@@ -90,8 +96,10 @@ impl Play<'_> {
 
     async fn await_expiry(&self, catalog: &Catalog) -> Verdict {
         let groups = BTreeSet::from_iter(record::with(|record| record.tickets.clone()));
-        for (group, node) in
-            groups.into_iter().filter_map(|group| Some((group, *catalog.get(&group)?.voters.first()?)))
+        for (group, node) in groups
+            .into_iter()
+            .chain(IMPORTED)
+            .filter_map(|group| Some((group, *catalog.get(&group)?.voters.first()?)))
         {
             let read = move |fleet: Fleet<Ledger>| async move {
                 fleet.group(group).read(|ledger| ledger.tickets.clone()).await
@@ -104,6 +112,24 @@ impl Play<'_> {
         }
         Ok(())
     }
+}
+
+pub(crate) fn note_request(ticket: u64) {
+    let now = record::elapsed();
+    record::with(|record| record.requested.insert(ticket, now));
+}
+
+fn check_lifetime(ticket: u64) {
+    let requested =
+        record::with(|record| record.requested.get(&ticket).copied().filter(|_| !record.may_time_jump));
+    let Some(age) = requested.map(|requested| record::elapsed() - requested) else { return };
+    record::check(|_| {
+        ensure(age >= LIFETIME_MIN, Promise::Lasts, || format!("ticket {ticket} ends after {age:?}"))
+    });
+    count(
+        "tickets that lasted beside a wrong clock",
+        record::with(|record| !record.wrong_clocks.is_empty()).into(),
+    );
 }
 
 async fn ask(fleet: Fleet<Ledger>, group: GroupId, ticket: u64) -> Result<(), GroupError> {
