@@ -82,6 +82,10 @@ impl Cluster {
         self.dir.path().join(id.to_string())
     }
 
+    pub(crate) fn peer_address(&self, id: usize) -> String {
+        self.address(id + 3)
+    }
+
     fn address(&self, port: usize) -> String {
         self.ports[port].local_addr().unwrap().to_string()
     }
@@ -93,7 +97,7 @@ impl Cluster {
         let mut command = Command::new(&*self.program.borrow());
         command
             .args(["serve", "--id", &id.to_string(), "--snapshot-every", "50", "--snapshot-keep", "10"])
-            .args(["--listen", &self.address(id - 1), "--peer-listen", &self.address(id + 3)])
+            .args(["--listen", &self.address(id - 1), "--peer-listen", &self.peer_address(id)])
             .args(["--join", &[4, 5, 6].map(|port| self.address(port)).join(",")])
             .args((id == 4).then_some("--learner"))
             .arg("--data")

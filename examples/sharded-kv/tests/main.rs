@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
 mod cluster;
+#[path = "../src/range.rs"]
+mod range;
 mod upgrade;
 
 use std::cell::{Cell, RefCell};

@@ -4,9 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quorate_node::fleet::{BalancingChange, Fleet, GroupError, Placement};
+use quorate_node::sessions::Client;
+use quorate_node::{IdempotencyKey, Node};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, DEADLINE, NODES, PROGRAM, until};
+use crate::range::{self, FIRST, Range};
 use crate::{Change, Run};
 
 /// The program of an older version; `cargo xtask upgrade` builds and sets it. Without it, the cluster is restarted node by node with
@@ -44,6 +48,47 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
         }
     };
     run.write_during(operator).await;
+}
+
+/// Node 4 runs in this process, because the example does not use these features.
+#[tokio::test]
+async fn a_cluster_is_upgraded_before_it_uses_what_acaaaa0_cannot_read() {
+    let older = std::env::var(OLDER).ok().filter(|program| program.contains("acaaaa0"));
+    let run = Run::start(Path::new(older.as_deref().unwrap_or(PROGRAM))).await;
+    let cluster = &run.cluster;
+    let builder = Node::builder(4, cluster.data(4), cluster.peer_address(4)).request_timeout(DEADLINE);
+    let fleet = Fleet::start(builder.join_as_learner(cluster.peer_address(1)), Range::new).await.unwrap();
+    cluster.program.replace(PROGRAM.into());
+    for id in (1..=3).filter(|_| older.is_some()) {
+        // On a busy machine, the error may first name a member that was slow to respond.
+        until(async |_| {
+            let errors = use_new_features(&fleet).await.map(Result::unwrap_err);
+            println!("before the upgrade of node {id}: {:#?}", errors.each_ref().map(GroupError::to_string));
+            let is_clear = |error: &GroupError| {
+                !error.may_have_effect()
+                    && (id..=3).any(|old| error.to_string().contains(&format!("node {old} ")))
+            };
+            if errors.iter().all(is_clear) { Ok(()) } else { Err(format!("{errors:?}")) }
+        })
+        .await;
+        assert_eq!(fleet.fetch_groups().await.unwrap().len(), 1);
+        assert_eq!(cluster.send_or("GET /kv/new", "", Some("no_key")).await, None);
+        run.wait_for(&[1, 2, 3], "ill_count", 0).await;
+        cluster.terminate(id).await;
+        cluster.start(id);
+        until(async |_| cluster.ask(id, "GET /readyz", "", DEADLINE).await).await;
+    }
+    let all_work = async |_| {
+        use_new_features(&fleet).await.into_iter().try_for_each(|it| it.map_err(|error| error.to_string()))
+    };
+    until(all_work).await;
+    assert_eq!(cluster.send("GET /kv/new", "").await, "value");
+    cluster.send("PUT /kv/new", "later").await;
+    until(all_work).await;
+    assert_eq!(cluster.send("GET /kv/new", "").await, "later", "the retries have no effect");
+    assert_eq!(settled_placement(cluster, FIRST).await["copies"], 3);
+    assert_eq!(fleet.groups(), [FIRST, 101, 102]);
+    fleet.abort().await;
 }
 
 /// Four nodes were killed. The catalog and each group have a snapshot with sessions, and later entries in the log. Group 21 was moving
@@ -109,6 +154,19 @@ fn command_lines_of_acaaaa0_work() {
         };
         assert!(usage.split(' ').filter(|word| word.starts_with("--")).all(is_released), "{usage}");
     }
+}
+
+/// Each of these calls can be repeated.
+async fn use_new_features(fleet: &Fleet<Range>) -> [Result<(), GroupError>; 5] {
+    let set = || range::Command::Set { key: "new".to_owned(), value: Some("value".to_owned()) };
+    let (id, key) = (Client::new(7).begin(0).id(), IdempotencyKey::new(None, "key").unwrap());
+    [
+        fleet.place(FIRST, Placement::copies(3)).await,
+        fleet.create_many([101, 102], Placement::voters([1, 2, 3])).await,
+        fleet.change_balancing(BalancingChange::MovesMax(1)).await,
+        fleet.group(FIRST).propose_for_client(Some(id), set()).await.map(drop),
+        fleet.group(FIRST).propose_with_key(key, set()).await.map(drop),
+    ]
 }
 
 fn golden(name: &str) -> PathBuf {
