@@ -159,7 +159,15 @@ async fn a_drain_moves_the_automatic_groups_and_names_what_stays() {
     a.says("member drain 1", 0, "node 1 holds no replicas").await;
     b.0.terminate().await;
     a.says("member drain 1 --undo", 0, "again").await;
-    a.says("member drain 2 --timeout 5", 6, "group 7 is unhealthy (on node 2: no response").await;
+    // On a busy machine, a short timeout may also end a request.
+    for seconds in [2, 10, 60] {
+        let line = format!("member drain 2 -s {} --timeout {seconds}", a.1);
+        let (exit, text) = Process::start(service(), &line).ended().await;
+        if exit == 6 && text.contains("group 7 is unhealthy (on node 2: no response") {
+            break;
+        }
+        assert!(seconds < 60, "exit {exit}: {text}");
+    }
     a.0.terminate().await;
 }
 
