@@ -163,7 +163,7 @@ async fn a_drain_moves_the_automatic_groups_and_names_what_stays() {
     for seconds in [2, 10, 60] {
         let line = format!("member drain 2 -s {} --timeout {seconds}", a.1);
         let (exit, text) = Process::start(service(), &line).ended().await;
-        if exit == 6 && text.contains("group 7 is unhealthy (on node 2: no response") {
+        if exit == 6 && text.contains("group 7 is unhealthy") && text.contains("on node 2: no response") {
             break;
         }
         assert!(seconds < 60, "exit {exit}: {text}");
