@@ -43,6 +43,7 @@ mod client;
 mod context;
 #[cfg(feature = "testing")]
 pub(crate) mod decoders;
+mod deduplication;
 mod driver;
 mod entry;
 mod error;
@@ -93,8 +94,8 @@ use self::context::Setup;
 use self::driver::{DriverRequest, InitialSnapshot};
 use self::entry::{INDEX_GAP, LeaderId, LogId, ReplicaId};
 pub use self::error::GroupError;
-pub use self::group::{Group, GroupLocation};
 use self::extras::{GroupExtras, SavedState};
+pub use self::group::{Group, GroupLocation};
 pub use self::observe::survey::{FleetSurvey, GroupSurvey};
 pub use self::relay::{RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX, RelayError};
 pub use self::replay::replay;

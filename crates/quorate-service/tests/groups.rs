@@ -155,7 +155,20 @@ async fn a_drain_moves_the_automatic_groups_and_names_what_stays() {
     a.says("group move 7 --copies 2", 1, "not drained").await;
     a.says("member drain 1 --undo", 0, "again").await;
     a.says("group move 7 --copies 2", 0, "copies: 2").await;
-    tokio::join!(a.0.terminate(), b.0.terminate());
+    a.says("group move 7 --copies 1", 0, "copies: 1").await;
+    a.says("member drain 1", 0, "node 1 holds no replicas").await;
+    b.0.terminate().await;
+    a.says("member drain 1 --undo", 0, "again").await;
+    // On a busy machine, a short timeout may also end a request.
+    for seconds in [2, 10, 60] {
+        let line = format!("member drain 2 -s {} --timeout {seconds}", a.1);
+        let (exit, text) = Process::start(service(), &line).ended().await;
+        if exit == 6 && text.contains("group 7 is unhealthy") && text.contains("on node 2: no response") {
+            break;
+        }
+        assert!(seconds < 60, "exit {exit}: {text}");
+    }
+    a.0.terminate().await;
 }
 
 #[tokio::test]
