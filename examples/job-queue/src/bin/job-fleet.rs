@@ -60,3 +60,30 @@ fn main() -> ExitCode {
             run(subcommand, client.in_group(group)).await
         })
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_node::testing::{Program, TestCluster};
+
+    use super::*;
+
+    #[test]
+    fn failures_and_moves_lose_no_job_of_any_queue() {
+        let program = Program::fleet(1..4, |_| Queue::default());
+        let program = program.task(|fleet| async move { drop(fleet.run_on_replicas(work).await) });
+        let mut cluster = TestCluster::start(7, 4, program);
+        for job in 0..15 {
+            let add = Command::Add { text: "once".to_owned(), after: job * 40, every: None };
+            cluster.group(1 + job % 3).propose(add).unwrap();
+        }
+
+        cluster.pass_with_faults(Duration::from_secs(600));
+        cluster.repair();
+        cluster.pass(10 * LEASE);
+        cluster.settle().unwrap();
+
+        for group in 1..4 {
+            assert_eq!(cluster.group(group).read(|queue| (queue.done, queue.jobs.len())).unwrap(), (5, 0));
+        }
+    }
+}
