@@ -712,7 +712,9 @@ pub enum BootstrapError {
         cause: String,
     },
     /// The id of the new cluster could not be stored.
-    #[error("cannot store the id of the new cluster: {cause}")]
+    #[error(
+        "cannot store the id of the new cluster: {cause}; check the data directory, or make space on its file system"
+    )]
     Io {
         /// The error of the file system.
         cause: String,
@@ -764,7 +766,9 @@ pub enum JoinError {
     #[error(transparent)]
     Refused(#[from] MembershipError),
     /// The cluster's id could not be stored.
-    #[error("cannot store the id of the cluster: {cause}")]
+    #[error(
+        "cannot store the id of the cluster: {cause}; check the data directory, or make space on its file system"
+    )]
     Io {
         /// The error of the file system.
         cause: String,
