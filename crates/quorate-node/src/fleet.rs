@@ -100,6 +100,8 @@ pub use self::observe::survey::{FleetSurvey, GroupSurvey};
 pub use self::relay::{RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX, RelayError};
 pub use self::replay::replay;
 use self::replica_state::{NewState, ReplicaState};
+#[doc(hidden)]
+pub use self::spool::{EncodedState, Spool};
 pub use self::types::{
     Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, HealthProblem, Limits, Placement,
 };

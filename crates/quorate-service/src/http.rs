@@ -26,6 +26,7 @@ pub(crate) mod query;
 mod reconnect;
 mod revocable;
 pub(crate) mod routes;
+mod state_upload;
 mod verify;
 mod websites;
 

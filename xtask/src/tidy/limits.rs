@@ -36,9 +36,6 @@ const INTERNAL: &[&str] = &[
     "service/http/reconnect.rs ID_BYTES_MAX",
     "service/http/delegated_auth.rs",
     "service/service/reads.rs DISK_QUERIES_MAX",
-    // The server has no groups. The guide of the service has these limits.
-    "service/groups/scope.rs",
-    "service/service/relay.rs",
 ];
 
 const UNITS: &[(&str, u64)] = &[("bytes", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("s", 1)];

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use quorate_host::{Host, HostDirectory};
 use quorate_log::SnapshotWriter;
 
+use super::Fleet;
 use super::context::Setup;
 use crate::storage::state_bytes::{IN_MEMORY_BYTES_MAX, PIECE_BYTES, StateBytes};
 
@@ -17,8 +18,9 @@ use crate::storage::state_bytes::{IN_MEMORY_BYTES_MAX, PIECE_BYTES, StateBytes};
 pub(crate) const SPOOL_TIME: Duration = Duration::from_secs(40);
 
 /// A small state stays in memory. So does one for which the disk has no space: a backup must be possible on a full node. Writes block.
+/// Not a stable API.
 #[derive(Default)]
-pub(crate) struct Spool {
+pub struct Spool {
     /// `None` if the disk is not used.
     setup: Option<Box<Setup>>,
     file: Option<Box<SnapshotWriter<HostDirectory>>>,
@@ -26,13 +28,45 @@ pub(crate) struct Spool {
     buffer: Vec<u8>,
 }
 
+/// The state of a group as a backup holds it; a large one is in a file. Cheap to clone. Not a stable API.
+#[derive(Clone)]
+pub struct EncodedState(pub(crate) StateBytes);
+
+impl EncodedState {
+    /// Its size in bytes.
+    pub fn size(&self) -> u64 {
+        self.0.len()
+    }
+
+    /// Removes up to `count` bytes from the beginning. Returns them and the rest.
+    pub async fn split(self, count: usize) -> io::Result<(Bytes, Self)> {
+        self.0.unblocked(move |mut rest| Ok((rest.split_to(count)?, Self(rest)))).await
+    }
+}
+
+impl From<Bytes> for EncodedState {
+    fn from(bytes: Bytes) -> Self {
+        Self(bytes.into())
+    }
+}
+
 impl Spool {
+    /// An empty spool on the disk of this node.
+    pub fn of(fleet: &Fleet<()>) -> Self {
+        Self::new(&fleet.client.setup)
+    }
+
+    /// Returns all pieces without blocking.
+    pub async fn into_state(self) -> io::Result<EncodedState> {
+        Host::default().blocking(|| self.finish()).await?.map(EncodedState)
+    }
+
     pub(crate) fn new(setup: &Setup) -> Self {
         Self { setup: Some(Box::new(setup.clone())), ..Self::default() }
     }
 
     /// Adds a piece without blocking.
-    pub(crate) async fn push(mut self, piece: Bytes) -> io::Result<Self> {
+    pub async fn push(mut self, piece: Bytes) -> io::Result<Self> {
         Host::default().blocking(move || self.write_all(&piece).map(|()| self)).await?
     }
 

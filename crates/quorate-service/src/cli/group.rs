@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
 use clap::Subcommand;
 use quorate_node::fleet::{
-    FleetStatus, GroupId, GroupStatus, GroupSurvey, Origin, Placement, Restored, SavedGroup, SavedGroups,
+    EncodedState, FleetStatus, GroupId, GroupStatus, GroupSurvey, Origin, Placement, Restored, SavedGroup,
+    SavedGroups,
 };
 use quorate_node::{BackupFile, NodeId};
 
@@ -20,7 +20,7 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{self, thousands};
 use crate::cli::progress::ProgressLine;
 use crate::cli::{Global, backup, balance};
-use crate::client::{Client, ClientError};
+use crate::client::Client;
 use crate::groups::scope::GroupSet;
 use crate::groups::{
     CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens, StatePiece,
@@ -199,11 +199,10 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
     let restored = saved.restore_each(|group, state| async move {
         let (id, mut restored) = (group.id, Restored::default());
         if ids.is_empty() || ids.contains(&id) {
-            let _turn = if state.len() > PIECE_BYTES { Some(turn.lock().await) } else { None };
-            let sent = send(client, origin, group, &state).await;
-            restored = sent.map_err(|error| {
-                Failure::from(error).with_note(&format!("group {id} is not restored; {again}"))
-            })?;
+            let _turn = if state.size() > PIECE_BYTES as u64 { Some(turn.lock().await) } else { None };
+            let sent = send(client, origin, group, state).await;
+            restored =
+                sent.map_err(|error| error.with_note(&format!("group {id} is not restored; {again}")))?;
         }
         if let Ok((line, done, missing)) = progress_of.lock().as_deref_mut() {
             *done = done.saturating_add(1);
@@ -285,15 +284,18 @@ async fn send(
     client: &Client,
     origin: Origin,
     group: SavedGroup,
-    state: &Bytes,
-) -> Result<Restored, ClientError> {
-    let (upload, mut rest, mut number) = (rand::random(), &state[..], 0_usize);
+    mut rest: EncodedState,
+) -> Result<Restored, Failure> {
+    let (upload, mut number) = (rand::random(), 0_usize);
     loop {
         let piece;
-        (piece, rest) = rest.split_at(rest.len().min(PIECE_BYTES));
+        (piece, rest) = rest
+            .split(PIECE_BYTES)
+            .await
+            .map_err(|error| Failure::other(format!("cannot read the file: {error}")))?;
         let piece = StatePiece { upload, number, data: BASE64_STANDARD.encode(piece) };
-        if rest.is_empty() {
-            return client.admin("restore-group", &RestoreGroup { origin, group, last: piece }).await;
+        if rest.size() == 0 {
+            return Ok(client.admin("restore-group", &RestoreGroup { origin, group, last: piece }).await?);
         }
         let Done { .. } = client.admin("upload-state", &piece).await?;
         number = number.saturating_add(1);

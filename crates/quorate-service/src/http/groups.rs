@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Path;
@@ -24,20 +22,15 @@ use super::app::{App, time_limit};
 use super::authorize::Admin;
 use super::error::ApiError;
 use super::json::JsonBody;
+use super::state_upload::StateUpload;
 use super::{RETRY_AFTER_MS, UNBUFFERED};
 use crate::api::Done;
 use crate::groups::scope::GroupSet;
 use crate::groups::{
-    BalancingReply, CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, Remaining, RemoveGroup, RestoreGroup,
+    BalancingReply, CreateGroups, GroupsReply, MoveGroup, Remaining, RemoveGroup, RestoreGroup,
     RestoreTokens, StatePiece,
 };
 use crate::service::tokens;
-
-/// Maximum pieces of a state that is being uploaded: 4 GiB.
-const PIECES_MAX: usize = 4096;
-
-/// Time without a new piece after which an upload is dropped.
-const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Maximum groups in a response of `/v1/placements`.
 const LISTED_MAX: usize = 1000;
@@ -45,10 +38,6 @@ const LISTED_MAX: usize = 1000;
 type Answer<T> = Result<Json<T>, ApiError>;
 
 const DONE: Json<Done> = Json(Done { ok: true });
-
-/// The first pieces of a state that is too large for one request, with the id of their upload. A new upload replaces them.
-#[derive(Clone, Default)]
-struct StateUpload(Arc<Mutex<(u64, Vec<Vec<u8>>)>>);
 
 pub(super) fn routes(app: &App) -> Router<App> {
     let Some(fleet) = app.hosted.fleet() else { return Router::new() };
@@ -172,30 +161,11 @@ pub(super) fn send_file(file: Result<BoxStream<'static, Bytes>, BackupError>) ->
 
 async fn upload(
     _: Admin,
+    Extension(fleet): Extension<Fleet<()>>,
     Extension(upload): Extension<StateUpload>,
     JsonBody(StatePiece { upload: id, number, data }): JsonBody<StatePiece>,
 ) -> Answer<Done> {
-    let data = decode(&data)?;
-    if number >= PIECES_MAX || data.len() > PIECE_BYTES {
-        return Err(ApiError::invalid(format!(
-            "a state has at most {PIECES_MAX} pieces of {PIECE_BYTES} bytes"
-        )));
-    }
-    let mut held = upload.lock();
-    if number == 0 {
-        *held = (id, Vec::new());
-    } else if held.0 != id || held.1.len() < number {
-        return Err(upload_gone());
-    }
-    // A piece may be repeated.
-    if held.1.len() == number {
-        held.1.push(data);
-    }
-    let (upload, count) = (upload.clone(), held.1.len());
-    drop(TokioRuntime::spawn(async move {
-        tokio::time::sleep(UPLOAD_PAUSE_MAX).await;
-        upload.discard(id, count);
-    }));
+    upload.add(&fleet, (id, number), decode(&data)?).await?;
     Ok(DONE)
 }
 
@@ -206,19 +176,20 @@ async fn restore(
     headers: HeaderMap,
     JsonBody(RestoreGroup { origin, group, last }): JsonBody<RestoreGroup>,
 ) -> Answer<Restored> {
-    let mut state = match &*upload.lock() {
-        _ if last.number == 0 => Vec::new(),
-        (id, pieces) if *id == last.upload && pieces.len() == last.number => pieces.concat(),
-        _ => return Err(upload_gone()),
+    let (piece, data) = ((last.upload, last.number), decode(&last.data)?);
+    // Small states are restored concurrently, so they must not replace the upload of a large one.
+    let state = if last.number == 0 {
+        Bytes::from(data).into()
+    } else {
+        upload.add(&fleet, piece, data).await?;
+        upload.finish(last.upload).await?
     };
-    state.extend(decode(&last.data)?);
     // A client that goes away drops this future. Between the removal of the old group and the state of the new one, that would leave neither.
     let fleet = limited(&fleet, &headers)?;
-    let restoring =
-        TokioRuntime::spawn(async move { fleet.restore_group(origin, group, state.into()).await });
+    let restoring = TokioRuntime::spawn(async move { fleet.restore_group(origin, group, state).await });
     let restored = restoring.await.map_err(|error| GroupError::Invalid { cause: error.to_string() })??;
     // After an error, the client may repeat this request.
-    upload.discard(last.upload, last.number);
+    upload.discard(piece).await;
     Ok(Json(restored))
 }
 
@@ -231,25 +202,6 @@ async fn restore_tokens(
     let metadata = decode(&metadata)?;
     tokens::decode(&metadata).map_err(ApiError::invalid)?;
     Ok(Json(fleet.restore_metadata(metadata.into()).await?))
-}
-
-impl StateUpload {
-    /// Drops an upload if it still has this number of pieces.
-    fn discard(&self, id: u64, count: usize) {
-        let mut held = self.lock();
-        if held.0 == id && held.1.len() == count {
-            held.1 = Vec::new();
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, (u64, Vec<Vec<u8>>)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn upload_gone() -> ApiError {
-    let error = "the first pieces of the state are gone: the node has restarted, or another restore runs";
-    ApiError::conflict("upload_gone", error)
 }
 
 fn decode(base64: &str) -> Result<Vec<u8>, ApiError> {

@@ -145,7 +145,7 @@ impl Fleet<()> {
     ) -> Result<Restored, GroupError> {
         // A restore would make do with fewer voters if a node has not joined yet.
         self.check(&group.placement, &self.client.retry_budget(self.timeout)).await?;
-        let restored = self.restore_group(origin, group.clone(), state.clone()).await?;
+        let restored = self.restore_group(origin, group.clone(), state.clone().into()).await?;
         // A group from a rehearsal with an older backup must not pass for one of this import.
         if restored.existing > 0 && self.extras_of(group.id).await?.import != Some(digest) {
             let cause = "it exists, and is not from this backup with these groups; import into a new cluster"

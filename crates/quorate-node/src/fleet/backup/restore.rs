@@ -18,6 +18,7 @@ use crate::fleet::balance::planner::choose_target;
 use crate::fleet::catalog::{CatalogMachine, GroupPlan};
 use crate::fleet::error::GroupError;
 use crate::fleet::extras::SavedState;
+use crate::fleet::spool::EncodedState;
 use crate::fleet::types::{GroupId, Limits, Placement};
 use crate::offline::inspect::Survivor;
 use crate::offline::recover::RecoverError;
@@ -131,9 +132,9 @@ impl<S: StateMachine> Fleet<S> {
             }
             let note = if origin.is_stale { ", of which the file may hold the only copy now," } else { "" };
             let what = format!("group {}{note}", group.id);
-            fleet.restore_state(origin, group, state).await.map_err(|error| not_restored(what, &error))
+            fleet.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
         };
-        let mut restored = saved.for_each_state(restore).await?;
+        let mut restored = saved.restore_each(restore).await?;
         if !metadata.is_empty() && ids.is_none() {
             restored.kept_metadata = !fleet
                 .restore_metadata(metadata)
@@ -221,16 +222,7 @@ impl Fleet<()> {
         &self,
         origin: Origin,
         saved: SavedGroup,
-        state: Bytes,
-    ) -> Result<Restored, GroupError> {
-        self.restore_state(origin, saved, state.into()).await
-    }
-
-    async fn restore_state(
-        &self,
-        origin: Origin,
-        saved: SavedGroup,
-        state: StateBytes,
+        EncodedState(state): EncodedState,
     ) -> Result<Restored, GroupError> {
         let SavedGroup { id, index, .. } = saved;
         // A group that was restored from this file before has used the indexes after the fixed gap.
@@ -441,26 +433,10 @@ impl SavedGroups {
         blocking(move || if fs::exists(&path) { Err(refusal(&path)) } else { Ok(()) }).await
     }
 
-    /// Passes each group to `restore`, with its state in memory, and adds up the results.
+    /// Passes each group to `restore`, several small ones at once. A large state stays in the file.
     pub async fn restore_each<E: From<BackupError>, F: Future<Output = Result<Restored, E>>>(
         self,
-        restore: impl Fn(SavedGroup, Bytes) -> F,
-    ) -> Result<Restored, E> {
-        let (restore, path) = (&restore, &self.decoder.path.clone());
-        let load = |group, state: StateBytes| async move {
-            let state = state
-                .unblocked(StateBytes::into_bytes)
-                .await
-                .map_err(|error| BackupError::io("read", path, &error))?;
-            restore(group, state).await
-        };
-        self.for_each_state(load).await
-    }
-
-    /// Passes each group to `restore`, several small ones at once. A large state stays in the file.
-    async fn for_each_state<E: From<BackupError>, F: Future<Output = Result<Restored, E>>>(
-        self,
-        restore: impl Fn(SavedGroup, StateBytes) -> F,
+        restore: impl Fn(SavedGroup, EncodedState) -> F,
     ) -> Result<Restored, E> {
         let (mut decoder, mut total) = (self.decoder, self.named);
         let mut is_read = false;
@@ -472,7 +448,7 @@ impl SavedGroups {
             })
             .await?;
             let running: FuturesUnordered<_> =
-                groups.into_iter().map(|(group, state)| restore(group, state)).collect();
+                groups.into_iter().map(|(group, state)| restore(group, EncodedState(state))).collect();
             // Dropped halfway, the recovery of a group would leave it neither old nor new. So an error waits for the others.
             for one in running.collect::<Vec<_>>().await {
                 let one = one?;
