@@ -339,7 +339,7 @@ async fn a_node_limits_the_keys_and_sessions_of_all_groups_and_spares_the_small_
     let (place, mut limits) = (Place::new(), Limits::default());
     (limits.key_bytes, limits.session_bytes) = (4000, 2000);
     let [one, two] = fleets_with(&place, limits, |node| node).await;
-    one.create_many(0..3, Placement::voters([1, 2]).preferring(1)).await.unwrap();
+    one.create_many(0..20, Placement::voters([1, 2]).preferring(1)).await.unwrap();
     let keyed = async |group, number: u64| {
         two.group(group).propose_with_key(key(&number.to_string()), String::new()).await
     };

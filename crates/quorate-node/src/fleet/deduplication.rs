@@ -22,6 +22,9 @@ pub(crate) struct DeduplicationUsage {
     pub(crate) key_bytes: u64,
     pub(crate) session_bytes: u64,
     replicas: u64,
+    /// The replicas with any keys, and with any sessions.
+    with_keys: u64,
+    with_sessions: u64,
 }
 
 /// The usage of one replica. It counts for its node until it is dropped.
@@ -57,21 +60,32 @@ impl UsageShare {
             key_bytes: key_bytes.saturating_add(keys * KEY_OVERHEAD_BYTES) as u64,
             session_bytes: response_bytes.saturating_add(sessions * SESSION_OVERHEAD_BYTES) as u64,
             replicas: 1,
+            with_keys: u64::from(keys > 0),
+            with_sessions: u64::from(sessions > 0),
         });
     }
 
+    pub(crate) fn bytes(&self) -> u64 {
+        self.own.key_bytes.saturating_add(self.own.session_bytes)
+    }
+
     pub(crate) fn has_too_many_keys(&self, limit: u64) -> bool {
-        self.exceeds(limit, |usage| usage.key_bytes)
+        self.exceeds(limit, |usage| (usage.key_bytes, usage.with_keys))
     }
 
     /// The number of sessions to keep, if this replica should evict the others.
     pub(crate) fn sessions_to_keep(&self, limit: u64) -> Option<usize> {
-        self.exceeds(limit, |usage| usage.session_bytes).then_some(self.sessions / 2)
+        self.exceeds(limit, |usage| (usage.session_bytes, usage.with_sessions))
+            .then_some(self.sessions / 2)
+            .filter(|keep| *keep > 0)
     }
 
-    fn exceeds(&self, limit: u64, bytes: fn(DeduplicationUsage) -> u64) -> bool {
+    /// Only the replicas that use the limit share it. But then each later one adds a share to the total, so above twice the limit all count.
+    fn exceeds(&self, limit: u64, part: fn(DeduplicationUsage) -> (u64, u64)) -> bool {
         let all = self.node.get();
-        bytes(all) > limit && bytes(self.own) > limit / all.replicas.max(1)
+        let ((total, users), (own, _)) = (part(all), part(self.own));
+        let sharing = if total / 2 > limit { all.replicas } else { users };
+        total > limit && own > limit / sharing.max(1)
     }
 
     fn set(&mut self, new: DeduplicationUsage) {
@@ -82,6 +96,8 @@ impl UsageShare {
             all.session_bytes =
                 all.session_bytes.wrapping_sub(old.session_bytes).wrapping_add(new.session_bytes);
             all.replicas = all.replicas - old.replicas + new.replicas;
+            all.with_keys = all.with_keys - old.with_keys + new.with_keys;
+            all.with_sessions = all.with_sessions - old.with_sessions + new.with_sessions;
         }
     }
 }

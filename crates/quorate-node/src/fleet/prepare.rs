@@ -86,7 +86,9 @@ impl CommandPreparer {
         if self.node.local.state().time().is_none() {
             let within = self.node.local.timeouts().election_max;
             let has_quorum = self.node.time.begin_from(saved, within).await;
-            return if has_quorum { Ok(()) } else { Err(GroupError::no_catalog(within)) };
+            if !has_quorum {
+                return Err(GroupError::no_catalog(within));
+            }
         }
         let ahead = |(time, date): (Time, Time)| i128::from(time.as_millis()) - i128::from(date.as_millis());
         let early_ms = self.node.time.dated().map_or(0, |own| ahead(own) - ahead(saved));

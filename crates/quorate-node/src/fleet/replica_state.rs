@@ -253,11 +253,7 @@ impl ReplicaState {
         let command = &proposal.command;
         // A wake entry needs no session: it fires only the timers that are due, so a second copy does no harm.
         if let Some(now) = command.key_expiry() {
-            header
-                .extras
-                .get_or_insert_default()
-                .keys
-                .take_if(|keys| keys.end().is_none_or(|end| end <= now));
+            header.extras.get_or_insert_default().keys.take_if(|keys| keys.drop_expired(now));
             return Ok(CallOutcome::Response(Bytes::new()));
         }
         if command.is_wake() {

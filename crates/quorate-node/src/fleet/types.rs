@@ -122,7 +122,7 @@ pub struct Limits {
     /// Memory for the idempotency keys of all replicas, in bytes. The default is 512 MiB.
     ///
     /// Above it, each group that this node leads refuses further keys, unless it has less than an even share of the limit. Followers
-    /// keep what their leaders accept.
+    /// keep what their leaders accept, so the total can be a few times larger. Give all nodes the same limit.
     pub key_bytes: u64,
     /// The same for the sessions of clients with request ids. The default is 256 MiB. Above it, such a group evicts the older half of its
     /// sessions, whose retries are then [expired](crate::ProposeError::Expired).
@@ -282,6 +282,9 @@ pub struct GroupStatus {
     pub log_bytes: u64,
     /// Size of its newest snapshot, in bytes.
     pub snapshot_bytes: u64,
+    /// Memory for its idempotency keys and the sessions of its clients, in bytes.
+    #[serde(default)]
+    pub deduplication_bytes: u64,
     /// Its most severe health problem.
     pub illness: Option<HealthProblem>,
 }

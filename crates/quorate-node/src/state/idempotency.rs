@@ -95,9 +95,19 @@ impl IdempotencyTable {
         self.0.as_ref()?.by_age.iter().next_back().map(|((time, _), _)| *time)
     }
 
-    /// The time from which all keys are expired.
-    pub(crate) fn end(&self) -> Option<Time> {
-        Some(self.time()? + RETENTION + Duration::from_millis(1))
+    /// When a group should [drop its expired keys](Self::drop_expired): once all are expired, or the oldest has been for a while. A new
+    /// key removes only a few, so rare ones would keep those of a burst in memory for weeks.
+    pub(crate) fn next_expiry(&self) -> Option<Time> {
+        let ((oldest, _), _) = self.0.as_ref()?.by_age.iter().next()?;
+        Some(self.time()?.min(*oldest + RETENTION / 6) + RETENTION + Duration::from_millis(1))
+    }
+
+    /// Returns whether no key is left.
+    pub(crate) fn drop_expired(&mut self, now: Time) -> bool {
+        self.0.as_mut().map(Arc::make_mut).is_none_or(|table| {
+            table.expire(now, usize::MAX);
+            table.by_age.is_empty()
+        })
     }
 
     /// The same keys, as if they had been used at this time.

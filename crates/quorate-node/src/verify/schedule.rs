@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_host::Host;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::compare::Comparison;
 use super::{ReplicaFilter, Verifier, from_replay};
@@ -43,13 +43,11 @@ impl Verifier {
     async fn keep_findings(&self) {
         loop {
             // An outvoted replica may get the leadership back, and must not keep it for long.
-            let is_calm = self.local.state().divergences.lock().is_empty();
-            sleep(if is_calm {
-                self.scan_pause(RESPONSES_INTERVAL)
-            } else {
-                Host::default().paced(RESPONSES_INTERVAL)
-            })
-            .await;
+            let next_scan = Instant::now() + self.scan_pause(RESPONSES_INTERVAL);
+            sleep(Host::default().paced(RESPONSES_INTERVAL)).await;
+            while Instant::now() < next_scan && self.local.state().divergences.lock().is_empty() {
+                sleep(RESPONSES_INTERVAL.min(next_scan - Instant::now())).await;
+            }
             if let Some(groups) = self.groups.get() {
                 let keys = Vec::from_iter(
                     self.local.state().divergences.lock().keys().copied().filter(|key| *key != MAIN),

@@ -15,6 +15,9 @@ use super::http::HttpResponse;
 use super::{ATTEMPT_MAX, Call, CallKind, Client, ClientError, decode};
 use crate::api::{FOREIGN_REQUEST, FeedPage, GENERATION_HEADER, INDEX_HEADER};
 
+const NO_GENERATION: &str =
+    "the generation of this index is unknown: keep the client of `query_at`, or use `in_generation`";
+
 /// The group to which a client sends commands and queries.
 pub(super) struct ChosenGroup {
     id: GroupId,
@@ -147,9 +150,9 @@ impl<S: StateMachine> Client<S> {
             [("after", &*after)].into_iter().chain(generation.as_deref().map(|it| ("generation", it)));
         let call = &self.addressed(Call::new(Method::GET, &path, CallKind::Read).with_query(query.collect()));
         match call.group {
-            Some(_) if generation.is_none() => Err(invalid("the generation of this index is unknown: keep the client of `query_at`, or use `in_generation`".to_owned())),
-// The server asks all replicas.
-Some(_) => self.json(call).await,
+            Some(_) if generation.is_none() => Err(invalid(NO_GENERATION.to_owned())),
+            // The server asks all replicas.
+            Some(_) => self.json(call).await,
             None => self.on_any_member(|client| async move { client.json(call).await }).await,
         }
     }

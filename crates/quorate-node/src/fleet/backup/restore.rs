@@ -92,6 +92,8 @@ impl<S: StateMachine> Fleet<S> {
     /// voters, spread over the zones, as far as there are any; missing learners are left out. The [replicated
     /// metadata](crate::Node::metadata) is restored last, unless this cluster has one.
     ///
+    /// A group continues with greater indexes than the file has. They may be lower than those of an earlier restore of the same file.
+    ///
     /// A backup overwrites no state. A group that exists is left as it is, if it was created from a state or the backup is of this cluster.
     /// Only the file of a recovery, or of superseded replicas, replaces the group that it was taken from, if that has lost its quorum.
     /// Of a [partial backup](Self::partial_backup), the result names the [missing](Restored::missing) groups.
@@ -228,7 +230,6 @@ impl Fleet<()> {
         // A group that was restored from this file before has used the indexes after the fixed gap.
         let index = index.saturating_add(self.client.setup.host.random() % GAP_RANDOM);
         self.read_catalog().await?;
-        self.client.preparer.continue_time(origin.time_and_date).await?;
         let old = self.catalog().plan(id);
         let replica_ids = old.iter().flat_map(|plan| &plan.replica_ids);
         let unasked = replica_ids
@@ -254,6 +255,8 @@ impl Fleet<()> {
                 self.end_keeping().await;
             }
         }
+        // Only now, or a file that is refused would set the time.
+        self.client.preparer.continue_time(origin.time_and_date).await?;
         let mut candidates = self.candidates().await;
         if saved.placement.copies.is_some() {
             candidates.avoid(&self.catalog().lock().plans.balancing.drained, saved.placement.voters.len());

@@ -217,11 +217,15 @@ impl Topology {
     /// A voter for which a move may wait in vain.
     fn failed_target(&self, id: GroupId, plan: &GroupPlan) -> Option<NodeId> {
         let is_new = |node| plan.replica_ids.iter().all(|it| it.node != node || plan.is_added(it));
-        plan.placement
-            .voters
-            .iter()
-            .copied()
-            .find(|node| is_new(*node) && self.of(id, *node) != Availability::Up)
+        let mut voters = plan.placement.voters.iter().copied();
+        // The group may have changed its voters before the move was taken back. It then waits for the old voter as for a new one.
+        let is_taken_back =
+            plan.is_moving && plan.replica_ids.len() > voters.len() && !voters.clone().any(is_new);
+        voters.find(|node| match self.of(id, *node) {
+            Availability::Up => false,
+            Availability::Gone if is_taken_back => true,
+            _ => is_new(*node),
+        })
     }
 }
 

@@ -41,6 +41,8 @@ struct Balancer {
     /// The moves in flight, by their group and revision, and when each was first seen. Their targets are watched.
     moves: BTreeMap<(GroupId, u64), Instant>,
     move_ended: Option<Instant>,
+    /// How often moves have stalled since then. Each time doubles the wait, because they may only be slow.
+    stalls: u32,
     stalled: BTreeSet<(GroupId, u64)>,
 }
 
@@ -111,7 +113,7 @@ impl Balancer {
     fn note_moves(&mut self, moving: &BTreeSet<(GroupId, u64)>) {
         let now = Instant::now();
         if self.moves.keys().any(|known| !moving.contains(known)) {
-            self.move_ended = Some(now);
+            (self.move_ended, self.stalls) = (Some(now), 0);
         }
         self.moves = moving.iter().map(|id| (*id, self.moves.get(id).copied().unwrap_or(now))).collect();
         self.stalled.retain(|id| moving.contains(id));
@@ -121,9 +123,10 @@ impl Balancer {
         let (now, known) = (Instant::now(), self.stalled.len());
         let is_older = |at: Instant, timeouts| now - at >= timeout.saturating_mul(timeouts);
         let is_blocked = self.move_ended.is_none_or(|at| is_older(at, STALL_TIMEOUTS));
-        let timeouts = if is_blocked { STALL_TIMEOUTS } else { MOVE_TIMEOUTS_MAX };
+        let timeouts = if is_blocked { STALL_TIMEOUTS << self.stalls.min(4) } else { MOVE_TIMEOUTS_MAX };
         self.stalled.extend(self.moves.iter().filter(|(_, at)| is_older(**at, timeouts)).map(|(id, _)| *id));
         if let Some((first_group, _)) = self.stalled.first().filter(|_| self.stalled.len() > known) {
+            self.stalls = self.stalls.saturating_add(1);
             tracing::warn!(
                 moves = self.stalled.len(),
                 first_group,

@@ -38,6 +38,7 @@ impl GroupReplica {
         if self.refusal(context, true).is_none()
             && let Ok(id) = self.core.propose(context.now, 1)
         {
+            tracing::info!(group = self.group, keep, "evicting sessions of clients: see `session_bytes`");
             self.unwritten.push_back(EntryHeader { id, kind: EntryKind::EvictSessions { keep } }.entry(&[]));
         }
     }

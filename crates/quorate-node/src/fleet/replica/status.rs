@@ -45,6 +45,7 @@ impl GroupReplica {
             applied: self.core.applied().map(|id| id.index),
             log_bytes: context.setup.log.bytes_of(self.key()),
             snapshot_bytes: self.snapshots.bytes,
+            deduplication_bytes: self.machine.deduplication_bytes(),
             illness: self.problem(context),
         }
     }

@@ -40,13 +40,17 @@ impl ReplicaState {
             .inspect_err(|cause| tracing::error!(cause, "the timers of a group wait for its next command"));
         let timers = [
             (next_wake.unwrap_or_default(), TimerKind::Wake),
-            (keys.as_ref().and_then(IdempotencyTable::end), TimerKind::KeyExpiry),
+            (keys.as_ref().and_then(IdempotencyTable::next_expiry), TimerKind::KeyExpiry),
         ];
         let first = timers.into_iter().filter_map(|(due, kind)| Some(GroupTimer { due: due?, kind })).min();
         let mut published = self.published();
         (published.keys, published.next_wake) = (keys, first);
         drop(published);
         self.changed.notify_waiters();
+    }
+
+    pub(crate) fn deduplication_bytes(&self) -> u64 {
+        self.published().usage.bytes()
     }
 
     pub(crate) fn next_wake(&self) -> Option<GroupTimer> {

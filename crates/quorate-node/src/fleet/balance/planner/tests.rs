@@ -116,3 +116,15 @@ fn fewer_copies_keep_the_healthy_ones() {
     assert_eq!(planner.place(7, &Placement::voters([1, 2, 3]), 2).unwrap().voters, [2, 3].into());
     assert_eq!(planner.place(8, &Placement::voters([]), 3), None);
 }
+
+#[test]
+fn a_move_that_was_taken_back_leaves_an_old_voter_that_is_gone() {
+    let (mut plans, mut five) = (created(1, 3, &topology(3, 0)), topology(5, 0));
+    for (changes, last) in
+        [([(3, Draining), (5, Full)], 4), ([(3, Up), (4, Draining)], 3), ([(3, Gone), (5, Up)], 5)]
+    {
+        five.nodes.extend(changes);
+        assert_eq!(begin(&mut plans, &five), 1);
+        assert_eq!(plans.groups[&0].placement.voters, [1, 2, last].into());
+    }
+}
