@@ -108,7 +108,6 @@ pub use self::types::{
 use self::wire::LeaderCall;
 use crate::api::builder::Builder;
 use crate::api::error::{ConfigError, StartError, StopReason};
-pub use crate::api::member::GroupEntryId;
 use crate::api::member::NodeId;
 use crate::node::Node;
 use crate::node::untyped::UntypedNode;
@@ -172,10 +171,8 @@ impl<S: StateMachine> Fleet<S> {
         });
         let machine = CatalogMachine::<S>::default();
         let (catalog, timeout) = (machine.catalog.clone(), builder.timeouts.request);
-        let node = Builder { has_groups: true, find_group_entries: Some(skip::find), ..builder.clone() }
-            .start_for::<_, S>(machine)
-            .await?
-            .untyped();
+        let node =
+            Builder { has_groups: true, ..builder.clone() }.start_for::<_, S>(machine).await?.untyped();
         if builder.members.is_empty() && node.inner().is_rejoining() {
             node.shutdown().await;
             return Err(ConfigError::RejoinsWithoutAddress.into());

@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use quorate_node::fleet::{Fleet, GroupEntryId, GroupId, HealthProblem, Placement};
-use quorate_node::{Builder, ConfigError, EntryId, StartError, StopReason};
+use quorate_node::EntryId;
+use quorate_node::fleet::{Fleet, GroupError, GroupId, HealthProblem, Placement};
 
-use crate::common::fleet::{Lines, fails, fleets, fleets_with, lines, replica, start, write};
+use crate::common::fleet::{Lines, fails, fleets, lines, replica, start, write};
 use crate::common::recovery::pass;
-use crate::common::{Place, refused, within, world};
+use crate::common::{Place, world};
 
 /// Creates a group that node 1 leads, stops it, and returns the entry that its failure names.
-async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> GroupEntryId {
+async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> EntryId {
     one.create(group, placement.preferring(1)).await.unwrap();
     write(one, group, "before").await;
     // Too short for a retry at the next leader.
@@ -21,86 +20,73 @@ async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> Gro
     named(one, group).await
 }
 
-async fn named(fleet: &Fleet<Lines>, group: GroupId) -> GroupEntryId {
+async fn named(fleet: &Fleet<Lines>, group: GroupId) -> EntryId {
     let status =
         replica(fleet, group, |status| matches!(status.illness, Some(HealthProblem::Failed { .. }))).await;
     let text = status.illness.unwrap().to_string();
-    text.split_once("--skip-entry ").unwrap().1.split_once(')').unwrap().0.parse().unwrap()
-}
-
-async fn restart(place: &Place, all: &[Fleet<Lines>], skipped: &[GroupEntryId]) -> Vec<Fleet<Lines>> {
-    join_all(all.iter().map(Fleet::abort)).await;
-    let builder = |id| skipped.iter().copied().fold(place.builder(id), Builder::skip_group_entry);
-    join_all((1..=all.len() as u64).map(|id| start(builder(id)))).await
+    text.split_once(&format!("group skip {group} ")).unwrap().1.split_once(')').unwrap().0.parse().unwrap()
 }
 
 #[tokio::test(crate = "world")]
-async fn a_skipped_entry_stays_blank_after_restarts_and_on_new_members() {
+async fn a_skipped_entry_stays_blank_after_restarts_and_on_new_replicas() {
     let place = Place::new();
-    let all = fleets::<3>(&place).await;
+    let mut all = fleets::<3>(&place).await;
+    all[0].create(8, Placement::voters([1, 2, 3])).await.unwrap();
     let entry = poison(&all[0], 7, Placement::voters([1, 2])).await;
-    let all = restart(&place, &all, &[]).await;
-    assert_eq!(named(&all[0], 7).await, entry);
-
-    let all = restart(&place, &all, &[entry, entry]).await;
-    assert_eq!(write(&all[2], 7, "after").await, 2);
-    pass(3).await;
-    let mut all = restart(&place, &all, &[]).await;
-    assert_eq!(lines(&all[1], 7).await, ["before", "after"]);
-
-    // A new member has the same options as the others, and no replica that shows the first skip.
-    all.push(start(place.builder(4).join(place.addr(1)).skip_group_entry(entry)).await);
-    let second = poison(&all[0], 2, Placement::voters([1])).await;
-    let all = restart(&place, &all, &[second, entry]).await;
-    pass(3).await;
-    all[0].place(7, Placement::voters([3, 4])).await.unwrap();
-    assert_eq!(lines(&all[3], 7).await, ["before", "after"]);
-    assert_eq!(write(&all[3], 2, "after").await, 2);
-}
-
-#[tokio::test(crate = "world")]
-async fn a_later_group_with_the_same_id_skips_nothing() {
-    let place = Place::new();
-    let all = fleets::<1>(&place).await;
-    let old = poison(&all[0], 7, Placement::voters([1])).await;
-    let all = restart(&place, &all, &[old]).await;
+    for count in [2, 3] {
+        all[2].skip_entry(7, entry).await.unwrap();
+        for id in [1, 2] {
+            pass(3).await;
+            all[id - 1].shutdown().await;
+            write(&all[2], 8, "the others go on").await;
+            all[id - 1] = start(place.builder(id as u64)).await;
+        }
+        write(&all[2], 7, "after").await;
+        assert_eq!(lines(&all[1], 7).await.len(), count);
+    }
+    all[0].place(7, Placement::voters([3])).await.unwrap();
+    assert_eq!(lines(&all[2], 7).await, ["before", "after", "after"]);
+    // A later group with this id skips nothing.
     all[0].remove(7).await.unwrap();
-    let new = poison(&all[0], 7, Placement::voters([1])).await;
-    assert_eq!(new.entry.index, old.entry.index);
-    // Not even if the checksums are equal.
-    let all = restart(&place, &all, &[old, GroupEntryId { entry: new.entry, ..old }]).await;
-    assert_eq!(named(&all[0], 7).await, new);
+    poison(&all[0], 7, Placement::voters([1])).await;
 }
 
 #[tokio::test(crate = "world")]
-async fn a_mistaken_skip_is_refused_or_can_be_taken_back() {
+async fn a_skip_is_refused_with_a_wrong_name_or_a_silent_replica() {
     let place = Place::new();
-    let [one, _two, three] = fleets(&place).await;
-    let entry = poison(&one, 7, Placement::voters([1])).await;
-    one.shutdown().await;
-    let mistyped = GroupEntryId { entry: EntryId { checksum: 1, ..entry.entry }, ..entry };
-    let builder = place.builder(1).skip_group_entry(mistyped);
-    fails!(Fleet::start(builder, |_| Lines::default()), StartError::OtherEntry { .. });
-    let _one = start(place.builder(1)).await;
+    let [one, two, _three] = fleets(&place).await;
+    one.create_many([8], Placement::voters([1])).await.unwrap();
+    let entry = poison(&one, 7, Placement::voters([1, 2])).await;
+    for (group, entry) in
+        [(7, EntryId { checksum: 1, ..entry }), (7, EntryId { index: 1, ..entry }), (8, entry)]
+    {
+        fails!(one.skip_entry(group, entry), GroupError::Invalid { cause } if cause.contains("no replica of"));
+    }
+    two.abort().await;
+    fails!(one.skip_entry(7, entry), GroupError::Invalid { cause } if cause.contains("node 2 does not respond"));
+}
 
-    three.shutdown().await;
-    let alone = start(place.builder(3).skip_group_entry(entry)).await;
-    assert!(matches!(within(alone.stopped()).await, StopReason::SkipsAlone { .. }));
-    start(place.builder(3)).await.create(8, Placement::voters([3])).await.unwrap();
+/// Panics at each command, if it is told to.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+struct Fragile(bool);
 
-    let error = refused(place.builder(5).bootstrap().skip_group_entry(entry)).await;
-    assert_eq!(error, ConfigError::EntryId { text: entry.to_string() }.into());
+impl quorate_node::StateMachine for Fragile {
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _: u64, (): ()) {
+        assert!(!self.0);
+    }
 }
 
 #[tokio::test(crate = "world")]
-async fn a_node_whose_snapshot_has_the_entry_does_not_skip_it() {
+async fn an_entry_that_a_replica_has_applied_is_not_skipped() {
     let place = Place::new();
-    let all = fleets_with::<1>(&place, Default::default(), |builder| builder.snapshot_every(2)).await;
-    all[0].create(7, Placement::voters([1])).await.unwrap();
-    write(&all[0], 7, "applied").await;
-    let generation = replica(&all[0], 7, |status| status.snapshot_bytes > 0).await.generation;
-    let entry = GroupEntryId { group: 7, generation, entry: EntryId { index: 1, checksum: 1 } };
-    let again = restart(&place, &all, &[entry]).await;
-    assert_eq!(again[0].node().cluster_id(), all[0].node().cluster_id());
-    assert_eq!(lines(&again[0], 7).await, ["applied"]);
+    let one = Fleet::start(place.builder(1).bootstrap(), |_| Fragile(false)).await.unwrap();
+    let two = Fleet::start(place.builder(2).join(place.addr(1)), |_| Fragile(true)).await.unwrap();
+    one.create(7, Placement::voters([1]).with_learners([2])).await.unwrap().propose(()).await.unwrap();
+    pass(3).await;
+    let text = two.group(7).status().await.unwrap().illness.unwrap().to_string();
+    let entry = text.split_once("group skip 7 ").unwrap().1.split_once(')').unwrap().0.parse().unwrap();
+    fails!(two.skip_entry(7, entry), GroupError::Invalid { cause } if cause.contains("node 1 has applied"));
 }

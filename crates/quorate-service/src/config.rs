@@ -140,8 +140,8 @@ pub struct Options {
     #[arg(long, value_name = "ENTRIES", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_keep: Option<u64>,
-    /// Log entry to skip because no member can apply it, as named in the error of the stopped nodes or replicas; start
-    /// every member with this option once
+    /// Log entry to skip because no member can apply it, as named in the error of the stopped nodes; start every member
+    /// with this option once
     #[arg(long, value_name = "INDEX:CHECKSUM,...", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub skip_entry: Option<String>,
@@ -443,10 +443,7 @@ impl Options {
         let learn = if self.learner { Builder::join_as_learner } else { Builder::join };
         builder = join.iter().fold(builder, learn);
         for entry in self.skip_entry.iter().flat_map(|entries| input::list(entries)) {
-            builder = match entry.parse() {
-                Ok(of_group) => builder.skip_group_entry(of_group),
-                Err(_) => builder.skip_entry(entry.parse()?),
-            };
+            builder = builder.skip_entry(entry.parse()?);
         }
         if self.insecure_peers {
             builder = builder.insecure_peers();
@@ -798,7 +795,7 @@ mod tests {
         let text = "id = 1\ndata = \"d\"\nstate = \"disk\"\nlisten = \"l:1\"\npeer-listen = \"p:1\"\nadvertise = \"a:1\"\n\
              peer-advertise = \"b:1\"\ninit = true\njoin = \"b:1,c:1\"\nlearner = true\nheartbeat-ms = 1\nelection-min-ms = 5\n\
              election-max-ms = 9\nrequest-timeout-ms = 7\nsnapshot-every = 8\nsnapshot-keep = 3\n\
-             skip-entry = \"5:0a,7@2:6:0b\"\nbackup-every = \"30m\"\nbackup-keep = 5\nbackup-to = \"b\"\n\
+             skip-entry = \"5:0a,6:0b\"\nbackup-every = \"30m\"\nbackup-keep = 5\nbackup-to = \"b\"\n\
              cert = \"x\"\nkey = \"y\"\nadmin-token = \"t\"\npeer-cert = \"c\"\npeer-key = \"k\"\npeer-ca = \"a\"\npeer-crl = \"l\"\ninsecure-peers = true\n\
              trace-to = \"t:1\"\ntrace-one-in = 9\n";
         let (_dir, path) = file(text);
@@ -806,7 +803,7 @@ mod tests {
         let from_flags = given(
             "--id 1 --data d --state disk --listen l:1 --peer-listen p:1 --advertise a:1 --peer-advertise b:1 --init --join b:1,c:1 \
              --learner --heartbeat-ms 1 --election-min-ms 5 --election-max-ms 9 --request-timeout-ms 7 \
-             --snapshot-every 8 --snapshot-keep 3 --skip-entry 5:0a,7@2:6:0b --backup-every 30m \
+             --snapshot-every 8 --snapshot-keep 3 --skip-entry 5:0a,6:0b --backup-every 30m \
              --backup-keep 5 --backup-to b --cert x --key y --admin-token t --peer-cert c --peer-key k --peer-ca a --peer-crl l --insecure-peers \
              --trace-to t:1 --trace-one-in 9",
         );

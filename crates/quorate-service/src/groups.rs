@@ -85,6 +85,14 @@ pub(crate) struct Remaining {
     pub(crate) without_target: u64,
 }
 
+/// Request to `/v1/admin/skip-group-entry`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SkipGroupEntry {
+    pub(crate) id: GroupId,
+    pub(crate) entry: String,
+}
+
 /// Request to `/v1/admin/remove-group`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -92,6 +92,7 @@ async fn groups_are_shown_moved_saved_and_restored() {
     a.says("group move 1 --voters 2", 0, "group 1 has the voters 2").await;
     a.says("group move 1 --voters 2,9", 1, "node 9 is no member").await;
     a.says("group show 2", 0, "group 2 has the voters 1\nnode").await;
+    a.says("group skip 3 1:0a", 1, "no replica of group 3 has stopped").await;
     a.says("group remove 3", 0, "removed").await;
     a.says("group show 3", 1, "there is no group 3").await;
     a.says("status", 0, "groups: 2").await;

@@ -1,12 +1,12 @@
 //! Options of a node.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::address::{check_address, check_client_address};
 use crate::api::attributes::AttributesChange;
-use crate::api::error::{ConfigError, StartError};
-use crate::api::member::{EntryId, GroupEntryId, NodeId, Uid};
+use crate::api::error::ConfigError;
+use crate::api::member::{EntryId, NodeId};
 use quorate_host::Host;
 
 /// Longer timeouts are cut to this one, so that no deadline overflows.
@@ -25,22 +25,6 @@ pub(crate) enum Fresh {
     Uninitialized,
     Bootstrap,
 }
-
-/// What a node holds at the index of an entry to skip.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum FoundEntry {
-    /// A snapshot, or a state on disk.
-    Covered,
-    Absent,
-    InLog {
-        name: EntryId,
-        is_blank: bool,
-        is_committed: bool,
-    },
-}
-
-/// Looks for entries of groups in the data directory with this uid. Blocks.
-pub(crate) type FindGroupEntries = fn(&Path, Uid, &[GroupEntryId]) -> Result<Vec<FoundEntry>, StartError>;
 
 /// Options of a node, each with a default that suits a local network; see [`Node::builder`](crate::Node::builder).
 #[derive(Debug, Clone)]
@@ -66,9 +50,6 @@ pub struct Builder {
     pub(crate) snapshot_keep: u64,
     pub(crate) log_bytes_min: u64,
     pub(crate) skipped: Vec<EntryId>,
-    pub(crate) skipped_in_groups: Vec<GroupEntryId>,
-    /// Set by a fleet. The layers below it cannot read the log of a group.
-    pub(crate) find_group_entries: Option<FindGroupEntries>,
     pub(crate) accepted_command_type: Option<String>,
     pub(crate) insecure_peers: bool,
     pub(crate) state_may_block: bool,
@@ -132,8 +113,6 @@ impl Builder {
             snapshot_keep: 10_000,
             log_bytes_min: 64 * 1024 * 1024,
             skipped: Vec::new(),
-            skipped_in_groups: Vec::new(),
-            find_group_entries: None,
             accepted_command_type: None,
             insecure_peers: false,
             state_may_block: false,
@@ -397,15 +376,6 @@ impl Builder {
     /// back, unless the node has received entries since.
     pub fn skip_entry(mut self, entry: EntryId) -> Self {
         self.skipped.push(entry);
-        self
-    }
-
-    /// As [`skip_entry`](Self::skip_entry), for a command in a group of a fleet. The status of the stopped replicas names the entry.
-    ///
-    /// Restart **all members of the cluster** together with this option, also those without a replica of the group. See the
-    /// [guide](crate::docs::groups#when-a-command-stops-a-group).
-    pub fn skip_group_entry(mut self, entry: GroupEntryId) -> Self {
-        self.skipped_in_groups.push(entry);
         self
     }
 

@@ -13,7 +13,7 @@ use thiserror::Error;
 
 use crate::address::{ADDRESS_BYTES_MAX, CLIENT_ADDRESS_BYTES_MAX};
 use crate::api::idempotency_key::{KEPT_BYTES_MAX, KEYS_MAX};
-use crate::api::member::{ClusterId, EntryId, GroupEntryId, NodeId};
+use crate::api::member::{ClusterId, EntryId, NodeId};
 
 /// Why a command was not applied and never will be. Proposing it again is safe, unless its id or key was [reused](Self::Reused).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Error)]
@@ -1012,7 +1012,7 @@ pub enum ConfigError {
     },
     /// The name of a log entry is not of the form `INDEX:CHECKSUM`.
     #[error(
-        "{text:?} is not the name of a log entry; give INDEX:CHECKSUM, or for a group of a fleet GROUP@GENERATION:INDEX:CHECKSUM, as in the error of the node that stopped at it"
+        "{text:?} is not the name of a log entry; give INDEX:CHECKSUM, as in the error of the node that stopped at it"
     )]
     EntryId {
         /// The given text.
@@ -1084,22 +1084,6 @@ impl FromStr for EntryId {
         let parts = text.split_once(':');
         let parsed = parts.and_then(|(index, checksum)| {
             Some(Self { index: index.parse().ok()?, checksum: u32::from_str_radix(checksum, 16).ok()? })
-        });
-        parsed.ok_or_else(|| ConfigError::EntryId { text: text.to_owned() })
-    }
-}
-
-impl FromStr for GroupEntryId {
-    type Err = ConfigError;
-
-    fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let parsed = text.split_once('@').and_then(|(group, rest)| {
-            let (generation, entry) = rest.split_once(':')?;
-            Some(Self {
-                group: group.parse().ok()?,
-                generation: generation.parse().ok()?,
-                entry: entry.parse().ok()?,
-            })
         });
         parsed.ok_or_else(|| ConfigError::EntryId { text: text.to_owned() })
     }

@@ -118,25 +118,6 @@ impl fmt::Display for EntryId {
     }
 }
 
-/// The name of a log entry of a group in a fleet: `GROUP@GENERATION:INDEX:CHECKSUM`, such as `7@12:512:9f3a01bc`.
-///
-/// A replica that stops at an entry names it in its status, for [`Builder::skip_group_entry`](crate::Builder::skip_group_entry).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupEntryId {
-    /// The id of the group.
-    pub group: u64,
-    /// Tells the group from earlier and later ones with the same id.
-    pub generation: u64,
-    /// The entry in the log of that group.
-    pub entry: EntryId,
-}
-
-impl fmt::Display for GroupEntryId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}:{}", self.group, self.generation, self.entry)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

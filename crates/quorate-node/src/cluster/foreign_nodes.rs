@@ -91,8 +91,7 @@ impl ForeignNodes {
         let foreign_nodes = self.at_members();
         let (_, cluster) = foreign_nodes.first().filter(|_| foreign_nodes.len() >= majority(others))?.clone();
         // The others may have continued without this node, or this node skips entries that they do not skip.
-        let mut entries = self.local.identity().skipped_entries();
-        entries.extend(self.local.identity().group_skips().entries().map(|skipped| skipped.entry));
+        let entries = self.local.identity().skipped_entries();
         Some(match entries.is_empty() {
             true => StopReason::LeftBehind { cluster },
             false => StopReason::SkipsAlone { cluster, entries },

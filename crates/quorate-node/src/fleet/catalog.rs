@@ -23,7 +23,7 @@ use super::balance::{Balancing, BalancingChange};
 use super::entry::{GroupMembership, Label, ReplicaId};
 use super::error::GroupError;
 use super::types::{GroupId, Placement};
-use crate::api::member::NodeId;
+use crate::api::member::{EntryId, NodeId};
 use crate::state::command::{Format, invalid};
 use crate::state::state_machine::{Snapshot, StateMachine};
 
@@ -97,6 +97,9 @@ pub(crate) struct GroupPlan {
     /// The revision at which the move of a group with a number of copies began. Each redirection has a later one.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) move_began: Option<u64>,
+    /// The entries that its replicas [skip](super::skip).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) skipped: Vec<EntryId>,
     /// See [`Self::before_move`]. Snapshots do not store it.
     #[serde(skip)]
     before_move: Option<Box<GroupMembership>>,
@@ -154,6 +157,11 @@ pub(crate) enum CatalogCommand {
         moves: Vec<(GroupId, Placement)>,
     },
     Configure(BalancingChange),
+    Skip {
+        group: GroupId,
+        generation: u64,
+        entry: EntryId,
+    },
 }
 
 impl CatalogCommand {
@@ -168,6 +176,7 @@ impl CatalogCommand {
             | Self::Settle { group, .. }
             | Self::Remove { group, .. }
             | Self::Renew { group, .. }
+            | Self::Skip { group, .. }
             | Self::Replace { group, .. } => vec![*group],
             Self::CreateMany { groups } | Self::Balance { moves: groups, .. } => {
                 groups.iter().map(|(group, _)| *group).collect()
@@ -258,6 +267,11 @@ impl Plans {
                 self.apply(index, CatalogCommand::Remove { group, generation })?;
                 self.apply(index, CatalogCommand::Create { group, placement, seeded_on: Some(seeded_on) })
             }
+            CatalogCommand::Skip { group, generation, entry } => {
+                let plan = self.plan_mut(group).ok().filter(|plan| plan.generation == generation);
+                plan.ok_or(GroupError::NotFound { group })?.skipped.push(entry);
+                Ok(index)
+            }
             CatalogCommand::CreateMany { groups } => self.create_many(groups),
             CatalogCommand::Balance { basis, moves } => Ok(self.balance(basis, moves)),
             CatalogCommand::Configure(change) => {
@@ -325,6 +339,7 @@ impl GroupPlan {
             is_moving: false,
             requested: None,
             move_began: None,
+            skipped: Vec::new(),
             before_move: None,
             leader: Arc::default(),
         };

@@ -13,6 +13,7 @@ use quorate_core::{Options, Time};
 use quorate_log::shared::{Position, SharedLog};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
+use super::catalog::Catalog;
 use super::deduplication::NodeUsage;
 use super::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
@@ -24,7 +25,7 @@ use super::timers::TimerQueue;
 use super::types::{Counters, GroupId, Limits};
 use super::wire::{CallOutcome, LinkResponse, ReplicaResponse};
 use crate::api::builder::Builder;
-use crate::api::member::{GroupEntryId, NodeId};
+use crate::api::member::NodeId;
 use crate::node::untyped::UntypedNode;
 use crate::state::audit::{Audited as _, Checkpoint};
 use crate::state::command::unpanicked;
@@ -56,7 +57,7 @@ pub(crate) struct Setup {
     pub(crate) command_types: Option<Arc<CommandTypes>>,
     pub(crate) log: SharedLog<HostDirectory>,
     pub(crate) snapshots: GroupSnapshots,
-    pub(crate) skipped: Arc<[GroupEntryId]>,
+    pub(crate) catalog: Arc<Catalog>,
     /// Whether the node may have [superseded](super::recovery::superseded) replicas.
     pub(crate) is_returning: bool,
     /// The checkpoints of the last stop. Only set while the start opens the replicas.

@@ -1,104 +1,117 @@
-//! Names, finds and blanks the entries of groups that an operator skips. [`crate::storage::skip`] has the rules. Functions block.
+//! Skips a command that stops the replicas of a group.
 //!
-//! A blank entry with the same log id replaces a skipped one in the shared log. So peers, replays and recoveries all read it as blank.
+//! A single node needs an option at its start for that, and a new cluster id, because its only log is stuck. A fleet still has its catalog,
+//! so it agrees on the skip there. Each replica then overwrites the entry with a blank one of the same log id, before it would apply it.
+//! Peers, replays and recoveries read that.
 
-use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::log::next_index;
+use quorate_host::HostDirectory;
 use quorate_log::LogError;
-use quorate_log::shared::StoredGroup;
+use quorate_log::shared::SharedLog;
 
-use super::context::Setup;
-use super::entry::{EntryHeader, EntryKind, GroupProposal, Label};
-use super::replica_state::{ReplicaHeader, ReplicaState};
-use super::types::{GroupId, Limits};
-use crate::api::builder::FoundEntry;
-use crate::api::error::StartError;
-use crate::api::member::{EntryId, GroupEntryId, Uid};
+use super::Fleet;
+use super::catalog::{CatalogCommand, GroupPlan};
+use super::entry::{EntryHeader, EntryKind, GroupProposal, Key};
+use super::error::GroupError;
+use super::replica_state::ReplicaState;
+use super::types::{GroupId, GroupStatus, HealthProblem};
+use crate::api::member::EntryId;
 use crate::state::audit::Audited as _;
-use crate::storage::groups_folder::GroupStorage;
+use crate::state::state_machine::StateMachine;
 
-/// Adds the remedy to the `cause` for which a state has failed to apply one of these entries, if that one can be skipped.
-pub(crate) fn with_remedy(
-    cause: String,
-    (group, generation): (GroupId, u64),
-    state: &ReplicaState,
-    entries: &[Bytes],
-) -> String {
+/// Maximum skipped entries of a group.
+const SKIPPED_MAX: usize = 1024;
+
+impl<S: StateMachine> Fleet<S> {
+    /// Gives up a command that no replica of a group can apply. The status of the stopped replicas names the `entry`.
+    ///
+    /// Afterwards, restart their nodes one by one, **with the same program**. The other groups go on. See the
+    /// [guide](crate::docs::groups#when-a-command-stops-a-group).
+    ///
+    /// # Errors
+    ///
+    /// [`GroupError::Invalid`] if no replica has stopped at this entry, or if one may have applied it. Nothing has changed then.
+    pub async fn skip_entry(&self, group: GroupId, entry: EntryId) -> Result<(), GroupError> {
+        let (budget, refused) =
+            (self.client.retry_budget(self.timeout), |cause| Err(GroupError::Invalid { cause }));
+        let plan = self.client.fresh_plan(group, &budget).await?;
+        if plan.skipped.contains(&entry) {
+            return Ok(());
+        }
+        if plan.skipped.len() >= SKIPPED_MAX {
+            return refused(format!("group {group} has skipped {SKIPPED_MAX} entries; correct the program"));
+        }
+        self.check_readers().await?;
+        let (mut replicas, members) = (self.survey_group(group).await?.replicas, self.untyped().hosts(&plan));
+        replicas.retain(|node, _| members.contains(node));
+        let command = remedy(group, entry);
+        let is_at_entry = |status: &GroupStatus| matches!(&status.illness, Some(HealthProblem::Failed { cause }) if cause.ends_with(&command));
+        if !replicas.values().flatten().any(is_at_entry) {
+            return refused(format!(
+                "no replica of group {group} has stopped at entry {entry}; see its status"
+            ));
+        }
+        for (node, status) in replicas {
+            let doubt = match status {
+                Err(cause) => format!("does not respond ({cause}); start it, or remove it by force"),
+                Ok(status) if is_at_entry(&status) => continue,
+                Ok(status) if status.applied >= Some(entry.index) => {
+                    "has applied it; give its program to all".to_owned()
+                }
+                Ok(GroupStatus { illness: Some(HealthProblem::Failed { .. }), .. }) => {
+                    "has stopped the group for another cause; restart it".to_owned()
+                }
+                Ok(_) => continue,
+            };
+            return refused(format!(
+                "entry {entry} is skipped only if no replica has applied it, and node {node} {doubt}"
+            ));
+        }
+        self.client
+            .change(&CatalogCommand::Skip { group, generation: plan.generation, entry }, &budget)
+            .await?;
+        tracing::warn!(group, %entry, "skipping a log entry of a group");
+        Ok(())
+    }
+}
+
+/// Adds the remedy to the `cause` for which a state has failed to apply one of these entries, if that one can be skipped. Blocks.
+pub(crate) fn with_remedy(cause: String, group: GroupId, state: &ReplicaState, entries: &[Bytes]) -> String {
     let index = next_index(state.header().applied.as_ref());
     let failed = entries.iter().find_map(|entry| {
         let (_, proposal) = EntryHeader::of(entry).ok().filter(|(header, _)| header.id.index == index)?;
         // The command of a newer program needs an upgrade: the other replicas have applied it.
         let is_readable =
             GroupProposal::decode(proposal).ok()?.command.version <= state.application().command_version();
-        is_readable.then(|| GroupEntryId { group, generation, entry: name_of(index, entry) })
+        is_readable.then(|| name_of(index, entry))
     });
     let Some(entry) = failed else { return cause };
-    format!(
-        "{cause}; start the node with a program that applies it. If no replica has applied it, all can skip it: restart all members of \
-         the cluster together with skip_group_entry (--skip-entry {entry})"
-    )
+    format!("{cause}; use a program that applies it, or give it up with {}", remedy(group, entry))
 }
 
-/// What the replicas in a data directory hold in the place of each entry.
-pub(crate) fn find(dir: &Path, owner: Uid, entries: &[GroupEntryId]) -> Result<Vec<FoundEntry>, StartError> {
-    let storage = GroupStorage::open(dir, owner, Limits::default().log_bytes)
-        .map_err(|error| StartError::Storage { cause: error.to_string() })?;
-    let mut found = vec![FoundEntry::Absent; entries.len()];
-    for stored in storage.log.groups() {
-        let Ok(label) = Label::decode(&stored.label) else { continue };
-        for (wanted, found) in entries.iter().zip(&mut found).filter(|(wanted, _)| belongs_to(wanted, &label))
-        {
-            // A node has two replicas of a group while it replaces one. If either has applied the entry, the node must not skip it.
-            match find_in(&storage, &stored, wanted.entry.index) {
-                Ok(FoundEntry::Covered) => *found = FoundEntry::Covered,
-                Ok(here @ FoundEntry::InLog { name, .. }) => match found {
-                    FoundEntry::Absent => *found = here,
-                    FoundEntry::InLog { .. } if name == wanted.entry => *found = here,
-                    _ => {}
-                },
-                Ok(FoundEntry::Absent) | Err(LogError::Corrupt { .. }) => {}
-                Err(error) => return Err(StartError::Storage { cause: error.to_string() }),
-            }
-        }
-    }
-    Ok(found)
-}
-
-/// Blanks the skipped entries of a replica. Each start repeats this, because a crash or a salvage of the log may undo it.
-pub(crate) fn blank(setup: &Setup, label: &Label) -> Result<(), LogError> {
-    for skipped in setup.skipped.iter().filter(|skipped| belongs_to(skipped, label)) {
-        let (key, index) = (label.replica_id.since, skipped.entry.index);
-        if let Some(entry) = setup.log.read(key, index..index.saturating_add(1), 0)?.first()
-            && name_of(index, entry) == skipped.entry
+/// Blanks the skipped entries of a replica. Each start repeats this, because a crash or a salvage of the log may undo it. Blocks.
+pub(crate) fn blank(
+    log: &SharedLog<HostDirectory>,
+    key: Key,
+    plan: Option<Arc<GroupPlan>>,
+) -> Result<(), LogError> {
+    for &skipped @ EntryId { index, .. } in plan.iter().flat_map(|plan| &plan.skipped) {
+        if let Some(entry) = log.read(key, index..index.saturating_add(1), 0)?.first()
+            && name_of(index, entry) == skipped
             && let Ok((EntryHeader { id, kind: EntryKind::Command { .. } }, _)) = EntryHeader::of(entry)
         {
-            setup.log.overwrite(key, index, &EntryHeader { id, kind: EntryKind::Blank }.entry(&[]))?;
+            log.overwrite(key, index, &EntryHeader { id, kind: EntryKind::Blank }.entry(&[]))?;
         }
     }
     Ok(())
 }
 
-fn find_in(storage: &GroupStorage, stored: &StoredGroup, index: u64) -> Result<FoundEntry, LogError> {
-    let header = match storage.snapshots.reader(stored.key) {
-        Ok(Some(mut file)) => ReplicaHeader::read(&mut file).map_err(|error| file.classify(&error))?.ok(),
-        Ok(None) | Err(LogError::SnapshotCorrupt { .. }) => None,
-        Err(error) => return Err(error),
-    };
-    if index < next_index(header.and_then(|(header, _)| header.applied).as_ref()) {
-        return Ok(FoundEntry::Covered);
-    }
-    let entry = storage.log.read(stored.key, index..index.saturating_add(1), 0)?.pop().unwrap_or_default();
-    Ok(EntryHeader::of(&entry).map_or(FoundEntry::Absent, |(header, _)| FoundEntry::InLog {
-        name: name_of(index, &entry),
-        is_blank: header.kind == EntryKind::Blank && stored.committed >= Some(index),
-        is_committed: stored.committed >= Some(index),
-    }))
-}
-
-fn belongs_to(entry: &GroupEntryId, label: &Label) -> bool {
-    (entry.group, entry.generation) == (label.group, label.generation)
+/// The end of the cause of a replica that has stopped at this entry. Other members compare it, so it must stay the same.
+fn remedy(group: GroupId, entry: EntryId) -> String {
+    format!("skip_entry (group skip {group} {entry})")
 }
 
 fn name_of(index: u64, entry: &[u8]) -> EntryId {

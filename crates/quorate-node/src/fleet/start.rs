@@ -62,7 +62,7 @@ pub(crate) async fn start(
         command_types: inner.local.state().command_types().cloned(),
         log,
         snapshots,
-        skipped: inner.local.identity().group_skips().entries().collect(),
+        catalog: catalog.clone(),
         is_returning,
         checkpoints: Arc::default(),
         #[cfg(feature = "testing")]

@@ -38,7 +38,7 @@ use crate::storage::folders::FOLDERS;
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::incarnations::Incarnations;
 use crate::storage::open::NodeStorage;
-use crate::storage::skip::{skip, skip_in_groups};
+use crate::storage::skip::skip;
 use crate::storage::time_file::TimeRecord;
 use crate::storage::{join_file, log_only};
 use quorate_host::probe::Probes;
@@ -104,7 +104,6 @@ pub(crate) async fn open(
     let mut storage =
         when_free(options, |options| NodeStorage::open(options, identity.clone(), machines.clone())).await?;
     skip(&options.skipped, &identity, &mut storage).await?;
-    skip_in_groups(options, &identity, &mut storage).await?;
     let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
     prepare_state(options, &identity, &replicated).await;
     snapshots.divergences.get_or_init(|| replicated.divergences.clone());

@@ -106,7 +106,7 @@ impl IdempotencyTable {
     pub(crate) fn drop_expired(&mut self, now: Time) -> bool {
         self.0.as_mut().map(Arc::make_mut).is_none_or(|table| {
             table.expire(now, usize::MAX);
-            table.by_age.is_empty()
+            table.by_age.iter().next().is_none()
         })
     }
 

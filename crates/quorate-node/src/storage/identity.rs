@@ -21,7 +21,6 @@
 //! magic, the version and the trailing checksum in these places, so that a newer format can be distinguished from damage.
 //!
 //! Format 2 is written only for a node that skips log entries, so that older versions can start with all other directories.
-//! Format 3 appends the skipped entries of groups to the body, if there are any.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -31,7 +30,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use serde::{Deserialize, Serialize};
 
 use crate::api::error::StartError;
-use crate::api::member::{ClusterId, EntryId, GroupEntryId, NodeId, Uid};
+use crate::api::member::{ClusterId, EntryId, NodeId, Uid};
 use crate::atomic_files::{
     create_private_dir, parent, read_text, replace_file, replace_file_in_place, sync_parent,
 };
@@ -52,7 +51,7 @@ const LOCK_FILE: &str = "lock";
 const RETIRED_FILE: &str = "retired";
 const MAGIC: [u8; 4] = *b"QRNI";
 /// The newest format that this program writes and reads.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 2;
 const HEADER_BYTES: usize = 12;
 const CRC_BYTES: usize = 4;
 /// Maximum size of an identity file. An identity takes tens of bytes.
@@ -92,29 +91,12 @@ struct Body {
     legacy_skipped: Vec<EntryId>,
     /// The other log entries that this node skips, in order. Format 1 does not have them.
     skipped: Vec<Skipped>,
-    #[serde(skip)]
-    groups: GroupSkips,
-}
-
-/// The skipped entries of the groups of a fleet.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct GroupSkips {
-    pub(crate) skipped: Vec<Skipped<GroupEntryId>>,
-    /// Entries that were named before the node entered its cluster. They have no effect, also if they are named again: a node without a
-    /// replica of the group could not tell that the id of its cluster includes them already.
-    pub(crate) inherited: Vec<GroupEntryId>,
-}
-
-impl GroupSkips {
-    pub(crate) fn entries(&self) -> impl Iterator<Item = GroupEntryId> {
-        self.skipped.iter().map(|skipped| skipped.entry)
-    }
 }
 
 /// A skipped log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Skipped<E = EntryId> {
-    pub(crate) entry: E,
+pub(crate) struct Skipped {
+    pub(crate) entry: EntryId,
     /// Set if the log did not hold the entry when the operator asked to skip it: the term and index of the last entry at that time.
     ///
     /// The operator may have mistyped the entry, which gives this node a cluster id that no other member accepts. So a start without
@@ -348,17 +330,6 @@ impl DirectoryIdentity {
         self.store(&mut file, body)
     }
 
-    pub(crate) fn group_skips(&self) -> GroupSkips {
-        self.file().body.groups.clone()
-    }
-
-    /// As [`set_skipped`](Self::set_skipped), for the groups of a fleet. Blocks.
-    pub(crate) fn set_group_skips(&self, groups: GroupSkips) -> io::Result<()> {
-        let mut file = self.file();
-        let body = Body { groups, ..file.body.clone() };
-        self.store(&mut file, body)
-    }
-
     /// Releases the lock of the directory. Nothing may be written to the directory after this.
     pub(crate) fn release(&self) {
         let _changing = self.changing();
@@ -429,19 +400,13 @@ impl Body {
             has_bootstrapped: false,
             legacy_skipped,
             skipped,
-            groups: GroupSkips::default(),
         }
     }
 
     /// The cluster of the node. The order in which entries were named does not matter, because they are sorted.
     fn cluster(&self) -> Option<ClusterId> {
         let skipped = self.skipped.iter().map(|skipped| skipped.entry);
-        let ClusterId(id) = skipped.fold(self.cluster_id?, cluster_id_after);
-        // Entries of different groups have no order, and a node that joined later has some of them in `cluster_id`. So use XOR.
-        let digests = self.groups.entries().map(|GroupEntryId { group, generation, entry }| {
-            cluster_id_after(ClusterId(u128::from(group) << 64 | u128::from(generation)), entry).0
-        });
-        Some(ClusterId(digests.fold(id, |id, digest| id ^ digest)))
+        Some(skipped.fold(self.cluster_id?, cluster_id_after))
     }
 
     fn skipped_entries(&self) -> impl Iterator<Item = EntryId> {
@@ -483,14 +448,11 @@ impl IdentityFile {
                 StateFolders::of(&self.dir).complete_recovery()?;
                 let cluster_id = Some(recovery.result.cluster_id);
                 let (legacy_skipped, skipped) = (Vec::new(), Vec::new());
-                let inherited =
-                    self.body.groups.entries().chain(self.body.groups.inherited.clone()).collect();
                 self.store(Body {
                     cluster_id,
                     has_bootstrapped: false,
                     legacy_skipped,
                     skipped,
-                    groups: GroupSkips { skipped: Vec::new(), inherited },
                     ..self.body.clone()
                 })?;
             }
@@ -528,13 +490,11 @@ impl IdentityFile {
 }
 
 fn encode(body: &Body) -> io::Result<Vec<u8>> {
-    let (format, body) = if body.groups != GroupSkips::default() {
-        (FORMAT, postcard::to_stdvec(&(body, &body.groups)))
-    } else if body.skipped.is_empty() {
+    let (format, body) = if body.skipped.is_empty() {
         let Body { node_id, uid, incarnation, cluster_id, has_bootstrapped, legacy_skipped, .. } = body;
         (1, postcard::to_stdvec(&(node_id, uid, incarnation, cluster_id, has_bootstrapped, legacy_skipped)))
     } else {
-        (2, postcard::to_stdvec(body))
+        (FORMAT, postcard::to_stdvec(body))
     };
     let body = body.map_err(io::Error::other)?;
     let length = u32::try_from(body.len()).map_err(io::Error::other)?;
@@ -549,17 +509,13 @@ fn encode(body: &Body) -> io::Result<Vec<u8>> {
 }
 
 fn decode_body(format: u32, bytes: &[u8]) -> postcard::Result<Body> {
-    if format > 2 {
-        return postcard::from_bytes(bytes).map(|(body, groups)| Body { groups, ..body });
-    }
     if format > 1 {
         return postcard::from_bytes(bytes);
     }
     let ((node_id, uid, incarnation, cluster_id, has_bootstrapped), rest) = postcard::take_from_bytes(bytes)?;
     // The first version could not skip entries, and its identities end here.
     let legacy_skipped = if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
-    let (skipped, groups) = Default::default();
-    Ok(Body { node_id, uid, incarnation, cluster_id, has_bootstrapped, legacy_skipped, skipped, groups })
+    Ok(Body { node_id, uid, incarnation, cluster_id, has_bootstrapped, legacy_skipped, skipped: Vec::new() })
 }
 
 /// Reads the identity, or its copy if it is damaged: `identity.new` reserves space for the next write, and holds the same bytes.
@@ -883,7 +839,6 @@ mod tests {
             has_bootstrapped: true,
             legacy_skipped: vec![EntryId { index: 512, checksum: 7 }],
             skipped: Vec::new(),
-            groups: GroupSkips::default(),
         }
     }
 
@@ -895,13 +850,10 @@ mod tests {
     }
 
     #[test]
-    fn all_versions_are_read_and_written() {
+    fn both_versions_are_read_and_written() {
         check_format(1, stored());
         let unseen = Skipped { unseen_at: Some((2, 600)), ..skipped(700) };
         check_format(2, Body { skipped: vec![skipped(513), unseen], ..stored() });
-        let entry = |group| GroupEntryId { group, generation: 12, entry: unseen.entry };
-        let skipped = vec![Skipped { entry: entry(7), unseen_at: None }];
-        check_format(3, Body { groups: GroupSkips { skipped, inherited: vec![entry(8)] }, ..stored() });
     }
 
     /// The first identities of version 1 have no skipped entries.

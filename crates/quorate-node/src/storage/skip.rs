@@ -7,19 +7,16 @@
 //! id of the cluster changes with each skipped entry. Members that skipped the entry then reject connections of those
 //! that did not, and vice versa, before they exchange any Raft message. Their states never mix, whichever of them
 //! leads, and a mistake on one node harms no other. The order in which the entries are named does not matter.
-//!
-//! An entry of a group in a fleet follows the same rules, and changes the id of the whole cluster. `fleet/skip.rs` finds and blanks it.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
-use std::{fmt, io};
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate::storage::{RaftLogReader as _, RaftLogStorage as _};
 
-use crate::api::builder::{Builder, FoundEntry};
-use crate::api::error::{ConfigError, StartError};
+use crate::api::error::StartError;
 use crate::api::member::{EntryId, NodeId, Uid};
 use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
@@ -56,46 +53,6 @@ pub(crate) async fn skip(
         }
     }
     storage.log.read_as_blank(identity.skipped_checksums());
-    Ok(())
-}
-
-/// The same for the entries of groups. It must precede the first connection, so it opens the shared log before the fleet does.
-pub(crate) async fn skip_in_groups(
-    options: &Builder,
-    identity: &Arc<DirectoryIdentity>,
-    storage: &mut NodeStorage,
-) -> Result<(), StartError> {
-    let (named, before) = (&options.skipped_in_groups, identity.group_skips());
-    let Some(find) = options.find_group_entries else {
-        return named
-            .first()
-            .map_or(Ok(()), |entry| Err(ConfigError::EntryId { text: entry.to_string() }.into()));
-    };
-    let (end, mut skips, mut new) = (end_of(storage).await?, before.clone(), Vec::new());
-    skips.skipped = kept(&before.skipped, named, end);
-    for entry in named {
-        if before.entries().all(|known| known != *entry)
-            && !before.inherited.contains(entry)
-            && !new.contains(entry)
-        {
-            new.push(*entry);
-        }
-    }
-    if identity.cluster_id().is_none() {
-        skips.inherited.extend(new);
-    } else if !new.is_empty() {
-        let (dir, uid, wanted) = (options.data_dir.clone(), identity.uid(), new.clone());
-        let found = options.host.blocking(move || find(&dir, uid, &wanted)).await.map_err(unusable)??;
-        for (entry, found) in new.into_iter().zip(found) {
-            if let Some(unseen_at) = decide(&entry.entry, found, end)? {
-                tracing::warn!(%entry, "skipping a log entry of a group; every member must skip it");
-                skips.skipped.push(Skipped { entry, unseen_at });
-            }
-        }
-    }
-    if skips != before {
-        change(identity, move |identity| identity.set_group_skips(skips)).await?;
-    }
     Ok(())
 }
 
@@ -168,12 +125,8 @@ async fn members_of(storage: &mut NodeStorage) -> Result<BTreeSet<(NodeId, Uid)>
 }
 
 /// The entries that stay skipped, when a node with a log up to `end` starts with the option to skip `named`.
-fn kept<E: Copy + PartialEq + fmt::Display>(
-    before: &[Skipped<E>],
-    named: &[E],
-    end: (u64, u64),
-) -> Vec<Skipped<E>> {
-    let keep = |skipped: &Skipped<E>| {
+fn kept(before: &[Skipped], named: &[EntryId], end: (u64, u64)) -> Vec<Skipped> {
+    let keep = |skipped: &Skipped| {
         let Skipped { entry, unseen_at } = *skipped;
         let unseen_at = unseen_at.filter(|then| end <= *then);
         if unseen_at.is_some() && !named.contains(&entry) {
@@ -200,7 +153,8 @@ async fn is_to_skip(
 ) -> Result<Option<Option<(u64, u64)>>, StartError> {
     let covers = |log_id: Option<LogId>| log_id.is_some_and(|log_id| log_id.index >= entry.index);
     if covers(storage.position().and_then(|newest| newest.applied)) {
-        return decide(entry, FoundEntry::Covered, end);
+        tracing::warn!(%entry, "a snapshot covers the entry, so it is not skipped");
+        return Ok(None);
     }
     let mut reader = storage.log.get_log_reader().await;
     let found = reader.try_get_log_entries(entry.index..=entry.index).await.map_err(unusable)?;
@@ -209,32 +163,21 @@ async fn is_to_skip(
             tracing::warn!(%entry, "no member has the entry, so it is not skipped; compare its name with the error");
             return Ok(None);
         }
-        return decide(entry, FoundEntry::Absent, end);
+        // This node lags behind, and will receive a blank entry.
+        return Ok(Some(Some(end)));
     };
-    let (name, is_blank) = (EntryId::of::<NodeConfig>(found), found.payload == EntryPayload::Blank);
-    let is_committed = covers(storage.log.read_committed().await.map_err(unusable)?);
-    decide(entry, FoundEntry::InLog { name, is_blank, is_committed }, end)
-}
-
-/// As [`is_to_skip`], once it is known what the node holds.
-fn decide(
-    entry: &EntryId,
-    found: FoundEntry,
-    end: (u64, u64),
-) -> Result<Option<Option<(u64, u64)>>, StartError> {
-    match found {
-        FoundEntry::Covered => {
-            tracing::warn!(%entry, "a snapshot covers the entry, so it is not skipped");
-            Ok(None)
-        }
-        FoundEntry::InLog { name, .. } if name == *entry => Ok(Some(None)),
-        FoundEntry::InLog { is_blank: true, .. } => Ok(None),
-        FoundEntry::InLog { name, is_committed: true, .. } => {
-            Err(StartError::OtherEntry { wanted: *entry, found: name })
-        }
-        // This node lags behind, or its entry was never committed. The leader will send a blank one.
-        FoundEntry::Absent | FoundEntry::InLog { .. } => Ok(Some(Some(end))),
+    let name = EntryId::of::<NodeConfig>(found);
+    if name == *entry {
+        return Ok(Some(None));
     }
+    if found.payload == EntryPayload::Blank {
+        return Ok(None);
+    }
+    if covers(storage.log.read_committed().await.map_err(unusable)?) {
+        return Err(StartError::OtherEntry { wanted: *entry, found: name });
+    }
+    // It was never committed. The leader will replace it.
+    Ok(Some(Some(end)))
 }
 
 fn unusable(error: io::Error) -> StartError {

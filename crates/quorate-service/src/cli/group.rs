@@ -23,8 +23,8 @@ use crate::cli::{Global, backup, balance};
 use crate::client::Client;
 use crate::groups::scope::GroupSet;
 use crate::groups::{
-    CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens, StatePiece,
-    UnhealthyGroup,
+    CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens,
+    SkipGroupEntry, StatePiece, UnhealthyGroup,
 };
 
 /// Timeout for the restore of one group, until it has reached all its nodes.
@@ -73,6 +73,13 @@ pub(crate) enum GroupCommand {
         #[arg(long, value_name = "NUMBER", conflicts_with_all = ["voters", "learners", "prefer"])]
         copies: Option<usize>,
     },
+    /// Give up a command that no replica of a group can apply
+    Skip {
+        /// Id of the group
+        id: GroupId,
+        /// Its log entry, as `group show` names it
+        entry: String,
+    },
     /// Remove a group, and delete its data
     Remove {
         /// Id of the group
@@ -120,6 +127,10 @@ pub(crate) async fn run(global: &Global, command: GroupCommand) -> Result<(), Fa
             let client = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
             let Done { .. } = client.admin("move-group", &MoveGroup { id, placement }).await?;
             done(global, &text)
+        }
+        GroupCommand::Skip { id, entry } => {
+            let Done { .. } = client.admin("skip-group-entry", &SkipGroupEntry { id, entry }).await?;
+            done(global, "skipped; now restart the nodes of the stopped replicas, with the same program")
         }
         GroupCommand::Remove { id, abandon } => {
             let Done { .. } = client.admin("remove-group", &RemoveGroup { id, abandon }).await?;

@@ -28,7 +28,7 @@ use crate::api::Done;
 use crate::groups::scope::GroupSet;
 use crate::groups::{
     BalancingReply, CreateGroups, GroupsReply, MoveGroup, Remaining, RemoveGroup, RestoreGroup,
-    RestoreTokens, StatePiece,
+    RestoreTokens, SkipGroupEntry, StatePiece,
 };
 use crate::service::tokens;
 
@@ -50,6 +50,7 @@ pub(super) fn routes(app: &App) -> Router<App> {
         .route("/v1/admin/create-groups", post(create))
         .route("/v1/admin/move-group", post(place))
         .route("/v1/admin/remove-group", post(remove))
+        .route("/v1/admin/skip-group-entry", post(skip))
         .route("/v1/admin/partial-backup", get(partial_backup))
         .route("/v1/admin/survivors", get(survivors))
         .route("/v1/admin/upload-state", post(upload))
@@ -125,6 +126,16 @@ async fn place(
     JsonBody(MoveGroup { id, placement }): JsonBody<MoveGroup>,
 ) -> Answer<Done> {
     limited(&fleet, &headers)?.place(id, placement).await?;
+    Ok(DONE)
+}
+
+async fn skip(
+    _: Admin,
+    Extension(fleet): Extension<Fleet<()>>,
+    headers: HeaderMap,
+    JsonBody(SkipGroupEntry { id, entry }): JsonBody<SkipGroupEntry>,
+) -> Answer<Done> {
+    limited(&fleet, &headers)?.skip_entry(id, entry.parse().map_err(ApiError::invalid)?).await?;
     Ok(DONE)
 }
 

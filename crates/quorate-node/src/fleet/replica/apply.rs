@@ -2,14 +2,17 @@
 //!
 //! A replica has one such job at a time. It runs on a worker's thread, so a slow state machine does not delay the driver.
 
+use std::sync::Arc;
+
 use quorate_core::log::next_index;
 
 use super::GroupReplica;
+use crate::fleet::catalog::GroupPlan;
 use crate::fleet::context::{APPEND_BYTES_MAX, DriverContext, JobResult};
 use crate::fleet::entry::{Key, LogId};
 use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::replica_state::ReplicaState;
-use crate::fleet::skip::with_remedy;
+use crate::fleet::skip::{blank, with_remedy};
 use crate::fleet::timers::GroupTimer;
 use crate::fleet::types::GroupId;
 use crate::fleet::wire::CallOutcome;
@@ -34,10 +37,14 @@ impl GroupReplica {
 
     fn apply(&self, context: &mut DriverContext, last: LogId) {
         let (key, log, machine) = (self.key(), context.setup.log.clone(), self.machine.clone());
-        let group = (self.group, self.generation);
+        let (group, plan) = (self.group, self.plan.clone().filter(|plan| plan.generation == self.generation));
         context.run(key, move || {
             let mut outcomes = Vec::new();
-            match apply_up_to(&log, key, group, &machine, last.index, &mut outcomes) {
+            let is_ahead = |plan: &Arc<GroupPlan>| {
+                plan.skipped.iter().any(|entry| entry.index > machine.applied_index())
+            };
+            let blanked = blank(&log, key, plan.filter(is_ahead)).map_err(ReplicaFailure::from);
+            match blanked.and_then(|()| apply_up_to(&log, key, group, &machine, last.index, &mut outcomes)) {
                 Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
                 Err(ReplicaFailure::Transient(cause)) => {
                     tracing::debug!(cause, "cannot read the entries to apply; trying again");
@@ -91,7 +98,7 @@ impl GroupReplica {
 fn apply_up_to(
     log: &quorate_log::shared::SharedLog<HostDirectory>,
     key: Key,
-    group: (GroupId, u64),
+    group: GroupId,
     machine: &ReplicaState,
     last: u64,
     outcomes: &mut Vec<(u64, CallOutcome)>,

@@ -61,7 +61,11 @@ impl GroupReplica {
         label: &Label,
         stored: &StoredGroup,
     ) -> Result<Box<Self>, ReplicaFailure> {
-        skip::blank(setup, label)?;
+        skip::blank(
+            &setup.log,
+            stored.key,
+            setup.catalog.plan(label.group).filter(|plan| plan.generation == label.generation),
+        )?;
         if stored.vote.as_deref() == Some(DAMAGED) {
             return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
         }
@@ -116,7 +120,7 @@ impl GroupReplica {
                 match kind {
                     _ if id.index < covered => {}
                     _ if Some(id.index) <= committed => {
-                        let (group, entries) = ((label.group, label.generation), &[entry]);
+                        let (group, entries) = (label.group, &[entry]);
                         let applied = machine.apply(entries, &mut Vec::new());
                         applied.map_err(|cause| skip::with_remedy(cause, group, &machine, entries))?;
                     }

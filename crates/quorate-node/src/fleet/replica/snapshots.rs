@@ -144,7 +144,8 @@ impl GroupReplica {
         // Only an attempt with a known size may use the reserve of the disk, so only its failure shows that the snapshot does not fit.
         let is_full = built == Err(SnapshotWriteError::NoSpace);
         (snapshots.is_writing, snapshots.lacks_space) = (false, is_full && snapshots.needs_size);
-        snapshots.needs_size = is_full;
+        let is_tight = built.is_ok_and(|(_, bytes)| !context.setup.log.has_space_for_snapshot(bytes, 0));
+        snapshots.needs_size = is_full || snapshots.needs_size && is_tight;
         self.core.built(built.ok().and_then(|(last, _)| last));
         let Ok((last, bytes)) = built else {
             snapshots.failures = snapshots.failures.saturating_add(1);
