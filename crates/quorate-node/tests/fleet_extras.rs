@@ -214,6 +214,9 @@ async fn an_import_can_be_repeated_after_a_crash_but_only_with_its_backup() {
     let shifted = move |all| divide(all).map(|(id, placement, part)| (id + 1, placement, part));
     fails!(two.import(place.path("backup"), Timers::default(), shifted), BackupError::NotRestored { .. });
     assert_eq!(two.groups().len(), 40);
+    two.remove(5).await.unwrap();
+    two.import(place.path("backup"), Timers::default(), divide).await.unwrap();
+    assert_eq!(two.groups().len(), 39);
     fails!(two.import(place.path("later"), Timers::default(), divide), BackupError::NotRestored { cause, .. } if cause.contains("not from this backup"));
 }
 

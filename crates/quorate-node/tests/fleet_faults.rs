@@ -237,8 +237,8 @@ async fn a_fleet_and_a_single_node_refuse_each_others_data() {
     node.propose("word".to_owned()).await.unwrap();
     node.shutdown().await;
 
-    fails!(place.builder(1).start(Words::default()), _);
-    fails!(Fleet::start(place.builder(2), |_| Lines::default()), _);
+    fails!(place.builder(1).start(Words::default()), error if error.to_string().contains("data of a fleet"));
+    fails!(Fleet::start(place.builder(2), |_| Lines::default()), error if error.to_string().contains("Fleet::import"));
     assert_eq!(lines(&start(place.builder(1)).await, 1).await, ["a"]);
     assert_eq!(place.restart(2).await.propose("other".to_owned()).await, Ok(2));
 }

@@ -46,8 +46,8 @@ pub(crate) async fn open(
 ) -> Result<Option<Arc<CommandTypes>>, StartError> {
     // The previous process may have changed the record while this one waited for the lock.
     let stored = check_directory(options, &program).await?;
-    if stored.as_ref().is_some_and(|stored| !program.is_comparable(stored)) {
-        return Ok(None);
+    if let Some(stored) = stored.as_ref().filter(|stored| !program.is_comparable(stored)) {
+        return program.check_kind(stored).map(|()| None);
     }
     let (start, is_empty) = ((options.id, identity.incarnation()), identity.cluster_id().is_none());
     let dir = options.data_dir.clone();

@@ -68,6 +68,9 @@ pub(crate) struct Plans {
     /// The index of the last automatic moves, or change of their settings.
     #[serde(default, skip_serializing_if = "is_default")]
     balanced: u64,
+    /// The digests of the imports that are complete.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) imports: BTreeSet<u64>,
     /// Whether a change of version 2 was applied. The header of a snapshot tells it.
     #[serde(skip)]
     pub(crate) is_version_2: bool,
@@ -157,6 +160,8 @@ pub(crate) enum CatalogCommand {
         moves: Vec<(GroupId, Placement)>,
     },
     Configure(BalancingChange),
+    /// The import with this digest is complete.
+    Imported(u64),
     Skip {
         group: GroupId,
         generation: u64,
@@ -181,7 +186,7 @@ impl CatalogCommand {
             Self::CreateMany { groups } | Self::Balance { moves: groups, .. } => {
                 groups.iter().map(|(group, _)| *group).collect()
             }
-            Self::Configure(_) => Vec::new(),
+            Self::Configure(_) | Self::Imported(_) => Vec::new(),
         }
     }
 
@@ -273,6 +278,10 @@ impl Plans {
                 Ok(index)
             }
             CatalogCommand::CreateMany { groups } => self.create_many(groups),
+            CatalogCommand::Imported(digest) => {
+                self.imports.insert(digest);
+                Ok(index)
+            }
             CatalogCommand::Balance { basis, moves } => Ok(self.balance(basis, moves)),
             CatalogCommand::Configure(change) => {
                 self.balancing.apply(change);

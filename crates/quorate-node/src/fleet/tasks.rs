@@ -77,6 +77,10 @@ async fn restart_after_panics<S: StateMachine, F: Future<Output = ()>>(
             group = group.id(),
             "the task of a group has panicked; starting it again after a pause"
         );
+        #[cfg(feature = "testing")]
+        if let Some(probe) = &group.client.setup.probe {
+            probe.failure.get_or_init(|| (group.id(), "its task has panicked".to_owned()));
+        }
         sleep(RESTART_PAUSE).await;
     }
 }

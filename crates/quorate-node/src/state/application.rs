@@ -305,6 +305,8 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
             let cause = format!("the state machine panicked while it read a snapshot: {panic}");
             io::Error::new(io::ErrorKind::InvalidData, cause)
         })??;
+        // Only the last read of a file verifies its checksum.
+        io::copy(input, &mut io::sink())?;
         self.replace(machine);
         Ok(())
     }

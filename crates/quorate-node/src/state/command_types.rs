@@ -109,6 +109,20 @@ impl ProgramCommands {
         record.program.has_groups == self.description.has_groups
     }
 
+    /// Refuses the directory of the other kind of program, if that has applied commands. The start would otherwise fail at a log entry,
+    /// and offer to skip it.
+    pub(crate) fn check_kind(&self, other: &TypeRecord) -> Result<(), StartError> {
+        let cause = match self.description.has_groups {
+            _ if other.usage.applied.is_empty() => return Ok(()),
+            true => {
+                "it is the data of a single group; take a backup with its program, start the fleet with new directories, and \
+                     call `Fleet::import`"
+            }
+            false => "it is the data of a fleet; start the program with many groups",
+        };
+        Err(StartError::Storage { cause: cause.to_owned() })
+    }
+
     fn usage_of(&self, record: &TypeRecord, source: RecordSource) -> Result<TypeUsage, StopReason> {
         let (mut usage, refusal) = record.translate(&self.description, source);
         let Some(cause) = refusal else { return Ok(usage) };

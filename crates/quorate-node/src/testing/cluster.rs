@@ -457,11 +457,17 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
     pub(super) fn best(&self, group: Option<GroupId>) -> NodeId {
         let (leader, listed) = (self.machines.leading().map(|(id, _)| id), self.machines.listed(group));
         let is_placed = |id| listed.iter().flat_map(|listed| listed.placement.nodes()).any(|node| node == id);
+        let reached = |id| {
+            self.machines
+                .running()
+                .filter(|(other, _)| is_placed(*other) && !self.machines.cuts.contains(&(id, *other)))
+                .count()
+        };
         match self
             .with_state(None)
             .into_iter()
             .rev()
-            .max_by_key(|id| (is_placed(*id), self.machines.reach(*id), Some(*id) == leader))
+            .max_by_key(|id| (is_placed(*id), reached(*id), self.machines.reach(*id), Some(*id) == leader))
         {
             Some(id) => id,
             None => fail(self.failure(format_args!("no member runs this program{}", self.machines.report()))),

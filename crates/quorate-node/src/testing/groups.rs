@@ -32,7 +32,7 @@ impl<S: StateMachine> TestGroup<'_, S> {
     /// As [`Group::propose`](crate::fleet::Group::propose).
     #[track_caller]
     pub fn propose(&mut self, command: S::Command) -> Result<S::Response, GroupError> {
-        self.propose_on(self.cluster.best(None), command)
+        self.propose_on(self.cluster.best(Some(self.id)), command)
     }
 
     /// See [`TestCluster::propose_on`]. The member needs no replica.

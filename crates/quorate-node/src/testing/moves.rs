@@ -14,7 +14,7 @@ pub(super) struct InjectedMove {
     group: GroupId,
     from: Placement,
     to: Placement,
-    call: Task<()>,
+    call: Option<Task<()>>,
 }
 
 impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
@@ -43,19 +43,27 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
         // The fleet refuses a placement without a voter.
         let place = async move { drop(fleet.place(group, placement).await) };
         let call = self.machines.spawn(caller, &running.process, Box::pin(place));
-        self.machines.moves.push(InjectedMove { group, from, to, call });
+        self.machines.moves.push(InjectedMove { group, from, to, call: Some(call) });
+    }
+
+    /// Waits until the calls that store the placements have returned.
+    #[track_caller]
+    pub(super) fn await_moves(&mut self) {
+        for mut call in
+            Vec::from_iter(self.machines.moves.iter_mut().filter_map(|injected| injected.call.take()))
+        {
+            self.poll_group(None, |_| call.take());
+        }
     }
 
     /// Takes the moves back, newest first. `settle` reports a group that is stuck.
     #[track_caller]
     pub(super) fn undo_moves(&mut self) {
         let (pause, within) = (self.timeouts().heartbeat, self.wait_timeout());
-        let mut moves = std::mem::take(&mut self.machines.moves);
         // A call that still waits for the catalog could overwrite the restored placement.
-        for injected in &mut moves {
-            self.poll_group(None, |_| injected.call.take());
-        }
-        for InjectedMove { group, from, to, .. } in moves.into_iter().rev() {
+        self.await_moves();
+        for InjectedMove { group, from, to, .. } in std::mem::take(&mut self.machines.moves).into_iter().rev()
+        {
             let Some((id, running, fleet)) = self.machines.best_fleet() else { return };
             let undo = Box::pin(move_back(fleet.clone(), (group, to), from, pause));
             let mut call =
@@ -66,16 +74,17 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
 }
 
 /// Gives a group its `former` placement, unless the application has placed or removed it since it was `moved`.
-async fn move_back(fleet: Fleet<()>, moved: (GroupId, Placement), former: Placement, pause: Duration) {
+async fn move_back(fleet: Fleet<()>, moved: (GroupId, Placement), mut former: Placement, pause: Duration) {
     loop {
         let placed = match fleet.fetch_groups().await {
             Ok(groups) if groups.contains(&moved) => fleet.place(moved.0, former.clone()).await,
             other => other.map(drop),
         };
         // The placement is invalid if one of its nodes was removed.
-        if matches!(placed, Ok(()) | Err(GroupError::Invalid { .. })) {
-            return;
+        match (placed, former.copies.map(Placement::copies)) {
+            (Err(GroupError::Invalid { .. }), Some(automatic)) if former != automatic => former = automatic,
+            (Ok(()) | Err(GroupError::Invalid { .. }), _) => return,
+            _ => sleep(pause).await,
         }
-        sleep(pause).await;
     }
 }

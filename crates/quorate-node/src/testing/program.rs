@@ -187,18 +187,21 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
             let folder = Temporary::new()?;
             let state = replayed(folder.path())?;
             match source {
-                StateSource::Log(trace, last) => state.apply(Batch::new(Box::new(|apply| {
-                    Ok(trace.replay::<Disk<S>>(last, apply).map(|()| Vec::new())?)
-                })))?,
+                StateSource::Log(trace, last) => {
+                    state.shown();
+                    state.apply(Batch::new(Box::new(|apply| {
+                        Ok(trace.replay::<Disk<S>>(last, apply).map(|()| Vec::new())?)
+                    })))?;
+                }
                 StateSource::Snapshot(mut bytes) => {
                     state.read_snapshot(&mut bytes)?;
                     // A node refuses that too.
                     if !bytes.is_empty() {
                         return Err(format!("`read_snapshot` left {} bytes", bytes.len()).into());
                     }
+                    state.shown();
                 }
             }
-            state.shown();
             visit(&Disk::new(state));
             Ok(())
         };

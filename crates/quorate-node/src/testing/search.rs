@@ -219,6 +219,12 @@ impl<S: StateMachine<Command: Debug>, K: ClusterKind> Search<S, K> {
         }
         calls.push("settle()?".to_owned());
         cluster.settle_with(compare)?;
+        if cluster.application_groups().is_empty()
+            && cluster.machines.trace.all().iter().all(|trace| trace.group().is_none())
+        {
+            return Err(cluster
+                .failure("the fleet has no group, so nothing is tested; name some in `Program::fleet`"));
+        }
         self.check_always(&cluster, rule)?;
         for group in cluster.application_groups() {
             let outcomes = outcomes.remove(&group).unwrap_or_default();

@@ -45,12 +45,27 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
 
     pub(super) fn settle_with(&mut self, compare: Compare<'_, S>) -> Result<(), TestFailure> {
         if K::HAS_GROUPS {
+            self.await_moves();
             self.catch_up(None)?;
+            self.check_removed_groups()?;
         }
         for group in self.application_groups() {
             match self.catch_up(group) {
                 Err(_) if self.machines.lacks(group) => self.check_none_stopped()?,
                 applied => self.compare_replicas(group, applied?, compare)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// A group that is gone has no states to compare, but its responses were recorded.
+    fn check_removed_groups(&self) -> Result<(), TestFailure> {
+        let members = self.ids().into_iter().map(|id| (id, 0)).collect();
+        for trace in self.machines.trace.all() {
+            if trace.key != self.machines.trace_of(trace.group()).key
+                && let Some(began) = trace.first_difference::<S>(&members, false)
+            {
+                return Err(self.failure_in(trace.group(), format_args!("before its removal, {began}")));
             }
         }
         Ok(())
@@ -69,6 +84,11 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
             })
         };
         let Some((&first, others)) = ids.split_first() else { return Ok(()) };
+        if let Some(Err(cause)) =
+            group.and(replicas.get(&first)).map(|replica| replica.state.application().next_wake())
+        {
+            return Err(self.failure_in(group, format_args!("in `next_wake`, {cause}")));
+        }
         // A field that snapshots lack also makes members differ, so this comes first.
         self.check_snapshot(group, first, compare)?;
         let differing: Vec<_> =

@@ -234,3 +234,23 @@ fn an_upgrade_passes_groups_that_began_with_a_state_or_were_created_again() -> a
     assert_eq!([1, 2, 3].map(|group| cluster.group(group).read(|tally| tally.0).unwrap()), [6, 7, 35]);
     Ok(cluster.settle()?)
 }
+
+#[test]
+fn settle_reports_the_panic_of_a_groups_task() {
+    let work = async |group: quorate_node::fleet::Group<Bank>| assert_eq!(group.id(), 1);
+    let program = banks().task(move |fleet| async move { drop(fleet.run_on_replicas(work).await) });
+    let mut cluster = TestCluster::start(7, 1, program);
+    cluster.pass(MINUTE / 10);
+    assert_names(cluster.settle().unwrap_err(), &["in group 2", "task has panicked"]);
+}
+
+#[test]
+fn settle_waits_for_a_move_and_calls_go_to_the_quorum_of_the_group() -> anyhow::Result<()> {
+    let mut cluster = TestCluster::start(7, 5, banks().placement(Placement::voters([1, 2, 3])));
+    cluster.group(1).move_from(1);
+    cluster.settle()?;
+    assert_eq!(cluster.group(1).replicas(), [2, 3, 4]);
+    cluster.cut(&[2, 3]);
+    assert_eq!(cluster.group(2).read(Bank::total)?, 0);
+    Ok(())
+}

@@ -10,6 +10,7 @@ use super::restore::{Origin, RESTORING_MAX, Restored, not_restored};
 use super::{SavedGroup, blocking};
 use crate::api::member::ClusterId;
 use crate::fleet::Fleet;
+use crate::fleet::catalog::CatalogCommand;
 use crate::fleet::entry::extend;
 use crate::fleet::error::GroupError;
 use crate::fleet::extras::{GroupExtras, SavedState};
@@ -33,7 +34,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// After an error or a crash, call it again with the same backup. Groups that it has created are left as they are, so `divide` must
     /// return the same each time; after changing it, import into a new cluster. It runs on a thread that may block, and
-    /// all its parts are in memory at once.
+    /// all its parts are in memory at once. After a success, a further call in this cluster changes nothing.
     ///
     /// No group repeats a log index or a time of the backup. The [replicated metadata](crate::Node::metadata), which has the tokens of a
     /// service, comes along [unless this cluster has other metadata](Restored::kept_metadata). Old request ids are expired.
@@ -91,9 +92,13 @@ impl DividedBackup {
 
 impl Fleet<()> {
     async fn import_groups(&self, mut backup: DividedBackup) -> Result<Restored, BackupError> {
-        self.choose_nodes(&mut backup.groups)
-            .await
-            .map_err(|error| not_restored("the backup".to_owned(), &error))?;
+        let failed = |error: GroupError| not_restored("the backup".to_owned(), &error);
+        self.read_catalog().await.map_err(failed)?;
+        // A further call must not bring back the groups that were removed since.
+        if self.catalog().lock().plans.imports.contains(&backup.digest) {
+            return Ok(Restored { existing: backup.groups.len() as u64, ..Restored::default() });
+        }
+        self.choose_nodes(&mut backup.groups).await.map_err(failed)?;
         let mut total = Restored::default();
         // The tokens must guard the data from its first group on.
         if !backup.metadata.is_empty() {
@@ -119,6 +124,13 @@ impl Fleet<()> {
                 (total.created, total.existing) =
                     (total.created + one.created, total.existing + one.existing);
             }
+        }
+        // Each of these groups has extras, so no member runs a version that would stop at this command.
+        if !backup.groups.is_empty() {
+            self.client
+                .change(&CatalogCommand::Imported(backup.digest), &self.client.retry_budget(self.timeout))
+                .await
+                .map_err(failed)?;
         }
         Ok(total)
     }
