@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_node::EntryId;
 use quorate_node::fleet::{Fleet, GroupError, GroupId, HealthProblem, Placement};
 
 use crate::common::fleet::{Lines, fails, fleets, lines, replica, start, write};
@@ -10,7 +9,7 @@ use crate::common::recovery::pass;
 use crate::common::{Place, world};
 
 /// Creates a group that node 1 leads, stops it, and returns the entry that its failure names.
-async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> EntryId {
+async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> u64 {
     one.create(group, placement.preferring(1)).await.unwrap();
     write(one, group, "before").await;
     // Too short for a retry at the next leader.
@@ -20,7 +19,7 @@ async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> Ent
     named(one, group).await
 }
 
-async fn named(fleet: &Fleet<Lines>, group: GroupId) -> EntryId {
+async fn named(fleet: &Fleet<Lines>, group: GroupId) -> u64 {
     let status =
         replica(fleet, group, |status| matches!(status.illness, Some(HealthProblem::Failed { .. }))).await;
     let text = status.illness.unwrap().to_string();
@@ -35,6 +34,7 @@ async fn a_skipped_entry_stays_blank_after_restarts_and_on_new_replicas() {
     let entry = poison(&all[0], 7, Placement::voters([1, 2])).await;
     for count in [2, 3] {
         all[2].skip_entry(7, entry).await.unwrap();
+        assert_eq!(all[1].group(7).status().await.unwrap().skipped, [entry]);
         for id in [1, 2] {
             pass(3).await;
             all[id - 1].shutdown().await;
@@ -52,14 +52,12 @@ async fn a_skipped_entry_stays_blank_after_restarts_and_on_new_replicas() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_skip_is_refused_with_a_wrong_name_or_a_silent_replica() {
+async fn a_skip_is_refused_with_a_wrong_index_or_a_silent_replica() {
     let place = Place::new();
     let [one, two, _three] = fleets(&place).await;
     one.create_many([8], Placement::voters([1])).await.unwrap();
     let entry = poison(&one, 7, Placement::voters([1, 2])).await;
-    for (group, entry) in
-        [(7, EntryId { checksum: 1, ..entry }), (7, EntryId { index: 1, ..entry }), (8, entry)]
-    {
+    for (group, entry) in [(7, entry + 1), (7, 1), (8, entry)] {
         fails!(one.skip_entry(group, entry), GroupError::Invalid { cause } if cause.contains("no replica of"));
     }
     two.abort().await;

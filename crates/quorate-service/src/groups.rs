@@ -90,7 +90,7 @@ pub(crate) struct Remaining {
 #[serde(deny_unknown_fields)]
 pub(crate) struct SkipGroupEntry {
     pub(crate) id: GroupId,
-    pub(crate) entry: String,
+    pub(crate) entry: u64,
 }
 
 /// Request to `/v1/admin/remove-group`.

@@ -92,7 +92,7 @@ async fn groups_are_shown_moved_saved_and_restored() {
     a.says("group move 1 --voters 2", 0, "group 1 has the voters 2").await;
     a.says("group move 1 --voters 2,9", 1, "node 9 is no member").await;
     a.says("group show 2", 0, "group 2 has the voters 1\nnode").await;
-    a.says("group skip 3 1:0a", 1, "no replica of group 3 has stopped").await;
+    a.says("group skip 3 1", 1, "no replica of group 3 has stopped").await;
     a.says("group remove 3", 0, "removed").await;
     a.says("group show 3", 1, "there is no group 3").await;
     a.says("status", 0, "groups: 2").await;
@@ -132,7 +132,10 @@ async fn groups_are_shown_moved_saved_and_restored() {
     for (request, size) in [("POST /1", "6"), ("POST /2", "2500001")] {
         assert_eq!(curl(&c.1, request, &[("authorization", &bearer)], "1").await, (200, size.to_owned()));
     }
-    c.says(&format!("group show 1 --token-file {dir}/token"), 0, "1,000,000,0").await;
+    // A restored group skips a fixed number of indexes, and a random one.
+    let (_, shown) = c.run(&format!("group show 1 --token-file {dir}/token")).await;
+    let mut numbers = shown.split_whitespace().filter_map(|word| word.replace(',', "").parse::<u64>().ok());
+    assert!(numbers.any(|index| index > 1_000_000_000), "{shown}");
     c.0.terminate().await;
 }
 

@@ -19,8 +19,9 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
 use crate::state::command_types::record::TypeRecord;
 use crate::state::command_types::{CommandTypes, ProgramCommands};
+use crate::storage::folders::GROUPS;
 use crate::storage::identity::DirectoryIdentity;
-use quorate_host::Host;
+use quorate_host::{Host, fs};
 
 /// Maximum wait for the first record, in election timeouts. The leader may be waiting for a member that is down.
 const CHECK_TIMEOUTS_MAX: u32 = 3;
@@ -47,7 +48,9 @@ pub(crate) async fn open(
     // The previous process may have changed the record while this one waited for the lock.
     let stored = check_directory(options, &program).await?;
     if let Some(stored) = stored.as_ref().filter(|stored| !program.is_comparable(stored)) {
-        return program.check_kind(stored).map(|()| None);
+        let folder = options.data_dir.join(GROUPS);
+        let has_folder = Host::default().blocking(move || fs::exists(folder)).await.unwrap_or(false);
+        return program.check_kind(stored, has_folder).map(|()| None);
     }
     let (start, is_empty) = ((options.id, identity.incarnation()), identity.cluster_id().is_none());
     let dir = options.data_dir.clone();

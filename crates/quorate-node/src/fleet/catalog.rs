@@ -23,7 +23,7 @@ use super::balance::{Balancing, BalancingChange};
 use super::entry::{GroupMembership, Label, ReplicaId};
 use super::error::GroupError;
 use super::types::{GroupId, Placement};
-use crate::api::member::{EntryId, NodeId};
+use crate::api::member::NodeId;
 use crate::state::command::{Format, invalid};
 use crate::state::state_machine::{Snapshot, StateMachine};
 
@@ -102,7 +102,7 @@ pub(crate) struct GroupPlan {
     pub(crate) move_began: Option<u64>,
     /// The entries that its replicas [skip](super::skip).
     #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) skipped: Vec<EntryId>,
+    pub(crate) skipped: Vec<u64>,
     /// See [`Self::before_move`]. Snapshots do not store it.
     #[serde(skip)]
     before_move: Option<Box<GroupMembership>>,
@@ -165,7 +165,7 @@ pub(crate) enum CatalogCommand {
     Skip {
         group: GroupId,
         generation: u64,
-        entry: EntryId,
+        entry: u64,
     },
 }
 

@@ -268,7 +268,13 @@ impl<S: StateMachine> Group<S> {
         loop {
             let (_, key) = self.client.local_replica(self.id, &budget).await?;
             match self.client.request(|caller| DriverRequest::GroupStatus(key, caller)).await {
-                Some(status) => return Ok(status),
+                Some(status) => {
+                    let plan = self.client.setup.catalog.plan(self.id);
+                    return Ok(GroupStatus {
+                        skipped: plan.map(|plan| plan.skipped.clone()).unwrap_or_default(),
+                        ..status
+                    });
+                }
                 None if budget.pause().await => {}
                 None => return Err(budget.timeout(self.id)),
             }

@@ -285,6 +285,9 @@ pub struct GroupStatus {
     /// Memory for its idempotency keys and the sessions of its clients, in bytes.
     #[serde(default)]
     pub deduplication_bytes: u64,
+    /// The indexes of the [skipped](super::Fleet::skip_entry) entries that its node knows of.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<u64>,
     /// Its most severe health problem.
     pub illness: Option<HealthProblem>,
 }

@@ -109,11 +109,12 @@ impl ProgramCommands {
         record.program.has_groups == self.description.has_groups
     }
 
-    /// Refuses the directory of the other kind of program, if that has applied commands. The start would otherwise fail at a log entry,
-    /// and offer to skip it.
-    pub(crate) fn check_kind(&self, other: &TypeRecord) -> Result<(), StartError> {
+    /// Refuses the directory of the other kind of program, if that has used it. The start would otherwise fail at a log entry, and offer to
+    /// skip it. The record alone is no proof: a wrong program may have added it to the directory of an earlier release.
+    pub(crate) fn check_kind(&self, other: &TypeRecord, has_groups_folder: bool) -> Result<(), StartError> {
+        let is_used = !other.usage.applied.is_empty() || other.program.has_groups && has_groups_folder;
         let cause = match self.description.has_groups {
-            _ if other.usage.applied.is_empty() => return Ok(()),
+            _ if !is_used => return Ok(()),
             true => {
                 "it is the data of a single group; take a backup with its program, start the fleet with new directories, and \
                      call `Fleet::import`"

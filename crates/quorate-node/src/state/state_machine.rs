@@ -175,7 +175,8 @@ pub trait StateMachine: Snapshot {
     ///
     /// It must not panic. A command that one member cannot apply most likely fails on the others too, and each stops at
     /// this index with [`StopReason::CannotApply`](crate::StopReason::CannotApply). To continue, start them with a
-    /// program that can apply the command, or with [`Builder::skip_entry`](crate::Builder::skip_entry).
+    /// program that can apply the command, or with [`Builder::skip_entry`](crate::Builder::skip_entry). In a fleet,
+    /// [only its group stops](crate::docs::groups#when-a-command-stops-a-group).
     fn apply(&mut self, index: u64, command: Self::Command) -> Self::Response;
 
     /// The field in which the state wants the cluster's [`Time`]. By default there is none, and no entry is stamped.

@@ -77,8 +77,8 @@ pub(crate) enum GroupCommand {
     Skip {
         /// Id of the group
         id: GroupId,
-        /// Its log entry, as `group show` names it
-        entry: String,
+        /// Index of its log entry, as `group show` names it
+        entry: u64,
     },
     /// Remove a group, and delete its data
     Remove {

@@ -135,7 +135,7 @@ async fn skip(
     headers: HeaderMap,
     JsonBody(SkipGroupEntry { id, entry }): JsonBody<SkipGroupEntry>,
 ) -> Answer<Done> {
-    limited(&fleet, &headers)?.skip_entry(id, entry.parse().map_err(ApiError::invalid)?).await?;
+    limited(&fleet, &headers)?.skip_entry(id, entry).await?;
     Ok(DONE)
 }
 
@@ -176,7 +176,7 @@ async fn upload(
     Extension(upload): Extension<StateUpload>,
     JsonBody(StatePiece { upload: id, number, data }): JsonBody<StatePiece>,
 ) -> Answer<Done> {
-    upload.add(&fleet, (id, number), decode(&data)?).await?;
+    uncancelled(async move { upload.add(&fleet, (id, number), decode(&data)?).await }).await?;
     Ok(DONE)
 }
 
@@ -188,20 +188,29 @@ async fn restore(
     JsonBody(RestoreGroup { origin, group, last }): JsonBody<RestoreGroup>,
 ) -> Answer<Restored> {
     let (piece, data) = ((last.upload, last.number), decode(&last.data)?);
-    // Small states are restored concurrently, so they must not replace the upload of a large one.
-    let state = if last.number == 0 {
-        Bytes::from(data).into()
-    } else {
-        upload.add(&fleet, piece, data).await?;
-        upload.finish(last.upload).await?
-    };
-    // A client that goes away drops this future. Between the removal of the old group and the state of the new one, that would leave neither.
     let fleet = limited(&fleet, &headers)?;
-    let restoring = TokioRuntime::spawn(async move { fleet.restore_group(origin, group, state).await });
-    let restored = restoring.await.map_err(|error| GroupError::Invalid { cause: error.to_string() })??;
+    let restoring = async move {
+        // Small states are restored concurrently, so they must not replace the upload of a large one.
+        let state = if last.number == 0 {
+            Bytes::from(data).into()
+        } else {
+            upload.add(&fleet, piece, data).await?;
+            upload.finish(last.upload).await?
+        };
+        Ok((fleet.restore_group(origin, group, state).await?, upload))
+    };
+    let (restored, upload) = uncancelled(restoring).await?;
     // After an error, the client may repeat this request.
     upload.discard(piece).await;
     Ok(Json(restored))
+}
+
+/// Completes the work even if the client goes away, which drops its handler. That would lose the pieces of an upload. Between the removal
+/// of an old group and the state of the new one, it would leave neither.
+async fn uncancelled<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> Result<T, ApiError> {
+    TokioRuntime::spawn(work).await.map_err(|error| ApiError::failed(error.to_string()))?
 }
 
 /// Responds whether the cluster has the tokens of the backup now. It keeps its own, if it has any.

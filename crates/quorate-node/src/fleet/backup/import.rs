@@ -96,7 +96,9 @@ impl Fleet<()> {
         self.read_catalog().await.map_err(failed)?;
         // A further call must not bring back the groups that were removed since.
         if self.catalog().lock().plans.imports.contains(&backup.digest) {
-            return Ok(Restored { existing: backup.groups.len() as u64, ..Restored::default() });
+            tracing::info!("this cluster has imported the backup already");
+            let existing = backup.groups.iter().filter(|(group, _)| self.catalog().plan(group.id).is_some());
+            return Ok(Restored { existing: existing.count() as u64, ..Restored::default() });
         }
         self.choose_nodes(&mut backup.groups).await.map_err(failed)?;
         let mut total = Restored::default();

@@ -40,9 +40,8 @@ impl GroupReplica {
         let (group, plan) = (self.group, self.plan.clone().filter(|plan| plan.generation == self.generation));
         context.run(key, move || {
             let mut outcomes = Vec::new();
-            let is_ahead = |plan: &Arc<GroupPlan>| {
-                plan.skipped.iter().any(|entry| entry.index > machine.applied_index())
-            };
+            let is_ahead =
+                |plan: &Arc<GroupPlan>| plan.skipped.iter().any(|index| *index > machine.applied_index());
             let blanked = blank(&log, key, plan.filter(is_ahead)).map_err(ReplicaFailure::from);
             match blanked.and_then(|()| apply_up_to(&log, key, group, &machine, last.index, &mut outcomes)) {
                 Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),

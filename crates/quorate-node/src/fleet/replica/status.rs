@@ -46,6 +46,8 @@ impl GroupReplica {
             log_bytes: context.setup.log.bytes_of(self.key()),
             snapshot_bytes: self.snapshots.bytes,
             deduplication_bytes: self.machine.deduplication_bytes(),
+            // `Group::status` adds these, also for a replica that has stopped.
+            skipped: Vec::new(),
             illness: self.problem(context),
         }
     }
