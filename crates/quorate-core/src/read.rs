@@ -2,6 +2,7 @@
 
 use alloc::collections::BTreeSet;
 
+use crate::failover::Failover;
 use crate::ids::{LogId, RaftLeaderId};
 use crate::leader::Refusal;
 use crate::options::Time;
@@ -61,15 +62,22 @@ impl<L: RaftLeaderId> Replica<L> {
     /// The lease is shortened by the maximum clock drift, since followers measure it on their own clocks. A leader that
     /// gave its lease back has none. Without `age_max`, the whole lease counts.
     pub fn read_leased(&self, now: Time, age_max: Option<core::time::Duration>) -> bool {
+        self.has_lease() && self.is_confirmed_within(now, age_max)
+    }
+
+    /// Whether a quorum acknowledged a request that was sent within `age_max`, and within the lease for reads.
+    pub(crate) fn is_confirmed_within(&self, now: Time, age_max: Option<core::time::Duration>) -> bool {
         let now = self.latest(now);
         let lease = self.options.read_lease();
         let age_max = age_max.map_or(lease, |age| age.min(lease));
-        self.has_lease() && self.quorum_acked(now).is_some_and(|acked| now < acked + age_max)
+        self.quorum_acked(now).is_some_and(|acked| now < acked + age_max)
     }
 
-    /// Whether this leader may serve lease reads in its term. It may not after starting a leadership transfer.
+    /// Whether this leader may serve lease reads in its term. It may not after starting a leadership transfer, or with
+    /// [`Failover::WithoutLease`].
     pub fn has_lease(&self) -> bool {
-        self.leading().is_some_and(|leader| !leader.lease_given_back)
+        self.succession.mode != Failover::WithoutLease
+            && self.leading().is_some_and(|leader| !leader.lease_given_back)
     }
 
     /// The voters whose responses support the read: they acknowledged a request that was sent after the read arrived or

@@ -40,7 +40,7 @@ pub struct VoterAttributes {
 
 impl VoterAttributes {
     /// The order in which voters should lead, greatest first.
-    fn rank(self) -> (bool, u32) {
+    pub(crate) fn rank(self) -> (bool, u32) {
         (!self.log_only, if self.log_only { 0 } else { self.priority })
     }
 }

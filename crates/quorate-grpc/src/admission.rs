@@ -211,11 +211,14 @@ impl Admission {
         introductions.get(&member.uid?).map(|introduced| introduced.address.clone())
     }
 
-    /// Whether a connection for Raft messages is open, with this data directory or with any.
-    pub(crate) fn is_connected(&self, uid: Option<u128>) -> bool {
+    /// An open connection for Raft messages, with this data directory or with any.
+    pub(crate) fn connection(&self, uid: Option<u128>) -> Option<Arc<AcceptedConnection>> {
         let is_wanted = |session: &Arc<AcceptedConnection>| uid.is_none_or(|uid| session.peer.uid == uid);
         let sessions = self.lock_live_sessions();
-        sessions.iter().any(|session| session.purpose == ConnectionPurpose::Raft && is_wanted(session))
+        sessions
+            .iter()
+            .find(|session| session.purpose == ConnectionPurpose::Raft && is_wanted(session))
+            .cloned()
     }
 
     /// Closes the secured connections whose certificate is no longer trusted, in both directions. Returns their number.

@@ -14,6 +14,7 @@ use futures_util::task::AtomicWaker;
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::metrics::Traffic;
@@ -184,12 +185,22 @@ pub async fn hang_up(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
 pub(crate) struct CloseHandle {
     closed: AtomicBool,
     waker: AtomicWaker,
+    observers: Notify,
 }
 
 impl CloseHandle {
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.waker.wake();
+        self.observers.notify_waiters();
+    }
+
+    pub(crate) async fn closed(&self) {
+        // Created first, so that it sees a close right after the check.
+        let notified = self.observers.notified();
+        if !self.is_closed() {
+            notified.await;
+        }
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -300,6 +311,7 @@ impl AsyncWrite for Guarded {
 mod tests {
     use std::sync::Mutex;
 
+    use tokio::sync::Notify;
     use tokio::time::Instant;
 
     use super::*;

@@ -171,6 +171,13 @@ impl Peer {
         }
     }
 
+    /// Opens the control connection without the reconnect delay.
+    pub(crate) async fn reconnect(self: &Arc<Self>) -> Result<(), TransportError> {
+        // These attempts follow each other quickly, and must not lengthen the delay for other callers.
+        self.seen_alive();
+        self.start_dial(Lane::Control)?.await.map(drop)
+    }
+
     /// Number of bytes that the connection for bulk data carries at once.
     pub(crate) fn window(&self) -> usize {
         match &*self.lane(Lane::Bulk) {

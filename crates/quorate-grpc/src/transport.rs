@@ -152,7 +152,26 @@ impl Transport {
 
     /// Whether a connection with the member with this data directory is open, in either direction. `None`: with any member.
     pub fn is_connected(&self, uid: Option<u128>) -> bool {
-        self.inner.admission.is_connected(uid)
+        self.inner.admission.connection(uid).is_some()
+    }
+
+    /// Waits until no connection with the member with this data directory is open, in either direction.
+    pub async fn disconnected(&self, uid: u128) {
+        while let Some(connection) = self.inner.admission.connection(Some(uid)) {
+            connection.gate.closed().await;
+        }
+    }
+
+    /// Connects to a member now, also during the delay after a failed attempt. An open connection is enough.
+    ///
+    /// # Errors
+    /// If the attempt fails, or takes longer than [`handshake_timeout`](TransportOptions::handshake_timeout).
+    pub async fn reconnect<C>(&self, target: &C::NodeId, node: &C::Node) -> Result<(), TransportError>
+    where
+        C: RaftTypeConfig,
+        C::Node: PeerAddress,
+    {
+        self.peer::<C>(target, node).reconnect().await
     }
 
     /// The address that a member has presented in its last handshake. After a move, the membership may not have it yet.

@@ -30,6 +30,7 @@ use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::history_store::HistoryStore;
 use crate::cluster::joining::Joining;
 use crate::cluster::leadership::Leadership;
+use crate::cluster::leadership::connection::LeaderConnection;
 use crate::cluster::leadership::transfer::LeadershipTransfer;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::members::MembershipChanger;
@@ -179,6 +180,7 @@ impl MainGroup {
         let raft = Arc::new(RaftRequests::new(
             self.local.clone(),
             self.leadership.clone(),
+            self.leader_connection(),
             self.eligibility.clone(),
             self.log_repair.clone(),
             self.state_repair.clone(),
@@ -214,6 +216,7 @@ impl MainGroup {
         self.spawn(|group| async move { group.clock_drift.compare().await });
         self.spawn(|group| async move { group.eligibility.keep_current().await });
         self.spawn(|group| async move { group.transfer.keep_leader_healthy().await });
+        self.spawn(|group| async move { group.leader_connection().keep_watching().await });
         self.spawn(|group| async move { group.members.keep_rule().await });
         self.spawn(|group| async move { group.watermarks.keep_current().await });
         self.spawn(|group| async move { group.joining.greet_members().await });
@@ -241,6 +244,10 @@ impl MainGroup {
         self.spawn(|group| async move { group.joining.announce_attributes(attributes).await });
         self.spawn(|group| async move { group.log_repair.keep_voters().await });
         self.spawn(|group| async move { group.verifier.keep_comparing().await });
+    }
+
+    fn leader_connection(&self) -> LeaderConnection {
+        LeaderConnection::new(self.local.clone(), self.peers.clone())
     }
 
     fn spawn<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) {

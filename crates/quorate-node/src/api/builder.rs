@@ -266,8 +266,11 @@ impl Builder {
         self
     }
 
-    /// Time that a follower waits for its leader before it starts an election: random, between `min` and `max`. 500 to
-    /// 1000 ms by default. `min` must be at least five heartbeats. `max` is also the length of a leader's lease.
+    /// Time between two attempts at an election: random, between `min` and `max`. 500 to 1000 ms by default. `min` must be at least
+    /// five heartbeats.
+    ///
+    /// A leader whose connections close is replaced at once, and a silent one after `min` and a third of the range. The groups of a fleet
+    /// always wait for `max`, which is the length of their leaders' lease.
     pub fn election_timeout(mut self, min: Duration, max: Duration) -> Self {
         self.timeouts.election_min = min;
         self.timeouts.election_max = max;

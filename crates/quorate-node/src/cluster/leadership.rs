@@ -3,8 +3,9 @@
 //! The *known* leader is the last one that the library has reported, or none if that one is log-only; [`retry`] sends requests there. It is
 //! *confirmed* while this node has had [`contact`] with it within an election timeout; the leader itself needs responses of a quorum.
 //! A log-only leader can be confirmed too, although it is not the known one.
-//! [`progress`] is a leader's view of its followers, and [`transfer`] gives leadership away.
+//! [`progress`] is a leader's view of its followers, [`connection`] notices a leader's crash, and [`transfer`] gives leadership away.
 
+pub(crate) mod connection;
 mod contact;
 mod progress;
 mod retry;

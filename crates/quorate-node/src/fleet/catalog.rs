@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use super::balance::{Balancing, BalancingChange};
 use super::entry::{GroupMembership, Label, ReplicaId};
@@ -106,9 +107,18 @@ pub(crate) struct GroupPlan {
     /// See [`Self::before_move`]. Snapshots do not store it.
     #[serde(skip)]
     before_move: Option<Box<GroupMembership>>,
-    /// The node on which a caller here found the leader last; 0 for none. Not replicated.
+    /// Not replicated.
     #[serde(skip)]
-    leader: Arc<AtomicU64>,
+    pub(crate) leader: Arc<LeaderHint>,
+}
+
+/// What this node knows about the leader of a group.
+#[derive(Debug, Default)]
+pub(crate) struct LeaderHint {
+    /// Its node; 0 for none.
+    node: AtomicU64,
+    /// Wakes the callers that wait for their next attempt, when the local replica learns of a new leader.
+    pub(crate) elected: Notify,
 }
 
 /// A command for the catalog. The result is the revision of the plan.
@@ -423,13 +433,13 @@ impl GroupPlan {
         }
     }
 
-    /// The replica that a caller on this node last found to be the leader.
+    /// The replica that this node last found to be the leader.
     pub(crate) fn last_leader(&self) -> Option<ReplicaId> {
-        self.replica_id(self.leader.load(Ordering::Relaxed))
+        self.replica_id(self.leader.node.load(Ordering::Relaxed))
     }
 
     pub(crate) fn note_leader(&self, node: NodeId) {
-        self.leader.store(node, Ordering::Relaxed);
+        self.leader.node.store(node, Ordering::Relaxed);
     }
 }
 

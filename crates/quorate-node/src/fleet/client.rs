@@ -312,16 +312,18 @@ impl FleetClient {
         let mut to =
             plan.last_leader().or(plan.replica_id(self.setup.node)).unwrap_or_else(|| after(&plan, None));
         let (mut may_have_effect, mut was_redirected) = (false, false);
+        let hint = plan.leader.clone();
         let error = loop {
             if self.requests.is_closed() {
                 break self.stopped();
             }
+            let elected = hint.elected.notified();
             // Limit the attempt: if this leader has lost its quorum, another one is usually elected within two election timeouts.
             let attempt = budget.part(self.setup.options.election_timeout_max.saturating_mul(2));
             let request = self.request(|caller| DriverRequest::Call { to, call: call.clone(), caller });
             let outcome =
                 timeout_at(attempt.deadline, request).await.ok().flatten().unwrap_or(CallOutcome::Lost);
-            let leader = match outcome {
+            let mut leader = match outcome {
                 CallOutcome::NotLeader(leader) => leader,
                 CallOutcome::Busy => Some(to.node),
                 CallOutcome::Lost => {
@@ -340,7 +342,10 @@ impl FleetClient {
             };
             // Two nodes may redirect to each other for a while, so only every second redirect is followed without a pause.
             was_redirected = leader.is_some_and(|leader| leader != to.node) && !was_redirected;
-            let has_time = if was_redirected { !budget.left().is_zero() } else { budget.pause().await };
+            if !was_redirected && budget.pause_until(elected).await {
+                leader = plan.last_leader().map(|replica_id| replica_id.node);
+            }
+            let has_time = !budget.left().is_zero();
             match self.catalog.plan(group).filter(|current| current.generation == plan.generation) {
                 None if may_have_effect => break GroupError::NotFound { group },
                 None => return Ok(CallOutcome::Sealed),
@@ -421,6 +426,16 @@ impl RetryBudget {
         sleep_until(if is_last { self.deadline } else { self.part(self.pause).deadline }).await;
         self.pause = self.pause.saturating_mul(2).min(self.pause_max);
         !self.left().is_zero()
+    }
+
+    /// As [`pause`](Self::pause), but returns whether `event` has ended it early.
+    async fn pause_until(&mut self, event: impl Future<Output = ()>) -> bool {
+        let has_time = self.left() > self.pause * 2;
+        tokio::select! {
+            biased;
+            () = event, if has_time => true,
+            _ = self.pause() => false,
+        }
     }
 
     pub(crate) fn timeout(&self, group: GroupId) -> GroupError {

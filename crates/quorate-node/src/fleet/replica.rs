@@ -125,8 +125,15 @@ impl GroupReplica {
         step: impl FnOnce(&mut Self, &mut DriverContext) -> T,
     ) -> T {
         self.process_coalesced_heartbeats(context);
+        let leader = self.core.leader_id().copied();
         let result = step(self, context);
         self.finish_step(context);
+        if let Some((plan, new)) = self.plan.as_ref().zip(self.core.leader_id())
+            && Some(*new) != leader
+        {
+            plan.note_leader(new.node_id.node);
+            plan.leader.elected.notify_waiters();
+        }
         result
     }
 

@@ -18,6 +18,7 @@ use quorate_grpc::PeerService;
 
 use crate::cluster::eligibility::{Eligibility, HealthCondition};
 use crate::cluster::leadership::Leadership;
+use crate::cluster::leadership::connection::LeaderConnection;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::type_exchange;
 use crate::repair::log_refill::LogRepair;
@@ -31,6 +32,7 @@ use crate::storage::space::Space;
 pub(crate) struct RaftRequests {
     local: Arc<LocalMember>,
     leadership: Arc<Leadership>,
+    connection: LeaderConnection,
     eligibility: Arc<Eligibility>,
     log_repair: Arc<LogRepair>,
     state_repair: Arc<StateRepair>,
@@ -41,12 +43,13 @@ impl RaftRequests {
     pub(crate) fn new(
         local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
+        connection: LeaderConnection,
         eligibility: Arc<Eligibility>,
         log_repair: Arc<LogRepair>,
         state_repair: Arc<StateRepair>,
         space: Arc<Space>,
     ) -> Self {
-        Self { local, leadership, eligibility, log_repair, state_repair, space }
+        Self { local, leadership, connection, eligibility, log_repair, state_repair, space }
     }
 
     /// The response of a node that must not vote.
@@ -129,6 +132,7 @@ impl PeerService<NodeConfig> for RaftRequests {
         if self.log_repair.is_running() {
             return Ok(self.abstain());
         }
+        self.connection.check().await;
         self.local.raft().pre_vote(rpc).await.map_err(RaftError::unwrap_fatal)
     }
 

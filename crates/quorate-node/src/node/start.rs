@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver as _;
+use quorate::raft::Failover;
 use quorate::storage::RaftLogStorage as _;
 use quorate::watch;
 use quorate::{Config, SnapshotPolicy, StepDownPolicy};
@@ -136,6 +137,7 @@ pub(crate) async fn open(
         NodeApplier::new(replicated.clone(), snapshots.clone()),
     );
     let raft = raft.await.map_err(|error| replicated.start_error(&error))?;
+    raft.runtime_config().failover(Failover::WithoutLease);
     // With this term, the roster can tell whether a leader was elected since the start.
     starts.begin(raft.metrics().borrow_watched().current_term);
     let local = LocalMember::new(

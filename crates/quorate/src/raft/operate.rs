@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::{Options, VoterAttributes};
+use quorate_core::{Failover, Options, VoterAttributes};
 
 use crate::engine::clock::random;
 use crate::engine::state::{Engine, EngineState, forward_of};
@@ -193,6 +193,17 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
     /// Turns pre-votes before an election on or off. See [`Config::enable_pre_vote`](crate::Config::enable_pre_vote).
     pub fn pre_vote(&self, enabled: bool) {
         self.set(|options| options.pre_vote = enabled);
+    }
+
+    /// Sets when this node helps to replace a leader that has failed. See [quick failover](crate::docs::configuration#quick-failover).
+    pub fn failover(&self, mode: Failover) {
+        self.engine.step(|state, _| state.replica.set_failover(mode));
+    }
+
+    /// Reports that all connections with `leader` have ended and no new one can be opened, or that there is one again. Only
+    /// [`Failover::WithoutLease`] uses this. The next message of the leader cancels the report.
+    pub fn leader_reachable(&self, leader: &C::NodeId, is_reachable: bool) {
+        self.engine.step(|state, now| state.replica.set_leader_reachable(now, leader, is_reachable));
     }
 
     /// Sets which nodes hold no state, and which ones should rather lead than others. All others have the default attributes.

@@ -121,7 +121,7 @@ where
         Ok(vote_response_of(message))
     }
 
-    /// Handles a pre-vote request: returns whether this node would grant its vote (thesis §9.6). Changes nothing.
+    /// Handles a pre-vote request: returns whether this node would grant its vote (thesis §9.6). Its vote stays.
     pub async fn pre_vote(&self, rpc: VoteRequest<C>) -> Result<VoteResponse<C>, RaftError<C>> {
         self.inner.engine.counting.message(RaftMsgName::RequestPreVote);
         let request = vote_request_of(rpc);

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::api::error::{NotAccepted, OutcomeUnknown, Unanswered};
 use crate::api::leadership_watch::Leader;
@@ -25,7 +25,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// What a request does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestEffect {
-    /// It changes nothing.
+    /// It changes nothing. An attempt ends early if another node leads.
     Query,
     /// It changes members or the leader. So its outcome is unknown if the response is lost.
     Change,
@@ -49,6 +49,10 @@ impl Leadership {
         let mut hint = None;
         loop {
             let leaders = self.watch();
+            let known = leaders.borrow().as_ref().map(|leader| (leader.term, leader.id));
+            if std::mem::replace(&mut attempts.known, known) != known && known.is_some() {
+                hint = None;
+            }
             if let Some(reason) = self.local.lifecycle().stop_reason() {
                 return Err(match attempts.is_in_doubt {
                     true => Unanswered::OutcomeUnknown(OutcomeUnknown::Stopped(reason)),
@@ -69,7 +73,7 @@ impl Leadership {
                 false => tokio::select! {
                     biased;
                     answer = there(leader, member, attempts.remaining()) => answer,
-                    () = replaced(leader, leaders), if attempts.effect == RequestEffect::Proposal => {
+                    () = replaced(leader, leaders), if attempts.effect != RequestEffect::Change => {
                         Err(PeerCallError::Unanswered("another node leads now".to_owned()))
                     }
                 },
@@ -94,9 +98,11 @@ impl Leadership {
         }
     }
 
-    /// Waits before the next attempt. Fails if there is no time for one.
+    /// Waits before the next attempt, unless there is a new leader. Fails if there is no time for one.
     pub(crate) async fn pause(&self, attempts: &mut RequestAttempts) -> Result<(), Unanswered> {
-        attempts.pause().await?;
+        let (known, pause) = (attempts.known, attempts.next_pause());
+        let _ = timeout(pause, self.until(|leader| Some((leader.term, leader.id)) != known)).await;
+        attempts.check()?;
         self.retries.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -128,6 +134,8 @@ pub(crate) struct RequestAttempts {
     started: Instant,
     deadline: Instant,
     pause: Duration,
+    /// Term and id of the known leader when the last attempt began.
+    known: Option<(u64, NodeId)>,
     leader: Option<NodeId>,
     cause: String,
     /// Whether an attempt may have changed something.
@@ -139,7 +147,17 @@ impl RequestAttempts {
         let started = Instant::now();
         let deadline = started + within.min(Duration::from_secs(86_400));
         let (leader, cause) = (None, String::new());
-        Self { effect, within, started, deadline, pause: BACKOFF_MIN, leader, cause, is_in_doubt: false }
+        Self {
+            effect,
+            within,
+            started,
+            deadline,
+            pause: BACKOFF_MIN,
+            known: None,
+            leader,
+            cause,
+            is_in_doubt: false,
+        }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
@@ -176,12 +194,11 @@ impl RequestAttempts {
         }))
     }
 
-    async fn pause(&mut self) -> Result<(), Unanswered> {
+    fn next_pause(&mut self) -> Duration {
         // Random jitter, so that callers that failed together do not retry together.
         let pause = self.pause.mul_f64(0.5 + (Host::default().random() % 500) as f64 / 1000.0);
         self.pause = self.pause.saturating_mul(2).min(BACKOFF_MAX);
-        tokio::time::sleep(pause.min(self.remaining())).await;
-        self.check()
+        pause.min(self.remaining())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Keeps the elections of thousands of groups from overloading their nodes.
 //!
-//! When a node dies, all groups that it led time out within half a second. Without a limit, their vote requests queue up until each
+//! When a node dies, all groups that it led time out together. Without a limit, their vote requests queue up until each
 //! response takes longer than an election timeout. Each candidate then gives its election up and starts another one, which makes the
 //! queue longer. So:
 //!

@@ -21,6 +21,7 @@ use crate::fleet::replica_state::ReplicaState;
 use crate::fleet::skip;
 use crate::state::audit::Audited;
 use crate::state::command::decode;
+use crate::state::fingerprint::mix;
 
 /// What the log and the snapshot hold, besides the state.
 #[derive(Default)]
@@ -155,19 +156,23 @@ impl GroupReplica {
         let followed = std::iter::once(committed).chain(effective).map(|(id, members)| (id, members.plan));
         let mut snapshots = ReplicaSnapshots::default();
         snapshots.bytes = found.snapshot.map_or(0, |(_, bytes)| bytes);
+        let mut core = quorate_core::Replica::new(
+            label.replica_id,
+            setup.options.clone(),
+            stored,
+            now,
+            setup.host.random(),
+        );
+        core.set_failover(quorate_core::Failover::AtLeaseEnd);
+        // Hashed, because the ids of the groups that one node leads often follow a pattern.
+        core.set_succession_rotation(mix(1, label.group) >> 32);
         let machine = Arc::new(machine);
         #[cfg(feature = "testing")]
         setup.probe.iter().for_each(|probe| probe.add(label, &machine));
         Box::new(Self {
             group: label.group,
             generation: label.generation,
-            core: quorate_core::Replica::new(
-                label.replica_id,
-                setup.options.clone(),
-                stored,
-                now,
-                setup.host.random(),
-            ),
+            core,
             machine,
             plan: None,
             followed: followed.collect(),

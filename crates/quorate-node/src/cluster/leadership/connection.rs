@@ -1,0 +1,99 @@
+//! Tells the library when the leader's process is gone, so that the voters replace it without a timeout.
+//!
+//! The leader counts as unreachable if no connection with it is open, in either direction, and a new one fails. A proxy that restarts in
+//! front of the leader ends only the connections that its followers have opened. A single broken link convinces only one voter.
+//!
+//! The main group of no release serves lease reads, so it need not wait for a lease. The groups of a fleet do.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::async_runtime::WatchReceiver as _;
+use quorate_grpc::TransportError;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::member::{Member, NodeId};
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::peers::Peers;
+use crate::state::raft_types::NodeConfig;
+
+/// Pause after the first attempt to reconnect. It doubles up to a heartbeat interval.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+
+/// The connections of a follower with its leader.
+pub(crate) struct LeaderConnection {
+    local: Arc<LocalMember>,
+    peers: Arc<Peers>,
+}
+
+impl LeaderConnection {
+    pub(crate) fn new(local: Arc<LocalMember>, peers: Arc<Peers>) -> Self {
+        Self { local, peers }
+    }
+
+    /// Background task: watches the connections with each leader.
+    pub(crate) async fn keep_watching(&self) {
+        let (mut server, mut leaders) =
+            (self.local.raft().server_metrics(), self.local.raft().watch_leader());
+        loop {
+            let changed = tokio::select! {
+                biased;
+                changed = leaders.changed() => changed.is_ok(),
+                changed = server.changed() => changed.is_ok(),
+                () = self.watch() => true,
+            };
+            if !changed {
+                return;
+            }
+        }
+    }
+
+    /// Renews the report before a pre-vote. If a proxy between all members restarts, each has lost the leader. A candidate may then be the
+    /// first to get through again, while the leader is just as reachable.
+    pub(crate) async fn check(&self) {
+        if let Some((id, leader)) = self.leader() {
+            // The attempt hangs if the leader's machine is gone. The last report, or its silence, decides then.
+            let _ = timeout(self.local.timeouts().heartbeat, self.report(id, &leader)).await;
+        }
+    }
+
+    /// The leader, if it is another node. It may be log-only.
+    fn leader(&self) -> Option<(NodeId, Member)> {
+        let id = self.local.raft().watch_leader().borrow_watched().as_ref()?.node_id;
+        let members = self.local.raft().server_metrics().borrow_watched().membership_config.clone();
+        members.get_node(&id).filter(|_| id != self.local.id()).map(|member| (id, member.clone()))
+    }
+
+    /// Waits until the connections end, and then until there is one again.
+    async fn watch(&self) {
+        let Some((id, leader)) = self.leader() else { return std::future::pending().await };
+        let (timeouts, transport) = (self.local.timeouts(), self.peers.transport());
+        transport.disconnected(leader.uid.0).await;
+        // The report is repeated, because a request that was still queued here cancels it. After an election timeout, it adds nothing.
+        let (end, mut pause) = (Instant::now() + timeouts.election_max, PAUSE_MIN);
+        loop {
+            let is_connected = transport.is_connected(Some(leader.uid.0));
+            if is_connected || Instant::now() < end {
+                self.report(id, &leader).await;
+            }
+            if is_connected {
+                return;
+            }
+            sleep(pause).await;
+            pause = pause.saturating_mul(2).min(timeouts.heartbeat);
+        }
+    }
+
+    async fn report(&self, id: NodeId, leader: &Member) {
+        let transport = self.peers.transport();
+        let is_connected = || transport.is_connected(Some(leader.uid.0));
+        // A leader that refuses the handshake still runs. And it may have connected to this node during the attempt.
+        let is_gone = !is_connected()
+            && matches!(
+                transport.reconnect::<NodeConfig>(&id, leader).await,
+                Err(TransportError::Connect { .. })
+            )
+            && !is_connected();
+        self.local.raft().runtime_config().leader_reachable(&id, !is_gone);
+    }
+}
