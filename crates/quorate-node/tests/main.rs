@@ -13,6 +13,7 @@ mod damage;
 mod divergence;
 mod exactly_once;
 mod failed_requests;
+mod failover;
 mod feed;
 mod fleet;
 mod fleet_backup;

@@ -1,0 +1,85 @@
+//! How long requests wait when a leader fails, in virtual time and with the default timeouts.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_node::fleet::Placement;
+use quorate_node::testing::{Program, TestCluster};
+use quorate_node::{Builder, NodeId};
+use tokio::time::Instant;
+
+use crate::common::fleet::{fleets_with, write};
+use crate::common::recovery::pass;
+use crate::common::{Place, Words, world};
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+fn cluster(seed: u64, size: u64, options: fn(NodeId, Builder) -> Builder) -> TestCluster<Words> {
+    let mut cluster =
+        TestCluster::start(seed, size, Program::new(Words::default).heartbeat(ms(100)).options(options));
+    cluster.propose("before".to_owned()).unwrap();
+    cluster.pass(ms(1000));
+    cluster
+}
+
+/// The time that a write and a read on a follower take, if they begin with the fault of the leader. It must cost only one election.
+fn pause(cluster: &mut TestCluster<Words>, fault: fn(&mut TestCluster<Words>, NodeId)) -> Duration {
+    assert_eq!(cluster.leader(), 1);
+    fault(cluster, 1);
+    cluster.run(2, async |node| {
+        let (began, term) = (Instant::now(), node.status().term);
+        let (written, read) = tokio::join!(biased; node.propose("after".to_owned()), node.read(|words| words.0.contains("before")));
+        assert_eq!((written, read, node.status().term), (Ok(2), Ok(true), term + 1));
+        began.elapsed()
+    })
+}
+
+#[test]
+fn a_killed_leader_is_replaced_within_a_heartbeat_interval() {
+    for (seed, size) in [(1, 3), (2, 3), (3, 5)] {
+        let pause = pause(&mut cluster(seed, size, |_, builder| builder), TestCluster::kill);
+        assert!(pause < ms(100), "seed {seed}: {pause:?}");
+    }
+}
+
+#[test]
+fn a_frozen_leader_is_replaced_after_one_election_timeout() {
+    for (seed, size) in [(1, 3), (2, 3), (3, 5)] {
+        let pause = pause(&mut cluster(seed, size, |_, builder| builder), TestCluster::halt);
+        assert!((ms(500)..ms(750)).contains(&pause), "seed {seed}: {pause:?}");
+    }
+}
+
+#[test]
+fn the_voter_with_the_highest_priority_succeeds() {
+    let mut cluster = cluster(1, 5, |id, builder| builder.priority(u8::from(id == 1 || id == 3)));
+    assert!(pause(&mut cluster, TestCluster::kill) < ms(100));
+    assert_eq!(cluster.leader(), 3);
+}
+
+#[test]
+fn a_log_only_voter_lets_the_other_one_succeed() {
+    let mut cluster = cluster(1, 3, |id, builder| if id == 3 { builder.log_only() } else { builder });
+    assert!(pause(&mut cluster, TestCluster::kill) < ms(100));
+}
+
+#[tokio::test(crate = "world")]
+async fn the_groups_of_a_killed_node_wait_for_their_leases_and_spread_over_the_others() {
+    let place = Place::new();
+    let usual = |builder: Builder| builder.heartbeat(ms(100)).election_timeout(ms(500), ms(1000));
+    let [one, two, _three] = fleets_with(&place, Default::default(), usual).await;
+    let groups = || (1..=30).map(|number| number * 6);
+    one.create_many(groups(), Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+    pass(10).await;
+    let began = Instant::now();
+    one.abort().await;
+    let leaders = join_all(groups().map(async |group| {
+        write(&two, group, "after").await;
+        assert!((ms(900)..ms(1100)).contains(&began.elapsed()), "{:?}", began.elapsed());
+        two.group(group).status().await.unwrap().leader
+    }));
+    let on_two = leaders.await.into_iter().filter(|leader| *leader == Some(2)).count();
+    assert!((8..=22).contains(&on_two), "{on_two}");
+}
