@@ -122,14 +122,16 @@ pub(crate) fn with_remedy(cause: String, group: GroupId, state: &ReplicaState, e
     }
 }
 
-/// Blanks the skipped entries of a replica. Each start repeats this, because a crash or a salvage of the log may undo it. Blocks.
+/// Blanks the skipped entries of a replica up to `last`. Each start repeats this, because a crash or a salvage of the log may undo it.
+/// While the replica runs, `last` must be committed: the driver could replace another entry between the read and the write. Blocks.
 pub(crate) fn blank(
     log: &SharedLog<HostDirectory>,
     key: Key,
     plan: Option<Arc<GroupPlan>>,
+    last: u64,
 ) -> Result<(), LogError> {
     // A replica that lags may hold another entry at such an index. That one can never be committed, so blanking it does no harm.
-    for &index in plan.iter().flat_map(|plan| &plan.skipped) {
+    for &index in plan.iter().flat_map(|plan| &plan.skipped).filter(|index| **index <= last) {
         if let Some(entry) = log.read(key, index..index.saturating_add(1), 0)?.first()
             && let Ok((EntryHeader { id, kind: EntryKind::Command { .. } }, _)) = EntryHeader::of(entry)
         {

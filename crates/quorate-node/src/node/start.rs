@@ -72,10 +72,16 @@ pub(crate) async fn start(
     // Before the identity counts this start, so that a refusal changes nothing.
     type_exchange::check_directory(&options, &commands).await?;
     let identity = Arc::new(when_free(&options, open_identity).await?);
-    let types = type_exchange::open(&options, commands, identity.clone()).await?;
+    let types = type_exchange::open(&options, commands.clone(), identity.clone()).await?;
+    // The record shows no use of a command type without variants or fields. The usual error would offer to skip the entry.
+    let is_other_kind = types.is_none() && options.has_groups;
+    let explain = |error| match error {
+        StartError::Stopped(StopReason::CannotApply { .. }) if is_other_kind => commands.other_kind(),
+        error => error,
+    };
     let (options, machines) = keep_log_only(options, machines, &identity).await?;
     let (is_fresh, has_bootstrapped) = (identity.cluster_id().is_none(), identity.has_bootstrapped());
-    let mut running = open(&options, machines, identity, types).await?;
+    let mut running = open(&options, machines, identity, types).await.map_err(explain)?;
     running.group.start_work();
     running.group.local.lifecycle().spawn(recorder::record(running.group.clone()));
     let entered = enter(&running.group, &options, is_fresh, has_bootstrapped).await;
@@ -84,7 +90,7 @@ pub(crate) async fn start(
         // An error means that the node's task has ended, and so has the node.
         let _ = running.down.wait_for(|down| *down).await;
     }
-    entered.map(|()| running)
+    entered.map(|()| running).map_err(explain)
 }
 
 /// Opens a group that serves other nodes, and does nothing else in the background yet.

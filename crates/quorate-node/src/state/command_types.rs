@@ -109,19 +109,21 @@ impl ProgramCommands {
         record.program.has_groups == self.description.has_groups
     }
 
-    /// Refuses the directory of the other kind of program, if that has used it. The start would otherwise fail at a log entry, and offer to
-    /// skip it. The record alone is no proof: a wrong program may have added it to the directory of an earlier release.
+    /// Refuses the directory of the other kind of program, if that is known to have used it. A cluster without data may change its kind.
     pub(crate) fn check_kind(&self, other: &TypeRecord, has_groups_folder: bool) -> Result<(), StartError> {
         let is_used = !other.usage.applied.is_empty() || other.program.has_groups && has_groups_folder;
+        if is_used { Err(self.other_kind()) } else { Ok(()) }
+    }
+
+    pub(crate) fn other_kind(&self) -> StartError {
         let cause = match self.description.has_groups {
-            _ if !is_used => return Ok(()),
             true => {
                 "it is the data of a single group; take a backup with its program, start the fleet with new directories, and \
-                     call `Fleet::import`"
+                 call `Fleet::import`"
             }
             false => "it is the data of a fleet; start the program with many groups",
         };
-        Err(StartError::Storage { cause: cause.to_owned() })
+        StartError::Storage { cause: cause.to_owned() }
     }
 
     fn usage_of(&self, record: &TypeRecord, source: RecordSource) -> Result<TypeUsage, StopReason> {

@@ -184,6 +184,12 @@ fn show(id: GroupId, group: &GroupSurvey) -> Result<(), Failure> {
     let rows = group.replicas.iter().filter_map(|(node, replica)| Some(row(*node, replica.as_ref().ok()?)));
     let head = ["node", "role", "term", "last entry", "applied", "log bytes", "snapshot bytes"];
     output::bytes(output::table(&head, &rows.collect::<Vec<_>>()).as_bytes())?;
+    output::lines(group.replicas.iter().filter_map(|(node, replica)| {
+        Some(format!(
+            "node {node} knows of skipped entries, the last at {}",
+            replica.as_ref().ok()?.skipped.last()?
+        ))
+    }))?;
     output::lines(group.replicas.iter().filter_map(|(node, replica)| match replica {
         Ok(replica) => Some(format!("node {node}: {}", replica.illness.as_ref()?)),
         Err(cause) => Some(format!("node {node}: {cause}")),

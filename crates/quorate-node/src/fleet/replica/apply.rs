@@ -42,7 +42,7 @@ impl GroupReplica {
             let mut outcomes = Vec::new();
             let is_ahead =
                 |plan: &Arc<GroupPlan>| plan.skipped.iter().any(|index| *index > machine.applied_index());
-            let blanked = blank(&log, key, plan.filter(is_ahead)).map_err(ReplicaFailure::from);
+            let blanked = blank(&log, key, plan.filter(is_ahead), last.index).map_err(ReplicaFailure::from);
             match blanked.and_then(|()| apply_up_to(&log, key, group, &machine, last.index, &mut outcomes)) {
                 Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
                 Err(ReplicaFailure::Transient(cause)) => {

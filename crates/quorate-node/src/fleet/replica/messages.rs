@@ -366,7 +366,9 @@ impl GroupReplica {
             let (EntryHeader { id, kind }, _) =
                 EntryHeader::of(entry).map_err(|_| ReplicaResponse::Refused)?;
             ids.push(id).map_err(|_| ReplicaResponse::Refused)?;
-            needs_space |= kind == EntryKind::Command { frees_space: false };
+            // The refusal of a later request may overtake the acknowledgement, so that the leader sends stored entries again. If these
+            // were refused too, the two requests would reset each other's claim to the reserve forever.
+            needs_space |= kind == EntryKind::Command { frees_space: false } && !self.core.log().has(&id);
             if let EntryKind::Members(members) = kind {
                 memberships.push(Placed::new(Some(id), members.membership()));
                 // The revision of the plan that this membership follows. A leader with an older plan must not move the group back.

@@ -66,6 +66,7 @@ impl GroupReplica {
             &setup.log,
             stored.key,
             setup.catalog.plan(label.group).filter(|plan| plan.generation == label.generation),
+            u64::MAX,
         )?;
         if stored.vote.as_deref() == Some(DAMAGED) {
             return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
