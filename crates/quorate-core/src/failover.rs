@@ -9,7 +9,8 @@
 //! 4. A voter asks again if a later successor refuses. That one may notice the loss a moment later.
 //!
 //! Turns alone would split the vote where a message takes longer than a turn; rules 2 and 3 prevent that. If the order elects no leader,
-//! for example because the first successor reaches too few voters, the random election timeouts follow.
+//! for example because the first successor reaches too few voters, the random election timeouts follow. A request without a response is
+//! not repeated earlier: the network may have failed for all members, and the leader would lose the race when it returns.
 //!
 //! The rules only concern pre-votes, so safety does not depend on them. Lease reads do depend on the end of the promise.
 
@@ -207,6 +208,18 @@ impl<L: RaftLeaderId> Replica<L> {
             && (is_behind || self.goes_before(refused_by))
         {
             self.succession.turn = Turn::At(now + time.max(self.turn_length() / 4));
+        }
+    }
+
+    /// Lets a log-only voter that has won with the greatest log hand over before its next heartbeat. All peers but the lost leader must
+    /// have caught up, or it would always choose the nearest one.
+    pub(crate) fn pass_succession_on(&mut self, now: Time) {
+        if self.succession.mode != Failover::AfterTimeout
+            && self.is_log_only()
+            && let Some(leader) = self.leading()
+            && leader.peers().filter(|(_, progress)| progress.matched() < self.log.last()).count() <= 1
+        {
+            self.transfer_to_preferred(now);
         }
     }
 

@@ -16,10 +16,12 @@ pub(crate) fn delays(min: Duration, max: Duration) -> impl Iterator<Item = Durat
     })
 }
 
-/// The delay after `failures` consecutive failures; zero counts as one.
-pub(crate) fn delay_after(failures: u32, min: Duration, max: Duration) -> Duration {
-    let doublings = failures.saturating_sub(1).min(20);
-    jittered(min.saturating_mul(1 << doublings).min(max))
+/// The delay after a failed attempt, if attempts have failed for `outage`.
+///
+/// A delay that doubled could make an outage twice as long. A proxy that restarts for half an election timeout would then hold back
+/// the heartbeats of a healthy leader until its followers replace it.
+pub(crate) fn delay_after(outage: Duration, min: Duration, max: Duration) -> Duration {
+    jittered((outage / 8).max(min).min(max))
 }
 
 /// A number that no other process draws. In a simulation, it follows from the seed.
@@ -47,10 +49,10 @@ mod tests {
     }
 
     #[test]
-    fn any_number_of_failures_has_a_delay() {
-        for failures in [0, 1, 2, 5, 6, 100, u32::MAX] {
-            let delay = delay_after(failures, MIN, MAX);
-            assert!(delay >= MIN / 2 && delay <= MAX, "{delay:?} after {failures}");
+    fn a_delay_adds_little_to_an_outage() {
+        for (outage, whole) in [(Duration::ZERO, MIN), (MIN * 8, MIN), (MAX, MAX / 8), (Duration::MAX, MAX)] {
+            let delay = delay_after(outage, MIN, MAX);
+            assert!(delay >= whole / 2 && delay <= whole, "{delay:?} after {outage:?}");
         }
     }
 }

@@ -311,7 +311,6 @@ impl AsyncWrite for Guarded {
 mod tests {
     use std::sync::Mutex;
 
-    use tokio::sync::Notify;
     use tokio::time::Instant;
 
     use super::*;

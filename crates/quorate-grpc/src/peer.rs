@@ -89,7 +89,7 @@ enum ConnectionSlot {
 #[derive(Default)]
 struct Health {
     state: Reachability,
-    failures: u32,
+    failing_since: Option<Instant>,
     /// End of the reconnect delay, and the error that callers get until then.
     alone: Option<(Instant, TransportError)>,
 }
@@ -173,8 +173,7 @@ impl Peer {
 
     /// Opens the control connection without the reconnect delay.
     pub(crate) async fn reconnect(self: &Arc<Self>) -> Result<(), TransportError> {
-        // These attempts follow each other quickly, and must not lengthen the delay for other callers.
-        self.seen_alive();
+        self.lock_health().alone = None;
         self.start_dial(Lane::Control)?.await.map(drop)
     }
 
@@ -219,7 +218,7 @@ impl Peer {
     pub(crate) fn seen_alive(&self) {
         let mut health = self.lock_health();
         health.alone = None;
-        health.failures = 0;
+        health.failing_since = None;
     }
 
     fn start_dial(self: &Arc<Self>, kind: Lane) -> Result<Dial, TransportError> {
@@ -289,9 +288,9 @@ impl Peer {
             Err(error) => {
                 let Some(inner) = self.inner.upgrade() else { return };
                 let mut health = self.lock_health();
-                health.failures = health.failures.saturating_add(1);
+                let outage = health.failing_since.get_or_insert_with(Instant::now).elapsed();
                 let (min, max) = (inner.options.reconnect_delay_min, inner.options.reconnect_delay_max);
-                let until = Instant::now().checked_add(backoff::delay_after(health.failures, min, max));
+                let until = Instant::now().checked_add(backoff::delay_after(outage, min, max));
                 health.alone = until.map(|until| (until, error.clone()));
                 drop(health);
                 match error {

@@ -268,7 +268,8 @@ async fn a_late_survivor_keeps_a_replica_with_a_damaged_snapshot_until_it_is_giv
     rot_snapshots(&place, 2);
     let (one, recovered) = recover_node(&place, 1).await;
     one.recover(place.path("survivors")).await.unwrap();
-    let two = rejoin(&place, &recovered, 0).await;
+    // The blank entry of the catalog's next leader counts as lost, because a snapshot covers it.
+    let two = rejoin(&place, &recovered, 1).await;
     until_alarm(&two, "group 7: its snapshot", true).await;
     assert_eq!(two.status().await.unwrap().ill[0].illness, Some(HealthProblem::Superseded));
     two.shutdown().await;

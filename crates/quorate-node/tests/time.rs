@@ -51,7 +51,9 @@ fn timers_ring_once_and_in_time<S: WithTimers>() {
     cluster.settle_by(S::timers).unwrap();
     let (ids, late): (Vec<_>, Vec<_>) = cluster.read(S::timers).unwrap().rung.into_iter().unzip();
     assert_eq!(ids, [set[1], set[2], set[0], set[3], set[4]]);
-    assert!(late.iter().all(|late| *late < SECOND / 10), "{late:?}");
+    assert!(late[..4].iter().all(|late| *late < SECOND / 10), "{late:?}");
+    // After the stop, the time catches up by 1 %. The leader learns of that only in its rounds, which are 15 s apart here.
+    assert!(late[4] < SECOND / 10 + 15 * SECOND / 100, "{late:?}");
     assert!(AFTER_STOP_MS.contains(&error_ms(&mut cluster)));
 }
 

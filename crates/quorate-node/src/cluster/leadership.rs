@@ -126,6 +126,12 @@ impl Leadership {
         drop(self.watch().wait_for(|leader| leader.as_ref().is_some_and(&is_wanted)).await);
     }
 
+    /// On a new leader: the previous one, if that has fallen silent.
+    pub(crate) fn silent_predecessor(&self) -> Option<NodeId> {
+        let (id, silence) = self.contact.last_leader()?;
+        (silence >= self.local.timeouts().election_min).then_some(id)
+    }
+
     /// How long the known leader has been the same.
     pub(crate) fn leader_age(&self) -> Duration {
         self.since.lock().unwrap_or_else(PoisonError::into_inner).elapsed()

@@ -107,8 +107,8 @@ impl<S: StateMachine> Program<S, ManyGroups> {
 }
 
 impl<S: StateMachine, K: ClusterKind> Program<S, K> {
-    /// Sets the heartbeat, and scales the timeouts and background checks of the nodes with it. 3 s by default, so an election begins
-    /// after 15 to 30 s. At 100 ms, all of them are as in production, and idle time costs about 30 times as much.
+    /// Sets the heartbeat, and scales the timeouts and background checks of the nodes with it. 3 s by default, so a silent leader is
+    /// replaced after 20 s. At 100 ms, all of them are as in production, and idle time costs about 30 times as much.
     pub fn heartbeat(mut self, interval: Duration) -> Self {
         self.heartbeat = interval;
         self

@@ -41,6 +41,11 @@ impl Contact {
         ((vote.leader_id.term, vote.leader_id.node_id) == (term, id)).then_some(*heard)
     }
 
+    /// The last other node that was heard as a leader, and how long ago.
+    pub(crate) fn last_leader(&self) -> Option<(NodeId, Duration)> {
+        lock(&self.leader).map(|(vote, heard)| (vote.leader_id.node_id, heard.elapsed()))
+    }
+
     /// Records the membership that is in effect.
     pub(crate) fn know(&self, membership: &StoredMembership) {
         self.know_at(membership, Instant::now());

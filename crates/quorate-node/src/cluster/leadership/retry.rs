@@ -25,11 +25,11 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// What a request does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestEffect {
-    /// It changes nothing. An attempt ends early if another node leads.
+    /// It changes nothing.
     Query,
     /// It changes members or the leader. So its outcome is unknown if the response is lost.
     Change,
-    /// It proposes commands. As with `Change`, a lost response leaves the outcome unknown. An attempt ends early if another node leads.
+    /// It proposes commands. As with `Change`, a lost response leaves the outcome unknown.
     Proposal,
 }
 
@@ -73,7 +73,7 @@ impl Leadership {
                 false => tokio::select! {
                     biased;
                     answer = there(leader, member, attempts.remaining()) => answer,
-                    () = replaced(leader, leaders), if attempts.effect != RequestEffect::Change => {
+                    () = self.replaced(leader, leaders, attempts.effect) => {
                         Err(PeerCallError::Unanswered("another node leads now".to_owned()))
                     }
                 },
@@ -115,16 +115,25 @@ impl Leadership {
             () = tokio::time::sleep(within) => {}
         }
     }
-}
 
-/// Waits until another node than `leader` is known to lead.
-async fn replaced(leader: NodeId, mut leaders: watch::Receiver<Option<Leader>>) {
-    while leaders.changed().await.is_ok() {
-        if leaders.borrow_and_update().as_ref().is_some_and(|known| known.id != leader) {
-            return;
+    /// Waits until another node than `leader` is known to lead, so that an attempt there should end.
+    async fn replaced(
+        &self,
+        leader: NodeId,
+        mut leaders: watch::Receiver<Option<Leader>>,
+        effect: RequestEffect,
+    ) {
+        while leaders.changed().await.is_ok() {
+            if leaders.borrow_and_update().as_ref().is_some_and(|known| known.id != leader) {
+                // The change itself may have moved the leadership. Its response follows at once then.
+                if effect == RequestEffect::Change {
+                    tokio::time::sleep(self.local.timeouts().heartbeat).await;
+                }
+                return;
+            }
         }
+        std::future::pending().await
     }
-    std::future::pending().await
 }
 
 /// The attempts of one request: deadline, pauses, and last error.

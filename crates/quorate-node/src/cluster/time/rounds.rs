@@ -60,7 +60,9 @@ struct Round {
 
 impl<'a> TimeRounds<'a> {
     pub(super) fn new(time: &'a ClusterTime, term: u64) -> Self {
-        let (requests, asked, silent) = Default::default();
+        let (requests, asked) = Default::default();
+        // Otherwise the first stamp would wait two rounds for the clocks of a frozen leader.
+        let silent = time.leadership.silent_predecessor().into_iter().collect();
         Self { time, term, stopwatch: None, first_quorum: None, number: 0, requests, asked, silent }
     }
 
