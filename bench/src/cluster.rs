@@ -26,8 +26,11 @@ const KEYS: u64 = 1000;
 const START_MAX: Duration = Duration::from_secs(60);
 
 /// A client of either cluster.
-trait Store: Clone + Send + 'static {
-    fn put(&mut self, key: String, value: Bytes) -> impl Future<Output = ()> + Send;
+pub trait Store: Clone + Send + 'static {
+    /// A client of this server only.
+    fn of(address: &str) -> Self;
+    fn leads(&mut self) -> impl Future<Output = bool>;
+    fn put(&mut self, key: String, value: Bytes) -> impl Future<Output = Result<(), String>> + Send;
     /// Returns the length of the value.
     fn get(&mut self, key: String) -> impl Future<Output = usize> + Send;
 }
@@ -35,12 +38,28 @@ trait Store: Clone + Send + 'static {
 /// Server processes, which are killed at the end.
 pub struct Servers {
     pub processes: Vec<Child>,
+    /// For clients, in the same order.
+    pub addresses: Vec<String>,
     folder: TempDir,
 }
 
 impl Servers {
     pub fn new() -> Self {
-        Self { processes: Vec::new(), folder: tempfile::tempdir_in(".").unwrap() }
+        Self { processes: Vec::new(), addresses: Vec::new(), folder: tempfile::tempdir_in(".").unwrap() }
+    }
+
+    /// The position of the leader, once there is one.
+    pub async fn leader<S: Store>(&self) -> usize {
+        let begun = Instant::now();
+        loop {
+            for (position, address) in self.addresses.iter().enumerate() {
+                if S::of(address).leads().await {
+                    return position;
+                }
+            }
+            assert!(begun.elapsed() < START_MAX, "the servers have no leader");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     pub fn spawn(&mut self, command: &mut Command) {
@@ -83,13 +102,16 @@ pub fn etcd_reads(load: Load) -> Outcome {
     run(etcd, load, true)
 }
 
+pub fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
+}
+
 fn run<S: Store>(start: impl AsyncFn() -> (Servers, S), load: Load, reads: bool) -> Outcome {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    runtime.block_on(async {
+    runtime().block_on(async {
         let (servers, mut store) = start().await;
         let value = Bytes::from_static(&[b'v'; VALUE_BYTES]);
         for key in 0..if reads { KEYS } else { 1 } {
-            store.put(format!("bench/{key:08}"), value.clone()).await;
+            store.put(format!("bench/{key:08}"), value.clone()).await.unwrap();
         }
         let ids: Vec<u32> = servers.processes.iter().map(Child::id).collect();
         load.run(&ids, |client, end| {
@@ -102,7 +124,7 @@ fn run<S: Store>(start: impl AsyncFn() -> (Servers, S), load: Load, reads: bool)
                     if reads {
                         assert_eq!(store.get(key).await, VALUE_BYTES);
                     } else {
-                        store.put(key, value.clone()).await;
+                        store.put(key, value.clone()).await.unwrap();
                     }
                     done += 1;
                 }
@@ -114,8 +136,16 @@ fn run<S: Store>(start: impl AsyncFn() -> (Servers, S), load: Load, reads: bool)
 }
 
 impl Store for Client {
-    async fn put(&mut self, key: String, value: Bytes) {
-        Client::put(self, &key, value).await.unwrap();
+    fn of(address: &str) -> Self {
+        Client::new([address.to_owned()], START_MAX).pinned(address)
+    }
+
+    async fn leads(&mut self) -> bool {
+        self.status(false).await.is_ok_and(|status| status.node.leader == Some(status.node.id))
+    }
+
+    async fn put(&mut self, key: String, value: Bytes) -> Result<(), String> {
+        Client::put(self, &key, value).await.map(drop).map_err(|error| error.to_string())
     }
 
     async fn get(&mut self, key: String) -> usize {
@@ -151,6 +181,7 @@ pub async fn quorate() -> (Servers, Client) {
             command.args(["--join", first_peer]);
         }
         servers.spawn(&mut command);
+        servers.addresses.push(client.clone());
     }
     let init =
         Command::new(&program).args(["init", "--timeout", "30", "--server", first_node]).output().unwrap();
@@ -210,7 +241,7 @@ struct Header {
 }
 
 #[derive(Clone)]
-struct Etcd(Grpc<Channel>);
+pub struct Etcd(Grpc<Channel>);
 
 impl Etcd {
     async fn call<Q, R>(&mut self, method: &'static str, request: Q) -> Result<R, tonic::Status>
@@ -223,17 +254,21 @@ impl Etcd {
         let path = PathAndQuery::from_static(method);
         Ok(self.0.unary(tonic::Request::new(request), path, codec).await?.into_inner())
     }
+}
+
+impl Store for Etcd {
+    fn of(url: &str) -> Self {
+        Self(Grpc::new(Channel::from_shared(url.to_owned()).unwrap().connect_lazy()))
+    }
 
     async fn leads(&mut self) -> bool {
         let status = self.call::<(), StatusResponse>("/etcdserverpb.Maintenance/Status", ()).await;
         status.is_ok_and(|status| status.header.is_some_and(|header| header.member == status.leader))
     }
-}
 
-impl Store for Etcd {
-    async fn put(&mut self, key: String, value: Bytes) {
+    async fn put(&mut self, key: String, value: Bytes) -> Result<(), String> {
         let request = PutRequest { key, value };
-        self.call::<_, ()>("/etcdserverpb.KV/Put", request).await.unwrap();
+        self.call::<_, ()>("/etcdserverpb.KV/Put", request).await.map(drop).map_err(|error| error.to_string())
     }
 
     async fn get(&mut self, key: String) -> usize {
@@ -243,7 +278,7 @@ impl Store for Etcd {
     }
 }
 
-async fn etcd() -> (Servers, Etcd) {
+pub async fn etcd() -> (Servers, Etcd) {
     let mut servers = Servers::new();
     let urls: Vec<[String; 2]> =
         addresses().into_iter().map(|pair| pair.map(|address| format!("http://{address}"))).collect();
@@ -255,17 +290,9 @@ async fn etcd() -> (Servers, Etcd) {
         command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
         command.args(["--initial-cluster", &members.join(",")]);
         servers.spawn(&mut command);
+        servers.addresses.push(client.clone());
     }
-    let connect = |url: &str| Etcd(Grpc::new(Channel::from_shared(url.to_owned()).unwrap().connect_lazy()));
-    let begun = Instant::now();
-    loop {
-        for [url, _] in &urls {
-            if connect(url).leads().await {
-                // All clients share a connection. With several, etcd is slower.
-                return (servers, connect(url));
-            }
-        }
-        assert!(begun.elapsed() < START_MAX, "etcd has no leader");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    // All clients share a connection. With several, etcd is slower.
+    let client = Etcd::of(&servers.addresses[servers.leader::<Etcd>().await]);
+    (servers, client)
 }

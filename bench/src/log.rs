@@ -1,13 +1,15 @@
-//! `quorate-log`, and the limit for any log: a loop of write and fdatasync into an existing file.
+//! `quorate-log`, TiKV's `raft-engine`, and the limit for any log: a loop of write and fdatasync into an existing file.
 //!
-//! Both write batches of entries, one at a time, each durable before the next. The log has its writer on a thread of its
+//! All write batches of entries, one at a time, each durable before the next. The log has its writer on a thread of its
 //! own, as a node has it. Its own benchmark, `cargo bench -p quorate-log`, also measures other ways of calling it.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::mpsc;
 
-use quorate_log::{DiskDirectory, EntryBatch, Opened, Options};
+use quorate_log::{DiskDirectory, EntryBatch, Opened, Options, shared};
+use raft::eraftpb::Entry;
+use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
 
 use crate::load::{Load, Outcome};
 
@@ -57,4 +59,64 @@ pub fn quorate_log(load: Load) -> Outcome {
     drop(log);
     drop(thread);
     outcome
+}
+
+/// The log of a fleet. The groups take turns, with one entry each.
+pub fn shared_log(load: Load, groups: u64) -> Outcome {
+    let folder = folder();
+    let (directory, options) =
+        (DiskDirectory::open(folder.path()).unwrap(), shared::Options::with_limit(256 << 20));
+    let shared::Opened { log, writer, .. } =
+        shared::open(directory, shared::Owner::default(), options).unwrap();
+    let (thread, caller) = (writer.spawn().unwrap(), std::thread::current());
+    log.on_durable(move || caller.unpark());
+    (1..=groups).for_each(|group| _ = log.create(group, b"").unwrap());
+    let (entry, mut numbers) = ([vec![7; ENTRY_BYTES].into()], 0..);
+    let outcome = load.repeat(|| {
+        let batch = numbers.by_ref().take(load.size as usize);
+        let end = batch.map(|number| log.append(1 + number % groups, number / groups, &entry).unwrap()).max();
+        log.flush();
+        while Some(log.durable().unwrap()) < end {
+            std::thread::park();
+        }
+    });
+    drop(log);
+    drop(thread);
+    outcome
+}
+
+struct RaftRsEntries;
+
+impl MessageExt for RaftRsEntries {
+    type Entry = Entry;
+
+    fn index(entry: &Entry) -> u64 {
+        entry.index
+    }
+}
+
+/// Writes on the caller's thread, as its interface has it.
+pub fn raft_engine(load: Load, groups: u64) -> Outcome {
+    let folder = folder();
+    let config = Config {
+        dir: folder.path().display().to_string(),
+        // These entries would shrink to nothing.
+        batch_compression_threshold: ReadableSize(0),
+        // After a while in production, it overwrites old files, which is faster than to extend new ones.
+        prefill_for_recycle: true,
+        prefill_limit: Some(ReadableSize::mb(384)),
+        ..Config::default()
+    };
+    let (engine, mut batch) = (Engine::open(config).unwrap(), LogBatch::default());
+    let entry = Entry { term: 1, data: vec![7; ENTRY_BYTES].into(), ..Entry::default() };
+    let (mut entries, mut next) = (vec![entry; load.size as usize], 0);
+    let entries_of_a_group = if groups == 1 { entries.len() } else { 1 };
+    load.repeat(|| {
+        for run in entries.chunks_mut(entries_of_a_group) {
+            run.iter_mut().zip(1 + next / groups..).for_each(|(entry, index)| entry.index = index);
+            batch.add_entries::<RaftRsEntries>(1 + next % groups, run).unwrap();
+            next += run.len() as u64;
+        }
+        engine.write(&mut batch, true).unwrap();
+    })
 }

@@ -13,6 +13,8 @@
 #[cfg(feature = "cluster")]
 mod cluster;
 #[cfg(feature = "cluster")]
+mod failover;
+#[cfg(feature = "cluster")]
 mod figures;
 #[cfg(feature = "cluster")]
 mod growth;
@@ -68,6 +70,9 @@ const SUBJECTS: &[(&str, fn(Load) -> Outcome)] = &[
     ("raft-rs", protocol::raft_rs),
     ("quorate-log", log::quorate_log),
     ("plain-file", log::plain_file),
+    ("raft-engine", |load| log::raft_engine(load, 1)),
+    ("quorate-shared", |load| log::shared_log(load, 1000)),
+    ("raft-engine-1k", |load| log::raft_engine(load, 1000)),
     #[cfg(feature = "cluster")]
     ("quorate-puts", cluster::quorate_puts),
     #[cfg(feature = "cluster")]
@@ -76,6 +81,14 @@ const SUBJECTS: &[(&str, fn(Load) -> Outcome)] = &[
     ("quorate-reads", cluster::quorate_reads),
     #[cfg(feature = "cluster")]
     ("etcd-reads", cluster::etcd_reads),
+    #[cfg(feature = "cluster")]
+    ("quorate-killed", |_| failover::run(cluster::quorate, "KILL")),
+    #[cfg(feature = "cluster")]
+    ("etcd-killed", |_| failover::run(cluster::etcd, "KILL")),
+    #[cfg(feature = "cluster")]
+    ("quorate-frozen", |_| failover::run(cluster::quorate, "STOP")),
+    #[cfg(feature = "cluster")]
+    ("etcd-frozen", |_| failover::run(cluster::etcd, "STOP")),
 ];
 
 fn main() -> ExitCode {

@@ -63,12 +63,13 @@ pub(super) fn row(subject: &str, runs: &[Run], instructions: Option<f64>) -> Str
     let number =
         |value: Option<f64>, digits| value.map_or("-".to_owned(), |value| format!("{value:.digits$}"));
     let rate = Spread::of(runs.iter().map(Run::rate).collect());
+    let digits = if rate.as_ref().is_some_and(|rate| rate.min < 100.0) { 2 } else { 0 };
     let cpu = Spread::of(runs.iter().map(|run| run.cpu / run.operations * 1e6).collect());
     format!(
         "  {subject:<14} {:>28} {:>11} {:>11} {:>12} {:>18}\n",
-        number(rate.as_ref().map(|rate| rate.min), 0),
-        number(rate.as_ref().map(|rate| rate.median), 0),
-        number(rate.as_ref().map(|rate| rate.max), 0),
+        number(rate.as_ref().map(|rate| rate.min), digits),
+        number(rate.as_ref().map(|rate| rate.median), digits),
+        number(rate.as_ref().map(|rate| rate.max), digits),
         number(cpu.map(|cpu| cpu.median).filter(|cpu| *cpu > 0.0), 1),
         number(instructions, 0)
     )

@@ -7,11 +7,13 @@ use super::Line;
 const ROW: f64 = 24.0;
 const LEFT: f64 = 130.0;
 const WIDTH: f64 = 560.0;
+/// Longer bars are cut off, so that the others stay readable. Their labels tell the ratio.
+const RATIO_MAX: f64 = 20.0;
 
 /// Draws a bar for each line up to its median ratio, with a thin line from its minimum to its maximum.
 pub(super) fn draw(machine: &str, lines: &[Line]) -> String {
-    let most = lines.iter().map(|line| line.ratio.max).fold(2.0, f64::max);
-    let x = |ratio: f64| LEFT + ratio / most * WIDTH;
+    let most = lines.iter().map(|line| line.ratio.max).fold(2.0, f64::max).min(RATIO_MAX);
+    let x = |ratio: f64| LEFT + ratio.min(most) / most * WIDTH;
     let height = 60.0 + ROW * lines.len() as f64;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{}\" height=\"{}\" font-family=\"sans-serif\" \
