@@ -128,6 +128,16 @@ impl World {
         self.state.lock().network.set_cut(from.into(), to.into(), false);
     }
 
+    /// Resets the connections that `from` has opened to `to`, and refuses new ones, as a proxy does that is down. `false` ends that.
+    pub fn set_refused(&self, from: impl Into<IpAddr>, to: impl Into<IpAddr>, is_refused: bool) {
+        self.state.lock().network.set_refused((from.into(), to.into()), is_refused);
+    }
+
+    /// Resets a random connection between two machines. Returns whether there was one.
+    pub fn reset_connection(&self, one: impl Into<IpAddr>, other: impl Into<IpAddr>) -> bool {
+        self.state.lock().network.reset_one(one.into(), other.into())
+    }
+
     /// Delays each packet by up to this time. The default is a millisecond.
     pub fn set_delay(&self, delay_max: Duration) {
         self.state.lock().network.set_delay(delay_max);

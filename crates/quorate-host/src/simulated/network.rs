@@ -37,6 +37,8 @@ pub(super) struct Network {
     /// Whether each machine has power.
     machines: BTreeMap<IpAddr, bool>,
     cuts: BTreeSet<(IpAddr, IpAddr)>,
+    /// The routes on which no connection can be opened.
+    refused: BTreeSet<(IpAddr, IpAddr)>,
     ports: BTreeMap<SocketAddr, ListeningPort>,
     /// The open ends of connections. The other end of `id` is `id ^ 1`.
     ends: BTreeMap<u64, SocketEnd>,
@@ -94,6 +96,7 @@ impl Network {
             delay_max_ms: 1,
             machines,
             cuts,
+            refused: BTreeSet::new(),
             ports,
             ends,
             connections: 0,
@@ -109,6 +112,20 @@ impl Network {
 
     pub(super) fn set_cut(&mut self, from: IpAddr, to: IpAddr, is_cut: bool) {
         let _ = if is_cut { self.cuts.insert((from, to)) } else { self.cuts.remove(&(from, to)) };
+    }
+
+    pub(super) fn set_refused(&mut self, route: (IpAddr, IpAddr), is_refused: bool) {
+        if !is_refused {
+            self.refused.remove(&route);
+        } else if self.refused.insert(route) {
+            self.opened_on(route).into_iter().for_each(|id| self.reset(id));
+        }
+    }
+
+    pub(super) fn reset_one(&mut self, one: IpAddr, other: IpAddr) -> bool {
+        let all = &self.opened_on((one, other)) | &self.opened_on((other, one));
+        let chosen = all.iter().nth(self.random.random_range(0..all.len().max(1)));
+        chosen.inspect(|id| self.reset(**id)).is_some()
     }
 
     /// A machine that loses power also loses the packets that it has sent.
@@ -164,6 +181,22 @@ impl Network {
         !due.is_empty()
     }
 
+    /// The connections that the first machine has opened to the second, by the id of the dialer's end. That id is even.
+    fn opened_on(&self, (from, to): (IpAddr, IpAddr)) -> BTreeSet<u64> {
+        let route = |id: u64| if id.is_multiple_of(2) { (from, to) } else { (to, from) };
+        self.ends.iter().filter(|(id, end)| end.route == route(**id)).map(|(id, _)| id & !1).collect()
+    }
+
+    /// Loses the packets of a connection that are in flight, and sends a reset to both ends.
+    fn reset(&mut self, id: u64) {
+        for id in [id, id ^ 1] {
+            self.flights.remove(&id);
+            if let Some((to, from)) = self.ends.get(&id).map(|end| end.route) {
+                self.send(id ^ 1, (from, to), Packet::Reset);
+            }
+        }
+    }
+
     fn due(&self, flight: &PacketInFlight) -> Option<Duration> {
         let is_passable = !self.cuts.contains(&flight.route) && self.is_on(flight.route.1);
         flight.packets.front().filter(|_| is_passable).map(|(due, _)| *due)
@@ -171,6 +204,7 @@ impl Network {
 
     fn receive(&mut self, id: u64, (from, to): (IpAddr, IpAddr), packet: Packet) {
         if let Packet::Open { port } = packet
+            && !self.refused.contains(&(from, to))
             && let Some(port) = self.ports.get_mut(&SocketAddr::new(to, port))
         {
             port.backlog.push_back(id);
@@ -179,6 +213,8 @@ impl Network {
             return self.send(id, (to, from), Packet::Accept);
         }
         let end = match (self.ends.get_mut(&id), &packet) {
+            // The other end may not know of the reset yet. Its data would follow a gap.
+            (Some(SocketEnd { is_reset: true, .. }), _) => return,
             (Some(end), _) => end,
             (None, Packet::Finish | Packet::Reset) => return,
             (None, _) => return self.send(id, (to, from), Packet::Reset),
