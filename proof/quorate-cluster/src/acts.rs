@@ -30,7 +30,11 @@ verbs! {
     ClockAhead "clock-ahead" 1 1,
     ClockBack "clock-back" 1 1,
     ClockRight "clock-right" 1 1,
+    Reset "reset" 2 2,
+    RestartProxy "restart-proxy" 2 2,
+    RestartProxies "restart-proxies" 1 1,
     Cut "cut" 2 2,
+    Refuse "refuse" 2 2,
     Block "block" 2 2,
     Bridge "bridge" 2 2,
     Isolate "isolate" 1 1,
@@ -112,6 +116,7 @@ verbs! {
     Sleep "sleep" 1 NO,
     Busy "busy" 0 NO,
     DelayResponses "delay-responses" 2 NO,
+    Failover "failover" 2 3,
 
     // Only the key-value server, from `OnDisk` on.
     OnDisk "on-disk" 1 NO,
@@ -162,7 +167,6 @@ verbs! {
     ClockRate "clock-rate" NO 2,
     Import "import" NO 1,
     Split "split" NO 3,
-    Failover "failover" NO 3,
     SlowDrop "slow-drop" NO 1,
     Balance "balance" NO 4,
     Drain "drain" NO 1,
@@ -253,9 +257,14 @@ impl Verb {
         VERBS.get(self as usize).map_or("", |(_, name, _)| name)
     }
 
-    /// Whether [`Faults`](crate::faults::Faults) performs the act.
+    /// Whether the act is one of the [faults](crate::faults) that all workloads have.
     pub(crate) fn is_fault(self) -> bool {
         self <= Self::Mend
+    }
+
+    /// Whether it is a fault of connections that ends with its act. [`interrupt`](crate::simulation::interrupt) performs these.
+    pub(crate) fn is_interruption(self) -> bool {
+        (Self::Reset..=Self::RestartProxies).contains(&self)
     }
 
     /// Whether the act may come before `form`.

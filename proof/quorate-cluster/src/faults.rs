@@ -3,7 +3,7 @@
 //! Each workload draws them with [`draw`], performs them with [`Faults::apply`], and asks [`Faults`] what it may still expect. The
 //! simulation and the real processes each make their machines match it. So a fault that is added here meets every feature.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_check::rng::SeededRng;
@@ -13,12 +13,17 @@ use crate::acts::{Act, Verb, digits};
 /// The error of a wrong wall clock: ten years. With certificates, which must stay valid, it is half an hour.
 const CLOCK_ERROR_MS: [i64; 2] = [3650 * 24 * 3_600_000, 1_800_000];
 
+/// The longest restart of a proxy that a leader must survive although it reaches no quorum. It is well below each election timeout.
+pub(crate) const SHORT_OUTAGE_MS: u64 = 150;
+
 /// The faults that last at present.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Faults {
     machines: BTreeMap<u64, Condition>,
     /// The directions in which no packet passes, each with the machine that counts as faulty for that reason.
     cuts: BTreeMap<(u64, u64), u64>,
+    /// Those of them that reset and refuse connections, instead of holding up their packets.
+    refused: BTreeSet<(u64, u64)>,
     /// Maximum delay of a packet, beyond the usual one.
     pub(crate) lag: Duration,
     /// How far the wall clocks of all machines are ahead.
@@ -44,7 +49,7 @@ pub(crate) struct Condition {
 /// Draws a fault that hits `victim`, and maybe its link to `other`. Returns it, and the act that ends it.
 pub(crate) fn draw(rng: &mut SeededRng, victim: u64, other: u64) -> [Act; 2] {
     let short = rng.chance(1, 2);
-    let (verb, numbers, end) = match rng.below(17) {
+    let (verb, numbers, end) = match rng.below(20) {
         0 | 1 => (Verb::Hang, [victim, 0], Verb::Fix),
         2 => (Verb::Slow, [victim, if short { 10 } else { 50 }], Verb::Fix),
         3 | 4 => (Verb::NoFiles, [victim, 0], Verb::Fix),
@@ -58,9 +63,31 @@ pub(crate) fn draw(rng: &mut SeededRng, victim: u64, other: u64) -> [Act; 2] {
         13 => (Verb::Deafen, [victim, 0], Verb::Mend),
         14 => (Verb::Mute, [victim, 0], Verb::Mend),
         15 => (Verb::Chain, [0, 0], Verb::Mend),
-        _ => (Verb::Lag, [if short { 10 } else { 30 }, 0], Verb::Mend),
+        16 => (Verb::Lag, [if short { 10 } else { 30 }, 0], Verb::Mend),
+        _ => return [draw_for_connections(rng, victim, other), Act::new(Verb::Mend, &[])],
     };
     [Act::new(verb, &numbers), Act::new(end, &[])]
+}
+
+/// Draws a fault that closes connections, as the crash of a process does.
+pub(crate) fn draw_for_connections(rng: &mut SeededRng, victim: u64, other: u64) -> Act {
+    let ms_max = rng.pick(&[20, SHORT_OUTAGE_MS, 1500]).copied().unwrap_or(1);
+    let ms = rng.below(ms_max);
+    match rng.below(5) {
+        0 => Act::new(Verb::Reset, &[victim, other]),
+        1 => Act::new(Verb::Refuse, &[victim, other]),
+        2 => Act::new(Verb::RestartProxy, &[victim, ms]),
+        _ => Act::new(Verb::RestartProxies, &[ms]),
+    }
+}
+
+/// The milliseconds for which this act keeps a proxy down.
+pub(crate) fn outage_ms(Act { verb, numbers: [first, second, ..] }: Act) -> u64 {
+    match verb {
+        Verb::RestartProxy => second,
+        Verb::RestartProxies => first,
+        _ => 0,
+    }
 }
 
 impl Faults {
@@ -91,6 +118,10 @@ impl Faults {
         self.machines.retain(|_, condition| *condition != Condition::default());
         match verb {
             Verb::Cut => self.cut(all, true, |one, other| (one, other) == (first, second)),
+            Verb::Refuse if first != second && all.contains(&first) && all.contains(&second) => {
+                self.cut(all, true, |one, other| (one, other) == (first, second));
+                self.refused.extend([(first, second), (second, first)]);
+            }
             Verb::Block => self.cut(all, false, |one, other| (one, other) == (first, second)),
             Verb::Bridge => self.cut(all, true, |one, other| one == first && other != second),
             Verb::Isolate => self.cut(all, true, |one, other| is_inside(one) && !is_inside(other)),
@@ -98,7 +129,7 @@ impl Faults {
             Verb::Deafen => all.iter().for_each(|other| self.block(*other, first, first)),
             Verb::Chain => self.cut(all, true, |one, other| one > other + 1),
             Verb::Lag => self.lag = Duration::from_millis(first),
-            Verb::Mend => (self.cuts, self.lag) = Default::default(),
+            Verb::Mend => (self.cuts, self.refused, self.lag) = Default::default(),
             _ => {}
         }
         *self != before
@@ -106,14 +137,14 @@ impl Faults {
 
     /// Ends all faults.
     pub(crate) fn heal(&mut self) {
-        (self.machines, self.cuts, self.lag) = Default::default();
+        (self.machines, self.cuts, self.refused, self.lag) = Default::default();
     }
 
     pub(crate) fn of(&self, machine: impl Into<u64>) -> Condition {
         self.machines.get(&machine.into()).copied().unwrap_or_default()
     }
 
-    /// Whether packets in this direction are held up.
+    /// Whether no data passes in this direction.
     pub(crate) fn is_blocked(&self, from: impl Into<u64>, to: impl Into<u64>) -> bool {
         self.cuts.contains_key(&(from.into(), to.into()))
     }
@@ -121,6 +152,10 @@ impl Faults {
     /// Whether that is so in either direction.
     pub(crate) fn is_cut<T: Into<u64> + Copy>(&self, one: T, other: T) -> bool {
         self.is_blocked(one, other) || self.is_blocked(other, one)
+    }
+
+    pub(crate) fn is_refused(&self, from: u64, to: u64) -> bool {
+        self.refused.contains(&(from, to))
     }
 
     /// Whether a cut link counts as a fault of this machine. The other machines all reach each other.
@@ -168,6 +203,7 @@ mod tests {
     fn each_partition_has_its_shape() {
         for (act, blocked, cut_off) in [
             ("cut 1 2", "12 21", "1"),
+            ("refuse 1 2", "12 21", "1"),
             ("block 1 2", "12", "1"),
             ("bridge 1 2", "13 14 31 41", "1"),
             ("isolate 12", "13 14 23 24 31 32 41 42", "1 2"),
@@ -190,7 +226,8 @@ mod tests {
     fn each_drawn_fault_has_an_effect_that_its_end_undoes() {
         for seed in 0..200 {
             let ([fault, end], mut faults) = (draw(&mut SeededRng(seed), 2, 1), Faults::default());
-            assert!(faults.apply(fault, &[1, 2, 3]) && faults.apply(end, &[1, 2, 3]), "{fault}");
+            let lasts = faults.apply(fault, &[1, 2, 3]) && faults.apply(end, &[1, 2, 3]);
+            assert_ne!(lasts, fault.verb.is_interruption(), "{fault}");
             assert_eq!(faults, Faults::default(), "{fault}");
         }
     }

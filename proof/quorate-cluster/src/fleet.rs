@@ -7,6 +7,7 @@ mod clients;
 mod cluster;
 mod disks;
 mod draw;
+mod elections;
 mod import;
 mod ledger;
 mod members;
@@ -34,6 +35,7 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("commands acknowledged without a replica", 1),
     ("commands refused", 1),
     ("commands with an unknown outcome", 1),
+    ("connection faults in a calm cluster", 1),
     ("entries of idle groups damaged", 1),
     ("files damaged before a start", 1),
     ("files damaged under a node", 1),
@@ -71,9 +73,9 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
 pub(crate) fn parse(text: &str) -> Result<Acts, String> {
     use Verb::*;
     let machines = |&Act { verb, numbers: [first, second, third, fourth] }: &Act| match verb {
-        Pass | Lag | Serve | Backup | Isolate | Lose | Split | CreateFrom | Import => [0, 0],
+        Pass | Lag | Serve | Backup | Isolate | Lose | Split | CreateFrom | Import | RestartProxies => [0, 0],
         RemoveGroup | Abandon | Burst | Bloat | Escape | SlowDrop | Balance => [0, 0],
-        Cut | Block | Bridge | Survive => [first, second],
+        Cut | Block | Bridge | Survive | Reset | Refuse => [first, second],
         Damage => [first, third],
         Failover => [second, 0],
         Crowd => [third, 0],

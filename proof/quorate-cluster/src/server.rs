@@ -7,6 +7,8 @@ mod clients;
 mod concurrent;
 mod damage;
 mod draw;
+mod elections;
+mod failover;
 mod faults;
 mod features;
 mod http;
@@ -42,6 +44,9 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("acknowledged writes", 200),
     ("changes that watches reported", 20),
     ("concurrent operations checked", 500),
+    ("connection faults under a stable leader", 10),
+    ("failovers after a crash", 1),
+    ("failovers after a freeze", 1),
     ("handovers while a client wrote", 1),
     ("repairs", 2),
     ("snapshots sent by a leader with its state on disk", 2),
@@ -76,11 +81,14 @@ pub(crate) fn parse(workload: Workload, text: &str) -> Result<Acts, String> {
             Verb::Diverge => [0..=*machines.end(), 1..=6],
             Verb::Deploy => [machines.clone(), 1..=4],
             Verb::Rule => [1..=4, 0..=0],
-            Verb::Cut | Verb::Block | Verb::Bridge => [0..=*machines.end(), machines.clone()],
+            Verb::Failover => [1..=2, 0..=1000],
+            Verb::Cut | Verb::Block | Verb::Bridge | Verb::Reset | Verb::Refuse => {
+                [0..=*machines.end(), machines.clone()]
+            }
             Verb::Isolate if digits(act.numbers[0]).any(|it| it > *machines.end()) => {
                 [machines.clone(), 0..=0]
             }
-            Verb::Pass | Verb::Lag | Verb::Isolate => [0..=1_000_000, 0..=0],
+            Verb::Pass | Verb::Lag | Verb::Isolate | Verb::RestartProxies => [0..=1_000_000, 0..=0],
             verb if verb.is_fault() || play::HITS_LEADER.contains(&verb) => [0..=*machines.end(), 0..=10_000],
             _ => [machines.clone(), machines.clone()],
         };

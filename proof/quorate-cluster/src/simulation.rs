@@ -17,7 +17,8 @@ use quorate_host::fs;
 use quorate_node::testing::World;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::faults::Faults;
+use crate::acts::{Act, Verb};
+use crate::faults::{Faults, outage_ms};
 use crate::preload::Library;
 use crate::promise::{Promise, Trouble, Violation, broken};
 
@@ -76,12 +77,30 @@ pub(crate) fn impose(world: &World, faults: &Faults, usual: Timing, machines: &[
         machine.set_step_time(condition.step_time);
         machine.set_wall_clock_offset(i64::from(faults.days_ahead) * DAY_MS + condition.clock_error_ms);
         for (other, _) in machines {
-            match faults.is_blocked(*number, *other) {
+            let is_refused = faults.is_refused(*number, *other);
+            world.set_refused(machine.address(), address(*other), is_refused);
+            match faults.is_blocked(*number, *other) && !is_refused {
                 true => world.cut(machine.address(), address(*other)),
                 false => world.mend(machine.address(), address(*other)),
             }
         }
     }
+}
+
+/// Performs an [interruption](Verb::is_interruption) among these machines, and returns whether it had an effect. Call [`impose`] next,
+/// which brings the proxies back.
+pub(crate) async fn interrupt(world: &World, act: Act, all: &[u64]) -> bool {
+    let [first, second, ..] = act.numbers;
+    if act.verb == Verb::Reset {
+        return world.reset_connection(address(first), address(second));
+    }
+    for to in all.iter().filter(|to| act.verb == Verb::RestartProxies || **to == first) {
+        for from in all.iter().filter(|from| *from != to) {
+            world.set_refused(address(*from), address(*to), true);
+        }
+    }
+    tokio::time::sleep(Duration::from_millis(outage_ms(act))).await;
+    true
 }
 
 /// Plays a run in another process of this program, which gets the same arguments and calls [`play_job`].

@@ -26,7 +26,7 @@ const HANDOVER_DELAY: Duration = Duration::from_secs(4);
 /// Maximum time of a call in a calm cluster. An election, or a second attempt after a timeout, takes longer.
 const PROMPT: Duration = Duration::from_millis(400);
 /// Time after a fault in which a connection may still be missing: an attempt that met the fault runs into its timeout of 2 s.
-const CONNECT_MAX: Duration = Duration::from_millis(2500);
+pub(crate) const CONNECT_MAX: Duration = Duration::from_millis(2500);
 /// The same after a power failure. A machine that has accepted a connection and loses its power before it answers the handshake sends
 /// no reset, and the dialer sends nothing more that would cause one. So that attempt runs into the handshake timeout of 5 s, and all
 /// requests on its lane wait for it. After any other fault, the handshake continues or its connection is closed.

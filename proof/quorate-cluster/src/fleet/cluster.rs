@@ -218,6 +218,11 @@ impl<'a> Cluster<'a> {
         self.impose();
     }
 
+    pub(crate) async fn interrupt(&mut self, act: Act) {
+        simulation::interrupt(self.world, act, &self.ids()).await;
+        self.impose();
+    }
+
     pub(crate) fn set_clock_rate(&mut self, id: Machine, permille: u64) {
         self.change(id, |node| node.machine.set_clock_rate(permille.try_into().unwrap_or(u32::MAX)));
     }

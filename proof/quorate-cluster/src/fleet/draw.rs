@@ -55,6 +55,7 @@ pub(crate) fn draw(seed: u64) -> Acts {
         }
         draw.acts.extend(later);
     }
+    draw.connections(&mut SeededRng::of(seed, 0, 3));
     // Last, because each later check would have to visit the crowd.
     if draw.chance(16) {
         draw.failover();
@@ -110,6 +111,17 @@ impl Draw {
             }
         }
         self.add(Verb::Heal, &[]);
+    }
+
+    /// Sometimes, a fault of connections in a calm cluster, whose leaders should survive it.
+    fn connections(&mut self, rng: &mut SeededRng) {
+        let [victim, other] = [(); 2].map(|()| rng.pick(&self.nodes).copied().unwrap_or(1));
+        let fault = faults::draw_for_connections(rng, victim, other);
+        if fault.verb.is_interruption() && rng.chance(1, 3) {
+            self.add(Verb::Check, &[]);
+            self.add(if rng.chance(1, 2) { Verb::Clients } else { Verb::Rest }, &[]);
+            self.acts.push(fault);
+        }
     }
 
     fn faults(&mut self) {

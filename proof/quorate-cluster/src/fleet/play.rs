@@ -194,6 +194,7 @@ impl Play<'_> {
             Verb::Serve => self.serve(first).await?,
             Verb::Prompt => self.prompt().await?,
             Verb::Check => self.check().await?,
+            _ if verb.is_interruption() => self.interrupt(Act::new(verb, &[first, second])).await?,
             _ => self.fault(verb, first, second),
         }
         Ok(())

@@ -82,11 +82,20 @@ impl World {
 
     /// Reads the keys that begin with `k`, from `start` on. `option` may allow a stale read.
     pub(crate) fn read_page(&mut self, number: u8, start: &str, option: &str) -> Result<Response, Silence> {
-        let (method, path, body, headers) = match self.terms.workload != Workload::Server {
+        let (method, path, body, headers) = self.page_request(start, option);
+        self.send(number, (method, &path, body), headers, ANSWER_MAX)
+    }
+
+    /// Method, path, body and headers of that read.
+    pub(crate) fn page_request(
+        &self,
+        start: &str,
+        option: &str,
+    ) -> (&'static str, String, &'static str, &'static str) {
+        match self.terms.workload != Workload::Server {
             true => ("POST", self.route(&format!("query?{option}")), r#""k""#, JSON),
             false => ("GET", format!("/v1/range?prefix=k&limit=1000&start={start}&{option}"), "", ""),
-        };
-        self.send(number, (method, &path, body), headers, ANSWER_MAX)
+        }
     }
 
     /// The path of a route of the [notebook](super::notebook).
@@ -95,7 +104,7 @@ impl World {
     }
 
     /// Tells the model the outcome of the write of a new key. Returns whether it was acknowledged.
-    fn judge_write(
+    pub(crate) fn judge_write(
         &mut self,
         cluster: &str,
         key: &str,

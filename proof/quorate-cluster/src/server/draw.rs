@@ -6,6 +6,7 @@ use crate::acts::{Act, Acts, Verb, Workload};
 use crate::divergence::{self, application::VERSIONED};
 use crate::faults;
 use crate::server::MACHINES;
+use crate::server::elections::STABLE_AFTER;
 use crate::server::play::{ENDS_CLIENTS, HANDOVERS, HITS_LEADER, SUDDEN};
 
 /// Acts, and how often each is drawn.
@@ -259,6 +260,7 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
         draft.cut_power();
         draft.add_clients();
         draft.add_faults(nodes, if workload == Workload::ServiceFleet { 1 } else { 6 });
+        draft.test_leader(&mut SeededRng::of(seed, 0, 2), nodes);
     }
     draft.acts.retain(|act| workload.verbs().any(|(verb, _)| verb == act.verb));
     Acts(draft.acts)
@@ -446,6 +448,30 @@ impl Draft {
                 [Some(act), ENDS_CLIENTS.contains(&act.verb).then(|| Act::new(Verb::Clients, &[]))]
             };
             self.acts = self.acts.drain(..).flat_map(again).flatten().collect();
+        }
+    }
+
+    /// Adds faults of connections that the leader should survive, and a failover at the end.
+    fn test_leader(&mut self, rng: &mut SeededRng, nodes: u8) {
+        let formed = self.acts.iter().position(|act| act.verb == Verb::Form).unwrap_or(0) + 1;
+        let later = formed + rng.below((self.acts.len() - formed) as u64) as usize;
+        // Early in a sequence, the leader is stable more often.
+        let at = if rng.chance(1, 2) { formed } else { later };
+        if nodes > 1 && rng.chance(1, 3) && self.acts.get(at - 1).is_some_and(|it| it.verb != Verb::Busy) {
+            let pass = Act::new(Verb::Pass, &[STABLE_AFTER.as_millis() as u64]);
+            let mut acts = vec![pass];
+            for _ in 0..=rng.below(3) {
+                let [victim, other] = [(); 2].map(|()| 1 + rng.below(nodes.into()));
+                let victim = if rng.chance(2, 3) { 0 } else { victim };
+                acts.extend([faults::draw_for_connections(rng, victim, other), pass]);
+            }
+            acts.extend(acts.iter().any(|act| act.verb == Verb::Refuse).then(|| Act::new(Verb::Mend, &[])));
+            self.acts.splice(at..at, acts);
+        }
+        if nodes > 2 && rng.chance(1, 4) {
+            let outage_ms = if rng.chance(1, 3) { rng.below(1000) } else { 0 };
+            self.acts.extend([Verb::Check, Verb::Heal].map(|verb| Act::new(verb, &[])));
+            self.acts.push(Act::new(Verb::Failover, &[1 + rng.below(2), outage_ms]));
         }
     }
 

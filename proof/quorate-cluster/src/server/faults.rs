@@ -8,7 +8,9 @@ use crate::promise::Trouble;
 use crate::server::MACHINES;
 use crate::server::backend::{PLENTY_BYTES, Signal};
 use crate::server::machine::FreeSpace;
+use crate::server::network::Network;
 use crate::server::world::{ANSWER_MAX, Disk, World};
+use crate::simulation;
 
 /// Free space that the guide asks for beside an eighth of a state on disk, and some for the log.
 const CRAMPED_BYTES: u64 = (32 + 4) << 20;
@@ -30,6 +32,13 @@ impl World {
         let is_member = uid.is_some_and(|uid| self.model.directory(&uid).cluster.is_some());
         let runs = self.machine(number).runs();
         let all = Vec::from_iter(1..=u64::from(MACHINES));
+        if act.verb.is_interruption() {
+            let Network::Simulated(world) = self.backend.network() else { return Ok(false) };
+            let has_effect = world.block_on(simulation::interrupt(&world, act, &all));
+            // Nodes that have only just started could not meet during the outage.
+            self.together.clear();
+            return self.switch().map(|()| has_effect);
+        }
         if !self.backend.supports(act.verb)
             || act.verb == Verb::Hang && !runs
             || act.verb == Verb::NoFiles && !(runs && unproven.is_none() && is_member)

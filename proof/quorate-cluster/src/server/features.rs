@@ -22,6 +22,7 @@ const FEATURES: &[(&str, &[Verb])] = &[
     ("damaged states", &[Verb::Rot, Verb::EmptyState, Verb::LoseState]),
     ("power failures", &[Verb::PowerFail, Verb::PowerFailAll, Verb::PowerFailAt]),
     ("cut links", &[Verb::Cut, Verb::Bridge, Verb::Isolate, Verb::Chain]),
+    ("closed connections", &[Verb::Reset, Verb::Refuse, Verb::RestartProxy, Verb::RestartProxies]),
     ("one-way links", &[Verb::Block, Verb::Deafen, Verb::Mute]),
     ("slow disks and links", &[Verb::Slow, Verb::Lag]),
     ("no file descriptors", &[Verb::NoFiles]),

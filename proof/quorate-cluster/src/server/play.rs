@@ -63,7 +63,7 @@ impl World {
                 at_once(end_defect(self))?;
             }
             self.backend.record(*act)?;
-            self.observe()?;
+            self.count_elections()?;
             if ENDS_CLIENTS.contains(&act.verb) {
                 self.check_clients()?;
             }
@@ -71,9 +71,11 @@ impl World {
             self.release_clients();
             let has_effect = if is_busy { self.perform_busily(act)? } else { self.perform(act)? };
             self.tally.add(act.verb.name(), has_effect.into());
+            self.note_causes(act, has_effect);
             self.count_snapshots();
             self.check_histories()?;
         }
+        self.count_elections()?;
         for pair in pairs(|verb| self.tally.count(verb.name()) > 0) {
             self.tally.add(&pair, 1);
         }
@@ -94,13 +96,17 @@ impl World {
         self.check_damaged_values()?;
         self.verify()?;
         self.count_snapshots();
-        self.end_watch().map(drop)
+        self.end_watch()?;
+        self.elections.violation.take().map_or(Ok(()), |violation| Err(violation.into()))
     }
 
     /// Replaces the machine 0 by that of the leader, or by the first one if none leads.
     fn aim(&mut self, mut act: Act) -> Result<Act, Trouble> {
         let has_victim = act.verb.is_fault()
-            && !matches!(act.verb, Verb::Fix | Verb::ClockRight | Verb::Chain | Verb::Lag | Verb::Mend);
+            && !matches!(
+                act.verb,
+                Verb::Fix | Verb::ClockRight | Verb::Chain | Verb::Lag | Verb::Mend | Verb::RestartProxies
+            );
         let [first, ..] = &mut act.numbers;
         if first.is_multiple_of(10) && (has_victim || HITS_LEADER.contains(&act.verb)) {
             *first += u64::from(self.leader(0)?.unwrap_or(1));
@@ -265,6 +271,7 @@ impl World {
             }
             Verb::Expire => self.expire(number),
             Verb::Renew => self.renew_certificate(number),
+            Verb::Failover => self.fail_over(number == 2, act.numbers[1]),
             Verb::Heal => self.heal().map(|()| true),
             verb if divergence::VERBS.contains(&verb) => {
                 Ok(self.backend.is_virtual() && at_once(divergence::perform(self, act))?)

@@ -15,6 +15,7 @@ use crate::server::MACHINES;
 use crate::server::backend::{Backend, Outcome, Process};
 use crate::server::clients::Watch;
 use crate::server::concurrent::Concurrent;
+use crate::server::elections::Elections;
 use crate::server::http::{Request, Response, Silence};
 use crate::server::machine::{FreeSpace, Machine};
 use crate::server::model::{ClusterId, Directory, Model, Uid, Writes};
@@ -112,7 +113,7 @@ pub(crate) struct World {
     pub(crate) backup: Option<Backup>,
     pub(crate) model: Model,
     /// Since when two nodes run at the same time.
-    together: BTreeMap<(Uid, Uid), Duration>,
+    pub(crate) together: BTreeMap<(Uid, Uid), Duration>,
     /// An index that was applied when each cluster began.
     pub(crate) first_indexes: BTreeMap<ClusterId, u64>,
     /// Whether a node has run another build.
@@ -149,6 +150,7 @@ pub(crate) struct World {
     pub(crate) quorums: BTreeMap<(ClusterId, u64), BTreeSet<Quorum>>,
     /// The index of the newest membership of each cluster that is known to be committed.
     pub(crate) committed: BTreeMap<ClusterId, u64>,
+    pub(crate) elections: Elections,
     pub(crate) tally: Tally,
 }
 
@@ -189,6 +191,7 @@ impl World {
             is_busy: false,
             quorums: BTreeMap::new(),
             committed: BTreeMap::new(),
+            elections: Elections::default(),
             tally: Tally::default(),
         })
     }
