@@ -96,7 +96,7 @@ fn sim(arguments: &[String]) -> Result<bool, String> {
         return build_and_run("quorate-sim", "debug", &["--workspace"], arguments);
     }
     // The core alone builds in seconds, the whole library in minutes.
-    let whole = has(&["library", "storage"]) || mutants && !has(&["core"]);
+    let whole = has(&["library", "storage"]) || mutants && !has(&["core", "--exhaustive", "--replay"]);
     let mut which = vec!["--profile", SEARCH, "--package", "quorate-sim"];
     which.extend((!whole).then_some("--no-default-features"));
     run_program(&source(mutants)?, &which, arguments)

@@ -6,6 +6,8 @@ pub mod bars;
 pub mod client;
 pub mod cluster;
 pub mod deliver;
+pub mod exhaustive;
+pub mod failover;
 pub mod node;
 pub mod rules;
 pub mod script;

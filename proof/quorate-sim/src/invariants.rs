@@ -64,7 +64,7 @@ pub struct EntryView<'a, L: Ids> {
 }
 
 /// The observer, with the state of each invariant.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Oracle<L: Ids> {
     /// I1.
     pub votes: VoteOnce<L>,

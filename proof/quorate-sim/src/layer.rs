@@ -103,6 +103,7 @@ impl Checker for Layer {
                 ("changes that waited for a voter", 200),
                 ("trials of the only possible leader", 200),
                 ("fault: leaders that reach too few voters", 200),
+                ("leaders reported as unreachable", 5_000),
                 ("fault: crashes", 5_000),
             ],
             Self::Library => &[

@@ -2,7 +2,8 @@
 //!
 //! [`core`] simulates the core alone, `library` the whole library, and `storage` the storage of one node; the last two need
 //! the feature `library`. A schedule is a seed ([`run`]). For the core, it can also be a script ([`core::script`]) or a test
-//! that calls a [`core::Cluster`]. A broken invariant panics; the message begins with the number of the invariant.
+//! that calls a [`core::Cluster`]. [`core::exhaustive`] plays all schedules of a script up to a bound.
+//! A broken invariant panics; the message begins with the number of the invariant.
 
 // This crate is a test tool: it reports failures by panicking.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]

@@ -31,8 +31,13 @@ pub struct Outcome {
 
 /// Runs one seed and returns a broken invariant as a violation. Prints nothing.
 pub fn check_seed(layer: Layer, seed: u64, plan: &Plan, trace: Option<Trace>) -> Result<Outcome, Violation> {
+    catch(|| layer.run(seed, plan, trace))
+}
+
+/// Runs a simulation, and returns its panic as a violation.
+pub(crate) fn catch<T>(simulate: impl FnOnce() -> T) -> Result<T, Violation> {
     keep_panics_quiet();
-    catch_unwind(AssertUnwindSafe(|| layer.run(seed, plan, trace))).map_err(|_| violation(LAST_PANIC.take()))
+    catch_unwind(AssertUnwindSafe(simulate)).map_err(|_| violation(LAST_PANIC.take()))
 }
 
 /// The rule of a panic is the number of its invariant, such as `I7`. A panic of the product itself is named by its place.

@@ -41,6 +41,7 @@ tally! {
     paused_changes: "changes that waited for a voter",
     last_stands: "trials of the only possible leader",
     bridges: "fault: leaders that reach too few voters",
+    unreachable: "leaders reported as unreachable",
     crashes: "fault: crashes",
     dropped: "fault: messages lost",
     duplicated: "fault: messages duplicated",

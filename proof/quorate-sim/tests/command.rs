@@ -33,6 +33,12 @@ fn a_search_ends_when_its_time_is_over() {
 }
 
 #[test]
+fn the_default_schedule_of_each_situation_passes() {
+    let (code, text) = sim(&["--exhaustive", "--deviations", "0"]);
+    assert!(code == Some(0) && text.contains("states visited"), "{text}");
+}
+
+#[test]
 fn a_replay_is_the_same_each_time() {
     let replay = ["--seed", "7", "--trace", "30"];
     let (code, text) = sim(&replay);
@@ -49,6 +55,8 @@ fn what_it_cannot_make_sense_of_is_refused_with_the_cause() {
         (&["--seeds", "many"], "many"),
         (&["--seeds"], "a value is required"),
         (&["--layer", "z"], "z"),
+        (&["--exhaustive", "--acts", "z"], "no situation `z`"),
+        (&["--deviations", "1"], "--exhaustive"),
         (&["--minutes=-1"], "negative"),
         (&["--mutants", "--mutant", "9999"], "no such seeded bug"),
     ] {

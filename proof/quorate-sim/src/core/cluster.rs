@@ -6,6 +6,7 @@ use quorate_core::log::next_index;
 use quorate_core::work::{Event, InternalEntry};
 use quorate_core::{Options, Replica, VoterAttributes};
 
+use crate::core::failover::FailoverModes;
 use crate::core::node::{Clock, Node};
 use crate::core::wire::{Body, Entry, Envelope, Ids, Members, Payload};
 use crate::invariants::Oracle;
@@ -16,6 +17,7 @@ use quorate_check::rng::SeededRng;
 /// Maximum messages that wait for a paused node.
 const WAITING_MAX: usize = 64;
 
+#[derive(Clone)]
 pub struct Cluster<L: Ids> {
     pub nodes: BTreeMap<u64, Node<L>>,
     pub net: Vec<Envelope<L>>,
@@ -26,6 +28,12 @@ pub struct Cluster<L: Ids> {
     pub slow: BTreeSet<(u64, u64)>,
     pub now_us: u64,
     pub options: Options,
+    pub failover: FailoverModes,
+    /// The rotation of the order of succession.
+    pub rotation: u64,
+    /// The nodes that have requested votes, and pre-votes, since the last `expect` of a script.
+    pub candidates: BTreeSet<u64>,
+    pub pre_candidates: BTreeSet<u64>,
     pub oracle: Oracle<L>,
     pub rng: SeededRng,
     pub trace: Option<Trace>,
@@ -53,6 +61,10 @@ impl<L: Ids> Cluster<L> {
             slow: BTreeSet::new(),
             now_us: 0,
             options,
+            failover: FailoverModes::default(),
+            rotation: 0,
+            candidates: BTreeSet::new(),
+            pre_candidates: BTreeSet::new(),
             oracle: Oracle::default(),
             rng: SeededRng(seed),
             trace,
@@ -109,11 +121,13 @@ impl<L: Ids> Cluster<L> {
         self.send_attributes();
     }
 
-    /// Tells all nodes what is expected of each.
+    /// Tells all nodes what is expected of each, and how they replace a leader.
     pub(crate) fn send_attributes(&mut self) {
         let attributes: Vec<_> = self.nodes.values().map(|node| (node.id, node.attributes)).collect();
         for node in self.nodes.values_mut() {
             node.replica.set_voter_attributes(attributes.clone());
+            node.replica.set_failover(self.failover.of(node.id));
+            node.replica.set_succession_rotation(self.rotation);
         }
     }
 
@@ -134,6 +148,13 @@ impl<L: Ids> Cluster<L> {
 
     pub fn ids(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
+    }
+
+    /// Time until a node's deadline, converted from its own clock.
+    pub(crate) fn due_in_us(&self, id: u64) -> Option<u64> {
+        let node = self.node(id);
+        let missing = node.replica.deadline()?.since(node.clock.at(self.now_us)).as_micros() as u64;
+        Some(missing * 1_000_000 / 1_000_000_u64.saturating_add_signed(node.clock.drift_ppm))
     }
 
     /// The leader with the greatest term.
@@ -207,6 +228,8 @@ impl<L: Ids> Cluster<L> {
     fn note_event(&mut self, id: u64, event: Event<L>) {
         match event {
             Event::Campaign { vote, pre } => {
+                let candidates = if pre { &mut self.pre_candidates } else { &mut self.candidates };
+                candidates.insert(id);
                 let word = if pre { "asks for pre-votes" } else { "campaigns" };
                 self.tell(id, || format!("{id} {word} {}", vote.leader_id));
             }

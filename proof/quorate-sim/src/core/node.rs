@@ -25,6 +25,7 @@ impl Clock {
 }
 
 /// A client's read. It must see at least the entries below `floor`, which somebody saw before the read began.
+#[derive(Clone, Debug)]
 pub struct Reading<L: Ids> {
     pub read: Read<L>,
     pub floor: u64,
@@ -32,11 +33,13 @@ pub struct Reading<L: Ids> {
 }
 
 /// Append requests to one peer, in the order in which the leader counts their responses.
+#[derive(Clone, Debug)]
 pub struct Stream<L: Ids> {
     pub session: u64,
     pub requests: VecDeque<(u64, Option<quorate_core::message::AppendReply<L>>)>,
 }
 
+#[derive(Clone, Debug)]
 pub struct Node<L: Ids> {
     pub id: u64,
     pub up: bool,

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::{Membership, ServerState};
+use quorate_core::{Membership, ServerState, VoterAttributes};
 
-use crate::core::Ids;
 use crate::core::deliver::BACKOFF_US;
 use crate::core::swarm::Chaos;
+use crate::core::{Cluster, Ids};
 use crate::invariants::i18_liveness::{Calm, Recovery, Stage};
 use crate::invariants::quorum::serves;
 
@@ -32,6 +32,24 @@ struct Sides {
     lost: u64,
     /// How often such a flapping node was the leader when its links failed.
     deserted: u64,
+}
+
+impl<L: Ids> Cluster<L> {
+    /// I18 for a script: all faults end, and all nodes must recover.
+    pub(crate) fn recovered(mut self) -> Self {
+        self.calm();
+        for id in self.ids() {
+            self.node_mut(id).disk_hangs = false;
+            if !self.node(id).up {
+                self.restart(id);
+            }
+        }
+        let mut chaos = Chaos::without_faults(self);
+        chaos.faults.attributes =
+            chaos.cluster.nodes.values().any(|node| node.attributes != VoterAttributes::default());
+        chaos.recover_among(chaos.cluster.awake().into_iter().collect());
+        chaos.cluster
+    }
 }
 
 impl<L: Ids> Chaos<L> {

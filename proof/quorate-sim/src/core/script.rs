@@ -1,7 +1,7 @@
 //! Commands of the text scripts.
 //!
 //! A script begins with `add-nodes 3 [ids=adv] [pre-vote] [no-restore] [payload=2] [snapshot-after=5]
-//! [keep=0] …`. In the other commands, `1` stands for any node and `1->2` for any link:
+//! [keep=0] [failover=without-lease] [rotation=1] …`. In the other commands, `1` stands for any node and `1->2` for any link:
 //!
 //! - Rules: `(1,2,3)` stands for a majority of these voters, `2of(1,2*3,1of(4,5))` for other quorums.
 //! - Members: `attributes 3 log-only`, `attributes 1 priority=2`, before they are in a membership.
@@ -15,19 +15,27 @@
 //! - Faults: `crash 1 [keep=n] [state]`, `restart 1`, `wipe 1` (crashes the node and erases its disk), `hang 1` (its
 //!   disk), `clock 1 -40000` (drift in parts per million, before any time passes), `partition (1,2)`, `cut 1->2`,
 //!   `heal`.
+//! - Failover: `failover=after-timeout,at-lease-end` gives node 1 the first mode, and the others the last. `unreachable 2->1` and
+//!   `reachable 2->1` are reports to node 2. `kill 1` is a crash that is reported to all nodes.
+//! - Checks: `expect leader=3 candidates=3 pre-candidates=2,3` names the leader, and the nodes that have requested votes and pre-votes since
+//!   the last `expect`; each is optional, and may be `none`. `recover` ends all faults, and requires a write that all members apply.
 //! - Time: `pass 50` only advances the clock by 50 ms, `tick 50` also fires due timeouts, and `run 500` also does all
 //!   resulting work. `stabilize` does all work without passing time. `run 500 (2,3)` and `stabilize (2,3)` run only
-//!   these nodes; messages to the others wait.
+//!   these nodes; messages to the others wait. `tick 50us` takes microseconds. After `auto-work`, each command is followed
+//!   by all work of the nodes except flushes.
 //! - Output: `status`, `log 1`, `peers 1`, `members 1`, `image 1` (its snapshot), `quorum …`. Before a command, `quiet`
 //!   hides its trace and `brief` hides the messages in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_check::Violation;
+use quorate_check::rng::SeededRng;
 use quorate_core::log::next_index;
 use quorate_core::{Membership, Options, VoterAttributes};
 
 use crate::core::cluster::Cluster;
+use crate::core::failover::FailoverModes;
 use crate::core::wire::{Body, Config, Disk, Envelope, Image, Members, Opt};
 use crate::core::{Adv, Ids, Std, bars, rules};
 use crate::trace::Trace;
@@ -38,17 +46,37 @@ pub enum Script {
     Adv(Stage<Adv>),
 }
 
+/// Plays the commands of a script, and ignores the traces that it expects. Returns the commands with their traces, up to a violation.
+pub fn replay(text: &str) -> (String, Result<(), Violation>) {
+    if text.contains("ids=adv") { replay_as::<Adv>(text) } else { replay_as::<Std>(text) }
+}
+
+fn replay_as<L: Ids>(text: &str) -> (String, Result<(), Violation>) {
+    let (mut stage, mut output) = (Stage::<L>::default(), String::new());
+    let commands = text.split("\n\n").flat_map(|block| block.lines().take_while(|line| *line != "----"));
+    let result = crate::run::catch(|| {
+        for command in commands {
+            output += &format!("{command}\n");
+            output.extend(stage.run(command).iter().map(|line| format!("    {line}\n")));
+        }
+    });
+    output.extend(stage.trace.take().iter().map(|line| format!("    {}\n", line.text)));
+    (output, result)
+}
+
 /// The cluster of a script, after `add-nodes`.
+#[derive(Clone)]
 pub struct Stage<L: Ids> {
-    cluster: Option<Cluster<L>>,
+    pub(super) cluster: Option<Cluster<L>>,
     /// Messages held back.
-    held: Vec<Envelope<L>>,
-    trace: Trace,
+    pub(super) held: Vec<Envelope<L>>,
+    pub(super) auto_work: bool,
+    pub(super) trace: Trace,
 }
 
 impl<L: Ids> Default for Stage<L> {
     fn default() -> Self {
-        Self { cluster: None, held: Vec::new(), trace: Trace::default() }
+        Self { cluster: None, held: Vec::new(), auto_work: false, trace: Trace::default() }
     }
 }
 
@@ -63,6 +91,14 @@ impl<L: Ids> Stage<L> {
         }
         match words.as_slice() {
             ["add-nodes", count, rest @ ..] => self.add_nodes(count.parse().unwrap(), rest),
+            [comment, ..] if comment.starts_with('#') => return Vec::new(),
+            ["auto-work"] => self.auto_work = true,
+            ["expect", rest @ ..] => self.cluster.as_mut().expect("add-nodes comes first").expect(rest),
+            ["recover"] => {
+                let mut cluster = self.cluster.take().expect("add-nodes comes first");
+                cluster.net.append(&mut self.held);
+                self.cluster = Some(cluster.recovered());
+            }
             ["quorum", rest @ ..] => return bars::draw(rest),
             ["vote-quorum", rest @ ..] => return bars::draw_vote(rest),
             ["quorums", rules, has] => return bars::draw_quorums(rules, has),
@@ -78,6 +114,11 @@ impl<L: Ids> Stage<L> {
             }
             [] => {}
         }
+        if let Some(cluster) = self.cluster.as_mut().filter(|_| self.auto_work) {
+            cluster.work_without_flush();
+            // Otherwise the random numbers would depend on the number of earlier steps, and no two schedules would reach the same state.
+            cluster.rng = SeededRng(cluster.now_us);
+        }
         let lines = self.trace.take().into_iter().map(|line| line.text);
         lines.filter(|line| !(quiet || brief && line.contains("->"))).collect()
     }
@@ -87,6 +128,10 @@ impl<L: Ids> Stage<L> {
         let cluster = self.cluster.get_or_insert_with(|| Cluster::new(options, 1, Some(self.trace.clone())));
         for _ in 0..count {
             cluster.add_node(Default::default());
+        }
+        if let Some(modes) = named(rest, "failover") {
+            let rotation = named(rest, "rotation").map_or(0, |rotation| rotation.parse().unwrap());
+            cluster.set_failover(FailoverModes::parse(modes), rotation);
         }
     }
 }
@@ -112,7 +157,7 @@ fn options(rest: &[&str]) -> Options {
         let (name, value) = word.split_once('=').unwrap_or((word, "0"));
         let number = || value.parse().unwrap();
         match name {
-            "ids" => {}
+            "ids" | "failover" | "rotation" => {}
             "pre-vote" => options.pre_vote = true,
             "no-restore" => options.restore_leader = false,
             "no-finish" => options.finish_joint = false,
@@ -277,6 +322,14 @@ impl<L: Ids> Cluster<L> {
                 let keep = named(rest, "keep").map_or(0, |keep| keep.parse().unwrap());
                 self.crash(id, keep, rest.contains(&"state"));
             }
+            "kill" => {
+                self.crash(id, 0, false);
+                self.ids().into_iter().for_each(|other| self.report_reachable(other, id, false));
+            }
+            "reachable" | "unreachable" => {
+                let (from, to) = link(rest[0]);
+                self.report_reachable(from, to, name == "reachable");
+            }
             "restart" => self.restart(id),
             "wipe" => {
                 self.crash(id, 0, false);
@@ -299,7 +352,7 @@ impl<L: Ids> Cluster<L> {
             },
             "pass" => self.now_us += id * 1000,
             "tick" => {
-                self.now_us += id * 1000;
+                self.now_us += rest[0].strip_suffix("us").map_or(id * 1000, |us| us.parse().unwrap());
                 for node in self.ids() {
                     if self.node(node).up {
                         self.timeout(node);
@@ -309,6 +362,31 @@ impl<L: Ids> Cluster<L> {
             _ => return false,
         }
         true
+    }
+
+    fn work_without_flush(&mut self) {
+        for id in self.awake() {
+            let hangs = std::mem::replace(&mut self.node_mut(id).disk_hangs, true);
+            assert!((0..10_000).any(|_| !self.work(id)), "I18: the work of {id} does not end");
+            self.node_mut(id).disk_hangs = hangs;
+        }
+    }
+
+    /// I18: the right node leads by now, and no other one has competed with it.
+    fn expect(&mut self, rest: &[&str]) {
+        let leader = BTreeSet::from_iter(self.leader());
+        for word in rest {
+            let (found, ids) = match word.split_once('=') {
+                Some(("leader", ids)) => (&leader, ids),
+                Some(("candidates", ids)) => (&self.candidates, ids),
+                Some(("pre-candidates", ids)) => (&self.pre_candidates, ids),
+                _ => panic!("unknown expectation: {word}"),
+            };
+            let expected = if ids == "none" { BTreeSet::new() } else { sets(ids).remove(0) };
+            assert!(*found == expected, "I18: expected {word}, found {found:?}");
+        }
+        self.candidates.clear();
+        self.pre_candidates.clear();
     }
 
     /// Like [`stabilize`](Self::stabilize), while all other nodes stand still.

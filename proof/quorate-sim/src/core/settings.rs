@@ -13,7 +13,7 @@ const DRIFT_BOUNDS_PPM: [u32; 4] = [500, 10_000, 50_000, 200_000];
 const DRIFT_WILD_PPM: u64 = 400_000;
 
 /// The faults of a run and their rates, per 1000 steps unless stated otherwise.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Faults {
     /// Time passes slowly, from one deadline to the next, so that much happens between two deadlines.
     pub(crate) siege: bool,

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::{ChangeRefusal, Membership, Rule, VoterAttributes};
 
+use crate::core::failover::FailoverModes;
 use crate::core::faults::Delayed;
 use crate::core::settings::Faults;
 use crate::core::wire::{Body, Envelope};
@@ -46,9 +47,13 @@ pub(crate) struct Chaos<L: Ids> {
 
 impl<L: Ids> Chaos<L> {
     pub(crate) fn new(seed: u64, mut rng: SeededRng, plan: &Plan, trace: Option<Trace>) -> Self {
-        let (options, faults) = (settings::options(&mut rng), settings::faults(&mut rng));
+        let (mut options, faults) = (settings::options(&mut rng), settings::faults(&mut rng));
+        let mut failover_rng = SeededRng::of(seed, 0, 2);
+        let failover = FailoverModes::draw(&mut failover_rng);
+        // Most of a quick failover needs pre-votes.
+        options.pre_vote |= failover.is_quick() && failover_rng.chance(3, 4);
         let mut cluster: Cluster<L> = Cluster::new(options, seed, trace);
-        cluster.say(|| format!("{:?}", cluster.options));
+        cluster.say(|| format!("{:?} {failover:?}", cluster.options));
         cluster.say(|| format!("{faults:?}"));
         let voters = if faults.hasty { 4 } else { 1 + rng.below(7) };
         for _ in 0..voters + rng.below(3) {
@@ -56,6 +61,7 @@ impl<L: Ids> Chaos<L> {
             cluster.add_node(clock);
         }
         cluster.lease_reads = !faults.wild_clocks;
+        cluster.set_failover(failover, failover_rng.next_u64());
         cluster.saves_commit = SeededRng::of(seed, 0, 0).chance(1, 2);
         cluster.sends_state = faults.durable_state && rng.chance(1, 2);
         let members: BTreeSet<u64> = (1..=voters).collect();
@@ -74,15 +80,19 @@ impl<L: Ids> Chaos<L> {
         if rng.chance(1, 4) && voters > 1 {
             cluster.initialize_with(2, rule);
         }
+        Self { seed, plan: plan.clone(), rng, faults, ..Self::without_faults(cluster) }
+    }
+
+    pub(crate) fn without_faults(cluster: Cluster<L>) -> Self {
         Self {
             cluster,
-            seed,
-            plan: plan.clone(),
+            seed: 0,
+            plan: Plan::default(),
             step: 0,
             part: 0,
             acts: 0,
-            rng,
-            faults,
+            rng: SeededRng(0),
+            faults: Faults::default(),
             delayed: Vec::new(),
             storm: false,
             by_hand: false,
@@ -135,6 +145,9 @@ impl<L: Ids> Chaos<L> {
         self.fault();
         if self.strikes(50) {
             self.read_everywhere();
+        }
+        if self.cluster.failover.is_quick() && self.strikes(20) {
+            self.report_reachability();
         }
     }
 
@@ -286,12 +299,9 @@ impl<L: Ids> Chaos<L> {
         self.cluster.timeout(id);
     }
 
-    /// Time until a node's deadline, converted from its own clock.
+    /// Time until just after a node's deadline.
     pub(crate) fn missing_us(&self, id: u64) -> Option<u64> {
-        let node = self.cluster.node(id);
-        let missing = node.replica.deadline()?.since(node.clock.at(self.cluster.now_us)).as_micros() as u64;
-        let rate = 1_000_000_u64.saturating_add_signed(node.clock.drift_ppm);
-        Some(missing * 1_000_000 / rate + 2_000)
+        Some(self.cluster.due_in_us(id)? + 2_000)
     }
 
     /// A random node that believes to lead, even if there are others.

@@ -9,7 +9,7 @@ use crate::ids::Ids;
 use crate::invariants::quorum::elects;
 
 /// The votes of each node in each term that left the node. A crash may still undo a vote that did not leave.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct VoteOnce<L: Ids> {
     votes: BTreeMap<(u64, u64), L>,
     /// Every vote that ever left a node: voter, term, candidate.

@@ -7,7 +7,7 @@ use quorate_core::ids::Vote;
 use crate::ids::Ids;
 
 /// The leader of each term.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct OneLeader {
     by_term: BTreeMap<u64, u64>,
 }

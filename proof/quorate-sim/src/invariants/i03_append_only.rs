@@ -7,7 +7,7 @@ use quorate_core::ids::Vote;
 use crate::ids::{Id, Ids};
 
 /// Each current leader's vote, and the last entry of its log when last checked.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct AppendOnly<L: Ids> {
     led: BTreeMap<u64, (Vote<L>, Option<Id<L>>)>,
 }

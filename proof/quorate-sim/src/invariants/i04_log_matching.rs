@@ -5,7 +5,7 @@ use crate::invariants::EntryView;
 use crate::invariants::places::Places;
 
 /// The fingerprint of each entry, and its previous entry.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct LogMatching<L: Ids> {
     places: Places<L, (u64, Option<Id<L>>)>,
 }

@@ -18,7 +18,7 @@ pub struct Committed<L: Ids> {
 }
 
 /// Everything that was ever committed, in order.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct CommittedLog<L: Ids> {
     entries: Vec<Committed<L>>,
     /// The committed memberships, by index.

@@ -8,7 +8,7 @@ use quorate_core::ids::Vote;
 use crate::ids::Ids;
 
 /// The last known vote and commit of each node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Monotonic<L: Ids> {
     votes: BTreeMap<u64, Vote<L>>,
     commits: BTreeMap<u64, u64>,

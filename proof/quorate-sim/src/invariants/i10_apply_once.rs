@@ -7,7 +7,7 @@ use crate::invariants::EntryView;
 use crate::invariants::i05_committed_log::{CommittedLog, chain};
 
 /// The next index of each node's state machine, and the chained fingerprints of the entries that it applied.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ApplyOnce {
     states: BTreeMap<u64, (u64, u64)>,
 }

@@ -7,7 +7,7 @@ use quorate_core::Membership;
 use crate::invariants::quorum;
 
 /// The entries whose clients were notified that they are done.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct DurableAcks {
     acked: BTreeSet<u64>,
 }

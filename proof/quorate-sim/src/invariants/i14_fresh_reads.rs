@@ -1,7 +1,7 @@
 //! I14: a read sees everything that anyone saw before it began.
 
 /// Somebody has seen the entries below `floor`.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct FreshReads {
     floor: u64,
 }

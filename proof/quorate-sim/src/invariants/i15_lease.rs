@@ -3,7 +3,7 @@
 use crate::ids::Ids;
 
 /// The greatest leader that has committed an entry.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Lease<L: Ids> {
     newest: Option<L::Committed>,
 }

@@ -6,7 +6,7 @@ use crate::invariants::i05_committed_log::CommittedLog;
 use crate::invariants::places::Places;
 
 /// The fingerprint of the last entry proposed with each log id.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct TrueBytes<L: Ids> {
     proposed: Places<L, u64>,
 }

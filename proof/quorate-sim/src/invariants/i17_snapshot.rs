@@ -9,7 +9,7 @@ use crate::ids::Ids;
 use crate::invariants::i05_committed_log::CommittedLog;
 
 /// A fingerprint of the snapshot at each end.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Snapshots {
     by_end: BTreeMap<u64, u64>,
 }

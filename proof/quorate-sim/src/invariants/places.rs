@@ -3,7 +3,7 @@
 use crate::ids::{Id, Ids};
 
 /// Values by log id: an index, and the leader that proposed the entry there. Most indexes have one or two leaders.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Places<L: Ids, T> {
     by_index: Vec<Vec<(L::Committed, T)>>,
 }

@@ -118,6 +118,7 @@ impl<C: Types> Cluster<C> {
                 sessions: 1000,
                 log_only: 0,
                 preferred: 0,
+                failover: Default::default(),
             },
             crashes: 0,
             retired: 0,

@@ -190,6 +190,7 @@ async fn open<C: Types>(boot: Boot<C>) -> Result<Raft<C>, String> {
     let factory = Factory { id, net: net.clone(), snapshots: snapshots.clone(), watch: watch.clone() };
     let raft = quorate::Raft::build(id, config, factory, store, machine).await.map_err(|e| e.to_string())?;
     raft.runtime_config().voter_attributes(keeps.attributes());
+    raft.runtime_config().failover(keeps.failover.of(id));
     raft.run();
     if is_log_only {
         world::spawn(poll_watermark(id, raft.clone(), net.clone()));

@@ -7,6 +7,7 @@ use quorate::membership::VoterAttributes;
 use quorate::{Config, SnapshotPolicy, StepDownPolicy};
 use quorate_log::Options;
 
+use crate::core::failover::FailoverModes;
 use crate::library::client::Habits;
 use crate::library::net::NetFaults;
 use quorate_check::rng::SeededRng;
@@ -56,6 +57,7 @@ pub struct Keeps {
     /// The nodes without a state, and those that should rather lead than others, one bit for each id.
     pub log_only: u64,
     pub preferred: u64,
+    pub failover: FailoverModes,
 }
 
 impl Keeps {
@@ -74,7 +76,15 @@ impl Keeps {
             // Node 1 always holds a state, because it may be the only voter.
             (log_only, preferred) = (rng.next_u64() & rng.next_u64() & !2, rng.next_u64());
         }
-        Self { state_one_in, on_disk, commit, sessions, log_only, preferred }
+        Self {
+            state_one_in,
+            on_disk,
+            commit,
+            sessions,
+            log_only,
+            preferred,
+            failover: FailoverModes::draw(&mut rng),
+        }
     }
 
     /// Whether the state of a node is in an engine on disk.
@@ -188,7 +198,8 @@ pub fn settings(rng: &mut SeededRng) -> Settings {
         // unknown which machines the cluster can lose.
         faults.change = 0;
     }
-    let habits = habits(rng, &faults);
+    let mut habits = habits(rng, &faults);
+    habits.lease_reads &= keeps.failover.allows_lease_reads();
     Settings {
         voters: 1 + rng.below(5) + if rng.chance(1, 5) { rng.below(3) } else { 0 },
         spares: rng.below(3),

@@ -48,6 +48,7 @@ pub(super) enum Act {
     DiskHang,
     Strand,
     Rot,
+    Report,
 }
 
 /// One run.
@@ -191,6 +192,28 @@ impl<C: Types> Swarm<C> {
         self.steps
     }
 
+    /// Now and then, most nodes get a report on whether their leader is up. In a storm, the reports may be false.
+    fn report_reachability(&mut self) {
+        if !self.settings.keeps.failover.is_quick() || !self.rng.chance(1, 4) {
+            return;
+        }
+        let is_false = self.storm && self.rng.chance(1, 4);
+        let mut ids = self.cluster.ids();
+        ids.retain(|_| self.rng.chance(3, 4));
+        if !self.is_done(Act::Report) {
+            return;
+        }
+        for id in ids {
+            let Some(raft) = self.cluster.raft(id) else { continue };
+            let Some(leader) = raft.metrics().borrow_watched().current_leader else { continue };
+            let is_reachable = self.cluster.raft(leader).is_some() != is_false;
+            if !is_reachable {
+                self.cluster.say(Some(id), || format!("{id} finds {leader} unreachable"));
+            }
+            world::spawn_on(id, async move { raft.runtime_config().leader_reachable(&leader, is_reachable) });
+        }
+    }
+
     fn step(&mut self) {
         let faults = self.settings.faults.clone();
         if self.rng.chance(30, 1000) {
@@ -200,6 +223,7 @@ impl<C: Types> Swarm<C> {
         self.operator();
         self.rescue();
         self.replace();
+        self.report_reachability();
         if !self.storm {
             return self.mend();
         }
