@@ -29,7 +29,7 @@ fn a_search_that_does_too_little_fails_where_a_floor_is_asked_for() {
 fn a_search_ends_when_its_time_is_over() {
     let (code, text) = sim(&["--minutes", "0.0001"]);
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("runs in"), "{text}");
+    assert!(text.contains(": 0 violations"), "{text}");
 }
 
 #[test]
