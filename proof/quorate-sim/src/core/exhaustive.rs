@@ -17,7 +17,7 @@ use crate::run;
 /// Maximum fingerprints of one search, about 500 MB. Further states are searched each time that they are reached.
 const FINGERPRINTS_MAX: usize = 16_000_000;
 /// Maximum commands of one schedule.
-const COMMANDS_MAX: usize = 10_000;
+const COMMANDS_MAX: usize = 2_000;
 
 const STATES: &str = "states visited";
 const FINGERPRINTS: &str = "distinct idle states";
@@ -121,7 +121,11 @@ impl Search {
         let mut compares = true;
         while !quorate_check::runner::is_interrupted() {
             self.states += 1;
-            assert!(self.path.len() < COMMANDS_MAX, "I18: a schedule does not end");
+            if self.path.len() >= COMMANDS_MAX {
+                // A storm of messages fails in this command, so that it also fails in the replay.
+                state.run("stabilize", &mut self.path);
+                panic!("a schedule has more than {COMMANDS_MAX} commands; shorten the situation");
+            }
             if compares && state.is_idle() {
                 if self.is_known(state.fingerprint(), deviations) && self.merges {
                     self.merged += 1;
