@@ -253,7 +253,7 @@ fn a_lock_that_took_long_is_renewed_before_it_is_returned() {
     cluster.nodes[0].halt();
     let lock = cluster.world.block_on(client().try_lock("lock", b"slow", TTL / 2)).unwrap().unwrap();
     cluster.pass(TTL);
-    assert!(!lock.lease().is_lost() && cluster.has("lock"));
+    assert!(!cluster.world.block_on(async { lock.lease().is_lost() }) && cluster.has("lock"));
 }
 
 #[test]
@@ -347,7 +347,7 @@ fn a_restored_cluster_knows_that_its_time_is_not_the_date() {
 #[test]
 fn a_holder_does_not_continue_in_a_restored_cluster_but_a_waiter_does() {
     let cluster = Cluster::start(12);
-    let (_holder, first) = cluster.hold();
+    let (holder, first) = cluster.hold();
     let waiter = cluster.world.machine([127, 0, 1, 8]).start();
     let second = waiter.run(async { client().lock("lock", b"second", TTL).await.unwrap().revision() });
     cluster.pass(SOON);
@@ -360,14 +360,14 @@ fn a_holder_does_not_continue_in_a_restored_cluster_but_a_waiter_does() {
         "serve --id 1 --data /new --listen 127.0.1.1:7400 --peer-listen 127.0.1.1:7500 --insecure-peers",
     )));
     cluster.pass(TTL);
-    assert!(first.lease().is_lost());
+    assert_eq!(cluster.world.block_in(&holder, async { first.lease().is_lost() }), Some(true));
     assert!(cluster.world.block_on(second).unwrap() > first.revision() + 1_000_000);
 }
 
 #[test]
 fn a_holder_and_a_watch_outlast_all_members_that_they_were_given() {
     let cluster = Cluster::start(13);
-    let (_holder, lock) = cluster.hold();
+    let (holder, lock) = cluster.hold();
     let watcher = cluster.world.machine([127, 0, 1, 8]).start();
     let event = watcher.run(async { client().watch("last", None).next().await });
     let _new = [4, 5, 6].map(|id| cluster.serve(id, "--join 127.0.1.1:7500"));
@@ -377,7 +377,7 @@ fn a_holder_and_a_watch_outlast_all_members_that_they_were_given() {
     cluster.world.block_on(command("-s 127.0.1.1:7400 member remove 3"));
     cluster.nodes[..2].iter().for_each(Process::kill);
     cluster.pass(2 * TTL);
-    assert!(!lock.lease().is_lost());
+    assert_eq!(cluster.world.block_in(&holder, async { lock.lease().is_lost() }), Some(false));
     cluster.world.block_on(command("-s 127.0.1.4:7400 put last 1"));
     assert!(matches!(cluster.world.block_on(event), Some(Ok(WatchEvent::Put(_)))));
 }
@@ -392,7 +392,7 @@ fn a_foreign_key_does_not_block_the_queue_and_a_refused_renewal_leaves_the_holde
     let lock = world.block_on(client.with_token(&secret).lock("lock", b"first", TTL)).unwrap();
     world.block_on(admin.revoke_token(secret.digest().id())).unwrap();
     cluster.pass(TTL / 2);
-    assert!(!lock.lease().is_lost());
+    assert!(!cluster.world.block_on(async { lock.lease().is_lost() }));
     cluster.pass(TTL / 3);
-    assert!(lock.lease().is_lost());
+    assert!(cluster.world.block_on(async { lock.lease().is_lost() }));
 }

@@ -406,8 +406,9 @@ impl World {
         let states = machine.state_files();
         let has_state =
             states.iter().any(|(file, _)| file.extension().is_some_and(|ending| ending == "whole"));
-        let needs_space =
-            damage.is_some() || cluster.is_none() || !has_state && words.contains("state; make space");
+        // The leader adds a node before that node stores its cluster.
+        let is_new = cluster.is_none() || words.contains("cannot store the id of the cluster");
+        let needs_space = damage.is_some() || is_new || !has_state && words.contains("state; make space");
         machine.space != FreeSpace::Plenty && needs_space && words.contains("make space on its file system")
     }
 
