@@ -26,6 +26,10 @@ use crate::replica::{Replica, RoleState};
 /// Turns in a heartbeat interval, without leases.
 const TURNS_PER_HEARTBEAT: u32 = 10;
 
+/// After a late heartbeat, a follower tolerates this multiple of that silence, for this number of maximum election timeouts.
+const STALL_FACTOR: u32 = 3;
+const STALL_MEMORY_TIMEOUTS: u32 = 10;
+
 /// When the voters replace a leader that has failed. The quick modes need pre-votes; without these, each adds an election timeout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -36,7 +40,7 @@ pub enum Failover {
     /// As soon as the lease has ended. Lease reads stay linearizable, also beside members with the default.
     AtLeaseEnd,
     /// As soon as a quorum of the voters has lost its connections to the leader, or has not heard it for an election timeout: the
-    /// minimum, and a third of the range.
+    /// minimum, and a third of the range. For a while after a late heartbeat, it waits longer, at most as long as the default.
     ///
     /// A leader in this mode confirms each read with a quorum. **No member in another mode may serve lease reads**, because this one does
     /// not wait for their end.
@@ -51,6 +55,8 @@ pub(crate) struct Succession {
     /// Since when the leader cannot be reached.
     disconnected: Option<Time>,
     turn: Turn,
+    /// The longest recent time between two messages of a leader, and until when it counts.
+    stall: (Duration, Time),
 }
 
 /// When this node requests pre-votes ahead of its election timeout.
@@ -100,6 +106,22 @@ impl<L: RaftLeaderId> Replica<L> {
         }
     }
 
+    /// Handles a message of the leader, before its time is recorded.
+    ///
+    /// On overloaded machines, heartbeats are late again and again. Each successor would be as slow as this leader, and the elections would
+    /// add to the load. A silence of more than two leases was an outage instead.
+    pub(crate) fn note_leader_heard(&mut self, now: Time) {
+        self.succession.reset();
+        let Some(heard) = self.leader_heard.filter(|_| self.succession.mode == Failover::WithoutLease) else {
+            return;
+        };
+        let (silence, (longest, until)) = (now.since(heard), self.succession.stall);
+        if (silence > longest || now >= until) && silence <= self.options.lease.saturating_mul(2) {
+            let memory = self.options.election_timeout_max.saturating_mul(STALL_MEMORY_TIMEOUTS);
+            self.succession.stall = (silence, now + memory);
+        }
+    }
+
     /// When this node stops refusing its vote for the sake of its leader.
     pub(crate) fn promise_end(&self) -> Time {
         let heard = self.vote_heard.unwrap_or(Time::ZERO);
@@ -114,7 +136,9 @@ impl<L: RaftLeaderId> Replica<L> {
     /// plain Raft.
     fn silence_max(&self) -> Duration {
         let (min, max) = (self.options.election_timeout_min, self.options.election_timeout_max);
-        min.saturating_add(max.saturating_sub(min) / 3)
+        let tolerated =
+            self.succession.stall.0.saturating_mul(STALL_FACTOR).min(self.options.lease.saturating_add(min));
+        min.saturating_add(max.saturating_sub(min) / 3).max(tolerated)
     }
 
     /// When this follower has lost its leader, or will unless it hears from it. `None` if it makes no quick failover.

@@ -53,6 +53,19 @@ fn a_frozen_leader_is_replaced_after_one_election_timeout() {
 }
 
 #[test]
+fn a_leader_that_has_stalled_gets_more_time_for_a_while() {
+    let mut cluster = cluster(1, 3, |_, builder| builder);
+    for stall in [450, 1200] {
+        cluster.halt(1);
+        cluster.pass(ms(stall));
+        cluster.resume(1);
+        cluster.pass(ms(1000));
+    }
+    cluster.pass(ms(10_000));
+    assert!(pause(&mut cluster, TestCluster::halt) < ms(750));
+}
+
+#[test]
 fn the_voter_with_the_highest_priority_succeeds() {
     let mut cluster = cluster(1, 5, |id, builder| builder.priority(u8::from(id == 1 || id == 3)));
     assert!(pause(&mut cluster, TestCluster::kill) < ms(100));

@@ -29,7 +29,9 @@ impl World {
     /// Kills or halts the leader, sends a write and a read to each other member, and lets the former leader run again. From the same moment,
     /// the proxy between all members may be down.
     pub(crate) fn fail_over(&mut self, freezes: bool, outage_ms: u64) -> Result<bool, Trouble> {
-        let Some(leader) = self.replaceable_leader()? else { return Ok(false) };
+        // Followers remember a late heartbeat for ten of the longest election timeouts.
+        let memory = Duration::from_millis(if freezes { 20 * u64::from(self.election_ms()) } else { 0 });
+        let Some(leader) = self.replaceable_leader(STABLE_AFTER + memory)? else { return Ok(false) };
         // A node that was never added also runs.
         let members = self.serving();
         let others = self
@@ -77,7 +79,7 @@ impl World {
     }
 
     /// Waits until earlier faults have no effect. Returns the leader, if all nodes are healthy and the others can elect another one.
-    fn replaceable_leader(&mut self) -> Result<Option<u8>, Trouble> {
+    fn replaceable_leader(&mut self, wait: Duration) -> Result<Option<u8>, Trouble> {
         if !self.backend.is_virtual()
             || self.faults.borrow().is_slow()
             || self.machines.iter().any(|it| it.loses_power)
@@ -85,7 +87,7 @@ impl World {
             return Ok(None);
         }
         self.check()?;
-        self.backend.sleep(STABLE_AFTER);
+        self.backend.sleep(wait);
         self.count_elections()?;
         let Some(leader) = self.lasting_leader() else { return Ok(None) };
         let uid = self.disk(leader).uid.clone().unwrap_or_default();
