@@ -82,6 +82,11 @@ impl<L: RaftLeaderId> Replica<L> {
         self.succession.mode = mode;
     }
 
+    /// See [`set_failover`](Self::set_failover).
+    pub fn failover(&self) -> Failover {
+        self.succession.mode
+    }
+
     /// Rotates the order in which voters of equal priority succeed a leader. Use the same number on all members of a group, and different
     /// ones for different groups. Otherwise one node takes over all groups of a failed one.
     pub fn set_succession_rotation(&mut self, rotation: u64) {
@@ -115,10 +120,15 @@ impl<L: RaftLeaderId> Replica<L> {
         let Some(heard) = self.leader_heard.filter(|_| self.succession.mode == Failover::WithoutLease) else {
             return;
         };
-        let (silence, (longest, until)) = (now.since(heard), self.succession.stall);
-        if (silence > longest || now >= until) && silence <= self.options.lease.saturating_mul(2) {
+        let (silence, (longest, until)) = (now.since(heard), &mut self.succession.stall);
+        if now >= *until {
+            *longest = Duration::ZERO;
+        }
+        if silence > self.options.heartbeat_interval.saturating_mul(2)
+            && silence <= self.options.lease.saturating_mul(2)
+        {
             let memory = self.options.election_timeout_max.saturating_mul(STALL_MEMORY_TIMEOUTS);
-            self.succession.stall = (silence, now + memory);
+            (*longest, *until) = (silence.max(*longest), now + memory);
         }
     }
 

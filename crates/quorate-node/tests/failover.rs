@@ -79,6 +79,17 @@ fn a_log_only_voter_lets_the_other_one_succeed() {
 }
 
 #[tokio::test(crate = "world")]
+async fn disks_that_are_slower_than_the_election_timeout_still_elect() {
+    let place = Place::new();
+    let nodes = place.cluster(3).await;
+    pass(1).await;
+    world::machine().set_sync_time("/", ms(1000));
+    nodes[0].abort().await;
+    assert_eq!(nodes[1].propose("after".to_owned()).await, Ok(1));
+    assert!(nodes[1].status().term <= 4, "{}", nodes[1].status().term);
+}
+
+#[tokio::test(crate = "world")]
 async fn the_groups_of_a_killed_node_wait_for_their_leases_and_spread_over_the_others() {
     let place = Place::new();
     let usual = |builder: Builder| builder.heartbeat(ms(100)).election_timeout(ms(500), ms(1000));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::Failover;
 use quorate_core::message::{Transfer, VoteReply};
 use quorate_core::work::Ask;
 
@@ -19,7 +20,7 @@ use crate::types::messages::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use crate::vote::RaftVote;
 
 /// Runs until the peer is removed or the node stops. Each request has its own client and times out after
-/// `election_timeout_min`.
+/// `election_timeout_min`. In a quick failover, a vote is awaited for as long as its election lasts.
 pub(crate) async fn run<C, NF>(engine: Arc<Engine<C>>, peer: Arc<PeerHandle<C>>, factory: Arc<MutexOf<C, NF>>)
 where
     C: RaftTypeConfig,
@@ -30,6 +31,12 @@ where
         let Some(ask) = engine.step(|state, _| state.replica.next_ask(&peer.id)) else {
             peer.ask.wait().await;
             continue;
+        };
+        let ttl = match engine.look(|state| (state.replica.failover(), state.replica.deadline())) {
+            (mode, Some(end)) if mode != Failover::AfterTimeout && matches!(ask, Ask::Vote(_)) => {
+                ttl.max(end.since(engine.now()))
+            }
+            _ => ttl,
         };
         // Boxed, so that the idle loop is small.
         Box::pin(async {
