@@ -1,5 +1,6 @@
 //! The pause in acknowledged writes when the leader of three servers fails. A run has one operation, which takes that long.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,9 @@ pub fn run<S: Store>(start: impl AsyncFn() -> (Servers, S), signal: &str) -> Out
         // A new member of etcd shortens its first election timeout.
         sleep(Duration::from_secs(2)).await;
         let leader = servers.leader::<S>().await;
-        let follower = S::of(&servers.addresses[(leader + 1) % servers.addresses.len()]);
+        // Either follower, so that some runs write to the successor, and others are forwarded.
+        let offset = 1 + RandomState::new().hash_one(()) as usize % 2;
+        let follower = S::of(&servers.addresses[(leader + offset) % servers.addresses.len()]);
         let (sender, mut acknowledged) = mpsc::unbounded_channel();
         tokio::spawn(keep_writing(follower, sender));
         let mut times = Vec::new();

@@ -15,6 +15,7 @@ use crate::load::{Load, Outcome};
 
 const ENTRY_BYTES: usize = 256;
 const FILE_BYTES: usize = 16 << 20;
+const WARMING_BATCH: u64 = 1024;
 
 /// A folder on the disk of the working directory. The system's folder for temporary files may be in memory.
 fn folder() -> tempfile::TempDir {
@@ -40,6 +41,12 @@ pub fn plain_file(load: Load) -> Outcome {
     })
 }
 
+/// Measures after the first file is full, because a log prepares or reuses only the later ones. `write` gets the size of a batch.
+fn warmed(load: Load, mut write: impl FnMut(u64)) -> Outcome {
+    (0..=(FILE_BYTES / ENTRY_BYTES) as u64 / WARMING_BATCH).for_each(|_| write(WARMING_BATCH));
+    load.repeat(|| write(load.size))
+}
+
 pub fn quorate_log(load: Load) -> Outcome {
     let folder = folder();
     let directory = DiskDirectory::open(folder.path()).unwrap();
@@ -48,10 +55,10 @@ pub fn quorate_log(load: Load) -> Outcome {
     let (done, durable) = mpsc::channel();
     let mut entries = EntryBatch::new();
     let mut next = 1;
-    let outcome = load.repeat(|| {
+    let outcome = warmed(load, |size| {
         entries.clear();
-        (next..next + load.size).for_each(|index| entries.push(index, 1, &[7; ENTRY_BYTES]));
-        next += load.size;
+        (next..next + size).for_each(|index| entries.push(index, 1, &[7; ENTRY_BYTES]));
+        next += size;
         let done = done.clone();
         log.append(&entries, Box::new(move |outcome| done.send(outcome).unwrap())).unwrap();
         durable.recv().unwrap().unwrap();
@@ -72,8 +79,8 @@ pub fn shared_log(load: Load, groups: u64) -> Outcome {
     log.on_durable(move || caller.unpark());
     (1..=groups).for_each(|group| _ = log.create(group, b"").unwrap());
     let (entry, mut numbers) = ([vec![7; ENTRY_BYTES].into()], 0..);
-    let outcome = load.repeat(|| {
-        let batch = numbers.by_ref().take(load.size as usize);
+    let outcome = warmed(load, |size| {
+        let batch = numbers.by_ref().take(size as usize);
         let end = batch.map(|number| log.append(1 + number % groups, number / groups, &entry).unwrap()).max();
         log.flush();
         while Some(log.durable().unwrap()) < end {
@@ -103,16 +110,19 @@ pub fn raft_engine(load: Load, groups: u64) -> Outcome {
         // These entries would shrink to nothing.
         batch_compression_threshold: ReadableSize(0),
         // After a while in production, it overwrites old files, which is faster than to extend new ones.
+        target_file_size: ReadableSize(FILE_BYTES as u64),
         prefill_for_recycle: true,
         prefill_limit: Some(ReadableSize::mb(384)),
         ..Config::default()
     };
     let (engine, mut batch) = (Engine::open(config).unwrap(), LogBatch::default());
+    for file in std::fs::read_dir(folder.path()).unwrap() {
+        File::open(file.unwrap().path()).unwrap().sync_all().unwrap();
+    }
     let entry = Entry { term: 1, data: vec![7; ENTRY_BYTES].into(), ..Entry::default() };
-    let (mut entries, mut next) = (vec![entry; load.size as usize], 0);
-    let entries_of_a_group = if groups == 1 { entries.len() } else { 1 };
-    load.repeat(|| {
-        for run in entries.chunks_mut(entries_of_a_group) {
+    let (mut entries, mut next) = (vec![entry; load.size.max(WARMING_BATCH) as usize], 0);
+    warmed(load, |size| {
+        for run in entries[..size as usize].chunks_mut(if groups == 1 { size as usize } else { 1 }) {
             run.iter_mut().zip(1 + next / groups..).for_each(|(entry, index)| entry.index = index);
             batch.add_entries::<RaftRsEntries>(1 + next % groups, run).unwrap();
             next += run.len() as u64;

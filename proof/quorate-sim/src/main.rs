@@ -61,6 +61,9 @@ fn replay_script(options: &Options) -> Result<ExitCode, String> {
     mutants::switch_on(options.mutant.unwrap_or(0))?;
     let text = std::io::read_to_string(std::io::stdin())
         .map_err(|error| format!("cannot read the script: {error}"))?;
+    if text.trim().is_empty() {
+        return Err("the script is empty; pass it on standard input".to_owned());
+    }
     let (trace, result) = script::replay(&text);
     let verdict =
         result.as_ref().err().map_or("the script keeps every invariant", |violation| &violation.what);

@@ -459,7 +459,8 @@ impl Draft {
         let at = if rng.chance(1, 2) { formed } else { later };
         if nodes > 1 && rng.chance(1, 3) && self.acts.get(at - 1).is_some_and(|it| it.verb != Verb::Busy) {
             let pass = Act::new(Verb::Pass, &[STABLE_AFTER.as_millis() as u64]);
-            let mut acts = vec![pass];
+            // A leader that is elected during the first pause becomes stable in the second.
+            let mut acts = vec![pass, pass];
             for _ in 0..=rng.below(3) {
                 let [victim, other] = [(); 2].map(|()| 1 + rng.below(nodes.into()));
                 let victim = if rng.chance(2, 3) { 0 } else { victim };

@@ -75,6 +75,10 @@ impl World {
             self.count_snapshots();
             self.check_histories()?;
         }
+        // The elections after such a fault begin only when it has ended.
+        if acts.0.last().is_some_and(|act| act.verb.is_interruption()) {
+            self.backend.sleep(crate::server::elections::STABLE_AFTER);
+        }
         self.count_elections()?;
         for pair in pairs(|verb| self.tally.count(verb.name()) > 0) {
             self.tally.add(&pair, 1);
