@@ -160,6 +160,7 @@ verbs! {
     Burst "burst" NO 2,
     Bloat "bloat" NO 1,
     Poison "poison" NO 2,
+    Skip "skip" NO 2,
     Escape "escape" NO 2,
     Overflow "overflow" NO 1,
     Damage "damage" NO 3,

@@ -18,6 +18,7 @@ mod program;
 mod record;
 mod recovery;
 mod replicas;
+mod skip;
 mod tickets;
 
 pub(crate) use self::draw::draw;
@@ -37,6 +38,7 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("commands with an unknown outcome", 1),
     ("connection faults in a calm cluster", 1),
     ("entries of idle groups damaged", 1),
+    ("entries skipped", 1),
     ("files damaged before a start", 1),
     ("files damaged under a node", 1),
     ("defects outvoted", 2),
@@ -77,7 +79,7 @@ pub(crate) fn parse(text: &str) -> Result<Acts, String> {
         RemoveGroup | Abandon | Burst | Bloat | Escape | SlowDrop | Balance => [0, 0],
         Cut | Block | Bridge | Survive | Reset | Refuse => [first, second],
         Damage => [first, third],
-        Failover => [second, 0],
+        Failover | Skip => [second, 0],
         Crowd => [third, 0],
         Create | Place => [fourth, 0],
         _ => [first, 0],

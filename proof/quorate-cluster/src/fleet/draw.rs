@@ -32,6 +32,10 @@ pub(crate) fn draw(seed: u64) -> Acts {
     (1..=groups).for_each(|group| draw.place(Verb::Create, group));
     draw.add(Verb::Wait, &[]);
     // With a generator of their own, these acts leave the others of a seed as they are.
+    let mut skips = SeededRng::of(seed, 0, 4);
+    if skips.chance(1, 6) {
+        draw.add(Verb::Skip, &[1 + skips.below(groups), skips.below(size + 1)]);
+    }
     let mut own = SeededRng::of(seed, 0, 1);
     let mut tickets = SeededRng::of(seed, 0, 2);
     for _ in 0..3 + draw.random.below(3) {

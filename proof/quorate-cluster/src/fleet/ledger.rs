@@ -57,6 +57,8 @@ pub(crate) enum Load {
     Token(bool),
     Marked(Mark),
     Ticket,
+    /// Stops each replica that applies it.
+    Fatal,
 }
 
 impl Ledger {
@@ -76,7 +78,7 @@ impl StateMachine for Ledger {
 
     fn apply(&mut self, index: u64, command: Command) -> (View, bool) {
         let before = self.view;
-        if record::is_poisoned(before.group) {
+        if record::is_poisoned(before.group) || command.load == Load::Fatal {
             // Unlike `panic!`, this does not call the hook, which reports all other panics.
             std::panic::resume_unwind(Box::new("the state machine is poisoned"));
         }
@@ -87,7 +89,7 @@ impl StateMachine for Ledger {
         self.view = before.after(command.id);
         record::check(|model| model.applied(before, index, command.group, command.id));
         match command.load {
-            Load::None | Load::Passing(_) | Load::Ticket => {}
+            Load::None | Load::Passing(_) | Load::Ticket | Load::Fatal => {}
             Load::Kept(text) => self.ballast += text.len() / BLOCK_BYTES,
             Load::Trim => self.ballast = 0,
             Load::Token(has_token) => self.has_token = has_token,

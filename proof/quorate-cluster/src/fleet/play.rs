@@ -174,6 +174,7 @@ impl Play<'_> {
             Verb::Rest => self.rest().await,
             Verb::Pass => sleep(Duration::from_millis(first)).await,
             Verb::Poison => record::with(|record| _ = record.poisoned.insert((first, second))),
+            Verb::Skip => self.skip(first, second).await?,
             Verb::Escape => self.escape(first, second).await?,
             Verb::Overflow => self.overflow(first).await?,
             Verb::Damage => self.damage(first, second > 0, third).await?,
