@@ -163,8 +163,11 @@ impl<L: Ids> Chaos<L> {
         let Some((leader, membership)) = self.settled() else { return };
         let Some(other) = self.heir(leader) else { return };
         let trial = *self.rng.pick(&TRIALS).unwrap();
+        // `StrayVote` pauses the leader for a lease, for which a voter without one does not wait.
+        let lacks_lease = |id| self.cluster.failover.of(id) == quorate_core::Failover::WithoutLease;
         // In these trials the leader falls silent. Without pre-votes, the others would then leave its term.
         let is_silent = matches!(trial, Trial::HangingDisk | Trial::SecondTransfer)
+            || trial == Trial::StrayVote && self.cluster.ids().into_iter().any(lacks_lease)
             || self.cluster.options.quorum_loss_probe_interval.is_some();
         let has_state = |id: &u64| !self.cluster.node(*id).attributes.log_only;
         if is_silent && !self.cluster.options.pre_vote || !has_state(&leader) {
