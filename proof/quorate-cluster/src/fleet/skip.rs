@@ -1,4 +1,4 @@
-//! The act `skip`: a command stops the replicas of a group, and the operator gives it up as the guide says.
+//! The act `skip`: a command stops the replicas of a group, and the operator gives it up and restarts their nodes together.
 //!
 //! The command panics wherever it is applied. So each later restart, move, repair, replay and recovery must find its entry blank.
 
@@ -20,7 +20,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Time for a start and an election.
 const PAUSE: Duration = Duration::from_secs(3);
 /// A power failure may lose the commit index of the skip, so that a node needs a second restart.
-const RESTARTS_MAX: usize = 3;
+const RESTARTS_MAX: usize = 2;
 
 impl Play<'_> {
     /// The machine `victim` loses power during the first attempt to skip.
@@ -40,7 +40,8 @@ impl Play<'_> {
                 .await
         }));
         sleep(PAUSE).await;
-        let Some(&(_, entry)) = self.stopped_replicas(group).await.first() else { return Ok(()) };
+        // The command may have been refused. A replica that has stopped without naming the remedy fails the check.
+        let Some(&(_, entry)) = self.stopped_replicas(group).await.first() else { return self.check().await };
         let skip = || clients.call(node, move |fleet| async move { fleet.skip_entry(group, entry).await });
         drop(skip());
         sleep(Duration::from_millis(self.random.below(40))).await;
@@ -52,6 +53,9 @@ impl Play<'_> {
             if stopped.is_empty() {
                 count("entries skipped", 1);
                 return self.check().await;
+            }
+            if round == RESTARTS_MAX {
+                break;
             }
             for (machine, _) in stopped {
                 let verb =
