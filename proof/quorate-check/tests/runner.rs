@@ -144,7 +144,18 @@ fn the_list_has_exactly_the_bugs_of_the_edits() {
     let edits = include_str!("../../mutants.txt").split("mutant!(").skip(1);
     let edited = BTreeSet::from_iter(edits.filter_map(|rest| rest.split(')').next()?.parse().ok()));
     assert_eq!(BTreeSet::from_iter(mutants::all().map(|mutant| mutant.number)), edited);
-    let known = ["core", "library", "storage", "server", "service", "processes", "fleet", "clocks", "tests"];
+    let known = [
+        "core",
+        "exhaustive",
+        "library",
+        "storage",
+        "server",
+        "service",
+        "processes",
+        "fleet",
+        "clocks",
+        "tests",
+    ];
     let mut seen = BTreeSet::new();
     for mutant in mutants::all() {
         let is_new =
