@@ -4,6 +4,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+/// Number of pieces at the end that are searched one by one.
+const NEWEST_PIECES: usize = 32;
+
 /// Encoded entries with consecutive indexes, oldest first, bounded in bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Tail {
@@ -81,16 +84,27 @@ impl Tail {
         }
     }
 
+    /// Position of the first piece for which `is_before` is false.
+    ///
+    /// Most reads are for the newest pieces. Small writes leave tens of thousands, and a binary search misses the cache at most steps.
+    fn search(&self, is_before: impl Fn(&Piece) -> bool) -> usize {
+        let newest = self.pieces.iter().rev().take(NEWEST_PIECES).position(&is_before);
+        newest.map_or_else(
+            || self.pieces.partition_point(&is_before),
+            |later| self.pieces.len().saturating_sub(later),
+        )
+    }
+
     /// The `len` bytes of a record from this log offset on, if they are in memory.
     pub(crate) fn at(&self, offset: u64, len: usize) -> Option<Bytes> {
-        let piece = self.pieces.get(self.pieces.partition_point(|piece| piece.end <= offset))?;
+        let piece = self.pieces.get(self.search(|piece| piece.end <= offset))?;
         let start = piece.bytes.len().checked_sub(usize::try_from(piece.end.checked_sub(offset)?).ok()?)?;
         piece.bytes.get(start..start.checked_add(len)?).map(|bytes| piece.bytes.slice_ref(bytes))
     }
 
     /// Adds the payloads of `from..to` to `out` until `bytes_left` bytes are used up; at least one.
     pub(crate) fn read(&self, from: u64, to: u64, bytes_left: &mut u64, out: &mut Vec<Bytes>) {
-        let at = self.pieces.partition_point(|piece| piece.last().is_some_and(|last| last < from));
+        let at = self.search(|piece| piece.last().is_some_and(|last| last < from));
         for piece in self.pieces.range(at..) {
             let skip = usize::try_from(from.saturating_sub(piece.first)).unwrap_or(usize::MAX);
             let take = usize::try_from(to.saturating_sub(piece.first)).unwrap_or(usize::MAX);
@@ -135,6 +149,17 @@ mod tests {
         assert_eq!(read(&tail, 2, 5, 100), [2, 3, 4]);
         assert_eq!(read(&tail, 2, 6, 2), [2, 3]);
         assert_eq!(read(&tail, 2, 6, 0), [2], "always at least one");
+    }
+
+    #[test]
+    fn old_and_new_pieces_are_found() {
+        let (mut tail, end) = (Tail::default(), NEWEST_PIECES as u64 * 4);
+        (0..end).step_by(2).for_each(|first| tail.push(piece(first, 2)));
+        for index in 0..end {
+            assert_eq!(read(&tail, index, index + 1, 100), [index as u8]);
+            assert_eq!(tail.at(index, 1).unwrap()[..], [index as u8]);
+        }
+        assert_eq!(tail.at(end, 1), None);
     }
 
     #[test]

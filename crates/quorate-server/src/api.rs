@@ -242,7 +242,10 @@ impl From<&[u8]> for Blob {
         // JSON needs six characters for each other control character.
         let is_text = |byte: &u8| *byte >= b' ' || matches!(byte, b'\t' | b'\n' | b'\r');
         match std::str::from_utf8(bytes) {
-            Ok(text) if bytes.iter().all(is_text) => Self { text: Some(text.to_owned()), base64: None },
+            // Without the early exit of `all`, the compiler checks many bytes at once.
+            Ok(text) if bytes.iter().fold(true, |all, byte| all & is_text(byte)) => {
+                Self { text: Some(text.to_owned()), base64: None }
+            }
             _ => Self { text: None, base64: Some(STANDARD.encode(bytes)) },
         }
     }
