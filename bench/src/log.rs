@@ -4,8 +4,9 @@
 //! own, as a node has it. Its own benchmark, `cargo bench -p quorate-log`, also measures other ways of calling it.
 
 use std::fs::File;
+use std::mem::replace;
 use std::os::unix::fs::FileExt;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use quorate_log::{DiskDirectory, EntryBatch, Opened, Options, shared};
 use raft::eraftpb::Entry;
@@ -104,6 +105,30 @@ impl MessageExt for RaftRsEntries {
 
 /// Writes on the caller's thread, as its interface has it.
 pub fn raft_engine(load: Load, groups: u64) -> Outcome {
+    with_raft_engine(load, groups, |engine, batch| _ = engine.write(batch, true).unwrap())
+}
+
+/// Writes on a second thread, as `quorate-log` does, and as a node must whose heartbeats do not wait for the disk.
+pub fn raft_engine_on_thread(load: Load) -> Outcome {
+    let ((submit, submitted), (done, durable)) =
+        (mpsc::channel::<(Arc<Engine>, LogBatch)>(), mpsc::channel());
+    std::thread::spawn(move || {
+        for (engine, mut batch) in submitted {
+            engine.write(&mut batch, true).unwrap();
+            // The caller closes the engine, before it removes the folder.
+            drop(engine);
+            done.send(batch).unwrap();
+        }
+    });
+    // The batch travels back and forth, and keeps its memory.
+    let mut empty = Some(LogBatch::default());
+    with_raft_engine(load, 1, |engine, batch| {
+        submit.send((engine.clone(), replace(batch, empty.take().unwrap()))).unwrap();
+        empty = Some(replace(batch, durable.recv().unwrap()));
+    })
+}
+
+fn with_raft_engine(load: Load, groups: u64, mut write: impl FnMut(&Arc<Engine>, &mut LogBatch)) -> Outcome {
     let folder = folder();
     let config = Config {
         dir: folder.path().display().to_string(),
@@ -115,7 +140,7 @@ pub fn raft_engine(load: Load, groups: u64) -> Outcome {
         prefill_limit: Some(ReadableSize::mb(384)),
         ..Config::default()
     };
-    let (engine, mut batch) = (Engine::open(config).unwrap(), LogBatch::default());
+    let (engine, mut batch) = (Arc::new(Engine::open(config).unwrap()), LogBatch::default());
     for file in std::fs::read_dir(folder.path()).unwrap() {
         File::open(file.unwrap().path()).unwrap().sync_all().unwrap();
     }
@@ -127,6 +152,6 @@ pub fn raft_engine(load: Load, groups: u64) -> Outcome {
             batch.add_entries::<RaftRsEntries>(1 + next % groups, run).unwrap();
             next += run.len() as u64;
         }
-        engine.write(&mut batch, true).unwrap();
+        write(&engine, &mut batch);
     })
 }

@@ -71,6 +71,7 @@ const SUBJECTS: &[(&str, fn(Load) -> Outcome)] = &[
     ("quorate-log", log::quorate_log),
     ("plain-file", log::plain_file),
     ("raft-engine", |load| log::raft_engine(load, 1)),
+    ("raft-engine-thread", log::raft_engine_on_thread),
     ("quorate-shared", |load| log::shared_log(load, 1000)),
     ("raft-engine-1k", |load| log::raft_engine(load, 1000)),
     #[cfg(feature = "cluster")]

@@ -75,6 +75,8 @@ const COMPARISONS: &[Comparison] = &[
         about: "the same beside TiKV's raft-engine" },
     Comparison { name: "log-groups", ours: "quorate-shared", theirs: "raft-engine-1k", sizes: &[1, 16, 256], kind: Kind::Short,
         about: "the same for 1,000 groups, which take turns with one entry each" },
+    Comparison { name: "log-thread", ours: "quorate-log", theirs: "raft-engine-thread", sizes: &[1, 16, 256], kind: Kind::Short,
+        about: "as log-tikv, but raft-engine also writes on a second thread" },
     Comparison { name: "cluster", ours: "quorate-puts", theirs: "etcd-puts", sizes: &[1, 64, 256], kind: Kind::Servers,
         about: "durable puts of 256 bytes to three server processes, by number of clients" },
     Comparison { name: "cluster-reads", ours: "quorate-reads", theirs: "etcd-reads", sizes: &[1, 64, 256], kind: Kind::Servers,

@@ -18,7 +18,7 @@ pub(super) fn draw(machine: &str, lines: &[Line]) -> String {
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{}\" height=\"{}\" font-family=\"sans-serif\" \
          font-size=\"13\">\n<rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n\
-         <text x=\"10\" y=\"20\">Operations a second, Quorate divided by its peer: more than 1 is faster</text>\n\
+         <text x=\"10\" y=\"20\">Operations a second of Quorate divided by its peer (failover, frozen: 1 / pause); more than 1 is faster</text>\n\
          <text x=\"10\" y=\"38\" font-size=\"10\" fill=\"dimgray\">{}</text>\n",
         LEFT + WIDTH + 60.0,
         height + 10.0,
