@@ -89,7 +89,7 @@ verbs! {
     Remove "remove" 1 NO,
     Transfer "transfer" 1 NO,
     Snapshot "snapshot" 1 NO,
-    SkipWrong "skip-wrong" 1 NO,
+    SkipWrong "skip-wrong" 1 1,
     Move "move" 1 NO,
     Init "init" 1 NO,
     TokenWrong "token-wrong" 1 NO,
@@ -116,7 +116,7 @@ verbs! {
     Sleep "sleep" 1 NO,
     Busy "busy" 0 NO,
     DelayResponses "delay-responses" 2 NO,
-    Failover "failover" 2 3,
+    Failover "failover" 3 3,
 
     // Only the key-value server, from `OnDisk` on.
     OnDisk "on-disk" 1 NO,
@@ -160,6 +160,7 @@ verbs! {
     Burst "burst" NO 2,
     Bloat "bloat" NO 1,
     Poison "poison" NO 2,
+    Fatal "fatal" NO 1,
     Skip "skip" NO 2,
     Escape "escape" NO 2,
     Overflow "overflow" NO 1,
@@ -173,6 +174,7 @@ verbs! {
     Drain "drain" NO 1,
     Pause "pause" NO 0,
     Away "away" NO 1,
+    Stall "stall" NO 0,
     AwaitMove "await-move" NO 0,
     Balanced "balanced" NO 0,
     Serve "serve" NO 1,

@@ -61,14 +61,19 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("removals refused", 1),
     ("replicas refilled", 2),
     ("replicas that rest before a fault", 1),
+    ("skips acknowledged during a move", 1),
+    ("skips begun during a fault", 1),
+    ("skips refused", 1),
     ("snapshots installed", 1),
     ("snapshots that did not fit", 1),
+    ("stalls of automatic moves", 1),
     ("states that a replay confirmed", 1),
     ("survivors that rejoined", 1),
     ("tickets expired on a replica", 1),
     ("tickets requested again", 1),
     ("tickets that lasted beside a wrong clock", 1),
     ("ways out of full disks", 1),
+    ("wrong skips refused", 4),
 ];
 
 /// Parses a sequence, and checks that each machine has one digit. An act on a machine that has not joined does nothing.
@@ -76,7 +81,7 @@ pub(crate) fn parse(text: &str) -> Result<Acts, String> {
     use Verb::*;
     let machines = |&Act { verb, numbers: [first, second, third, fourth] }: &Act| match verb {
         Pass | Lag | Serve | Backup | Isolate | Lose | Split | CreateFrom | Import | RestartProxies => [0, 0],
-        RemoveGroup | Abandon | Burst | Bloat | Escape | SlowDrop | Balance => [0, 0],
+        RemoveGroup | Abandon | Burst | Bloat | Escape | SlowDrop | Balance | Fatal | SkipWrong => [0, 0],
         Cut | Block | Bridge | Survive | Reset | Refuse => [first, second],
         Damage => [first, third],
         Failover | Skip => [second, 0],

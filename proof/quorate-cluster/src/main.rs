@@ -213,10 +213,15 @@ impl Checker for Cluster {
             tally.iter().filter(|(name, _)| name.parse::<acts::Act>().is_err() && !name.contains(" + ")),
         );
         let lines = String::from_iter(acts.chunks(8).map(|line| format!("  {}\n", line.join(", "))));
+        // A tally leaves out zeros, but this one is a result.
+        let is_zero = self.is_simulated() && tally.count("needless elections") == 0;
+        let zero = if is_zero { format!("{:>12}  needless elections\n", 0) } else { String::new() };
         match self.workload {
-            Workload::Server => format!("acts with an effect:\n{lines}{events}{}", server::pairs_met(tally)),
+            Workload::Server => {
+                format!("acts with an effect:\n{lines}{events}{zero}{}", server::pairs_met(tally))
+            }
             Workload::Clocks => events.to_string(),
-            _ => format!("acts:\n{lines}{events}"),
+            _ => format!("acts:\n{lines}{events}{zero}"),
         }
     }
 }

@@ -36,6 +36,7 @@ pub(crate) enum Promise {
     Runs,
     SaysWhy,
     Serves,
+    Skips,
     Space,
     Truth,
     Unique,

@@ -17,7 +17,7 @@ use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, Violation, broken, ensure};
 
 /// The first id of these groups, and their maximum number.
-const FIRST: GroupId = 50;
+pub(crate) const FIRST: GroupId = 50;
 const GROUPS_MAX: u64 = 40;
 /// Time after which an absent node loses its replicas.
 const ABSENCE: Duration = Duration::from_secs(6);
@@ -25,6 +25,8 @@ const ABSENCE: Duration = Duration::from_secs(6);
 const STEADY: Duration = Duration::from_millis(2500);
 /// Maximum time until they do. A node that was full gets no replicas for 20 s.
 const BALANCED_WITHIN: Duration = Duration::from_secs(90);
+/// Maximum time for which moves that hang hold up the others: 60 election timeouts, and some rounds of the balancer.
+const STALL_MAX: Duration = Duration::from_secs(65);
 
 /// What the operator has asked for.
 #[derive(Default)]
@@ -112,6 +114,33 @@ impl Play<'_> {
         self.balanced().await
     }
 
+    /// The moves from one node to another hang at a cut link, which the balancer cannot see. Further moves must begin in the end.
+    pub(crate) async fn stall_moves(&mut self) -> Verdict {
+        self.calm().await?;
+        let leader = self.cluster.clients.call(self.observer(), |fleet| async move { fleet.node().leader() });
+        let leader = leader.await.ok().flatten().map_or(0, |leader| machine_of(leader.id));
+        let others = self.others(leader).filter(|_| self.balance.moves_max > 0).unwrap_or_default();
+        let [source, target, ..] = others[..] else { return Ok(()) };
+        self.unsettle();
+        self.fault(Verb::Cut, source, target);
+        for machine in [source, leader] {
+            self.balance.drained.insert(machine);
+            self.configure_on(leader, BalancingChange::Drain(id_of(machine))).await?;
+            sleep(STEADY).await;
+        }
+        let before = self.layout().await?;
+        let waits =
+            |it: &ListedGroup| !it.is_moving && it.nodes.contains(&leader) && !it.nodes.contains(&target);
+        if before.automatic().any(waits) {
+            sleep(STALL_MAX).await;
+            count("stalls of automatic moves", 1);
+            ensure(self.layout().await? != before, Promise::Balances, || {
+                format!("{} moves that hang hold up the drain of node {leader}", before.moving())
+            })?;
+        }
+        self.check_busily().await
+    }
+
     /// Waits until a move is in flight, so that the next fault meets it.
     pub(crate) async fn await_move(&mut self) -> Verdict {
         self.limit_faults();
@@ -140,6 +169,7 @@ impl Play<'_> {
         if self.balance.moves_max == 0 {
             return Ok(());
         }
+        self.complete_skips().await?;
         self.limit_faults();
         let (began, mut changed, mut last) = (Instant::now(), Instant::now(), Layout::default());
         loop {
@@ -231,8 +261,12 @@ impl Play<'_> {
     async fn configure(&mut self, change: BalancingChange) -> Verdict {
         self.limit_faults();
         self.unsettle();
+        self.configure_on(self.observer(), change).await
+    }
+
+    async fn configure_on(&self, node: Machine, change: BalancingChange) -> Verdict {
         let call = move |fleet: Fleet<Ledger>| async move { fleet.change_balancing(change).await };
-        until(Promise::Serves, async || answer(self.cluster.clients.call(self.observer(), call)).await).await
+        until(Promise::Serves, async || answer(self.cluster.clients.call(node, call)).await).await
     }
 
     async fn layout(&self) -> Result<Layout, Violation> {

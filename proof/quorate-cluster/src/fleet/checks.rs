@@ -156,6 +156,7 @@ impl Play<'_> {
         let was_calm = self.is_undisturbed();
         self.is_busy.set(false);
         self.fault(Verb::Heal, 0, 0);
+        self.complete_skips().await?;
         let connected = Instant::now() + if was_calm { Duration::ZERO } else { CONNECT_MAX };
         let connected = self
             .cluster
@@ -482,5 +483,5 @@ pub(crate) fn settled_groups() -> Catalog {
 }
 
 fn is_poisoned(node: Machine, group: GroupId) -> bool {
-    record::with(|record| record.poisoned.contains(&(node, group)))
+    record::with(|record| record.poisoned.contains(&(node, group)) || record.skips.open.contains(&group))
 }

@@ -9,6 +9,7 @@ use quorate_node::testing::Random;
 use crate::acts::{Act, Acts, Verb};
 use crate::divergence::{self, application::EXTENDED};
 use crate::faults;
+use crate::fleet::balance;
 
 /// The ids of ordinary groups begin at 1, and end here at most. They are few, so that acts meet.
 const GROUPS_MAX: u64 = 6;
@@ -33,12 +34,14 @@ pub(crate) fn draw(seed: u64) -> Acts {
     draw.add(Verb::Wait, &[]);
     // With a generator of their own, these acts leave the others of a seed as they are.
     let mut skips = SeededRng::of(seed, 0, 4);
-    if skips.chance(1, 6) {
-        draw.add(Verb::Skip, &[1 + skips.below(groups), skips.below(size + 1)]);
-    }
     let mut own = SeededRng::of(seed, 0, 1);
     let mut tickets = SeededRng::of(seed, 0, 2);
     for _ in 0..3 + draw.random.below(3) {
+        if skips.chance(1, 12) {
+            let usual = std::mem::replace(&mut draw.random, Random::new(skips.below(u64::MAX)));
+            draw.skip();
+            draw.random = usual;
+        }
         if tickets.chance(1, 4) {
             draw.add(Verb::Ticket, &[1 + tickets.below(size), 1 + tickets.below(groups)]);
         }
@@ -508,6 +511,15 @@ impl Draw {
                 _ => self.automatic_moves(node),
             }
         }
+        if copies == 1 && moves_max == 1 {
+            self.add(Verb::Stall, &[]);
+        } else if self.chance(4) {
+            let (node, group) = (self.node(), balance::FIRST + self.random.below(groups));
+            self.add(Verb::Drain, &[node]);
+            self.add(Verb::Fatal, &[group]);
+            self.attempt_skip(group);
+            self.add(Verb::Check, &[]);
+        }
     }
 
     /// A node joins or is drained, and a fault may meet the moves that follow.
@@ -533,6 +545,55 @@ impl Draw {
             }
         }
         self.add(Verb::Balanced, &[]);
+    }
+}
+
+/// Skipped entries.
+impl Draw {
+    /// Moves and faults meet a fatal command, and two attempts to skip it. The group may stay stopped during the next episodes.
+    fn skip(&mut self) {
+        let (group, victim) = (self.group(), self.node());
+        self.add_one_of([Verb::Clients, Verb::Rest], &[]);
+        if self.chance(2) {
+            self.fault(victim);
+            self.add(Verb::Serve, &[]);
+        }
+        if self.chance(2) {
+            self.place(Verb::Place, group);
+            self.pass();
+        }
+        self.add(Verb::Fatal, &[group]);
+        for _ in 0..2 {
+            self.attempt_skip(group);
+            match self.random.below(3) {
+                0 => self.place(Verb::Place, group),
+                1 => self.changes(),
+                _ => self.add(Verb::Serve, &[]),
+            }
+            self.add(Verb::Heal, &[]);
+        }
+        if self.chance(3) {
+            // With more replicas, each reason for a refusal would hide the others.
+            let learner = self.other(victim);
+            self.add(Verb::Place, &[group, victim, learner]);
+            self.add(Verb::SkipWrong, &[group]);
+        }
+    }
+
+    /// A fault begins just before the call, or during it.
+    fn attempt_skip(&mut self, group: u64) {
+        let (caller, victim, is_early) = (self.node(), self.node(), self.chance(3));
+        let (before, during) = (self.random.pick([100, 300, 2500]), self.random.below(30));
+        self.add(Verb::Pass, &[before]);
+        if is_early {
+            self.fault(victim);
+        }
+        self.add(Verb::Skip, &[group, caller]);
+        self.add(Verb::Pass, &[during]);
+        if !is_early {
+            self.fault(victim);
+        }
+        self.add(Verb::Wait, &[]);
     }
 }
 

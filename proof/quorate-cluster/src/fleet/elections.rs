@@ -9,6 +9,7 @@ use crate::fleet::checks::{CONNECT_MAX, settled_groups, until};
 use crate::fleet::play::Play;
 use crate::fleet::record::count;
 use crate::promise::{Promise, Verdict, Violation, ensure};
+use crate::simulation::events::note;
 
 impl Play<'_> {
     pub(crate) async fn interrupt(&mut self, act: Act) -> Verdict {
@@ -22,6 +23,8 @@ impl Play<'_> {
         count("connection faults in a calm cluster", 1);
         count("needless elections", elections);
         self.is_calm = outage_ms(act) <= SHORT_OUTAGE_MS;
+        count("needless elections after a long outage", if self.is_calm { 0 } else { elections });
+        note(format_args!("{elections} needless elections after {act}"));
         ensure(elections == 0 || !self.is_calm, Promise::Elects, || {
             format!("it causes {elections} elections")
         })

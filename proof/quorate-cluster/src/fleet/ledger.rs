@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::divergence::application::{Mark, Spot, release};
 use crate::fleet::model::View;
 use crate::fleet::record;
+use crate::fleet::skip::note_fatal;
 use crate::fleet::tickets::Tickets;
 
 /// Size of a block of ballast in a snapshot, in bytes.
@@ -78,6 +79,9 @@ impl StateMachine for Ledger {
 
     fn apply(&mut self, index: u64, command: Command) -> (View, bool) {
         let before = self.view;
+        if command.load == Load::Fatal {
+            note_fatal(before.group, index);
+        }
         if record::is_poisoned(before.group) || command.load == Load::Fatal {
             // Unlike `panic!`, this does not call the hook, which reports all other panics.
             std::panic::resume_unwind(Box::new("the state machine is poisoned"));

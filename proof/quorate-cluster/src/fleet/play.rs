@@ -130,6 +130,8 @@ impl Play<'_> {
             end_defect(self).await.map_err(violation)?;
         }
         if divergence::VERBS.contains(&act.verb) {
+            // A replay would stop at a fatal command.
+            self.complete_skips().await?;
             return divergence::perform(self, act).await.map(drop).map_err(violation);
         }
         self.act(act).await
@@ -174,7 +176,9 @@ impl Play<'_> {
             Verb::Rest => self.rest().await,
             Verb::Pass => sleep(Duration::from_millis(first)).await,
             Verb::Poison => record::with(|record| _ = record.poisoned.insert((first, second))),
-            Verb::Skip => self.skip(first, second).await?,
+            Verb::Fatal => self.propose_fatal(first),
+            Verb::Skip => self.begin_skip(first, second).await,
+            Verb::SkipWrong => self.skip_wrongly(first).await?,
             Verb::Escape => self.escape(first, second).await?,
             Verb::Overflow => self.overflow(first).await?,
             Verb::Damage => self.damage(first, second > 0, third).await?,
@@ -190,6 +194,7 @@ impl Play<'_> {
             Verb::Drain => self.drain_node(first).await?,
             Verb::Pause => self.pause_balancing().await?,
             Verb::Away => self.stay_away(first).await?,
+            Verb::Stall => self.stall_moves().await?,
             Verb::AwaitMove => self.await_move().await?,
             Verb::Balanced => self.balanced().await?,
             Verb::Serve => self.serve(first).await?,

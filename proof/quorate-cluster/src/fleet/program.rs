@@ -67,6 +67,8 @@ impl Program {
     fn builder(self, machine: Machine, members: &[Machine]) -> Builder {
         let id = if self.has_machine_ids { id_on_machine(machine, DATA) } else { machine };
         record::with(|record| record.ids.insert(machine, id));
+        let now = record::elapsed();
+        record::with(|record| record.skips.starts.insert(machine, now));
         let builder = Node::builder(id, DATA, listen_addr(machine))
             .request_timeout(REQUEST_TIMEOUT)
             .snapshot_every(self.snapshot_every)

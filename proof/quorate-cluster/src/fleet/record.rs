@@ -13,6 +13,7 @@ use quorate_node::testing::World;
 use crate::faults::Faults;
 use crate::fleet::model::Model;
 use crate::fleet::program::Machine;
+use crate::fleet::skip::Skips;
 use crate::promise::{Verdict, Violation};
 use crate::simulation::events::note;
 use crate::simulation::here;
@@ -28,6 +29,7 @@ pub(crate) struct Record {
     /// The id with which each machine has last started.
     pub(crate) ids: BTreeMap<Machine, NodeId>,
     pub(crate) faults: Faults,
+    pub(crate) skips: Skips,
     /// The group of each ticket that was requested. Their numbers begin at 1.
     pub(crate) tickets: Vec<GroupId>,
     /// The virtual time of the first request for each ticket whose lifetime is checked.

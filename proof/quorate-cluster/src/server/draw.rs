@@ -472,7 +472,7 @@ impl Draft {
         if nodes > 2 && rng.chance(1, 4) {
             let outage_ms = if rng.chance(1, 3) { rng.below(1000) } else { 0 };
             self.acts.extend([Verb::Check, Verb::Heal].map(|verb| Act::new(verb, &[])));
-            self.acts.push(Act::new(Verb::Failover, &[1 + rng.below(2), outage_ms]));
+            self.acts.push(Act::new(Verb::Failover, &[1 + rng.below(2), outage_ms, rng.below(2)]));
         }
     }
 

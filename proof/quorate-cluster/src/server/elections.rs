@@ -150,7 +150,11 @@ impl World {
         self.tally.add("needless elections", count);
         let quorums = self.model.quorums(&self.newest);
         let has_seen_all = quorums.iter().flat_map(|quorum| quorum.voters()).all(|uid| seen.contains(uid));
-        if count > 0 && has_seen_all && self.elections.looked >= self.elections.tolerated_until {
+        if !has_seen_all {
+            self.tally.add("needless elections beside a voter with an unknown term", count);
+        } else if self.elections.looked < self.elections.tolerated_until {
+            self.tally.add("needless elections after a long outage, or with delays", count);
+        } else if count > 0 {
             let what = format!(
                 "machine {machine} was the stable leader of term {term}, and is deposed by {:?}",
                 self.backend.now()

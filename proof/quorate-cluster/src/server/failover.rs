@@ -1,8 +1,10 @@
-//! The act `failover`: a healthy cluster answers writes and reads soon after its leader has crashed or frozen.
+//! The act `failover`: a healthy cluster answers writes and reads, and continues its watches, soon after its leader has crashed or frozen.
 
 use std::time::Duration;
 
-use crate::acts::{Act, Verb};
+use tokio::time::Instant;
+
+use crate::acts::{Act, Verb, Workload};
 use crate::promise::{Promise, Trouble, Violation};
 use crate::server::elections::STABLE_AFTER;
 use crate::server::http::{Request, Response};
@@ -27,8 +29,13 @@ type Probe = (u8, Option<String>, Pending<Vec<(Answer, Duration)>>);
 
 impl World {
     /// Kills or halts the leader, sends a write and a read to each other member, and lets the former leader run again. From the same moment,
-    /// the proxy between all members may be down.
-    pub(crate) fn fail_over(&mut self, freezes: bool, outage_ms: u64) -> Result<bool, Trouble> {
+    /// the proxy between all members may be down. With `is_keyed`, the writes have idempotency keys, and so need a timestamp.
+    pub(crate) fn fail_over(
+        &mut self,
+        freezes: bool,
+        outage_ms: u64,
+        is_keyed: bool,
+    ) -> Result<bool, Trouble> {
         // Followers remember a late heartbeat for ten of the longest election timeouts.
         let memory = Duration::from_millis(if freezes { 20 * u64::from(self.election_ms()) } else { 0 });
         let Some(leader) = self.replaceable_leader(STABLE_AFTER + memory)? else { return Ok(false) };
@@ -38,13 +45,21 @@ impl World {
             .awake()
             .into_iter()
             .filter(|it| *it != leader && self.is_among(*it, &members) && !self.disk(*it).is_log_only);
-        let (others, begun) = (Vec::from_iter(others), self.backend.now());
+        let others = Vec::from_iter(others);
+        let is_keyed = is_keyed && self.use_first_key(leader)?;
+        let keys = Vec::from_iter(others.iter().map(|number| (*number, format!("k{}", self.next()))));
+        let watches = Vec::from_iter(
+            keys.iter().filter_map(|(number, key)| Some((*number, self.watch_key(*number, key)?))),
+        );
+        let (begun, failed_at) =
+            (self.backend.now(), self.backend.network().block_on(async { Instant::now() }));
         if freezes {
             _ = self.machine(leader).halt()
         } else {
             self.kill(leader)
         }
-        let probes = Vec::from_iter(others.iter().flat_map(|number| self.probe(*number)));
+        let probes =
+            Vec::from_iter(keys.into_iter().flat_map(|(number, key)| self.probe(number, key, is_keyed)));
         let timeout = Duration::from_millis(self.election_ms().into());
         let mut limit = FAILOVER_MAX + if freezes { timeout * 4 / 3 } else { Duration::ZERO };
         if outage_ms > 0 {
@@ -68,6 +83,16 @@ impl World {
                 self.elections.violation.get_or_insert(Violation(Promise::Prompt, what));
             }
             longest = longest.max(time);
+        }
+        for (number, pending) in watches {
+            let time = pending().map(|arrival| arrival - failed_at);
+            self.tally.add("watches during a failover", 1);
+            if time.is_none_or(|time| time > limit) {
+                let what = format!(
+                    "in a failover, a watch on machine {number} takes {time:?}; the limit is {limit:?}"
+                );
+                self.elections.violation.get_or_insert(Violation(Promise::Prompt, what));
+            }
         }
         if outage_ms == 0 {
             let name = if freezes { "failovers after a freeze" } else { "failovers after a crash" };
@@ -96,12 +121,34 @@ impl World {
         Ok((can_elect && self.is_calm(&uid)).then_some(leader))
     }
 
-    /// Sends a write and a read, and does not wait for them.
-    fn probe(&mut self, number: u8) -> [Probe; 2] {
-        let (address, token) = (self.machine(number).addresses[0], self.token_header(number));
+    /// The first idempotency key of a cluster waits for all members, so it comes before the fault. Returns whether it was accepted.
+    fn use_first_key(&mut self, number: u8) -> Result<bool, Trouble> {
         let key = format!("k{}", self.next());
-        let (method, path, body) = self.put_request(&key);
-        let write = Request::new(address, (method, &path, &body), &(token.clone() + JSON), REQUEST_MAX);
+        let request = self.probing_write(number, &key, true);
+        let answer = Response::of(self.backend.network().exchange(&request));
+        self.judge_write(&self.newest.clone(), &key, &answer)?;
+        Ok(answer.is_ok_and(|it| it.status == 200))
+    }
+
+    /// Only the key-value server has watches.
+    fn watch_key(&mut self, number: u8, key: &str) -> Option<Pending<Option<Instant>>> {
+        let (address, token) = (self.machine(number).addresses[0], self.token_header(number));
+        let request = Request::stream(address, &format!("/v1/watch?prefix={key}"), &token, REQUEST_MAX);
+        (self.terms.workload == Workload::Server)
+            .then(|| self.backend.network().await_text(&request, format!("\"{key}\"")))
+    }
+
+    fn probing_write(&mut self, number: u8, key: &str, is_keyed: bool) -> Request {
+        let keyed = if is_keyed { format!("idempotency-key: {key}\r\n") } else { String::new() };
+        let (headers, (method, path, body)) =
+            (self.token_header(number) + JSON + &keyed, self.put_request(key));
+        Request::new(self.machine(number).addresses[0], (method, &path, &body), &headers, REQUEST_MAX)
+    }
+
+    /// Sends a write and a read, and does not wait for them.
+    fn probe(&mut self, number: u8, key: String, is_keyed: bool) -> [Probe; 2] {
+        let (address, token) = (self.machine(number).addresses[0], self.token_header(number));
+        let write = self.probing_write(number, &key, is_keyed);
         let (method, path, body, headers) = self.page_request("", "");
         let read = Request::new(address, (method, &path, body), &(token + headers), REQUEST_MAX);
         [(Some(key), write), (None, read)]

@@ -58,13 +58,7 @@ impl Network {
 
     /// Requests a stream, and returns when it has begun with the status 200.
     pub(crate) fn open(&self, request: &Request) -> Option<Pending<Vec<u8>>> {
-        let begin = async {
-            let (mut stream, mut status) = (connect(request).await.ok()?, [0; STREAM_BEGINS.len()]);
-            stream.write_all(request.text.as_bytes()).await.ok()?;
-            timeout(request.within, stream.read_exact(&mut status)).await.ok()?.ok()?;
-            (status == *STREAM_BEGINS).then_some(stream)
-        };
-        let (stream, network) = (self.block_on(begin)?, self.clone());
+        let (stream, network) = (self.block_on(open(request))?, self.clone());
         Some(Box::new(move || {
             let (mut stream, mut received) = (stream.take(RESPONSE_BYTES_MAX), Vec::new());
             // The error says that no more has arrived, or that the node has ended.
@@ -74,6 +68,20 @@ impl Network {
             events::hash(&received);
             received
         }))
+    }
+
+    /// Opens a stream, and reads it beside the acts. The result is the moment at which `text` has arrived, if it did in time.
+    pub(crate) fn await_text(&self, request: &Request, text: String) -> Pending<Option<Instant>> {
+        let (stream, network, within) = (self.block_on(open(request)), self.clone(), request.within + GRACE);
+        let read = async move {
+            let (mut stream, mut received) = (stream?.take(RESPONSE_BYTES_MAX), Vec::new());
+            while !String::from_utf8_lossy(&received).contains(&text) {
+                stream.read_buf(&mut received).await.ok().filter(|bytes| *bytes > 0)?;
+            }
+            Some(Instant::now())
+        };
+        let reader = self.spawn(async move { timeout(within, read).await.ok()? });
+        Box::new(move || network.block_on(reader).ok()?)
     }
 
     /// Sends requests one after the other, with a pause. Each answer has the time from the first request to its arrival.
@@ -95,6 +103,13 @@ impl Network {
             answers
         })
     }
+}
+
+async fn open(request: &Request) -> Option<Box<dyn Duplex>> {
+    let (mut stream, mut status) = (connect(request).await.ok()?, [0; STREAM_BEGINS.len()]);
+    stream.write_all(request.text.as_bytes()).await.ok()?;
+    timeout(request.within, stream.read_exact(&mut status)).await.ok()?.ok()?;
+    (status == *STREAM_BEGINS).then_some(stream)
 }
 
 async fn connect(request: &Request) -> io::Result<Box<dyn Duplex>> {

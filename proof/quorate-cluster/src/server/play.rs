@@ -275,7 +275,7 @@ impl World {
             }
             Verb::Expire => self.expire(number),
             Verb::Renew => self.renew_certificate(number),
-            Verb::Failover => self.fail_over(number == 2, act.numbers[1]),
+            Verb::Failover => self.fail_over(number == 2, act.numbers[1], act.numbers[2] > 0),
             Verb::Heal => self.heal().map(|()| true),
             verb if divergence::VERBS.contains(&verb) => {
                 Ok(self.backend.is_virtual() && at_once(divergence::perform(self, act))?)
