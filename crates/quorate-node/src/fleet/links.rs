@@ -56,7 +56,7 @@ pub(crate) struct Links {
 /// The state of the [`Link`] to one node.
 enum OutboundStream {
     Down,
-    Dialing,
+    Dialing { was_down: bool },
     Up(Box<Link>),
 }
 
@@ -70,6 +70,8 @@ pub(crate) struct Link {
     unacked_heartbeats: VecDeque<Time>,
     /// When the newest coalesced heartbeat with a response was sent.
     pub(crate) acked: Time,
+    /// When this link came up, if an earlier link or attempt had failed.
+    pub(crate) reconnected: Option<Time>,
     /// Ticks of the driver since the last frame arrived.
     silent_ticks: u32,
     /// Whether the node's disk was full at the last coalesced heartbeat, and whether it has said so since.
@@ -219,7 +221,8 @@ impl Links {
             self.outbound.insert(node, OutboundStream::Down);
             return;
         };
-        self.outbound.insert(node, OutboundStream::Dialing);
+        let was_down = self.outbound.contains_key(&node);
+        self.outbound.insert(node, OutboundStream::Dialing { was_down });
         // A node that joined again under a new id also runs the replicas of its old id. While a group moves from one id to the other,
         // two of its replicas are on this node, and exchange the usual messages.
         if node == self.inner.local.id() {
@@ -240,7 +243,12 @@ impl Links {
         }));
     }
 
-    pub(crate) fn dialed(&mut self, node: NodeId, link: Option<Box<Link>>) {
+    pub(crate) fn dialed(&mut self, now: Time, node: NodeId, mut link: Option<Box<Link>>) {
+        if let Some((link, OutboundStream::Dialing { was_down: true })) =
+            link.as_mut().zip(self.outbound.get(&node))
+        {
+            link.reconnected = Some(now);
+        }
         self.outbound.insert(node, link.map_or(OutboundStream::Down, OutboundStream::Up));
     }
 
@@ -297,7 +305,7 @@ impl Links {
         for (&node, outbound) in &mut self.outbound {
             match outbound {
                 OutboundStream::Down => down.push(node),
-                OutboundStream::Dialing => {}
+                OutboundStream::Dialing { .. } => {}
                 OutboundStream::Up(link) => {
                     link.unacked_heartbeats.push_back(now);
                     link.silent_ticks = link.silent_ticks.saturating_add(1);
@@ -394,6 +402,7 @@ impl Link {
             bulk,
             unacked_heartbeats: VecDeque::new(),
             acked: Time::ZERO,
+            reconnected: None,
             silent_ticks: 0,
             is_full: false,
             has_reported_full: false,

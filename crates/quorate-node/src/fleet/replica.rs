@@ -174,7 +174,11 @@ impl GroupReplica {
         let report =
             (self.leads() && self.has_plan_work() && self.report_at > context.now).then_some(self.report_at);
         let retries = [self.apply_again.as_ref().map(|again| again.0), self.snapshots.retry_at(context.now)];
-        [deadline, report, self.first_campaign.map(|(at, _)| at)].into_iter().chain(retries).flatten().min()
+        [deadline, report, self.elections.held_until, self.first_campaign.map(|(at, _)| at)]
+            .into_iter()
+            .chain(retries)
+            .flatten()
+            .min()
     }
 
     fn run_timers(&mut self, context: &mut DriverContext) {

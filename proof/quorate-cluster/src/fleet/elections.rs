@@ -1,5 +1,7 @@
 //! Counts the needless elections of a fleet: the terms that a reset or the restart of a proxy begins in a calm cluster.
 
+use std::ops::RangeInclusive;
+
 use tokio::time::sleep;
 
 use crate::acts::Act;
@@ -10,6 +12,9 @@ use crate::fleet::play::Play;
 use crate::fleet::record::count;
 use crate::promise::{Promise, Verdict, Violation, ensure};
 use crate::simulation::events::note;
+
+/// Long outages that leaders must survive too. The leases end during them, so the followers notice that they cannot reach each other.
+const BEYOND_LEASE_MS: RangeInclusive<u64> = 1250..=1500;
 
 impl Play<'_> {
     pub(crate) async fn interrupt(&mut self, act: Act) -> Verdict {
@@ -25,9 +30,11 @@ impl Play<'_> {
         self.is_calm = outage_ms(act) <= SHORT_OUTAGE_MS;
         count("needless elections after a long outage", if self.is_calm { 0 } else { elections });
         note(format_args!("{elections} needless elections after {act}"));
-        ensure(elections == 0 || !self.is_calm, Promise::Elects, || {
-            format!("it causes {elections} elections")
-        })
+        ensure(
+            elections == 0 || !(self.is_calm || BEYOND_LEASE_MS.contains(&outage_ms(act))),
+            Promise::Elects,
+            || format!("it causes {elections} elections"),
+        )
     }
 
     /// Asks one voter of each group.

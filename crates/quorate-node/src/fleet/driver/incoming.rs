@@ -30,7 +30,7 @@ impl FleetDriver {
             NetworkEvent::Dialed(node, link) => {
                 let is_up = link.is_some();
                 self.has_local_link |= node == self.context.setup.node;
-                self.context.links.dialed(node, link);
+                self.context.links.dialed(self.context.now, node, link);
                 if is_up {
                     self.wake_all(|replica, links| replica.may_send_to(links, node));
                 }

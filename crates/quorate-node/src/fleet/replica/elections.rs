@@ -25,6 +25,9 @@ const RESPONSE_TIMEOUTS_MAX: u32 = 2;
 /// Maximum back-off, in election timeouts.
 const BACKOFF_TIMEOUTS_MAX: u32 = 3;
 
+/// Silence of a leader after which no pre-vote waits for it, in leases. Otherwise a flapping link could prevent all elections.
+const HOLD_LEASES_MAX: u32 = 3;
+
 #[derive(Default)]
 pub(super) struct Elections {
     permit: Option<OwnedSemaphorePermit>,
@@ -36,6 +39,8 @@ pub(super) struct Elections {
     /// Elections since this replica last knew a leader, and the earliest time for the next one.
     attempts: u32,
     not_before: Time,
+    /// When the next pre-vote request is due that waits after an outage.
+    pub(super) held_until: Option<Time>,
 }
 
 impl GroupReplica {
@@ -50,7 +55,7 @@ impl GroupReplica {
 
     /// Sends the vote requests of a campaign to the voters that can be reached, once it is this replica's turn.
     pub(super) fn campaign(&mut self, context: &mut DriverContext) {
-        self.elections.is_queued = false;
+        (self.elections.is_queued, self.elections.held_until) = (false, None);
         if self.leads() || self.coalesced.is_some() {
             return;
         }
@@ -59,6 +64,7 @@ impl GroupReplica {
             *voter != self.replica_id()
                 && context.links.to(voter.node).is_some()
                 && self.core.peer_ready(voter).ask
+                && !self.hold_pre_vote(context, *voter)
         });
         if voters.is_empty() {
             return;
@@ -79,6 +85,25 @@ impl GroupReplica {
         (elections.unanswered, elections.awaited_until) =
             (voters.iter().copied().collect(), context.now + timeout);
         voters.into_iter().for_each(|voter| self.send_election_request(context, voter));
+    }
+
+    /// Holds a pre-vote request back if the link to its voter has just recovered. Returns whether it does.
+    ///
+    /// If a proxy between all nodes is down for about a lease, each follower loses its leader. The nodes then reconnect in a random order,
+    /// and two followers that are first would depose a healthy leader. The crash of a leader does not end the links between its followers,
+    /// so it causes no such wait.
+    fn hold_pre_vote(&mut self, context: &mut DriverContext, voter: ReplicaId) -> bool {
+        // A candidate has no leader, so this concerns only pre-votes.
+        let heard = self.core.leader().and(self.core.leader_heard());
+        let reconnected = context.links.to(voter.node).and_then(|link| link.reconnected);
+        let Some((heard, reconnected)) = heard.zip(reconnected) else { return false };
+        let options = self.core.options();
+        let end = (reconnected + options.election_timeout_min)
+            .min(heard + options.lease.saturating_mul(HOLD_LEASES_MAX));
+        if context.now < end {
+            self.elections.held_until = Some(self.elections.held_until.map_or(end, |other| other.min(end)));
+        }
+        context.now < end
     }
 
     /// Stops waiting for these voters: they have responded, or their link has ended.
