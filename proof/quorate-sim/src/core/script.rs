@@ -13,7 +13,7 @@
 //! - Messages: `net` lists them; `deliver 1->2 [n]`, `drop 1->2`, `duplicate 1->2`, `delay 1->2`; `hold 1->2` keeps the
 //!   oldest one back until `release`.
 //! - Faults: `crash 1 [keep=n] [state]`, `restart 1`, `wipe 1` (crashes the node and erases its disk), `hang 1` (its
-//!   disk), `clock 1 -40000` (drift in parts per million, before any time passes), `partition (1,2)`, `cut 1->2`,
+//!   disk, until `resume 1`), `clock 1 -40000` (drift in parts per million, before any time passes), `partition (1,2)`, `cut 1->2`,
 //!   `heal`.
 //! - Failover: `failover=after-timeout,at-lease-end` gives node 1 the first mode, and the others the last. `unreachable 2->1` and
 //!   `reachable 2->1` are reports to node 2. `kill 1` is a crash that is reported to all nodes.
@@ -338,7 +338,7 @@ impl<L: Ids> Cluster<L> {
                 (node.durable, node.snapshot) = (Disk::empty(), None);
             }
             "clock" => self.node_mut(id).clock.drift_ppm = rest[1].parse().unwrap(),
-            "hang" => self.node_mut(id).disk_hangs = true,
+            "hang" | "resume" => self.node_mut(id).disk_hangs = name == "hang",
             "partition" => self.partition(&sets(rest[0]).remove(0)),
             "cut" => drop(self.cut.insert(link(rest[0]))),
             "heal" => self.heal(),
