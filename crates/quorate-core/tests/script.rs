@@ -7,7 +7,7 @@ use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-use quorate_sim::core::script::Script;
+use quorate_sim::core::script::{Script, check};
 
 /// One step of a script: the comments above it, its commands, and the expected trace.
 struct Block {
@@ -45,6 +45,9 @@ fn parse(text: &str) -> Vec<Block> {
 
 fn play(path: &Path) -> Option<String> {
     let text = fs::read_to_string(path).unwrap();
+    if let Err(why) = check(&text) {
+        return Some(format!("{}: {why}", path.display()));
+    }
     let mut script = match text.contains("ids=adv") {
         true => Script::Adv(Default::default()),
         false => Script::Std(Default::default()),

@@ -64,7 +64,13 @@ fn replay_script(options: &Options) -> Result<ExitCode, String> {
     if text.trim().is_empty() {
         return Err("the script is empty; pass it on standard input".to_owned());
     }
+    run::keep_panics_quiet();
+    script::check(&text)?;
     let (trace, result) = script::replay(&text);
+    if let Some(failure) = result.as_ref().err().filter(|failure| script::is_impossible_command(failure)) {
+        print(&trace);
+        return Err(format!("cannot play the last command above: {}; correct the script", failure.what));
+    }
     let verdict =
         result.as_ref().err().map_or("the script keeps every invariant", |violation| &violation.what);
     print(&format!("{trace}\n{verdict}\n"));

@@ -51,7 +51,7 @@ pub(crate) fn violation(what: String) -> Violation {
 }
 
 /// Keeps panics of simulations as text instead of printing them: they are expected while searching for bugs.
-fn keep_panics_quiet() {
+pub fn keep_panics_quiet() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         std::panic::set_hook(Box::new(|info| {

@@ -1,5 +1,6 @@
 //! The output and exit codes of the command behind `cargo xtask sim`.
 
+use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 /// Runs the command and returns its exit code and everything that it printed.
@@ -66,6 +67,31 @@ fn what_it_cannot_make_sense_of_is_refused_with_the_cause() {
     }
     let (code, text) = sim(&["--help"]);
     assert!(code == Some(0) && text.contains("Usage:"), "{text}");
+}
+
+#[test]
+fn a_mistake_in_a_script_is_no_violation() {
+    for (line, code, cause) in [
+        ("expect leader=1", 0, "keeps every invariant"),
+        ("expect leader=2", 1, "I18"),
+        ("porpose 1", 2, "line 4, `porpose 1`: unknown command"),
+        ("run 1OO", 2, "write `run N [NODES]`"),
+        ("crash 4", 2, "from 1 to 3"),
+        ("cut 1-2", 2, "cut LINK"),
+        ("campaign 2 per", 2, "[pre]"),
+        ("change 1 (1,2", 2, "RULES"),
+        ("expect laeder=1", 2, "[leader="),
+        ("add-nodes 1 failover=quick", 2, "MODES"),
+        ("hold 1->2", 2, "no message to hold"),
+    ] {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writeln!(writer, "add-nodes 3\ninit 1 (1,2,3)\nstabilize\n{line}").unwrap();
+        drop(writer);
+        let output =
+            Command::new(env!("CARGO_BIN_EXE_quorate-sim")).arg("--replay").stdin(reader).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(output.status.code() == Some(code) && text.contains(cause), "{line}: {text}");
+    }
 }
 
 #[test]

@@ -175,7 +175,7 @@ impl Search {
     /// Adds the path to a violation, and checks that it replays on a new cluster.
     fn counterexample(&self, violation: Violation, deviations: u8) -> Violation {
         let text = self.path.join("\n");
-        let replays = script::replay(&text).1.as_ref() == Err(&violation);
+        let replays = script::check(&text).is_ok() && script::replay(&text).1.as_ref() == Err(&violation);
         let note = if replays { "Replay: cargo xtask sim --replay < FILE" } else { "IT DOES NOT REPLAY." };
         let what = format!("{}\n\n# Deviations: {deviations}. {note}\n{text}\n----\n", violation.what);
         Violation { what, ..violation }

@@ -26,6 +26,8 @@
 //! - Output: `status`, `log 1`, `peers 1`, `members 1`, `image 1` (its snapshot), `quorum …`. Before a command, `quiet`
 //!   hides its trace and `brief` hides the messages in it.
 
+mod syntax;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -34,6 +36,7 @@ use quorate_check::rng::SeededRng;
 use quorate_core::log::next_index;
 use quorate_core::{Membership, Options, VoterAttributes};
 
+pub use self::syntax::check;
 use crate::core::cluster::Cluster;
 use crate::core::failover::FailoverModes;
 use crate::core::wire::{Body, Config, Disk, Envelope, Image, Members, Opt};
@@ -51,11 +54,24 @@ pub fn replay(text: &str) -> (String, Result<(), Violation>) {
     if text.contains("ids=adv") { replay_as::<Adv>(text) } else { replay_as::<Std>(text) }
 }
 
+/// Whether a replay has ended at a command that is impossible in its state, such as `hold` without a message.
+pub fn is_impossible_command(violation: &Violation) -> bool {
+    violation.rule.starts_with(concat!("panic (", file!()))
+}
+
+/// The commands of a script, with their line numbers. A trace reaches from `----` to the next empty line.
+fn commands(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut is_trace = false;
+    (1..).zip(text.lines()).filter(move |(_, line)| {
+        is_trace = *line == "----" || is_trace && !line.is_empty();
+        !is_trace && !line.is_empty()
+    })
+}
+
 fn replay_as<L: Ids>(text: &str) -> (String, Result<(), Violation>) {
     let (mut stage, mut output) = (Stage::<L>::default(), String::new());
-    let commands = text.split("\n\n").flat_map(|block| block.lines().take_while(|line| *line != "----"));
     let result = crate::run::catch(|| {
-        for command in commands {
+        for (_, command) in commands(text) {
             output += &format!("{command}\n");
             output.extend(stage.run(command).iter().map(|line| format!("    {line}\n")));
         }
@@ -142,7 +158,7 @@ fn hold<L: Ids>(held: &mut Vec<Envelope<L>>, net: &mut Vec<Envelope<L>>, name: &
         "hold" => {
             let way = link(rest[0]);
             let at = net.iter().position(|envelope| (envelope.from, envelope.to) == way);
-            held.push(net.remove(at.expect("there is such a message")));
+            held.push(net.remove(at.expect("the link has no message to hold")));
         }
         "release" => net.append(held),
         _ => return false,
@@ -226,7 +242,7 @@ impl<L: Ids> Cluster<L> {
             "send-read" => drop(self.append_end(id, number(rest, 1, 0))),
             "timeout" => {
                 let node = self.node(id);
-                let deadline = node.replica.deadline().expect("it waits for something");
+                let deadline = node.replica.deadline().expect("the node has no deadline");
                 self.now_us = self.now_us.max(deadline.0.as_micros() as u64 + 1 - node.clock.offset_us);
                 self.timeout(id);
             }
@@ -243,7 +259,10 @@ impl<L: Ids> Cluster<L> {
                 let priority = named(rest, "priority").map_or(0, |priority| priority.parse().unwrap());
                 self.set_attributes(id, VoterAttributes { log_only: rest.contains(&"log-only"), priority });
             }
-            "init" => assert!(self.initialize_with(id, rules::parse(rest[1]).remove(0)), "it is pristine"),
+            "init" => assert!(
+                self.initialize_with(id, rules::parse(rest[1]).remove(0)),
+                "only a new voter can initialize"
+            ),
             "propose" => {
                 if let Err(refusal) = self.propose(id, number(rest, 1, 1)) {
                     self.say(|| format!("{id} refuses: {refusal:?}"));
