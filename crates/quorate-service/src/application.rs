@@ -1,4 +1,4 @@
-//! What the command line and the HTTP server need from an application. `Service` implements these traits for most programs.
+//! What the command line and the HTTP server need from an application. A `Service` provides it for most programs.
 
 use std::path::Path;
 use std::sync::Arc;

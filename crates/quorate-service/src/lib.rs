@@ -57,7 +57,7 @@ pub use self::{
     client::{Client, ClientError},
     http::Server,
     http::error::ApiError,
-    service::Service,
+    service::{FleetService, Service},
 };
 
 /// Compiles the example of the README.

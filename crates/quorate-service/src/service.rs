@@ -10,10 +10,11 @@ pub(crate) mod tokens;
 
 use std::fmt;
 use std::path::Path;
+use std::process::ExitCode;
 use std::sync::Arc;
 
 use axum::Router;
-
+use clap::Subcommand;
 use futures_util::future::BoxFuture;
 use quorate_node::fleet::{Fleet, Group, GroupId, Limits};
 use quorate_node::{Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
@@ -23,16 +24,26 @@ use serde::de::DeserializeOwned;
 use self::reads::ReadHandlers;
 use self::storage::{DiskStorage, InGroups, InMemory, ServiceStorage, WithOwnRoutes};
 pub(crate) use self::tokens::TOKENS_MAX as METADATA_TOKENS_MAX;
+use crate::cli::exit::Failure;
+use crate::cli::{Command, Global};
+use crate::client::Client;
 
 /// Creates a part of a service for a node that has started.
 type ForNode<H, T> = Arc<dyn Fn(H) -> T + Send + Sync>;
 
 /// A state machine with its routes and tasks. [`main`](Self::main) makes it a program, and
 /// [`Server::open`](crate::Server::open) serves it for a node that you have started yourself.
-///
-/// `H` is the handle that routes and tasks get: a [`Node`], or [a `Fleet`](Service::in_groups).
 #[must_use = "a service does nothing until it is run"]
-pub struct Service<S: StateMachine, H = Node<S>> {
+pub struct Service<S: StateMachine>(ServiceParts<S, Node<S>>);
+
+/// A [`Service`] with [many groups](Service::in_groups). Its routes and tasks get the [`Fleet`].
+///
+/// A token that is limited to groups may use a [route](Self::routes) only if its parameter `{group}` is one of these.
+#[must_use = "a service does nothing until it is run"]
+pub struct FleetService<S: StateMachine>(ServiceParts<S, Fleet<S>>);
+
+/// `H` is the handle that routes and tasks get.
+struct ServiceParts<S: StateMachine, H> {
     name: &'static str,
     storage: Arc<dyn ServiceStorage<S, H>>,
     configure: Arc<dyn Fn(Builder) -> Builder + Send + Sync>,
@@ -53,20 +64,7 @@ impl<S: DiskStateMachine> Service<Disk<S>> {
     }
 }
 
-impl<S: StateMachine> Service<S, Fleet<S>> {
-    /// Describes an application with [many groups](crate#many-groups), each with a state of its own. `limits` and `new_state` are as for
-    /// [`Fleet::start_with`].
-    ///
-    /// Commands, queries and the feed are under `/v1/groups/ID`, on every node. [`main`](Self::main) adds the command `group`.
-    #[doc(alias = "multi-raft")]
-    pub fn in_groups(
-        name: &'static str,
-        limits: Limits,
-        new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
-    ) -> Self {
-        Self::with_storage(name, Arc::new(InGroups { limits, new_state: Arc::new(new_state) }))
-    }
-
+impl<S: StateMachine> FleetService<S> {
     /// Adds a task that runs on each replica of each group, with [`Fleet::run_on_replicas`]. For work that only one replica should do, let
     /// the task claim it with a command.
     pub fn group_task<F>(self, task: impl Fn(Group<S>) -> F + Send + Sync + 'static) -> Self
@@ -108,95 +106,166 @@ impl<S: StateMachine> Service<S> {
     pub fn new(name: &'static str, empty: impl Fn() -> S + Send + Sync + 'static) -> Self {
         Self::with_storage(name, Arc::new(InMemory(empty)))
     }
+
+    /// Describes an application with [many groups](crate#many-groups), each with a state of its own. `limits` and `new_state` are as for
+    /// [`Fleet::start_with`].
+    ///
+    /// Commands, queries and the feed are under `/v1/groups/ID`, on every node. [`main`](FleetService::main) adds the command `group`.
+    #[doc(alias = "multi-raft")]
+    pub fn in_groups(
+        name: &'static str,
+        limits: Limits,
+        new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
+    ) -> FleetService<S> {
+        FleetService::with_storage(name, Arc::new(InGroups { limits, new_state: Arc::new(new_state) }))
+    }
 }
 
-impl<S: StateMachine, H: 'static> Service<S, H> {
-    /// Adds routes. Once the cluster has access tokens, `GET` and `HEAD` need the role `read`, and other methods the role `write`.
-    ///
-    /// The paths `/`, `/page.*`, `/v1/*`, `/metrics`, `/healthz` and `/readyz` are taken; axum panics at a conflict. The fallback
-    /// of the router is not used. A handler that streams a body without a length must limit it itself.
-    ///
-    /// In a fleet, a token that is limited to groups may use a route only if its parameter `{group}` is one of these.
-    pub fn routes(mut self, routes: impl Fn(H) -> Router + Send + Sync + 'static) -> Self {
-        self.routes.push(Arc::new(routes));
-        self
-    }
+/// The methods of both kinds of service.
+///
+/// One public type with the handle as a second parameter would break released programs, even with a default: in
+/// `|service| Service::task(service, |node| …)`, the type of `node` would no longer be inferred.
+macro_rules! service_methods {
+    ($service:ident, $handle:ident) => {
+        impl<S: StateMachine> $service<S> {
+            /// Adds routes. Once the cluster has access tokens, `GET` and `HEAD` need the role `read`, and other methods the role `write`.
+            ///
+            /// The paths `/`, `/page.*`, `/v1/*`, `/metrics`, `/healthz` and `/readyz` are taken; axum panics at a conflict. The fallback
+            /// of the router is not used. A handler that streams a body without a length must limit it itself.
+            pub fn routes(mut self, routes: impl Fn($handle<S>) -> Router + Send + Sync + 'static) -> Self {
+                self.0.routes.push(Arc::new(routes));
+                self
+            }
 
-    /// As [`routes`](Self::routes), for routes that need no token, such as a page without data.
-    pub fn public_routes(mut self, routes: impl Fn(H) -> Router + Send + Sync + 'static) -> Self {
-        self.public_routes.push(Arc::new(routes));
-        self
-    }
+            /// As [`routes`](Self::routes), for routes that need no token, such as a page without data.
+            pub fn public_routes(
+                mut self,
+                routes: impl Fn($handle<S>) -> Router + Send + Sync + 'static,
+            ) -> Self {
+                self.0.public_routes.push(Arc::new(routes));
+                self
+            }
 
-    /// Limits the commands that clients may send to `/v1/command`; by default, they may send all. Routes and tasks can still
-    /// propose the others.
-    pub fn accept(self, accept: impl Fn(&S::Command) -> bool + Send + Sync + 'static) -> Self {
-        Self { accept: Arc::new(accept), ..self }
-    }
+            /// Limits the commands that clients may send to `/v1/command`; by default, they may send all. Routes and tasks can still
+            /// propose the others.
+            pub fn accept(self, accept: impl Fn(&S::Command) -> bool + Send + Sync + 'static) -> Self {
+                Self(ServiceParts { accept: Arc::new(accept), ..self.0 })
+            }
 
-    /// Answers the queries that clients send to `/v1/query`. A service has one type of query: use an enum for several kinds.
-    ///
-    /// In memory, commands wait while `answer` runs. On disk, it runs on a thread that may block.
-    pub fn query<Q, A>(self, answer: impl Fn(&S, Q) -> A + Send + Sync + 'static) -> Self
-    where
-        Q: DeserializeOwned + Send + 'static,
-        A: Serialize + Send + 'static,
-    {
-        self.try_query(move |state, query| Ok(answer(state, query)))
-    }
+            /// Answers the queries that clients send to `/v1/query`. A service has one type of query: use an enum for several kinds.
+            ///
+            /// In memory, commands wait while `answer` runs. On disk, it runs on a thread that may block.
+            pub fn query<Q, A>(self, answer: impl Fn(&S, Q) -> A + Send + Sync + 'static) -> Self
+            where
+                Q: DeserializeOwned + Send + 'static,
+                A: Serialize + Send + 'static,
+            {
+                self.try_query(move |state, query| Ok(answer(state, query)))
+            }
 
-    /// As [`query`](Self::query), for a state that may be unreadable on this member. The client then tries another member.
-    pub fn try_query<Q, A>(
-        mut self,
-        answer: impl Fn(&S, Q) -> Result<A, Failed> + Send + Sync + 'static,
-    ) -> Self
-    where
-        Q: DeserializeOwned + Send + 'static,
-        A: Serialize + Send + 'static,
-    {
-        self.reads.query = Some(reads::query_handler(self.storage.detach(), answer));
-        self
-    }
+            /// As [`query`](Self::query), for a state that may be unreadable on this member. The client then tries another member.
+            pub fn try_query<Q, A>(
+                mut self,
+                answer: impl Fn(&S, Q) -> Result<A, Failed> + Send + Sync + 'static,
+            ) -> Self
+            where
+                Q: DeserializeOwned + Send + 'static,
+                A: Serialize + Send + 'static,
+            {
+                self.0.reads.query = Some(reads::query_handler(self.0.storage.detach(), answer));
+                self
+            }
 
-    /// Offers the events of a [`Feed`] of the state at `/v1/feed`.
-    pub fn feed<E: Clone + Serialize + Send + 'static>(mut self, feed: fn(&S) -> &Feed<E>) -> Self {
-        self.reads.feed = Some(reads::feed_handler(feed));
-        self
-    }
+            /// Offers the events of a [`Feed`] of the state at `/v1/feed`.
+            pub fn feed<E: Clone + Serialize + Send + 'static>(mut self, feed: fn(&S) -> &Feed<E>) -> Self {
+                self.0.reads.feed = Some(reads::feed_handler(feed));
+                self
+            }
 
-    /// Adds a task that runs on each member with a state, once that member belongs to a cluster. It is dropped at shutdown. If it
-    /// panics, the command `serve` ends with an error.
-    ///
-    /// For work that only one member should do, call [`Node::run_on_leader`] in it.
-    pub fn task<F>(mut self, task: impl Fn(H) -> F + Send + Sync + 'static) -> Self
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        self.tasks.push(Arc::new(move |node| Box::pin(task(node))));
-        self
-    }
+            /// Adds a task that runs on each member with a state, once that member belongs to a cluster. It is dropped at shutdown. If it
+            /// panics, the command `serve` ends with an error.
+            ///
+            /// For work that only one member should do, call [`Node::run_on_leader`] in it.
+            pub fn task<F>(mut self, task: impl Fn($handle<S>) -> F + Send + Sync + 'static) -> Self
+            where
+                F: Future<Output = ()> + Send + 'static,
+            {
+                self.0.tasks.push(Arc::new(move |node| Box::pin(task(node))));
+                self
+            }
 
-    /// Changes the builder of the node, after the options of `serve` were applied to it.
-    pub fn configure(self, configure: impl Fn(Builder) -> Builder + Send + Sync + 'static) -> Self {
-        let before = self.configure.clone();
-        Self { configure: Arc::new(move |builder| configure(before(builder))), ..self }
-    }
+            /// Changes the builder of the node, after the options of `serve` were applied to it.
+            pub fn configure(self, configure: impl Fn(Builder) -> Builder + Send + Sync + 'static) -> Self {
+                let before = self.0.configure.clone();
+                Self(ServiceParts {
+                    configure: Arc::new(move |builder| configure(before(builder))),
+                    ..self.0
+                })
+            }
 
-    fn with_storage(name: &'static str, storage: Arc<dyn ServiceStorage<S, H>>) -> Self {
-        Self {
-            name,
-            storage,
-            configure: Arc::new(|builder| builder),
-            accept: Arc::new(|_| true),
-            reads: ReadHandlers { query: None, feed: None },
-            routes: Vec::new(),
-            public_routes: Vec::new(),
-            tasks: Vec::new(),
+            /// Runs the command that the arguments of this process name: `serve`, `status`, `member`, `backup` and the others of
+            /// [`Command`]. It starts a runtime, so call it from a plain `main`.
+            pub fn main(self) -> ExitCode {
+                self.0.main()
+            }
+
+            /// As [`main`](Self::main), with subcommands of your own. `run` gets a client for `--server`, `--ca` and `--token-file`. The
+            /// documentation of `C` becomes the first line of the help.
+            pub fn main_with<C: Subcommand>(
+                self,
+                run: impl AsyncFnOnce(C, Client<S>) -> Result<(), Failure>,
+            ) -> ExitCode {
+                self.0.main_with(run)
+            }
+
+            /// As [`main`](Self::main), for a program that flattens [`Global`] and [`Command`] into a parser of its own. See
+            /// [`parse`](crate::parse).
+            pub fn run(self, global: Global, command: Command) -> ExitCode {
+                self.0.run(global, command)
+            }
+
+            /// As [`main`](Self::main), with this console in place of the process. For tests.
+            #[cfg(feature = "testing")]
+            pub async fn main_on(
+                self,
+                arguments: Vec<String>,
+                console: crate::cli::simulated::Console,
+            ) -> u8 {
+                self.0.main_on(arguments, console).await
+            }
+
+            fn with_storage(name: &'static str, storage: Arc<dyn ServiceStorage<S, $handle<S>>>) -> Self {
+                Self(ServiceParts {
+                    name,
+                    storage,
+                    configure: Arc::new(|builder| builder),
+                    accept: Arc::new(|_| true),
+                    reads: ReadHandlers { query: None, feed: None },
+                    routes: Vec::new(),
+                    public_routes: Vec::new(),
+                    tasks: Vec::new(),
+                })
+            }
         }
-    }
+
+        impl<S: StateMachine> Clone for $service<S> {
+            fn clone(&self) -> Self {
+                Self(self.0.clone())
+            }
+        }
+
+        impl<S: StateMachine> fmt::Debug for $service<S> {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_struct(stringify!($service)).field("name", &self.0.name).finish_non_exhaustive()
+            }
+        }
+    };
 }
 
-impl<S: StateMachine, H> Clone for Service<S, H> {
+service_methods!(Service, Node);
+service_methods!(FleetService, Fleet);
+
+impl<S: StateMachine, H> Clone for ServiceParts<S, H> {
     fn clone(&self) -> Self {
         Self {
             name: self.name,
@@ -208,11 +277,5 @@ impl<S: StateMachine, H> Clone for Service<S, H> {
             public_routes: self.public_routes.clone(),
             tasks: self.tasks.clone(),
         }
-    }
-}
-
-impl<S: StateMachine, H> fmt::Debug for Service<S, H> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Service").field("name", &self.name).finish_non_exhaustive()
     }
 }

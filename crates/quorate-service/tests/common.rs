@@ -11,7 +11,7 @@ use quorate_service::axum::extract::State;
 use quorate_service::axum::routing::{get, post};
 use quorate_service::axum::{Json, Router};
 use quorate_service::extension::cli::simulated::Console;
-use quorate_service::{ApiError, Client, Service};
+use quorate_service::{ApiError, Client, FleetService, Service};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -135,9 +135,17 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn start<S: StateMachine, H: Clone + Send + Sync + 'static>(
-        service: Service<S, H>,
+    pub(crate) fn start<S: StateMachine>(service: Service<S>, line: &str) -> Self {
+        Self::of(line, |arguments, console| service.main_on(arguments, console))
+    }
+
+    pub(crate) fn start_fleet(service: FleetService<Sum>, line: &str) -> Self {
+        Self::of(line, |arguments, console| service.main_on(arguments, console))
+    }
+
+    fn of<F: Future<Output = u8> + Send + 'static>(
         line: &str,
+        main: impl FnOnce(Vec<String>, Console) -> F,
     ) -> Self {
         let ((print, printed), (terminate, terminated)) = (watch::channel(String::new()), oneshot::channel());
         let (hangup, hangups) = mpsc::unbounded_channel();
@@ -146,8 +154,7 @@ impl Process {
             print.send_modify(|text| text.push_str(&String::from_utf8_lossy(bytes)));
         });
         let arguments = line.split(' ').map(str::to_owned).collect();
-        let exit =
-            tokio::spawn(service.main_on(arguments, Console { print, terminate: terminated, hangups }));
+        let exit = tokio::spawn(main(arguments, Console { print, terminate: terminated, hangups }));
         Self { printed, terminate, exit }
     }
 

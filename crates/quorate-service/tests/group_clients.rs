@@ -1,16 +1,16 @@
 //! Commands, queries, events, tasks and tokens of groups, mostly through a node without a replica.
 
-use quorate_node::fleet::{Fleet, GroupId, Limits};
+use quorate_node::fleet::{GroupId, Limits};
 use quorate_service::access::TokenRole;
 use quorate_service::axum::{Router, routing::get};
-use quorate_service::{Client, ClientError, Service};
+use quorate_service::{Client, ClientError, FleetService, Service};
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::common::{ANY_PORTS, LONG, Process, RESERVED, Sum, curl, within};
 
 /// A query with a number gets that many bytes.
-fn service() -> Service<Sum, Fleet<Sum>> {
+fn service() -> FleetService<Sum> {
     Service::in_groups("sums", Limits::default(), |_| Sum::default())
         .query(|sum, size: Option<usize>| size.map_or_else(|| sum.total.to_string(), |size| "x".repeat(size)))
         .feed(|sum| &sum.totals)
@@ -40,7 +40,7 @@ impl Pair {
                 async move { alive.closed().await }
             });
             let line = format!("serve --id {id} --data {}/{id} {ANY_PORTS}", folder.path().display());
-            let mut process = Process::start(service, &line);
+            let mut process = Process::start_fleet(service, &line);
             addresses.push(process.address().await);
             processes.push(process);
         }
@@ -60,7 +60,7 @@ impl Pair {
 
     async fn ok(&self, line: &str) -> String {
         let line = format!("{line} -s {} --timeout {}", self.addresses[0], LONG.as_secs());
-        let (exit, text) = Process::start(service(), &line).ended().await;
+        let (exit, text) = Process::start_fleet(service(), &line).ended().await;
         assert_eq!(exit, 0, "{line}: {text}");
         text
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_node::StateMachine;
 
-use super::Service;
+use super::ServiceParts;
 use crate::application::Application as _;
 use crate::cli::exit::Failure;
 use crate::cli::group::{self, GroupCommand};
@@ -61,16 +61,12 @@ pub fn parse<T: Parser>() -> T {
     cli::parse::main(T::command())
 }
 
-impl<S: StateMachine, H: Clone + Send + Sync + 'static> Service<S, H> {
-    /// Runs the command that the arguments of this process name: `serve`, `status`, `member`, `backup` and the others of
-    /// [`Command`]. It starts a runtime, so call it from a plain `main`.
-    pub fn main(self) -> ExitCode {
+impl<S: StateMachine, H: Clone + Send + Sync + 'static> ServiceParts<S, H> {
+    pub(super) fn main(self) -> ExitCode {
         self.main_with(async |command: NoSubcommand, _| match command {})
     }
 
-    /// As [`main`](Self::main), with subcommands of your own. `run` gets a client for `--server`, `--ca` and `--token-file`. The
-    /// documentation of `C` becomes the first line of the help.
-    pub fn main_with<C: Subcommand>(
+    pub(super) fn main_with<C: Subcommand>(
         self,
         run: impl AsyncFnOnce(C, Client<S>) -> Result<(), Failure>,
     ) -> ExitCode {
@@ -88,15 +84,12 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Service<S, H> {
         }
     }
 
-    /// As [`main`](Self::main), for a program that flattens [`Global`] and [`Command`] into a parser of its own. See
-    /// [`parse`].
-    pub fn run(self, global: Global, command: Command) -> ExitCode {
+    pub(super) fn run(self, global: Global, command: Command) -> ExitCode {
         cli::finish(global.json, self.carry_out(global, command))
     }
 
-    /// As [`main`](Self::main), with this console in place of the process. For tests.
     #[cfg(feature = "testing")]
-    pub async fn main_on(self, arguments: Vec<String>, console: cli::simulated::Console) -> u8 {
+    pub(super) async fn main_on(self, arguments: Vec<String>, console: cli::simulated::Console) -> u8 {
         let arguments: Vec<std::ffi::OsString> =
             [self.name.into()].into_iter().chain(arguments.into_iter().map(Into::into)).collect();
         let parsed = match self.has_groups() {

@@ -15,7 +15,7 @@ use super::relay::GroupReads;
 use super::state::{ServedStates, StateRoutes};
 use super::storage::{Started, StartedStates};
 use super::tokens::MetadataTokens;
-use super::{Service, state};
+use super::{Service, ServiceParts, state};
 use crate::access::{AccessError, TokenRole};
 use crate::application::{Hosted, TokenRequest, TokenSource};
 use crate::http::Server;
@@ -24,7 +24,7 @@ use crate::http::error::ApiError;
 use crate::http::routes::{JSON_BYTES_MAX, Terms, guard, public};
 
 pub(super) struct RunningService<S: StateMachine, H> {
-    service: Service<S, H>,
+    service: ServiceParts<S, H>,
     handle: H,
     node: Node<()>,
     state: Arc<StateRoutes<S>>,
@@ -41,13 +41,13 @@ impl Server {
     /// Start the node with [`Builder::client_addr`](quorate_node::Builder::client_addr), so that clients find the leader. The
     /// service keeps its access tokens in the [replicated metadata](Node::metadata) of the node.
     pub fn open<S: StateMachine>(&self, service: &Service<S>, node: Node<S>) {
-        self.host_and_work(RunningService::hosted(service.clone(), node.into()));
+        self.host_and_work(RunningService::hosted(service.0.clone(), node.into()));
     }
 }
 
 impl<S: StateMachine, H: Clone + Send + Sync + 'static> RunningService<S, H> {
     pub(super) fn hosted(
-        service: Service<S, H>,
+        service: ServiceParts<S, H>,
         Started { handle, states }: Started<S, H>,
     ) -> Arc<dyn Hosted> {
         let (accept, reads) = (service.accept.clone(), service.reads.clone());

@@ -13,7 +13,7 @@ use quorate_node::{
     Recovered, Replay, ReplayError, StartError, StateMachine, Survivor,
 };
 
-use super::Service;
+use super::ServiceParts;
 use super::running::RunningService;
 use crate::application::{Application, Hosted, Profile};
 use crate::config::StatePlace;
@@ -199,7 +199,7 @@ impl<S: StateMachine> ServiceStorage<S, Fleet<S>> for InGroups<S> {
     }
 }
 
-impl<S: StateMachine, H: Clone + Send + Sync + 'static> Application for Service<S, H> {
+impl<S: StateMachine, H: Clone + Send + Sync + 'static> Application for ServiceParts<S, H> {
     fn name(&self) -> &'static str {
         self.name
     }

@@ -7,7 +7,7 @@ use quorate_node::fleet::{Fleet, GroupError, GroupId, Limits, Placement};
 use quorate_service::axum::extract::{RawQuery, State};
 use quorate_service::axum::routing::post;
 use quorate_service::axum::{Json, Router};
-use quorate_service::{ApiError, Service};
+use quorate_service::{ApiError, FleetService, Service};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -54,7 +54,7 @@ pub(crate) fn service<const VERSION: u32>() -> Service<Notebook<VERSION>> {
 }
 
 /// The same with the keys spread over groups. The routes `/notes/command` and `/notes/query` stand for those under `/v1`.
-pub(crate) fn fleet() -> Service<Notebook, Fleet<Notebook>> {
+pub(crate) fn fleet() -> FleetService<Notebook> {
     let routes = |fleet| {
         let routes = [
             ("/notes/groups", post(create_groups)),

@@ -91,3 +91,14 @@ fn a_simulated_cluster_works() -> anyhow::Result<()> {
     assert_eq!(cluster.read_stale(leader, |bell| bell.rings), 1);
     Ok(())
 }
+
+#[test]
+fn a_task_gets_a_node_before_the_type_of_its_service_is_inferred() {
+    let with_task = |service| {
+        Service::task(service, |node| {
+            let _ = node.status();
+            async {}
+        })
+    };
+    assert!(format!("{:?}", with_task(Service::new("bell", Bell::default))).contains("bell"));
+}
