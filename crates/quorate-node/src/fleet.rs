@@ -113,7 +113,7 @@ use crate::node::Node;
 use crate::node::untyped::UntypedNode;
 use crate::state::application::ApplicationState;
 use crate::state::state_machine::StateMachine;
-use crate::storage::state_bytes::read_checked;
+use crate::state::stream::read_checked;
 
 /// Maximum index of a snapshot from which a group starts.
 const SEED_INDEX_MAX: u64 = 1 << 62;

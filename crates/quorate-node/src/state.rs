@@ -10,7 +10,7 @@
 //! | the command types of programs, and their comparison | `schema`, `command_types` |
 //! | what the node replicates for itself | `settings`, `quorums`, `replicated_metadata`, `idempotency` |
 //! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead` |
-//! | snapshots | `snapshots`, `header`, `transfers`, `stream` (sent without a file) |
+//! | snapshots | `snapshots`, `header`, `serde_snapshot`, `transfers`, `stream` (sent without a file) |
 //! | what members compare, and the result | `audit`, `divergences` |
 //! | events for subscribers | `feed`, `evicted_keys` |
 //! | utilities: a digest of serde values, a copy-on-write map | `fingerprint`, `shared_map` |
@@ -39,6 +39,7 @@ pub(crate) mod read_ahead;
 pub(crate) mod replicated;
 pub(crate) mod replicated_metadata;
 pub(crate) mod schema;
+mod serde_snapshot;
 pub(crate) mod settings;
 mod shared_map;
 pub(crate) mod snapshots;

@@ -44,6 +44,7 @@ mod operators;
 mod quorums;
 mod repair;
 mod replay;
+mod serde_snapshots;
 mod simulated;
 mod simulated_host;
 mod space;

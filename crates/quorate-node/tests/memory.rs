@@ -7,12 +7,15 @@
 mod common;
 
 use std::alloc::System;
-use std::io::{self, Read, Write};
+use std::fmt;
+use std::io::{self, Read, Seek as _, Write};
 
 use cap::Cap;
 use common::{DEADLINE, Place, within};
-use quorate_node::fleet::{Fleet, Placement};
+use quorate_node::fleet::{Fleet, HealthProblem, Placement};
 use quorate_node::{Builder, Node, Snapshot, StateMachine};
+use serde::de::{SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 #[global_allocator]
 static MEMORY: Cap<System> = Cap::new(System, usize::MAX);
@@ -69,6 +72,10 @@ fn builder(place: &Place, id: u64) -> Builder {
     place.builder(id).snapshot_keep(0)
 }
 
+async fn start_fleet(builder: Builder) -> Fleet<Long> {
+    within(Fleet::start(builder.snapshot_every(8).verify_every(None), |_| Long::default())).await.unwrap()
+}
+
 async fn start(builder: Builder) -> Node<Long> {
     within(builder.start(Long::default())).await.unwrap()
 }
@@ -103,12 +110,9 @@ async fn a_snapshot_larger_than_memory_is_built_sent_installed_and_read_back() {
 async fn a_group_larger_than_memory_is_moved_loaded_backed_up_restored_and_recovered() {
     let _turn = TURN.lock().await;
     let place = Place::new();
-    let start = async |builder: Builder| {
-        within(Fleet::start(builder.snapshot_every(8).verify_every(None), |_| Long::default())).await.unwrap()
-    };
     let read = async |fleet: &Fleet<Long>| fleet.group(1).read(|state| state.0).await.unwrap();
-    let one = start(builder(&place, 1).bootstrap()).await;
-    let two = start(builder(&place, 2).join_as_learner(place.addr(1))).await;
+    let one = start_fleet(builder(&place, 1).bootstrap()).await;
+    let two = start_fleet(builder(&place, 2).join_as_learner(place.addr(1))).await;
     let group = one.create(1, Placement::voters([1])).await.unwrap();
     MEMORY.set_limit(MEMORY.allocated() + HEADROOM_BYTES).unwrap();
     for _ in 0..8 {
@@ -118,7 +122,7 @@ async fn a_group_larger_than_memory_is_moved_loaded_backed_up_restored_and_recov
     one.place(1, Placement::voters([2])).await.unwrap();
     assert!(two.status().await.unwrap().counters.snapshots_installed > 0);
     within(two.shutdown()).await;
-    let two = start(builder(&place, 2)).await;
+    let two = start_fleet(builder(&place, 2)).await;
     assert_eq!(read(&two).await, 7);
 
     one.backup_to(place.path("backup")).await.unwrap();
@@ -131,5 +135,102 @@ async fn a_group_larger_than_memory_is_moved_loaded_backed_up_restored_and_recov
     one.node().force_remove(2).await.unwrap();
     assert_eq!(one.recover(place.path("survivors")).await.unwrap().created, 1);
     assert_eq!(read(&one).await, 7);
+    MEMORY.set_limit(usize::MAX).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parts_larger_than_memory_are_imported() {
+    let _turn = TURN.lock().await;
+    let place = Place::new();
+    let old = start(builder(&place, 1).bootstrap()).await;
+    old.propose(7).await.unwrap();
+    old.backup_to(place.path("backup")).await.unwrap();
+    let fleet = start_fleet(builder(&place, 2).bootstrap()).await;
+    MEMORY.set_limit(MEMORY.allocated() + HEADROOM_BYTES).unwrap();
+    let divide = |old: Long| [1, 2].map(|id| (id, Placement::voters([2]), Long(old.0 + id)));
+    fleet.import(place.path("backup"), Long::default(), divide).await.unwrap();
+    for id in [1, 2] {
+        assert_eq!(fleet.group(id).read(|state| state.0).await.unwrap(), 7 + id);
+    }
+    MEMORY.set_limit(usize::MAX).unwrap();
+}
+
+/// Only node 2 has an intact snapshot, and only node 1 the last entry.
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_survivors_larger_than_memory_are_merged() {
+    let _turn = TURN.lock().await;
+    let place = Place::new();
+    let one = start_fleet(builder(&place, 1).bootstrap()).await;
+    let two = start_fleet(builder(&place, 2).join_as_learner(place.addr(1))).await;
+    let three = start_fleet(builder(&place, 3).join_as_learner(place.addr(1))).await;
+    let group = one.create(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+    for _ in 0..8 {
+        group.propose(7).await.unwrap();
+    }
+    for fleet in [&one, &two] {
+        common::fleet::replica(fleet, 1, |status| status.snapshot_bytes > 0).await;
+        fleet.group(1).read(|_| ()).await.unwrap();
+    }
+    two.shutdown().await;
+    group.propose(8).await.unwrap();
+    three.abort().await;
+    one.shutdown().await;
+    common::recovery::rot_snapshots(&place, 1);
+    let (one, _two) = tokio::join!(start_fleet(builder(&place, 1)), start_fleet(builder(&place, 2)));
+    common::fleet::replica(&one, 1, |it| matches!(it.illness, Some(HealthProblem::Damaged { .. }))).await;
+    one.node().force_remove(3).await.unwrap();
+    let survey = async || one.survey().await;
+    common::fleet::eventually(survey, |survey| survey.nodes.len() == 2).await;
+    MEMORY.set_limit(MEMORY.allocated() + HEADROOM_BYTES).unwrap();
+    assert_eq!(one.recover(place.path("survivors")).await.unwrap().created, 1);
+    assert_eq!(one.group(1).read(|state| state.0).await.unwrap(), 8);
+    MEMORY.set_limit(usize::MAX).unwrap();
+}
+
+/// A number that serde writes as a list of as many long strings.
+#[derive(Debug, Clone, PartialEq)]
+struct Pieces(usize);
+
+impl Serialize for Pieces {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_seq(std::iter::repeat_n("x".repeat(PIECE_BYTES), self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Pieces {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        input.deserialize_seq(Self(0))
+    }
+}
+
+impl<'de> Visitor<'de> for Pieces {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Self, A::Error> {
+        while list.next_element::<String>()?.is_some() {
+            self.0 += 1;
+        }
+        Ok(self)
+    }
+}
+
+#[test]
+fn a_serde_snapshot_larger_than_memory_is_checked_written_and_read_in_both_formats() {
+    // Less than above, because JSON is slow without optimization.
+    const LIMIT_BYTES: usize = 6 << 20;
+    let _turn = TURN.blocking_lock();
+    MEMORY.set_limit(MEMORY.allocated() + LIMIT_BYTES).unwrap();
+    // JSON has no infinite numbers.
+    for number in [0.0, f64::INFINITY] {
+        let (state, mut file) =
+            ((number, Pieces(2 * LIMIT_BYTES / PIECE_BYTES)), tempfile::tempfile().unwrap());
+        <(f64, Pieces)>::write_snapshot(state.freeze(), &mut file).unwrap();
+        file.rewind().unwrap();
+        assert_eq!(state.read_snapshot(&mut file).unwrap(), state);
+    }
     MEMORY.set_limit(usize::MAX).unwrap();
 }

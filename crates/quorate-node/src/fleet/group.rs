@@ -189,9 +189,17 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read`](Self::read).
     pub async fn snapshot(&self) -> Result<GroupSnapshot, GroupError> {
+        self.in_memory(self.save_without_extras(Spool::default(), Duration::ZERO).await?)
+    }
+
+    pub(crate) async fn save_without_extras(
+        &self,
+        spool: Spool,
+        extra_time: Duration,
+    ) -> Result<SavedState, GroupError> {
         let mut budget = self.retry_budget();
         let machine = self.client.read(self.id, false, &mut budget).await?;
-        self.export(machine, &budget, Duration::ZERO, FrozenReplica::without_extras).await
+        self.export(machine, &budget, extra_time, |frozen| frozen.without_extras(spool)).await
     }
 
     pub(crate) async fn save(&self) -> Result<SavedState, GroupError> {
@@ -207,10 +215,20 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read_stale`](Self::read_stale). [`GroupError::Failed`] if the replica has joined the group later, and is still empty.
     pub async fn snapshot_stale(&self) -> Result<GroupSnapshot, GroupError> {
+        self.in_memory(self.save_stale(Spool::default(), Duration::ZERO).await?)
+    }
+
+    /// The state as it is, without its extras.
+    pub(crate) async fn save_stale(
+        &self,
+        spool: Spool,
+        extra_time: Duration,
+    ) -> Result<SavedState, GroupError> {
         let mut budget = self.retry_budget();
         let (plan, key) = self.client.local_replica(self.id, &budget).await?;
         let (_, machine) = self.client.read_stale(self.id, &mut budget).await?;
-        let snapshot = self.export(machine, &budget, Duration::ZERO, FrozenReplica::without_extras).await?;
+        let snapshot =
+            self.export(machine, &budget, extra_time, |frozen| frozen.without_extras(spool)).await?;
         // The key of an initial replica equals the generation. Any other replica is empty until it receives the group's state. A caller
         // would take that empty state for the group's, and abandon the replicas that have the data.
         if snapshot.index == 0 && key != plan.generation {
@@ -258,6 +276,25 @@ impl<S: StateMachine> Group<S> {
         })
     }
 
+    /// Waits until [`locate`](Self::locate) would return something other than `known`, without a timeout. Only a node with a replica is
+    /// woken by an election.
+    pub async fn location_changed(&self, known: &GroupLocation) {
+        let state = self.client.node.inner().local.state();
+        loop {
+            let next = state.applied().map_or(0, |applied| applied.saturating_add(1));
+            let Some(plan) = self.client.catalog.plan(self.id) else { return };
+            let elected = plan.leader.elected.notified();
+            if self.locate().await.ok().as_ref() != Some(known) {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = elected => {}
+                _ = state.wait_applied_index(next) => {}
+            }
+        }
+    }
+
     /// The status of the replica on this node.
     ///
     /// # Errors
@@ -292,6 +329,14 @@ impl<S: StateMachine> Group<S> {
         let frees_space = S::frees_space(&command);
         drop(command);
         Box::pin(self.client.propose(self.id, encoded, frees_space, self.retry_budget())).await
+    }
+
+    /// Converts a state from a spool without a disk.
+    fn in_memory(&self, SavedState { index, bytes, .. }: SavedState) -> Result<GroupSnapshot, GroupError> {
+        Ok(GroupSnapshot {
+            index,
+            state: bytes.into_bytes().map_err(|error| self.failed(&error.to_string()))?,
+        })
     }
 
     fn typed(&self, machine: &ReplicaState) -> Result<Arc<ApplicationState<S>>, GroupError> {

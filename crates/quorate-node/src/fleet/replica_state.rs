@@ -25,7 +25,7 @@ use super::entry::{
 };
 use super::extras::{GroupExtras, SavedState, check_request_index};
 use super::spool::Spool;
-use super::types::{GroupId, GroupSnapshot};
+use super::types::GroupId;
 use super::wire::CallOutcome;
 use crate::api::time::Time;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
@@ -33,7 +33,8 @@ use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, decode_first, invalid, unpanicked};
 use crate::state::command_types::CommandTypes;
 use crate::state::replicated_metadata::ApplyPoint;
-use crate::storage::state_bytes::{StateBytes, read_checked, write_checked};
+use crate::state::stream::{read_checked, write_checked};
+use crate::storage::state_bytes::StateBytes;
 
 /// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -482,6 +483,7 @@ impl FrozenReplica {
     }
 
     /// The whole snapshot in memory.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn snapshot(self) -> Result<Vec<u8>, String> {
         let mut bytes = Vec::new();
         self.write_snapshot(&mut bytes).map(|()| bytes).map_err(unwritten)
@@ -498,11 +500,10 @@ impl FrozenReplica {
         Ok(SavedState { index, extras_bytes: extras.len(), bytes })
     }
 
-    /// The state for applications.
-    pub(crate) fn without_extras(self) -> Result<GroupSnapshot, String> {
-        let (index, mut state) = (self.applied().map_or(0, |applied| applied.index), Vec::new());
-        self.write_after(&[], &mut state).map_err(unwritten)?;
-        Ok(GroupSnapshot { index, state: state.into() })
+    /// The state for applications, and for nodes of release acaaaa0.
+    pub(crate) fn without_extras(mut self, spool: Spool) -> Result<SavedState, String> {
+        self.header.extras = None;
+        self.export(spool)
     }
 
     fn write_after(mut self, head: &[u8], mut out: impl Write) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Collects the state of a group for a backup or a recovery, in a snapshot file without a name.
+//! Collects the state of a group for a backup, an import or a recovery, in a snapshot file without a name.
 //!
 //! The state cannot go straight to its reader. Backup files and queries name its size first, a frozen state can be written only once, and
 //! a backup asks another replica if a transfer breaks.
@@ -70,6 +70,11 @@ impl Spool {
         Host::default().blocking(move || self.write_all(&piece).map(|()| self)).await?
     }
 
+    /// The number of bytes so far.
+    pub(crate) fn size(&self) -> u64 {
+        self.file.as_ref().map_or(0, |file| file.data_len()).saturating_add(self.buffer.len() as u64)
+    }
+
     /// Blocks.
     pub(crate) fn finish(self) -> io::Result<StateBytes> {
         let Some(mut file) = self.file else { return Ok(StateBytes::Memory(self.buffer.into())) };
@@ -81,7 +86,7 @@ impl Spool {
         let Some(setup) = &self.setup else { return Ok(()) };
         let written = self.file.as_ref().map_or(0, |file| file.data_len());
         // The backup may be written to the same disk, so leave space for a second copy.
-        let needed = written.saturating_add(self.buffer.len() as u64).saturating_mul(2);
+        let needed = self.size().saturating_mul(2);
         if setup.log.has_space_for_stream(needed, written, 0) {
             // The key appears only in the temporary name.
             self.file = self.file.take().or_else(|| setup.snapshots.create(0, 0).ok().map(Box::new));

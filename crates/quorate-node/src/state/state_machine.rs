@@ -12,6 +12,7 @@ use crate::state::command::{Format, invalid};
 use crate::state::fingerprint::value_digest;
 use crate::state::schema::fields::FieldDigests;
 use crate::state::schema::{Schema, type_digest};
+use crate::state::serde_snapshot;
 
 /// A state that is replicated by applying the same commands in the same order on every node.
 ///
@@ -290,7 +291,10 @@ pub trait StateMachine: Snapshot {
 /// because the keys of a map are not text, it is written in postcard, to which no field can be added. If the state does
 /// not decode to the same state, no snapshot is stored: the log is kept instead, and an error is logged.
 ///
-/// This takes time, and memory for two more copies. For a large state, implement this trait with a
+/// Above 1 MiB, the bytes are streamed. Only strings that a `Deserialize` may borrow stay in memory until the state is decoded: those of
+/// hand-written visitors, and within `flatten`, `untagged` and `tag`.
+///
+/// The clone and the check take time, and memory for two more copies of the state. For a large one, implement this trait with a
 /// [`Frozen`](Self::Frozen) type that is cheap to create, such as a persistent map.
 ///
 /// ```
@@ -424,23 +428,11 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 
     fn write_snapshot(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
-        // JSON keeps field names, so later versions can add fields. But it cannot hold maps whose keys are not text.
-        let (format, state) = match Format::Json.encode_checked(&frozen) {
-            Ok(state) => (Format::Json, state),
-            Err(_) => (Format::Postcard, Format::Postcard.encode_checked(&frozen).map_err(invalid)?),
-        };
-        out.write_all(&[format.number()])?;
-        out.write_all(&state)
+        serde_snapshot::write(frozen, out)
     }
 
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<S> {
-        let mut bytes = Vec::new();
-        input.read_to_end(&mut bytes)?;
-        let (number, state) = bytes.split_first().ok_or_else(|| invalid("the snapshot holds no state"))?;
-        let format = Format::numbered(*number).ok_or_else(|| {
-            invalid(format!("the state has format {number}, which this version does not read"))
-        })?;
-        format.decode(state).map_err(|cause| invalid(format!("the state cannot be read: {cause}")))
+        serde_snapshot::read(input)
     }
 }
 

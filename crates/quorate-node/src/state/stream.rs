@@ -2,10 +2,12 @@
 //!
 //! Receivers need the length and the checksum first, so the view is written once only to count. Then a thread writes it again, as fast
 //! as it is read. The storage engine keeps the data of the view until the stream is dropped or closed.
+//!
+//! The adapters through which other snapshots are read and written are here too.
 
 use std::collections::VecDeque;
-use std::io::{self, BufWriter, Write};
-use std::sync::mpsc::{Receiver, SendError, SyncSender, channel, sync_channel};
+use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SendError, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, mem};
@@ -23,6 +25,9 @@ const PIECES_AHEAD_MAX: usize = 4;
 /// Maximum number of pieces that stay after they were read. A transfer that was interrupted continues a little before the place where
 /// it stopped. To go back further, the view is written again from its beginning.
 const PIECES_BEHIND_MAX: usize = 64;
+
+/// Time without a read after which the writer of [`read_once`] may get twice as far ahead.
+const STALL_MAX: Duration = Duration::from_millis(500);
 
 type Piece = io::Result<Vec<u8>>;
 
@@ -98,7 +103,7 @@ impl ViewStream {
                 return Err(closed());
             }
             if offset < pass.end {
-                return io::Read::read(&mut pass.bytes_at(offset).unwrap_or_default(), buffer);
+                return Read::read(&mut pass.bytes_at(offset).unwrap_or_default(), buffer);
             }
             pass.advance()?;
         }
@@ -130,6 +135,54 @@ impl ViewStream {
     }
 }
 
+/// The bytes of a view, for a reader that needs no length and does not go back.
+///
+/// Both ends run code of the application, which may share a lock, as that of a string interner. The writer would wait for the reader with
+/// the lock held, and the reader for the lock. So the window grows while the reader stalls, at most to the size of the view.
+pub(crate) fn read_once(mut write: WriteSnapshot) -> io::Result<impl Read> {
+    let (host, (pieces, ahead), (consumed, progress)) = (Host::default(), channel(), channel());
+    let mut window = if host.has_threads() { PIECE_BYTES } else { usize::MAX };
+    let mut unread = 0_usize;
+    let send = move |piece: Piece| {
+        unread = unread.saturating_sub(progress.try_iter().sum());
+        while unread > window {
+            match progress.recv_timeout(STALL_MAX) {
+                Ok(read) => unread = unread.saturating_sub(read),
+                Err(RecvTimeoutError::Timeout) => window = window.saturating_mul(2),
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+        }
+        unread = unread.saturating_add(piece.as_ref().map_or(0, Vec::len));
+        pieces.send(piece)
+    };
+    let run = move || send_pieces(&mut write, send);
+    if host.has_threads() {
+        host.thread("quorate-view", run)?
+    } else {
+        run()
+    }
+    Ok(PieceReader { ahead, piece: Cursor::default(), consumed })
+}
+
+struct PieceReader {
+    ahead: Receiver<Piece>,
+    piece: Cursor<Vec<u8>>,
+    /// Gets the size of each read.
+    consumed: Sender<usize>,
+}
+
+impl Read for PieceReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.piece.position() == self.piece.get_ref().len() as u64
+            && let Ok(piece) = self.ahead.recv()
+        {
+            self.piece = Cursor::new(piece?);
+        }
+        // The writer may have ended.
+        self.piece.read(buffer).inspect(|read| _ = self.consumed.send(*read))
+    }
+}
+
 /// Writes a view as fast as it is read.
 fn on_thread(host: &Host, mut write: WriteSnapshot) -> io::Result<Request> {
     let (requests, requested) = channel::<SyncSender<Piece>>();
@@ -151,8 +204,8 @@ fn in_place(mut write: WriteSnapshot) -> Request {
     })
 }
 
-fn send_pieces(write: &mut WriteSnapshot, send: impl Fn(Piece) -> Result<(), SendError<Piece>>) {
-    let send = |piece| send(piece).map_err(|_| io::Error::other("the view has no reader"));
+fn send_pieces(write: &mut WriteSnapshot, mut send: impl FnMut(Piece) -> Result<(), SendError<Piece>>) {
+    let mut send = |piece| send(piece).map_err(|_| io::Error::other("the view has no reader"));
     if let Err(error) = write_pieces(write, |piece| send(Ok(piece.to_vec()))) {
         drop(send(Err(error)));
     }
@@ -179,7 +232,10 @@ impl Pass {
 }
 
 /// Writes a view, and passes it to `take` in pieces.
-fn write_pieces(write: &mut WriteSnapshot, take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+pub(crate) fn write_pieces(
+    write: &mut WriteSnapshot,
+    take: impl FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
     let mut out = BufWriter::with_capacity(PIECE_BYTES, ChunkWriter(take));
     let panicked = |panic| io::Error::other(format!("the state machine panicked: {panic}"));
     unpanicked(|| write(&mut out)).map_err(panicked)??;
@@ -197,6 +253,58 @@ impl<F: FnMut(&[u8]) -> io::Result<()>> Write for ChunkWriter<F> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Lends a buffered `input` to the application, and then reads the rest, because only the last read verifies the checksum. Blocks.
+///
+/// An error of `input` takes precedence over the result. Otherwise a damaged file would look like a fault of the state machine.
+pub(crate) fn read_checked<T>(input: impl Read, read: impl FnOnce(&mut dyn Read) -> T) -> io::Result<T> {
+    let mut input = BufReader::new(ErrorLatch { stream: input, error: None });
+    let result = read(&mut input);
+    let rest = io::copy(&mut input, &mut io::sink());
+    input.into_inner().error.map_or(rest, Err).map(|_| result)
+}
+
+/// Lends `out` to the application, and fails if a write has failed. A `BufWriter` that is dropped hides that, and truncates the snapshot.
+pub(crate) fn write_checked(
+    out: impl Write,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut out = ErrorLatch { stream: out, error: None };
+    let written = write(&mut out);
+    out.error.map_or(written, Err)
+}
+
+/// Keeps the first error of a stream, and repeats it.
+struct ErrorLatch<S> {
+    stream: S,
+    error: Option<io::Error>,
+}
+
+impl<S> ErrorLatch<S> {
+    fn call<T>(&mut self, call: impl FnOnce(&mut S) -> io::Result<T>) -> io::Result<T> {
+        let result = self.error.take().map_or_else(|| call(&mut self.stream), Err);
+        result.map_err(|error| match error.kind() {
+            io::ErrorKind::Interrupted => error,
+            _ => io::Error::other(self.error.insert(error).to_string()),
+        })
+    }
+}
+
+impl<S: Read> Read for ErrorLatch<S> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.call(|stream| stream.read(buffer))
+    }
+}
+
+impl<S: Write> Write for ErrorLatch<S> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.call(|stream| stream.write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.call(Write::flush)
     }
 }
 

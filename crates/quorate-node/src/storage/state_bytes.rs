@@ -1,6 +1,6 @@
 //! [`StateBytes`]: the encoded state of a group on its way to or from a backup. A small one is in memory, and a large one in a file.
 
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
@@ -56,6 +56,21 @@ impl StateBytes {
         self.read_exact(&mut piece).map(|()| piece.into())
     }
 
+    /// Removes `count` bytes from the beginning, and returns them without loading them. Blocks, because it computes their checksum.
+    pub(crate) fn split_range(&mut self, count: u64) -> io::Result<Self> {
+        if count > self.len() {
+            return Err(invalid("a state is cut short; try again"));
+        }
+        let Self::File(mut range) = self.clone() else {
+            return self.split_to(count as usize).map(Self::Memory);
+        };
+        io::copy(&mut self.by_ref().take(count), &mut io::sink())?;
+        if let Self::File(rest) = self {
+            (range.len, range.expected) = (count, rest.checksum);
+        }
+        Ok(Self::File(range))
+    }
+
     /// Runs `read` on a thread that may block, if the bytes are in a file.
     pub(crate) async fn unblocked<T: Send + 'static>(
         self,
@@ -108,54 +123,5 @@ impl From<SnapshotReader<HostDirectory>> for StateBytes {
         let (len, expected) = (file.data_len(), file.data_crc());
         let read_at = Arc::new(move |buffer: &mut [u8], offset| file.read_at(buffer, offset));
         Self::File(FileRange { read_at, offset: 0, len, checksum: 0, expected })
-    }
-}
-
-/// Lends a buffered `input` to the application, and then reads the rest, because only the last read verifies the checksum. Blocks.
-///
-/// An error of `input` takes precedence over the result. Otherwise a damaged file would look like a fault of the state machine.
-pub(crate) fn read_checked<T>(input: impl Read, read: impl FnOnce(&mut dyn Read) -> T) -> io::Result<T> {
-    let mut input = BufReader::new(ErrorLatch { stream: input, error: None });
-    let result = read(&mut input);
-    let rest = io::copy(&mut input, &mut io::sink());
-    input.into_inner().error.map_or(rest, Err).map(|_| result)
-}
-
-/// Lends `out` to the application, and fails if a write has failed. A `BufWriter` that is dropped hides that, and truncates the snapshot.
-pub(crate) fn write_checked(
-    out: impl Write,
-    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-) -> io::Result<()> {
-    let mut out = ErrorLatch { stream: out, error: None };
-    let written = write(&mut out);
-    out.error.map_or(written, Err)
-}
-
-/// Keeps the first error of a stream, and repeats it.
-struct ErrorLatch<S> {
-    stream: S,
-    error: Option<io::Error>,
-}
-
-impl<S> ErrorLatch<S> {
-    fn call<T>(&mut self, call: impl FnOnce(&mut S) -> io::Result<T>) -> io::Result<T> {
-        let result = self.error.take().map_or_else(|| call(&mut self.stream), Err);
-        result.map_err(|error| io::Error::other(self.error.insert(error).to_string()))
-    }
-}
-
-impl<S: Read> Read for ErrorLatch<S> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.call(|stream| stream.read(buffer))
-    }
-}
-
-impl<S: Write> Write for ErrorLatch<S> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.call(|stream| stream.write(bytes))
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.call(Write::flush)
     }
 }

@@ -14,18 +14,21 @@ use crate::fleet::catalog::CatalogCommand;
 use crate::fleet::entry::extend;
 use crate::fleet::error::GroupError;
 use crate::fleet::extras::{GroupExtras, SavedState};
+use crate::fleet::spool::{EncodedState, Spool};
 use crate::fleet::types::{GroupId, Placement};
 use crate::offline::restore::read_for_import;
 use crate::state::fingerprint::mix;
 use crate::state::state_machine::StateMachine;
+use crate::state::stream::write_checked;
 use crate::storage::backup_file::BackupError;
+use crate::storage::state_bytes::StateBytes;
 
 struct DividedBackup {
     /// Of the backup, and of the ids of the groups.
     digest: u64,
     origin: Origin,
     metadata: Bytes,
-    groups: Vec<(SavedGroup, Bytes)>,
+    groups: Vec<(SavedGroup, StateBytes)>,
 }
 
 impl<S: StateMachine> Fleet<S> {
@@ -34,7 +37,8 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// After an error or a crash, call it again with the same backup. Groups that it has created are left as they are, so `divide` must
     /// return the same each time; after changing it, import into a new cluster. It runs on a thread that may block, and
-    /// all its parts are in memory at once. After a success, a further call in this cluster changes nothing.
+    /// all its parts are in memory at once. Their snapshots pass through a [temporary file](crate::docs::groups#snapshots).
+    /// After a success, a further call in this cluster changes nothing.
     ///
     /// No group repeats a log index or a time of the backup. The [replicated metadata](crate::Node::metadata), which has the tokens of a
     /// service, comes along [unless this cluster has other metadata](Restored::kept_metadata). Old request ids are expired.
@@ -50,18 +54,19 @@ impl<S: StateMachine> Fleet<S> {
         empty: Old,
         divide: impl FnOnce(Old) -> Parts + Send + 'static,
     ) -> Result<Restored, BackupError> {
-        let file = backup.into();
-        let divided = blocking(move || DividedBackup::read(&file, empty, divide)).await?;
+        let (file, spool) = (backup.into(), Spool::new(&self.client.setup));
+        let divided = blocking(move || DividedBackup::read(&file, empty, divide, spool)).await?;
         Box::pin(self.untyped().import_groups(divided)).await
     }
 }
 
 impl DividedBackup {
-    /// Blocks.
+    /// Blocks. All parts share one spool: with one each, thousands of them would stay in memory, or use up the file descriptors.
     fn read<Old: StateMachine, S: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
         file: &Path,
         empty: Old,
         divide: impl FnOnce(Old) -> Parts,
+        mut spool: Spool,
     ) -> Result<Self, BackupError> {
         let (state, info, old, time_and_date) = read_for_import(file, empty)?;
         // A snapshot that was copied from a data directory has no cluster id.
@@ -77,14 +82,24 @@ impl DividedBackup {
             if !ids.insert(id) {
                 return Err(refused("two parts have this id; give each group one state".to_owned()));
             }
-            let (mut bytes, extras_bytes) = (extras.clone(), extras.len().try_into().ok());
-            S::write_snapshot(part.freeze(), &mut bytes).map_err(|error| refused(error.to_string()))?;
+            let (start, extras_bytes) = (spool.size(), extras.len().try_into().ok());
+            write_checked(&mut spool, |out| {
+                out.write_all(&extras).and_then(|()| S::write_snapshot(part.freeze(), out))
+            })
+            .map_err(|error| refused(error.to_string()))?;
             // `restore_group` uses the generation and the term only if the origin is stale, which that of an import is not.
             groups.push((
                 SavedGroup { id, generation: 0, placement, index, term: None, extras_bytes },
-                bytes.into(),
+                spool.size().saturating_sub(start),
             ));
         }
+        let groups = spool.finish().and_then(|mut all| {
+            groups.into_iter().map(|(group, size)| Ok((group, all.split_range(size)?))).collect()
+        });
+        let groups = groups.map_err(|error| BackupError::NotRestored {
+            what: "the backup".to_owned(),
+            cause: format!("cannot store a temporary copy of its parts: {error}"),
+        })?;
         let origin = Origin { cluster_id, is_stale: false, time_and_date };
         Ok(Self { digest, origin, metadata: old.metadata.bytes, groups })
     }
@@ -138,7 +153,7 @@ impl Fleet<()> {
     }
 
     /// Chooses the nodes of all groups with the same number of copies together. One by one, concurrent groups would all get the same.
-    async fn choose_nodes(&self, groups: &mut [(SavedGroup, Bytes)]) -> Result<(), GroupError> {
+    async fn choose_nodes(&self, groups: &mut [(SavedGroup, StateBytes)]) -> Result<(), GroupError> {
         for copies in BTreeSet::from_iter(groups.iter().filter_map(|(group, _)| group.placement.copies)) {
             let asked = Placement::copies(copies);
             let alike = Vec::from_iter(
@@ -155,11 +170,11 @@ impl Fleet<()> {
         &self,
         &DividedBackup { digest, origin, .. }: &DividedBackup,
         group: &SavedGroup,
-        state: &Bytes,
+        state: &StateBytes,
     ) -> Result<Restored, GroupError> {
         // A restore would make do with fewer voters if a node has not joined yet.
         self.check(&group.placement, &self.client.retry_budget(self.timeout)).await?;
-        let restored = self.restore_group(origin, group.clone(), state.clone().into()).await?;
+        let restored = self.restore_group(origin, group.clone(), EncodedState(state.clone())).await?;
         // A group from a rehearsal with an older backup must not pass for one of this import.
         if restored.existing > 0 && self.extras_of(group.id).await?.import != Some(digest) {
             let cause = "it exists, and is not from this backup with these groups; import into a new cluster"

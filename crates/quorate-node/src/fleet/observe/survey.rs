@@ -28,7 +28,7 @@ use crate::fleet::error::GroupError;
 use crate::fleet::extras::SavedState;
 use crate::fleet::recovery::rebuild::Rebuilt;
 use crate::fleet::recovery::survivors::ReplicaReport;
-use crate::fleet::spool::Spool;
+use crate::fleet::spool::{SPOOL_TIME, Spool};
 use crate::fleet::types::{FleetStatus, GroupId, GroupStatus, Placement};
 use crate::fleet::{Fleet, WeakFleet};
 use crate::state::state_machine::StateMachine;
@@ -281,8 +281,8 @@ impl Fleet<()> {
         let SavedState { index, extras_bytes, bytes } = match generation {
             Some(_) => group.save().await?,
             // An earlier version would take the extras for a part of the state.
-            None if is_stale => group.snapshot_stale().await?.into(),
-            None => group.snapshot().await?.into(),
+            None if is_stale => group.save_stale(Spool::of(self), SPOOL_TIME).await?,
+            None => group.save_without_extras(Spool::of(self), SPOOL_TIME).await?,
         };
         // A read of a sealed group continues with the next group of that id.
         if generation.is_some_and(|generation| self.plan_of(id, generation).is_none()) {

@@ -6,21 +6,24 @@
 //! else is taken from another survivor: it may be uncommitted, and overwritten in the goal.
 
 use std::collections::BTreeMap;
+use std::io::{self, Read as _, Write as _};
 
 use bytes::Bytes;
 use quorate_core::log::next_index;
 use serde::{Deserialize, Serialize};
 
 use super::rebuild::{Rebuilt, StateReplay};
-use crate::fleet::entry::{EntryHeader, LeaderId, LogId};
-use crate::fleet::replica_state::ReplicaHeader;
+use crate::fleet::entry::{EntryHeader, LeaderId, LogId, extend};
 use crate::fleet::spool::Spool;
+use crate::state::command::{decode, invalid};
 use crate::storage::state_bytes::StateBytes;
 
 /// All that can be read of a replica.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Remains {
-    pub(crate) snapshots: Vec<Bytes>,
+    /// Each with its last entry.
+    #[serde(skip)]
+    pub(crate) snapshots: Vec<(LogId, StateBytes)>,
     /// The entry before its log.
     pub(crate) purged: Option<LogId>,
     /// In the order of their indexes, with gaps.
@@ -44,7 +47,7 @@ struct SparseLog {
 struct Merged {
     log: SparseLog,
     /// The newest snapshot of that log.
-    snapshot: Option<(LogId, Bytes)>,
+    snapshot: Option<(LogId, StateBytes)>,
     /// Its last entry, unless later ones may be lost.
     goal: Option<LogId>,
 }
@@ -56,7 +59,7 @@ pub(crate) fn rebuild(
     spool: Spool,
 ) -> Result<(Rebuilt, StateBytes), String> {
     let Merged { log, snapshot, goal } = merge(survivors);
-    let snapshot = snapshot.map(|(_, snapshot)| snapshot.into());
+    let snapshot = snapshot.map(|(_, snapshot)| snapshot);
     let machine = replay.run(snapshot.as_ref(), u64::MAX, |indexes, visit| {
         let mut entries = indexes.map_while(|index| log.entries.get(&index)?.1.as_ref());
         let _ = entries.all(visit);
@@ -67,9 +70,9 @@ pub(crate) fn rebuild(
 
 fn merge(survivors: &[Remains]) -> Merged {
     let logs: Vec<_> = survivors.iter().map(SparseLog::of).collect();
-    let snapshots = || survivors.iter().flat_map(|survivor| &survivor.snapshots).filter_map(with_last_entry);
+    let snapshots = || survivors.iter().flat_map(|survivor| &survivor.snapshots);
     let lasts = logs.iter().zip(survivors).map(|(log, survivor)| {
-        let in_snapshot = survivor.snapshots.iter().filter_map(with_last_entry).map(|(last, _)| last).max();
+        let in_snapshot = survivor.snapshots.iter().map(|(last, _)| *last).max();
         (log.last().max(in_snapshot), !survivor.has_lost_records)
     });
     let (last, is_whole) = lasts.max().unwrap_or_default();
@@ -79,7 +82,7 @@ fn merge(survivors: &[Remains]) -> Merged {
         if survivor.vote.zip(last).is_some_and(|(vote, last)| vote <= last.leader_id) {
             let in_log =
                 log.entries.values().map(|(id, _)| *id).rfind(|id| Some(id.index) <= survivor.committed);
-            let in_snapshots = survivor.snapshots.iter().filter_map(with_last_entry).map(|(last, _)| last);
+            let in_snapshots = survivor.snapshots.iter().map(|(last, _)| *last);
             merged.extend(in_snapshots.chain(in_log).map(|id| (id, None)));
         }
     }
@@ -88,12 +91,35 @@ fn merge(survivors: &[Remains]) -> Merged {
         let fitting = log.entries.values().rev().skip_while(|(id, _)| !merged.had(*id));
         merged.extend(fitting.cloned().collect::<Vec<_>>());
     }
-    let snapshot = snapshots().filter(|(last, _)| merged.had(*last)).max_by_key(|(last, _)| *last);
+    let snapshot = snapshots().filter(|(last, _)| merged.had(*last)).max_by_key(|(last, _)| *last).cloned();
     Merged { log: merged, snapshot, goal: last.filter(|_| is_whole) }
 }
 
-fn with_last_entry(snapshot: &Bytes) -> Option<(LogId, Bytes)> {
-    Some((ReplicaHeader::of(snapshot).ok()?.0.applied?, snapshot.clone()))
+impl Remains {
+    /// Writes the length of a header, that header with all but the bytes of the snapshots, and then those. Blocks.
+    pub(crate) fn encode(self, mut spool: Spool) -> io::Result<StateBytes> {
+        let sizes = Vec::from_iter(self.snapshots.iter().map(|(last, snapshot)| (*last, snapshot.len())));
+        let header = extend(Vec::new(), &(&self, sizes));
+        spool.write_all(&(header.len() as u64).to_le_bytes())?;
+        spool.write_all(&header)?;
+        for (_, mut snapshot) in self.snapshots {
+            io::copy(&mut snapshot, &mut spool)?;
+        }
+        spool.finish()
+    }
+
+    /// The snapshots stay in the file of `bytes`. Blocks.
+    pub(crate) fn decode(mut bytes: StateBytes) -> io::Result<Self> {
+        let mut length = [0; 8];
+        bytes.read_exact(&mut length)?;
+        let header = bytes.split_range(u64::from_le_bytes(length))?.into_bytes()?;
+        let (mut remains, sizes): (Self, Vec<(LogId, u64)>) = decode(&header).map_err(invalid)?;
+        for (last, size) in sizes {
+            remains.snapshots.push((last, bytes.split_range(size)?));
+        }
+        // Only the last read verifies the checksum of the file.
+        io::copy(&mut bytes, &mut io::sink()).map(|_| remains)
+    }
 }
 
 impl SparseLog {

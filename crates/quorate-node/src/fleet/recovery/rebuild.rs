@@ -19,7 +19,8 @@ use crate::fleet::replica_state::{FrozenReplica, NewState, ReplicaHeader, Replic
 use crate::fleet::spool::Spool;
 use crate::fleet::types::GroupId;
 use crate::state::command::decode;
-use crate::storage::state_bytes::{StateBytes, read_checked, write_checked};
+use crate::state::stream::{read_checked, write_checked};
+use crate::storage::state_bytes::StateBytes;
 
 /// Maximum attempts to read a replica whose log is purged during the read.
 const ATTEMPTS_MAX: usize = 4;
@@ -133,13 +134,10 @@ impl StoredReplica {
     /// All that can be read, including the entries after a damaged one.
     pub(crate) fn remains(&self) -> Result<Remains, String> {
         self.read_stable(|stored| {
-            let file = self
-                .stored_snapshot()?
-                .map(StateBytes::into_bytes)
-                .transpose()
-                .map_err(|error| error.to_string())?;
-            let running = self.frozen().and_then(|frozen| frozen.snapshot().ok());
-            let snapshots = file.into_iter().chain(running.map(Bytes::from)).collect();
+            let mut snapshots = Vec::new();
+            for snapshot in self.stored_snapshot()?.into_iter().chain(self.running_snapshot()?) {
+                snapshots.extend(header_of(&snapshot)?.and_then(|header| header.applied).zip(Some(snapshot)));
+            }
             let (mut entries, mut next) = (Vec::new(), stored.first);
             while next < stored.end {
                 let count = entries.len();

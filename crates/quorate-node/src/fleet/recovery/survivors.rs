@@ -24,13 +24,12 @@ use crate::fleet::backup::restore::{RestoreVerdict, is_unfinished};
 use crate::fleet::backup::{BackupWriter, SavedGroup};
 use crate::fleet::catalog::GroupPlan;
 use crate::fleet::driver::DriverRequest;
-use crate::fleet::entry::{LogId, ReplicaId, extend};
+use crate::fleet::entry::{LogId, ReplicaId};
 use crate::fleet::error::GroupError;
 use crate::fleet::observe::survey::{QueryError, STATES_MAX, SilentNodes};
 use crate::fleet::spool::Spool;
 use crate::fleet::types::{GroupId, GroupStatus, HealthProblem};
 use crate::fleet::wire::{CallOutcome, LeaderCall};
-use crate::state::command::decode;
 use crate::storage::group_backup_file::BackupTrailer;
 use crate::storage::state_bytes::StateBytes;
 
@@ -163,7 +162,7 @@ impl Fleet<()> {
         let merged = self.on_blocking_thread(group, move || {
             let remains = remains
                 .into_iter()
-                .map(|bytes| decode(&bytes.into_bytes().map_err(|error| error.to_string())?))
+                .map(|bytes| merge::Remains::decode(bytes).map_err(|error| error.to_string()))
                 .collect::<Result<Vec<_>, _>>()?;
             let spool = Spool::new(&setup);
             merge::rebuild(
@@ -408,7 +407,7 @@ impl Fleet<()> {
     ) -> Result<StateBytes, GroupError> {
         let (_, stored) = self.stored_replica(group, replica_id).await?;
         self.on_blocking_thread(group, move || {
-            Ok(StateBytes::Memory(extend(Vec::new(), &stored.remains()?).into()))
+            stored.remains()?.encode(Spool::new(&stored.setup)).map_err(|error| error.to_string())
         })
         .await
     }

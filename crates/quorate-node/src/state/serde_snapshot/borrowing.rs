@@ -1,0 +1,256 @@
+//! Lets a `Deserialize` borrow from a stream, as it can from a slice.
+//!
+//! An owned type may still ask for a `&str`, and parse it. The readers of serde's formats refuse that. A second attempt with a buffer would
+//! not be enough: an untagged enum hides the refusal, and silently takes its next variant. So each string that may be borrowed is copied
+//! to an [`Arena`], and stays there until the state is decoded.
+
+use std::any::type_name;
+use std::cell::RefCell;
+use std::io::{self, Read};
+use std::{fmt, mem, slice};
+
+use postcard::Error::DeserializeUnexpectedEnd;
+use serde::de::{
+    DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
+};
+
+/// Maximum chunks of an arena. Each adds a quarter to its size, so memory runs out first.
+pub(super) const CHUNKS_MAX: usize = 256;
+const CHUNK_BYTES_MIN: usize = 64 * 1024;
+
+/// Maximum length of a list that is announced to its visitor, which may allocate for it. The length may be damaged.
+const LENGTH_HINT_MAX: usize = 1 << 20;
+
+pub(super) struct Arena<'de> {
+    unused: slice::IterMut<'de, Vec<u8>>,
+    /// The rest of the last chunk.
+    free: &'de mut [u8],
+    size: usize,
+}
+
+impl<'de> Arena<'de> {
+    pub(super) fn new(chunks: &'de mut [Vec<u8>]) -> Self {
+        Self { unused: chunks.iter_mut(), free: &mut [], size: 0 }
+    }
+
+    fn copy(&mut self, bytes: &[u8]) -> Option<&'de [u8]> {
+        if self.free.len() < bytes.len() {
+            let chunk = self.unused.next()?;
+            *chunk = vec![0; bytes.len().max(self.size / 4).max(CHUNK_BYTES_MIN)];
+            self.size = self.size.saturating_add(chunk.len());
+            self.free = chunk;
+        }
+        let (copy, free) = mem::take(&mut self.free).split_at_mut_checked(bytes.len())?;
+        copy.copy_from_slice(bytes);
+        self.free = free;
+        Some(copy)
+    }
+}
+
+/// A stream for postcard, which itself tells borrowed bytes from others. The caller must watch the errors of `input`.
+pub(super) struct PostcardInput<'de, R> {
+    pub(super) input: R,
+    pub(super) arena: Arena<'de>,
+    pub(super) scratch: Vec<u8>,
+}
+
+impl<'de, R: Read + 'de> postcard::de_flavors::Flavor<'de> for PostcardInput<'de, R> {
+    /// The number of unread bytes.
+    type Remainder = u64;
+    type Source = R;
+
+    fn pop(&mut self) -> postcard::Result<u8> {
+        let mut byte = 0;
+        self.input.read_exact(slice::from_mut(&mut byte)).map_err(|_| DeserializeUnexpectedEnd)?;
+        Ok(byte)
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        Some(LENGTH_HINT_MAX)
+    }
+
+    fn try_take_n(&mut self, count: usize) -> postcard::Result<&'de [u8]> {
+        self.try_take_n_temp(count)?;
+        self.arena.copy(&self.scratch).ok_or(DeserializeUnexpectedEnd)
+    }
+
+    fn try_take_n_temp<'a>(&'a mut self, count: usize) -> postcard::Result<&'a [u8]>
+    where
+        'de: 'a,
+    {
+        self.scratch.clear();
+        // The buffer grows only with the bytes that arrive, because the count may be damaged.
+        match self.input.by_ref().take(count as u64).read_to_end(&mut self.scratch) {
+            Ok(read) if read == count => Ok(&self.scratch),
+            _ => Err(DeserializeUnexpectedEnd),
+        }
+    }
+
+    fn finalize(mut self) -> postcard::Result<u64> {
+        io::copy(&mut self.input, &mut io::sink()).map_err(|_| DeserializeUnexpectedEnd)
+    }
+}
+
+/// Wraps the deserializer of `serde_json`, and all that passes between it and the application, to reach each visitor of a string.
+pub(super) struct BorrowingJson<'a, 'de, T>(pub(super) T, pub(super) &'a RefCell<Arena<'de>>);
+
+impl<'de, V: Visitor<'de>> BorrowingJson<'_, 'de, V> {
+    /// A copy that the visitor can borrow, unless it is known not to: that of `String`, of derived names of fields and variants, and of
+    /// `serde_json::Value`. If one of these is renamed, decoding only takes more memory.
+    fn copy(&self, bytes: &[u8]) -> Option<&'de [u8]> {
+        let visitor = type_name::<V>();
+        // With `flatten`, the value of a field's name is larger, because it holds the names that are unknown.
+        let never_borrows = visitor.ends_with("::de::impls::StringVisitor")
+            || visitor.ends_with("::__FieldVisitor") && size_of::<V::Value>() <= size_of::<u16>()
+            || visitor.starts_with("serde_json::value::de::");
+        if never_borrows { None } else { self.1.borrow_mut().copy(bytes) }
+    }
+}
+
+/// Whether JSON holds a string without escapes. Only such a string can be borrowed from a slice. If a stream allowed more, a state would
+/// pass the check for JSON that members of earlier versions cannot read in that format.
+fn is_verbatim(text: &[u8]) -> bool {
+    !text.iter().any(|byte| matches!(byte, b'"' | b'\\' | ..0x20))
+}
+
+macro_rules! wrap_visitor {
+    ($($method:ident($($name:ident: $type:ty),*))*) => {$(
+        fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, Self::Error> {
+            self.0.$method($($name,)* BorrowingJson(visitor, self.1))
+        }
+    )*};
+}
+
+macro_rules! forward_value {
+    ($($method:ident($($name:ident: $type:ty)?))*) => {$(
+        fn $method<E: Error>(self, $($name: $type)?) -> Result<Self::Value, E> {
+            self.0.$method($($name)?)
+        }
+    )*};
+}
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for BorrowingJson<'_, 'de, D> {
+    type Error = D::Error;
+
+    wrap_visitor! {
+        deserialize_any() deserialize_ignored_any() deserialize_identifier() deserialize_bool() deserialize_char()
+        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128() deserialize_f32()
+        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128() deserialize_f64()
+        deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
+        deserialize_option() deserialize_unit() deserialize_seq() deserialize_map() deserialize_tuple(len: usize)
+        deserialize_unit_struct(name: &'static str)
+        deserialize_newtype_struct(name: &'static str)
+        deserialize_tuple_struct(name: &'static str, len: usize)
+        deserialize_struct(name: &'static str, fields: &'static [&'static str])
+        deserialize_enum(name: &'static str, variants: &'static [&'static str])
+    }
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for BorrowingJson<'_, 'de, V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.expecting(f)
+    }
+
+    forward_value! {
+        visit_none() visit_unit() visit_bool(it: bool) visit_char(it: char) visit_f32(it: f32) visit_f64(it: f64)
+        visit_i8(it: i8) visit_i16(it: i16) visit_i32(it: i32) visit_i64(it: i64) visit_i128(it: i128)
+        visit_u8(it: u8) visit_u16(it: u16) visit_u32(it: u32) visit_u64(it: u64) visit_u128(it: u128)
+        visit_borrowed_str(it: &'de str) visit_borrowed_bytes(it: &'de [u8])
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
+        match self.copy(text.as_bytes()).filter(|copy| is_verbatim(copy)).map(str::from_utf8) {
+            Some(Ok(copy)) => self.0.visit_borrowed_str(copy),
+            _ => self.0.visit_str(text),
+        }
+    }
+
+    /// The text of a `RawValue` comes this way. It can be borrowed with its escapes.
+    fn visit_string<E: Error>(self, text: String) -> Result<V::Value, E> {
+        match self.copy(text.as_bytes()).map(str::from_utf8) {
+            Some(Ok(copy)) => self.0.visit_borrowed_str(copy),
+            _ => self.0.visit_string(text),
+        }
+    }
+
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<V::Value, E> {
+        match self.copy(bytes).filter(|copy| is_verbatim(copy)) {
+            Some(copy) => self.0.visit_borrowed_bytes(copy),
+            None => self.0.visit_bytes(bytes),
+        }
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
+        self.0.visit_some(BorrowingJson(inner, self.1))
+    }
+
+    fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
+        self.0.visit_newtype_struct(BorrowingJson(inner, self.1))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, access: A) -> Result<V::Value, A::Error> {
+        self.0.visit_seq(BorrowingJson(access, self.1))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, access: A) -> Result<V::Value, A::Error> {
+        self.0.visit_map(BorrowingJson(access, self.1))
+    }
+
+    fn visit_enum<A: EnumAccess<'de>>(self, access: A) -> Result<V::Value, A::Error> {
+        self.0.visit_enum(BorrowingJson(access, self.1))
+    }
+}
+
+impl<'de, T: DeserializeSeed<'de>> DeserializeSeed<'de> for BorrowingJson<'_, 'de, T> {
+    type Value = T::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<T::Value, D::Error> {
+        self.0.deserialize(BorrowingJson(inner, self.1))
+    }
+}
+
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for BorrowingJson<'_, 'de, A> {
+    type Error = A::Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, A::Error> {
+        self.0.next_element_seed(BorrowingJson(seed, self.1))
+    }
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for BorrowingJson<'_, 'de, A> {
+    type Error = A::Error;
+
+    fn next_key_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, A::Error> {
+        self.0.next_key_seed(BorrowingJson(seed, self.1))
+    }
+
+    fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, A::Error> {
+        self.0.next_value_seed(BorrowingJson(seed, self.1))
+    }
+}
+
+impl<'a, 'de, A: EnumAccess<'de>> EnumAccess<'de> for BorrowingJson<'a, 'de, A> {
+    type Error = A::Error;
+    type Variant = BorrowingJson<'a, 'de, A::Variant>;
+
+    fn variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<(T::Value, Self::Variant), A::Error> {
+        let (name, content) = self.0.variant_seed(BorrowingJson(seed, self.1))?;
+        Ok((name, BorrowingJson(content, self.1)))
+    }
+}
+
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for BorrowingJson<'_, 'de, A> {
+    type Error = A::Error;
+
+    fn unit_variant(self) -> Result<(), A::Error> {
+        self.0.unit_variant()
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, A::Error> {
+        self.0.newtype_variant_seed(BorrowingJson(seed, self.1))
+    }
+
+    wrap_visitor! { tuple_variant(len: usize) struct_variant(fields: &'static [&'static str]) }
+}
