@@ -318,11 +318,7 @@ impl FleetClient {
                 break self.stopped();
             }
             let elected = hint.elected.notified();
-            // Limit the attempt: if this leader has lost its quorum, another one is usually elected within two election timeouts.
-            let attempt = budget.part(self.setup.options.election_timeout_max.saturating_mul(2));
-            let request = self.request(|caller| DriverRequest::Call { to, call: call.clone(), caller });
-            let outcome =
-                timeout_at(attempt.deadline, request).await.ok().flatten().unwrap_or(CallOutcome::Lost);
+            let outcome = self.attempt(&plan, to, call, budget).await.unwrap_or(CallOutcome::Lost);
             let mut leader = match outcome {
                 CallOutcome::NotLeader(leader) => leader,
                 CallOutcome::Busy => Some(to.node),
@@ -342,7 +338,7 @@ impl FleetClient {
             };
             // Two nodes may redirect to each other for a while, so only every second redirect is followed without a pause.
             was_redirected = leader.is_some_and(|leader| leader != to.node) && !was_redirected;
-            if !was_redirected && budget.pause_until(elected).await {
+            if !was_redirected && budget.pause_until(elected, call).await {
                 leader = plan.last_leader().map(|replica_id| replica_id.node);
             }
             let has_time = !budget.left().is_zero();
@@ -364,6 +360,35 @@ impl FleetClient {
             to = named.copied().unwrap_or_else(|| after(&plan, Some(to)));
         };
         Err(if may_have_effect { budget.unknown(group) } else { error })
+    }
+
+    /// Sends a call to one replica. `None` if no response arrives in time, or before the local replica follows another leader.
+    async fn attempt(
+        &self,
+        plan: &GroupPlan,
+        to: ReplicaId,
+        call: &LeaderCall,
+        budget: &RetryBudget,
+    ) -> Option<CallOutcome> {
+        let (options, began) = (&self.setup.options, Instant::now());
+        // If this leader has lost its quorum, another one is usually elected within two election timeouts.
+        let deadline = budget.deadline.min(began + options.election_timeout_max.saturating_mul(2));
+        let request = self.request(|caller| DriverRequest::Call { to, call: call.clone(), caller });
+        let replaced = async {
+            plan.leader.elected.notified().await;
+            while plan.last_leader().is_some_and(|leader| leader.node == to.node) {
+                plan.leader.elected.notified().await;
+            }
+            // A leader that has handed over still responds. Without its refusal, the outcome of a write would be in doubt.
+            if !matches!(call, LeaderCall::ReadIndex { .. }) {
+                sleep_until(began + options.heartbeat_interval).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            outcome = timeout_at(deadline, request) => outcome.ok().flatten(),
+            () = replaced => None,
+        }
     }
 
     /// Admits a command if its group has less in flight than all groups leave free. So a stuck group takes at most about half of the
@@ -428,9 +453,9 @@ impl RetryBudget {
         !self.left().is_zero()
     }
 
-    /// As [`pause`](Self::pause), but returns whether `event` has ended it early.
-    async fn pause_until(&mut self, event: impl Future<Output = ()>) -> bool {
-        let has_time = self.left() > self.pause * 2;
+    /// As [`pause`](Self::pause), but returns whether `event` has ended it early. A read risks nothing by a late attempt.
+    async fn pause_until(&mut self, event: impl Future<Output = ()>, call: &LeaderCall) -> bool {
+        let has_time = self.left() > self.pause * 2 || matches!(call, LeaderCall::ReadIndex { .. });
         tokio::select! {
             biased;
             () = event, if has_time => true,

@@ -12,7 +12,7 @@ use quorate_node::fleet::{Fleet, GroupId, GroupLocation, RELAY_REQUEST_BYTES_MAX
 use quorate_node::{NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout_at};
 
 use super::reads::{Answered, LocalState, QueryRead, ReadHandlers, StateAnswer, StateRead, dropped};
 use crate::access::TokenId;
@@ -23,7 +23,7 @@ use crate::http::error::ApiError;
 const RELAYED_MAX: usize = 1024;
 /// Time for one replica to catch up in the first round. It doubles with each round.
 const FIRST_ATTEMPT: Duration = Duration::from_millis(500);
-/// Pause between two rounds, as a fraction of that time.
+/// Minimum duration of a round in which the group has not changed, as a fraction of that time.
 const PAUSE_DIVISOR: u32 = 10;
 /// Time for which a node is asked last after it did not respond.
 const AVOIDED_FOR: Duration = Duration::from_secs(10);
@@ -89,11 +89,13 @@ impl<S: StateMachine> GroupReads<S> {
         let left = || limit.saturating_sub(began.elapsed());
         let cause = format!("no member has a replica of group {group}: see `group show {group}`");
         let mut failure = ApiError::unavailable("unreachable", cause);
-        loop {
-            let replicas = match self.replicas(group, left()).await {
-                Ok(replicas) => replicas,
-                Err(error) => return (Err(error), None),
+        'rounds: loop {
+            let (handle, round_began) = (self.fleet.with_timeout(left()).group(group), Instant::now());
+            let location = match handle.locate().await {
+                Ok(location) => location,
+                Err(error) => return (Err(error.into()), None),
             };
+            let replicas = self.replicas(&location);
             // This node may not know which of them are up, so it must not name the same one to each retry.
             let any_address = || {
                 replicas
@@ -102,7 +104,7 @@ impl<S: StateMachine> GroupReads<S> {
                     .min_by_key(|_| Host::default().random())
                     .map(|(_, address)| address.clone())
             };
-            let mut may_pass = false;
+            let (mut may_pass, mut lacks_leader) = (false, false);
             for (number, (node, address)) in replicas.iter().cloned().map(Option::unzip).enumerate() {
                 // A node may freeze after it has accepted the read.
                 let within = if number + 1 < replicas.len() { left() / 3 * 2 } else { left() };
@@ -112,12 +114,18 @@ impl<S: StateMachine> GroupReads<S> {
                 let request = ReplicaRead { group, within: attempt.min(left() / 2), read: read.clone() };
                 let answered = match node {
                     None => self.answer_here(request).await,
-                    Some(node) => self.relay(node, share, &request, within).await,
+                    Some(node) => tokio::select! {
+                        biased;
+                        // This may be the frozen leader. The local replica learns of its successor, and can then answer.
+                        () = handle.location_changed(&location), if lacks_leader && !left().is_zero() => continue 'rounds,
+                        answered = self.relay(node, share, &request, within) => answered,
+                    },
                 };
                 match answered {
                     Err(error) if error.code() == NOT_RELAYED => return (Err(error), any_address()),
                     // A replica that has restarted or has just arrived has fewer events than the others.
                     Err(error) if matches!(error.status(), 410 | 503) => {
+                        lacks_leader |= node.is_none() && error.code() == "no_leader";
                         may_pass |= matches!(error.code(), "no_leader" | "leader_unreachable" | "lagging");
                         if rank(&error) >= rank(&failure) {
                             failure = error;
@@ -130,7 +138,10 @@ impl<S: StateMachine> GroupReads<S> {
                 let address = any_address().filter(|_| failure.code() == "unreachable");
                 return (Err(failure), address);
             }
-            sleep(attempt / PAUSE_DIVISOR).await;
+            // Replicas wait for a leader themselves, so the next round follows without a gap. If all have refused at once, the group has
+            // moved, and this node's catalog is about to tell where.
+            let _ =
+                timeout_at(round_began + attempt / PAUSE_DIVISOR, handle.location_changed(&location)).await;
             attempt = attempt.saturating_mul(2);
         }
     }
@@ -161,17 +172,12 @@ impl<S: StateMachine> GroupReads<S> {
     }
 
     /// The nodes to ask, in order, with their addresses for clients. `None` is this node.
-    async fn replicas(
-        &self,
-        group: GroupId,
-        within: Duration,
-    ) -> Result<Vec<Option<(NodeId, String)>>, ApiError> {
-        let location = self.fleet.with_timeout(within).group(group).locate().await?;
-        let mut others = Vec::from_iter(location.others);
+    fn replicas(&self, location: &GroupLocation) -> Vec<Option<(NodeId, String)>> {
+        let mut others = Vec::from_iter(location.others.clone());
         let mut load = lock(&self.relayed);
         load.silent.retain(|_, since| since.elapsed() < AVOIDED_FOR);
         others.sort_by_key(|(node, _)| (load.silent.get(node).copied(), Some(*node) != location.leader));
-        Ok(location.is_here.then_some(None).into_iter().chain(others.into_iter().map(Some)).collect())
+        location.is_here.then_some(None).into_iter().chain(others.into_iter().map(Some)).collect()
     }
 
     /// A group that is removed and created again counts its indexes from the beginning. So an index is valid only with its generation:
@@ -279,4 +285,81 @@ fn misread(error: &serde_json::Error) -> ApiError {
 
 fn lock(relayed: &Mutex<RelayLoad>) -> MutexGuard<'_, RelayLoad> {
     relayed.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use quorate_node::Feed;
+    use quorate_node::fleet::Placement;
+    use quorate_node::testing::{ManyGroups, Program, TestCluster};
+    use serde_json::value::RawValue;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::service::reads::{FeedRead, feed_handler, query_handler};
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Events(Feed<()>);
+
+    impl StateMachine for Events {
+        type Command = ();
+        type Response = ();
+
+        fn apply(&mut self, _index: u64, (): ()) {}
+    }
+
+    fn reads(fleet: Fleet<Events>) -> Arc<GroupReads<Events>> {
+        let (query, feed) = (query_handler(None, |_, ()| Ok(())), feed_handler(|it: &Events| &it.0));
+        Arc::new(GroupReads::new(fleet, ReadHandlers { query: Some(query), feed: Some(feed) }))
+    }
+
+    /// Begins a request every 10 ms while the group has no leader, so that the election meets each phase of their rounds. Returns the
+    /// virtual time from the first response to the last.
+    async fn spread_of_responses(fleet: Fleet<Events>) -> Duration {
+        let (is_here, reads) = (fleet.group(1).locate().await.unwrap().is_here, &reads(fleet));
+        let requests = (0..80).map(|number| async move {
+            sleep(Duration::from_millis(10) * number).await;
+            let read = match number % 2 {
+                0 => StateRead::Query(QueryRead { query: RawValue::NULL.to_owned(), is_stale: false }),
+                _ => StateRead::Feed(FeedRead { after: None, generation: None, wait: Duration::ZERO }),
+            };
+            if is_here && number == 0 {
+                reads.fleet.group(1).propose(()).await.unwrap();
+            } else {
+                reads.answer((1, RelayShare::Group(1)), read, Duration::MAX).await.0.unwrap();
+            }
+            Instant::now()
+        });
+        let ends = join_all(requests).await;
+        *ends.iter().max().unwrap() - *ends.iter().min().unwrap()
+    }
+
+    /// Node 2 leads the group until the fault. Node 1 has no replica.
+    fn requests_follow_the_election(
+        fault: fn(&mut TestCluster<Events, ManyGroups>, NodeId),
+        nodes: &[NodeId],
+    ) {
+        let program = Program::fleet([1], |_| Events::default())
+            .placement(Placement::voters([2, 3, 4]).preferring(2))
+            .heartbeat(Duration::from_millis(100))
+            .task(|fleet| async move { reads(fleet).serve().await });
+        let mut cluster = TestCluster::start(1, 4, program);
+        cluster.pass(Duration::from_secs(3));
+        assert_eq!(cluster.group(1).leader(), 2);
+        fault(&mut cluster, 2);
+        let tasks = Vec::from_iter(nodes.iter().map(|node| cluster.spawn(*node, spread_of_responses)));
+        let spreads = Vec::from_iter(tasks.into_iter().map(|task| cluster.wait(task).unwrap()));
+        assert!(spreads.iter().all(|spread| *spread < Duration::from_millis(25)), "{spreads:?}");
+    }
+
+    #[test]
+    fn reads_on_any_node_go_on_when_a_killed_leader_is_replaced() {
+        requests_follow_the_election(TestCluster::kill, &[1, 3, 4]);
+    }
+
+    #[test]
+    fn requests_on_a_replica_leave_a_frozen_leader_when_it_is_replaced() {
+        requests_follow_the_election(TestCluster::halt, &[3, 4]);
+    }
 }
