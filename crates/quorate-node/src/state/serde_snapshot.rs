@@ -34,7 +34,7 @@ where
     out.write_all(&[format.number()])?;
     match buffered {
         Some(bytes) => out.write_all(&bytes),
-        None => write_checked(out, |out| write_pieces(&mut encoder(format, &state), |it| out.write_all(it))),
+        None => write_pieces(&mut encoder(format, &state), |piece| out.write_all(piece)),
     }
 }
 
@@ -81,7 +81,10 @@ fn encoder<S: Serialize + Send + Sync + 'static>(format: Format, state: &Arc<S>)
     let state = state.clone();
     Box::new(move |out| match format {
         Format::Json => Ok(serde_json::to_writer(out, &*state)?),
-        Format::Postcard => postcard::to_io(&*state, out).map(drop).map_err(io::Error::other),
+        // Postcard drops the error of `out`, by which the caller recognizes a full disk.
+        Format::Postcard => {
+            write_checked(out, |out| postcard::to_io(&*state, out).map(drop).map_err(io::Error::other))
+        }
     })
 }
 
