@@ -342,7 +342,8 @@ mod tests {
     ) {
         let program = Program::fleet([1], |_| Events::default())
             .placement(Placement::voters([2, 3, 4]).preferring(2))
-            .heartbeat(Duration::from_millis(100))
+            // The election then takes longer than the first round.
+            .heartbeat(Duration::from_millis(150))
             .task(|fleet| async move { reads(fleet).serve().await });
         let mut cluster = TestCluster::start(1, 4, program);
         cluster.pass(Duration::from_secs(3));
