@@ -39,7 +39,7 @@ pub(crate) mod read_ahead;
 pub(crate) mod replicated;
 pub(crate) mod replicated_metadata;
 pub(crate) mod schema;
-mod serde_snapshot;
+pub(crate) mod serde_snapshot;
 pub(crate) mod settings;
 mod shared_map;
 pub(crate) mod snapshots;

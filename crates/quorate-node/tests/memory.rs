@@ -7,8 +7,9 @@
 mod common;
 
 use std::alloc::System;
+use std::collections::BTreeMap;
 use std::fmt;
-use std::io::{self, Read, Seek as _, Write};
+use std::io::{self, Read, Write};
 
 use cap::Cap;
 use common::{DEADLINE, Place, within};
@@ -218,19 +219,36 @@ impl<'de> Visitor<'de> for Pieces {
     }
 }
 
-#[test]
-fn a_serde_snapshot_larger_than_memory_is_checked_written_and_read_in_both_formats() {
+/// JSON cannot hold an entry of this map.
+#[derive(Clone, Serialize, Deserialize)]
+struct Derived(BTreeMap<(), ()>, Pieces);
+
+impl StateMachine for Derived {
+    type Command = (bool, usize);
+    type Response = ();
+
+    fn apply(&mut self, _: u64, (is_postcard, pieces): (bool, usize)) {
+        *self = Self(is_postcard.then_some(((), ())).into_iter().collect(), Pieces(pieces));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_serde_snapshot_of_a_group_is_streamed_in_both_formats() {
     // Less than above, because JSON is slow without optimization.
-    const LIMIT_BYTES: usize = 6 << 20;
-    let _turn = TURN.blocking_lock();
+    const LIMIT_BYTES: usize = 8 << 20;
+    let _turn = TURN.lock().await;
+    let (place, pieces) = (Place::new(), LIMIT_BYTES / PIECE_BYTES + 1);
+    let builder = builder(&place, 1).bootstrap().verify_every(None);
+    let fleet = within(Fleet::start(builder, |_| Derived(BTreeMap::new(), Pieces(0)))).await.unwrap();
     MEMORY.set_limit(MEMORY.allocated() + LIMIT_BYTES).unwrap();
-    // JSON has no infinite numbers.
-    for number in [0.0, f64::INFINITY] {
-        let (state, mut file) =
-            ((number, Pieces(2 * LIMIT_BYTES / PIECE_BYTES)), tempfile::tempfile().unwrap());
-        <(f64, Pieces)>::write_snapshot(state.freeze(), &mut file).unwrap();
-        file.rewind().unwrap();
-        assert_eq!(state.read_snapshot(&mut file).unwrap(), state);
+    for is_postcard in [false, true] {
+        let file = place.path(&format!("backup-{is_postcard}"));
+        fleet.create(1, Placement::voters([1])).await.unwrap().propose((is_postcard, pieces)).await.unwrap();
+        fleet.backup_to(&file).await.unwrap();
+        fleet.remove(1).await.unwrap();
+        fleet.restore(&file).await.unwrap();
+        assert_eq!(fleet.group(1).read(|state| state.1.0).await.unwrap(), pieces);
+        fleet.remove(1).await.unwrap();
     }
     MEMORY.set_limit(usize::MAX).unwrap();
 }

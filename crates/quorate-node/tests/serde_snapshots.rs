@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, Cursor, ErrorKind, Read, Write};
 use std::sync::Mutex;
 
 use quorate_node::Snapshot;
-use quorate_node::testing::World;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -52,9 +51,18 @@ struct Flattened {
     rest: BTreeMap<Borrowing, Untagged>,
 }
 
-fn written<S: Snapshot>(state: &S) -> io::Result<Vec<u8>> {
+fn scratch(write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<[Box<dyn Read>; 2]> {
     let mut bytes = Vec::new();
-    S::write_snapshot(state.freeze(), &mut bytes).map(|()| bytes)
+    write(&mut bytes)?;
+    Ok([Box::new(Cursor::new(bytes.clone())), Box::new(Cursor::new(bytes))])
+}
+
+fn written<S: Snapshot>(state: &S) -> io::Result<Vec<u8>> {
+    let (mut streamed, mut buffered) = (Vec::new(), Vec::new());
+    S::write_snapshot_streamed(state.freeze(), &mut streamed, &scratch)?;
+    S::write_snapshot(state.freeze(), &mut buffered)?;
+    assert!(streamed == buffered);
+    Ok(streamed)
 }
 
 fn round_trip<T>(value: T, format: u8)
@@ -67,7 +75,7 @@ where
         let plain =
             if format == JSON { serde_json::to_vec(&state).ok() } else { postcard::to_stdvec(&state).ok() };
         assert!(bytes[1..] == plain.unwrap());
-        assert_eq!(state.read_snapshot(&mut &bytes[..]).unwrap().1, state.1);
+        assert_eq!(state.read_snapshot_streamed(&mut &bytes[..]).unwrap().1, state.1);
     }
 }
 
@@ -88,10 +96,10 @@ fn a_state_may_borrow_from_its_snapshot() {
 #[test]
 fn a_state_is_written_only_in_a_format_that_preserves_it() {
     round_trip(BTreeMap::from([((1, 2), 3)]), POSTCARD);
-    World::new(1).machine([10, 0, 0, 1]).with(|| round_trip(Some(None::<u8>), POSTCARD));
+    round_trip(Some(None::<u8>), POSTCARD);
     let mut out = Vec::new();
     let state = (padding(), f64::INFINITY, Untagged::Second("\n".to_owned()));
-    let error = <(String, f64, Untagged)>::write_snapshot(state, &mut out).unwrap_err();
+    let error = <(String, f64, Untagged)>::write_snapshot_streamed(state, &mut out, &scratch).unwrap_err();
     assert!(error.to_string().contains("cannot be decoded again") && out.is_empty(), "{error}");
 }
 
@@ -105,14 +113,17 @@ fn damage_and_errors_of_the_disk_are_told_apart() {
     }
     for state in [(padding(), 0.0), (padding(), f64::INFINITY)] {
         let mut bytes = written(&state).unwrap();
-        let failure = |input: &mut dyn Read| state.read_snapshot(input).map(drop).unwrap_err().kind();
+        let failure =
+            |input: &mut dyn Read| state.read_snapshot_streamed(input).map(drop).unwrap_err().kind();
         let cut = &bytes[..bytes.len() - 1];
         assert_eq!(failure(&mut cut.chain(Broken)), ErrorKind::TimedOut);
         let endless = [&[POSTCARD][..], &[0xff; 8], &bytes].concat();
         for mut damaged in [cut, &[&bytes, &b"0"[..]].concat(), &endless] {
             assert_eq!(failure(&mut damaged), ErrorKind::InvalidData);
         }
-        let full = <(String, f64)>::write_snapshot(state, &mut &mut bytes[..99]);
+        let full = <(String, f64)>::write_snapshot_streamed(state, &mut bytes, &|write| {
+            write(&mut &mut [0; 99][..]).and_then(|()| scratch(write))
+        });
         assert_eq!(full.unwrap_err().kind(), ErrorKind::WriteZero);
     }
 }
@@ -131,15 +142,10 @@ fn encoding_and_decoding_may_share_a_lock() {
         }
     }
 
-    fn intern<'de, D: Deserializer<'de>>(input: D) -> Result<u8, D::Error> {
-        u8::deserialize(input).inspect(|_| drop(INTERNER.lock()))
-    }
-
     impl<'de> Deserialize<'de> for Interned {
         fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-            #[derive(Deserialize)]
-            struct Parts(#[serde(deserialize_with = "intern")] u8, String);
-            Parts::deserialize(input).map(|Parts(_number, _text)| Self)
+            let _locked = INTERNER.lock().unwrap();
+            <(u8, String)>::deserialize(input).map(|_| Self)
         }
     }
 

@@ -4,14 +4,18 @@
 //! a backup asks another replica if a transfer breaks.
 
 use std::io::{self, Read as _, Write};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_host::{Host, HostDirectory};
 use quorate_log::SnapshotWriter;
+use quorate_log::shared::SharedLog;
 
 use super::Fleet;
 use super::context::Setup;
+use crate::state::serde_snapshot::Scratch;
+use crate::storage::groups_folder::GroupSnapshots;
 use crate::storage::state_bytes::{IN_MEMORY_BYTES_MAX, PIECE_BYTES, StateBytes};
 
 /// Time to write a state, in addition to the request timeout. That alone is too short to bring a large state to the disk.
@@ -22,7 +26,7 @@ pub(crate) const SPOOL_TIME: Duration = Duration::from_secs(40);
 #[derive(Default)]
 pub struct Spool {
     /// `None` if the disk is not used.
-    setup: Option<Box<Setup>>,
+    disk: Option<Arc<(SharedLog<HostDirectory>, GroupSnapshots)>>,
     file: Option<Box<SnapshotWriter<HostDirectory>>>,
     /// The bytes after those in the file.
     buffer: Vec<u8>,
@@ -62,7 +66,18 @@ impl Spool {
     }
 
     pub(crate) fn new(setup: &Setup) -> Self {
-        Self { setup: Some(Box::new(setup.clone())), ..Self::default() }
+        Self { disk: Some(Arc::new((setup.log.clone(), setup.snapshots.clone()))), ..Self::default() }
+    }
+
+    /// Further spools on the same disk, for the snapshots of states with serde's traits.
+    pub(crate) fn scratch(&self) -> Arc<Scratch> {
+        let disk = self.disk.clone();
+        Arc::new(move |write| {
+            let mut spool = Self { disk: disk.clone(), ..Self::default() };
+            write(&mut spool)?;
+            let bytes = spool.finish()?;
+            Ok([Box::new(bytes.clone()), Box::new(bytes)])
+        })
     }
 
     /// Adds a piece without blocking.
@@ -83,13 +98,13 @@ impl Spool {
     }
 
     fn spill(&mut self) -> io::Result<()> {
-        let Some(setup) = &self.setup else { return Ok(()) };
+        let Some((log, snapshots)) = self.disk.as_deref() else { return Ok(()) };
         let written = self.file.as_ref().map_or(0, |file| file.data_len());
         // The backup may be written to the same disk, so leave space for a second copy.
         let needed = self.size().saturating_mul(2);
-        if setup.log.has_space_for_stream(needed, written, 0) {
+        if log.has_space_for_stream(needed, written, 0) {
             // The key appears only in the temporary name.
-            self.file = self.file.take().or_else(|| setup.snapshots.create(0, 0).ok().map(Box::new));
+            self.file = self.file.take().or_else(|| snapshots.create(0, 0).ok().map(Box::new));
             if let Some(file) = &mut self.file {
                 return file.write_all(&self.buffer).map(|()| self.buffer.clear());
             }
@@ -100,7 +115,7 @@ impl Spool {
             file.finish_unnamed()?.read_to_end(&mut bytes)?;
         }
         bytes.append(&mut self.buffer);
-        (self.setup, self.buffer) = (None, bytes);
+        (self.disk, self.buffer) = (None, bytes);
         Ok(())
     }
 }

@@ -16,6 +16,7 @@ use super::driver::{FleetDriver, OpenedReplicas};
 use super::failure::ReplicaFailure;
 use super::prepare::CommandPreparer;
 use super::replica_state::NewState;
+use super::spool::Spool;
 use super::types::Limits;
 use crate::api::builder::Builder;
 use crate::api::error::{ConfigError, StartError, StopReason};
@@ -50,7 +51,7 @@ pub(crate) async fn start(
     let is_returning = is_returning.map_err(|error| StartError::Storage { cause: error.to_string() })??;
     let storage = open_storage(&builder, node.member().uid, limits).await?;
     let (log, snapshots, options) = (storage.log.clone(), storage.snapshots.clone(), options_of(&builder));
-    let setup = Setup {
+    let setup = with_scratch(Setup {
         node: builder.id,
         host: host.clone(),
         options,
@@ -67,7 +68,7 @@ pub(crate) async fn start(
         checkpoints: Arc::default(),
         #[cfg(feature = "testing")]
         probe: super::probe::PROBE.try_with(Arc::clone).ok(),
-    };
+    });
     let (dir, cluster) = (builder.data_dir.clone(), node.cluster_id());
     let checkpoints =
         builder.verify_every.and(host.blocking(move || CHECKSUMS.read(&dir, cluster)).await.ok());
@@ -153,4 +154,15 @@ async fn open_replicas(setup: &Setup, timeout: Duration) -> Result<OpenedReplica
             }
         }
     }
+}
+
+/// Lets all states of this node stream their snapshots.
+fn with_scratch(setup: Setup) -> Setup {
+    let (scratch, new_state) = (Spool::new(&setup).scratch(), setup.new_state.clone());
+    let new_state = Arc::new(move |group| {
+        let (application, typed) = new_state(group);
+        application.set_scratch(scratch.clone());
+        (application, typed)
+    });
+    Setup { new_state, ..setup }
 }

@@ -4,9 +4,10 @@
 //! applies it under the lock that readers share, and turns a panic into an error. [`LogOnly`] takes its place on a log-only member (a
 //! witness). A state on disk is also read through an `ApplicationState`, but its commands go through `on_disk.rs`.
 
+use std::fmt;
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
 
 use crate::api::member::EntryId;
 use crate::api::time::Time;
@@ -16,6 +17,7 @@ use crate::state::fingerprint::{fingerprint, mix, response_digest, value_digest}
 use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::schema::fields::FieldDigests;
+use crate::state::serde_snapshot::Scratch;
 use crate::state::state_machine::StateMachine;
 
 /// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
@@ -66,6 +68,9 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
 
     /// The digest of what a client [requested](StateMachine::requested) with a command. `None` if it is not compared.
     fn requested(&self, command: &LogCommand) -> Option<u64>;
+
+    /// Lets a state with serde's traits stream its snapshots.
+    fn set_scratch(&self, _scratch: Arc<Scratch>) {}
 
     /// Freezes the current state for a snapshot.
     fn freeze(&self) -> WriteSnapshot;
@@ -152,18 +157,29 @@ impl UntypedStateMachine for LogOnly {
 }
 
 /// The state of an application, which callers read while commands are applied.
-#[derive(Debug)]
 pub struct ApplicationState<S> {
     machine: RwLock<S>,
     /// The index of the last command. It changes only under the lock.
     index: AtomicU64,
     uses_time: bool,
+    scratch: OnceLock<Arc<Scratch>>,
+}
+
+impl<S> fmt::Debug for ApplicationState<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ApplicationState").field("index", &self.index).finish_non_exhaustive()
+    }
 }
 
 impl<S: StateMachine> ApplicationState<S> {
     /// Wraps the state before any command.
     pub fn new(mut machine: S) -> Arc<Self> {
-        Arc::new(Self { uses_time: machine.uses_time(), machine: RwLock::new(machine), index: 0.into() })
+        Arc::new(Self {
+            uses_time: machine.uses_time(),
+            machine: RwLock::new(machine),
+            index: 0.into(),
+            scratch: OnceLock::new(),
+        })
     }
 
     /// Encodes a command for this state.
@@ -273,13 +289,21 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         digest_of_request::<S>(&command.decode().ok()?)
     }
 
+    fn set_scratch(&self, scratch: Arc<Scratch>) {
+        self.scratch.get_or_init(|| scratch);
+    }
+
     fn freeze(&self) -> WriteSnapshot {
-        let mut frozen = Some(self.read().freeze());
+        let (mut frozen, scratch) = (Some(self.read().freeze()), self.scratch.get().cloned());
         Box::new(move |out| {
             if let Some(written) = frozen.as_ref().and_then(|frozen| S::write_and_keep(frozen, out)) {
                 return written;
             }
-            S::write_snapshot(frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?, out)
+            let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
+            match &scratch {
+                Some(scratch) => S::write_snapshot_streamed(frozen, out, &**scratch),
+                None => S::write_snapshot(frozen, out),
+            }
         })
     }
 
@@ -300,8 +324,9 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn install(&self, input: &mut dyn Read) -> io::Result<()> {
+        let read = if self.scratch.get().is_some() { S::read_snapshot_streamed } else { S::read_snapshot };
         // Nothing else changes the state now: the library's task for the state machine waits here.
-        let machine = unpanicked(|| self.read().read_snapshot(input)).map_err(|panic| {
+        let machine = unpanicked(|| read(&self.read(), input)).map_err(|panic| {
             let cause = format!("the state machine panicked while it read a snapshot: {panic}");
             io::Error::new(io::ErrorKind::InvalidData, cause)
         })??;

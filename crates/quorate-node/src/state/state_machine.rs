@@ -12,7 +12,7 @@ use crate::state::command::{Format, invalid};
 use crate::state::fingerprint::value_digest;
 use crate::state::schema::fields::FieldDigests;
 use crate::state::schema::{Schema, type_digest};
-use crate::state::serde_snapshot;
+use crate::state::serde_snapshot::{self, Scratch};
 
 /// A state that is replicated by applying the same commands in the same order on every node.
 ///
@@ -291,10 +291,7 @@ pub trait StateMachine: Snapshot {
 /// because the keys of a map are not text, it is written in postcard, to which no field can be added. If the state does
 /// not decode to the same state, no snapshot is stored: the log is kept instead, and an error is logged.
 ///
-/// Above 1 MiB, the bytes are streamed. Only strings that a `Deserialize` may borrow stay in memory until the state is decoded: those of
-/// hand-written visitors, and within `flatten`, `untagged` and `tag`.
-///
-/// The clone and the check take time, and memory for two more copies of the state. For a large one, implement this trait with a
+/// This takes time, and memory for two more copies. For a large state, implement this trait with a
 /// [`Frozen`](Self::Frozen) type that is cheap to create, such as a persistent map.
 ///
 /// ```
@@ -367,6 +364,22 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
     /// [`StopReason::Fatal`](crate::StopReason::Fatal) instead of continuing with an empty state.
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self>;
 
+    /// As [`write_snapshot`](Self::write_snapshot), with `scratch` in place of a buffer.
+    #[doc(hidden)]
+    fn write_snapshot_streamed(
+        frozen: Self::Frozen,
+        out: &mut dyn io::Write,
+        _scratch: &Scratch,
+    ) -> io::Result<()> {
+        Self::write_snapshot(frozen, out)
+    }
+
+    /// As [`read_snapshot`](Self::read_snapshot), without a buffer for all of `input`.
+    #[doc(hidden)]
+    fn read_snapshot_streamed(&self, input: &mut dyn io::Read) -> io::Result<Self> {
+        self.read_snapshot(input)
+    }
+
     /// Writes the bytes by which members [compare their states](crate::docs::divergence). By default, that is the snapshot.
     ///
     /// Implement this if the snapshots of equal states differ by more than their order, for example by a date or by compression.
@@ -428,11 +441,19 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 
     fn write_snapshot(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
-        serde_snapshot::write(frozen, out)
+        serde_snapshot::write(&frozen, out, None)
     }
 
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<S> {
-        serde_snapshot::read(input)
+        serde_snapshot::read(input, false)
+    }
+
+    fn write_snapshot_streamed(frozen: S, out: &mut dyn io::Write, scratch: &Scratch) -> io::Result<()> {
+        serde_snapshot::write(&frozen, out, Some(scratch))
+    }
+
+    fn read_snapshot_streamed(&self, input: &mut dyn io::Read) -> io::Result<S> {
+        serde_snapshot::read(input, true)
     }
 }
 

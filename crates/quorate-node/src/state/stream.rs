@@ -6,8 +6,8 @@
 //! The adapters through which other snapshots are read and written are here too.
 
 use std::collections::VecDeque;
-use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SendError, Sender, SyncSender, channel, sync_channel};
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::sync::mpsc::{Receiver, SendError, SyncSender, channel, sync_channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, mem};
@@ -25,9 +25,6 @@ const PIECES_AHEAD_MAX: usize = 4;
 /// Maximum number of pieces that stay after they were read. A transfer that was interrupted continues a little before the place where
 /// it stopped. To go back further, the view is written again from its beginning.
 const PIECES_BEHIND_MAX: usize = 64;
-
-/// Time without a read after which the writer of [`read_once`] may get twice as far ahead.
-const STALL_MAX: Duration = Duration::from_millis(500);
 
 type Piece = io::Result<Vec<u8>>;
 
@@ -135,54 +132,6 @@ impl ViewStream {
     }
 }
 
-/// The bytes of a view, for a reader that needs no length and does not go back.
-///
-/// Both ends run code of the application, which may share a lock, as that of a string interner. The writer would wait for the reader with
-/// the lock held, and the reader for the lock. So the window grows while the reader stalls, at most to the size of the view.
-pub(crate) fn read_once(mut write: WriteSnapshot) -> io::Result<impl Read> {
-    let (host, (pieces, ahead), (consumed, progress)) = (Host::default(), channel(), channel());
-    let mut window = if host.has_threads() { PIECE_BYTES } else { usize::MAX };
-    let mut unread = 0_usize;
-    let send = move |piece: Piece| {
-        unread = unread.saturating_sub(progress.try_iter().sum());
-        while unread > window {
-            match progress.recv_timeout(STALL_MAX) {
-                Ok(read) => unread = unread.saturating_sub(read),
-                Err(RecvTimeoutError::Timeout) => window = window.saturating_mul(2),
-                Err(RecvTimeoutError::Disconnected) => break,
-            }
-        }
-        unread = unread.saturating_add(piece.as_ref().map_or(0, Vec::len));
-        pieces.send(piece)
-    };
-    let run = move || send_pieces(&mut write, send);
-    if host.has_threads() {
-        host.thread("quorate-view", run)?
-    } else {
-        run()
-    }
-    Ok(PieceReader { ahead, piece: Cursor::default(), consumed })
-}
-
-struct PieceReader {
-    ahead: Receiver<Piece>,
-    piece: Cursor<Vec<u8>>,
-    /// Gets the size of each read.
-    consumed: Sender<usize>,
-}
-
-impl Read for PieceReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.piece.position() == self.piece.get_ref().len() as u64
-            && let Ok(piece) = self.ahead.recv()
-        {
-            self.piece = Cursor::new(piece?);
-        }
-        // The writer may have ended.
-        self.piece.read(buffer).inspect(|read| _ = self.consumed.send(*read))
-    }
-}
-
 /// Writes a view as fast as it is read.
 fn on_thread(host: &Host, mut write: WriteSnapshot) -> io::Result<Request> {
     let (requests, requested) = channel::<SyncSender<Piece>>();
@@ -204,8 +153,8 @@ fn in_place(mut write: WriteSnapshot) -> Request {
     })
 }
 
-fn send_pieces(write: &mut WriteSnapshot, mut send: impl FnMut(Piece) -> Result<(), SendError<Piece>>) {
-    let mut send = |piece| send(piece).map_err(|_| io::Error::other("the view has no reader"));
+fn send_pieces(write: &mut WriteSnapshot, send: impl Fn(Piece) -> Result<(), SendError<Piece>>) {
+    let send = |piece| send(piece).map_err(|_| io::Error::other("the view has no reader"));
     if let Err(error) = write_pieces(write, |piece| send(Ok(piece.to_vec()))) {
         drop(send(Err(error)));
     }
@@ -232,10 +181,7 @@ impl Pass {
 }
 
 /// Writes a view, and passes it to `take` in pieces.
-pub(crate) fn write_pieces(
-    write: &mut WriteSnapshot,
-    take: impl FnMut(&[u8]) -> io::Result<()>,
-) -> io::Result<()> {
+fn write_pieces(write: &mut WriteSnapshot, take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
     let mut out = BufWriter::with_capacity(PIECE_BYTES, ChunkWriter(take));
     let panicked = |panic| io::Error::other(format!("the state machine panicked: {panic}"));
     unpanicked(|| write(&mut out)).map_err(panicked)??;

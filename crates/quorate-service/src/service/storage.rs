@@ -243,3 +243,48 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Application for ServiceP
         self.storage.replay(dir, backup)
     }
 }
+
+// Releases have this impl.
+impl<S: StateMachine> Application for super::Service<S> {
+    fn name(&self) -> &'static str {
+        self.0.name()
+    }
+
+    fn profile(&self) -> &'static Profile {
+        self.0.profile()
+    }
+
+    fn has_groups(&self) -> bool {
+        self.0.has_groups()
+    }
+
+    fn places(&self) -> &'static [StatePlace] {
+        self.0.places()
+    }
+
+    fn start(
+        &self,
+        builder: Builder,
+        place: StatePlace,
+    ) -> BoxFuture<'static, Result<Arc<dyn Hosted>, StartError>> {
+        self.0.start(builder, place)
+    }
+
+    fn restore(
+        &self,
+        place: StatePlace,
+        file: &Path,
+        dir: &Path,
+        id: NodeId,
+    ) -> Result<(ClusterId, BackupInfo), BackupError> {
+        self.0.restore(place, file, dir, id)
+    }
+
+    fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
+        self.0.recover(dir, others, lose_entries)
+    }
+
+    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+        self.0.replay(dir, backup)
+    }
+}

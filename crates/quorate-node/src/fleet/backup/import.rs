@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::restore::{Origin, RESTORING_MAX, Restored, not_restored};
+use super::restore::{Origin, RESTORING_BYTES_MAX, RESTORING_MAX, Restored, not_restored};
 use super::{SavedGroup, blocking};
 use crate::api::member::ClusterId;
 use crate::fleet::Fleet;
@@ -77,6 +77,7 @@ impl DividedBackup {
             parts.iter().map(|(id, ..)| *id).chain([cluster_id.0 as u64, index, info.bytes]).fold(1, mix);
         let extras = GroupExtras { time: old.time, import: Some(digest), ..GroupExtras::default() };
         let (extras, mut ids, mut groups) = (extend(Vec::new(), &extras), BTreeSet::new(), Vec::new());
+        let scratch = spool.scratch();
         for (id, placement, part) in parts {
             let refused = |cause| BackupError::NotRestored { what: format!("group {id}"), cause };
             if !ids.insert(id) {
@@ -84,7 +85,8 @@ impl DividedBackup {
             }
             let (start, extras_bytes) = (spool.size(), extras.len().try_into().ok());
             write_checked(&mut spool, |out| {
-                out.write_all(&extras).and_then(|()| S::write_snapshot(part.freeze(), out))
+                out.write_all(&extras)
+                    .and_then(|()| S::write_snapshot_streamed(part.freeze(), out, &*scratch))
             })
             .map_err(|error| refused(error.to_string()))?;
             // `restore_group` uses the generation and the term only if the origin is stale, which that of an import is not.
@@ -131,9 +133,9 @@ impl Fleet<()> {
         // The existing groups come first, so that no group is added to those of another import.
         let (existing, new): (Vec<_>, Vec<_>) =
             backup.groups.iter().partition(|(group, _)| self.catalog().plan(group.id).is_some());
-        for batch in existing.chunks(RESTORING_MAX).chain(new.chunks(RESTORING_MAX)) {
+        for batch in batches(&existing).into_iter().chain(batches(&new)) {
             let mut imports = Vec::new();
-            for (group, state) in batch {
+            for (group, state) in &batch {
                 imports.push(self.import_group(&backup, group, state));
             }
             for (imported, (group, _)) in join_all(imports).await.into_iter().zip(batch) {
@@ -200,4 +202,20 @@ impl Fleet<()> {
         }
         Err(GroupError::Invalid { cause: format!("it exists, and cannot be read: {cause}") })
     }
+}
+
+/// Divides groups into those that are imported together, by the limits of a restore.
+fn batches<'a>(groups: &[&'a (SavedGroup, StateBytes)]) -> Vec<Vec<&'a (SavedGroup, StateBytes)>> {
+    let (mut batches, mut bytes) = (Vec::<Vec<_>>::new(), 0_u64);
+    for &group in groups {
+        match batches.last_mut() {
+            Some(batch) if batch.len() < RESTORING_MAX && bytes < RESTORING_BYTES_MAX => batch.push(group),
+            _ => {
+                batches.push(vec![group]);
+                bytes = 0;
+            }
+        }
+        bytes = bytes.saturating_add(group.1.len());
+    }
+    batches
 }

@@ -32,7 +32,7 @@ use quorate_host::fs;
 
 /// Maximum groups that are restored at once, and the size of their states in bytes above which no further one begins.
 pub(super) const RESTORING_MAX: usize = 32;
-const RESTORING_BYTES_MAX: u64 = 16 << 20;
+pub(super) const RESTORING_BYTES_MAX: u64 = 16 << 20;
 
 /// What a [restore](Fleet::restore) or a [recovery](Fleet::recover) has done.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

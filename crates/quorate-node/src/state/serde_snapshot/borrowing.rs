@@ -18,9 +18,6 @@ use serde::de::{
 pub(super) const CHUNKS_MAX: usize = 256;
 const CHUNK_BYTES_MIN: usize = 64 * 1024;
 
-/// Maximum length of a list that is announced to its visitor, which may allocate for it. The length may be damaged.
-const LENGTH_HINT_MAX: usize = 1 << 20;
-
 pub(super) struct Arena<'de> {
     unused: slice::IterMut<'de, Vec<u8>>,
     /// The rest of the last chunk.
@@ -65,10 +62,6 @@ impl<'de, R: Read + 'de> postcard::de_flavors::Flavor<'de> for PostcardInput<'de
         Ok(byte)
     }
 
-    fn size_hint(&self) -> Option<usize> {
-        Some(LENGTH_HINT_MAX)
-    }
-
     fn try_take_n(&mut self, count: usize) -> postcard::Result<&'de [u8]> {
         self.try_take_n_temp(count)?;
         self.arena.copy(&self.scratch).ok_or(DeserializeUnexpectedEnd)
@@ -97,13 +90,13 @@ pub(super) struct BorrowingJson<'a, 'de, T>(pub(super) T, pub(super) &'a RefCell
 impl<'de, V: Visitor<'de>> BorrowingJson<'_, 'de, V> {
     /// A copy that the visitor can borrow, unless it is known not to: that of `String`, of derived names of fields and variants, and of
     /// `serde_json::Value`. If one of these is renamed, decoding only takes more memory.
-    fn copy(&self, bytes: &[u8]) -> Option<&'de [u8]> {
+    fn copy(&self, bytes: &[u8], may_borrow: fn(&[u8]) -> bool) -> Option<&'de [u8]> {
         let visitor = type_name::<V>();
         // With `flatten`, the value of a field's name is larger, because it holds the names that are unknown.
         let never_borrows = visitor.ends_with("::de::impls::StringVisitor")
             || visitor.ends_with("::__FieldVisitor") && size_of::<V::Value>() <= size_of::<u16>()
             || visitor.starts_with("serde_json::value::de::");
-        if never_borrows { None } else { self.1.borrow_mut().copy(bytes) }
+        if never_borrows || !may_borrow(bytes) { None } else { self.1.borrow_mut().copy(bytes) }
     }
 }
 
@@ -161,7 +154,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for BorrowingJson<'_, 'de, V> {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
-        match self.copy(text.as_bytes()).filter(|copy| is_verbatim(copy)).map(str::from_utf8) {
+        match self.copy(text.as_bytes(), is_verbatim).map(str::from_utf8) {
             Some(Ok(copy)) => self.0.visit_borrowed_str(copy),
             _ => self.0.visit_str(text),
         }
@@ -169,14 +162,14 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for BorrowingJson<'_, 'de, V> {
 
     /// The text of a `RawValue` comes this way. It can be borrowed with its escapes.
     fn visit_string<E: Error>(self, text: String) -> Result<V::Value, E> {
-        match self.copy(text.as_bytes()).map(str::from_utf8) {
+        match self.copy(text.as_bytes(), |_| true).map(str::from_utf8) {
             Some(Ok(copy)) => self.0.visit_borrowed_str(copy),
             _ => self.0.visit_string(text),
         }
     }
 
     fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<V::Value, E> {
-        match self.copy(bytes).filter(|copy| is_verbatim(copy)) {
+        match self.copy(bytes, is_verbatim) {
             Some(copy) => self.0.visit_borrowed_bytes(copy),
             None => self.0.visit_bytes(bytes),
         }
