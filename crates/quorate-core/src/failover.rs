@@ -30,6 +30,9 @@ const TURNS_PER_HEARTBEAT: u32 = 10;
 const STALL_FACTOR: u32 = 3;
 const STALL_MEMORY_TIMEOUTS: u32 = 10;
 
+/// Maximum extension of an election, in maximum election timeouts.
+const EXTENSION_TIMEOUTS_MAX: u32 = 4;
+
 /// When the voters replace a leader that has failed. The quick modes need pre-votes; without these, each adds an election timeout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -57,6 +60,8 @@ pub(crate) struct Succession {
     turn: Turn,
     /// The longest recent time between two messages of a leader, and until when it counts.
     stall: (Duration, Time),
+    /// Elections of this node that have timed out since it last knew a leader.
+    pub(crate) expired_elections: u32,
 }
 
 /// When this node requests pre-votes ahead of its election timeout.
@@ -73,6 +78,20 @@ impl Succession {
     /// The leader was heard, or the vote has changed.
     pub(crate) fn reset(&mut self) {
         (self.disconnected, self.turn) = (None, Turn::Unknown);
+    }
+
+    pub(crate) fn note_election_expired(&mut self) {
+        if self.mode != Failover::AfterTimeout {
+            self.expired_elections = self.expired_elections.saturating_add(1).min(EXTENSION_TIMEOUTS_MAX);
+        }
+    }
+
+    /// The time by which the next election lasts longer.
+    ///
+    /// Suppose that a voter needs longer than an election timeout to save its vote, and the candidate's own disk is fast. The candidate gives
+    /// up, gets the next pre-vote at once because that needs no disk, and raises the term. With a fixed timeout, that would never end.
+    pub(crate) fn extension(&self, election_timeout: Duration) -> Duration {
+        election_timeout.saturating_mul(self.expired_elections)
     }
 }
 

@@ -6,8 +6,14 @@ use quorate_core::Options;
 use quorate_sim::core::failover::FailoverModes;
 use quorate_sim::core::{Adv, Cluster, Ids, Std};
 
-/// The syncs from the crash of the leader to the first commit of its successor. `None` if there is none within 40.
-fn syncs_until_commit<L: Ids>(mode: &str, size: u64, sync_ms: u64, seed: u64) -> Option<u64> {
+/// The syncs from the crash of the leader to the first commit of its successor. `None` if there is none within 40. `fast` is a node whose disk is not slow.
+fn syncs_until_commit<L: Ids>(
+    mode: &str,
+    size: u64,
+    sync_ms: u64,
+    fast: Option<u64>,
+    seed: u64,
+) -> Option<u64> {
     let mut cluster: Cluster<L> = Cluster::new(Options { pre_vote: true, ..Options::default() }, seed, None);
     for _ in 0..size {
         cluster.add_node(Default::default());
@@ -20,7 +26,7 @@ fn syncs_until_commit<L: Ids>(mode: &str, size: u64, sync_ms: u64, seed: u64) ->
     // The end of the running sync of each node, and the number of writes that it covers.
     let mut syncs = BTreeMap::new();
     for now in (0..40 * sync_ms).step_by(5) {
-        for id in 2..=size {
+        for id in (2..=size).filter(|id| Some(*id) != fast) {
             if let Some(&(_, writes)) = syncs.get(&id).filter(|(end, _)| *end <= now) {
                 cluster.node_mut(id).disk_hangs = false;
                 cluster.flush(id, writes);
@@ -47,11 +53,23 @@ fn a_leader_is_elected_within_a_few_syncs() {
         // An election timeout is 150 to 300 ms.
         for sync_ms in [200, 300, 400, 550] {
             let plays = [syncs_until_commit::<Std>, syncs_until_commit::<Adv>];
-            let syncs = plays.map(|play| [0, 1, 2, 3].map(|seed| play(mode, size, sync_ms, seed)));
+            let syncs = plays.map(|play| [0, 1, 2, 3].map(|seed| play(mode, size, sync_ms, None, seed)));
             if !syncs.as_flattened().iter().all(|syncs| syncs.is_some_and(|syncs| syncs <= 8)) {
                 slow.push(format!("{mode}, {size} voters, {sync_ms} ms: {syncs:?}"));
             }
         }
     }
     assert!(slow.is_empty(), "{slow:#?}");
+}
+
+#[test]
+fn a_candidate_with_a_fast_disk_waits_for_a_slow_voter() {
+    for mode in ["without-lease", "at-lease-end"] {
+        for (sync_ms, fast) in [(330, 2), (330, 3), (750, 2), (750, 3)] {
+            let plays = [syncs_until_commit::<Std>, syncs_until_commit::<Adv>];
+            let syncs = plays.map(|play| [0, 1, 2, 3].map(|seed| play(mode, 3, sync_ms, Some(fast), seed)));
+            let is_soon = |syncs: &Option<u64>| syncs.is_some_and(|syncs| syncs <= 10);
+            assert!(syncs.as_flattened().iter().all(is_soon), "{mode}, {sync_ms} ms, node {fast}: {syncs:?}");
+        }
+    }
 }
