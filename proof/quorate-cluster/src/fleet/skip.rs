@@ -55,6 +55,8 @@ impl Play<'_> {
             if record.skips.open.insert(group) {
                 record.skips.entries.retain(|(of, _), _| *of != group);
             }
+            // The group may also have been created again while it was open.
+            record.skips.entries.range_mut((group, 0)..=(group, u64::MAX)).for_each(|(_, skip)| *skip = None);
         });
         self.balance.is_disturbed = true;
         let (node, command) = (self.operator(), Command { group, id: 0, load: Load::Fatal });
@@ -170,13 +172,15 @@ impl Play<'_> {
     }
 
     async fn expect_refusal(&self, node: Machine, group: GroupId, entry: u64, why: &str) -> Verdict {
-        let skip =
-            self.cluster.clients.call(node, move |fleet| async move { fleet.skip_entry(group, entry).await });
+        let skip = self.cluster.clients.call(node, move |fleet| async move {
+            let result = fleet.skip_entry(group, entry).await;
+            count("wrong skips refused", matches!(result, Err(GroupError::Invalid { .. })).into());
+            result
+        });
         let result = answer(skip).await;
         note(format_args!("skip of entry {entry} of group {group}, which {why}: {result:?}"));
         let is_stored =
             self.group_status(node, group).await.is_ok_and(|status| status.skipped.contains(&entry));
-        count("wrong skips refused", 1);
         ensure(result.is_err() && !is_stored, Promise::Skips, || {
             format!("entry {entry} is skipped, although it {why}")
         })
