@@ -379,7 +379,8 @@ impl FleetClient {
             while plan.last_leader().is_some_and(|leader| leader.node == to.node) {
                 plan.leader.elected.notified().await;
             }
-            // A leader that has handed over still responds. Without its refusal, the outcome of a write would be in doubt.
+            // A leader that has handed over still responds. Without its refusal, the outcome of a write would be in doubt. After
+            // a heartbeat interval without a response, the leader is more likely frozen.
             if !matches!(call, LeaderCall::ReadIndex { .. }) {
                 sleep_until(began + options.heartbeat_interval).await;
             }

@@ -277,7 +277,7 @@ impl<S: StateMachine> Group<S> {
     }
 
     /// Waits until [`locate`](Self::locate) would return something other than `known`, without a timeout. Only a node with a replica is
-    /// woken by an election.
+    /// woken by an election, and a stopped node by nothing.
     pub async fn location_changed(&self, known: &GroupLocation) {
         let state = self.client.node.inner().local.state();
         loop {

@@ -107,10 +107,12 @@ impl<S: StateMachine> GroupReads<S> {
             let (mut may_pass, mut lacks_leader) = (false, false);
             for (number, (node, address)) in replicas.iter().cloned().map(Option::unzip).enumerate() {
                 // A node may freeze after it has accepted the read.
-                let within = if number + 1 < replicas.len() { left() / 3 * 2 } else { left() };
+                let mut within = left() / 3 * 2;
                 if let StateRead::Feed(feed) = &mut read {
                     feed.wait = feed.wait.min(left() / 2);
+                    within = within.min(feed.wait.saturating_add(attempt.saturating_mul(2)));
                 }
+                let within = if number + 1 < replicas.len() { within } else { left() };
                 let request = ReplicaRead { group, within: attempt.min(left() / 2), read: read.clone() };
                 let answered = match node {
                     None => self.answer_here(request).await,
