@@ -719,7 +719,8 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`MembershipError::UnknownNode`], [`NotVoter`](MembershipError::NotVoter),
     /// [`Invalid`](MembershipError::Invalid) if the voter cannot lead, for example because its disk hangs, and
-    /// [`NotTakenOver`](MembershipError::NotTakenOver) if the voter did not take over in time.
+    /// [`NotTakenOver`](MembershipError::NotTakenOver) if the voter did not take over in time, or another one did. The transfer begins
+    /// only when the voter responds, so one that is down interrupts no writes.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), MembershipError> {
         self.inner.transfer_leader(to, self.request_timeout()).await
     }

@@ -9,7 +9,7 @@ use axum::{Json, Router};
 use quorate_host::Host;
 use quorate_node::address::check_address;
 use quorate_node::sessions::RequestId;
-use quorate_node::{Member, MemberKind, Node, NodeId, QuorumStatus};
+use quorate_node::{Member, MemberKind, MembershipError, Node, NodeId, QuorumStatus};
 
 use super::app::{App, Requested, TimedNode, time_limit};
 use super::authorize::{Admin, Grant};
@@ -169,7 +169,14 @@ async fn set_rule(Admin(node): Admin, JsonBody(body): JsonBody<RuleRequest>) -> 
 }
 
 async fn transfer_leader(Admin(node): Admin, JsonBody(body): JsonBody<MemberId>) -> Answer<Done> {
-    node.transfer_leader(body.id).await?;
+    let leader = || node.leader().map(|leader| leader.id);
+    let before = leader();
+    node.transfer_leader(body.id).await.map_err(|error| match (&error, leader()) {
+        (MembershipError::NotTakenOver { .. }, Some(now)) if Some(now) != before => {
+            ApiError::conflict("not_taken_over", format!("{error}; node {now} leads now"))
+        }
+        _ => error.into(),
+    })?;
     Ok(DONE)
 }
 

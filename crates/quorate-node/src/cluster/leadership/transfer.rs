@@ -116,19 +116,37 @@ impl LeadershipTransfer {
         if !metrics.membership_config.voter_ids().any(|voter| voter == to) {
             return Ok(Err(MembershipError::NotVoter { id: to }));
         }
-        // Writes pause during a transfer, so do not begin one that must fail.
-        if let Ok(conditions) = self.eligibility.ask((to, member), self.local.timeouts().heartbeat).await
-            && conditions.grade() == HealthGrade::Unable
-        {
+        let (began, within) =
+            (Instant::now(), within.min(self.local.timeouts().election_max.saturating_mul(4)));
+        // Do not begin a transfer that must fail: writes pause, and the other voters end their promise and elect one of themselves.
+        let Ok(conditions) = timeout(within / 2, self.wait_for_health(to, member, within)).await else {
+            return Ok(Err(MembershipError::NotTakenOver { id: to, waited: within / 2 }));
+        };
+        if conditions.grade() == HealthGrade::Unable {
             let cause = format!("node {to} cannot lead: {conditions}; name another voter");
             return Ok(Err(MembershipError::Invalid { cause }));
         }
-        let within = within.min(self.local.timeouts().election_max.saturating_mul(4));
+        if !self.local.raft().is_leader() {
+            return Err(self.leadership.redirect("this node does not lead"));
+        }
         if let Err(error) = self.local.raft().trigger().transfer_leader(to).await {
             return Ok(Err(MembershipError::Stopped(StopReason::Fatal { cause: error.to_string() })));
         }
-        let taken = timeout(within, self.leadership.until(|leader| leader.id == to)).await;
-        Ok(taken.map_err(|_| MembershipError::NotTakenOver { id: to, waited: within }))
+        let replaced = self.leadership.until(|leader| !leader.here && leader.term >= metrics.current_term);
+        let _ = timeout(within.saturating_sub(began.elapsed()), replaced).await;
+        let is_taken = self.leadership.watch().borrow().as_ref().is_some_and(|leader| leader.id == to);
+        Ok(is_taken.then_some(()).ok_or(MembershipError::NotTakenOver { id: to, waited: began.elapsed() }))
+    }
+
+    /// Asks a voter for its health until it responds. It may be slow, or just starting.
+    async fn wait_for_health(&self, id: NodeId, member: &Member, within: Duration) -> HealthConditions {
+        loop {
+            match self.eligibility.ask((id, member), within).await {
+                Ok(conditions) => return conditions,
+                Err(error) => tracing::debug!(id, %error, "the target of a transfer does not respond"),
+            }
+            sleep(self.local.timeouts().heartbeat).await;
+        }
     }
 
     /// Refuses transfers to this node from now on, and transfers leadership away if this node has it.
@@ -365,6 +383,23 @@ mod tests {
             // As if it had answered just before.
             assert!(first.transfer.try_in_turn(&[2, 3], "a test asks for it").await);
             assert_eq!(next_leader(&third, 1).await, 3);
+        });
+    }
+
+    #[test]
+    fn a_transfer_ends_as_soon_as_a_third_voter_leads() {
+        run(async |_| {
+            let [first, second, third] = TestGroup::voters().await;
+            let timeouts = first.local.timeouts();
+            // It reports its health, but does not campaign.
+            second.local.raft().shutdown().await.unwrap();
+            let elected = async {
+                assert_eq!(next_leader(&third, 1).await, 3);
+                Instant::now()
+            };
+            let (result, elected) = tokio::join!(biased; first.transfer.transfer_here(2, LONG), elected);
+            assert!(matches!(result, Ok(Err(MembershipError::NotTakenOver { id: 2, .. }))), "{result:?}");
+            assert!(elected.elapsed() < timeouts.election_min);
         });
     }
 
