@@ -130,6 +130,11 @@ impl<L: RaftLeaderId> Replica<L> {
         }
     }
 
+    /// The time until silence alone loses the leader. After that, [`set_leader_reachable`](Self::set_leader_reachable) changes no vote.
+    pub fn leader_silence_left(&self, now: Time) -> Duration {
+        self.leader_heard.map_or(Duration::ZERO, |heard| self.silence_max().saturating_sub(now.since(heard)))
+    }
+
     /// Handles a message of the leader, before its time is recorded.
     ///
     /// On overloaded machines, heartbeats are late again and again. Each successor would be as slow as this leader, and the elections would

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_node::fleet::Placement;
 use quorate_node::testing::{Program, TestCluster};
-use quorate_node::{Builder, NodeId};
+use quorate_node::{Builder, MembershipError, NodeId};
 use tokio::time::Instant;
 
 use crate::common::fleet::{fleets_with, write};
@@ -63,6 +63,54 @@ fn a_leader_that_has_stalled_gets_more_time_for_a_while() {
     }
     cluster.pass(ms(10_000));
     assert!(pause(&mut cluster, TestCluster::halt) < ms(750));
+}
+
+#[test]
+fn no_voter_dials_a_leader_that_has_been_silent_for_too_long() {
+    // With these timeouts, the connections with a frozen leader end before the election.
+    let mut cluster =
+        cluster(1, 3, |_, builder| builder.heartbeat(ms(1000)).election_timeout(ms(5000), ms(10_000)));
+    let pause = pause(&mut cluster, TestCluster::halt);
+    assert!(pause < ms(6750), "{pause:?}");
+}
+
+#[test]
+fn followers_that_were_paused_wait_for_a_heartbeat() {
+    let mut cluster = cluster(1, 3, |_, builder| builder);
+    let term = cluster.run(1, async |node| node.status().term);
+    (1..=3).for_each(|id| cluster.halt(id));
+    cluster.pass(ms(1250));
+    (2..=3).for_each(|id| cluster.resume(id));
+    cluster.pass(ms(50));
+    cluster.resume(1);
+    cluster.pass(ms(2000));
+    assert_eq!(cluster.run(1, async |node| node.status().term), term);
+}
+
+#[test]
+fn a_transfer_to_a_voter_that_is_down_leaves_the_leader_alone() {
+    for fault in [TestCluster::kill, TestCluster::halt] {
+        let mut cluster = cluster(1, 3, |_, builder| builder);
+        let term = cluster.run(1, async |node| node.status().term);
+        fault(&mut cluster, 2);
+        for id in [1, 3] {
+            let result = cluster.run(id, async |node| node.transfer_leader(2).await);
+            assert!(matches!(result, Err(MembershipError::NotTakenOver { id: 2, .. })), "{result:?}");
+        }
+        cluster.pass(ms(2000));
+        assert_eq!(cluster.run(1, async |node| node.status().term), term);
+    }
+}
+
+#[test]
+fn a_transfer_waits_for_a_slow_voter() {
+    let mut cluster = cluster(1, 3, |_, builder| builder);
+    cluster.halt(2);
+    let transfer = cluster.spawn(1, |node| async move { node.transfer_leader(2).await });
+    cluster.pass(ms(1300));
+    assert_eq!(cluster.run(3, async |node| node.status().leader), Some(1));
+    cluster.resume(2);
+    assert_eq!(cluster.wait(transfer), Some(Ok(())));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use quorate_core::Time;
+use quorate_core::{Failover, Time};
 
 use crate::engine::state::Engine;
 use crate::runtime::AsyncRuntime;
@@ -19,6 +19,7 @@ const TIMEOUT_SPACING_MIN: Duration = Duration::from_millis(1);
 pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
     let mut earliest = Time::ZERO;
     let mut rounds_reported: u64 = 0;
+    let mut is_delayed = false;
     while let Some(deadline) = engine.arm_clock() {
         let Some(deadline) = deadline else {
             engine.clock_work.wait().await;
@@ -33,6 +34,9 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
                 Poll::Pending => sleep.as_mut().poll(cx),
             })
             .await;
+            if let Some(delay) = delay_after_pause(&engine, deadline).filter(|_| !is_delayed) {
+                (earliest, is_delayed) = (engine.now() + delay, true);
+            }
         }
         if engine.look(|state| state.tick_enabled) && engine.now() >= earliest {
             engine.counting.notification(NotificationName::Tick);
@@ -41,13 +45,27 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
                 state.replica.timeout(now, random);
                 (now, state.replica.heartbeat_rounds())
             });
-            earliest = now + TIMEOUT_SPACING_MIN;
+            (earliest, is_delayed) = (now + TIMEOUT_SPACING_MIN, false);
             for _ in rounds_reported..rounds {
                 engine.recording.tell(|recorder| recorder.increment_heartbeat());
             }
             rounds_reported = rounds;
         }
     }
+}
+
+/// The time by which a quick failover delays a campaign, if the timer for `deadline` has fired more than a heartbeat interval late.
+///
+/// This process was paused then, and the leader's heartbeats may wait unread in its sockets. Followers that were paused together would grant
+/// each other's pre-votes, and depose a healthy leader. A timeout is delayed only once, so that a node whose timers are always late still
+/// campaigns.
+fn delay_after_pause<C: RaftTypeConfig>(engine: &Engine<C>, deadline: Time) -> Option<Duration> {
+    let now = engine.now();
+    engine.look(|state| {
+        let (replica, heartbeat) = (&state.replica, state.replica.options().heartbeat_interval);
+        let is_quick = replica.failover() != Failover::AfterTimeout && replica.leading().is_none();
+        (is_quick && now > deadline + heartbeat && replica.is_due_before(Some(now))).then_some(heartbeat)
+    })
 }
 
 /// A new random number. Call this outside the lock.

@@ -1,6 +1,7 @@
 //! Manual triggers and runtime switches.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_core::{Failover, Options, VoterAttributes};
 
@@ -204,6 +205,13 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
     /// [`Failover::WithoutLease`] uses this. The next message of the leader cancels the report.
     pub fn leader_reachable(&self, leader: &C::NodeId, is_reachable: bool) {
         self.engine.step(|state, now| state.replica.set_leader_reachable(now, leader, is_reachable));
+    }
+
+    /// The time until silence alone loses the leader. After that, [`leader_reachable`](Self::leader_reachable) changes no vote.
+    #[doc(hidden)]
+    pub fn leader_silence_left(&self) -> Duration {
+        let now = self.engine.now();
+        self.engine.look(|state| state.replica.leader_silence_left(now))
     }
 
     /// Sets which nodes hold no state, and which ones should rather lead than others. All others have the default attributes.

@@ -51,9 +51,10 @@ impl LeaderConnection {
     /// Renews the report before a pre-vote. If a proxy between all members restarts, each has lost the leader. A candidate may then be the
     /// first to get through again, while the leader is just as reachable.
     pub(crate) async fn check(&self) {
-        if let Some((id, leader)) = self.leader() {
-            // The attempt hangs if the leader's machine is gone. The last report, or its silence, decides then.
-            let _ = timeout(self.local.timeouts().heartbeat, self.report(id, &leader)).await;
+        let left = self.local.raft().runtime_config().leader_silence_left();
+        if let Some((id, leader)) = self.leader().filter(|_| !left.is_zero()) {
+            // The attempt hangs if the leader is frozen, or its machine is gone. The last report, or its silence, decides then.
+            let _ = timeout(self.local.timeouts().heartbeat.min(left), self.report(id, &leader)).await;
         }
     }
 
