@@ -249,7 +249,7 @@ impl Client {
         attempt: Attempt,
     ) -> Result<HttpResponse, NoResponse> {
         let lane = operation.and_then(|operation| {
-            self.lanes.of(self.service.http(), &attempt.server, operation).map(|lane| (operation, lane))
+            self.lanes.of(&self.service, &attempt.server, operation).map(|lane| (operation, lane))
         });
         let mut place = None;
         if let Some((operation, lane)) = &lane {

@@ -257,6 +257,54 @@ fn a_lock_that_took_long_is_renewed_before_it_is_returned() {
 }
 
 #[test]
+fn requests_leave_a_frozen_leader_when_it_is_replaced_and_are_applied_once() {
+    let cluster = Cluster::start(21);
+    let Cluster { world, client, .. } = &cluster;
+    let before = world.block_on(client.put("a", "0".into())).unwrap();
+    let pinned = client.pinned("127.0.1.1:7400");
+    world.block_on(pinned.get("a", Consistency::Linearizable)).unwrap();
+    cluster.pass(SOON);
+    cluster.nodes[0].halt();
+    let frozen = world.elapsed();
+    world.block_on(async {
+        // The first write is sent alone, and the others in a batch.
+        let (first, second, third, read, _) = tokio::join!(
+            biased;
+            client.put("a", "1".into()),
+            client.put("b", "2".into()),
+            client.put("c", "3".into()),
+            client.get("a", Consistency::Linearizable),
+            command("-s 127.0.1.2:7400 --timeout 2 put d 4"),
+        );
+        assert!(first.is_ok() && second.is_ok() && third.is_ok() && read.is_ok());
+    });
+    assert!(world.elapsed() - frozen < 2 * SOON, "{:?}", world.elapsed() - frozen);
+    let error = world.block_on(pinned.with_timeout(2 * SOON).put("e", "5".into())).unwrap_err();
+    assert!(error.to_string().contains("did not respond in time"), "{error}");
+    let last = world.block_on(client.put("a", "last".into())).unwrap();
+    cluster.nodes[0].resume();
+    cluster.pass(TTL);
+    let pair = world.block_on(client.get("a", Consistency::Linearizable)).unwrap().unwrap();
+    assert!(before.revision < last.revision && pair.revision == last.revision);
+}
+
+#[test]
+fn an_idle_watch_leaves_a_frozen_leader_when_it_is_replaced() {
+    let cluster = Cluster::start(22);
+    let (mut watch, follower) = (client().watch("a", None), client().pinned("127.0.1.2:7400"));
+    let write = async {
+        World::pass(TTL).await;
+        cluster.nodes[0].halt();
+        follower.put("a", "1".into()).await.unwrap();
+        tokio::time::Instant::now()
+    };
+    cluster.world.block_on(async {
+        let (event, written) = tokio::join!(biased; watch.next(), write);
+        assert!(event.is_ok() && written.elapsed() < 3 * SOON, "{:?}", written.elapsed());
+    });
+}
+
+#[test]
 fn a_client_tries_each_address_that_it_was_given() {
     let cluster = Cluster::start(8);
     // Machines that are off, and then nodes that hang.

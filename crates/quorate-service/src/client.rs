@@ -4,6 +4,7 @@
 mod backup;
 pub(crate) mod call;
 mod connect;
+mod failover;
 pub(crate) mod http;
 mod request_ids;
 mod route;
@@ -363,8 +364,8 @@ impl<S> Client<S> {
         let (started, deadline) = (Instant::now(), self.deadline());
         let (mut attempts, ids) = (AttemptResults::default(), self.ids.source(call.group));
         let mut write = (call.kind == CallKind::Write).then(|| ids.begin());
+        let mut server = self.route().next(call.group, &[]);
         loop {
-            let server = self.route().next(call.group, &attempts.tried);
             let begun = Instant::now();
             let id = write.as_ref().map(sessions::Request::id);
             if !attempts.tried.contains(&server) {
@@ -398,6 +399,7 @@ impl<S> Client<S> {
                 Err(AttemptFailure::Expired { index, cause }) => {
                     ids.note_applied(index);
                     if write.as_mut().is_some_and(|write| write.expired(index)) && begun < deadline {
+                        // Stay at this server. The leader that it names may be silent, and it learns first of the next one.
                         continue;
                     }
                     return Err(ClientError::OutcomeUnknown { cause });
@@ -426,6 +428,7 @@ impl<S> Client<S> {
                 return Err(attempts.error(is_in_doubt, server, waited, cause));
             }
             tokio::time::sleep(pause).await;
+            server = self.route().next(call.group, &attempts.tried);
         }
     }
 
@@ -505,11 +508,19 @@ impl<S> Client<S> {
         }
     }
 
-    /// Sends the request once.
+    /// Sends the request once. Gives up early at a silent leader that the cluster has replaced.
     pub async fn deliver(&self, call: &Call<'_>, attempt: Attempt) -> Result<HttpResponse, NoResponse> {
         let within = served_within(attempt.deadline.saturating_duration_since(Instant::now()));
         let request = call.request(attempt.id, &attempt.server, within).map_err(NoResponse::unsent)?;
-        self.http.send(request, attempt.deadline, call.kind == CallKind::Stream).await
+        let server = &attempt.server;
+        let replaced = move |since| async move {
+            match call.kind {
+                // The change itself may move the leadership, and go on for long.
+                CallKind::Change => std::future::pending().await,
+                _ => self.until_replaced(server, since, call.is_long_poll).await,
+            }
+        };
+        self.http.send_unless(request, attempt.deadline, call.kind == CallKind::Stream, replaced).await
     }
 
     async fn answered<T>(
@@ -526,7 +537,10 @@ impl<S> Client<S> {
         self.route().note_response(server);
         if let Some(leader) = response.header(LEADER_HEADER) {
             self.http.assign(leader, response.headers.get(CLUSTER_HEADER).cloned());
-            self.route().follow(leader);
+            let mut route = self.route();
+            route.follow(leader);
+            route.reports.note_leader(leader, response.headers.get(CLUSTER_HEADER));
+            route.reports.note_response(server);
         }
         if let Some(group) = call.group {
             let replica = response.header(REPLICA_HEADER);

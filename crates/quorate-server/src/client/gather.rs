@@ -17,7 +17,8 @@ use hyper::{Request, StatusCode};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::sessions::RequestId;
-use quorate_service::extension::client::{Http, HttpResponse, NoResponse, served_within};
+use quorate_service::Client;
+use quorate_service::extension::client::{HttpResponse, NoResponse, served_within};
 use serde_json::value::RawValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -45,7 +46,10 @@ const LANES_MAX: usize = 128;
 
 /// Two queues per server, for writes and for reads, so that a server that hangs delays only its own operations.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Lanes(Arc<Mutex<HashMap<BatchTarget, BatchQueue>>>);
+pub(super) struct Lanes {
+    queues: Arc<Mutex<HashMap<BatchTarget, BatchQueue>>>,
+    is_pinned: bool,
+}
 
 /// An operation that may be sent in a batch.
 #[derive(Debug, Clone, Copy)]
@@ -60,6 +64,7 @@ pub(super) enum BatchOperation<'a> {
 struct BatchTarget {
     server: String,
     reads: bool,
+    is_pinned: bool,
 }
 
 /// The writes for one server, or the reads.
@@ -104,15 +109,28 @@ struct RequestBatch {
 }
 
 impl Lanes {
-    /// The lane for an operation, unless it is too large for a batch.
-    pub(super) fn of(&self, http: &Http, server: &str, operation: BatchOperation<'_>) -> Option<BatchQueue> {
-        let target =
-            BatchTarget { server: server.to_owned(), reads: matches!(operation, BatchOperation::Read(_)) };
-        (operation.size() <= OPERATION_BYTES_MAX).then(|| self.to(http, target))
+    /// The lanes of pinned clients. These are separate, because their batches keep waiting for a leader that was replaced.
+    pub(super) fn pinned(&self) -> Self {
+        Self { is_pinned: true, ..self.clone() }
     }
 
-    fn to(&self, http: &Http, target: BatchTarget) -> BatchQueue {
-        let mut lanes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    /// The lane for an operation, unless it is too large for a batch.
+    pub(super) fn of(
+        &self,
+        client: &Client,
+        server: &str,
+        operation: BatchOperation<'_>,
+    ) -> Option<BatchQueue> {
+        let target = BatchTarget {
+            server: server.to_owned(),
+            reads: matches!(operation, BatchOperation::Read(_)),
+            is_pinned: self.is_pinned,
+        };
+        (operation.size() <= OPERATION_BYTES_MAX).then(|| self.to(client, target))
+    }
+
+    fn to(&self, client: &Client, target: BatchTarget) -> BatchQueue {
+        let mut lanes = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         // The queue is closed if the runtime that served it has ended.
         if let Some(lane) = lanes.get(&target).filter(|lane| !lane.queue.is_closed()) {
             return lane.clone();
@@ -124,7 +142,7 @@ impl Lanes {
         let lane =
             BatchQueue { requests: Arc::new(Semaphore::new(REQUESTS_MAX)), queue, accepts: Arc::default() };
         let (requests, accepts) = (lane.requests.clone(), lane.accepts.clone());
-        TokioRuntime::spawn(run(http.clone(), target.clone(), requests, accepts, queued));
+        TokioRuntime::spawn(run(Arc::new(client.clone()), target.clone(), requests, accepts, queued));
         lanes.insert(target, lane.clone());
         lane
     }
@@ -173,7 +191,7 @@ impl BatchQueue {
 
 /// Sends queued operations in batches until all senders are dropped.
 async fn run(
-    http: Http,
+    client: Arc<Client>,
     target: BatchTarget,
     requests: Arc<Semaphore>,
     accepts: Arc<AtomicBool>,
@@ -198,9 +216,9 @@ async fn run(
         {
             next = batch.add(waiting);
         }
-        let (http, target, accepts) = (http.clone(), target.clone(), accepts.clone());
+        let (client, target, accepts) = (client.clone(), target.clone(), accepts.clone());
         TokioRuntime::spawn(async move {
-            batch.deliver(&http, &target, &accepts).await;
+            batch.deliver(&client, &target, &accepts).await;
             drop(place);
         });
     }
@@ -240,12 +258,12 @@ impl RequestBatch {
     }
 
     /// Sends the batch, and passes the responses on.
-    async fn deliver(self, http: &Http, target: &BatchTarget, accepts: &AtomicBool) {
+    async fn deliver(self, client: &Client, target: &BatchTarget, accepts: &AtomicBool) {
         let Some((first, last)) = self.deadlines else { return };
         let within = served_within(first.saturating_duration_since(Instant::now()));
         let answered = async {
             let request = target.request(within, &self.body, &self.ids).map_err(NoResponse::unsent)?;
-            let response = http.send(request, last, false).await?;
+            let response = client.send_unless_replaced(&target.server, request, last).await?;
             let (status, mut headers) = (response.status, response.headers.clone());
             // The others describe the body.
             headers = [LEADER_HEADER, CLUSTER_HEADER]

@@ -38,7 +38,7 @@ impl Client {
 
     /// Returns a client that uses only this server and does not follow the leader.
     pub fn pinned(&self, server: &str) -> Self {
-        Self { service: self.service.pinned(server), lanes: self.lanes.clone() }
+        Self { service: self.service.pinned(server), lanes: self.lanes.pinned() }
     }
 
     /// Returns the known servers, starting with the one that is tried first.

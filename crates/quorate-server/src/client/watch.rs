@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use hyper::Method;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use super::{Call, CallKind, Client, ClientError, HttpResponse};
 use crate::api::{ErrorBody, EventId, PROGRESS_HEADER, WatchEvent};
@@ -107,7 +107,13 @@ impl WatchStream {
             self.buffer.clear();
             return Ok(());
         };
-        let cause = match timeout_at(*heard + *silence_max, response.chunk()).await {
+        let received = tokio::select! {
+            biased;
+            chunk = response.chunk() => Ok(chunk),
+            () = sleep_until(*heard + *silence_max) => Err("no progress events"),
+            () = self.client.service.replaced(server, *heard) => Err("another node leads now"),
+        };
+        let cause = match received {
             Ok(Ok(Some(chunk))) => {
                 *heard = Instant::now();
                 self.client.refresh_members();
@@ -116,9 +122,9 @@ impl WatchStream {
             }
             Ok(Ok(None)) => "the server closed the connection".to_owned(),
             Ok(Err(cause)) => cause,
-            Err(_) => {
+            Err(cause) => {
                 self.client.service.leave(server);
-                "no progress events".to_owned()
+                cause.to_owned()
             }
         };
         tracing::debug!(%server, cause, "the watch was interrupted; reconnecting");

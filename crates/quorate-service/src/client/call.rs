@@ -34,6 +34,8 @@ pub struct Call<'a> {
     pub kind: CallKind,
     /// The group of a fleet to which the request goes.
     pub(crate) group: Option<GroupId>,
+    /// Whether the server delays its response until it has events.
+    pub(crate) is_long_poll: bool,
 }
 
 /// One attempt to send a request.
@@ -65,7 +67,7 @@ impl<'a> Call<'a> {
     /// A request without parameters or a body.
     #[inline]
     pub fn new(method: Method, path: &'a str, kind: CallKind) -> Self {
-        Self { method, path, query: Vec::new(), body: None, kind, group: None }
+        Self { method, path, query: Vec::new(), body: None, kind, group: None, is_long_poll: false }
     }
 
     /// Sets the query parameters.
@@ -85,7 +87,7 @@ impl<'a> Call<'a> {
         let json = serde_json::to_vec(body)
             .map_err(|error| invalid(format!("the request has no form in JSON: {error}")))?;
         let body = Some((json.into(), "application/json"));
-        Ok(Self { method: Method::POST, path, query: Vec::new(), body, kind, group: None })
+        Ok(Self::new(Method::POST, path, kind).with_body(body))
     }
 
     /// The request for one server, which is to respond within the given time.

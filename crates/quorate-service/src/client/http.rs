@@ -8,11 +8,11 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName, HeaderValue};
-use hyper::{HeaderMap, Request, StatusCode};
+use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::client::legacy;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use quorate_node::tls::ClientTls;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::connect::Connect;
 use crate::api::CLUSTER_HEADER;
@@ -24,6 +24,9 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which the client closes an idle connection. Servers close theirs later, so that no request is sent on a
 /// connection that the server is closing. Those of older versions wait for a minute.
 const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// Silence of a server after which the client checks whether to wait any longer.
+pub(super) const SLOW_AFTER: Duration = Duration::from_millis(300);
 
 /// Maximum number of servers whose cluster is known.
 const CLUSTERS_MAX: usize = 128;
@@ -100,34 +103,62 @@ impl Http {
     /// Sends a request. The head of the response must arrive before `deadline`, and the body too, unless it `is_endless`.
     pub async fn send(
         &self,
-        mut request: Request<Full<Bytes>>,
+        request: Request<Full<Bytes>>,
         deadline: Instant,
         is_endless: bool,
     ) -> Result<HttpResponse, NoResponse> {
+        self.send_unless(request, deadline, is_endless, |_| std::future::pending()).await
+    }
+
+    /// As [`send`](Self::send), until `replaced` completes, which gets the start of the request. It is only called for a slow request, so
+    /// the others need no second timer, and no space for its future.
+    pub(super) fn send_unless<F: Future<Output = ()>>(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        deadline: Instant,
+        is_endless: bool,
+        replaced: impl FnOnce(Instant) -> F,
+    ) -> impl Future<Output = Result<HttpResponse, NoResponse>> {
         if let Some(token) = &self.token {
             request.headers_mut().insert(header::AUTHORIZATION, token.clone());
         }
         let server = request.uri().authority().map_or("", |server| server.as_str());
         let cluster = self.only_cluster.clone().or_else(|| self.clusters().get(server).cloned());
         request.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
-        match timeout_at(deadline, self.connections.request(request)).await {
-            Ok(Ok(response)) => {
-                let (head, body) = response.into_parts();
-                let deadline = (!is_endless).then_some(deadline);
-                Ok(HttpResponse {
-                    status: head.status,
-                    headers: head.headers,
-                    body: Either::Left(body),
-                    deadline,
-                })
+        let (mut response, sent) = (self.connections.request(request), Instant::now());
+        async move {
+            if let Ok(result) = timeout_at(deadline.min(sent + SLOW_AFTER), &mut response).await {
+                return received(result, (!is_endless).then_some(deadline));
             }
-            Ok(Err(error)) if error.is_connect() => {
-                let cause = format!("cannot connect: {}", root_cause(&error));
-                Err(NoResponse { is_unseen: true, cause })
-            }
-            Ok(Err(error)) => Err(NoResponse { is_unseen: false, cause: root_cause(&error) }),
-            Err(_) => Err(NoResponse::timed_out()),
+            Box::pin(async move {
+                tokio::select! {
+                    biased;
+                    result = response => received(result, (!is_endless).then_some(deadline)),
+                    () = sleep_until(deadline) => Err(NoResponse::timed_out()),
+                    () = replaced(sent) => Err(NoResponse::lost("it did not respond, and another node leads now")),
+                }
+            })
+            .await
         }
+    }
+}
+
+/// Converts the result of a request. `deadline` is that of the body.
+fn received(
+    result: Result<Response<Incoming>, legacy::Error>,
+    deadline: Option<Instant>,
+) -> Result<HttpResponse, NoResponse> {
+    match result.map(Response::into_parts) {
+        Ok((head, body)) => Ok(HttpResponse {
+            status: head.status,
+            headers: head.headers,
+            body: Either::Left(body),
+            deadline,
+        }),
+        Err(error) if error.is_connect() => {
+            Err(NoResponse::unsent(format!("cannot connect: {}", root_cause(&error))))
+        }
+        Err(error) => Err(NoResponse::lost(root_cause(&error))),
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_node::fleet::GroupId;
 use tokio::time::Instant;
 
+use super::failover::LeaderReports;
 use super::request_ids::GROUPS_MAX;
 
 /// Time for which a leader is not followed after its advertised address has failed. It may be unreachable from here, for example
@@ -33,6 +34,7 @@ pub(super) struct Route {
     members_due: Option<Instant>,
     /// The server to try first for each group of a fleet. Otherwise all requests would go through the leader of the catalog.
     preferred: BTreeMap<GroupId, String>,
+    pub(super) reports: LeaderReports,
 }
 
 impl Route {
@@ -46,6 +48,7 @@ impl Route {
             failed: Vec::new(),
             members_due: None,
             preferred: BTreeMap::new(),
+            reports: LeaderReports::default(),
         };
         for server in servers {
             route.add(&server);
@@ -57,6 +60,10 @@ impl Route {
     /// Creates a route that always uses one server.
     pub(super) fn pinned(server: &str) -> Self {
         Self { follows: false, ..Self::new([server.to_owned()]) }
+    }
+
+    pub(super) fn is_pinned(&self) -> bool {
+        !self.follows
     }
 
     pub(super) fn len(&self) -> usize {
@@ -159,6 +166,7 @@ impl Route {
             self.responding = Some(server.to_owned());
         }
         self.failed.retain(|(failed, _)| failed != server);
+        self.reports.note_response(server);
     }
 
     /// Leaves a server that has not responded, for one that the request has not `tried`: the one that has responded last, or else

@@ -148,7 +148,8 @@ impl<S: StateMachine> Client<S> {
         let generation = self.generation().map(|generation| generation.to_string());
         let query =
             [("after", &*after)].into_iter().chain(generation.as_deref().map(|it| ("generation", it)));
-        let call = &self.addressed(Call::new(Method::GET, &path, CallKind::Read).with_query(query.collect()));
+        let call = Call::new(Method::GET, &path, CallKind::Read).with_query(query.collect());
+        let call = &self.addressed(Call { is_long_poll: true, ..call });
         match call.group {
             Some(_) if generation.is_none() => Err(invalid(NO_GENERATION.to_owned())),
             // The server asks all replicas.
