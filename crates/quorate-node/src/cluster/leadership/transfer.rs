@@ -391,9 +391,19 @@ mod tests {
         run(async |_| {
             let [first, second, third] = TestGroup::voters().await;
             let timeouts = first.local.timeouts();
-            // It reports its health, but does not campaign.
-            second.local.raft().shutdown().await.unwrap();
+            second.eligibility.mark(HealthCondition::DiskFull, true);
+            first.eligibility.ask((2, second.local.member()), LONG).await.unwrap();
+            second.eligibility.mark(HealthCondition::DiskFull, false);
             let elected = async {
+                // The target begins to stop just after it has reported its recovery. That response wakes this task.
+                std::future::poll_fn(|_| match first.eligibility.conditions_of(2).grade() {
+                    HealthGrade::Healthy => std::task::Poll::Ready(()),
+                    _ => std::task::Poll::Pending,
+                })
+                .await;
+                second.eligibility.mark(HealthCondition::Stopping, true);
+                sleep(timeouts.heartbeat).await;
+                third.local.raft().trigger().elect(false).await.unwrap();
                 assert_eq!(next_leader(&third, 1).await, 3);
                 Instant::now()
             };
