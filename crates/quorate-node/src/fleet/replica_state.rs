@@ -572,4 +572,13 @@ mod tests {
         let error = machine().apply(&[add(1, (1, 1, 1), 5)], &mut Vec::new()).unwrap_err();
         assert!(error.starts_with("cannot apply log entry 0"), "{error}");
     }
+
+    #[test]
+    fn an_error_of_the_scratch_file_is_not_blamed_on_the_state_machine() {
+        let state = machine();
+        state.application.set_scratch(Arc::new(|_| Err(io::ErrorKind::StorageFull.into())));
+        let error = state.freeze().unwrap().write_snapshot(io::sink()).unwrap_err();
+        assert!(crate::state::serde_snapshot::is_scratch_error(&error));
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+    }
 }

@@ -89,7 +89,7 @@ pub fn restore<S: StateMachine>(
     machine: S,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
     let dir = dir.as_ref();
-    let (state, replicated, info, meta) = load(file.as_ref(), machine)?;
+    let (state, replicated, info, meta) = load(file.as_ref(), ApplicationState::new(machine))?;
     let commands = restored_commands(file.as_ref(), &meta, &ProgramCommands::of::<S>(false, None))?;
     let last = replicated.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let cluster_id = create_whole(dir, |dir| {
@@ -120,7 +120,7 @@ pub fn read_backup<S: StateMachine>(
     file: impl AsRef<Path>,
     machine: S,
 ) -> Result<(S, BackupInfo), BackupError> {
-    let (state, replicated, info, _) = load(file.as_ref(), machine)?;
+    let (state, replicated, info, _) = load(file.as_ref(), ApplicationState::new(machine))?;
     Ok((unshared(state, replicated)?, info))
 }
 
@@ -128,9 +128,9 @@ pub fn read_backup<S: StateMachine>(
 /// and its [`time_and_date`].
 pub(crate) fn read_for_import<S: StateMachine>(
     file: &Path,
-    machine: S,
+    state: Arc<ApplicationState<S>>,
 ) -> Result<(S, BackupInfo, TimeAndMetadata, Option<(Time, Time)>), BackupError> {
-    let (state, replicated, info, meta) = load(file, machine)?;
+    let (state, replicated, info, meta) = load(file, state)?;
     restored_commands(file, &meta, &ProgramCommands::of::<S>(false, None))?;
     let extras = replicated.position().extras;
     Ok((unshared(state, replicated)?, info, extras, time_and_date(&meta)))
@@ -229,9 +229,8 @@ fn restore_state(
 /// The state in a backup, what the backup holds, and its metadata.
 type Loaded<S> = (Arc<ApplicationState<S>>, Arc<ReplicatedState>, BackupInfo, Vec<u8>);
 
-fn load<S: StateMachine>(file: &Path, machine: S) -> Result<Loaded<S>, BackupError> {
+fn load<S: StateMachine>(file: &Path, state: Arc<ApplicationState<S>>) -> Result<Loaded<S>, BackupError> {
     let (mut content, position, info) = open(file)?;
-    let state = ApplicationState::new(machine);
     let replicated: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
     let installed = replicated.install(position.applied, &mut content);
     installed.map_err(|error| BackupError::Damaged { file: file.to_owned(), cause: error.to_string() })?;

@@ -25,15 +25,28 @@ const BUFFERED_BYTES_MAX: u64 = 1 << 20;
 pub(crate) type Scratch =
     dyn Fn(&mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<[Box<dyn Read>; 2]> + Send + Sync;
 
+/// Marks an error as one of the disk, which the caller must not blame on the state machine.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct ScratchError(io::Error);
+
+pub(crate) fn is_scratch_error(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<ScratchError>())
+}
+
 pub(super) fn write<S: Serialize + DeserializeOwned>(
     state: &S,
     out: &mut dyn Write,
     scratch: Option<&Scratch>,
 ) -> io::Result<()> {
+    let mut attempt = |format| match write_in(format, state, out, scratch) {
+        Err(error) if scratch.is_some() => Err(io::Error::new(error.kind(), ScratchError(error))),
+        written => written,
+    };
     // JSON keeps field names, so later versions can add fields. But it cannot hold maps whose keys are not text.
-    match write_in(Format::Json, state, out, scratch)? {
+    match attempt(Format::Json)? {
         Ok(()) => Ok(()),
-        Err(_) => write_in(Format::Postcard, state, out, scratch)?.map_err(invalid),
+        Err(_) => attempt(Format::Postcard)?.map_err(invalid),
     }
 }
 

@@ -246,7 +246,7 @@ impl<S: Read> Read for ErrorLatch<S> {
 
 impl<S: Write> Write for ErrorLatch<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.call(|stream| stream.write(bytes))
+        self.call(|stream| stream.write_all(bytes).map(|()| bytes.len()))
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -17,6 +17,7 @@ use crate::fleet::extras::{GroupExtras, SavedState};
 use crate::fleet::spool::{EncodedState, Spool};
 use crate::fleet::types::{GroupId, Placement};
 use crate::offline::restore::read_for_import;
+use crate::state::application::{ApplicationState, UntypedStateMachine as _};
 use crate::state::fingerprint::mix;
 use crate::state::state_machine::StateMachine;
 use crate::state::stream::write_checked;
@@ -68,6 +69,8 @@ impl DividedBackup {
         divide: impl FnOnce(Old) -> Parts,
         mut spool: Spool,
     ) -> Result<Self, BackupError> {
+        let (scratch, empty) = (spool.scratch(), ApplicationState::new(empty));
+        empty.set_scratch(scratch.clone());
         let (state, info, old, time_and_date) = read_for_import(file, empty)?;
         // A snapshot that was copied from a data directory has no cluster id.
         let (cluster_id, index) = (info.cluster_id.unwrap_or(ClusterId(0)), info.index);
@@ -77,7 +80,6 @@ impl DividedBackup {
             parts.iter().map(|(id, ..)| *id).chain([cluster_id.0 as u64, index, info.bytes]).fold(1, mix);
         let extras = GroupExtras { time: old.time, import: Some(digest), ..GroupExtras::default() };
         let (extras, mut ids, mut groups) = (extend(Vec::new(), &extras), BTreeSet::new(), Vec::new());
-        let scratch = spool.scratch();
         for (id, placement, part) in parts {
             let refused = |cause| BackupError::NotRestored { what: format!("group {id}"), cause };
             if !ids.insert(id) {

@@ -19,6 +19,7 @@ use crate::fleet::replica_state::{FrozenReplica, NewState, ReplicaHeader, Replic
 use crate::fleet::spool::Spool;
 use crate::fleet::types::GroupId;
 use crate::state::command::decode;
+use crate::state::serde_snapshot::is_scratch_error;
 use crate::state::stream::{read_checked, write_checked};
 use crate::storage::state_bytes::StateBytes;
 
@@ -202,8 +203,9 @@ impl StoredReplica {
             return Ok(None);
         };
         let stored = write_checked(&mut spool, |out| {
-            is_written = frozen.write_snapshot(out).is_ok();
-            Ok(())
+            let written = frozen.write_snapshot(out);
+            is_written = written.is_ok();
+            written.err().filter(is_scratch_error).map_or(Ok(()), Err)
         });
         Ok(is_written.then_some(stored.and_then(|()| spool.finish()).map_err(|error| error.to_string())?))
     }
