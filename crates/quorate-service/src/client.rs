@@ -30,7 +30,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 pub use self::backup::BackupStream;
-pub(crate) use self::call::{Attempt, Call, CallKind, decode, served_within};
+pub(crate) use self::call::{Attempt, Call, CallKind, decode};
 use self::http::{Http, HttpResponse, NoResponse};
 use self::request_ids::RequestIds;
 use self::route::Route;
@@ -510,9 +510,7 @@ impl<S> Client<S> {
 
     /// Sends the request once. Gives up early at a silent leader that the cluster has replaced.
     pub async fn deliver(&self, call: &Call<'_>, attempt: Attempt) -> Result<HttpResponse, NoResponse> {
-        let within = served_within(attempt.deadline.saturating_duration_since(Instant::now()));
-        let request = call.request(attempt.id, &attempt.server, within).map_err(NoResponse::unsent)?;
-        let server = &attempt.server;
+        let (request, server) = (call.request_for(&attempt)?, &attempt.server);
         let replaced = move |since| async move {
             match call.kind {
                 // The change itself may move the leadership, and go on for long.

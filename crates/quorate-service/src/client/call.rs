@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::ClientError;
-use super::http::HttpResponse;
+use super::http::{HttpResponse, NoResponse};
 use crate::api::{ErrorBody, Outcome, REQUEST_HEADER, TIMEOUT_HEADER};
 
 /// Maximum margin between the timeouts of server and client. The server gives up a tenth of the time earlier, so that
@@ -88,6 +88,11 @@ impl<'a> Call<'a> {
             .map_err(|error| invalid(format!("the request has no form in JSON: {error}")))?;
         let body = Some((json.into(), "application/json"));
         Ok(Self::new(Method::POST, path, kind).with_body(body))
+    }
+
+    pub(super) fn request_for(&self, attempt: &Attempt) -> Result<Request<Full<Bytes>>, NoResponse> {
+        let within = served_within(attempt.deadline.saturating_duration_since(Instant::now()));
+        self.request(attempt.id, &attempt.server, within).map_err(NoResponse::unsent)
     }
 
     /// The request for one server, which is to respond within the given time.

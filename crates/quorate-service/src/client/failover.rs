@@ -4,13 +4,14 @@
 //! asks another member for the leader. All clones of a client share the probes and their results.
 //!
 //! Leaders are compared by their advertised addresses. A server that the client knows by another name is never taken for a former leader.
+//! A probe may go to the silent server under that name, and then costs its timeout.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::Request;
 use hyper::header::HeaderValue;
+use hyper::{Request, StatusCode};
 use quorate_node::Role;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -44,6 +45,10 @@ impl LeaderReports {
     /// Records a report. Returns whether this leader has replaced the known one.
     pub(super) fn note_leader(&mut self, leader: &str, cluster: Option<&HeaderValue>) -> bool {
         if self.leader.as_ref().is_some_and(|(known, of)| known == leader && of.as_ref() == cluster) {
+            return false;
+        }
+        // Reports have no order. A late one must not make the new leader look replaced.
+        if self.is_replaced(leader, Instant::now()) {
             return false;
         }
         let former = self.leader.replace((leader.to_owned(), cluster.cloned()));
@@ -91,7 +96,7 @@ impl<S> Client<S> {
             let pause = if may_idle { PROBE_PAUSE_MAX } else { silent_since.elapsed() / 8 };
             let pause = pause.clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX);
             match self.begin_probe(server, pause) {
-                Some(member) => self.end_probe(self.probe(&member).await),
+                Some(member) => self.end_probe(server, self.probe(&member).await),
                 // Shorter than the pause, because the probe of another request may bring the result.
                 None => sleep(PROBE_PAUSE_MIN.max(pause / 4)).await,
             }
@@ -108,6 +113,8 @@ impl<S> Client<S> {
         others.retain(|other| other != silent);
         let member = others.get(route.reports.misses.checked_rem(others.len())?).cloned();
         route.reports.probe_end = Some(now + PROBE_TIMEOUT);
+        // In advance, because the probe may be dropped while it waits for a silent member.
+        route.reports.misses = route.reports.misses.wrapping_add(1);
         member
     }
 
@@ -115,6 +122,10 @@ impl<S> Client<S> {
     async fn probe(&self, member: &str) -> Option<(String, Option<HeaderValue>)> {
         let request = backup::get("/v1/status", CallKind::Read).request(None, member, PROBE_TIMEOUT).ok()?;
         let response = self.http.send(request, Instant::now() + PROBE_TIMEOUT, false).await.ok()?;
+        if response.status == StatusCode::MISDIRECTED_REQUEST {
+            self.http.assign(member, None);
+            self.route().forget(member);
+        }
         let response = response.complete().await.ok().filter(|response| response.status.is_success())?;
         if let Some(leader) = response.header(LEADER_HEADER) {
             return Some((leader.to_owned(), response.headers.get(CLUSTER_HEADER).cloned()));
@@ -124,12 +135,16 @@ impl<S> Client<S> {
         (node.role == Role::Leader).then_some((node.client_addr, cluster))
     }
 
-    fn end_probe(&self, found: Option<(String, Option<HeaderValue>)>) {
+    fn end_probe(&self, silent: &str, found: Option<(String, Option<HeaderValue>)>) {
         let mut route = self.route();
         route.reports.probe_end = Some(Instant::now());
-        route.reports.misses = route.reports.misses.wrapping_add(usize::from(found.is_none()));
+        // An address that the user has named may belong to another cluster by now.
+        let found =
+            found.filter(|(_, cluster)| route.reports.leader.as_ref().is_none_or(|(_, of)| of == cluster));
+        route.reports.misses = route.reports.misses.wrapping_sub(usize::from(found.is_some()));
         if let Some((leader, cluster)) = found
             && route.reports.note_leader(&leader, cluster.as_ref())
+            && route.reports.is_replaced(silent, Instant::now())
         {
             self.http.assign(&leader, cluster);
             route.follow(&leader);
@@ -146,6 +161,7 @@ mod tests {
         let (mut reports, now) = (LeaderReports::default(), Instant::now());
         assert!(!reports.note_leader("a", None) && !reports.note_leader("a", None));
         assert!(reports.note_leader("b", None));
+        assert!(!reports.note_leader("a", None), "a late report");
         assert_eq!(["a", "b", "c"].map(|server| reports.is_replaced(server, now)), [true, false, false]);
         assert!(!reports.is_replaced("a", now + QUEUED_MAX));
         reports.note_response("a");
@@ -160,9 +176,18 @@ mod tests {
         assert_eq!(begin().as_deref(), Some("b"));
         sleep(PROBE_TIMEOUT).await;
         assert_eq!(begin(), None);
-        client.end_probe(None);
+        client.end_probe("a", None);
         assert_eq!(begin(), None);
         sleep(PROBE_PAUSE_MIN).await;
         assert_eq!(begin().as_deref(), Some("c"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_election_in_another_cluster_does_not_move_the_client() {
+        let client: Client = Client::new(["a", "b"].map(str::to_owned), PROBE_TIMEOUT);
+        for leader in ["x", "y"] {
+            client.end_probe("a", Some((leader.to_owned(), Some(HeaderValue::from_static("another")))));
+        }
+        assert_eq!(client.servers(), ["a", "b"]);
     }
 }

@@ -60,7 +60,10 @@ impl<S> Client<S> {
         loop {
             let (server, begun) = (self.route().current(), Instant::now());
             let attempt = Attempt { id: None, server: server.clone(), deadline: begun + TIMEOUT_MAX };
-            let delivered = Box::pin(self.unless_silent(&server, self.deliver(call, attempt))).await;
+            // Unlike `deliver`, this stays with a server that loses its leadership during the work.
+            let response =
+                async { self.http.send(call.request_for(&attempt)?, attempt.deadline, false).await };
+            let delivered = Box::pin(self.unless_silent(&server, response)).await;
             let (stage, cause) =
                 match self.answered(call, &server, delivered, |_, response| decode(&response)).await {
                     Ok(value) => return Ok(value),
