@@ -492,9 +492,11 @@ impl<S> Client<S> {
                     server: server.to_owned(),
                     deadline: Instant::now() + self.attempt_max,
                 };
-                // A server that stops refuses connections, but still completes its requests.
+                // A server that stops refuses connections, but still completes its requests. So does one that has lost its
+                // leadership, hence this kind of call.
                 if self.route().len() > 1
-                    && let Err(failure) = self.deliver(&backup::get("/healthz", CallKind::Read), check).await
+                    && let Err(failure) =
+                        self.deliver(&backup::get("/healthz", CallKind::Change), check).await
                     && !failure.is_unseen
                 {
                     return failure;

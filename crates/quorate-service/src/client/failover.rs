@@ -123,7 +123,6 @@ impl<S> Client<S> {
         let request = backup::get("/v1/status", CallKind::Read).request(None, member, PROBE_TIMEOUT).ok()?;
         let response = self.http.send(request, Instant::now() + PROBE_TIMEOUT, false).await.ok()?;
         if response.status == StatusCode::MISDIRECTED_REQUEST {
-            self.http.assign(member, None);
             self.route().forget(member);
         }
         let response = response.complete().await.ok().filter(|response| response.status.is_success())?;
@@ -138,13 +137,15 @@ impl<S> Client<S> {
     fn end_probe(&self, silent: &str, found: Option<(String, Option<HeaderValue>)>) {
         let mut route = self.route();
         route.reports.probe_end = Some(Instant::now());
+        let used = [silent.to_owned(), route.current()];
         // An address that the user has named may belong to another cluster by now.
-        let found =
-            found.filter(|(_, cluster)| route.reports.leader.as_ref().is_none_or(|(_, of)| of == cluster));
+        let found = found.filter(|(leader, cluster)| {
+            route.reports.leader.as_ref().map_or(used.contains(leader), |(_, of)| of == cluster)
+        });
         route.reports.misses = route.reports.misses.wrapping_sub(usize::from(found.is_some()));
         if let Some((leader, cluster)) = found
             && route.reports.note_leader(&leader, cluster.as_ref())
-            && route.reports.is_replaced(silent, Instant::now())
+            && used.iter().any(|server| route.reports.is_replaced(server, Instant::now()))
         {
             self.http.assign(&leader, cluster);
             route.follow(&leader);
@@ -189,5 +190,10 @@ mod tests {
             client.end_probe("a", Some((leader.to_owned(), Some(HeaderValue::from_static("another")))));
         }
         assert_eq!(client.servers(), ["a", "b"]);
+        // That of its own cluster does, also if a stream at a follower has probed.
+        for leader in ["a", "c"] {
+            client.end_probe("b", Some((leader.to_owned(), None)));
+        }
+        assert_eq!(client.route().current(), "c");
     }
 }
