@@ -317,8 +317,8 @@ async fn a_leader_that_dies_during_batches() {
                 acknowledged += 1;
             }
             Err(ClientError::OutcomeUnknown { .. }) => {}
-            Err(ClientError::NotAccepted { .. } | ClientError::Unavailable { .. }) => {
-                assert_eq!(found.get(&key), None, "{key} was not accepted");
+            Err(error @ (ClientError::NotAccepted { .. } | ClientError::Unavailable { .. })) => {
+                assert_eq!(found.get(&key), None, "{key} was not accepted: {error:?}");
             }
             Err(error) => panic!("{key}: {error}"),
         }
