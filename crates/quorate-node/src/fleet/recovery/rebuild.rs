@@ -207,7 +207,8 @@ impl StoredReplica {
             is_written = written.is_ok();
             written.err().filter(is_scratch_error).map_or(Ok(()), Err)
         });
-        Ok(is_written.then_some(stored.and_then(|()| spool.finish()).map_err(|error| error.to_string())?))
+        let snapshot = stored.and_then(|()| spool.finish()).map_err(|error| error.to_string())?;
+        Ok(is_written.then_some(snapshot))
     }
 
     fn frozen(&self) -> Option<FrozenReplica> {
