@@ -376,7 +376,8 @@ impl Proposal<'_> {
         };
     }
 
-    /// Gives up.
+    /// Gives up, unless there is a result. The time of a batch may run out when only some of its commands are applied. `NotAccepted` for
+    /// those would make the caller propose them again.
     fn fail(&mut self, unanswered: &Unanswered, waited: Duration) {
         let error = match unanswered {
             Unanswered::Stopped(reason) | Unanswered::OutcomeUnknown(OutcomeUnknown::Stopped(reason))
@@ -387,7 +388,7 @@ impl Proposal<'_> {
             _ if self.is_in_doubt() => OutcomeUnknown::Timeout { waited }.into(),
             _ => unanswered.clone().into(),
         };
-        self.result = Some(Err(error));
+        self.result.get_or_insert(Err(error));
     }
 
     fn into_result(self) -> Proposed {
@@ -454,6 +455,17 @@ mod tests {
         let mut proposal = Proposal { command, caller, result: None, _permit: permit };
         proposal.settle(Err(NotAccepted::Reused.into()));
         assert!(proposal.result.is_none() && proposal.is_in_doubt());
+    }
+
+    #[test]
+    fn an_applied_command_keeps_its_response_when_its_batch_times_out() {
+        let (command, waited) = (LogCommand::new(Bytes::new()), Duration::ZERO);
+        let permit = ProposalsInFlight::new(1, 1).admit(&command).unwrap();
+        let caller = RequestOrigin::Remote { is_in_doubt: false };
+        let mut proposal = Proposal { command, caller, result: None, _permit: permit };
+        proposal.settle(Ok(Bytes::from_static(b"done")));
+        proposal.fail(&Unanswered::NotAccepted(NotAccepted::NoLeader { waited }), waited);
+        assert_eq!(proposal.into_result(), Ok(Bytes::from_static(b"done")));
     }
 
     #[test]
