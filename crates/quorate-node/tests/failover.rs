@@ -66,12 +66,12 @@ fn a_leader_that_has_stalled_gets_more_time_for_a_while() {
 }
 
 #[test]
-fn no_voter_dials_a_leader_that_has_been_silent_for_too_long() {
+fn voters_dial_a_silent_leader_for_only_a_tenth_of_a_heartbeat() {
     // With these timeouts, the connections with a frozen leader end before the election.
     let mut cluster =
         cluster(1, 3, |_, builder| builder.heartbeat(ms(1000)).election_timeout(ms(5000), ms(10_000)));
     let pause = pause(&mut cluster, TestCluster::halt);
-    assert!(pause < ms(6750), "{pause:?}");
+    assert!(pause < ms(6850), "{pause:?}");
 }
 
 #[test]

@@ -52,9 +52,11 @@ impl LeaderConnection {
     /// first to get through again, while the leader is just as reachable.
     pub(crate) async fn check(&self) {
         let left = self.local.raft().runtime_config().leader_silence_left();
-        if let Some((id, leader)) = self.leader().filter(|_| !left.is_zero()) {
+        if let Some((id, leader)) = self.leader() {
             // The attempt hangs if the leader is frozen, or its machine is gone. The last report, or its silence, decides then.
-            let _ = timeout(self.local.timeouts().heartbeat.min(left), self.report(id, &leader)).await;
+            // After a long silence, a short attempt still gives the candidate the time for its own, which would end its pre-vote.
+            let heartbeat = self.local.timeouts().heartbeat;
+            let _ = timeout(left.clamp(heartbeat / 10, heartbeat), self.report(id, &leader)).await;
         }
     }
 
