@@ -88,8 +88,10 @@ async fn a_node_outlasts_a_disk_that_another_program_has_filled() {
         let mut cluster = on_disk(1).await;
         disk.take(cluster.server(1), folder).await;
         put_mib(&cluster, 1).await;
-        disk.fill(0);
         let is_reported = async |server: &Server| {
+            // While the disk fills, the node may still store its changes, or free space. So take that too, and make another change.
+            disk.fill(0);
+            drop(cluster.client.delete("absent").await);
             has_alarm(server, "the disk is full").await && has_alarm(server, "no space for the newest").await
         };
         until("the node reports it", async || is_reported(&cluster.servers[0]).await).await;
