@@ -13,6 +13,9 @@ pub use crate::groups::{GroupsReply, UnhealthyGroup};
 /// Response header: client address of the leader, sent by nodes that are not the leader.
 pub const LEADER_HEADER: &str = "quorate-leader";
 
+/// Response header beside [`LEADER_HEADER`]: the leader's term and node id, as in `7-2`. The pair is greater for each later leader.
+pub const LEADER_ID_HEADER: &str = "quorate-leader-id";
+
 /// Header with the id of a cluster. A response that names the leader has it, and the client sends it there: another cluster
 /// may have taken over the address, and rejects the request (`other_cluster`).
 pub const CLUSTER_HEADER: &str = "quorate-cluster";

@@ -8,6 +8,8 @@ mod failover;
 pub(crate) mod http;
 mod request_ids;
 mod route;
+#[cfg(test)]
+mod routing_tests;
 mod state;
 mod tokens;
 mod verify;
@@ -31,13 +33,12 @@ use tokio::time::Instant;
 
 pub use self::backup::BackupStream;
 pub(crate) use self::call::{Attempt, Call, CallKind, decode};
+use self::failover::{LeaderReport, ReportOutcome};
 use self::http::{Http, HttpResponse, NoResponse};
 use self::request_ids::RequestIds;
 use self::route::Route;
 use self::state::ChosenGroup;
-use crate::api::{
-    CLUSTER_HEADER, ErrorBody, GroupsReply, LEADER_HEADER, Outcome, REPLICA_HEADER, StatusReply,
-};
+use crate::api::{CLUSTER_HEADER, ErrorBody, GroupsReply, Outcome, REPLICA_HEADER, StatusReply};
 
 /// Upper limit for the timeout of a request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
@@ -205,7 +206,17 @@ impl<S> Client<S> {
 
     /// Returns a client that uses only this server and does not follow the leader.
     pub fn pinned(&self, server: &str) -> Self {
-        Self { route: Arc::new(Mutex::new(Route::pinned(server))), ..self.clone() }
+        Self {
+            http: self.http.pinned(server),
+            route: Arc::new(Mutex::new(Route::pinned(server))),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a client for one of the known servers. It fails at once if that is down, or belongs to another cluster by now.
+    fn at_member(&self, server: &str) -> Self {
+        let route = Arc::new(Mutex::new(Route::pinned_to_member(server)));
+        Self { route, unreachable_max: Duration::ZERO, ..self.pinned(server) }
     }
 
     /// Returns a client with another timeout for each request.
@@ -226,9 +237,10 @@ impl<S> Client<S> {
     pub async fn learn_members(&self) -> Result<StatusReply, ClientError> {
         let status = self.status(false).await?;
         let cluster = status.node.cluster_id.and_then(|id| HeaderValue::try_from(id.to_string()).ok());
+        let mut route = self.route();
         for member in &status.members.members {
-            self.http.assign(&member.member.client_addr, cluster.clone());
-            self.route().add(&member.member.client_addr);
+            self.http.assign(&route, &member.member.client_addr, cluster.clone());
+            route.add(&member.member.client_addr);
         }
         Ok(status)
     }
@@ -246,8 +258,9 @@ impl<S> Client<S> {
         let cluster = status.node.cluster_id.and_then(|id| HeaderValue::try_from(id.to_string()).ok());
         let members: Vec<_> =
             status.members.members.iter().map(|member| &*member.member.client_addr).collect();
-        members.iter().for_each(|member| self.http.assign(member, cluster.clone()));
-        self.route().set_members(&members);
+        let mut route = self.route();
+        route.set_members(&members);
+        members.iter().for_each(|member| self.http.assign(&route, member, cluster.clone()));
         let mut bound = self.clone();
         bound.http.only_cluster = cluster;
         Ok(bound)
@@ -534,24 +547,7 @@ impl<S> Client<S> {
             stage: if is_unseen { AttemptStage::Unreachable } else { AttemptStage::Silent },
             cause,
         })?;
-        self.route().note_response(server);
-        if let Some(leader) = response.header(LEADER_HEADER) {
-            self.http.assign(leader, response.headers.get(CLUSTER_HEADER).cloned());
-            let mut route = self.route();
-            route.follow(leader);
-            route.reports.note_leader(leader, response.headers.get(CLUSTER_HEADER));
-            route.reports.note_response(server);
-        }
-        if let Some(group) = call.group {
-            let replica = response.header(REPLICA_HEADER);
-            replica
-                .inspect(|replica| self.http.assign(replica, response.headers.get(CLUSTER_HEADER).cloned()));
-            self.route().prefer(group, replica.or(response.status.is_success().then_some(server)));
-        }
-        if response.status == StatusCode::MISDIRECTED_REQUEST {
-            self.http.assign(server, None);
-            self.route().forget(server);
-        }
+        self.update_route(call, server, &response);
         let (is_success, is_from_node) = (response.status.is_success(), response.has_header_of_node());
         // A leader sends no such header, and has applied the request.
         let unreadable =
@@ -567,6 +563,36 @@ impl<S> Client<S> {
                 stage: AttemptStage::Silent,
                 cause: format!("{status} ({cause})"),
             }),
+        }
+    }
+
+    /// Learns from a response where to send the next requests.
+    fn update_route(&self, call: &Call<'_>, server: &str, response: &HttpResponse) {
+        let mut route = self.route();
+        route.note_response(server);
+        if response.status == StatusCode::MISDIRECTED_REQUEST {
+            route.forget(server);
+            // An address that the user has named stays, and means the cluster that runs there now: a restored one, for example. Any other
+            // address keeps its cluster, so that it also rejects the requests that are still queued for it.
+            if route.contains(server) {
+                self.http.assign(&route, server, None);
+            }
+            return;
+        }
+        if let Some(report) = LeaderReport::in_headers(response)
+            && route.reports.note_leader(&report) != ReportOutcome::Outdated
+        {
+            self.http.assign(&route, &report.address, report.cluster);
+            route.follow(&report.address);
+            // A leader that names its successor is not silent.
+            route.reports.note_response(server);
+        }
+        if let Some(group) = call.group {
+            let replica = response.header(REPLICA_HEADER);
+            if let Some(replica) = replica {
+                self.http.assign(&route, replica, response.headers.get(CLUSTER_HEADER).cloned());
+            }
+            route.prefer(group, replica.or(response.status.is_success().then_some(server)));
         }
     }
 

@@ -61,6 +61,30 @@ async fn on_disk_nothing_is_applied_twice_or_missed_when_the_leader_dies() {
 }
 
 #[tokio::test]
+async fn a_follower_names_the_term_and_id_of_its_leader() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = cluster::<Sum>(dir.path(), 2).await;
+    let nodes = join_all(members.iter_mut().map(|member| member.node())).await;
+    within(async {
+        // On a busy machine, there may be elections.
+        for member in members.iter().cycle() {
+            let response =
+                reqwest::get(format!("http://{}/v1/status", member.client().servers()[0])).await.unwrap();
+            let header = response.headers().get("quorate-leader-id");
+            if nodes[0]
+                .leader()
+                .zip(header)
+                .is_some_and(|(leader, id)| *id == format!("{}-{}", leader.term, leader.id))
+            {
+                break;
+            }
+        }
+    })
+    .await;
+    join_all(nodes.iter().map(Node::abort)).await;
+}
+
+#[tokio::test]
 async fn a_command_with_an_id_is_applied_once_whichever_member_gets_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = cluster::<Sum>(dir.path(), 2).await;

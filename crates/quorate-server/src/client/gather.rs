@@ -24,7 +24,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::{
-    BATCH_FORMAT, BATCH_HEADER, BATCH_MAX, BatchReply, CLUSTER_HEADER, LEADER_HEADER, TIMEOUT_HEADER, Write,
+    BATCH_FORMAT, BATCH_HEADER, BATCH_MAX, BatchReply, CLUSTER_HEADER, LEADER_HEADER, LEADER_ID_HEADER,
+    TIMEOUT_HEADER, Write,
 };
 use crate::machine::{Command, Expect};
 
@@ -48,7 +49,6 @@ const LANES_MAX: usize = 128;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Lanes {
     queues: Arc<Mutex<HashMap<BatchTarget, BatchQueue>>>,
-    is_pinned: bool,
 }
 
 /// An operation that may be sent in a batch.
@@ -64,7 +64,6 @@ pub(super) enum BatchOperation<'a> {
 struct BatchTarget {
     server: String,
     reads: bool,
-    is_pinned: bool,
 }
 
 /// The writes for one server, or the reads.
@@ -109,11 +108,6 @@ struct RequestBatch {
 }
 
 impl Lanes {
-    /// The lanes of pinned clients. These are separate, because their batches keep waiting for a leader that was replaced.
-    pub(super) fn pinned(&self) -> Self {
-        Self { is_pinned: true, ..self.clone() }
-    }
-
     /// The lane for an operation, unless it is too large for a batch.
     pub(super) fn of(
         &self,
@@ -121,11 +115,8 @@ impl Lanes {
         server: &str,
         operation: BatchOperation<'_>,
     ) -> Option<BatchQueue> {
-        let target = BatchTarget {
-            server: server.to_owned(),
-            reads: matches!(operation, BatchOperation::Read(_)),
-            is_pinned: self.is_pinned,
-        };
+        let target =
+            BatchTarget { server: server.to_owned(), reads: matches!(operation, BatchOperation::Read(_)) };
         (operation.size() <= OPERATION_BYTES_MAX).then(|| self.to(client, target))
     }
 
@@ -266,7 +257,7 @@ impl RequestBatch {
             let response = client.send_unless_replaced(&target.server, request, last).await?;
             let (status, mut headers) = (response.status, response.headers.clone());
             // The others describe the body.
-            headers = [LEADER_HEADER, CLUSTER_HEADER]
+            headers = [LEADER_HEADER, LEADER_ID_HEADER, CLUSTER_HEADER]
                 .into_iter()
                 .filter_map(|name| Some((HeaderName::from_static(name), headers.remove(name)?)))
                 .collect();

@@ -36,9 +36,9 @@ impl Client {
         Self { service: self.service.with_unreachable_max(unreachable_max), lanes: self.lanes.clone() }
     }
 
-    /// Returns a client that uses only this server and does not follow the leader.
+    /// Returns a client that uses only this server and does not follow the leader. Only its clones share batches with it.
     pub fn pinned(&self, server: &str) -> Self {
-        Self { service: self.service.pinned(server), lanes: self.lanes.pinned() }
+        Self::over(self.service.pinned(server))
     }
 
     /// Returns the known servers, starting with the one that is tried first.

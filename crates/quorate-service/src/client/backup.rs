@@ -39,7 +39,7 @@ impl<S> Client<S> {
         servers.insert(0, first);
         let mut failure = None;
         for server in servers {
-            let only = self.pinned(&server).with_unreachable_max(Duration::ZERO);
+            let only = self.at_member(&server);
             let stream = |server: &str, response: HttpResponse| match response.header("content-type") {
                 Some("application/octet-stream") => Ok(BackupStream { server: server.to_owned(), response }),
                 _ => Err("it is no backup".to_owned()),

@@ -12,12 +12,12 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::HeaderValue;
 use hyper::{Request, StatusCode};
-use quorate_node::Role;
+use quorate_node::NodeId;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::http::{HttpResponse, NoResponse, SLOW_AFTER};
 use super::{CallKind, Client, backup, decode};
-use crate::api::{CLUSTER_HEADER, LEADER_HEADER, StatusReply};
+use crate::api::{CLUSTER_HEADER, LEADER_HEADER, LEADER_ID_HEADER, StatusReply};
 
 /// Minimum and maximum pause between two probes. It is an eighth of the silence, or the maximum where silence is normal.
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -28,33 +28,80 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after a replacement in which new requests to the former leader are abandoned too. They were queued behind earlier ones.
 const QUEUED_MAX: Duration = Duration::from_secs(1);
 
+/// The leader with which one member had contact.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct LeaderReport {
+    pub(super) address: String,
+    pub(super) cluster: Option<HeaderValue>,
+    /// Term and node id. Followers of older versions do not report them.
+    id: Option<(u64, NodeId)>,
+}
+
+/// How a report compares with the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReportOutcome {
+    /// It names a former leader.
+    Outdated,
+    /// It names the known leader, or the first one of its cluster.
+    Current,
+    /// It names a successor of the known leader.
+    Successor,
+}
+
 /// What the members have said about their leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct LeaderReports {
-    /// The address of the last leader, and its cluster.
-    leader: Option<(String, Option<HeaderValue>)>,
+    /// The newest leader.
+    leader: Option<LeaderReport>,
     /// The leader before it, unless that has responded since, and when the client learned of the change.
     replaced: Option<(String, Instant)>,
     /// The end of the last probe; its deadline if it still runs, or was dropped.
     probe_end: Option<Instant>,
-    /// Number of probes that have found no leader. It selects the member to ask.
+    /// Number of probes that have found no leader, or a former one. It selects the member to ask.
     misses: usize,
 }
 
+impl LeaderReport {
+    /// Reads the report of a follower.
+    pub(super) fn in_headers(response: &HttpResponse) -> Option<Self> {
+        let address = response.header(LEADER_HEADER)?.to_owned();
+        let id = response.header(LEADER_ID_HEADER).and_then(|id| id.split_once('-'));
+        let id = id.and_then(|(term, node)| term.parse().ok().zip(node.parse().ok()));
+        Some(Self { address, cluster: response.headers.get(CLUSTER_HEADER).cloned(), id })
+    }
+
+    /// Reads the report of a leader. One that has lost its quorum keeps its role, but names no leader.
+    fn in_status(StatusReply { node, .. }: StatusReply) -> Option<Self> {
+        let (cluster, id) = (node.cluster_id?.to_string().try_into().ok(), Some((node.term, node.id)));
+        (node.leader == Some(node.id)).then_some(Self { address: node.client_addr, cluster, id })
+    }
+}
+
 impl LeaderReports {
-    /// Records a report. Returns whether this leader has replaced the known one.
-    pub(super) fn note_leader(&mut self, leader: &str, cluster: Option<&HeaderValue>) -> bool {
-        if self.leader.as_ref().is_some_and(|(known, of)| known == leader && of.as_ref() == cluster) {
-            return false;
+    /// Records a report, unless it is outdated.
+    ///
+    /// Responses overtake each other, and a deposed leader and its followers may not know of the election yet. Such a report would make
+    /// the new leader look replaced: the client would abandon its requests there, and return to the deposed one.
+    pub(super) fn note_leader(&mut self, report: &LeaderReport) -> ReportOutcome {
+        let was_just_replaced = self.is_replaced(&report.address, Instant::now());
+        let Some(known) = self.leader.as_mut().filter(|known| known.cluster == report.cluster) else {
+            (self.leader, self.replaced) = (Some(report.clone()), None);
+            return ReportOutcome::Current;
+        };
+        // After a report without an id, the last known id remains as a lower bound.
+        let id = known.id.max(report.id);
+        if known.address == report.address {
+            known.id = id;
+            return ReportOutcome::Current;
         }
-        // Reports have no order. A late one must not make the new leader look replaced.
-        if self.is_replaced(leader, Instant::now()) {
-            return false;
+        if report.id.zip(known.id).map_or(was_just_replaced, |(reported, known)| {
+            reported < known || (reported == known && was_just_replaced)
+        }) {
+            return ReportOutcome::Outdated;
         }
-        let former = self.leader.replace((leader.to_owned(), cluster.cloned()));
-        self.replaced =
-            former.filter(|(_, of)| of.as_ref() == cluster).map(|(former, _)| (former, Instant::now()));
-        self.replaced.is_some()
+        let former = std::mem::replace(known, LeaderReport { id, ..report.clone() });
+        self.replaced = Some((former.address, Instant::now()));
+        ReportOutcome::Successor
     }
 
     pub(super) fn note_response(&mut self, server: &str) {
@@ -118,56 +165,100 @@ impl<S> Client<S> {
         member
     }
 
-    /// Returns the leader with which this member has contact, and its cluster. The member responds without asking others.
-    async fn probe(&self, member: &str) -> Option<(String, Option<HeaderValue>)> {
+    /// Returns the leader with which this member has contact. The member responds without asking others.
+    async fn probe(&self, member: &str) -> Option<LeaderReport> {
         let request = backup::get("/v1/status", CallKind::Read).request(None, member, PROBE_TIMEOUT).ok()?;
         let response = self.http.send(request, Instant::now() + PROBE_TIMEOUT, false).await.ok()?;
         if response.status == StatusCode::MISDIRECTED_REQUEST {
             self.route().forget(member);
         }
         let response = response.complete().await.ok().filter(|response| response.status.is_success())?;
-        if let Some(leader) = response.header(LEADER_HEADER) {
-            return Some((leader.to_owned(), response.headers.get(CLUSTER_HEADER).cloned()));
-        }
-        let node = decode::<StatusReply>(&response).ok()?.node;
-        let cluster = HeaderValue::try_from(node.cluster_id?.to_string()).ok();
-        (node.role == Role::Leader).then_some((node.client_addr, cluster))
+        LeaderReport::in_headers(&response).or_else(|| LeaderReport::in_status(decode(&response).ok()?))
     }
 
-    fn end_probe(&self, silent: &str, found: Option<(String, Option<HeaderValue>)>) {
+    fn end_probe(&self, silent: &str, found: Option<LeaderReport>) {
         let mut route = self.route();
         route.reports.probe_end = Some(Instant::now());
         let used = [silent.to_owned(), route.current()];
         // An address that the user has named may belong to another cluster by now.
-        let found = found.filter(|(leader, cluster)| {
-            route.reports.leader.as_ref().map_or(used.contains(leader), |(_, of)| of == cluster)
-        });
-        route.reports.misses = route.reports.misses.wrapping_sub(usize::from(found.is_some()));
-        if let Some((leader, cluster)) = found
-            && route.reports.note_leader(&leader, cluster.as_ref())
+        let known = route.reports.leader.as_ref();
+        let is_ours = |report: &LeaderReport| {
+            known.map_or(used.contains(&report.address), |known| known.cluster == report.cluster)
+        };
+        let Some(report) = found.filter(is_ours) else { return };
+        let outcome = route.reports.note_leader(&report);
+        route.reports.misses =
+            route.reports.misses.wrapping_sub(usize::from(outcome != ReportOutcome::Outdated));
+        if outcome == ReportOutcome::Successor
             && used.iter().any(|server| route.reports.is_replaced(server, Instant::now()))
         {
-            self.http.assign(&leader, cluster);
-            route.follow(&leader);
+            self.http.assign(&route, &report.address, report.cluster);
+            route.follow(&report.address);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::ReportOutcome::{Current, Outdated, Successor};
     use super::*;
+
+    fn report(address: &str, term: Option<u64>) -> LeaderReport {
+        LeaderReport { address: address.to_owned(), cluster: None, id: term.map(|term| (term, 1)) }
+    }
+
+    fn foreign_report(address: &str) -> LeaderReport {
+        LeaderReport { cluster: Some(HeaderValue::from_static("another")), ..report(address, Some(1)) }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_probe_at_a_deposed_leader_does_not_move_the_client_back() {
+        let client: Client = Client::new(["a", "b", "c"].map(str::to_owned), PROBE_TIMEOUT);
+        client.end_probe("a", Some(report("a", Some(1))));
+        client.end_probe("a", Some(report("b", Some(2))));
+        sleep(2 * QUEUED_MAX).await;
+        let asked = client.begin_probe("b", Duration::ZERO);
+        client.end_probe("b", Some(report("a", Some(1))));
+        assert_eq!(client.route().current(), "b");
+        assert!(!client.route().reports.is_replaced("b", Instant::now()));
+        assert_ne!(client.begin_probe("b", Duration::ZERO), asked);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn terms_order_the_reports_of_one_cluster() {
+        let mut reports = LeaderReports::default();
+        for (leader, term, outcome) in [
+            ("a", Some(1), Current),
+            ("b", Some(2), Successor),
+            ("a", Some(3), Successor),
+            ("a", Some(5), Current),
+            ("a", None, Current),
+            ("c", Some(4), Outdated),
+            ("c", None, Successor),
+            ("b", Some(2), Outdated),
+            ("a", Some(5), Outdated),
+        ] {
+            assert_eq!(reports.note_leader(&report(leader, term)), outcome, "{leader} in term {term:?}");
+        }
+        sleep(QUEUED_MAX).await;
+        assert_eq!(
+            reports.note_leader(&report("a", Some(5))),
+            Successor,
+            "the report without a term was late"
+        );
+        assert_eq!(reports.note_leader(&foreign_report("b")), Current);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_silent_former_leader_of_the_same_cluster_is_replaced() {
         let (mut reports, now) = (LeaderReports::default(), Instant::now());
-        assert!(!reports.note_leader("a", None) && !reports.note_leader("a", None));
-        assert!(reports.note_leader("b", None));
-        assert!(!reports.note_leader("a", None), "a late report");
+        let outcomes = ["a", "a", "b", "a"].map(|leader| reports.note_leader(&report(leader, None)));
+        assert_eq!(outcomes, [Current, Current, Successor, Outdated]);
         assert_eq!(["a", "b", "c"].map(|server| reports.is_replaced(server, now)), [true, false, false]);
         assert!(!reports.is_replaced("a", now + QUEUED_MAX));
         reports.note_response("a");
         assert!(!reports.is_replaced("a", now));
-        assert!(!reports.note_leader("c", Some(&HeaderValue::from_static("another"))));
+        assert_eq!(reports.note_leader(&foreign_report("c")), Current);
     }
 
     #[tokio::test(start_paused = true)]
@@ -187,12 +278,12 @@ mod tests {
     async fn an_election_in_another_cluster_does_not_move_the_client() {
         let client: Client = Client::new(["a", "b"].map(str::to_owned), PROBE_TIMEOUT);
         for leader in ["x", "y"] {
-            client.end_probe("a", Some((leader.to_owned(), Some(HeaderValue::from_static("another")))));
+            client.end_probe("a", Some(foreign_report(leader)));
         }
         assert_eq!(client.servers(), ["a", "b"]);
         // That of its own cluster does, also if a stream at a follower has probed.
         for leader in ["a", "c"] {
-            client.end_probe("b", Some((leader.to_owned(), None)));
+            client.end_probe("b", Some(report(leader, None)));
         }
         assert_eq!(client.route().current(), "c");
     }

@@ -15,6 +15,7 @@ use quorate_node::tls::ClientTls;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::connect::Connect;
+use super::route::{Route, SERVERS_MAX};
 use crate::api::CLUSTER_HEADER;
 use crate::secret::Secret;
 
@@ -28,8 +29,8 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 /// Silence of a server after which the client checks whether to wait any longer.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(300);
 
-/// Maximum number of servers whose cluster is known.
-const CLUSTERS_MAX: usize = 128;
+/// Maximum number of servers whose cluster is known. It includes some that the route has forgotten, since requests may be queued for them.
+const CLUSTERS_MAX: usize = 2 * SERVERS_MAX;
 
 /// Error text for a server that accepted the connection but did not respond.
 pub(crate) const NO_RESPONSE: &str = "it accepts connections, but did not respond in time";
@@ -41,7 +42,7 @@ pub struct Http {
     tls: Option<ClientTls>,
     /// The header with the access token. Its `Debug` output does not show it.
     token: Option<HeaderValue>,
-    /// The cluster of each server that a member has named.
+    /// The cluster of each server that a member has named. Clients that share a route share this too.
     clusters: Arc<Mutex<HashMap<String, HeaderValue>>>,
     /// The only cluster that may serve the requests, if there is such a restriction.
     pub(super) only_cluster: Option<HeaderValue>,
@@ -78,22 +79,37 @@ impl Http {
     }
 
     pub(crate) fn with_tls(&self, tls: ClientTls) -> Self {
-        Self::new(Some(tls), self.token.clone())
+        self.with_credentials(Some(tls), self.token.clone())
     }
 
     pub(crate) fn with_token(&self, secret: &Secret) -> Self {
-        Self::new(self.tls.clone(), secret.header())
+        self.with_credentials(self.tls.clone(), secret.header())
+    }
+
+    fn with_credentials(&self, tls: Option<ClientTls>, token: Option<HeaderValue>) -> Self {
+        Self {
+            clusters: self.clusters.clone(),
+            only_cluster: self.only_cluster.clone(),
+            ..Self::new(tls, token)
+        }
+    }
+
+    /// The same connections for a pinned route. What that learns about clusters does not affect this one.
+    pub(super) fn pinned(&self, server: &str) -> Self {
+        let known = self.clusters().get(server).map(|cluster| (server.to_owned(), cluster.clone()));
+        Self { clusters: Arc::new(Mutex::new(known.into_iter().collect())), ..self.clone() }
     }
 
     /// Sets the cluster that a server belongs to; `None` if it is unknown.
-    pub(crate) fn assign(&self, server: &str, cluster: Option<HeaderValue>) {
+    pub(super) fn assign(&self, route: &Route, server: &str, cluster: Option<HeaderValue>) {
         let mut clusters = self.clusters();
-        match cluster {
-            Some(cluster) if clusters.len() < CLUSTERS_MAX => {
-                drop(clusters.insert(server.to_owned(), cluster))
-            }
-            _ => drop(clusters.remove(server)),
+        if clusters.len() >= CLUSTERS_MAX {
+            clusters.retain(|known, _| route.contains(known));
         }
+        match cluster {
+            Some(cluster) => clusters.insert(server.to_owned(), cluster),
+            None => clusters.remove(server),
+        };
     }
 
     fn clusters(&self) -> MutexGuard<'_, HashMap<String, HeaderValue>> {

@@ -17,7 +17,7 @@ const AVOIDED_FOR: Duration = Duration::from_secs(60);
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Maximum number of servers to remember.
-const SERVERS_MAX: usize = 64;
+pub(super) const SERVERS_MAX: usize = 64;
 
 /// Known servers, and the one to use next.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,12 +62,21 @@ impl Route {
         Self { follows: false, ..Self::new([server.to_owned()]) }
     }
 
+    /// As [`pinned`](Self::pinned), for a server that the user has not chosen. If that belongs to another cluster, the route becomes empty.
+    pub(super) fn pinned_to_member(server: &str) -> Self {
+        Self { given: 0, ..Self::pinned(server) }
+    }
+
     pub(super) fn is_pinned(&self) -> bool {
         !self.follows
     }
 
     pub(super) fn len(&self) -> usize {
         self.servers.len()
+    }
+
+    pub(super) fn contains(&self, server: &str) -> bool {
+        self.servers.iter().any(|known| known == server)
     }
 
     /// Returns the server to use next; empty if none is known.
@@ -108,10 +117,7 @@ impl Route {
     }
 
     pub(super) fn add(&mut self, server: &str) {
-        if !server.is_empty()
-            && self.servers.len() < SERVERS_MAX
-            && !self.servers.iter().any(|known| known == server)
-        {
+        if !server.is_empty() && self.servers.len() < SERVERS_MAX && !self.contains(server) {
             self.servers.push(server.to_owned());
         }
     }

@@ -1,7 +1,6 @@
 //! Commands, queries and events of an application.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use hyper::Method;
 use quorate_node::StateMachine;
@@ -196,10 +195,7 @@ impl<S> Client<S> {
         // The user may have named only some of the members.
         drop(self.learn_members().await);
         for server in self.servers() {
-            let member = self
-                .pinned(&server)
-                .with_unreachable_max(Duration::ZERO)
-                .with_timeout(self.timeout.min(ATTEMPT_MAX));
+            let member = self.at_member(&server).with_timeout(self.timeout.min(ATTEMPT_MAX));
             if let Ok(response) = ask(member).await {
                 return Ok(response);
             }

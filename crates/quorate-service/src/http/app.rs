@@ -17,7 +17,7 @@ use super::delegated_auth::DelegatedAuthorization;
 use super::error::ApiError;
 use super::memory::Memory;
 use super::page::Live;
-use crate::api::{CLUSTER_HEADER, LEADER_HEADER, REQUEST_HEADER, TIMEOUT_HEADER};
+use crate::api::{CLUSTER_HEADER, LEADER_HEADER, LEADER_ID_HEADER, REQUEST_HEADER, TIMEOUT_HEADER};
 use crate::application::{Hosted, Profile};
 use crate::backups::Backups;
 
@@ -70,20 +70,22 @@ impl App {
 
     /// Names the leader in a response, so that the client can go there.
     pub(super) fn with_leader(&self, mut response: Response) -> Response {
-        if let Some(address) = self.elsewhere() {
+        if let Some((address, id)) = self.elsewhere() {
             response.headers_mut().insert(LEADER_HEADER, address);
+            response.headers_mut().insert(LEADER_ID_HEADER, id);
             let cluster = self.node.cluster_id().and_then(|id| HeaderValue::try_from(id.to_string()).ok());
             response.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
         }
         response
     }
 
-    /// Returns the client address of the leader, if that is another node with which this one has contact.
-    fn elsewhere(&self) -> Option<HeaderValue> {
+    /// Returns the client address and the id of the leader, if that is another node with which this one has contact.
+    fn elsewhere(&self) -> Option<(HeaderValue, HeaderValue)> {
         // The leader itself answers most requests, and needs no closer look.
         self.leadership.current().filter(|leader| !leader.here)?;
-        let address = self.node.leader()?.member?.client_addr;
-        if address.is_empty() { None } else { HeaderValue::try_from(address).ok() }
+        let leader = self.node.leader()?;
+        let address = Some(leader.member?.client_addr).filter(|address| !address.is_empty())?;
+        Some((address.try_into().ok()?, format!("{}-{}", leader.term, leader.id).try_into().ok()?))
     }
 }
 

@@ -1,0 +1,138 @@
+//! Where requests go after elections, and when another cluster takes over an address.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::Router;
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use hyper::HeaderMap;
+use serde_json::json;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+
+use super::*;
+use crate::api::{LEADER_HEADER, LEADER_ID_HEADER};
+use crate::secret::Secret;
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// Starts a server, and returns its address.
+async fn serve<F: Future<Output = Response> + Send + 'static>(
+    respond: impl Fn(HeaderMap) -> F + Clone + Send + Sync + 'static,
+) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move { axum::serve(listener, Router::new().fallback(respond)).await });
+    address
+}
+
+fn rejection(status: StatusCode, code: &str) -> Response {
+    (status, json!({"code": code, "outcome": "not_accepted", "error": code}).to_string()).into_response()
+}
+
+/// Starts a node of another cluster. It only serves requests that name no cluster.
+async fn foreign_node() -> String {
+    serve(async |headers: HeaderMap| match headers.contains_key(CLUSTER_HEADER) {
+        true => rejection(StatusCode::MISDIRECTED_REQUEST, "other_cluster"),
+        false => "null".into_response(),
+    })
+    .await
+}
+
+/// The response of a follower.
+fn naming(leader: &str, term: u64) -> Response {
+    [(LEADER_HEADER, leader), (LEADER_ID_HEADER, &format!("{term}-1")), (CLUSTER_HEADER, "ours")]
+        .into_response()
+}
+
+fn read() -> Call<'static> {
+    backup::get("/", CallKind::Read)
+}
+
+fn learn_leader(client: &Client, leader: &str, term: u64) {
+    let response = HttpResponse::whole(StatusCode::OK, naming(leader, term).headers().clone(), Bytes::new());
+    client.update_route(&read(), "follower", &response);
+}
+
+async fn attempt(client: &Client, call: &Call<'_>, server: &str) -> Result<HttpResponse, NoResponse> {
+    client.deliver(call, Attempt { id: None, server: server.to_owned(), deadline: client.deadline() }).await
+}
+
+async fn is_rejected(client: &Client, server: &str) -> bool {
+    attempt(client, &read(), server).await.unwrap().status == StatusCode::MISDIRECTED_REQUEST
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_response_does_not_lead_to_a_former_leader() {
+    let client = Client::new([], LONG);
+    learn_leader(&client, "new", 10);
+    tokio::time::sleep(LONG).await;
+    learn_leader(&client, "old", 9);
+    assert_eq!(client.servers(), ["new"]);
+}
+
+#[tokio::test]
+async fn a_request_stays_at_a_slow_leader() {
+    let (probes, requests) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (seen, counter) = (probes.clone(), requests.clone());
+    let leader = serve(move |_| {
+        counter.fetch_add(1, Ordering::SeqCst);
+        let probed = seen.clone().acquire_many_owned(3);
+        async move {
+            drop(probed.await);
+            ().into_response()
+        }
+    })
+    .await;
+    let address = leader.clone();
+    let follower = serve(move |_| {
+        probes.add_permits(1);
+        std::future::ready(naming(&address, 1))
+    })
+    .await;
+    let client = Client::new([leader.clone(), follower], LONG);
+    assert_eq!(attempt(&client, &read(), &leader).await.unwrap().status, StatusCode::OK);
+    assert_eq!((client.route().current(), requests.load(Ordering::SeqCst)), (leader, 1));
+}
+
+#[tokio::test]
+async fn a_long_poll_leaves_a_frozen_leader() {
+    let frozen = serve(|_| std::future::pending()).await;
+    let client = Client::new([serve(async |_| naming("new", 2)).await], LONG);
+    learn_leader(&client, &frozen, 1);
+    let failure = attempt(&client, &Call { is_long_poll: true, ..read() }, &frozen).await.unwrap_err();
+    assert!(failure.cause.contains("another node leads now"), "{failure:?}");
+    assert_eq!(client.route().current(), "new");
+}
+
+#[tokio::test]
+async fn a_learned_address_keeps_its_cluster_after_many_others() {
+    let (client, foreign) = (Client::new([], LONG), foreign_node().await);
+    for term in 1..300 {
+        learn_leader(&client, &format!("former-{term}"), term);
+        client.route().set_members(&[]);
+    }
+    learn_leader(&client, &foreign, 300);
+    (301..600).for_each(|term| learn_leader(&client, &format!("later-{term}"), term));
+    assert!(is_rejected(&client, &foreign).await);
+}
+
+#[tokio::test]
+async fn a_learned_address_keeps_its_cluster_in_all_clients_of_its_route() {
+    let (client, foreign) = (Client::new([], LONG), foreign_node().await);
+    learn_leader(&client, &foreign, 1);
+    assert!(is_rejected(&client.with_token(&Secret::random()), &foreign).await);
+    assert_eq!(client.pinned(&foreign).get_json("/").await, Ok(()), "the user has named it");
+    assert!(client.get_json::<()>("/").await.is_err());
+    assert!(is_rejected(&client, &foreign).await, "a request that was queued");
+}
+
+#[tokio::test]
+async fn dropped_events_are_not_read_from_another_cluster() {
+    let member = serve(async |_| rejection(StatusCode::GONE, "dropped")).await;
+    let client = Client::new([member.clone()], LONG);
+    learn_leader(&client, &foreign_node().await, 1);
+    learn_leader(&client, &member, 2);
+    let events = client.on_any_member(async |client| client.get_json::<()>("/").await).await;
+    assert_eq!(events.unwrap_err().to_string(), "dropped");
+}
