@@ -11,6 +11,7 @@ use alloc::collections::BTreeSet;
 use core::cmp::Reverse;
 use core::time::Duration;
 
+use crate::failover::Failover;
 use crate::ids::RaftLeaderId;
 use crate::log::next_index;
 use crate::membership::Membership;
@@ -36,6 +37,15 @@ pub struct VoterAttributes {
     pub log_only: bool,
     /// Voters with a greater priority are preferred as leaders.
     pub priority: u32,
+}
+
+/// A transfer to a preferred voter that waits for its target.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DueTransfer<N> {
+    to: N,
+    since: Time,
+    /// The end of the leader's log at that time.
+    log_end: u64,
 }
 
 impl VoterAttributes {
@@ -104,6 +114,8 @@ impl<L: RaftLeaderId> Replica<L> {
     /// Hands leadership over to a voter that should rather lead, once that voter has caught up. A leader with a state first
     /// leads for a while, and for longer each time: a preferred voter may fail again and again.
     pub(crate) fn transfer_to_preferred(&mut self, now: Time) {
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        let due = leader.transfer_due.take();
         let Some(leader) = self.leading() else { return };
         let is_leaving = leader.transfer.is_some() || leader.stepping_down_at.is_some();
         // The next leader would not know whether removed voters stay as learners. A log-only leader has begun no change, and may be
@@ -124,10 +136,42 @@ impl<L: RaftLeaderId> Replica<L> {
         // A log-only leader is needed again. Perhaps its last successor reaches too few voters.
         let tried = self.last_successor.as_ref().filter(|_| recent.is_some() && self.is_log_only());
         if let Some(to) = self.successor(now, tried) {
+            if self.wait_for_successor(now, due, &to) {
+                return;
+            }
             self.last_successor = Some(to.clone());
             self.last_transfer = Some((now, times.saturating_add(1).min(DOUBLINGS_MAX)));
             self.transfer(now, to);
+        } else if due
+            .as_ref()
+            .is_some_and(|due| self.attributes_of(&due.to).rank() > self.attributes_of(&self.id).rank())
+            && let RoleState::Leader(leader) = &mut self.role
+        {
+            // Under bursts of writes, the target may never be ready at two heartbeats in a row.
+            leader.transfer_due = due;
         }
+    }
+
+    /// Postpones a transfer until its target has acknowledged a request from after it became due, and the entries from before. Returns
+    /// whether it does.
+    ///
+    /// The target may have failed up to a lease ago, or its disk may hang. A transfer stops the heartbeats, so with a quick failover the other
+    /// voters would depose this leader before it gives up. A log-only leader serves no client, and has nothing to lose.
+    fn wait_for_successor(&mut self, now: Time, due: Option<DueTransfer<L::NodeId>>, to: &L::NodeId) -> bool {
+        let must_confirm = self.succession.mode != Failover::AfterTimeout && !self.is_log_only();
+        let RoleState::Leader(leader) = &mut self.role else { return false };
+        let due = due.filter(|due| due.to == *to).unwrap_or(DueTransfer {
+            to: to.clone(),
+            since: now,
+            log_end: self.log.next_index(),
+        });
+        let has_confirmed = leader.peers.get(to).is_some_and(|progress| {
+            let has_responded = progress.acked_time >= Some(due.since);
+            let has_stored = next_index(progress.matched()) >= due.log_end;
+            has_responded && has_stored
+        });
+        leader.transfer_due = (must_confirm && !has_confirmed).then_some(due);
+        leader.transfer_due.is_some()
     }
 
     /// The voter that should lead instead of this node, if it has caught up. After `tried`, the voters take turns.

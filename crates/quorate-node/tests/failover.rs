@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_node::fleet::Placement;
-use quorate_node::testing::{Program, TestCluster};
+use quorate_node::testing::{ManyGroups, Program, TestCluster};
 use quorate_node::{Builder, MembershipError, NodeId};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::common::fleet::{fleets_with, write};
 use crate::common::recovery::pass;
@@ -102,6 +102,57 @@ fn a_transfer_to_a_voter_that_is_down_leaves_the_leader_alone() {
     }
 }
 
+/// Node 1 leads the group.
+fn fleet(seed: u64) -> TestCluster<Words, ManyGroups> {
+    let placement = Placement::voters([1, 2, 3]).preferring(1);
+    let mut cluster = TestCluster::start(
+        seed,
+        3,
+        Program::fleet([1], |_| Words::default()).placement(placement).heartbeat(ms(100)),
+    );
+    cluster.pass(ms(5000));
+    assert_eq!(cluster.group(1).leader(), 1);
+    cluster
+}
+
+fn group_term(cluster: &mut TestCluster<Words, ManyGroups>) -> u64 {
+    cluster.run(1, async |fleet| fleet.group(1).status().await.unwrap().term)
+}
+
+#[test]
+fn paused_followers_of_a_group_keep_their_leader() {
+    for pause in [1250, 2500] {
+        let mut cluster = fleet(pause);
+        let term = group_term(&mut cluster);
+        (2..=3).for_each(|id| cluster.halt(id));
+        cluster.pass(ms(pause));
+        // The leader has ended its links, and may need a moment to open them again.
+        cluster.halt(1);
+        (2..=3).for_each(|id| cluster.resume(id));
+        cluster.pass(ms(50));
+        cluster.resume(1);
+        cluster.pass(ms(3000));
+        assert_eq!(group_term(&mut cluster), term, "after {pause} ms");
+    }
+}
+
+#[test]
+fn a_group_keeps_its_leader_if_the_preferred_voter_has_just_failed() {
+    for fault in [TestCluster::kill, TestCluster::halt] {
+        let mut cluster = fleet(1);
+        let term = group_term(&mut cluster);
+        fault(&mut cluster, 2);
+        cluster
+            .run(1, async |fleet| fleet.place(1, Placement::voters([1, 2, 3]).preferring(2)).await.unwrap());
+        cluster.pass(ms(500));
+        let written =
+            cluster.run(1, async |fleet| timeout(ms(100), fleet.group(1).propose("after".to_owned())).await);
+        assert_eq!(written, Ok(Ok(1)));
+        cluster.pass(ms(4000));
+        assert_eq!(group_term(&mut cluster), term);
+    }
+}
+
 #[test]
 fn a_transfer_waits_for_a_slow_voter() {
     let mut cluster = cluster(1, 3, |_, builder| builder);
@@ -154,4 +205,39 @@ async fn the_groups_of_a_killed_node_wait_for_their_leases_and_spread_over_the_o
     }));
     let on_two = leaders.await.into_iter().filter(|leader| *leader == Some(2)).count();
     assert!((8..=22).contains(&on_two), "{on_two}");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_group_keeps_its_leader_if_the_disk_of_the_preferred_voter_hangs() {
+    let place = Place::new();
+    let usual = |builder: Builder| builder.heartbeat(ms(100)).election_timeout(ms(500), ms(1000));
+    let [one, _two, _three] = fleets_with(&place, Default::default(), usual).await;
+    one.create_many([1], Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+    pass(10).await;
+    let term = one.group(1).status().await.unwrap().term;
+    world::machine().set_sync_time(place.dir(2).join("groups"), Duration::MAX);
+    write(&one, 1, "before").await;
+    pass(3).await;
+    one.place(1, Placement::voters([1, 2, 3]).preferring(2)).await.unwrap();
+    let mut longest = Duration::ZERO;
+    for _ in 0..15 {
+        let began = Instant::now();
+        write(&one, 1, "after").await;
+        longest = longest.max(began.elapsed());
+        pass(1).await;
+    }
+    let after = one.group(1).status().await.unwrap().term;
+    world::machine().set_sync_time(place.dir(2).join("groups"), Duration::ZERO);
+    assert!(after == term && longest < ms(100), "term {term} to {after}, longest write {longest:?}");
+}
+
+#[test]
+fn a_group_keeps_its_leader_if_the_disk_of_the_preferred_voter_is_full() {
+    let mut cluster = fleet(1);
+    cluster.fill_disk(2);
+    cluster.pass(ms(3000));
+    let term = group_term(&mut cluster);
+    cluster.run(1, async |fleet| fleet.place(1, Placement::voters([1, 2, 3]).preferring(2)).await.unwrap());
+    cluster.pass(ms(6000));
+    assert_eq!(group_term(&mut cluster), term);
 }

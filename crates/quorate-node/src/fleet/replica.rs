@@ -183,6 +183,9 @@ impl GroupReplica {
 
     fn run_timers(&mut self, context: &mut DriverContext) {
         let (now, host) = (context.now, &context.setup.host);
+        if self.core.leading().is_some() {
+            self.set_preference(context);
+        }
         if let Some((at, attempts)) = self.first_campaign {
             if self.core.vote().leader_id.term > 0 || attempts == 0 {
                 self.first_campaign = None;
@@ -243,13 +246,10 @@ impl GroupReplica {
                 context.counters.elections += 1;
                 self.back_off(context);
             }
-            Event::Leading(_) => {
-                self.end_campaign();
-                self.set_preference();
-            }
+            Event::Leading(_) => self.end_campaign(),
             Event::SteppedDown(_) => {
                 context.counters.step_downs += 1;
-                self.set_preference();
+                self.set_preference(context);
                 self.end_leadership(context);
             }
             Event::Reverted { peer, .. } => {

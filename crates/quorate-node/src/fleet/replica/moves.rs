@@ -30,15 +30,15 @@ const LAG_MAX: u64 = 1000;
 impl GroupReplica {
     pub(crate) fn set_plan(&mut self, plan: Arc<GroupPlan>) {
         self.plan = Some(plan);
-        self.set_preference();
     }
 
     /// Gives the preferred voter a priority, but only in the leader's core. Followers that knew of it would wait longer before they
-    /// campaign, even if that voter is dead.
-    pub(super) fn set_preference(&mut self) {
+    /// campaign, even if that voter is dead. With a full disk, it would only hand the leadership on.
+    pub(super) fn set_preference(&mut self, context: &DriverContext) {
         let plan = self.plan.as_ref().filter(|_| self.core.leading().is_some());
         let preferred = plan.and_then(|plan| plan.replica_id(plan.placement.preferred?));
-        let other = preferred.filter(|replica_id| replica_id != self.core.id());
+        let other = preferred
+            .filter(|replica_id| replica_id != self.core.id() && !context.links.is_full(replica_id.node));
         self.core.set_voter_attributes(
             other.map(|replica_id| (replica_id, VoterAttributes { log_only: false, priority: 1 })),
         );
