@@ -38,7 +38,9 @@ use self::http::{Http, HttpResponse, NoResponse};
 use self::request_ids::RequestIds;
 use self::route::Route;
 use self::state::ChosenGroup;
-use crate::api::{CLUSTER_HEADER, ErrorBody, GroupsReply, Outcome, REPLICA_HEADER, StatusReply};
+use crate::api::{
+    CLUSTER_HEADER, ErrorBody, GroupsReply, LEADER_HEADER, Outcome, REPLICA_HEADER, StatusReply,
+};
 
 /// Upper limit for the timeout of a request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
@@ -236,7 +238,7 @@ impl<S> Client<S> {
     /// Those of [`status`](Self::status).
     pub async fn learn_members(&self) -> Result<StatusReply, ClientError> {
         let status = self.status(false).await?;
-        let cluster = status.node.cluster_id.and_then(|id| HeaderValue::try_from(id.to_string()).ok());
+        let cluster = cluster_header(&status);
         let mut route = self.route();
         for member in &status.members.members {
             self.http.assign(&route, &member.member.client_addr, cluster.clone());
@@ -255,7 +257,7 @@ impl<S> Client<S> {
     /// Those of [`status`](Self::status).
     pub async fn bound_to_cluster(&self) -> Result<Self, ClientError> {
         let status = self.status(true).await?;
-        let cluster = status.node.cluster_id.and_then(|id| HeaderValue::try_from(id.to_string()).ok());
+        let cluster = cluster_header(&status);
         let members: Vec<_> =
             status.members.members.iter().map(|member| &*member.member.client_addr).collect();
         let mut route = self.route();
@@ -568,22 +570,17 @@ impl<S> Client<S> {
 
     /// Learns from a response where to send the next requests.
     fn update_route(&self, call: &Call<'_>, server: &str, response: &HttpResponse) {
+        if self.http.is_foreign(server, response) {
+            return self.forget_foreign(server);
+        }
         let mut route = self.route();
         route.note_response(server);
-        if response.status == StatusCode::MISDIRECTED_REQUEST {
-            route.forget(server);
-            // An address that the user has named stays, and means the cluster that runs there now: a restored one, for example. Any other
-            // address keeps its cluster, so that it also rejects the requests that are still queued for it.
-            if route.contains(server) {
-                self.http.assign(&route, server, None);
-            }
-            return;
-        }
-        if let Some(report) = LeaderReport::in_headers(response)
-            && route.reports.note_leader(&report) != ReportOutcome::Outdated
+        if let Some(leader) = response.header(LEADER_HEADER)
+            && LeaderReport::in_headers(response)
+                .is_none_or(|report| route.reports.note_leader(&report) != ReportOutcome::Outdated)
         {
-            self.http.assign(&route, &report.address, report.cluster);
-            route.follow(&report.address);
+            self.http.assign(&route, leader, response.headers.get(CLUSTER_HEADER).cloned());
+            route.follow(leader);
             // A leader that names its successor is not silent.
             route.reports.note_response(server);
         }
@@ -593,6 +590,18 @@ impl<S> Client<S> {
                 self.http.assign(&route, replica, response.headers.get(CLUSTER_HEADER).cloned());
             }
             route.prefer(group, replica.or(response.status.is_success().then_some(server)));
+        }
+    }
+
+    /// Forgets a server of another cluster. Its cluster id stays, so that it also rejects the requests that are still queued for it.
+    ///
+    /// An address that the user has named means the cluster that runs there now: a restored one, for example.
+    fn forget_foreign(&self, server: &str) {
+        let mut route = self.route();
+        route.forget(server);
+        route.reports.forget(server);
+        if route.contains(server) {
+            self.http.assign(&route, server, None);
         }
     }
 
@@ -723,6 +732,10 @@ impl AttemptResults {
             },
         }
     }
+}
+
+fn cluster_header(status: &StatusReply) -> Option<HeaderValue> {
+    status.node.cluster_id?.to_string().try_into().ok()
 }
 
 /// Describes the number of attempts and their total time, if there was more than one.

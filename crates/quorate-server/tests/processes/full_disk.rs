@@ -158,8 +158,8 @@ async fn a_state_is_sent_and_backed_up_from_a_disk_without_space_for_a_copy() {
     let state = new.data.join("state");
     assert!(Command::new("mv").args([&state, &other.path]).status().await.unwrap().success());
     std::os::unix::fs::symlink(other.path.join("state"), state).unwrap();
-    new.start();
     other.fill(6 * MIB);
+    new.start();
     let receive = async {
         until("it tells", async || has_alarm(&cluster.servers[1], "cannot receive a snapshot").await).await;
         other.make_space();

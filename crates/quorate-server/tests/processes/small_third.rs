@@ -99,6 +99,15 @@ async fn the_small_third_is_ready_names_the_leader_and_guards_its_metrics() {
     until("no status either", async || fetch(third, "/v1/status").await.0 == 401).await;
     until("none with a wrong one", async || with("wrong").await == 401).await;
     until("metrics with a token", async || with(&token).await == 200).await;
+    // A client of another cluster learns neither that its token is wrong, nor who leads here.
+    for server in [first, third] {
+        let request = reqwest::Client::new().get(format!("http://{}/v1/kv/key", server.client_addr));
+        let response = request.header("quorate-cluster", "another").send().await.unwrap();
+        assert!(
+            response.status() == 421 && !response.headers().contains_key("quorate-leader"),
+            "{response:?}"
+        );
+    }
 
     cluster.server(1).kill().await;
     cluster.server(2).kill().await;

@@ -7,7 +7,7 @@ use hyper::Method;
 use tokio::time::timeout;
 
 use super::http::{HttpResponse, NO_RESPONSE};
-use super::{Call, CallKind, Client, ClientError, decode, protocol};
+use super::{Call, CallKind, Client, ClientError, cluster_header, decode, protocol};
 use crate::api::StatusReply;
 
 /// Maximum pause while a server sends a backup.
@@ -32,14 +32,17 @@ impl<S> Client<S> {
 
     pub(crate) async fn backup_at(&self, route: &str) -> Result<BackupStream, ClientError> {
         // A server that is silent for long may be dead, or prepare a backup. So look for one that responds to a short request.
-        let responder = |server: &str, response| decode(&response).map(|_: StatusReply| server.to_owned());
-        let first = self.send(&get("/v1/status", CallKind::Read), responder).await?;
+        let responder = |server: &str, response| {
+            decode(&response).map(|status: StatusReply| (server.to_owned(), cluster_header(&status)))
+        };
+        let (first, cluster) = self.send(&get("/v1/status", CallKind::Read), responder).await?;
         let mut servers = self.servers();
         servers.retain(|server| *server != first);
         servers.insert(0, first);
         let mut failure = None;
         for server in servers {
-            let only = self.at_member(&server);
+            let mut only = self.at_member(&server);
+            only.http.only_cluster = cluster.clone().or(only.http.only_cluster);
             let stream = |server: &str, response: HttpResponse| match response.header("content-type") {
                 Some("application/octet-stream") => Ok(BackupStream { server: server.to_owned(), response }),
                 _ => Err("it is no backup".to_owned()),

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
+use hyper::Request;
 use hyper::header::HeaderValue;
-use hyper::{Request, StatusCode};
 use quorate_node::NodeId;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::http::{HttpResponse, NoResponse, SLOW_AFTER};
-use super::{CallKind, Client, backup, decode};
+use super::{CallKind, Client, backup, cluster_header, decode};
 use crate::api::{CLUSTER_HEADER, LEADER_HEADER, LEADER_ID_HEADER, StatusReply};
 
 /// Minimum and maximum pause between two probes. It is an eighth of the silence, or the maximum where silence is normal.
@@ -31,10 +31,10 @@ const QUEUED_MAX: Duration = Duration::from_secs(1);
 /// The leader with which one member had contact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LeaderReport {
-    pub(super) address: String,
-    pub(super) cluster: Option<HeaderValue>,
-    /// Term and node id. Followers of older versions do not report them.
-    id: Option<(u64, NodeId)>,
+    address: String,
+    cluster: Option<HeaderValue>,
+    /// Term and node id.
+    id: (u64, NodeId),
 }
 
 /// How a report compares with the earlier ones.
@@ -62,17 +62,18 @@ pub(super) struct LeaderReports {
 }
 
 impl LeaderReport {
-    /// Reads the report of a follower.
+    /// Reads the report of a follower. Those of older versions have no id, and so no order.
     pub(super) fn in_headers(response: &HttpResponse) -> Option<Self> {
         let address = response.header(LEADER_HEADER)?.to_owned();
-        let id = response.header(LEADER_ID_HEADER).and_then(|id| id.split_once('-'));
-        let id = id.and_then(|(term, node)| term.parse().ok().zip(node.parse().ok()));
+        let (term, node) = response.header(LEADER_ID_HEADER)?.split_once('-')?;
+        let id = (term.parse().ok()?, node.parse().ok()?);
         Some(Self { address, cluster: response.headers.get(CLUSTER_HEADER).cloned(), id })
     }
 
     /// Reads the report of a leader. One that has lost its quorum keeps its role, but names no leader.
-    fn in_status(StatusReply { node, .. }: StatusReply) -> Option<Self> {
-        let (cluster, id) = (node.cluster_id?.to_string().try_into().ok(), Some((node.term, node.id)));
+    fn in_status(status: StatusReply) -> Option<Self> {
+        let (cluster, node) = (cluster_header(&status), status.node);
+        let id = (node.term, node.id);
         (node.leader == Some(node.id)).then_some(Self { address: node.client_addr, cluster, id })
     }
 }
@@ -83,25 +84,24 @@ impl LeaderReports {
     /// Responses overtake each other, and a deposed leader and its followers may not know of the election yet. Such a report would make
     /// the new leader look replaced: the client would abandon its requests there, and return to the deposed one.
     pub(super) fn note_leader(&mut self, report: &LeaderReport) -> ReportOutcome {
-        let was_just_replaced = self.is_replaced(&report.address, Instant::now());
         let Some(known) = self.leader.as_mut().filter(|known| known.cluster == report.cluster) else {
             (self.leader, self.replaced) = (Some(report.clone()), None);
             return ReportOutcome::Current;
         };
-        // After a report without an id, the last known id remains as a lower bound.
-        let id = known.id.max(report.id);
-        if known.address == report.address {
-            known.id = id;
-            return ReportOutcome::Current;
-        }
-        if report.id.zip(known.id).map_or(was_just_replaced, |(reported, known)| {
-            reported < known || (reported == known && was_just_replaced)
-        }) {
+        if report.id < known.id {
             return ReportOutcome::Outdated;
         }
-        let former = std::mem::replace(known, LeaderReport { id, ..report.clone() });
+        let former = std::mem::replace(known, report.clone());
+        if former.address == report.address || former.id == report.id {
+            return ReportOutcome::Current;
+        }
         self.replaced = Some((former.address, Instant::now()));
         ReportOutcome::Successor
+    }
+
+    /// Forgets the leader if another cluster has its address. Otherwise, probes would ignore a cluster that was restored there.
+    pub(super) fn forget(&mut self, server: &str) {
+        self.leader.take_if(|leader| leader.address == server);
     }
 
     pub(super) fn note_response(&mut self, server: &str) {
@@ -169,8 +169,9 @@ impl<S> Client<S> {
     async fn probe(&self, member: &str) -> Option<LeaderReport> {
         let request = backup::get("/v1/status", CallKind::Read).request(None, member, PROBE_TIMEOUT).ok()?;
         let response = self.http.send(request, Instant::now() + PROBE_TIMEOUT, false).await.ok()?;
-        if response.status == StatusCode::MISDIRECTED_REQUEST {
-            self.route().forget(member);
+        if self.http.is_foreign(member, &response) {
+            self.forget_foreign(member);
+            return None;
         }
         let response = response.complete().await.ok().filter(|response| response.status.is_success())?;
         LeaderReport::in_headers(&response).or_else(|| LeaderReport::in_status(decode(&response).ok()?))
@@ -203,22 +204,22 @@ mod tests {
     use super::ReportOutcome::{Current, Outdated, Successor};
     use super::*;
 
-    fn report(address: &str, term: Option<u64>) -> LeaderReport {
-        LeaderReport { address: address.to_owned(), cluster: None, id: term.map(|term| (term, 1)) }
+    fn report(address: &str, term: u64) -> LeaderReport {
+        LeaderReport { address: address.to_owned(), cluster: None, id: (term, 1) }
     }
 
-    fn foreign_report(address: &str) -> LeaderReport {
-        LeaderReport { cluster: Some(HeaderValue::from_static("another")), ..report(address, Some(1)) }
+    fn foreign_report(address: &str, term: u64) -> LeaderReport {
+        LeaderReport { cluster: Some(HeaderValue::from_static("another")), ..report(address, term) }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_probe_at_a_deposed_leader_does_not_move_the_client_back() {
         let client: Client = Client::new(["a", "b", "c"].map(str::to_owned), PROBE_TIMEOUT);
-        client.end_probe("a", Some(report("a", Some(1))));
-        client.end_probe("a", Some(report("b", Some(2))));
+        client.end_probe("a", Some(report("a", 1)));
+        client.end_probe("a", Some(report("b", 2)));
         sleep(2 * QUEUED_MAX).await;
         let asked = client.begin_probe("b", Duration::ZERO);
-        client.end_probe("b", Some(report("a", Some(1))));
+        client.end_probe("b", Some(report("a", 1)));
         assert_eq!(client.route().current(), "b");
         assert!(!client.route().reports.is_replaced("b", Instant::now()));
         assert_ne!(client.begin_probe("b", Duration::ZERO), asked);
@@ -228,37 +229,29 @@ mod tests {
     async fn terms_order_the_reports_of_one_cluster() {
         let mut reports = LeaderReports::default();
         for (leader, term, outcome) in [
-            ("a", Some(1), Current),
-            ("b", Some(2), Successor),
-            ("a", Some(3), Successor),
-            ("a", Some(5), Current),
-            ("a", None, Current),
-            ("c", Some(4), Outdated),
-            ("c", None, Successor),
-            ("b", Some(2), Outdated),
-            ("a", Some(5), Outdated),
+            ("a", 1, Current),
+            ("b", 2, Successor),
+            ("a", 3, Successor),
+            ("a", 5, Current),
+            ("c", 4, Outdated),
+            ("new address of a", 5, Current),
         ] {
-            assert_eq!(reports.note_leader(&report(leader, term)), outcome, "{leader} in term {term:?}");
+            assert_eq!(reports.note_leader(&report(leader, term)), outcome, "{leader} in term {term}");
         }
-        sleep(QUEUED_MAX).await;
-        assert_eq!(
-            reports.note_leader(&report("a", Some(5))),
-            Successor,
-            "the report without a term was late"
-        );
-        assert_eq!(reports.note_leader(&foreign_report("b")), Current);
+        assert_eq!(reports.note_leader(&foreign_report("b", 1)), Current);
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_silent_former_leader_of_the_same_cluster_is_replaced() {
         let (mut reports, now) = (LeaderReports::default(), Instant::now());
-        let outcomes = ["a", "a", "b", "a"].map(|leader| reports.note_leader(&report(leader, None)));
+        let outcomes = [("a", 1), ("a", 1), ("b", 2), ("a", 1)]
+            .map(|(leader, term)| reports.note_leader(&report(leader, term)));
         assert_eq!(outcomes, [Current, Current, Successor, Outdated]);
         assert_eq!(["a", "b", "c"].map(|server| reports.is_replaced(server, now)), [true, false, false]);
         assert!(!reports.is_replaced("a", now + QUEUED_MAX));
         reports.note_response("a");
         assert!(!reports.is_replaced("a", now));
-        assert_eq!(reports.note_leader(&foreign_report("c")), Current);
+        assert_eq!(reports.note_leader(&foreign_report("c", 1)), Current);
     }
 
     #[tokio::test(start_paused = true)]
@@ -277,13 +270,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_election_in_another_cluster_does_not_move_the_client() {
         let client: Client = Client::new(["a", "b"].map(str::to_owned), PROBE_TIMEOUT);
-        for leader in ["x", "y"] {
-            client.end_probe("a", Some(foreign_report(leader)));
+        for (leader, term) in [("x", 1), ("y", 2)] {
+            client.end_probe("a", Some(foreign_report(leader, term)));
         }
         assert_eq!(client.servers(), ["a", "b"]);
         // That of its own cluster does, also if a stream at a follower has probed.
-        for leader in ["a", "c"] {
-            client.end_probe("b", Some(report(leader, None)));
+        for (leader, term) in [("a", 1), ("c", 2)] {
+            client.end_probe("b", Some(report(leader, term)));
         }
         assert_eq!(client.route().current(), "c");
     }

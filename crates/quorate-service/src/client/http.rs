@@ -112,6 +112,17 @@ impl Http {
         };
     }
 
+    fn cluster_of(&self, server: &str) -> Option<HeaderValue> {
+        self.only_cluster.clone().or_else(|| self.clusters().get(server).cloned())
+    }
+
+    /// Whether a response comes from another cluster than the expected one. Log-only nodes of older versions only name theirs.
+    pub(super) fn is_foreign(&self, server: &str, response: &HttpResponse) -> bool {
+        let differs = |named| self.cluster_of(server).is_some_and(|expected| expected != named);
+        response.status == StatusCode::MISDIRECTED_REQUEST
+            || response.headers.get(CLUSTER_HEADER).is_some_and(differs)
+    }
+
     fn clusters(&self) -> MutexGuard<'_, HashMap<String, HeaderValue>> {
         self.clusters.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -139,7 +150,7 @@ impl Http {
             request.headers_mut().insert(header::AUTHORIZATION, token.clone());
         }
         let server = request.uri().authority().map_or("", |server| server.as_str());
-        let cluster = self.only_cluster.clone().or_else(|| self.clusters().get(server).cloned());
+        let cluster = self.cluster_of(server);
         request.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
         let (mut response, sent) = (self.connections.request(request), Instant::now());
         async move {

@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::api::{LEADER_HEADER, LEADER_ID_HEADER};
+use crate::api::LEADER_ID_HEADER;
 use crate::secret::Secret;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -56,6 +56,22 @@ fn learn_leader(client: &Client, leader: &str, term: u64) {
 
 async fn attempt(client: &Client, call: &Call<'_>, server: &str) -> Result<HttpResponse, NoResponse> {
     client.deliver(call, Attempt { id: None, server: server.to_owned(), deadline: client.deadline() }).await
+}
+
+fn naming_in(cluster: &str, leader: &str, term: u64) -> Response {
+    let mut response = naming(leader, term);
+    response.headers_mut().insert(CLUSTER_HEADER, cluster.parse().unwrap());
+    response
+}
+
+fn learn_from_old_follower(client: &Client, leader: &str) {
+    let mut headers = naming(leader, 0).headers().clone();
+    headers.remove(LEADER_ID_HEADER);
+    client.update_route(&read(), "follower", &HttpResponse::whole(StatusCode::OK, headers, Bytes::new()));
+}
+
+async fn is_left(client: &Client, server: &str) -> bool {
+    tokio::time::timeout(LONG, client.until_replaced(server, Instant::now(), false)).await.is_ok()
 }
 
 async fn is_rejected(client: &Client, server: &str) -> bool {
@@ -135,4 +151,43 @@ async fn dropped_events_are_not_read_from_another_cluster() {
     learn_leader(&client, &member, 2);
     let events = client.on_any_member(async |client| client.get_json::<()>("/").await).await;
     assert_eq!(events.unwrap_err().to_string(), "dropped");
+}
+
+#[tokio::test]
+async fn a_log_only_node_of_another_cluster_does_not_lead_there() {
+    let theirs = serve(async |_| "\"theirs\"".into_response()).await;
+    let log_only = serve(move |_| {
+        let mut response = rejection(StatusCode::SERVICE_UNAVAILABLE, "log_only");
+        response.headers_mut().extend(naming_in("theirs", &theirs, 1).headers().clone());
+        std::future::ready(response)
+    })
+    .await;
+    let client = Client::new([serve(async |_| "\"ours\"".into_response()).await], LONG);
+    learn_leader(&client, &log_only, 1);
+    assert_eq!(client.get_json::<String>("/").await.unwrap(), "ours");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_report_with_a_term_corrects_one_without() {
+    let client = Client::new([], LONG);
+    learn_leader(&client, "new", 2);
+    learn_from_old_follower(&client, "old");
+    learn_leader(&client, "new", 2);
+    assert_eq!(client.route().current(), "new");
+}
+
+#[tokio::test]
+async fn a_silent_leader_of_a_restored_cluster_is_left() {
+    let (former, leader) = (foreign_node().await, foreign_node().await);
+    let (probes, named) = (Arc::new(AtomicUsize::new(0)), [leader.clone(), former.clone()]);
+    let follower = serve(move |_| {
+        let elections = probes.fetch_add(1, Ordering::SeqCst).min(1);
+        std::future::ready(naming_in("restored", &named[elections], elections as u64 + 1))
+    })
+    .await;
+    let client = Client::new([former.clone(), leader.clone(), follower], LONG);
+    learn_leader(&client, &former, 7);
+    assert_eq!(client.get_json("/").await, Ok(()));
+    assert_eq!(client.route().current(), leader);
+    assert!(is_left(&client, &leader).await);
 }

@@ -95,10 +95,10 @@ fn client_of(request: &Request) -> ClientId {
 }
 
 /// Rejects a request that was sent here by a member of another cluster, which had this address before.
-fn check_cluster(request: &Request, app: &App) -> Result<(), ApiError> {
+pub(super) fn check_cluster(request: &Request, app: &App) -> Result<(), ApiError> {
     let Some(wanted) = request.headers().get(CLUSTER_HEADER) else { return Ok(()) };
     match app.node.cluster_id() {
-        Some(id) if id.to_string().as_bytes() != wanted.as_bytes() => Err(ApiError::other_cluster(id)),
+        Some(id) if id.to_string().as_bytes() != wanted.as_bytes() => Err(ApiError::other_cluster()),
         _ => Ok(()),
     }
 }

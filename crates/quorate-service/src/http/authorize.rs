@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::RETRY_AFTER_MS;
+use super::admit::check_cluster;
 use super::app::{App, TimedNode, time_limit};
 use super::error::ApiError;
 use super::revocable::RevocableBody;
@@ -62,6 +63,10 @@ pub(super) async fn authorize(
     next: Next,
 ) -> Response {
     let (app, terms) = (&gate.app, gate.terms(&request));
+    // First, or a client of another cluster would take its token for revoked, or follow a log-only node to this cluster's leader.
+    if let Err(error) = check_cluster(&request, app) {
+        return error.into_response();
+    }
     if let Some(role) = terms.role {
         // It does not know the tokens of the cluster.
         if app.node.is_log_only() && app.node.cluster_id().is_some() {

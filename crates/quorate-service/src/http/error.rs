@@ -48,8 +48,9 @@ impl ApiError {
         Self::new(StatusCode::BAD_REQUEST, "invalid", error)
     }
 
-    pub(super) fn other_cluster(id: ClusterId) -> Self {
-        let error = format!("this node belongs to cluster {id}, and the request is for another one");
+    /// It does not name this node's cluster, because the client may have no token for that.
+    pub(super) fn other_cluster() -> Self {
+        let error = "this node belongs to another cluster than the one that the request names";
         Self::new(StatusCode::MISDIRECTED_REQUEST, "other_cluster", error)
     }
 
