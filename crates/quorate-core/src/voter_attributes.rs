@@ -39,10 +39,12 @@ pub struct VoterAttributes {
     pub priority: u32,
 }
 
-/// A transfer to a preferred voter that waits for its target.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DueTransfer<N> {
-    to: N,
+/// A transfer to a preferred voter that waits until one has acknowledged a new request, and the earlier entries.
+///
+/// A voter that seems ready may have failed up to a lease ago, or its disk may hang. A transfer stops the heartbeats, so with a quick
+/// failover the other voters would depose this leader before it gives up. A log-only leader serves no client, and does not wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DueTransfer {
     since: Time,
     /// The end of the leader's log at that time.
     log_end: u64,
@@ -115,7 +117,8 @@ impl<L: RaftLeaderId> Replica<L> {
     /// leads for a while, and for longer each time: a preferred voter may fail again and again.
     pub(crate) fn transfer_to_preferred(&mut self, now: Time) {
         let RoleState::Leader(leader) = &mut self.role else { return };
-        let due = leader.transfer_due.take();
+        // Under bursts of writes, a voter may never be ready at two heartbeats in a row. So the transfer stays due, but only for a lease.
+        let due = leader.transfer_due.take().filter(|due| now < due.since + self.options.lease);
         let Some(leader) = self.leading() else { return };
         let is_leaving = leader.transfer.is_some() || leader.stepping_down_at.is_some();
         // The next leader would not know whether removed voters stay as learners. A log-only leader has begun no change, and may be
@@ -135,43 +138,18 @@ impl<L: RaftLeaderId> Replica<L> {
         }
         // A log-only leader is needed again. Perhaps its last successor reaches too few voters.
         let tried = self.last_successor.as_ref().filter(|_| recent.is_some() && self.is_log_only());
+        let must_confirm = self.succession.mode != Failover::AfterTimeout && !self.is_log_only();
+        if must_confirm
+            && (due.is_some() || self.successor(now, None).is_some())
+            && let RoleState::Leader(leader) = &mut self.role
+        {
+            leader.transfer_due = due.or(Some(DueTransfer { since: now, log_end: self.log.next_index() }));
+        }
         if let Some(to) = self.successor(now, tried) {
-            if self.wait_for_successor(now, due, &to) {
-                return;
-            }
             self.last_successor = Some(to.clone());
             self.last_transfer = Some((now, times.saturating_add(1).min(DOUBLINGS_MAX)));
             self.transfer(now, to);
-        } else if due
-            .as_ref()
-            .is_some_and(|due| self.attributes_of(&due.to).rank() > self.attributes_of(&self.id).rank())
-            && let RoleState::Leader(leader) = &mut self.role
-        {
-            // Under bursts of writes, the target may never be ready at two heartbeats in a row.
-            leader.transfer_due = due;
         }
-    }
-
-    /// Postpones a transfer until its target has acknowledged a request from after it became due, and the entries from before. Returns
-    /// whether it does.
-    ///
-    /// The target may have failed up to a lease ago, or its disk may hang. A transfer stops the heartbeats, so with a quick failover the other
-    /// voters would depose this leader before it gives up. A log-only leader serves no client, and has nothing to lose.
-    fn wait_for_successor(&mut self, now: Time, due: Option<DueTransfer<L::NodeId>>, to: &L::NodeId) -> bool {
-        let must_confirm = self.succession.mode != Failover::AfterTimeout && !self.is_log_only();
-        let RoleState::Leader(leader) = &mut self.role else { return false };
-        let due = due.filter(|due| due.to == *to).unwrap_or(DueTransfer {
-            to: to.clone(),
-            since: now,
-            log_end: self.log.next_index(),
-        });
-        let has_confirmed = leader.peers.get(to).is_some_and(|progress| {
-            let has_responded = progress.acked_time >= Some(due.since);
-            let has_stored = next_index(progress.matched()) >= due.log_end;
-            has_responded && has_stored
-        });
-        leader.transfer_due = (must_confirm && !has_confirmed).then_some(due);
-        leader.transfer_due.is_some()
     }
 
     /// The voter that should lead instead of this node, if it has caught up. After `tried`, the voters take turns.
@@ -183,6 +161,11 @@ impl<L: RaftLeaderId> Replica<L> {
             progress.mode == Mode::Stream
                 && next_index(progress.matched()) >= end
                 && self.is_heard(now, progress)
+                && leader.transfer_due.is_none_or(|due| {
+                    let has_responded = progress.acked_time >= Some(due.since);
+                    let has_stored = next_index(progress.matched()) >= due.log_end;
+                    has_responded && has_stored
+                })
         };
         // A peer needs entries that this log-only voter has purged. Another one may still have them.
         let lacks = |(id, progress): (&L::NodeId, &Progress<L::Committed>)| {

@@ -33,7 +33,6 @@ use tokio::time::Instant;
 
 pub use self::backup::BackupStream;
 pub(crate) use self::call::{Attempt, Call, CallKind, decode};
-use self::failover::{LeaderReport, ReportOutcome};
 use self::http::{Http, HttpResponse, NoResponse};
 use self::request_ids::RequestIds;
 use self::route::Route;
@@ -549,7 +548,18 @@ impl<S> Client<S> {
             stage: if is_unseen { AttemptStage::Unreachable } else { AttemptStage::Silent },
             cause,
         })?;
-        self.update_route(call, server, &response);
+        if self.http.is_foreign(server, &response) {
+            self.forget_foreign(server);
+            if response.status == StatusCode::UNAUTHORIZED {
+                let stage = AttemptStage::Answered { in_doubt: false, uninitialized: false, pause: None };
+                return Err(AttemptFailure::Retry {
+                    stage,
+                    cause: format!("{server} belongs to another cluster"),
+                });
+            }
+        } else {
+            self.update_route(call, server, &response);
+        }
         let (is_success, is_from_node) = (response.status.is_success(), response.has_header_of_node());
         // A leader sends no such header, and has applied the request.
         let unreadable =
@@ -570,14 +580,10 @@ impl<S> Client<S> {
 
     /// Learns from a response where to send the next requests.
     fn update_route(&self, call: &Call<'_>, server: &str, response: &HttpResponse) {
-        if self.http.is_foreign(server, response) {
-            return self.forget_foreign(server);
-        }
         let mut route = self.route();
         route.note_response(server);
         if let Some(leader) = response.header(LEADER_HEADER)
-            && LeaderReport::in_headers(response)
-                .is_none_or(|report| route.reports.note_leader(&report) != ReportOutcome::Outdated)
+            && route.reports.note_header(leader, response)
         {
             self.http.assign(&route, leader, response.headers.get(CLUSTER_HEADER).cloned());
             route.follow(leader);
@@ -599,7 +605,6 @@ impl<S> Client<S> {
     fn forget_foreign(&self, server: &str) {
         let mut route = self.route();
         route.forget(server);
-        route.reports.forget(server);
         if route.contains(server) {
             self.http.assign(&route, server, None);
         }

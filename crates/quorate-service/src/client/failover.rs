@@ -30,7 +30,7 @@ const QUEUED_MAX: Duration = Duration::from_secs(1);
 
 /// The leader with which one member had contact.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LeaderReport {
+struct LeaderReport {
     address: String,
     cluster: Option<HeaderValue>,
     /// Term and node id.
@@ -39,7 +39,7 @@ pub(super) struct LeaderReport {
 
 /// How a report compares with the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReportOutcome {
+enum ReportOutcome {
     /// It names a former leader.
     Outdated,
     /// It names the known leader, or the first one of its cluster.
@@ -63,7 +63,7 @@ pub(super) struct LeaderReports {
 
 impl LeaderReport {
     /// Reads the report of a follower. Those of older versions have no id, and so no order.
-    pub(super) fn in_headers(response: &HttpResponse) -> Option<Self> {
+    fn in_headers(response: &HttpResponse) -> Option<Self> {
         let address = response.header(LEADER_HEADER)?.to_owned();
         let (term, node) = response.header(LEADER_ID_HEADER)?.split_once('-')?;
         let id = (term.parse().ok()?, node.parse().ok()?);
@@ -83,7 +83,7 @@ impl LeaderReports {
     ///
     /// Responses overtake each other, and a deposed leader and its followers may not know of the election yet. Such a report would make
     /// the new leader look replaced: the client would abandon its requests there, and return to the deposed one.
-    pub(super) fn note_leader(&mut self, report: &LeaderReport) -> ReportOutcome {
+    fn note_leader(&mut self, report: &LeaderReport) -> ReportOutcome {
         let Some(known) = self.leader.as_mut().filter(|known| known.cluster == report.cluster) else {
             (self.leader, self.replaced) = (Some(report.clone()), None);
             return ReportOutcome::Current;
@@ -97,6 +97,14 @@ impl LeaderReports {
         }
         self.replaced = Some((former.address, Instant::now()));
         ReportOutcome::Successor
+    }
+
+    /// Records the leader that a response names. Returns whether to follow it.
+    pub(super) fn note_header(&mut self, leader: &str, response: &HttpResponse) -> bool {
+        match LeaderReport::in_headers(response) {
+            Some(report) => self.note_leader(&report) != ReportOutcome::Outdated,
+            None => self.replaced.as_ref().is_none_or(|(former, _)| former != leader),
+        }
     }
 
     /// Forgets the leader if another cluster has its address. Otherwise, probes would ignore a cluster that was restored there.
@@ -170,7 +178,8 @@ impl<S> Client<S> {
         let request = backup::get("/v1/status", CallKind::Read).request(None, member, PROBE_TIMEOUT).ok()?;
         let response = self.http.send(request, Instant::now() + PROBE_TIMEOUT, false).await.ok()?;
         if self.http.is_foreign(member, &response) {
-            self.forget_foreign(member);
+            // Its cluster id stays even if the user has named it, so that the next request tries the other servers first.
+            self.route().forget(member);
             return None;
         }
         let response = response.complete().await.ok().filter(|response| response.status.is_success())?;

@@ -135,6 +135,7 @@ impl Route {
     /// Forgets a server that belongs to another cluster, unless the user has named it.
     pub(super) fn forget(&mut self, server: &str) {
         self.retain(|known| known != server);
+        self.reports.forget(server);
     }
 
     /// Replaces the learned servers by the present members. Each former member would cost a request one attempt.

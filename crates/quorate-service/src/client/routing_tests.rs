@@ -191,3 +191,37 @@ async fn a_silent_leader_of_a_restored_cluster_is_left() {
     assert_eq!(client.route().current(), leader);
     assert!(is_left(&client, &leader).await);
 }
+
+#[tokio::test]
+async fn a_probe_does_not_open_an_address_to_another_cluster() {
+    let (leader, foreign) = (serve(|_| std::future::pending()).await, foreign_node().await);
+    let client = Client::new([leader.clone(), foreign.clone()], LONG);
+    learn_leader(&client, &foreign, 1);
+    learn_leader(&client, &leader, 2);
+    let idle_feed = client.until_replaced(&leader, Instant::now(), true);
+    assert!(tokio::time::timeout(Duration::from_secs(2), idle_feed).await.is_err());
+    assert!(is_rejected(&client, &foreign).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_follower_does_not_lead_to_a_replaced_leader() {
+    let client = Client::new([], LONG);
+    learn_leader(&client, "old", 1);
+    learn_leader(&client, "new", 2);
+    learn_from_old_follower(&client, "old");
+    assert_eq!(client.route().current(), "new");
+}
+
+#[tokio::test]
+async fn a_log_only_node_of_another_cluster_does_not_refuse_the_token() {
+    let theirs = foreign_node().await;
+    let log_only = serve(move |_| {
+        let mut response = rejection(StatusCode::UNAUTHORIZED, "unauthorized");
+        response.headers_mut().extend(naming_in("theirs", &theirs, 1).headers().clone());
+        std::future::ready(response)
+    })
+    .await;
+    let client = Client::new([serve(async |_| "null".into_response()).await], LONG);
+    learn_leader(&client, &log_only, 1);
+    assert_eq!(client.get_json("/v1/status").await, Ok(()));
+}

@@ -8,7 +8,7 @@ use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use quorate_node::{
-    BootstrapError, ClusterId, JoinError, MembershipError, NodeId, NotAccepted, ProposeError, ReadError, show,
+    BootstrapError, JoinError, MembershipError, NodeId, NotAccepted, ProposeError, ReadError, show,
 };
 
 use crate::access::AccessError;
@@ -340,6 +340,7 @@ impl From<JsonRejection> for ApiError {
 
 #[cfg(test)]
 mod tests {
+    use quorate_node::ClusterId;
     use std::time::Duration;
 
     use quorate_node::{OutcomeUnknown, StopReason};
