@@ -28,6 +28,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after a replacement in which new requests to the former leader are abandoned too. They were queued behind earlier ones.
 const QUEUED_MAX: Duration = Duration::from_secs(1);
 
+/// Time after a replacement in which a report of the former leader counts as late if it has no term. Later, that node may lead again.
+const LATE_MAX: Duration = Duration::from_secs(5);
+
 /// The leader with which one member had contact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LeaderReport {
@@ -103,7 +106,9 @@ impl LeaderReports {
     pub(super) fn note_header(&mut self, leader: &str, response: &HttpResponse) -> bool {
         match LeaderReport::in_headers(response) {
             Some(report) => self.note_leader(&report) != ReportOutcome::Outdated,
-            None => self.replaced.as_ref().is_none_or(|(former, _)| former != leader),
+            None => {
+                self.replaced.as_ref().is_none_or(|(former, at)| former != leader || at.elapsed() > LATE_MAX)
+            }
         }
     }
 

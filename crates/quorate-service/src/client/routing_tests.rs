@@ -210,6 +210,9 @@ async fn an_old_follower_does_not_lead_to_a_replaced_leader() {
     learn_leader(&client, "new", 2);
     learn_from_old_follower(&client, "old");
     assert_eq!(client.route().current(), "new");
+    tokio::time::sleep(LONG).await;
+    learn_from_old_follower(&client, "old");
+    assert_eq!(client.route().current(), "old", "it was elected again");
 }
 
 #[tokio::test]
