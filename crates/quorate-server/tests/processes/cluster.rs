@@ -424,9 +424,14 @@ pub(crate) async fn write_script(file: &Path, text: &str) {
     assert!(output(&mut shell).await.status.success());
 }
 
-/// The status code and the text at a path of a server.
+/// The status code and the text at a path of a server. Waits until the server listens.
 pub(crate) async fn fetch(server: &Server, path: &str) -> (u16, String) {
-    let response = reqwest::get(format!("http://{}{path}", server.client_addr)).await.unwrap();
+    let url = format!("http://{}{path}", server.client_addr);
+    let response = found("the server listens", async || match reqwest::get(&url).await {
+        Err(error) if error.is_connect() => None,
+        response => Some(response.unwrap()),
+    })
+    .await;
     (response.status().as_u16(), response.text().await.unwrap())
 }
 
