@@ -7,6 +7,7 @@ use quorate_log::Directory as _;
 use quorate_log::sim_disk::SimDisk;
 use quorate_node::fleet::{Fleet, GroupError, HealthProblem, Placement};
 use quorate_node::{Builder, NodeId, Snapshot, StateMachine};
+use serde::{Deserialize, Serialize};
 
 use crate::common::fleet::{eventually, fails, replica};
 use crate::common::recovery::pass;
@@ -209,4 +210,45 @@ async fn an_own_snapshot_uses_the_reserve_of_the_disk_only_if_it_fits() {
     replica(&one, 1, |status| status.illness.is_none()).await;
     resize(&one, 20).await;
     replica(&one, 1, |status| status.snapshot_bytes > 20 * MIB).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_backup_returns_to_the_disk_after_a_lack_of_descriptors() {
+    let place = Place::new();
+    let [one, _two] = pair(&place, 6).await;
+    let (disk, (sample, has_file)) = (disk(&place, 1), std::sync::mpsc::channel());
+    disk.set_out_of_descriptors(true);
+    HOOK.set(Box::new(move || {
+        disk.set_out_of_descriptors(false);
+        _ = sample.send(large_file(&disk, ".tmp").is_some());
+    }));
+    assert!(one.backup_to(place.path("backup")).await.unwrap().bytes > 6 * MIB);
+    assert_eq!(has_file.try_iter().last(), Some(true));
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Text(String);
+
+impl StateMachine for Text {
+    type Command = usize;
+    type Response = ();
+
+    fn apply(&mut self, _index: u64, bytes: usize) {
+        self.0 = "x".repeat(bytes);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_serde_snapshot_for_the_application_needs_no_disk() {
+    let place = Place::new();
+    world::machine().mount(place.dir(1).join("groups")).unwrap();
+    let builder = place.builder(1).bootstrap().verify_every(None);
+    let fleet = within(Fleet::start(builder, |_| Text(String::new()))).await.unwrap();
+    let group = fleet.create(1, Placement::voters([1])).await.unwrap();
+    group.propose(2 << 20).await.unwrap();
+    pass(3).await;
+    let changes = disk(&place, 1).changes();
+    group.snapshot().await.unwrap();
+    group.snapshot_stale().await.unwrap();
+    assert_eq!(disk(&place, 1).changes(), changes);
 }

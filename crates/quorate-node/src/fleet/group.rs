@@ -199,14 +199,14 @@ impl<S: StateMachine> Group<S> {
     ) -> Result<SavedState, GroupError> {
         let mut budget = self.retry_budget();
         let machine = self.client.read(self.id, false, &mut budget).await?;
-        self.export(machine, &budget, extra_time, |frozen| frozen.without_extras(spool)).await
+        self.export(machine, &budget, extra_time, spool, FrozenReplica::without_extras).await
     }
 
     pub(crate) async fn save(&self) -> Result<SavedState, GroupError> {
         let mut budget = self.retry_budget();
         let machine = self.client.read(self.id, false, &mut budget).await?;
         let spool = Spool::new(&self.client.setup);
-        self.export(machine, &budget, SPOOL_TIME, |frozen| frozen.export(spool)).await
+        self.export(machine, &budget, SPOOL_TIME, spool, FrozenReplica::export).await
     }
 
     /// The state on this node as it is, for a group that has lost its quorum.
@@ -228,7 +228,7 @@ impl<S: StateMachine> Group<S> {
         let (plan, key) = self.client.local_replica(self.id, &budget).await?;
         let (_, machine) = self.client.read_stale(self.id, &mut budget).await?;
         let snapshot =
-            self.export(machine, &budget, extra_time, |frozen| frozen.without_extras(spool)).await?;
+            self.export(machine, &budget, extra_time, spool, FrozenReplica::without_extras).await?;
         // The key of an initial replica equals the generation. Any other replica is empty until it receives the group's state. A caller
         // would take that empty state for the group's, and abandon the replicas that have the data.
         if snapshot.index == 0 && key != plan.generation {
@@ -382,17 +382,18 @@ impl<S: StateMachine> Group<S> {
         }
     }
 
-    async fn export<T: Send + 'static>(
+    async fn export(
         &self,
         machine: Arc<ReplicaState>,
         budget: &RetryBudget,
         extra_time: Duration,
-        write: impl FnOnce(FrozenReplica) -> Result<T, String> + Send + 'static,
-    ) -> Result<T, GroupError> {
+        spool: Spool,
+        write: fn(FrozenReplica, Spool) -> Result<SavedState, String>,
+    ) -> Result<SavedState, GroupError> {
         if !timeout_at(budget.deadline, machine.is_whole()).await.map_err(|_| budget.timeout(self.id))? {
             return Err(self.failed("the state machine panicked"));
         }
-        let exported = self.client.setup.host.blocking(move || write(machine.freeze()?));
+        let exported = self.client.setup.host.blocking(move || write(machine.freeze_for(&spool)?, spool));
         let exported =
             timeout_at(budget.deadline + extra_time, exported).await.map_err(|_| budget.timeout(self.id))?;
         let exported = exported.unwrap_or_else(|error| Err(error.to_string()));

@@ -354,8 +354,17 @@ impl ReplicaState {
     }
 
     pub(crate) fn freeze(&self) -> Result<FrozenReplica, String> {
+        self.freeze_by(|| self.application.freeze())
+    }
+
+    /// Freezes a state that is written to `spool`, and uses the disk only if that does.
+    pub(crate) fn freeze_for(&self, spool: &Spool) -> Result<FrozenReplica, String> {
+        self.freeze_by(|| self.application.freeze_with(Some(spool.scratch())))
+    }
+
+    fn freeze_by(&self, freeze: impl FnOnce() -> WriteSnapshot) -> Result<FrozenReplica, String> {
         let header = self.header();
-        let write = unpanicked(|| self.application.freeze())
+        let write = unpanicked(freeze)
             .map_err(|panic| format!("the state machine panicked while it was frozen: {panic}"))?;
         Ok(FrozenReplica { header: header.clone(), write })
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_host::{Host, HostDirectory};
-use quorate_log::SnapshotWriter;
 use quorate_log::shared::SharedLog;
+use quorate_log::{LogError, SnapshotWriter};
 
 use super::Fleet;
 use super::context::Setup;
@@ -104,9 +104,13 @@ impl Spool {
         let needed = self.size().saturating_mul(2);
         if log.has_space_for_stream(needed, written, 0) {
             // The key appears only in the temporary name.
-            self.file = self.file.take().or_else(|| snapshots.create(0, 0).ok().map(Box::new));
-            if let Some(file) = &mut self.file {
-                return file.write_all(&self.buffer).map(|()| self.buffer.clear());
+            match self.file.take().map_or_else(|| snapshots.create(0, 0).map(Box::new), Ok) {
+                Ok(file) => {
+                    return self.file.insert(file).write_all(&self.buffer).map(|()| self.buffer.clear());
+                }
+                // Tried again when the buffer has grown by its limit.
+                Err(LogError::Shortage { .. }) => return Ok(()),
+                Err(_) => {}
             }
         }
         tracing::warn!("the disk cannot take a temporary copy of a group's state; holding it in memory");
@@ -123,7 +127,8 @@ impl Spool {
 impl Write for Spool {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes);
-        if self.buffer.len().saturating_add(piece.len()) > IN_MEMORY_BYTES_MAX {
+        let limit = self.buffer.len().max(1).next_multiple_of(IN_MEMORY_BYTES_MAX);
+        if self.buffer.len().saturating_add(piece.len()) > limit {
             self.spill()?;
         }
         self.buffer.write(piece)

@@ -75,6 +75,11 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// Freezes the current state for a snapshot.
     fn freeze(&self) -> WriteSnapshot;
 
+    /// As [`freeze`](Self::freeze), with this scratch in place of the one that was set.
+    fn freeze_with(&self, _scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
+        self.freeze()
+    }
+
     /// Freezes the current state for [`Snapshot::write_compared`](crate::Snapshot::write_compared).
     fn freeze_compared(&self) -> WriteSnapshot {
         self.freeze()
@@ -294,7 +299,11 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn freeze(&self) -> WriteSnapshot {
-        let (mut frozen, scratch) = (Some(self.read().freeze()), self.scratch.get().cloned());
+        self.freeze_with(self.scratch.get().cloned())
+    }
+
+    fn freeze_with(&self, scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
+        let mut frozen = Some(self.read().freeze());
         Box::new(move |out| {
             if let Some(written) = frozen.as_ref().and_then(|frozen| S::write_and_keep(frozen, out)) {
                 return written;
