@@ -2,9 +2,10 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+
+use tokio::net::TcpSocket;
 
 struct Process {
     child: Child,
@@ -49,8 +50,13 @@ impl Drop for Process {
 #[test]
 fn each_process_can_be_killed_and_nothing_is_lost() {
     let folder = tempfile::tempdir().unwrap();
-    let ports = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let addresses = ports.map(|port| port.local_addr().unwrap().to_string());
+    let ports = [(); 3].map(|()| TcpSocket::new_v4().unwrap());
+    let addresses = ports.each_ref().map(|port| {
+        // While it is bound, no connection gets this port. A node can listen on it, because it sets this option too.
+        port.bind(([127, 0, 0, 1], 0).into()).and_then(|()| port.set_reuseaddr(true)).unwrap();
+        port.local_addr().unwrap().to_string()
+    });
+    let _held = cfg!(target_os = "linux").then_some(ports);
     let start = |id| Process::start(folder.path(), id, &addresses);
     let mut nodes: Vec<Process> = (1..=3).map(start).collect();
     assert_eq!(

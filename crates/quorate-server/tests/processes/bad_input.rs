@@ -65,7 +65,7 @@ async fn a_node_that_is_to_join_itself() {
 /// Two members cannot have the same address.
 #[tokio::test]
 async fn the_address_of_another_member() {
-    let cluster = Cluster::of(2).await;
+    let cluster = Cluster::steady(2).await;
     let taken = cluster.servers[1].peer_addr.clone();
     let new = NewMember { id: 9, uid: Uid(9), peer_addr: taken, client_addr: String::new() };
     assert_eq!(code(cluster.client.admin::<Done>("add-learner", &new).await), "address_in_use");

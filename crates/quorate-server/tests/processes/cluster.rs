@@ -318,6 +318,12 @@ impl Server {
         String::from_utf8(output.stdout).unwrap()
     }
 
+    /// Transfers the leadership to `target`. Repeats it, because another voter wins if the target stalls.
+    pub(crate) async fn transfer_to(&self, target: u64) {
+        let args = ["transfer-leader", &target.to_string()];
+        until("the target leads", async || self.quorate(&args).await.status.success()).await;
+    }
+
     /// Runs a command that must fail with this exit code, and returns its error output.
     pub(crate) async fn fails(&self, code: i32, args: &[&str]) -> String {
         let output = self.quorate(args).await;

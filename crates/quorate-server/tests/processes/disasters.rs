@@ -139,7 +139,7 @@ async fn a_majority_that_is_gone() {
     cluster.server(left).start();
     cluster.server(left).caught_up().await;
     if cluster.leader().await == left {
-        cluster.server(left).ok(&["transfer-leader", "2"]).await;
+        cluster.server(left).transfer_to(2).await;
     }
     for id in gone {
         cluster.server(id).kill().await;

@@ -42,7 +42,7 @@ async fn a_flipped_bit_is_found_and_refilled() {
 
     until("a difference", async || third.quorate(&["verify"]).await.status.code() == Some(4)).await;
     third.says("member refill 3").await;
-    third.fails(1, &["status", "--check"]).await;
+    third.fails(1, &["status", "--check", "--timeout", "30"]).await;
     assert_eq!(fetch(third, "/v1/kv/fruit?stale").await.0, 503);
     assert!(fetch(third, "/metrics").await.1.contains("\nquorate_diverged_replicas 1\n"));
     let events = tokio::time::timeout(LONG, watch.text()).await.unwrap().unwrap();
@@ -137,7 +137,7 @@ async fn deploy_a_changed_apply() {
     server.program = new;
     server.start();
     server.says("than before its restart").await;
-    assert!(server.fails(1, &["status", "--check"]).await.contains("alarm"));
+    assert!(server.fails(1, &["status", "--check", "--timeout", "30"]).await.contains("alarm"));
     let backup = server.quorate(&["backup", "--to", dir.path().join("backup").to_str().unwrap()]).await;
     assert!(backup.status.success() && stderr(&backup).contains("may hold a wrong state"), "{backup:?}");
 }

@@ -41,7 +41,7 @@ async fn a_machine_whose_disk_was_mounted_late_joins_again_with_its_data() {
         let mut ids = vec![third_voter(&first, &[]).await];
         if flags != ["--log-only"] {
             // Its directory will name its old id as the leader.
-            first.ok(&["transfer-leader", &ids[0].to_string()]).await;
+            first.transfer_to(ids[0]).await;
         }
         first.ok(&["put", "before", "1"]).await;
         let uid = fs::read(third.data.join("log/owner")).map(|owner| directory_of(&owner)).unwrap();

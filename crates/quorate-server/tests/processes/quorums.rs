@@ -19,10 +19,11 @@ async fn kill(cluster: &mut Cluster, ids: &[u64]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_in_three_zones_survives_the_loss_of_one() {
-    let mut cluster = in_zones(&["a", "a", "b", "b", "c"], &[]).await;
+    let mut cluster = in_zones(&["a", "a", "b", "b", "c"], &STEADY).await;
     let refused = cluster.server(5).fails(1, &["member", "rule", "zones=a,b"]).await;
     assert!(refused.contains("voter 5 is in zone c"), "{refused}");
     cluster.server(5).ok(&["member", "rule", "zones=a,b,c"]).await;
+    cluster.server(4).caught_up().await;
     let rule = cluster.server(4).ok(&["member", "rule"]).await;
     assert!(rule.contains("zones=a,b,c: a commit needs 2 of (2 of (1, 2), 2 of (3, 4), 1 of (5))"), "{rule}");
     let fourth = &cluster.servers[3];

@@ -11,7 +11,7 @@ use quorate_server::client::{Consistency, RangeQuery};
 use quorate_server::machine::{Expect, Expiry, KeyValue};
 use quorate_server::secret::Secret;
 
-use crate::cluster::{Cluster, PROGRAM, Server, Writer, copy_dir, quorate, stderr, until};
+use crate::cluster::{Cluster, PROGRAM, Server, Writer, copy_dir, found, quorate, stderr, until};
 
 /// A data directory of each version, written by [`write_data`]. The zeroes at the end of the log are left out.
 ///
@@ -393,7 +393,9 @@ async fn the_data_of_acaaaa0_is_read() {
             let request = request
                 .bearer_auth(secret.reveal())
                 .header("quorate-request", format!("9f3a01bc22de8d01-{id}"));
-            let response = request.send().await.unwrap().text().await.unwrap();
+            let send = async || request.try_clone().unwrap().send().await.unwrap();
+            let served = async || Some(send().await).filter(|response| !response.status().is_server_error());
+            let response = found("a leader", served).await.text().await.unwrap();
             assert!(response.contains(&format!("\"revision\":{revision},")), "{response}");
         }
         if is_last {

@@ -179,9 +179,10 @@ async fn a_report_with_a_term_corrects_one_without() {
 #[tokio::test]
 async fn a_silent_leader_of_a_restored_cluster_is_left() {
     let (former, leader) = (foreign_node().await, foreign_node().await);
-    let (probes, named) = (Arc::new(AtomicUsize::new(0)), [leader.clone(), former.clone()]);
+    let (elections, named) = (Arc::new(AtomicUsize::new(0)), [leader.clone(), former.clone()]);
+    let seen = elections.clone();
     let follower = serve(move |_| {
-        let elections = probes.fetch_add(1, Ordering::SeqCst).min(1);
+        let elections = seen.load(Ordering::SeqCst);
         std::future::ready(naming_in("restored", &named[elections], elections as u64 + 1))
     })
     .await;
@@ -189,6 +190,7 @@ async fn a_silent_leader_of_a_restored_cluster_is_left() {
     learn_leader(&client, &former, 7);
     assert_eq!(client.get_json("/").await, Ok(()));
     assert_eq!(client.route().current(), leader);
+    elections.store(1, Ordering::SeqCst);
     assert!(is_left(&client, &leader).await);
 }
 
