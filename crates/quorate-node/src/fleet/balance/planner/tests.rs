@@ -128,3 +128,20 @@ fn a_move_that_was_taken_back_leaves_an_old_voter_that_is_gone() {
         assert_eq!(plans.groups[&0].placement.voters, [1, 2, last].into());
     }
 }
+
+#[test]
+fn a_lost_copy_is_replaced_before_a_drained_one() {
+    let (mut plans, mut four) = (created(1, 3, &topology(3, 0)), topology(4, 0));
+    four.nodes.extend([(1, Draining), (2, Gone), (3, Draining)]);
+    assert_eq!(begin(&mut plans, &four), 1);
+    assert_eq!(plans.groups[&0].placement.voters, [1, 3, 4].into());
+}
+
+#[test]
+fn a_drained_replica_that_must_stay_gives_up_the_leadership() {
+    let (mut plans, mut three) = (created(3, 3, &topology(3, 0)), topology(3, 0));
+    three.nodes.insert(3, Draining);
+    assert_eq!(until_rest(&mut plans, &three, &mut Random::new(1)), 1);
+    let Planner { replicas, leaders, .. } = Planner::new(&plans, &three);
+    assert_eq!((count(&replicas, 3), count(&leaders, 3)), (3, 0));
+}
