@@ -1,6 +1,6 @@
 //! Where requests go after elections, and when another cluster takes over an address.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use axum::Router;
 use axum::response::{IntoResponse as _, Response};
@@ -179,18 +179,19 @@ async fn a_report_with_a_term_corrects_one_without() {
 #[tokio::test]
 async fn a_silent_leader_of_a_restored_cluster_is_left() {
     let (former, leader) = (foreign_node().await, foreign_node().await);
-    let (elections, named) = (Arc::new(AtomicUsize::new(0)), [leader.clone(), former.clone()]);
-    let seen = elections.clone();
+    let (has_elections, named) = (Arc::new(AtomicBool::new(false)), [leader.clone(), former.clone()]);
+    let (is_counting, probes) = (has_elections.clone(), Arc::new(AtomicUsize::new(0)));
     let follower = serve(move |_| {
-        let elections = seen.load(Ordering::SeqCst);
-        std::future::ready(naming_in("restored", &named[elections], elections as u64 + 1))
+        // The two take turns, because the client may miss a response.
+        let elections = probes.fetch_add(is_counting.load(Ordering::SeqCst).into(), Ordering::SeqCst);
+        std::future::ready(naming_in("restored", &named[elections % 2], elections as u64 + 1))
     })
     .await;
     let client = Client::new([former.clone(), leader.clone(), follower], LONG);
     learn_leader(&client, &former, 7);
     assert_eq!(client.get_json("/").await, Ok(()));
     assert_eq!(client.route().current(), leader);
-    elections.store(1, Ordering::SeqCst);
+    has_elections.store(true, Ordering::SeqCst);
     assert!(is_left(&client, &leader).await);
 }
 
