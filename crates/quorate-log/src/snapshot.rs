@@ -233,7 +233,8 @@ pub struct SnapshotWriter<D: Directory> {
     name: String,
     /// Temporary file name; `None` once the snapshot is finished.
     temporary: Option<String>,
-    file: D::File,
+    /// Shared with the reader of an unnamed file, which so needs no further descriptor.
+    file: Arc<D::File>,
     position: u64,
     /// Position up to which the file was synced.
     synced: u64,
@@ -258,7 +259,7 @@ impl<D: Directory> SnapshotWriter<D> {
             destination,
             name,
             temporary: Some(temporary),
-            file,
+            file: Arc::new(file),
             position: FILE_HEADER as u64,
             synced: 0,
             buffer: Vec::new(),
@@ -312,11 +313,10 @@ impl<D: Directory> SnapshotWriter<D> {
         let Some(temporary) = self.temporary.clone() else { return Err(LogError::Closed) };
         let mut meta = vec![0; self.meta_len as usize];
         let file = self.flush_buffer().and_then(|()| {
-            let file = self.destination.directory().open(&temporary)?;
             self.destination.directory().remove(&temporary)?;
             self.temporary = None;
-            file.read_at(&mut meta, FILE_HEADER as u64)?;
-            Ok(file)
+            self.file.read_at(&mut meta, FILE_HEADER as u64)?;
+            Ok(Arc::clone(&self.file))
         });
         let file = file.map_err(|error| self.failed("writing", &error))?;
         let begin = (FILE_HEADER as u64).saturating_add(u64::from(self.meta_len));
@@ -405,7 +405,7 @@ impl<D: Directory> std::fmt::Debug for SnapshotWriter<D> {
 /// A verified snapshot, read from the beginning. It stays readable when a newer one replaces it. If its bytes change
 /// during reading, the last read fails with `InvalidData`.
 pub struct SnapshotReader<D: Directory> {
-    file: D::File,
+    file: Arc<D::File>,
     name: String,
     meta: Vec<u8>,
     begin: u64,
@@ -437,7 +437,7 @@ impl<D: Directory> SnapshotReader<D> {
         }
         let mut meta = vec![0u8; meta_len as usize];
         file.read_at(&mut meta, FILE_HEADER as u64).map_err(|error| LogError::io(READING, &name, &error))?;
-        let meta_crc = crc32c::crc32c(&meta);
+        let (file, meta_crc) = (Arc::new(file), crc32c::crc32c(&meta));
         let mut reader =
             SnapshotReader { file, name, meta, begin, data_len, read: 0, running: meta_crc, meta_crc, crc };
         io::copy(&mut reader, &mut io::sink()).map_err(|error| reader.classify(&error))?;

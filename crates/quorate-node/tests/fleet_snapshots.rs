@@ -220,7 +220,10 @@ async fn a_backup_returns_to_the_disk_after_a_lack_of_descriptors() {
     disk.set_out_of_descriptors(true);
     HOOK.set(Box::new(move || {
         disk.set_out_of_descriptors(false);
-        _ = sample.send(large_file(&disk, ".tmp").is_some());
+        let has_file = large_file(&disk, ".tmp").is_some();
+        // The file needs no further descriptor.
+        disk.set_out_of_descriptors(has_file);
+        _ = sample.send(has_file);
     }));
     assert!(one.backup_to(place.path("backup")).await.unwrap().bytes > 6 * MIB);
     assert_eq!(has_file.try_iter().last(), Some(true));

@@ -91,7 +91,10 @@ impl Spool {
     }
 
     /// Blocks.
-    pub(crate) fn finish(self) -> io::Result<StateBytes> {
+    pub(crate) fn finish(mut self) -> io::Result<StateBytes> {
+        if self.buffer.len() > IN_MEMORY_BYTES_MAX {
+            self.spill()?;
+        }
         let Some(mut file) = self.file else { return Ok(StateBytes::Memory(self.buffer.into())) };
         file.write_all(&self.buffer)?;
         Ok(file.finish_unnamed()?.into())
@@ -106,10 +109,18 @@ impl Spool {
             // The key appears only in the temporary name.
             match self.file.take().map_or_else(|| snapshots.create(0, 0).map(Box::new), Ok) {
                 Ok(file) => {
-                    return self.file.insert(file).write_all(&self.buffer).map(|()| self.buffer.clear());
+                    self.file.insert(file).write_all(&self.buffer)?;
+                    self.buffer.clear();
+                    self.buffer.shrink_to(2 * IN_MEMORY_BYTES_MAX);
+                    return Ok(());
                 }
-                // Tried again when the buffer has grown by its limit.
-                Err(LogError::Shortage { .. }) => return Ok(()),
+                // Tried again when the buffer has grown by its limit, and at the end.
+                Err(error @ LogError::Shortage { .. }) => {
+                    if self.buffer.len() <= IN_MEMORY_BYTES_MAX {
+                        tracing::warn!(%error, "holding a group's state in memory until a file can be created");
+                    }
+                    return Ok(());
+                }
                 Err(_) => {}
             }
         }
