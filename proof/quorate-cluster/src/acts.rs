@@ -173,7 +173,7 @@ verbs! {
     Balance "balance" NO 4,
     Drain "drain" NO 1,
     Pause "pause" NO 0,
-    Away "away" NO 1,
+    Away "away" NO 2,
     Stall "stall" NO 0,
     AwaitMove "await-move" NO 0,
     Balanced "balanced" NO 0,

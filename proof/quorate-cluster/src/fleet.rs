@@ -82,7 +82,7 @@ pub(crate) fn parse(text: &str) -> Result<Acts, String> {
     let machines = |&Act { verb, numbers: [first, second, third, fourth] }: &Act| match verb {
         Pass | Lag | Serve | Backup | Isolate | Lose | Split | CreateFrom | Import | RestartProxies => [0, 0],
         RemoveGroup | Abandon | Burst | Bloat | Escape | SlowDrop | Balance | Fatal | SkipWrong => [0, 0],
-        Cut | Block | Bridge | Survive | Reset | Refuse => [first, second],
+        Cut | Block | Bridge | Survive | Reset | Refuse | Away => [first, second],
         Damage => [first, third],
         Failover | Skip => [second, 0],
         Crowd => [third, 0],

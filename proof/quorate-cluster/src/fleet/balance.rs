@@ -27,6 +27,8 @@ const STEADY: Duration = Duration::from_millis(2500);
 const BALANCED_WITHIN: Duration = Duration::from_secs(90);
 /// Maximum time for which moves that hang hold up the others: 60 election timeouts, and some rounds of the balancer.
 const STALL_MAX: Duration = Duration::from_secs(65);
+/// Maximum time for which the balancer remembers a stopped replica: 20 election timeouts, and one round.
+const REPORT_MAX: Duration = Duration::from_secs(21);
 
 /// What the operator has asked for.
 #[derive(Default)]
@@ -114,6 +116,35 @@ impl Play<'_> {
         self.balanced().await
     }
 
+    /// During a pause, one node dies and another is drained. After it, a group on both must replace its lost copy first.
+    ///
+    /// The opposite order is correct if the balancer learns of the drain first, or regards both copies as lost. So the order is judged
+    /// only in this operation, which excludes both cases.
+    pub(crate) async fn stay_away_during_drain(&mut self, lost: Machine, drained: Machine) -> Verdict {
+        if self.balance.moves_max == 0 || !self.others(lost).is_some_and(|it| it.contains(&drained)) {
+            return Ok(());
+        }
+        self.pause_balancing().await?;
+        self.drain_node(drained).await?;
+        // An election in the catalog restarts the time of absence. A drained node that is silent counts as lost for any leader.
+        self.drain_node(lost).await?;
+        self.fault(Verb::Kill, lost, 0);
+        // If an earlier fault has stopped a replica on the drained node, that copy also counts as lost until the report expires.
+        sleep(REPORT_MAX).await;
+        let votes = |group: &ListedGroup, node| group.placement.voters.contains(&node);
+        let before = self.balance.paused.take().into_iter().flatten();
+        let on_both = before.filter(|it| !it.is_moving && votes(it, lost) && votes(it, drained));
+        let on_both = BTreeSet::from_iter(on_both.map(|group| group.id));
+        count("groups with a lost and a drained copy", on_both.len() as u64);
+        self.configure(BalancingChange::Paused(false)).await?;
+        self.balanced_with(|group| {
+            unless(!on_both.contains(&group.id) || votes(group, drained) || !votes(group, lost), || {
+                format!("the copy on drained node {drained} is replaced before that on dead node {lost}: {group:?}")
+            })
+        })
+        .await
+    }
+
     /// The moves from one node to another hang at a cut link, which the balancer cannot see. Further moves must begin in the end.
     pub(crate) async fn stall_moves(&mut self) -> Verdict {
         self.calm().await?;
@@ -166,6 +197,11 @@ impl Play<'_> {
 
     /// The groups become even and stay so, also beside a node that is dead or full. During a pause, they stay as they are.
     pub(crate) async fn balanced(&mut self) -> Verdict {
+        self.balanced_with(|_| Ok(())).await
+    }
+
+    /// Like [`Self::balanced`], and checks an invariant of each group whenever the placements change.
+    async fn balanced_with(&mut self, invariant: impl Fn(&ListedGroup) -> Result<(), String>) -> Verdict {
         if self.balance.moves_max == 0 {
             return Ok(());
         }
@@ -175,7 +211,9 @@ impl Play<'_> {
         loop {
             let layout = self.layout().await?;
             if layout != last {
-                self.judge_moves(&layout).map_err(|why| Violation(Promise::Balances, why))?;
+                self.judge_moves(&layout)
+                    .and_then(|()| layout.automatic().try_for_each(&invariant))
+                    .map_err(|why| Violation(Promise::Balances, why))?;
                 count("automatic moves seen", layout.moving() as u64);
                 (last, changed) = (layout, Instant::now());
             }

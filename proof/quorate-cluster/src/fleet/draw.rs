@@ -507,6 +507,10 @@ impl Draw {
             let node = self.node();
             match self.random.below(8) {
                 0 | 1 => self.operation(),
+                2 if copies == 3 && groups.is_multiple_of(2) => {
+                    let drained = self.nodes.iter().copied().rfind(|other| *other != node);
+                    self.add(Verb::Away, &[node, drained.unwrap_or(0)]);
+                }
                 2 => self.add(Verb::Away, &[node]),
                 _ => self.automatic_moves(node),
             }

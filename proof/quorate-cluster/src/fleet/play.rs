@@ -193,6 +193,7 @@ impl Play<'_> {
             Verb::Balance => self.begin_balancing([first, second, third, fourth]).await?,
             Verb::Drain => self.drain_node(first).await?,
             Verb::Pause => self.pause_balancing().await?,
+            Verb::Away if second > 0 => self.stay_away_during_drain(first, second).await?,
             Verb::Away => self.stay_away(first).await?,
             Verb::Stall => self.stall_moves().await?,
             Verb::AwaitMove => self.await_move().await?,
