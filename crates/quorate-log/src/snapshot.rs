@@ -28,6 +28,11 @@ pub struct SnapshotStore<D: Directory> {
     directory: D,
     keep: usize,
     sizes: Arc<Mutex<SnapshotSizes>>,
+    /// Locked from the choice of a temporary name until its file exists.
+    creating: Arc<Mutex<()>>,
+    /// The highest sequence number that this store has published. Locked until `sizes` names a new snapshot: another writer that finds
+    /// the disk full would remove that one, and keep its predecessor.
+    published: Arc<Mutex<u64>>,
 }
 
 /// Disk space taken by the snapshots of a [`SnapshotStore`], in bytes.
@@ -67,12 +72,23 @@ impl<D: Directory> SnapshotStore<D> {
         // A killed process may have named a snapshot without syncing the directory. Log entries that the snapshot covers are
         // purged once it is found, so a power failure must not take it away.
         directory.sync().map_err(|error| LogError::io("syncing", directory.location(), &error))?;
-        Ok(Self { directory, keep: keep.max(1), sizes: Arc::default() })
+        Ok(Self {
+            directory,
+            keep: keep.max(1),
+            sizes: Arc::default(),
+            creating: Arc::default(),
+            published: Arc::default(),
+        })
     }
 
     /// Disk space taken by the snapshots.
     pub fn sizes(&self) -> SnapshotSizes {
         *self.lock_sizes()
+    }
+
+    /// The directory of the snapshots.
+    pub fn directory(&self) -> &D {
+        &self.directory
     }
 
     /// Begins a snapshot. [`SnapshotReader::meta`] returns `meta`. The snapshot exists once [`SnapshotWriter::finish`]
@@ -83,6 +99,7 @@ impl<D: Directory> SnapshotStore<D> {
     pub fn create(&self, meta: &[u8]) -> Result<SnapshotWriter<D>, LogError> {
         check_meta(meta)?;
         // Two snapshots may be in progress, one built and one received. Each has its own name.
+        let _creating = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
         let taken = list(&self.directory)?;
         let newest = taken.iter().filter_map(|name| sequence_of(name.trim_end_matches(TEMPORARY))).max();
         let name = snapshot_name(newest.unwrap_or(0).saturating_add(1));
@@ -152,6 +169,7 @@ impl<D: Directory> SnapshotStore<D> {
 
     /// Removes all snapshots but the newest intact one, to free space. Returns whether there were any.
     fn remove_older(&self) -> Result<bool, LogError> {
+        let _published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(newest) = self.sizes().sequence else { return Ok(false) };
         let older: Vec<u64> = self.sequences()?.into_iter().filter(|sequence| *sequence != newest).collect();
         if older.is_empty() {
@@ -233,7 +251,7 @@ pub struct SnapshotWriter<D: Directory> {
     name: String,
     /// Temporary file name; `None` once the snapshot is finished.
     temporary: Option<String>,
-    /// Shared with the reader of an unnamed file, which so needs no further descriptor.
+    /// Shared with the reader, so that the end of a snapshot needs no further descriptor.
     file: Arc<D::File>,
     position: u64,
     /// Position up to which the file was synced.
@@ -274,6 +292,7 @@ impl<D: Directory> SnapshotWriter<D> {
     }
 
     /// Makes the snapshot durable and the newest one, verifies it by reading it back, then removes older ones.
+    /// In a [`SnapshotStore`], it succeeds without free file descriptors; older snapshots then stay until the next one.
     ///
     /// # Errors
     /// [`LogError::NoSpace`], [`LogError::Io`] or [`LogError::SnapshotCorrupt`]. The newest intact snapshot is kept.
@@ -288,19 +307,32 @@ impl<D: Directory> SnapshotWriter<D> {
                 return snapshots.sync().map(|()| reader);
             }
         };
+        let mut highest = store.published.lock().unwrap_or_else(PoisonError::into_inner);
         // Choose the number now: the newest snapshot is the one finished last, not the one begun last.
-        let newest = store.sequences()?.last().copied().unwrap_or(0);
-        self.name = snapshot_name(newest.saturating_add(1));
+        let newest = match store.sequences() {
+            // The temporary name is above those of the files that existed at its creation. Later files come from this store.
+            Err(LogError::Shortage { .. }) => sequence_of(&self.name).max(Some(*highest)),
+            listed => listed?.last().copied(),
+        };
+        let sequence = newest.unwrap_or(0).saturating_add(1);
+        *highest = sequence.max(*highest);
+        self.name = snapshot_name(sequence);
         let published = store.directory.rename(&temporary, &self.name).and_then(|()| {
             self.temporary = None;
             store.directory.sync()
         });
         published.map_err(|error| self.failed("publishing", &error))?;
-        let sequence = sequence_of(&self.name).unwrap_or_default();
         // Verify before removing older snapshots: they are needed if this one is damaged.
-        let reader = store.read(sequence)?;
-        store.remove_old()?;
-        store.measure(sequence)?;
+        let reader = SnapshotReader::verified_shared(Arc::clone(&self.file), self.name.clone())?;
+        match store.remove_old().and_then(|()| store.measure(sequence)) {
+            Err(LogError::Shortage { .. }) => {
+                let mut sizes = store.lock_sizes();
+                // Further old files may exist. They do not count as space that can be freed.
+                let older = if store.keep > 1 { sizes.newest } else { 0 };
+                (sizes.newest, sizes.older, sizes.sequence) = (self.position, older, Some(sequence));
+            }
+            removed => removed?,
+        }
         Ok(reader)
     }
 
@@ -420,6 +452,10 @@ impl<D: Directory> SnapshotReader<D> {
     /// Reads and verifies a whole snapshot file.
     #[doc(hidden)]
     pub fn verified(file: D::File, name: String) -> Result<Self, LogError> {
+        Self::verified_shared(Arc::new(file), name)
+    }
+
+    fn verified_shared(file: Arc<D::File>, name: String) -> Result<Self, LogError> {
         let mut block = vec![0u8; FILE_HEADER];
         let got = file.read_at(&mut block, 0).map_err(|error| LogError::io(READING, &name, &error))?;
         block.truncate(got);
@@ -437,7 +473,7 @@ impl<D: Directory> SnapshotReader<D> {
         }
         let mut meta = vec![0u8; meta_len as usize];
         file.read_at(&mut meta, FILE_HEADER as u64).map_err(|error| LogError::io(READING, &name, &error))?;
-        let (file, meta_crc) = (Arc::new(file), crc32c::crc32c(&meta));
+        let meta_crc = crc32c::crc32c(&meta);
         let mut reader =
             SnapshotReader { file, name, meta, begin, data_len, read: 0, running: meta_crc, meta_crc, crc };
         io::copy(&mut reader, &mut io::sink()).map_err(|error| reader.classify(&error))?;

@@ -1,9 +1,11 @@
 //! Snapshot files are complete or absent.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
 
 use quorate_log::sim_disk::{Left, PowerCut, SimDisk};
-use quorate_log::{Directory, LogError, NewestSnapshot, SnapshotStore};
+use quorate_log::{Directory, LockFailure, LogError, NewestSnapshot, SnapshotStore};
 
 fn data(seed: u8, len: usize) -> Vec<u8> {
     (0..len).map(|i| (i as u8).wrapping_mul(31).wrapping_add(seed)).collect()
@@ -187,4 +189,89 @@ fn the_one_finished_last_is_the_newest_and_a_replaced_one_stays_readable() {
     let mut read = Vec::new();
     replaced.read_to_end(&mut read).unwrap();
     assert_eq!(read, data(2, 100));
+}
+
+/// A disk whose listing needs a descriptor, as a real one does. It runs a hook after the next rename.
+#[derive(Clone)]
+struct Hooked(SimDisk, Arc<Mutex<Option<Hook>>>);
+
+type Hook = Box<dyn FnOnce() + Send>;
+
+impl Directory for Hooked {
+    type File = <SimDisk as Directory>::File;
+    type Lock = <SimDisk as Directory>::Lock;
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.0.rename(from, to).map(|()| self.1.lock().unwrap().take().map_or((), |hook| hook()))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        match self.0.open("absent") {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => self.0.list(),
+        }
+    }
+
+    fn create(&self, name: &str) -> io::Result<Self::File> {
+        self.0.create(name)
+    }
+
+    fn open(&self, name: &str) -> io::Result<Self::File> {
+        self.0.open(name)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.0.remove(name)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+
+    fn lock(&self) -> Result<Self::Lock, LockFailure> {
+        self.0.lock()
+    }
+
+    fn new_id(&self) -> u128 {
+        self.0.new_id()
+    }
+
+    fn location(&self) -> String {
+        self.0.location()
+    }
+}
+
+#[test]
+fn a_snapshot_that_is_finished_without_descriptors_is_the_newest() {
+    let disk = SimDisk::new(1);
+    let store = SnapshotStore::open(Hooked(disk.clone(), Arc::default()), 2).unwrap();
+    let last = store.create(b"last").unwrap();
+    (0..4).for_each(|_| drop(store.create(b"earlier").unwrap().finish().unwrap()));
+    disk.set_out_of_descriptors(true);
+    last.finish().unwrap();
+    disk.set_out_of_descriptors(false);
+    assert_eq!(store.newest().unwrap().snapshot.unwrap().meta(), b"last");
+}
+
+#[test]
+fn a_writer_that_finds_the_disk_full_spares_a_snapshot_that_is_being_published() {
+    let disk = Hooked(SimDisk::new(1), Arc::default());
+    let store = SnapshotStore::open(disk.clone(), 2).unwrap();
+    store.create(b"old").unwrap().finish().unwrap();
+    let (new, mut other, full) = (store.create(b"new").unwrap(), store.create(&[]).unwrap(), disk.0.clone());
+    let ((rename, renamed), (end, ended)) = (mpsc::channel(), mpsc::channel());
+    let writer = std::thread::spawn(move || {
+        renamed.recv().unwrap();
+        full.set_capacity(Some(0));
+        other.write_all(&vec![0; 1 << 20]).unwrap_err();
+        _ = end.send(());
+    });
+    *disk.1.lock().unwrap() = Some(Box::new(move || {
+        rename.send(()).unwrap();
+        // A correct writer waits for the publication. The time only gives a wrong one its chance.
+        _ = ended.recv_timeout(Duration::from_millis(200));
+    }));
+    new.finish().unwrap();
+    writer.join().unwrap();
+    assert_eq!(store.newest().unwrap().snapshot.unwrap().meta(), b"new");
 }
