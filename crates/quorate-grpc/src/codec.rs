@@ -51,7 +51,7 @@ pub(crate) fn check_encoding(found: u32) -> Result<(), TransportError> {
     }
 }
 
-/// Only one group is supported so far. Messages carry its number from the first version on.
+/// Only snapshots are sent for groups other than 0.
 pub(crate) fn check_group(found: u64) -> Result<(), TransportError> {
     if found == 0 { Ok(()) } else { Err(TransportError::UnknownGroup { found }) }
 }

@@ -1,6 +1,7 @@
 //! The listening side: accepts connections, performs the handshake, and passes on admitted requests.
 
 use std::io;
+use std::marker::PhantomData;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -30,9 +31,9 @@ use crate::io::{Guarded, Incoming};
 use crate::network::{read_message, write_message};
 use crate::peer::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::raw_listener;
-use crate::service::{CallHandler, Caller, PeerService};
+use crate::service::{CallHandler, Caller, PeerService, RaftInstaller};
 use crate::snapshot::SnapshotFiles;
-use crate::snapshot_receive::IncomingSnapshots;
+use crate::snapshot_receive::{IncomingSnapshot, SnapshotReceiver};
 use crate::transport::Transport;
 use crate::wire::{self, peer_server};
 
@@ -68,7 +69,8 @@ impl Transport {
     {
         let inner = &self.inner;
         let options = &inner.options;
-        let inbox = Arc::new(IncomingSnapshots::new(Arc::clone(inner), Arc::clone(&raft), snapshots));
+        let installer = Arc::new(RaftInstaller(Arc::clone(&raft), PhantomData));
+        let inbox = Arc::new(SnapshotReceiver::new(self, installer, snapshots));
         let handlers = Handlers { inner: Arc::clone(inner), raft: Arc::clone(&raft), inbox, calls };
         let size_max = options.frame_size_max();
         let service = peer_server::PeerServer::new(handlers)
@@ -244,10 +246,10 @@ impl AsyncWrite for AdmittedIo {
 }
 
 /// Handlers for the requests of peers. Each request must be admitted first.
-struct Handlers<C: RaftTypeConfig, P, F: SnapshotFiles, H> {
+struct Handlers<C: RaftTypeConfig, P: PeerService<C>, F: SnapshotFiles, H> {
     inner: Arc<TransportInner>,
     raft: Arc<P>,
-    inbox: Arc<IncomingSnapshots<C, P, F>>,
+    inbox: Arc<SnapshotReceiver<RaftInstaller<C, P>, F>>,
     calls: Arc<H>,
 }
 
@@ -356,9 +358,20 @@ where
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         let session = self.admit(&request, RequestKind::Raft)?;
         let (down, answers) = mpsc::channel(SNAPSHOT_ANSWERS_WAITING_MAX);
-        let inbox = Arc::clone(&self.inbox);
-        let up = request.into_inner();
-        TokioRuntime::spawn(async move { inbox.receive(&session.peer.node_id, up, down).await });
+        let (inner, inbox, calls) =
+            (Arc::clone(&self.inner), Arc::clone(&self.inbox), Arc::clone(&self.calls));
+        let (from, up) = (session.peer.node_id.clone(), request.into_inner());
+        TokioRuntime::spawn(async move {
+            match IncomingSnapshot::read(&inner, from, up, down).await {
+                Some(snapshot) if snapshot.group() != 0 => calls.accept_snapshot(snapshot),
+                Some(snapshot) => {
+                    // A long installation must not keep the application's handler alive.
+                    drop(calls);
+                    inbox.receive(snapshot).await;
+                }
+                None => {}
+            }
+        });
         let answers =
             stream::unfold(answers, |mut answers| async move { Some((answers.recv().await?, answers)) });
         Ok(Response::new(Box::pin(answers)))

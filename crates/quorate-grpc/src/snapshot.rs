@@ -3,6 +3,11 @@
 
 use std::io;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::error::TransportError;
+
 /// Opens snapshots to send, and creates those to receive.
 ///
 /// All functions of this trait and of its associated types may block; they run on blocking threads.
@@ -78,4 +83,27 @@ pub trait SnapshotSink: Send + 'static {
     /// # Errors
     /// If the data cannot be made durable.
     fn finish(self) -> io::Result<Self::Data>;
+}
+
+/// Takes the complete snapshots of a [`SnapshotReceiver`](crate::SnapshotReceiver).
+pub trait SnapshotInstaller: Send + Sync + 'static {
+    /// The vote of the sender.
+    type Vote: Clone + DeserializeOwned + Send + Sync;
+    /// The sender's description of the snapshot.
+    type Meta: DeserializeOwned + Send;
+    /// The result of [`SnapshotSink::finish`].
+    type Data;
+    /// The response to the sender.
+    type Response: Serialize;
+
+    /// Whether a transfer with `vote` ends that of another sender with the vote `earlier`.
+    fn supersedes(vote: &Self::Vote, earlier: &Self::Vote) -> bool;
+
+    /// Installs a snapshot. Runs to completion even if the sender disconnects.
+    fn install(
+        &self,
+        vote: Self::Vote,
+        meta: Self::Meta,
+        data: Self::Data,
+    ) -> impl Future<Output = Result<Self::Response, TransportError>> + Send;
 }

@@ -8,12 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::AsyncRuntime as _;
-use quorate::RaftTypeConfig;
 use quorate::impls::TokioRuntime;
-use quorate::storage::{Snapshot, SnapshotMeta};
-use quorate::type_config::alias::{CommittedLeaderIdOf, SnapshotMetaOf, VoteOf};
-use quorate::vote::RaftVote as _;
 use quorate::watch;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Streaming;
@@ -23,9 +21,9 @@ use crate::error::TransportError;
 use crate::inner::TransportInner;
 use crate::network::write_message;
 use crate::seed::DeltaBase;
-use crate::service::PeerService;
 use crate::shared_chunks::Own;
-use crate::snapshot::{SnapshotFiles, SnapshotSink};
+use crate::snapshot::{SnapshotFiles, SnapshotInstaller, SnapshotSink};
+use crate::transport::Transport;
 use crate::wire;
 
 /// Minimum size of a snapshot that is compared with the state of this node, in bytes. A small one is sent sooner.
@@ -39,13 +37,62 @@ const TAKE_OVER_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) type Down = mpsc::Sender<Result<wire::SnapshotDown, tonic::Status>>;
 
-/// All incoming snapshots, one per sender.
-pub(crate) struct IncomingSnapshots<C: RaftTypeConfig, P, F: SnapshotFiles> {
+/// A transfer that a member has begun. It sends no data until a [`SnapshotReceiver`] takes this. Dropping it ends the transfer.
+pub struct IncomingSnapshot {
+    from: String,
+    header: wire::SnapshotHeader,
+    up: Streaming<wire::SnapshotUp>,
+    down: Down,
+}
+
+impl IncomingSnapshot {
+    /// Waits for the header. Errors go to the sender.
+    pub(crate) async fn read(
+        inner: &TransportInner,
+        from: String,
+        mut up: Streaming<wire::SnapshotUp>,
+        down: Down,
+    ) -> Option<Self> {
+        let error = match next_message(inner, &mut up).await {
+            Ok(Some(wire::snapshot_up::Part::Header(header))) => {
+                return Some(Self { from, header, up, down });
+            }
+            Ok(_) => malformed("a snapshot without a header"),
+            Err(error) => error,
+        };
+        count(inner, &error);
+        let _ = down.try_send(last_message(Err(error)));
+        None
+    }
+
+    /// The group that the sender has named.
+    pub fn group(&self) -> u64 {
+        self.header.group
+    }
+
+    /// Size of the data in bytes.
+    pub fn length(&self) -> u64 {
+        self.header.length
+    }
+
+    /// Ends the transfer with this response, without its data.
+    pub fn respond(self, response: &impl Serialize) {
+        let _ = self.down.try_send(last_message(write_message("a response", response)));
+    }
+
+    /// Ends the transfer with [`TransportError::UnknownGroup`].
+    pub fn reject_unknown_group(self) {
+        let _ = self.down.try_send(last_message(Err(TransportError::UnknownGroup { found: self.group() })));
+    }
+}
+
+/// Receives the snapshots of one group, one per sender. Dropping it discards the data of interrupted transfers.
+pub struct SnapshotReceiver<I: SnapshotInstaller, F: SnapshotFiles> {
     inner: Arc<TransportInner>,
-    raft: Arc<P>,
+    installer: Arc<I>,
     files: Arc<F>,
     /// With the latest vote of each sender.
-    slots: Mutex<BTreeMap<String, (VoteOf<C>, Arc<SenderSlot<F>>)>>,
+    slots: Mutex<BTreeMap<String, (I::Vote, Arc<SenderSlot<F>>)>>,
 }
 
 /// The incoming snapshot of one sender. The newest transfer takes over: an older one, which may hang on a dead
@@ -80,44 +127,33 @@ struct PartialSnapshot<F: SnapshotFiles> {
     seed: DeltaBase<F::Source>,
 }
 
-impl<C, P, F> IncomingSnapshots<C, P, F>
-where
-    C: RaftTypeConfig,
-    P: PeerService<C, SnapshotData = F::Data>,
-    F: SnapshotFiles,
-{
-    pub(crate) fn new(inner: Arc<TransportInner>, raft: Arc<P>, files: Arc<F>) -> Self {
-        Self { inner, raft, files, slots: Mutex::default() }
+impl<I: SnapshotInstaller<Data = F::Data>, F: SnapshotFiles> SnapshotReceiver<I, F> {
+    /// Creates a receiver with the limits and counters of `transport`.
+    pub fn new(transport: &Transport, installer: Arc<I>, files: Arc<F>) -> Self {
+        Self { inner: Arc::clone(&transport.inner), installer, files, slots: Mutex::default() }
     }
 
-    /// Receives one transfer, and reports on `down` until it is done or fails.
-    pub(crate) async fn receive(&self, from: &str, up: Streaming<wire::SnapshotUp>, down: Down) {
-        let outcome = match self.begin(from, up, &down).await {
+    /// Receives and installs a snapshot, and sends the response or the error to its sender.
+    ///
+    /// A repetition of a complete transfer gets the response of the first, and is not installed again.
+    pub async fn receive(&self, snapshot: IncomingSnapshot) {
+        let IncomingSnapshot { from, header, up, down } = snapshot;
+        let outcome = match self.begin(&from, header, up, &down).await {
             Ok(outcome) => self.wait_installed(outcome, &down).await,
             Err(error) => Err(error),
         };
-        let last = match outcome {
-            Ok(answer) => Ok(wire::SnapshotDown { part: Some(wire::snapshot_down::Part::Done(answer)) }),
-            Err(error) => {
-                self.count(&error);
-                Err(error.to_status())
-            }
-        };
-        let _ = down.send(last).await;
+        let _ = down.send(last_message(outcome.inspect_err(|error| count(&self.inner, error)))).await;
     }
 
     /// Takes over from an older transfer, receives all data, and starts the installation.
     async fn begin(
         &self,
         from: &str,
+        header: wire::SnapshotHeader,
         mut up: Streaming<wire::SnapshotUp>,
         down: &Down,
     ) -> Result<Outcome, TransportError> {
-        let header = match self.next(&mut up).await? {
-            Some(wire::snapshot_up::Part::Header(header)) => header,
-            _ => return Err(malformed("a snapshot without a header")),
-        };
-        let (vote, meta) = read_header::<C>(&header)?;
+        let (vote, meta) = read_header(&header)?;
         let (size, max) = (header.length, self.inner.options.snapshot_size_max);
         if size > max {
             let (size, max) =
@@ -161,7 +197,7 @@ where
         stage: &mut ReceiveStage<F>,
         key: Key,
         from: &str,
-        vote: &VoteOf<C>,
+        vote: &I::Vote,
     ) -> Result<(), TransportError> {
         if let ReceiveStage::Receiving(partial) = &*stage
             && partial.key == key
@@ -190,12 +226,11 @@ where
     }
 
     /// Ends the transfers of other senders whose vote is not greater, and takes their partial files.
-    async fn take_from_predecessors(&self, from: &str, vote: &VoteOf<C>) -> Vec<PartialSnapshot<F>> {
+    async fn take_from_predecessors(&self, from: &str, vote: &I::Vote) -> Vec<PartialSnapshot<F>> {
         let earlier: Vec<_> = {
             let slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-            let earlier = slots.iter().filter(|(sender, (theirs, _))| {
-                *sender != from && theirs.to_owned_vote() <= vote.to_owned_vote()
-            });
+            let earlier =
+                slots.iter().filter(|(sender, (theirs, _))| *sender != from && I::supersedes(vote, theirs));
             earlier.map(|(_, (_, slot))| Arc::clone(slot)).collect()
         };
         let mut partials = Vec::new();
@@ -245,7 +280,7 @@ where
                 biased;
                 _ = turn.changed() => return Err(TransportError::Superseded),
                 () = down.closed() => None,
-                part = self.next(up) => part?,
+                part = next_message(&self.inner, up) => part?,
             };
             received = match part {
                 Some(wire::snapshot_up::Part::Chunk(chunk)) => {
@@ -303,12 +338,12 @@ where
         Ok(received)
     }
 
-    /// Passes a complete snapshot to the library, in its own task: a sender that disconnects does not stop it.
+    /// Passes a complete snapshot to the installer, in its own task: a sender that disconnects does not stop it.
     async fn install(
         &self,
         stage: &mut ReceiveStage<F>,
-        vote: VoteOf<C>,
-        meta: SnapshotMeta<CommittedLeaderIdOf<C>, C::NodeId, C::Node>,
+        vote: I::Vote,
+        meta: I::Meta,
     ) -> Result<Outcome, TransportError> {
         let ReceiveStage::Receiving(partial) = std::mem::replace(stage, ReceiveStage::Empty) else {
             return Err(malformed("an end without a snapshot"));
@@ -319,7 +354,7 @@ where
         }
         let (sender, outcome) = watch::channel(None);
         *stage = ReceiveStage::Installing(key, outcome.clone());
-        let raft = Arc::clone(&self.raft);
+        let installer = Arc::clone(&self.installer);
         TokioRuntime::spawn(async move {
             let install = async {
                 // This takes long if the application moves the data to another place.
@@ -328,10 +363,7 @@ where
                     sink.finish()
                 });
                 let snapshot = snapshot.await?;
-                match raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await {
-                    Ok(response) => write_message("an answer", &response),
-                    Err(fatal) => Err(TransportError::Stopped { message: fatal.to_string() }),
-                }
+                write_message("a response", &installer.install(vote, meta, snapshot).await?)
             };
             sender.send_replace(Some(install.await));
         });
@@ -360,19 +392,7 @@ where
         }
     }
 
-    async fn next(
-        &self,
-        up: &mut Streaming<wire::SnapshotUp>,
-    ) -> Result<Option<wire::snapshot_up::Part>, TransportError> {
-        let stall = self.inner.options.snapshot_stall_timeout;
-        match timeout(stall, up.message()).await {
-            Ok(Ok(message)) => Ok(message.and_then(|message| message.part)),
-            Ok(Err(status)) => Err(TransportError::from_status(&status)),
-            Err(_) => Err(TransportError::TimedOut(stall)),
-        }
-    }
-
-    fn slot(&self, from: &str, vote: &VoteOf<C>) -> Result<Arc<SenderSlot<F>>, TransportError> {
+    fn slot(&self, from: &str, vote: &I::Vote) -> Result<Arc<SenderSlot<F>>, TransportError> {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((latest, slot)) = slots.get_mut(from) {
             *latest = vote.clone();
@@ -393,16 +413,33 @@ where
         slots.insert(from.to_string(), (vote.clone(), Arc::clone(&slot)));
         Ok(slot)
     }
+}
 
-    fn count(&self, error: &TransportError) {
-        match error {
-            TransportError::CorruptSnapshot { .. } => self.inner.metrics.snapshots_corrupt.increment(),
-            TransportError::Malformed { .. } => self.inner.metrics.malformed.increment(),
-            TransportError::TooLarge { .. } | TransportError::RefusedSize { .. } => {
-                self.inner.metrics.oversize.increment();
-            }
-            _ => {}
+async fn next_message(
+    inner: &TransportInner,
+    up: &mut Streaming<wire::SnapshotUp>,
+) -> Result<Option<wire::snapshot_up::Part>, TransportError> {
+    let stall = inner.options.snapshot_stall_timeout;
+    match timeout(stall, up.message()).await {
+        Ok(Ok(message)) => Ok(message.and_then(|message| message.part)),
+        Ok(Err(status)) => Err(TransportError::from_status(&status)),
+        Err(_) => Err(TransportError::TimedOut(stall)),
+    }
+}
+
+fn last_message(outcome: Result<wire::Message, TransportError>) -> Result<wire::SnapshotDown, tonic::Status> {
+    let response = outcome.map_err(|error| error.to_status())?;
+    Ok(wire::SnapshotDown { part: Some(wire::snapshot_down::Part::Done(response)) })
+}
+
+fn count(inner: &TransportInner, error: &TransportError) {
+    match error {
+        TransportError::CorruptSnapshot { .. } => inner.metrics.snapshots_corrupt.increment(),
+        TransportError::Malformed { .. } => inner.metrics.malformed.increment(),
+        TransportError::TooLarge { .. } | TransportError::RefusedSize { .. } => {
+            inner.metrics.oversize.increment()
         }
+        _ => {}
     }
 }
 
@@ -433,11 +470,10 @@ fn seed_of<F: SnapshotFiles>(files: &F, mut former: Vec<PartialSnapshot<F>>) -> 
 }
 
 /// Decodes the sender's vote and the snapshot's metadata.
-pub(crate) fn read_header<C: RaftTypeConfig>(
+pub(crate) fn read_header<V: DeserializeOwned, M: DeserializeOwned>(
     header: &wire::SnapshotHeader,
-) -> Result<(VoteOf<C>, SnapshotMetaOf<C>), TransportError> {
+) -> Result<(V, M), TransportError> {
     codec::check_encoding(header.encoding)?;
-    codec::check_group(header.group)?;
     let vote = codec::decode("a vote", &header.vote)?;
     let meta = codec::decode("the meta data of a snapshot", &header.meta)?;
     Ok((vote, meta))

@@ -5,18 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate::{AsyncRuntime as _, RaftTypeConfig};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use crate::codec;
 use crate::error::TransportError;
+use crate::identity::PeerAddress;
 use crate::inner::TransportInner;
+use crate::network::read_message;
 use crate::pace::Pacer;
 use crate::peer::{Lane, Peer};
 use crate::shared_chunks::{SnapshotMessages, Theirs};
-use crate::snapshot::{SnapshotFiles, SnapshotSource};
+use crate::snapshot::SnapshotSource;
+use crate::transport::Transport;
 use crate::wire;
 
 /// Maximum chunks waiting to be sent. A transfer holds these in memory, plus one being read and the window of the
@@ -24,53 +29,99 @@ use crate::wire;
 const PIECES_WAITING_MAX: usize = 2;
 
 /// Why a snapshot was not sent.
-#[derive(Debug)]
-pub(crate) enum SnapshotSendError {
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotSendError {
     /// The snapshot could not be read on this node.
+    #[error("cannot read the snapshot: {0}")]
     Read(io::Error),
     /// The receiver or the connection to it failed.
-    Transport(TransportError),
+    #[error(transparent)]
+    Transport(#[from] TransportError),
 }
 
-impl From<TransportError> for SnapshotSendError {
-    fn from(error: TransportError) -> Self {
-        Self::Transport(error)
+impl Transport {
+    /// Sends the snapshot of a `group` to the [handler](crate::CallHandler::accept_snapshot) of a member, and returns its response.
+    /// Group 0 is that of the Raft library. `source` is dropped once the member has all data, which may be long before the response.
+    ///
+    /// A transfer to a slow disk takes a quarter of the connection's window. Run at most two large ones to a member at once.
+    ///
+    /// # Errors
+    /// If `source` or the transfer fails; a repetition resumes it. [`TransportError::UnknownGroup`] if the member has only group 0.
+    pub async fn send_snapshot<C, R: DeserializeOwned>(
+        &self,
+        (target, node): (&C::NodeId, &C::Node),
+        group: u64,
+        vote: &impl Serialize,
+        meta: &impl Serialize,
+        source: impl SnapshotSource,
+    ) -> Result<R, SnapshotSendError>
+    where
+        C: RaftTypeConfig,
+        C::Node: PeerAddress,
+    {
+        let transfer = SnapshotTransfer::new(&self.inner, self.peer::<C>(target, node), group, vote, meta)?;
+        let response = transfer.run(|| Ok((source, ()))).await.inspect_err(|error| match error {
+            SnapshotSendError::Read(_)
+            | SnapshotSendError::Transport(TransportError::UnknownGroup { .. }) => {}
+            SnapshotSendError::Transport(error) => transfer.peer.note_failure(error),
+        });
+        Ok(read_message(&response?)?)
     }
 }
 
 /// A snapshot transfer. `vote` and `meta` are already encoded.
-pub(crate) struct SnapshotTransfer<F: SnapshotFiles> {
-    pub(crate) inner: Arc<TransportInner>,
-    pub(crate) peer: Arc<Peer>,
-    pub(crate) files: Arc<F>,
-    pub(crate) vote: Bytes,
-    pub(crate) meta: Bytes,
+pub(crate) struct SnapshotTransfer {
+    inner: Arc<TransportInner>,
+    peer: Arc<Peer>,
+    group: u64,
+    vote: Bytes,
+    meta: Bytes,
     /// Maximum size of a chunk, in bytes.
     pub(crate) piece_max: usize,
     /// Maximum wait for the receiver to show progress.
     pub(crate) stall: Duration,
 }
 
-impl<F: SnapshotFiles> SnapshotTransfer<F> {
-    /// Sends `data`, and returns the receiver's response.
-    pub(crate) async fn run(&self, data: F::Data) -> Result<wire::Message, SnapshotSendError> {
-        let files = Arc::clone(&self.files);
+impl SnapshotTransfer {
+    pub(crate) fn new(
+        inner: &Arc<TransportInner>,
+        peer: Arc<Peer>,
+        group: u64,
+        vote: &impl Serialize,
+        meta: &impl Serialize,
+    ) -> Result<Self, TransportError> {
+        Ok(Self {
+            inner: Arc::clone(inner),
+            peer,
+            group,
+            vote: codec::encode("a vote", vote)?,
+            meta: codec::encode("the meta data of a snapshot", meta)?,
+            piece_max: inner.options.snapshot_chunk_max.min(inner.options.message_size_max).max(1),
+            stall: inner.options.snapshot_stall_timeout,
+        })
+    }
+
+    /// Sends the source that `open` returns, and returns the receiver's response. `open` may block. Its second result is kept until the
+    /// end, so that the application does not delete the file during the transfer.
+    pub(crate) async fn run<S: SnapshotSource, K: Send + 'static>(
+        &self,
+        open: impl FnOnce() -> io::Result<(S, K)> + Send + 'static,
+    ) -> Result<wire::Message, SnapshotSendError> {
         let piece_max = self.piece_max;
-        // Keep `data` until the end, so that the file is not deleted during the transfer.
         let opened = blocking(move || {
-            let mut source = files.open(&data)?;
+            let (mut source, kept) = open()?;
             let checksum = match source.checksum() {
                 Some(checksum) => checksum,
                 None => checksum_of(&mut source, piece_max)?,
             };
-            Ok((source, checksum, data))
+            Ok((source, checksum, kept))
         });
-        let (source, checksum, _data) = opened.await?;
+        let (source, checksum, _kept) = opened.await?;
         let length = source.length();
         let (pieces, receiver) = mpsc::channel(PIECES_WAITING_MAX);
         let mut first = header(self.vote.clone(), self.meta.clone(), length, checksum);
         if let Some(wire::snapshot_up::Part::Header(header)) = &mut first.part {
-            header.compares = true;
+            (header.group, header.compares) = (self.group, true);
         }
         if pieces.try_send(first).is_err() {
             return Err(lost("the transfer could not begin").into());
@@ -98,47 +149,51 @@ impl<F: SnapshotFiles> SnapshotTransfer<F> {
             }
         };
         let parts = SnapshotMessages::new(source, offset, theirs);
-        self.exchange(self.feed(parts, pieces, &link.pace), down).await
+        self.exchange(self.feed(parts, pieces, &link.pace), length, down).await
     }
 
-    /// Sends chunks and reads responses concurrently, until the receiver is done.
-    async fn exchange(
+    /// Sends chunks and reads responses concurrently, until the receiver is done. Keeps the source that `feed` returns until all
+    /// `length` bytes have arrived, so that a caller can limit the data in flight by its sources.
+    async fn exchange<S>(
         &self,
-        feed: impl Future<Output = Result<(), SnapshotSendError>>,
+        feed: impl Future<Output = Result<S, SnapshotSendError>>,
+        length: u64,
         mut down: tonic::Streaming<wire::SnapshotDown>,
     ) -> Result<wire::Message, SnapshotSendError> {
         tokio::pin!(feed);
-        let mut is_feeding = true;
+        let (mut is_feeding, mut has_arrived, mut source) = (true, false, None);
         loop {
+            source.take_if(|_| has_arrived);
             tokio::select! {
                 biased;
                 answer = self.next_answer(&mut down) => match answer? {
                     ReceiverMessage::Done(message) => return Ok(message),
-                    ReceiverMessage::Received(_) | ReceiverMessage::Installing => {}
+                    ReceiverMessage::Received(bytes) => has_arrived = bytes >= length,
+                    ReceiverMessage::Installing => has_arrived = true,
                     ReceiverMessage::Own(_) => return Err(malformed("chunks of the receiver after data").into()),
                 },
                 fed = &mut feed, if is_feeding => {
-                    fed?;
+                    source = Some(fed?);
                     is_feeding = false;
                 }
             }
         }
     }
 
-    async fn feed(
+    async fn feed<S: SnapshotSource>(
         &self,
-        mut parts: SnapshotMessages<F::Source>,
+        mut parts: SnapshotMessages<S>,
         pieces: mpsc::Sender<wire::SnapshotUp>,
         pace: &Pacer,
-    ) -> Result<(), SnapshotSendError> {
+    ) -> Result<SnapshotMessages<S>, SnapshotSendError> {
         loop {
             let size = self.piece_max.min(pace.window());
             let (part, returned) = blocking(move || Ok((parts.next(size)?, parts))).await?;
             parts = returned;
-            let Some((message, sent)) = part else { return Ok(()) };
+            let Some((message, sent)) = part else { return Ok(parts) };
             if pieces.send(message).await.is_err() {
                 // The stream has ended; its other half reports why.
-                return Ok(());
+                return Ok(parts);
             }
             self.inner.metrics.snapshot_bytes_sent.add(sent);
         }

@@ -153,7 +153,8 @@ pub fn write_snapshot_piece(offset: u64, data: Bytes) -> Bytes {
 pub fn read_snapshot_part<C: RaftTypeConfig>(bytes: &[u8]) -> Result<SnapshotPart<C>, TransportError> {
     match from_bytes::<wire::SnapshotUp>(bytes)?.part {
         Some(wire::snapshot_up::Part::Header(header)) => {
-            let (vote, meta) = read_header::<C>(&header)?;
+            crate::codec::check_group(header.group)?;
+            let (vote, meta) = read_header(&header)?;
             Ok(SnapshotPart::Head { vote, meta, length: header.length, checksum: header.checksum })
         }
         Some(wire::snapshot_up::Part::Chunk(chunk)) => Ok(SnapshotPart::Piece(SnapshotPiece(chunk))),
