@@ -71,6 +71,7 @@ mod spool;
 mod start;
 mod tasks;
 mod timers;
+mod transfers;
 mod types;
 mod verify;
 mod wire;
@@ -226,6 +227,13 @@ impl<S: StateMachine> Fleet<S> {
     #[doc(hidden)]
     pub fn untyped(&self) -> Fleet<()> {
         Fleet { client: self.client.clone(), timeout: self.timeout, state: PhantomData }
+    }
+
+    /// Makes this node receive snapshots in parts, as release acaaaa0 does. Not a stable API.
+    #[doc(hidden)]
+    #[cfg(feature = "testing")]
+    pub fn refuse_snapshot_streams(&self) {
+        drop(self.inner().peers.accept_snapshots());
     }
 
     /// The handle of a group. It need not exist yet.

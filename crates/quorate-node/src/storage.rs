@@ -37,6 +37,7 @@ pub(crate) mod open;
 pub(crate) mod replace;
 pub(crate) mod skip;
 pub(crate) mod space;
+pub(crate) mod spool;
 pub(crate) mod state_bytes;
 pub(crate) mod state_folders;
 pub(crate) mod time_file;

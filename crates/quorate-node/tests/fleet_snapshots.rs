@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::io::{self, Read, Write};
 
+use futures_util::future::try_join_all;
 use quorate_log::Directory as _;
 use quorate_log::sim_disk::SimDisk;
 use quorate_node::fleet::{Fleet, GroupError, HealthProblem, Placement};
@@ -123,54 +124,188 @@ async fn begin_transfer(place: &Place, one: &Fleet<Generated>) {
     }
 }
 
-#[tokio::test(crate = "world")]
-async fn an_interrupted_transfer_leaves_no_file_and_is_repeated() {
-    let place = Place::new();
-    let [one, two] = pair(&place, 6).await;
-    begin_transfer(&place, &one).await;
-    one.abort().await;
-    until(|| large_file(&disk(&place, 2), "").is_none()).await;
+/// As [`pair`]. With `in_parts`, node 2 receives snapshots as release acaaaa0 does.
+async fn pair_with_route(place: &Place, size: u8, in_parts: bool) -> [Fleet<Generated>; 2] {
+    let nodes = pair(place, size).await;
+    if in_parts {
+        nodes[1].refuse_snapshot_streams();
+    }
+    nodes
+}
 
-    let one = start(place.builder(1)).await;
-    begin_transfer(&place, &one).await;
-    one.place(1, Placement::voters([1])).await.unwrap();
-    until(|| large_file(&disk(&place, 2), "").is_none()).await;
-
-    one.place(1, Placement::voters([2])).await.unwrap();
-    assert_eq!(size_on(&two).await, 6);
+/// The data that the transport has received in streams.
+fn streamed_mib(fleet: &Fleet<Generated>) -> u64 {
+    fleet.node().peer_counters().snapshot_bytes_received / MIB
 }
 
 #[tokio::test(crate = "world")]
-async fn a_transfer_to_a_disk_that_fills_up_leaves_space_for_other_groups() {
+async fn a_transfer_continues_after_a_restart_of_its_sender() {
+    let place = Place::new();
+    let [one, two] = pair(&place, 8).await;
+    begin_transfer(&place, &one).await;
+    one.abort().await;
+    let _one = start(place.builder(1)).await;
+    assert_eq!(size_on(&two).await, 8);
+    assert!((6..=8).contains(&streamed_mib(&two)), "{}", streamed_mib(&two));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_replica_that_was_away_receives_only_what_has_changed() {
+    let place = Place::new();
+    let [one, two] = pair(&place, 4).await;
+    one.place(1, Placement::voters([1]).with_learners([2])).await.unwrap();
+    assert_eq!((size_on(&two).await, streamed_mib(&two)), (4, 4));
+    two.shutdown().await;
+    pass(3).await;
+    resize(&one, 5).await;
+    resize(&one, 5).await;
+    pass(3).await;
+    let two = start(place.builder(2)).await;
+    assert_eq!(size_on(&two).await, 5);
+    assert_eq!(two.status().await.unwrap().counters.snapshots_installed, 1);
+    assert!(streamed_mib(&two) <= 2, "{}", streamed_mib(&two));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_snapshot_that_does_not_fit_is_refused_before_its_data() {
     let place = Place::new();
     let [one, two] = pair(&place, 30).await;
-    one.create(2, Placement::voters([2])).await.unwrap();
-    begin_transfer(&place, &one).await;
     disk(&place, 2).set_capacity(Some(DISK_BYTES));
-    within(async {
-        while one.group(1).status().await.unwrap().illness != Some(HealthProblem::NoSpace { node: 2 }) {
-            assert!(disk(&place, 2).free().unwrap() > 8 * MIB);
-            two.group(2).propose(1).await.unwrap();
-            world::pause().await;
-        }
-    })
-    .await;
-    assert_eq!(large_file(&disk(&place, 2), ""), None);
+    tokio::select! {
+        biased;
+        _ = replica(&one, 1, |status| status.illness == Some(HealthProblem::NoSpace { node: 2 })) => {}
+        placed = one.place(1, Placement::voters([1, 2])) => panic!("{placed:?}"),
+    }
+    assert_eq!(one.node().peer_counters().snapshot_bytes_sent, 0);
     disk(&place, 2).set_capacity(None);
     assert_eq!(size_on(&two).await, 30);
 }
 
 #[tokio::test(crate = "world")]
-async fn damage_at_either_end_of_a_transfer_is_never_installed() {
-    for (node, ending, offset, built) in [(1, ".snap", 5 * MIB, 2), (2, ".tmp", MIB, 1)] {
+async fn a_transfer_that_keeps_failing_is_repeated_less_often() {
+    let place = Place::new();
+    let [one, two] = pair(&place, 1).await;
+    disk(&place, 2).set_out_of_descriptors(true);
+    tokio::select! {
+        biased;
+        () = pass(5) => {}
+        placed = one.place(1, Placement::voters([1, 2])) => panic!("{placed:?}"),
+    }
+    let attempts = one.status().await.unwrap().counters.snapshots_sent;
+    assert!((2..15).contains(&attempts), "{attempts}");
+    disk(&place, 2).set_out_of_descriptors(false);
+    assert_eq!(size_on(&two).await, 1);
+}
+
+#[tokio::test(crate = "world")]
+async fn two_large_snapshots_go_to_a_node_at_once_and_small_ones_pass_them() {
+    let place = Place::new();
+    let [one, two] = pair(&place, 3).await;
+    for group in 2..=24 {
+        let handle = one.create(group, Placement::voters([1])).await.unwrap();
+        for _ in 0..8 {
+            handle.propose(if group <= 4 { 3 } else { 0 }).await.unwrap();
+        }
+    }
+    pass(1).await;
+    world::slow_down();
+    let (mut files_max, mut in_flight_max) = (0, 0);
+    let observe = async {
+        loop {
+            let disk = disk(&place, 2);
+            let is_partial = |name: &&String| {
+                name.contains(".snap.") && (MIB / 4..2 * MIB).contains(&disk.file_len(name).unwrap_or(0))
+            };
+            files_max = files_max.max(disk.list().unwrap().iter().filter(is_partial).count());
+            let sent = one.status().await.unwrap().counters.snapshots_sent;
+            in_flight_max = in_flight_max
+                .max(sent.saturating_sub(two.status().await.unwrap().counters.snapshots_installed));
+            world::pause().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        placed = try_join_all((1..=24).map(|group| one.place(group, Placement::voters([1, 2])))) => drop(placed.unwrap()),
+        () = observe => {}
+    }
+    assert_eq!(files_max, 2);
+    assert!((9..=18).contains(&in_flight_max), "{in_flight_max}");
+}
+
+#[tokio::test(crate = "world")]
+async fn an_interrupted_transfer_gives_its_space_to_another_group() {
+    let place = Place::new();
+    let [one, two] = pair(&place, 6).await;
+    one.create(2, Placement::voters([2])).await.unwrap();
+    begin_transfer(&place, &one).await;
+    one.abort().await;
+    disk(&place, 2).set_capacity(Some(DISK_BYTES));
+    pass(12).await;
+    assert!(large_file(&disk(&place, 2), ".tmp").is_some());
+    for _ in 0..8 {
+        _ = two.group(2).propose(40).await;
+    }
+    pass(1).await;
+    assert_eq!(large_file(&disk(&place, 2), ".tmp"), None);
+}
+
+#[tokio::test(crate = "world")]
+async fn an_interrupted_transfer_leaves_no_file_and_is_repeated() {
+    for in_parts in [false, true] {
         let place = Place::new();
-        let [one, two] = pair(&place, 6).await;
+        let [one, two] = pair_with_route(&place, 6, in_parts).await;
+        begin_transfer(&place, &one).await;
+        one.abort().await;
+        until(|| large_file(&disk(&place, 2), "").is_none()).await;
+
+        let one = start(place.builder(1)).await;
+        begin_transfer(&place, &one).await;
+        one.place(1, Placement::voters([1])).await.unwrap();
+        until(|| large_file(&disk(&place, 2), "").is_none()).await;
+
+        one.place(1, Placement::voters([2])).await.unwrap();
+        assert_eq!(size_on(&two).await, 6);
+        assert_eq!(streamed_mib(&two) == 0, in_parts);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_transfer_to_a_disk_that_fills_up_leaves_space_for_other_groups() {
+    for in_parts in [false, true] {
+        let place = Place::new();
+        let [one, two] = pair_with_route(&place, 30, in_parts).await;
+        one.create(2, Placement::voters([2])).await.unwrap();
+        begin_transfer(&place, &one).await;
+        disk(&place, 2).set_capacity(Some(DISK_BYTES));
+        within(async {
+            while one.group(1).status().await.unwrap().illness != Some(HealthProblem::NoSpace { node: 2 }) {
+                assert!(disk(&place, 2).free().unwrap() > 8 * MIB);
+                two.group(2).propose(1).await.unwrap();
+                world::pause().await;
+            }
+        })
+        .await;
+        assert_eq!(large_file(&disk(&place, 2), ""), None);
+        disk(&place, 2).set_capacity(None);
+        assert_eq!(size_on(&two).await, 30);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn damage_at_either_end_of_a_transfer_is_never_installed() {
+    // The sender reads ahead, so its damage is near the end.
+    let damages = [(1, ".snap", 9 * MIB, 2), (2, ".tmp", MIB, 1)];
+    for ((node, ending, offset, built), in_parts) in
+        damages.into_iter().flat_map(|it| [(it, false), (it, true)])
+    {
+        let place = Place::new();
+        let [one, two] = pair_with_route(&place, 10, in_parts).await;
         begin_transfer(&place, &one).await;
         let disk = disk(&place, node);
         disk.rot(&large_file(&disk, ending).unwrap(), offset, |byte| byte ^ 1);
-        assert_eq!(size_on(&two).await, 6);
+        assert_eq!(size_on(&two).await, 10);
         let counters = one.status().await.unwrap().counters;
-        assert_eq!((counters.snapshots_built, counters.snapshots_sent), (built, node));
+        assert_eq!((counters.snapshots_built, counters.snapshots_sent), (built, 2 + u64::from(in_parts)));
     }
 }
 
@@ -254,4 +389,35 @@ async fn a_serde_snapshot_for_the_application_needs_no_disk() {
     group.snapshot().await.unwrap();
     group.snapshot_stale().await.unwrap();
     assert_eq!(disk(&place, 1).changes(), changes);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_single_node_takes_a_serde_snapshot_under_a_quota_that_its_spool_would_exceed() {
+    let place = Place::new();
+    let folder = place.dir(1).join("snapshots");
+    world::machine().mount(&folder).unwrap();
+    let builder = place.builder(1).bootstrap().verify_every(None);
+    let node = within(builder.start(Text(String::new()))).await.unwrap();
+    node.propose(2 << 20).await.unwrap();
+    world::machine().disk(&folder).set_quota(3 * MIB);
+    // The first attempt discovers the quota.
+    _ = node.snapshot().await;
+    node.snapshot().await.unwrap();
+}
+
+#[tokio::test(crate = "world")]
+async fn a_group_takes_a_serde_snapshot_under_a_quota_that_its_spool_would_exceed() {
+    let place = Place::new();
+    world::machine().mount(place.dir(1).join("groups")).unwrap();
+    let (disk, builder) =
+        (disk(&place, 1), place.builder(1).bootstrap().snapshot_every(8).verify_every(None));
+    disk.set_capacity(Some(DISK_BYTES));
+    let fleet = within(Fleet::start(builder, |_| Text(String::new()))).await.unwrap();
+    let group = fleet.create(1, Placement::voters([1])).await.unwrap();
+    pass(1).await;
+    disk.set_quota(DISK_BYTES - disk.free().unwrap() + 3 * MIB);
+    for _ in 0..8 {
+        group.propose(2 << 20).await.unwrap();
+    }
+    eventually(async || group.status().await.unwrap().snapshot_bytes, |bytes| *bytes > 2 * MIB).await;
 }

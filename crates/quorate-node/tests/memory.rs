@@ -30,6 +30,9 @@ const SNAPSHOT_BYTES: usize = 96 << 20;
 /// Maximum number of bytes that two nodes may allocate in addition to what they use when idle.
 const HEADROOM_BYTES: usize = 24 << 20;
 
+/// The same for states with serde's traits. It is less, because JSON is slow without optimization.
+const SERDE_HEADROOM_BYTES: usize = 8 << 20;
+
 const PIECE_BYTES: usize = 64 << 10;
 
 /// A number whose snapshot repeats it many times.
@@ -234,13 +237,11 @@ impl StateMachine for Derived {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_serde_snapshot_of_a_group_is_streamed_in_both_formats() {
-    // Less than above, because JSON is slow without optimization.
-    const LIMIT_BYTES: usize = 8 << 20;
     let _turn = TURN.lock().await;
-    let (place, pieces) = (Place::new(), LIMIT_BYTES / PIECE_BYTES + 1);
+    let (place, pieces) = (Place::new(), SERDE_HEADROOM_BYTES / PIECE_BYTES + 1);
     let builder = builder(&place, 1).bootstrap().verify_every(None);
     let fleet = within(Fleet::start(builder, |_| Derived(BTreeMap::new(), Pieces(0)))).await.unwrap();
-    MEMORY.set_limit(MEMORY.allocated() + LIMIT_BYTES).unwrap();
+    MEMORY.set_limit(MEMORY.allocated() + SERDE_HEADROOM_BYTES).unwrap();
     for is_postcard in [false, true] {
         let file = place.path(&format!("backup-{is_postcard}"));
         fleet.create(1, Placement::voters([1])).await.unwrap().propose((is_postcard, pieces)).await.unwrap();
@@ -249,6 +250,25 @@ async fn a_serde_snapshot_of_a_group_is_streamed_in_both_formats() {
         fleet.restore(&file).await.unwrap();
         assert_eq!(fleet.group(1).read(|state| state.1.0).await.unwrap(), pieces);
         fleet.remove(1).await.unwrap();
+    }
+    MEMORY.set_limit(usize::MAX).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_serde_snapshot_of_a_single_node_is_streamed_in_both_formats() {
+    let _turn = TURN.lock().await;
+    let (place, pieces) = (Place::new(), SERDE_HEADROOM_BYTES / PIECE_BYTES + 1);
+    let empty = || Derived(BTreeMap::new(), Pieces(0));
+    let start = async |builder: Builder| within(builder.verify_every(None).start(empty())).await.unwrap();
+    let mut node = start(builder(&place, 1).bootstrap()).await;
+    MEMORY.set_limit(MEMORY.allocated() + SERDE_HEADROOM_BYTES).unwrap();
+    for is_postcard in [false, true] {
+        node.propose((is_postcard, pieces)).await.unwrap();
+        within(node.snapshot()).await.unwrap();
+        within(node.shutdown()).await;
+        node = start(builder(&place, 1)).await;
+        let read = node.read_within(|state| (state.0.len(), state.1.0), DEADLINE).await;
+        assert_eq!(read.unwrap(), (usize::from(is_postcard), pieces));
     }
     MEMORY.set_limit(usize::MAX).unwrap();
 }

@@ -75,7 +75,7 @@ where
         let plain =
             if format == JSON { serde_json::to_vec(&state).ok() } else { postcard::to_stdvec(&state).ok() };
         assert!(bytes[1..] == plain.unwrap());
-        assert_eq!(state.read_snapshot_streamed(&mut &bytes[..]).unwrap().1, state.1);
+        assert_eq!(state.read_snapshot(&mut &bytes[..]).unwrap().1, state.1);
     }
 }
 
@@ -113,8 +113,7 @@ fn damage_and_errors_of_the_disk_are_told_apart() {
     }
     for state in [(padding(), 0.0), (padding(), f64::INFINITY)] {
         let mut bytes = written(&state).unwrap();
-        let failure =
-            |input: &mut dyn Read| state.read_snapshot_streamed(input).map(drop).unwrap_err().kind();
+        let failure = |input: &mut dyn Read| state.read_snapshot(input).map(drop).unwrap_err().kind();
         let cut = &bytes[..bytes.len() - 1];
         assert_eq!(failure(&mut cut.chain(Broken)), ErrorKind::TimedOut);
         let endless = [&[POSTCARD][..], &[0xff; 8], &bytes].concat();

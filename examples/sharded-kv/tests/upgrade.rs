@@ -30,6 +30,11 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     let run = Run::start(older.as_deref().unwrap_or(Path::new(PROGRAM))).await;
     let operator = async {
         run.cluster.start(4);
+        // With these, the snapshot of the range that moves has several parts.
+        let (large, value) = ((0..12).map(|number| format!("/kv/5001-large-{number}")), "x".repeat(50_000));
+        for path in large.clone() {
+            run.cluster.send(&format!("PUT {path}"), &value).await;
+        }
         run.change(Change::Split(5000), 0).await;
         let restarts = [Path::new(PROGRAM)]
             .into_iter()
@@ -45,6 +50,9 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
             run.change(Change::Split(5500 + 500 * step as u64), step).await;
             run.change(Change::Move { range: 5000, without: id % NODES.len() + 1, leader: id }, step).await;
             run.wait_for(&NODES, "ill_count", 0).await;
+        }
+        for path in large {
+            assert!(run.cluster.send(&format!("GET {path}"), "").await == value);
         }
     };
     run.write_during(operator).await;

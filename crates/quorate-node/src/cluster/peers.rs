@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::type_config::alias::LeaderIdOf;
-use quorate_grpc::{CallError, CallRefusal, FrameStream, HandshakeError, Lane, Transport, TransportError};
+use quorate_grpc::{
+    CallError, CallRefusal, FrameStream, HandshakeError, IncomingSnapshot, Lane, Transport, TransportError,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -170,6 +172,8 @@ pub(crate) struct Peers {
     pub(crate) without_keys: Mutex<Vec<NodeId>>,
     /// The receivers of incoming frame streams, by [`StreamPurpose`].
     streams: Mutex<BTreeMap<u32, mpsc::Sender<AcceptedStream>>>,
+    /// The receiver of the snapshots of groups.
+    snapshots: Mutex<Option<mpsc::Sender<IncomingSnapshot>>>,
 }
 
 impl Peers {
@@ -182,6 +186,7 @@ impl Peers {
             listening_since: Instant::now(),
             without_keys: Mutex::default(),
             streams: Mutex::default(),
+            snapshots: Mutex::default(),
         }
     }
 
@@ -241,6 +246,21 @@ impl Peers {
         let (accepted, streams) = mpsc::channel(STREAMS_WAITING_MAX);
         self.streams.lock().unwrap_or_else(PoisonError::into_inner).insert(purpose.kind(), accepted);
         streams
+    }
+
+    /// Returns the snapshots of groups that members begin to send from now on. They are refused before, and after the result is dropped.
+    pub(crate) fn accept_snapshots(&self) -> mpsc::Receiver<IncomingSnapshot> {
+        let (accepted, snapshots) = mpsc::channel(STREAMS_WAITING_MAX);
+        *self.snapshots.lock().unwrap_or_else(PoisonError::into_inner) = Some(accepted);
+        snapshots
+    }
+
+    /// Passes on such a snapshot. If too many wait, it is dropped, and its sender tries again.
+    pub(crate) fn dispatch_snapshot(&self, snapshot: IncomingSnapshot) {
+        match &*self.snapshots.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(accepted) if !accepted.is_closed() => drop(accepted.try_send(snapshot)),
+            _ => snapshot.reject_unknown_group(),
+        }
     }
 
     /// Passes on a frame stream that a member has opened.

@@ -509,13 +509,13 @@ impl<S: StateMachine> Snapshot for CatalogMachine<S> {
     }
 
     fn read_snapshot(&self, input: &mut dyn Read) -> io::Result<Self> {
-        let mut bytes = Vec::new();
-        input.read_to_end(&mut bytes)?;
-        let [first, second] = SNAPSHOT_HEADS.map(|head| bytes.strip_prefix(head));
-        let json = first
-            .or(second)
-            .ok_or_else(|| invalid("it is no catalog of groups, or that of a later version"))?;
-        let read = Plans { is_version_2: second.is_some(), ..serde_json::from_slice(json)? };
+        let ([first, second], mut head) = (SNAPSHOT_HEADS, Vec::new());
+        input.take(first.len() as u64).read_to_end(&mut head)?;
+        if head != first && head != second {
+            return Err(invalid("it is no catalog of groups, or that of a later version"));
+        }
+        let read =
+            Plans { is_version_2: head == second, ..serde_json::from_reader(io::BufReader::new(input))? };
         self.catalog.change(None, |plans| *plans = read);
         Ok(Self { catalog: self.catalog.clone(), groups: PhantomData })
     }

@@ -17,11 +17,12 @@ use super::catalog::Catalog;
 use super::deduplication::NodeUsage;
 use super::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
-use super::links::{Links, OutgoingSnapshot, ResponseTarget};
+use super::links::{Links, ResponseTarget};
 use super::replica_state::{FrozenReplica, NewState, ReplicaState};
 use super::scheduling::{DropOnWorker, DropQueue, ReplicaQueue, ReplicaSemaphore, Workers};
 use super::snapshot_files::IncomingFile;
 use super::timers::TimerQueue;
+use super::transfers::OutgoingSnapshot;
 use super::types::{Counters, GroupId, Limits};
 use super::wire::{CallOutcome, LinkResponse, ReplicaResponse};
 use crate::api::builder::Builder;
@@ -81,11 +82,13 @@ pub(crate) struct DriverContext {
     pub(crate) unsynced: VecDeque<(Position, Key, Synced)>,
     /// Permits to build a snapshot.
     pub(crate) building: ReplicaSemaphore,
-    /// Permits to send a snapshot.
+    /// Permits to open a small snapshot for a peer. On a slow disk, these jobs would otherwise take all workers.
+    pub(crate) opening: ReplicaSemaphore,
+    /// Permits to send a large snapshot.
     pub(crate) sending: ReplicaSemaphore,
     /// Permits to keep the file of a received snapshot open.
     pub(crate) receiving: Arc<Semaphore>,
-    /// The files of transfers that have ended early. Each tick passes them to a worker.
+    /// The files of transfers that have ended. The driver passes them to a worker.
     pub(crate) dropped: (DropQueue, mpsc::UnboundedReceiver<Box<dyn Send>>),
     /// Permits to campaign. They limit the concurrent elections after the failure of a node that led many groups.
     pub(crate) campaigning: ReplicaSemaphore,
@@ -129,14 +132,14 @@ pub(crate) enum JobResult {
     Frozen(Box<FrozenReplica>, Option<u64>, OwnedSemaphorePermit),
     /// The last entry of a snapshot and its size, or why it could not be stored.
     Built(Result<(Option<LogId>, u64), SnapshotWriteError>),
-    /// The next part of a snapshot for a peer.
-    PartRead {
-        peer: ReplicaId,
-        sending: Box<OutgoingSnapshot>,
-        part: Bytes,
+    /// A snapshot for a peer, in this session of the core's replication stream.
+    Opened {
+        ticket: Ticket,
+        session: u64,
+        snapshot: Box<OutgoingSnapshot>,
     },
     /// The file to which a received part was added.
-    PartStored(ResponseTarget, Result<DropOnWorker<IncomingFile>, SnapshotWriteError>),
+    PartStored(ResponseTarget, io::Result<DropOnWorker<IncomingFile>>),
     /// The size of a received snapshot, or why it could not be stored.
     Installed(Result<u64, SnapshotWriteError>),
     /// A transient error has kept the snapshot of a removed replica.
@@ -156,6 +159,10 @@ impl SnapshotWriteError {
     /// Logs an error, and classifies it.
     pub(crate) fn reported(group: GroupId, error: &io::Error) -> Self {
         tracing::warn!(group, %error, "cannot store a snapshot; trying again later");
+        Self::of(error)
+    }
+
+    pub(crate) fn of(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace,
             _ => Self::Other,
@@ -249,9 +256,6 @@ impl DriverContext {
         let unused: Vec<_> =
             self.ended.extract_if(.., |(_, machine)| Arc::strong_count(machine) == 1).collect();
         unused.into_iter().for_each(|(key, machine)| self.dispose(key, machine));
-        while let Ok(file) = self.dropped.1.try_recv() {
-            self.dispose(0, file);
-        }
     }
 
     /// Deletes the snapshot of a replica that is gone. After a transient error the driver repeats that, and otherwise the next start does.

@@ -35,15 +35,16 @@ use tokio::time::{Instant, Sleep};
 pub(crate) use self::audit::AuditRequest;
 use self::budget::Budget;
 use self::incoming::Deferred;
+use self::receptions::Reception;
 use self::reconcile::CatalogWatermark;
 pub(crate) use self::reconcile::{InitialSnapshot, OpenedReplicas};
 use super::catalog::Catalog;
-use super::context::{CallOrigin, DriverContext, JobResult, Reader, Setup, Synced};
+use super::context::{CallOrigin, DriverContext, JobResult, Reader, Setup, SnapshotWriteError, Synced};
 use super::entry::{Key, ReplicaId};
 use super::failure::ReplicaFailure;
 use super::links::{Links, NetworkEvent, PendingRequest};
 use super::recovery::superseded::Superseded;
-use super::replica::{CAMPAIGNS_MAX, GroupReplica, Reception};
+use super::replica::{CAMPAIGNS_MAX, GroupReplica};
 use super::replica_state::EXPIRY_INTERVAL;
 use super::scheduling::{ReplicaQueue, ReplicaSemaphore, Workers};
 use super::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
@@ -169,6 +170,7 @@ struct Inputs {
     requests: Vec<DriverRequest>,
     events: Vec<NetworkEvent>,
     results: Vec<(Key, JobResult)>,
+    dropped_files: Vec<Box<dyn Send>>,
     has_durable_writes: bool,
     has_catalog_changed: bool,
     /// Whether the round takes callers' requests and timers.
@@ -198,6 +200,7 @@ impl FleetDriver {
             ready: ReplicaQueue::default(),
             unsynced: VecDeque::new(),
             building: ReplicaSemaphore::new(setup.limits.snapshots),
+            opening: ReplicaSemaphore::new(setup.limits.snapshots),
             sending: ReplicaSemaphore::new(setup.limits.snapshots),
             receiving: Arc::new(Semaphore::new(receptions::files_max(setup.limits))),
             dropped: mpsc::unbounded_channel(),
@@ -296,6 +299,7 @@ impl FleetDriver {
             self.context.links.poll(cx, self.backlog.len() < self.budget.steps(), &mut inputs.events);
         }
         self.context.workers.poll(cx, &mut inputs.results, self.budget.steps());
+        let _ = self.context.dropped.1.poll_recv_many(cx, &mut inputs.dropped_files, self.budget.steps());
         // A round that admits nothing registers no waker for requests. It needs none: work is left, so the next round follows at once.
         inputs.begins_work = self.budget.admits(self.context.ready.len() + self.backlog.len());
         if inputs.begins_work {
@@ -306,7 +310,8 @@ impl FleetDriver {
         inputs.has_catalog_changed = self.has_catalog_changed(cx);
         let has_arrived =
             !(inputs.requests.is_empty() && inputs.events.is_empty() && inputs.results.is_empty());
-        let has_changes = inputs.has_durable_writes || inputs.has_catalog_changed;
+        let has_changes =
+            inputs.has_durable_writes || inputs.has_catalog_changed || !inputs.dropped_files.is_empty();
         if is_due || has_arrived || has_changes || self.has_work_left() {
             Poll::Ready(())
         } else {
@@ -330,6 +335,7 @@ impl FleetDriver {
             self.note_durable()?;
         }
         inputs.events.drain(..).for_each(|event| self.take_network_event(event));
+        inputs.dropped_files.drain(..).for_each(|file| self.context.dispose(0, file));
         self.take_backlog();
         inputs.results.drain(..).for_each(|(key, done)| self.take_result(key, done));
         inputs.requests.drain(..).try_for_each(|request| self.take_driver_request(request))?;
@@ -354,9 +360,22 @@ impl FleetDriver {
         if let Some(probe) = &self.context.setup.probe {
             self.absent.values().for_each(|absent| probe.note_problem(absent.group, &absent.problem));
         }
-        let DriverContext { setup, links, workers, ready, building, sending, campaigning, unsynced, .. } =
-            &mut self.context;
-        [building, sending, campaigning].into_iter().for_each(|semaphore| semaphore.wake_waiting(ready));
+        let DriverContext {
+            setup,
+            links,
+            workers,
+            ready,
+            building,
+            opening,
+            sending,
+            campaigning,
+            unsynced,
+            ..
+        } = &mut self.context;
+        links.wake_waiting(sending, ready);
+        [building, opening, sending, campaigning]
+            .into_iter()
+            .for_each(|semaphore| semaphore.wake_waiting(ready));
         setup.log.flush();
         links.flush();
         if !unsynced.is_empty() {
@@ -474,6 +493,7 @@ impl FleetDriver {
             JobResult::Nothing => return,
             JobResult::PartStored(requester, file) => return self.part_stored(key, requester, file),
             JobResult::DeletionFailed => return self.undeleted.push(key),
+            JobResult::Built(Err(SnapshotWriteError::NoSpace)) => _ = self.discard_interrupted(),
             _ => {}
         }
         if self.replicas.contains_key(&key) {
@@ -528,6 +548,7 @@ impl FleetDriver {
         self.undeleted.drain(..).for_each(|key| self.context.delete_snapshot(key));
         self.context.dispose_of_ended();
         self.end_silent(lease);
+        self.expire_receptions();
         self.context.counters.beats += self.context.links.tick(now);
         let is_stalled = self.disk_waits_since.is_some_and(|since| now >= since + stall_max);
         if std::mem::replace(&mut self.context.is_stalled, is_stalled) != is_stalled {

@@ -7,6 +7,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter::once;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -15,14 +17,16 @@ use futures_util::future::{BoxFuture, try_join};
 use futures_util::stream::FuturesUnordered;
 use quorate_core::Time;
 use quorate_core::message::Ticket;
-use quorate_grpc::{FrameStream, Lane};
-use tokio::sync::{mpsc, oneshot};
+use quorate_grpc::{FrameStream, IncomingSnapshot, Lane};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::task::JoinSet;
 
 use super::entry::{Key, LogId, ReplicaId, Vote};
 use super::framed::Framed;
-use super::scheduling::{DropOnWorker, LinkWindow, ReplicaQueue};
-use super::snapshot_files::OutgoingFile;
-use super::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest};
+use super::scheduling::{DropOnWorker, LinkWindow, ReplicaQueue, ReplicaSemaphore};
+use super::snapshot_files::IncomingFile;
+use super::transfers::{OutgoingSnapshot, SnapshotSender};
+use super::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest, ReplicaResponse};
 use crate::api::member::NodeId;
 use crate::node::untyped::UntypedNode;
 
@@ -31,12 +35,19 @@ const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 /// Maximum heartbeats of single groups in flight to one node. They share their stream with the coalesced heartbeats, which must not wait
 /// long.
 const HEARTBEATS_IN_FLIGHT_MAX: u64 = 512;
+/// Maximum snapshots to one node that wait for a response. Each holds one of the connection's requests until it is installed.
+const SNAPSHOTS_IN_FLIGHT_MAX: u64 = 128;
+/// Maximum large snapshots whose data is in flight to one node. If its disk is slow, each takes a quarter of the connection's window,
+/// which also carries the entries of all groups and the snapshot of the catalog.
+const LARGE_SNAPSHOTS_MAX: usize = 2;
+/// The same for small ones. They take turns chunk by chunk, so more would reach the transport's stall timeout on a slow link.
+const SMALL_SNAPSHOTS_MAX: usize = 16;
 /// Maximum time without coalesced heartbeats, in lease durations. A link then ends, even if other frames arrive.
 const HEARTBEATS_LATE_LEASES_MAX: u32 = 4;
 /// Bytes of responses that may wait for a frame stream before its requests are left unread.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// Names a frame stream that another node has opened. Never reused.
+/// Names a frame stream, or the stream of a snapshot, that another node has opened. Never reused.
 pub(crate) type StreamId = u64;
 
 pub(crate) struct Links {
@@ -48,6 +59,11 @@ pub(crate) struct Links {
     inbound: BTreeMap<StreamId, InboundStream>,
     dialing: FuturesUnordered<BoxFuture<'static, NetworkEvent>>,
     accepted: mpsc::Receiver<(NodeId, Lane, FrameStream)>,
+    snapshots: mpsc::Receiver<IncomingSnapshot>,
+    /// The events of transfers. Each waits for the response to its event, which limits the queue.
+    snapshot_events: (mpsc::UnboundedSender<NetworkEvent>, mpsc::UnboundedReceiver<NetworkEvent>),
+    /// The streams of complete snapshots that wait for their response.
+    installing: BTreeMap<StreamId, oneshot::Sender<ReplicaResponse>>,
     /// The last number of a request or a frame stream.
     numbers: u64,
     pub(crate) messages_sent: u64,
@@ -78,9 +94,15 @@ pub(crate) struct Link {
     is_full: bool,
     has_reported_full: bool,
     pending: BTreeMap<u64, PendingRequest>,
-    /// Bytes of entries, and heartbeats of single groups.
+    /// The snapshots among them. Each has a stream of its own.
+    transfers: JoinSet<LinkResponse>,
+    large_snapshots: ReplicaSemaphore,
+    small_snapshots: ReplicaSemaphore,
+    needs_parts: Arc<AtomicBool>,
+    /// Bytes of entries, heartbeats of single groups, and snapshots.
     pub(crate) entries: LinkWindow,
     pub(crate) heartbeats: LinkWindow,
+    snapshots: LinkWindow,
 }
 
 /// A frame stream from another node.
@@ -98,6 +120,7 @@ struct InboundStream {
 /// A request that waits for its response.
 pub(crate) enum PendingRequest {
     Call(oneshot::Sender<CallOutcome>),
+    Part(oneshot::Sender<ReplicaResponse>),
     /// Of the replica `key`, to `peer`.
     Raft {
         key: Key,
@@ -111,18 +134,7 @@ pub(crate) enum SentRequest {
     Transfer,
     Heartbeat(Ticket),
     Append { ticket: Ticket, prev: Option<LogId>, bytes: u64 },
-    Snapshot(Box<OutgoingSnapshot>),
-}
-
-/// A snapshot on its way to a peer.
-pub(crate) struct OutgoingSnapshot {
-    pub(crate) ticket: Ticket,
-    pub(crate) session: u64,
-    pub(crate) vote: Vote,
-    pub(crate) last: Option<LogId>,
-    pub(crate) offset: u64,
-    /// Empty once the last part is read.
-    pub(crate) file: DropOnWorker<OutgoingFile>,
+    Snapshot { ticket: Ticket, last: Option<LogId> },
 }
 
 /// The stream and the number of a received request, for its response.
@@ -138,11 +150,23 @@ pub(crate) enum NetworkEvent {
     Accepted(NodeId, Lane, Box<Framed>),
     Requests(StreamId, Option<Bytes>),
     Responses(NodeId, Option<Bytes>),
+    /// Another node begins to send a snapshot.
+    SnapshotBegun(Box<IncomingSnapshot>),
+    /// All its data has arrived.
+    SnapshotReceived(Key, Vote, DropOnWorker<IncomingFile>, oneshot::Sender<ReplicaResponse>),
+    /// A transfer of this node has ended.
+    SnapshotSent(NodeId, LinkResponse),
+    /// A transfer of this node has a [part](super::transfers) to send.
+    PartRead(ReplicaId, Box<ReplicaRequest>, oneshot::Sender<ReplicaResponse>),
 }
 
 impl Links {
     pub(crate) fn new(inner: UntypedNode) -> Self {
         Self {
+            // This comes first: a node that had a link before, and whose snapshot was refused, would send only parts on that link.
+            snapshots: inner.peers.accept_snapshots(),
+            snapshot_events: mpsc::unbounded_channel(),
+            installing: BTreeMap::new(),
             accepted: inner.peers.accept_frame_streams(),
             inner,
             renamed: BTreeMap::new(),
@@ -163,6 +187,10 @@ impl Links {
                     link.silent_ticks = 0;
                 }
             }
+            while let Poll::Ready(Some(response)) = link.transfers.poll_join_next(cx) {
+                // A task ends without a response only with its runtime.
+                events.extend(response.map(|response| NetworkEvent::SnapshotSent(node, response)));
+            }
         }
         for (&id, inbound) in &mut self.inbound {
             // A stream that is skipped registers no waker. It is polled again at the next tick, at the latest.
@@ -178,6 +206,26 @@ impl Links {
         }
         while let Poll::Ready(Some((node, lane, stream))) = self.accepted.poll_recv(cx) {
             events.push(NetworkEvent::Accepted(node, lane, Box::new(Framed::new(stream))));
+        }
+        while let Poll::Ready(Some(snapshot)) = self.snapshots.poll_recv(cx) {
+            events.push(NetworkEvent::SnapshotBegun(Box::new(snapshot)));
+        }
+        while let Poll::Ready(Some(event)) = self.snapshot_events.1.poll_recv(cx) {
+            events.push(event);
+        }
+    }
+
+    pub(crate) fn snapshot_events(&self) -> mpsc::UnboundedSender<NetworkEvent> {
+        self.snapshot_events.0.clone()
+    }
+
+    /// Gives a turn to the replicas that can send a snapshot now.
+    pub(crate) fn wake_waiting(&mut self, sending: &ReplicaSemaphore, ready: &mut ReplicaQueue) {
+        for outbound in self.outbound.values_mut() {
+            if let OutboundStream::Up(link) = outbound {
+                link.large_snapshots(sending).wake_waiting(ready);
+                link.small_snapshots.wake_waiting(ready);
+            }
         }
     }
 
@@ -272,13 +320,7 @@ impl Links {
         request: ReplicaRequest,
         pending: PendingRequest,
     ) -> Option<u64> {
-        self.numbers += 1;
-        let number = self.numbers;
-        let link = self.to(to.node)?;
-        if let Some((window, amount)) = link.window_of(&pending) {
-            window.take(amount);
-        }
-        link.pending.insert(number, pending);
+        let (link, number) = self.begin_request(to.node, pending)?;
         // Vote requests come by the thousand when a node dies. A coalesced heartbeat behind them would cost the surviving leaders their
         // leases.
         let stream = if matches!(request, ReplicaRequest::Heartbeat { .. }) {
@@ -289,6 +331,39 @@ impl Links {
         stream.write(&LinkRequest::Replica { number, to: to.since, request });
         self.messages_sent += 1;
         Some(number)
+    }
+
+    /// Sends a snapshot as a request, if the link is up. Dropping the result ends the transfer with a refusal.
+    pub(crate) fn send_snapshot(
+        &mut self,
+        snapshot: OutgoingSnapshot,
+        pending: PendingRequest,
+    ) -> Option<oneshot::Sender<()>> {
+        let (inner, node, events) =
+            (self.inner.clone(), self.hosting_node(snapshot.to.node), self.snapshot_events());
+        let (link, number) = self.begin_request(snapshot.to.node, pending)?;
+        let sender = SnapshotSender { inner, node, needs_parts: link.needs_parts.clone(), events };
+        let (cancel, cancelled) = oneshot::channel();
+        link.transfers.spawn(async move {
+            let response = tokio::select! {
+                biased;
+                _ = cancelled => ReplicaResponse::Refused,
+                response = sender.send(snapshot) => response,
+            };
+            LinkResponse::Replica { number, response }
+        });
+        Some(cancel)
+    }
+
+    fn begin_request(&mut self, node: NodeId, pending: PendingRequest) -> Option<(&mut Link, u64)> {
+        self.numbers += 1;
+        let number = self.numbers;
+        let link = self.to(node)?;
+        if let Some((window, amount)) = link.window_of(&pending) {
+            window.take(amount);
+        }
+        link.pending.insert(number, pending);
+        Some((link, number))
     }
 
     /// Notifies a follower that the leader `from` removes its group from the coalesced set.
@@ -386,11 +461,22 @@ impl Links {
         self.respond(stream, &LinkResponse::CoalescedHeartbeat);
     }
 
+    /// Names the stream of a complete snapshot, so that a replica responds to it as to any other request.
+    pub(crate) fn register_install(&mut self, response: oneshot::Sender<ReplicaResponse>) -> ResponseTarget {
+        self.numbers += 1;
+        self.installing.insert(self.numbers, response);
+        ResponseTarget { stream: self.numbers, number: 0 }
+    }
+
     /// Sends a response, unless the stream has ended.
     pub(crate) fn respond(&mut self, stream: StreamId, response: &LinkResponse) {
         if let Some(inbound) = self.inbound.get_mut(&stream) {
             inbound.stream.write(response);
             self.messages_sent += 1;
+        } else if let (Some(transfer), LinkResponse::Replica { response, .. }) =
+            (self.installing.remove(&stream), response)
+        {
+            let _ = transfer.send(response.clone());
         }
     }
 }
@@ -407,9 +493,36 @@ impl Link {
             is_full: false,
             has_reported_full: false,
             pending: BTreeMap::new(),
+            transfers: JoinSet::new(),
+            large_snapshots: ReplicaSemaphore::new(LARGE_SNAPSHOTS_MAX),
+            small_snapshots: ReplicaSemaphore::new(SMALL_SNAPSHOTS_MAX),
+            needs_parts: Arc::default(),
             entries: LinkWindow::new(IN_FLIGHT_BYTES_MAX),
             heartbeats: LinkWindow::new(HEARTBEATS_IN_FLIGHT_MAX),
+            snapshots: LinkWindow::new(SNAPSHOTS_IN_FLIGHT_MAX),
         }
+    }
+
+    /// Takes the permits to send a snapshot. A large one also needs one of `sending`, which all links share.
+    pub(crate) fn acquire_for_snapshot(
+        &mut self,
+        key: Key,
+        is_small: bool,
+        sending: &mut ReplicaSemaphore,
+    ) -> Option<Vec<OwnedSemaphorePermit>> {
+        if !self.snapshots.has_capacity_for(key) {
+            return None;
+        }
+        if is_small {
+            return Some(vec![self.small_snapshots.try_acquire(key)?]);
+        }
+        Some(vec![self.large_snapshots(sending).try_acquire(key)?, sending.try_acquire(key)?])
+    }
+
+    /// The receiver may be slow, so this leaves the last shared permit to a link that has none.
+    fn large_snapshots(&mut self, sending: &ReplicaSemaphore) -> &mut ReplicaSemaphore {
+        self.large_snapshots.set_limit(if sending.free() > 1 { LARGE_SNAPSHOTS_MAX } else { 1 });
+        &mut self.large_snapshots
     }
 
     /// Removes the request that has got its response.
@@ -438,6 +551,7 @@ impl Link {
                 Some((&mut self.entries, *bytes))
             }
             PendingRequest::Raft { sent: SentRequest::Heartbeat(_), .. } => Some((&mut self.heartbeats, 1)),
+            PendingRequest::Raft { sent: SentRequest::Snapshot { .. }, .. } => Some((&mut self.snapshots, 1)),
             _ => None,
         }
     }

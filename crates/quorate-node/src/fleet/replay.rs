@@ -11,11 +11,10 @@ use super::catalog::CatalogMachine;
 use super::context::APPEND_BYTES_MAX;
 use super::entry::{DAMAGED, Label};
 use super::replica_state::{NewState, ReplicaState};
-use super::spool::Spool;
 use super::types::{GroupId, Limits};
 use crate::offline::inspect::Stopped;
 use crate::offline::replay::{Replay, ReplayError, ReplayTrial, check_commands, replay_in_memory};
-use crate::state::application::{ApplicationState, UntypedStateMachine as _};
+use crate::state::application::ApplicationState;
 use crate::state::audit::Checkpoint;
 use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
@@ -48,7 +47,6 @@ pub fn replay<S: StateMachine>(
     let mut replays = vec![replay_in_memory(dir, &mut stopped, &catalog)?];
     let new_state: NewState = Arc::new(move |group| {
         let state = ApplicationState::new(new_state(group));
-        state.set_scratch(Spool::default().scratch());
         (state.clone(), state)
     });
     let mut checkpoints = CHECKSUMS.read(dir, stopped.survivor.cluster_id);

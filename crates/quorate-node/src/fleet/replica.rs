@@ -29,7 +29,6 @@ use quorate_log::LogError;
 pub(crate) use self::elections::CAMPAIGNS_MAX;
 use self::elections::Elections;
 use self::heartbeats::{Coalesced, Follower};
-pub(crate) use self::snapshots::Reception;
 use self::snapshots::ReplicaSnapshots;
 use super::catalog::GroupPlan;
 use super::context::{CallOrigin, DriverContext, JobResult, Reader, Synced};
@@ -342,7 +341,9 @@ impl GroupReplica {
             JobResult::Read { peer, append, entries } => self.send_entries(context, peer, &append, entries),
             JobResult::Frozen(frozen, size, permit) => self.build(context, *frozen, size, permit),
             JobResult::Built(built) => self.built(context, built),
-            JobResult::PartRead { peer, sending, part } => self.send_part(context, peer, sending, part),
+            JobResult::Opened { ticket, session, snapshot } => {
+                self.begin_snapshot_transfer(context, ticket, session, *snapshot)
+            }
             JobResult::Installed(bytes) => self.installed(context, bytes),
             JobResult::Failed(failure) => self.fail(failure),
             JobResult::PartStored(..) | JobResult::DeletionFailed | JobResult::Nothing => {}

@@ -92,7 +92,7 @@ pub(crate) struct ReplicaHeader {
     pub(crate) extras: Option<Box<GroupExtras>>,
 }
 
-/// The first fields of a [`ReplicaHeader`]. Unlike the sessions, they always fit into the first part of a transfer.
+/// The first fields of a [`ReplicaHeader`]. Unlike the sessions, they have a bounded size.
 #[derive(Deserialize)]
 pub(crate) struct SnapshotPosition {
     pub(crate) applied: Option<LogId>,

@@ -74,7 +74,7 @@ impl ReplicaSemaphore {
         self.withheld = self.capacity.saturating_sub(limit.max(1));
     }
 
-    fn free(&self) -> usize {
+    pub(crate) fn free(&self) -> usize {
         self.permits.available_permits().saturating_sub(self.withheld)
     }
 
@@ -134,28 +134,22 @@ impl LinkWindow {
 /// Takes the values of [`DropOnWorker`] back to the driver. It holds only open files, which their permits limit.
 pub(crate) type DropQueue = mpsc::UnboundedSender<Box<dyn Send>>;
 
-/// A file that the driver holds between two jobs.
+/// A file of a transfer.
 ///
 /// A transfer can end in many places, for example with its link. To close or remove a large file there would block the driver.
 pub(crate) struct DropOnWorker<T: Send + 'static>(Option<(Box<T>, DropQueue)>);
 
 impl<T: Send> DropOnWorker<T> {
-    pub(crate) fn new(value: Option<T>, queue: DropQueue) -> Self {
-        Self(value.map(|value| (Box::new(value), queue)))
+    pub(crate) fn new(value: T, queue: DropQueue) -> Self {
+        Self(Some((Box::new(value), queue)))
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_none()
+    pub(crate) fn get_mut(&mut self) -> Option<&mut T> {
+        self.0.as_mut().map(|(value, _)| &mut **value)
     }
 
     pub(crate) fn take(&mut self) -> Option<T> {
         self.0.take().map(|(value, _)| *value)
-    }
-}
-
-impl<T: Send> Default for DropOnWorker<T> {
-    fn default() -> Self {
-        Self(None)
     }
 }
 

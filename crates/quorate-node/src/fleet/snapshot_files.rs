@@ -3,72 +3,213 @@
 //! The size of a stream is known only at its end. The disk also holds the log of all groups, so the space is checked as a file grows.
 
 use std::io::{self, Read as _, Write};
+use std::sync::Arc;
 
-use bytes::Bytes;
+use quorate_grpc::{SnapshotFiles, SnapshotSink, SnapshotSource};
 use quorate_host::HostDirectory;
-use quorate_log::{LogError, SnapshotReader, SnapshotWriter};
-use tokio::sync::OwnedSemaphorePermit;
+use quorate_log::{SnapshotReader, SnapshotWriter};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::context::Setup;
-use super::entry::Key;
-use super::replica_state::FrozenReplica;
+use super::context::{Setup, SnapshotWriteError};
+use super::entry::{Key, LogId};
+use super::failure::ReplicaFailure;
+use super::replica_state::{FrozenReplica, SnapshotPosition};
+use super::scheduling::{DropOnWorker, DropQueue};
+use super::types::GroupId;
+use super::wire::SNAPSHOT_NO_SPACE;
+use crate::state::command::invalid;
 use crate::state::stream::ChunkWriter;
 use crate::storage::state_bytes::PIECE_BYTES;
 
-/// Size of the parts in which a snapshot is sent. One is in flight at a time, so entries of other groups wait little.
-const PART_BYTES: u64 = 512 << 10;
+/// Maximum size of a snapshot that a transfer holds in memory. Such snapshots have their own limit, so they do not wait for large ones.
+pub(crate) const SMALL_BYTES_MAX: u64 = 512 << 10;
+/// Bytes at the beginning of a snapshot that are sure to include its [`SnapshotPosition`].
+const POSITION_BYTES_MAX: usize = 16 << 10;
 
-/// The file of a snapshot that is being sent. It stays readable when a newer snapshot replaces it.
-pub(crate) struct OutgoingFile {
-    pub(crate) reader: SnapshotReader<HostDirectory>,
-    pub(crate) _permit: OwnedSemaphorePermit,
+/// A snapshot file that a transfer reads. It stays readable when a newer snapshot replaces it.
+///
+/// The sender's permits end with the file, and not with the response. That waits for the peer's state machine, which may take any time.
+pub(crate) struct SourceFile {
+    /// Its drop also wakes the driver, which passes the permits on.
+    data: DropOnWorker<(SourceData, Vec<OwnedSemaphorePermit>)>,
+    length: u64,
+    checksum: u32,
 }
 
-impl OutgoingFile {
-    /// Reads the next part, which begins at `offset`. Returns the file too, unless that part is the last.
-    ///
-    /// The read of the last part fails if any part was damaged, so the peer never completes such a snapshot. The permit ends with the file:
-    /// the last response waits for the peer's state machine, which may take any time.
-    pub(crate) fn next_part(mut self, offset: u64) -> Result<(Bytes, Option<Self>), LogError> {
-        let left = self.reader.data_len().saturating_sub(offset);
-        let mut part = vec![0; left.min(PART_BYTES) as usize];
-        self.reader.read_exact(&mut part).map_err(|error| self.reader.classify(&error))?;
-        Ok((part.into(), (left > PART_BYTES).then_some(self)))
+enum SourceData {
+    Small(Vec<u8>),
+    Large(SnapshotReader<HostDirectory>),
+}
+
+impl SourceFile {
+    /// Opens and verifies the snapshot of a replica. Also returns its last entry.
+    pub(crate) fn open(
+        setup: &Setup,
+        key: Key,
+        permits: Vec<OwnedSemaphorePermit>,
+        dropped: DropQueue,
+    ) -> Result<(Self, Option<LogId>), ReplicaFailure> {
+        let mut reader = setup
+            .snapshots
+            .reader(key)?
+            .ok_or(ReplicaFailure::Damage("its snapshot is missing".to_owned()))?;
+        let (mut start, length, checksum) = (Vec::new(), reader.data_len(), reader.data_crc());
+        let is_small = length <= SMALL_BYTES_MAX;
+        let wanted = if is_small { length } else { POSITION_BYTES_MAX as u64 };
+        reader.by_ref().take(wanted).read_to_end(&mut start).map_err(|error| reader.classify(&error))?;
+        let last = SnapshotPosition::of(&start)?.applied;
+        let data = if is_small { SourceData::Small(start) } else { SourceData::Large(reader) };
+        Ok((Self { data: DropOnWorker::new((data, permits), dropped), length, checksum }, last))
+    }
+
+    fn new(reader: SnapshotReader<HostDirectory>, dropped: DropQueue) -> Self {
+        let (length, checksum) = (reader.data_len(), reader.data_crc());
+        Self { data: DropOnWorker::new((SourceData::Large(reader), Vec::new()), dropped), length, checksum }
     }
 }
 
-/// The temporary file of a snapshot that is being received. It is created by the first write, and removed when this is dropped.
+impl SnapshotSource for SourceFile {
+    fn length(&self) -> u64 {
+        self.length
+    }
+
+    /// With the checksum from when the file was verified, later damage fails the transfer. The next attempt to open it begins the repair.
+    fn checksum(&self) -> Option<u32> {
+        Some(self.checksum)
+    }
+
+    fn read_at(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let read = match &self.data.get_mut().ok_or(io::ErrorKind::NotFound)?.0 {
+            SourceData::Small(bytes) => bytes.get(offset as usize..).unwrap_or_default().read(buffer)?,
+            SourceData::Large(reader) => reader.read_at(buffer, offset)?,
+        };
+        if read == buffer.len() { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    }
+}
+
+/// The files with which one replica receives snapshots.
+#[derive(Clone)]
+pub(crate) struct ReplicaFiles {
+    pub(crate) setup: Setup,
+    pub(crate) group: GroupId,
+    pub(crate) key: Key,
+    /// Disk space that a received snapshot will free, in bytes.
+    pub(crate) replaced: u64,
+    /// Permits to keep the file of a received snapshot open.
+    pub(crate) permits: Arc<Semaphore>,
+    pub(crate) dropped: DropQueue,
+}
+
+impl ReplicaFiles {
+    /// Begins to receive a snapshot, whose `length` may be unknown. `None` if too many files are open. Does not block.
+    pub(crate) fn begin(self, length: Option<u64>) -> Option<DropOnWorker<IncomingFile>> {
+        let is_small = length.is_some_and(|length| length <= SMALL_BYTES_MAX);
+        let permit = if is_small { None } else { Some(self.permits.clone().try_acquire_owned().ok()?) };
+        let dropped = self.dropped.clone();
+        Some(DropOnWorker::new(
+            IncomingFile { files: self, length, start: Vec::new(), writer: None, permit },
+            dropped,
+        ))
+    }
+
+    /// Logs an error, and returns it as the sender gets it.
+    fn reported(&self, error: io::Error) -> io::Error {
+        match SnapshotWriteError::reported(self.group, &error) {
+            SnapshotWriteError::NoSpace => io::Error::new(io::ErrorKind::StorageFull, SNAPSHOT_NO_SPACE),
+            SnapshotWriteError::Other => error,
+        }
+    }
+}
+
+impl SnapshotFiles for ReplicaFiles {
+    type Data = DropOnWorker<IncomingFile>;
+    type Source = SourceFile;
+    type Sink = DropOnWorker<IncomingFile>;
+
+    fn open(&self, _data: &Self::Data) -> io::Result<SourceFile> {
+        Err(invalid("a snapshot that was only received cannot be sent"))
+    }
+
+    fn create(&self, _from: &str, length: u64) -> io::Result<Self::Sink> {
+        // The driver has checked the space for a small one.
+        if length > SMALL_BYTES_MAX {
+            check_space(&self.setup, 0, length, self.replaced).map_err(|error| self.reported(error))?;
+        }
+        self.clone()
+            .begin(Some(length))
+            .ok_or_else(|| io::Error::other("too many snapshots are being received"))
+    }
+
+    fn own(&self, _length: u64) -> io::Result<Option<SourceFile>> {
+        Ok(self.setup.snapshots.reader(self.key)?.map(|reader| SourceFile::new(reader, self.dropped.clone())))
+    }
+
+    fn salvage(&self, mut unfinished: Self::Sink) -> io::Result<Option<SourceFile>> {
+        let Some(IncomingFile { writer: Some(writer), length, .. }) = unfinished.take() else {
+            return Ok(None);
+        };
+        // The next snapshot has about the same size. If it needs this space, free it now: a `SourceFile` would do so too late.
+        check_space(&self.setup, 0, length.unwrap_or(0), self.replaced)?;
+        Ok(Some(SourceFile::new(writer.finish_unnamed()?, self.dropped.clone())))
+    }
+}
+
+/// A snapshot that is being received. Its temporary file is created by the first write, and removed when this is dropped.
 pub(crate) struct IncomingFile {
-    key: Key,
-    /// Disk space that this snapshot will free, in bytes.
-    replaced: u64,
+    files: ReplicaFiles,
+    length: Option<u64>,
+    /// The first bytes; of a small snapshot, all.
+    start: Vec<u8>,
     writer: Option<SnapshotWriter<HostDirectory>>,
-    _permit: Option<OwnedSemaphorePermit>,
+    /// `None` for a small snapshot.
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl IncomingFile {
-    /// Does not block. The permit is needed if the file stays open between two jobs.
-    pub(crate) fn new(key: Key, replaced: u64, permit: Option<OwnedSemaphorePermit>) -> Self {
-        Self { key, replaced, writer: None, _permit: permit }
+    /// Does not block.
+    pub(crate) fn position(&self) -> io::Result<SnapshotPosition> {
+        SnapshotPosition::of(&self.start).map_err(invalid)
     }
 
-    pub(crate) fn append(mut self, setup: &Setup, part: &[u8]) -> io::Result<Self> {
-        self.writer = Some(self.write(setup, part)?);
-        Ok(self)
+    /// Replaces the snapshot of the replica.
+    pub(crate) fn publish(mut self) -> io::Result<SnapshotReader<HostDirectory>> {
+        let writer = self.writer.take().map_or_else(|| self.create(&self.start), Ok)?;
+        Ok(writer.finish()?)
     }
 
-    /// Adds the last part, and replaces the snapshot of the replica.
-    pub(crate) fn finish(mut self, setup: &Setup, part: &[u8]) -> io::Result<SnapshotReader<HostDirectory>> {
-        Ok(self.write(setup, part)?.finish()?)
-    }
-
-    fn write(&mut self, setup: &Setup, part: &[u8]) -> io::Result<SnapshotWriter<HostDirectory>> {
-        let mut writer = match self.writer.take() {
-            // The driver has checked the space for the first part.
-            None => setup.snapshots.create(self.key, part.len() as u64)?,
-            Some(writer) => check_space(setup, writer.data_len(), part, self.replaced).map(|()| writer)?,
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.permit.is_none() {
+            return self.start.write_all(bytes);
+        }
+        self.start.extend(bytes.iter().take(POSITION_BYTES_MAX - self.start.len()));
+        // The leader may run a newer version. Refuse its format now, and not after the whole transfer.
+        if self.start.len() == POSITION_BYTES_MAX {
+            self.position()?;
+        }
+        let Some(writer) = &mut self.writer else {
+            return self.create(bytes).map(|writer| self.writer = Some(writer));
         };
-        writer.write_all(part).map(|()| writer)
+        check_space(&self.files.setup, writer.data_len(), bytes.len() as u64, self.files.replaced)?;
+        writer.write_all(bytes)
+    }
+
+    fn create(&self, first: &[u8]) -> io::Result<SnapshotWriter<HostDirectory>> {
+        let mut writer = self.files.setup.snapshots.create(self.files.key, first.len() as u64)?;
+        writer.write_all(first).map(|()| writer)
+    }
+}
+
+impl SnapshotSink for DropOnWorker<IncomingFile> {
+    type Data = Self;
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let file = self.get_mut().ok_or(io::ErrorKind::NotFound)?;
+        file.append(bytes).map_err(|error| file.files.reported(error))
+    }
+
+    /// The file is made durable only after the core has accepted it.
+    fn finish(self) -> io::Result<Self> {
+        Ok(self)
     }
 }
 
@@ -86,7 +227,7 @@ pub(crate) fn store(
     frozen.write_snapshot(ChunkWriter(|piece: &[u8]| {
         let end = writer.data_len().saturating_add(piece.len() as u64);
         if expected.is_none() && end - checked >= PIECE_BYTES as u64 {
-            check_space(setup, writer.data_len(), piece, 0)?;
+            check_space(setup, writer.data_len(), piece.len() as u64, 0)?;
             checked = end;
         }
         writer.write_all(piece)
@@ -104,8 +245,8 @@ pub(crate) fn measure(frozen: FrozenReplica) -> io::Result<u64> {
     Ok(bytes)
 }
 
-fn check_space(setup: &Setup, written: u64, piece: &[u8], replaced: u64) -> io::Result<()> {
-    if setup.log.has_space_for_stream(written.saturating_add(piece.len() as u64), written, replaced) {
+fn check_space(setup: &Setup, written: u64, more: u64, replaced: u64) -> io::Result<()> {
+    if setup.log.has_space_for_stream(written.saturating_add(more), written, replaced) {
         return Ok(());
     }
     Err(io::Error::new(

@@ -116,6 +116,7 @@ pub struct Limits {
     /// accepts only commands that [free space](crate::StateMachine::frees_space).
     pub group_bytes: u64,
     /// Maximum snapshots that are written at once, and maximum ones that are sent. Twice as many may arrive. The default is 4.
+    /// At most two go to the same node. Those known to have at most 512 KiB do not count; 16 of them go to each node.
     pub snapshots: usize,
     /// Maximum threads for state machines. A slow group occupies one of them. The default is 64.
     pub workers: usize,
@@ -245,7 +246,7 @@ pub struct Counters {
     pub messages_sent: u64,
     /// Snapshots that it wrote.
     pub snapshots_built: u64,
-    /// Snapshots that it sent.
+    /// Its attempts to send a snapshot, also those that were refused.
     pub snapshots_sent: u64,
     /// Snapshots that it received.
     pub snapshots_installed: u64,

@@ -16,6 +16,9 @@ use crate::state::command::{ApplyReply, decode_first};
 /// The version of the messages.
 pub(crate) const PROTOCOL: u8 = 1;
 
+/// The message of the transport's error `NotStored` that stands for [`ReplicaResponse::NO_SPACE`]. Senders compare it, so it cannot change.
+pub(crate) const SNAPSHOT_NO_SPACE: &str = "the disk of the groups lacks the space";
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LinkRequest {
     /// Repeats the last heartbeat of each group in the coalesced set of this stream. See `replica/heartbeats.rs`.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_grpc::{CallHandler, CallRefusal, Caller, FrameStream, Lane};
+use quorate_grpc::{CallHandler, CallRefusal, Caller, FrameStream, IncomingSnapshot, Lane};
 
 use crate::cluster::peers::{PurgeWatermark, Redirect, Topic};
 use crate::cluster::type_exchange;
@@ -118,6 +118,12 @@ impl CallHandler for PeerCallHandler {
         let from =
             caller.peer.node_id.parse().map_err(|_| refusal("only members may open a frame stream"))?;
         self.group()?.peers.dispatch_frame_stream(from, kind, lane, stream)
+    }
+
+    fn accept_snapshot(&self, snapshot: IncomingSnapshot) {
+        if let Ok(group) = self.group() {
+            group.peers.dispatch_snapshot(snapshot);
+        }
     }
 }
 

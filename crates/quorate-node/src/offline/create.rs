@@ -95,8 +95,8 @@ fn create_in<S: StateMachine>(
     let position = AppliedPosition { applied: Some(last), members, ..AppliedPosition::default() };
     for (identity, _) in &identities {
         let dir = member_dir(dir, identity.node_id());
-        let state = FrozenState::new(position.clone(), state.freeze());
-        let written = write_snapshot(&dir.join(SNAPSHOTS), state)
+        let freeze = || FrozenState::new(position.clone(), state.freeze());
+        let written = write_snapshot(&dir.join(SNAPSHOTS), &**state, freeze)
             .and_then(|()| create_log(HostDirectory::open(dir.join(LOG))?, None))
             .and_then(|()| identity.mark_parts())
             .and_then(|()| identity.adopt(cluster, false));

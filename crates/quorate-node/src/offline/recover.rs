@@ -224,7 +224,9 @@ fn prepare<S: StateMachine>(
     replay(dir, &mut stopped, &replicated, u64::MAX)?;
     let last = begin_new_log(&state, &replicated, plan.id, plan.member.clone(), plan.end)?;
     let identity = close(stopped).and_then(|identity| {
-        write_snapshot(&DirectoryPart::Snapshots.next(dir)?, replicated.freeze())?;
+        write_snapshot(&DirectoryPart::Snapshots.next(dir)?, &*replicated.application, || {
+            replicated.freeze()
+        })?;
         // A node may apply an entry before it has stored it, so a fleet's recovered catalog may lack a replica that is here. This marker
         // makes the next start save such a replica in a file before it deletes it, unless other replicas have its entries.
         join_file::begin_return(dir)?;

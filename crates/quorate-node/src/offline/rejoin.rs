@@ -74,7 +74,9 @@ pub(crate) fn rejoin<S: StateMachine>(
     replicated.move_to(position);
     let identity = close(stopped).and_then(|identity| {
         let snapshots = DirectoryPart::Snapshots.next(dir)?;
-        applied.map_or(Ok(()), |_| write_snapshot(&snapshots, replicated.freeze()))?;
+        applied.map_or(Ok(()), |_| {
+            write_snapshot(&snapshots, &*replicated.application, || replicated.freeze())
+        })?;
         write_log(dir, applied, &identity)?;
         join_file::set_joining(dir, true)?;
         // Makes the node save a replica that the recovered catalog does not list before it deletes it, unless others have its entries.

@@ -101,7 +101,8 @@ pub fn restore<S: StateMachine>(
         let log = HostDirectory::open(dir.join(LOG)).map_err(failed)?;
         // The node leads in a later term than this one.
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
-        write_snapshot(&dir.join(SNAPSHOTS), replicated.freeze()).map_err(failed)?;
+        write_snapshot(&dir.join(SNAPSHOTS), &*replicated.application, || replicated.freeze())
+            .map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         commands.iter().try_for_each(|record| record.write(dir)).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
 
 use crate::api::member::EntryId;
 use crate::api::time::Time;
@@ -69,7 +69,7 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// The digest of what a client [requested](StateMachine::requested) with a command. `None` if it is not compared.
     fn requested(&self, command: &LogCommand) -> Option<u64>;
 
-    /// Lets a state with serde's traits stream its snapshots.
+    /// Lets a state with serde's traits write its snapshots without a buffer.
     fn set_scratch(&self, _scratch: Arc<Scratch>) {}
 
     /// Freezes the current state for a snapshot.
@@ -167,7 +167,7 @@ pub struct ApplicationState<S> {
     /// The index of the last command. It changes only under the lock.
     index: AtomicU64,
     uses_time: bool,
-    scratch: OnceLock<Arc<Scratch>>,
+    scratch: Mutex<Option<Arc<Scratch>>>,
 }
 
 impl<S> fmt::Debug for ApplicationState<S> {
@@ -183,7 +183,7 @@ impl<S: StateMachine> ApplicationState<S> {
             uses_time: machine.uses_time(),
             machine: RwLock::new(machine),
             index: 0.into(),
-            scratch: OnceLock::new(),
+            scratch: Mutex::default(),
         })
     }
 
@@ -295,11 +295,12 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn set_scratch(&self, scratch: Arc<Scratch>) {
-        self.scratch.get_or_init(|| scratch);
+        *self.scratch.lock().unwrap_or_else(PoisonError::into_inner) = Some(scratch);
     }
 
     fn freeze(&self) -> WriteSnapshot {
-        self.freeze_with(self.scratch.get().cloned())
+        let scratch = self.scratch.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.freeze_with(scratch)
     }
 
     fn freeze_with(&self, scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
@@ -333,9 +334,8 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn install(&self, input: &mut dyn Read) -> io::Result<()> {
-        let read = if self.scratch.get().is_some() { S::read_snapshot_streamed } else { S::read_snapshot };
         // Nothing else changes the state now: the library's task for the state machine waits here.
-        let machine = unpanicked(|| read(&self.read(), input)).map_err(|panic| {
+        let machine = unpanicked(|| self.read().read_snapshot(input)).map_err(|panic| {
             let cause = format!("the state machine panicked while it read a snapshot: {panic}");
             io::Error::new(io::ErrorKind::InvalidData, cause)
         })??;

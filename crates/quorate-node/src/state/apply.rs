@@ -14,7 +14,7 @@ use futures_util::{Stream, StreamExt as _};
 use quorate::storage::{EntryResponder, RaftLogReader, RaftSnapshotBuilder, RaftStateMachine};
 use quorate::type_config::TypeConfigExt as _;
 use quorate::{Instant as _, OptionalSend, Snapshot, SnapshotMeta};
-use quorate_log::{Directory, LogStoreReader};
+use quorate_log::{Directory, LogError, LogStoreReader};
 
 use crate::state::audit::Audited as _;
 use crate::state::command::invalid;
@@ -138,7 +138,13 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
                 };
                 replicated.replace(on_disk, expected, state)?;
                 snapshots.forget_growth();
-                return snapshots.clear();
+                // The next start removes files that are left.
+                return snapshots.clear().or_else(|error| {
+                    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+                        Some(LogError::Shortage { .. }) => Ok(()),
+                        _ => Err(error),
+                    }
+                });
             }
             // Store the snapshot first: once this returns, the library deletes the log entries that it covers.
             let stored = snapshots.keep(snapshot)?;

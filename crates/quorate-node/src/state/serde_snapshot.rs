@@ -1,7 +1,7 @@
 //! The snapshot of a state with serde's traits: the number of a [`Format`], and the state in that format. Functions block.
 //!
-//! The format comes first, and depends on whether the state decodes to the same value. So the bytes are needed twice. A single node keeps
-//! them in memory, which is fastest. The groups of a fleet share the memory of their node, and use a temporary file.
+//! The format comes first, and depends on whether the state decodes to the same value. So the bytes are needed twice. A node keeps
+//! them in a temporary file. A direct call of `write_snapshot` has no disk, and keeps them in memory.
 //!
 //! A pipe from the encoder to the decoder would need neither. But both run code of the application, and deadlock if that shares a lock.
 
@@ -18,7 +18,7 @@ use crate::state::command::{Format, invalid};
 use crate::state::fingerprint::fingerprint;
 use crate::state::stream::{read_checked, write_checked};
 
-/// Size below which a streamed state is decoded from a buffer all the same, in bytes.
+/// Size below which a state is decoded from a buffer, which is faster, in bytes.
 const BUFFERED_BYTES_MAX: u64 = 1 << 20;
 
 /// Stores what its argument writes, and returns two readers of these bytes.
@@ -50,14 +50,13 @@ pub(super) fn write<S: Serialize + DeserializeOwned>(
     }
 }
 
-pub(super) fn read<S: DeserializeOwned>(input: &mut dyn Read, is_streamed: bool) -> io::Result<S> {
+pub(super) fn read<S: DeserializeOwned>(input: &mut dyn Read) -> io::Result<S> {
     let mut number = Vec::new();
     input.take(1).read_to_end(&mut number)?;
     let number = number.first().ok_or_else(|| invalid("the snapshot holds no state"))?;
     let format = Format::numbered(*number)
         .ok_or_else(|| invalid(format!("the state has format {number}, which this version does not read")))?;
-    decode(format, input, if is_streamed { BUFFERED_BYTES_MAX } else { u64::MAX })?
-        .map_err(|cause| invalid(format!("the state cannot be read: {cause}")))
+    decode(format, input)?.map_err(|cause| invalid(format!("the state cannot be read: {cause}")))
 }
 
 /// Writes a state if it decodes to the same value. The outer error is one of the disk, and must not lead to another format.
@@ -102,21 +101,15 @@ fn spool_checked<S: Serialize + DeserializeOwned>(
         })
     })?;
     Ok(match encoded {
-        Ok(()) => format
-            .check_decoded::<S>(original, decode(format, &mut first, BUFFERED_BYTES_MAX)?)
-            .map(|()| second),
+        Ok(()) => format.check_decoded::<S>(original, decode(format, &mut first)?).map(|()| second),
         Err(cause) => Err(cause),
     })
 }
 
 /// The outer error is that of `input`.
-fn decode<S: DeserializeOwned>(
-    format: Format,
-    input: &mut dyn Read,
-    buffered_max: u64,
-) -> io::Result<Result<S, String>> {
+fn decode<S: DeserializeOwned>(format: Format, input: &mut dyn Read) -> io::Result<Result<S, String>> {
     let mut bytes = Vec::new();
-    if (input.take(buffered_max).read_to_end(&mut bytes)? as u64) < buffered_max {
+    if (input.take(BUFFERED_BYTES_MAX).read_to_end(&mut bytes)? as u64) < BUFFERED_BYTES_MAX {
         return Ok(format.decode(&bytes));
     }
     read_checked(bytes.chain(input), |input| decode_stream(format, input))
@@ -132,8 +125,7 @@ fn decode_stream<S: DeserializeOwned>(format: Format, input: &mut dyn Read) -> R
         let state = S::deserialize(BorrowingJson(&mut json, &RefCell::new(arena)));
         return state.and_then(|state| json.end().map(|()| state)).map_err(|error| error.to_string());
     }
-    let mut decoder =
-        postcard::Deserializer::from_flavor(PostcardInput { input, arena, scratch: Vec::new() });
+    let mut decoder = postcard::Deserializer::from_flavor(PostcardInput { input, arena, buffer: Vec::new() });
     let state = S::deserialize(&mut decoder).map_err(|error| error.to_string())?;
     match decoder.finalize().map_err(|error| error.to_string())? {
         0 => Ok(state),

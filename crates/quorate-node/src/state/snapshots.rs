@@ -43,7 +43,7 @@ const LARGE_BYTES: u64 = 64 * 1024 * 1024;
 /// Before another large snapshot is taken, the log must grow by the size of the newest one, divided by this.
 const GROWTH_DIVISOR: u64 = 4;
 
-/// Free space in bytes that files for transfers leave to the log, if the state is on another disk.
+/// Free space in bytes that temporary files leave to the log.
 const LOG_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The snapshots of a node, in a directory of their own.
@@ -92,6 +92,10 @@ struct LogGrowth {
     failure: Option<String>,
     /// Whether the last snapshot failed because a state on disk lacked free space.
     lacks_space: bool,
+    /// Whether the snapshot in progress has a spool on the disk.
+    has_spool: bool,
+    /// Such a snapshot has run out of space that seemed free, as under a quota. It may fit alone, so later ones spool in memory.
+    avoids_spool: bool,
 }
 
 /// A durable snapshot, and its log position.
@@ -222,7 +226,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     pub(crate) fn begin_build(&self) {
         let mut growth = self.growth();
         growth.in_build = Some(growth.bytes);
-        growth.has_received = false;
+        (growth.has_received, growth.has_spool) = (false, false);
     }
 
     pub(crate) fn is_building(&self) -> bool {
@@ -235,6 +239,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         growth.bytes = growth.bytes.saturating_sub(covered.unwrap_or(0));
         growth.failure = failure.map(ToString::to_string);
         growth.lacks_space = failure.is_some_and(NoSpaceYet::is_in);
+        growth.avoids_spool |= growth.has_spool && failure.is_some_and(is_lack_of_space);
         drop(growth);
         // Frees the space of a file that is of no more use.
         drop(self.sent());
@@ -307,6 +312,20 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         let SnapshotSizes { newest, older, unfinished, .. } = self.store.sizes();
         let next = newest.saturating_add(self.growth().bytes);
         next.saturating_sub(older).saturating_sub(unfinished)
+    }
+
+    /// Whether the spool of a snapshot may grow to `bytes` bytes, of which `written` are on the disk. Blocks.
+    pub(crate) fn has_space_for_spool(&self, bytes: u64, written: u64) -> bool {
+        let free = self.store.directory().free().unwrap_or(u64::MAX).saturating_add(written);
+        // The spool, the snapshot, and the margin below which `storage/space.rs` stops keeping log for other members.
+        let (copies, growth) = (bytes.max(self.state_bytes()).saturating_mul(4), self.growth());
+        !growth.avoids_spool && free >= copies.saturating_add(growth.bytes).saturating_add(LOG_RESERVE_BYTES)
+    }
+
+    /// Creates the file of a spool. Blocks.
+    pub(crate) fn create_spool(&self) -> Result<SnapshotWriter<D>, LogError> {
+        self.growth().has_spool = true;
+        self.store.create(&[])
     }
 
     fn growth(&self) -> MutexGuard<'_, LogGrowth> {
@@ -671,7 +690,7 @@ mod tests {
         }
     }
 
-    fn written(snapshots: &NodeSnapshots, index: u64) -> SnapshotWriter<HostDirectory> {
+    fn written<D: Directory>(snapshots: &NodeSnapshots<NodeConfig, D>, index: u64) -> SnapshotWriter<D> {
         let header = encode(&position(index)).unwrap();
         let mut writer = snapshots.begin().unwrap();
         writer.write_all(&1u32.to_le_bytes()).unwrap();
@@ -697,6 +716,25 @@ mod tests {
         let received = SnapshotSink::finish(receiving).unwrap();
         disk.set_capacity(Some(0));
         assert_eq!(snapshots.keep(received).unwrap().position.applied, position(7).applied);
+    }
+
+    #[test]
+    fn a_snapshot_received_whole_is_installed_without_file_descriptors() {
+        let disk = SimDisk::new(1);
+        let open = || NodeSnapshots::<NodeConfig, _>::open(disk.clone()).unwrap();
+        let snapshots = open();
+        let received = written(&snapshots, 9);
+        for index in 1..5 {
+            snapshots.publish(written(&snapshots, index), &position(index)).unwrap();
+        }
+        disk.set_out_of_descriptors(true);
+        snapshots.keep(SnapshotFile::Received(Box::new(received))).unwrap();
+        disk.set_out_of_descriptors(false);
+        // A full disk removes all snapshots but the newest.
+        let mut next = written(&snapshots, 10);
+        disk.set_capacity(Some(0));
+        next.write_all(&vec![0; 1 << 20]).unwrap_err();
+        assert_eq!(open().newest().unwrap().position, position(9));
     }
 
     #[test]

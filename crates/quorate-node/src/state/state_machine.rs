@@ -291,7 +291,17 @@ pub trait StateMachine: Snapshot {
 /// because the keys of a map are not text, it is written in postcard, to which no field can be added. If the state does
 /// not decode to the same state, no snapshot is stored: the log is kept instead, and an error is logged.
 ///
-/// This takes time, and memory for two more copies. For a large state, implement this trait with a
+/// That check takes time, and memory for two more copies of the state. Above 1 MiB, the encoded bytes pass through a temporary file, so
+/// they are written twice. They stay in memory in these cases:
+///
+/// - The disk lacks a reserve and about five times the size of this snapshot or of the previous one, or cannot create the file.
+/// - A snapshot with such a file has hit a disk quota. A single node then uses none until it starts again.
+/// - Your own code calls `write_snapshot`, for example for a part of its state.
+///
+/// The decoder buffers one string at a time. It also keeps each string that a `Deserialize` may borrow: those of types other than
+/// `String`, and within `flatten`, `untagged` and `tag`. The sessions and keys of clients are encoded in one buffer.
+///
+/// For a large state, implement this trait with a
 /// [`Frozen`](Self::Frozen) type that is cheap to create, such as a persistent map.
 ///
 /// ```
@@ -374,12 +384,6 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
         Self::write_snapshot(frozen, out)
     }
 
-    /// As [`read_snapshot`](Self::read_snapshot), without a buffer for all of `input`.
-    #[doc(hidden)]
-    fn read_snapshot_streamed(&self, input: &mut dyn io::Read) -> io::Result<Self> {
-        self.read_snapshot(input)
-    }
-
     /// Writes the bytes by which members [compare their states](crate::docs::divergence). By default, that is the snapshot.
     ///
     /// Implement this if the snapshots of equal states differ by more than their order, for example by a date or by compression.
@@ -445,15 +449,11 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<S> {
-        serde_snapshot::read(input, false)
+        serde_snapshot::read(input)
     }
 
     fn write_snapshot_streamed(frozen: S, out: &mut dyn io::Write, scratch: &Scratch) -> io::Result<()> {
         serde_snapshot::write(&frozen, out, Some(scratch))
-    }
-
-    fn read_snapshot_streamed(&self, input: &mut dyn io::Read) -> io::Result<S> {
-        serde_snapshot::read(input, true)
     }
 }
 

@@ -3,15 +3,18 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use quorate::vote::RaftVote as _;
 use quorate_log::{Codec, Directory as _, LogError, LogStore, Options, Postcard};
 
 use crate::api::error::{StartError, is_lack_of_space};
+use crate::state::application::UntypedStateMachine;
 use crate::state::header::FrozenState;
 use crate::state::raft_types::{LogId, NodeConfig, Vote};
 use crate::state::snapshots::NodeSnapshots;
+use crate::storage::spool::Spool;
 use quorate_host::HostDirectory;
 
 /// Minimum number of log segments that fit into the free disk space, unless commands need larger segments.
@@ -71,10 +74,23 @@ pub(crate) fn encoded_vote(last: LogId) -> io::Result<Vec<u8>> {
     <Postcard as Codec<NodeConfig>>::encode_vote(&vote)
 }
 
-/// Writes a snapshot to this directory.
-pub(crate) fn write_snapshot(dir: &Path, state: FrozenState) -> io::Result<()> {
-    let snapshots = <NodeSnapshots>::open(HostDirectory::open(dir)?)?;
-    let (mut writer, position) = (snapshots.begin()?, state.position.clone());
-    state.write(&mut writer)?;
-    snapshots.publish(writer, &position).map(drop)
+/// Writes the snapshot that `freeze` takes of `application` to this directory.
+pub(crate) fn write_snapshot(
+    dir: &Path,
+    application: &dyn UntypedStateMachine,
+    freeze: impl Fn() -> FrozenState,
+) -> io::Result<()> {
+    let snapshots = Arc::new(<NodeSnapshots>::open(HostDirectory::open(dir)?)?);
+    let write = |spool: Spool| {
+        application.set_scratch(spool.scratch());
+        let (mut writer, state) = (snapshots.begin()?, freeze());
+        let position = state.position.clone();
+        state.write(&mut writer)?;
+        snapshots.publish(writer, &position).map(drop)
+    };
+    match write(Spool::with_disk(Arc::downgrade(&snapshots))) {
+        // The free space does not show a quota, and the snapshot alone may fit.
+        Err(error) if is_lack_of_space(&error) => write(Spool::default()),
+        written => written,
+    }
 }

@@ -31,6 +31,7 @@ use crate::storage::log::{at_once, create_log, log_options, refusal, unusable, u
 use crate::storage::log_only;
 use crate::storage::replace::{self, DirectoryPart};
 use crate::storage::space::{NodeFolders, Space};
+use crate::storage::spool::Spool;
 use crate::storage::state_folders::{self, STATE, StateFolders};
 use crate::storage::vote_copy;
 use quorate_host::HostDirectory;
@@ -174,6 +175,7 @@ impl NodeStorage {
         let snapshots = snapshots.of(&replicated, directory.clone(), reaches);
         let folders = NodeFolders { log: log_folder, snapshots: directory, states };
         let (space, snapshots) = Space::new(log.log().clone(), folders, snapshots, options.log_bytes_min);
+        replicated.application.set_scratch(Spool::with_disk(Arc::downgrade(&snapshots)).scratch());
         let is_only_voter = quarantine::others(&options.data_dir).is_some_and(|others| others.is_empty());
         Ok(Self { replicated, log, snapshots, space: Arc::new(space), is_only_voter })
     }

@@ -49,7 +49,13 @@ impl Program {
         loop {
             let reason =
                 match Fleet::start_with(self.builder(machine, &members), self.limits, Ledger::new).await {
-                    Ok(fleet) => serve(fleet, &mut jobs).await,
+                    Ok(fleet) => {
+                        // One machine stands for a node of release acaaaa0.
+                        if machine == 4 {
+                            fleet.refuse_snapshot_streams();
+                        }
+                        serve(fleet, &mut jobs).await
+                    }
                     Err(StartError::Stopped(reason)) => reason,
                     Err(StartError::NoSpace { .. }) => return Ok(()),
                     Err(_) if record::faults(|faults| faults.of(machine).lacks_descriptors) => return Ok(()),

@@ -17,7 +17,7 @@ use crate::fleet::extras::{GroupExtras, SavedState};
 use crate::fleet::spool::{EncodedState, Spool};
 use crate::fleet::types::{GroupId, Placement};
 use crate::offline::restore::read_for_import;
-use crate::state::application::{ApplicationState, UntypedStateMachine as _};
+use crate::state::application::ApplicationState;
 use crate::state::fingerprint::mix;
 use crate::state::state_machine::StateMachine;
 use crate::state::stream::write_checked;
@@ -70,7 +70,6 @@ impl DividedBackup {
         mut spool: Spool,
     ) -> Result<Self, BackupError> {
         let (scratch, empty) = (spool.scratch(), ApplicationState::new(empty));
-        empty.set_scratch(scratch.clone());
         let (state, info, old, time_and_date) = read_for_import(file, empty)?;
         // A snapshot that was copied from a data directory has no cluster id.
         let (cluster_id, index) = (info.cluster_id.unwrap_or(ClusterId(0)), info.index);

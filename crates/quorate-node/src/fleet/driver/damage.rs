@@ -25,6 +25,7 @@ impl FleetDriver {
     }
 
     pub(super) fn end_replica(&mut self, key: Key, problem: HealthProblem) {
+        self.receptions.remove(&key);
         if let Some(replica) = self.replicas.remove(&key) {
             let (group, generation, replica_id) = (replica.group, replica.generation, replica.replica_id());
             let snapshot_bytes = replica.snapshot_bytes();

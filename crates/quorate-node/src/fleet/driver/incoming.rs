@@ -15,9 +15,6 @@ use crate::fleet::catalog::locations;
 use crate::fleet::links::{NetworkEvent, PendingRequest, ResponseTarget, StreamId};
 use crate::fleet::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest, ReplicaResponse, messages};
 
-/// Leases after which a snapshot is given up whose next part does not arrive. Its sender may have lost its leadership.
-const RECEPTION_LEASES_MAX: u32 = 10;
-
 /// A message that heartbeats may overtake.
 pub(super) enum Deferred {
     Request(StreamId, LinkRequest),
@@ -55,6 +52,17 @@ impl FleetDriver {
                 }),
                 None => self.end_link(node),
             },
+            NetworkEvent::SnapshotBegun(snapshot) => self.begin_reception(*snapshot),
+            NetworkEvent::SnapshotReceived(key, vote, file, response) => {
+                let requester = self.context.links.register_install(response);
+                self.complete_reception(requester, key, vote, file);
+            }
+            NetworkEvent::SnapshotSent(node, response) => {
+                self.backlog.push_back(Deferred::Response(node, response))
+            }
+            NetworkEvent::PartRead(to, request, transfer) => {
+                self.context.links.send_request(to, *request, PendingRequest::Part(transfer));
+            }
         }
     }
 
@@ -123,22 +131,20 @@ impl FleetDriver {
                             _ => CallOutcome::Lost,
                         });
                     }
+                    Some(PendingRequest::Part(transfer)) => drop(transfer.send(response)),
                     None => {}
                 }
             }
         }
     }
 
-    /// Ends the links and frame streams that are silent, and the snapshots whose parts are missing.
+    /// Ends the links and frame streams that are silent.
     pub(super) fn end_silent(&mut self, lease: Duration) {
-        let now = self.context.now;
         let ticks = lease.as_nanos().checked_div(self.context.setup.options.heartbeat_interval.as_nanos());
         let (links, streams) =
             self.context.links.silent(ticks.and_then(|ticks| ticks.try_into().ok()).unwrap_or(u32::MAX));
         links.into_iter().for_each(|node| self.end_link(node));
         streams.into_iter().for_each(|stream| self.end_stream(stream));
-        self.receptions
-            .retain(|_, reception| now < reception.heard + lease.saturating_mul(RECEPTION_LEASES_MAX));
     }
 
     /// Learns which nodes have joined again under other ids, and drops the link of this node to itself when it has no use.
@@ -177,7 +183,7 @@ impl FleetDriver {
         if let Some(heard) = self.context.links.heard(stream) {
             self.wake_all(|replica, _| replica.lose_stream(stream, heard));
         }
-        self.receptions.retain(|_, reception| reception.requester.stream != stream);
+        self.receptions.retain(|_, reception| !reception.arrives_on(stream));
         self.context.links.close(stream);
     }
 }

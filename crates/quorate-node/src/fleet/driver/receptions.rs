@@ -1,25 +1,205 @@
-//! Receives the parts of snapshots. A worker adds each part to a temporary file, and only then the sender gets its response.
+//! Admits the snapshots that other nodes [send](crate::fleet::transfers), and offers the complete ones to their replicas.
 //!
-//! The last part is written by the job that installs the snapshot. So a snapshot of one part takes one job, and no permit.
+//! The transport receives the data. A replica has a receiver only during a transfer, and for a while after an interrupted one.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Semaphore;
+use quorate_core::Time;
+use quorate_grpc::{
+    IncomingSnapshot, SnapshotInstaller, SnapshotReceiver, SnapshotSink as _, TransportError,
+};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::task::JoinSet;
 
 use super::FleetDriver;
 use crate::fleet::context::{JobResult, SnapshotWriteError};
-use crate::fleet::entry::{Key, Vote};
-use crate::fleet::links::ResponseTarget;
-use crate::fleet::replica::Reception;
-use crate::fleet::replica_state::SnapshotPosition;
+use crate::fleet::entry::{Key, LogId, Vote};
+use crate::fleet::links::{NetworkEvent, ResponseTarget, StreamId};
 use crate::fleet::scheduling::DropOnWorker;
-use crate::fleet::snapshot_files::IncomingFile;
+use crate::fleet::snapshot_files::{IncomingFile, ReplicaFiles, SMALL_BYTES_MAX};
 use crate::fleet::types::Limits;
 use crate::fleet::wire::ReplicaResponse;
 
-/// Snapshots that may arrive at once, for each one that a node may send at once.
+/// Large snapshots that may arrive at once, for each one that a node may send at once.
 const RECEPTIONS_PER_SENDING: usize = 2;
+/// Time for which the data of an interrupted transfer is kept, unless its slot or its disk space is needed.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
+/// Leases after which a snapshot is given up whose next part does not arrive. Its sender may have lost its leadership.
+const PART_LEASES_MAX: u32 = 10;
+
+/// A snapshot that is arriving.
+pub(super) struct Reception {
+    /// Whether it counts for the limit: it is large, and not complete.
+    has_slot: bool,
+    last_progress: Time,
+    route: ReceptionRoute,
+}
+
+enum ReceptionRoute {
+    /// With a task for each transfer. A new one may begin before its predecessor has ended. A complete one has no receiver.
+    Stream(Option<Arc<SnapshotReceiver<ReplicaInstaller, ReplicaFiles>>>, JoinSet<()>),
+    Parts(ReceivedParts),
+}
+
+struct ReceivedParts {
+    /// The request of the latest part.
+    requester: ResponseTarget,
+    vote: Vote,
+    /// The offset of the next part; `None` after the last one.
+    next: Option<u64>,
+    /// `None` while a job writes to it.
+    file: Option<DropOnWorker<IncomingFile>>,
+}
+
+impl Reception {
+    pub(super) fn arrives_on(&self, stream: StreamId) -> bool {
+        matches!(&self.route, ReceptionRoute::Parts(parts) if parts.requester.stream == stream)
+    }
+
+    fn is_interrupted(&mut self) -> bool {
+        let ReceptionRoute::Stream(_, transfers) = &mut self.route else { return false };
+        while transfers.try_join_next().is_some() {}
+        transfers.is_empty()
+    }
+}
+
+/// Passes a complete snapshot from the transport's task to the driver.
+struct ReplicaInstaller {
+    key: Key,
+    events: mpsc::UnboundedSender<NetworkEvent>,
+}
+
+impl SnapshotInstaller for ReplicaInstaller {
+    type Vote = Vote;
+    /// Tells two transfers apart. The replica takes the position from the data.
+    type Meta = Option<LogId>;
+    type Data = DropOnWorker<IncomingFile>;
+    type Response = ReplicaResponse;
+
+    fn supersedes(vote: &Vote, earlier: &Vote) -> bool {
+        earlier <= vote
+    }
+
+    async fn install(
+        &self,
+        vote: Vote,
+        _last: Self::Meta,
+        file: Self::Data,
+    ) -> Result<ReplicaResponse, TransportError> {
+        let (sender, response) = oneshot::channel();
+        let _ = self.events.send(NetworkEvent::SnapshotReceived(self.key, vote, file, sender));
+        Ok(response.await.unwrap_or(ReplicaResponse::Refused))
+    }
+}
 
 impl FleetDriver {
+    pub(super) fn begin_reception(&mut self, snapshot: IncomingSnapshot) {
+        let (key, is_small) = (snapshot.group(), snapshot.length() <= SMALL_BYTES_MAX);
+        let files = match self.admit(key, snapshot.length().min(SMALL_BYTES_MAX), is_small) {
+            Ok(files) => Arc::new(files),
+            Err(refusal) => return snapshot.respond(&refusal),
+        };
+        // A transfer that resumes has a part of its space already.
+        let may_fit = self.receptions.contains_key(&key)
+            || self.context.setup.log.has_space_for_snapshot(snapshot.length(), files.replaced);
+        if !may_fit && self.discard_interrupted() {
+            // The space is free at the next attempt.
+            return snapshot.respond(&ReplicaResponse::Refused);
+        }
+        let (receiver, mut transfers) = match self.receptions.remove(&key).map(|earlier| earlier.route) {
+            Some(ReceptionRoute::Stream(receiver, transfers)) => (receiver, transfers),
+            _ => (None, JoinSet::new()),
+        };
+        let receiver = receiver.unwrap_or_else(|| {
+            let installer = Arc::new(ReplicaInstaller { key, events: self.context.links.snapshot_events() });
+            Arc::new(SnapshotReceiver::new(self.context.inner.peers.transport(), installer, files))
+        });
+        let receiving = receiver.clone();
+        transfers.spawn(async move { receiving.receive(snapshot).await });
+        let route = ReceptionRoute::Stream(Some(receiver), transfers);
+        self.receptions
+            .insert(key, Reception { has_slot: !is_small, last_progress: self.context.now, route });
+    }
+
+    /// Ends a reception, and offers its snapshot.
+    pub(super) fn complete_reception(
+        &mut self,
+        requester: ResponseTarget,
+        key: Key,
+        vote: Vote,
+        file: DropOnWorker<IncomingFile>,
+    ) {
+        // The receiver would repeat its response to the next transfer of this snapshot, also a refusal. So only its tasks go on.
+        match self.receptions.get_mut(&key) {
+            Some(Reception { has_slot, route: ReceptionRoute::Stream(receiver, _), .. }) => {
+                (*has_slot, *receiver) = (false, None)
+            }
+            _ => drop(self.receptions.remove(&key)),
+        }
+        if self.wake(key, |replica, context| replica.offer(context, requester, vote, file)).is_none() {
+            self.context.respond(requester, ReplicaResponse::Refused);
+        }
+    }
+
+    pub(super) fn expire_receptions(&mut self) {
+        let (now, setup) = (self.context.now, &self.context.setup);
+        self.receptions.retain(|_, reception| {
+            if reception.is_interrupted() {
+                return reception.has_slot
+                    && now < reception.last_progress + RESUME_TIMEOUT
+                    && setup.log.has_space();
+            }
+            if matches!(reception.route, ReceptionRoute::Parts(ReceivedParts { file: Some(_), .. })) {
+                return now < reception.last_progress + setup.options.lease.saturating_mul(PART_LEASES_MAX);
+            }
+            reception.last_progress = now;
+            true
+        });
+    }
+
+    /// Discards the interrupted transfers, to free their disk space. Returns whether there were any.
+    pub(super) fn discard_interrupted(&mut self) -> bool {
+        let before = self.receptions.len();
+        self.receptions.retain(|_, it| !(it.has_slot && it.is_interrupted()));
+        self.receptions.len() < before
+    }
+
+    /// Checks that a replica can receive a snapshot of at least `bytes` bytes now.
+    fn admit(&mut self, key: Key, bytes: u64, is_small: bool) -> Result<ReplicaFiles, ReplicaResponse> {
+        let replica = self.replicas.get(&key).filter(|replica| !replica.is_installing());
+        let group = replica.ok_or(ReplicaResponse::Refused)?.group;
+        if !is_small && !self.make_slot(key) {
+            return Err(ReplicaResponse::Refused);
+        }
+        let (context, replaced) = (&self.context, self.replaced_bytes(key));
+        if !context.setup.log.has_space_for_snapshot(bytes, replaced) {
+            self.discard_interrupted();
+            return Err(ReplicaResponse::NO_SPACE);
+        }
+        let (permits, dropped) = (context.receiving.clone(), context.dropped.0.clone());
+        Ok(ReplicaFiles { setup: context.setup.clone(), group, key, replaced, permits, dropped })
+    }
+
+    /// Whether a replica may receive a large snapshot beside the others. Discards the oldest interrupted ones if there are too many.
+    fn make_slot(&mut self, key: Key) -> bool {
+        let (max, mut active, mut interrupted) = (receptions_max(self.context.setup.limits), 0, Vec::new());
+        for (other, reception) in
+            self.receptions.iter_mut().filter(|(other, it)| **other != key && it.has_slot)
+        {
+            match reception.is_interrupted() {
+                true => interrupted.push((reception.last_progress, *other)),
+                false => active += 1,
+            }
+        }
+        interrupted.sort_unstable();
+        interrupted.iter().rev().skip(max).for_each(|(_, other)| drop(self.receptions.remove(other)));
+        active < max
+    }
+
+    // --- Parts.
+
     /// Adds a part to the snapshot for a replica, if it continues what the same leader has sent on the same stream.
     pub(super) fn take_part(
         &mut self,
@@ -29,84 +209,66 @@ impl FleetDriver {
         part: Bytes,
         is_last: bool,
     ) {
-        let reception = match self.receptions.remove(&key) {
-            _ if offset == 0 => self.begin_reception(requester, key, vote, &part, is_last),
-            earlier => earlier
-                .filter(|it| (it.requester.stream, it.vote, it.offset) == (requester.stream, vote, offset))
-                .ok_or(ReplicaResponse::Refused),
+        let (is_small, bytes) = (offset == 0 && is_last, part.len() as u64);
+        let file = match self.receptions.get_mut(&key).map(|earlier| &mut earlier.route) {
+            Some(ReceptionRoute::Parts(parts))
+                if (parts.requester.stream, parts.vote, parts.next)
+                    == (requester.stream, vote, Some(offset)) =>
+            {
+                // The file is absent if the sender has not waited for the response to its previous part.
+                Ok(parts.file.take())
+            }
+            _ if offset == 0 => {
+                self.admit(key, bytes, is_small).map(|files| files.begin(is_small.then_some(bytes)))
+            }
+            _ => Ok(None),
         };
-        let (heard, offset) = (self.context.now, offset.saturating_add(part.len() as u64));
-        let mut reception = match reception {
-            Ok(reception) => Reception { requester, heard, offset, ..reception },
+        let mut file = match file.and_then(|file| file.ok_or(ReplicaResponse::Refused)) {
+            Ok(file) => file,
             Err(refusal) => return self.context.respond(requester, refusal),
         };
-        if is_last && !reception.file.is_empty() {
-            self.wake(key, |replica, context| replica.offer(context, reception, part));
-            return;
-        }
-        // The file is absent if the sender has not waited for the response to its previous part.
-        let Some((group, file)) =
-            self.replicas.get(&key).and_then(|replica| Some((replica.group, reception.file.take()?)))
-        else {
-            return self.context.respond(requester, ReplicaResponse::Refused);
-        };
-        self.receptions.insert(key, reception);
-        let (setup, queue) = (self.context.setup.clone(), self.context.dropped.0.clone());
-        self.context.run(key, move || {
-            let file =
-                file.append(&setup, &part).map_err(|error| SnapshotWriteError::reported(group, &error));
-            Ok(JobResult::PartStored(requester, file.map(|file| DropOnWorker::new(Some(file), queue))))
-        });
+        let next = (!is_last).then_some(offset.saturating_add(bytes));
+        let route = ReceptionRoute::Parts(ReceivedParts { requester, vote, next, file: None });
+        self.receptions
+            .insert(key, Reception { has_slot: !is_small, last_progress: self.context.now, route });
+        self.context.run(key, move || Ok(JobResult::PartStored(requester, file.write(&part).map(|()| file))));
     }
 
     pub(super) fn part_stored(
         &mut self,
         key: Key,
         requester: ResponseTarget,
-        file: Result<DropOnWorker<IncomingFile>, SnapshotWriteError>,
+        file: std::io::Result<DropOnWorker<IncomingFile>>,
     ) {
         // The reception may have ended during the job, and another one may have begun.
-        let response = match (self.receptions.get_mut(&key).filter(|it| it.requester == requester), file) {
-            (None, _) => ReplicaResponse::Refused,
-            (Some(reception), Ok(file)) => {
-                (reception.file, reception.heard) = (file, self.context.now);
-                ReplicaResponse::Received
-            }
-            (Some(_), Err(error)) => {
-                self.receptions.remove(&key);
-                error.response()
-            }
+        let parts = match self.receptions.get_mut(&key).map(|reception| &mut reception.route) {
+            Some(ReceptionRoute::Parts(parts)) if parts.requester == requester => parts,
+            _ => return self.context.respond(requester, ReplicaResponse::Refused),
         };
-        self.context.respond(requester, response);
-    }
-
-    fn begin_reception(
-        &self,
-        requester: ResponseTarget,
-        key: Key,
-        vote: Vote,
-        part: &[u8],
-        is_last: bool,
-    ) -> Result<Reception, ReplicaResponse> {
-        let (context, replaced) = (&self.context, self.replaced_bytes(key));
-        let position = SnapshotPosition::of(part).map_err(|_| ReplicaResponse::Refused)?;
-        let permit = (!is_last).then(|| context.receiving.clone().try_acquire_owned().ok()).flatten();
-        if !is_last && (permit.is_none() || self.receptions.len() >= receptions_max(context.setup.limits)) {
-            return Err(ReplicaResponse::Refused);
+        let vote = parts.vote;
+        match file {
+            Ok(file) if parts.next.is_none() => self.complete_reception(requester, key, vote, file),
+            Ok(file) => {
+                parts.file = Some(file);
+                self.context.respond(requester, ReplicaResponse::Received);
+            }
+            Err(error) => {
+                self.receptions.remove(&key);
+                let error = SnapshotWriteError::of(&error);
+                if error == SnapshotWriteError::NoSpace {
+                    self.discard_interrupted();
+                }
+                self.context.respond(requester, error.response());
+            }
         }
-        if !context.setup.log.has_space_for_snapshot(part.len() as u64, replaced) {
-            return Err(ReplicaResponse::NO_SPACE);
-        }
-        let file =
-            DropOnWorker::new(Some(IncomingFile::new(key, replaced, permit)), context.dropped.0.clone());
-        Ok(Reception { requester, vote, position, offset: 0, file, heard: context.now })
     }
 }
 
 /// Maximum open files of received snapshots. A complete one waits for its state machine, and slow groups must not keep the others from
 /// receiving. Each of these occupies a worker.
 pub(super) fn files_max(limits: Limits) -> usize {
-    receptions_max(limits).saturating_add(limits.workers).min(Semaphore::MAX_PERMITS)
+    // Those that arrive, and as many interrupted ones.
+    receptions_max(limits).saturating_mul(2).saturating_add(limits.workers).min(Semaphore::MAX_PERMITS)
 }
 
 fn receptions_max(limits: Limits) -> usize {

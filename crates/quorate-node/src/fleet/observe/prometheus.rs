@@ -126,7 +126,7 @@ fn render(text: &mut MetricsText, status: &FleetStatus) {
         ("group_heartbeats_total", "Heartbeats sent for single groups.", counters.heartbeats),
         ("group_messages_sent_total", "Requests and responses sent for groups.", counters.messages_sent),
         ("group_snapshots_built_total", "Snapshots written.", counters.snapshots_built),
-        ("group_snapshots_sent_total", "Snapshots sent.", counters.snapshots_sent),
+        ("group_snapshots_sent_total", "Attempts to send a snapshot.", counters.snapshots_sent),
         ("group_snapshots_installed_total", "Snapshots received.", counters.snapshots_installed),
         ("group_syncs_total", "Syncs of the shared log.", counters.syncs),
     ] {

@@ -49,6 +49,7 @@
 use quorate_core::Time;
 use quorate_core::message::{Append, AppendReply, EntryIds, Ticket};
 use quorate_core::quorum::Quorum;
+use tokio::sync::oneshot;
 
 use super::GroupReplica;
 use crate::api::member::NodeId;
@@ -68,9 +69,11 @@ pub(super) struct Follower {
     has_lost_link: bool,
     /// The peer has refused entries or a snapshot. It gets none until the first heartbeat after this time.
     pub(super) paused_until: Option<Time>,
-    /// Whether the peer had no space for the last entries or snapshot, and how often in a row that has happened.
+    /// Whether the peer had no space for the last entries or snapshot, and how often in a row that or a failed snapshot has happened.
     pub(super) lacks_space: bool,
     pub(super) refusals: u32,
+    /// The snapshot in flight, with its session of the replication stream. Dropping the sender ends the transfer.
+    pub(super) snapshot_transfer: Option<Box<(u64, oneshot::Sender<()>)>>,
 }
 
 /// A follower's membership in the coalesced set of a stream, for the leader with this vote.
@@ -158,6 +161,7 @@ impl GroupReplica {
                     paused_until: None,
                     lacks_space: false,
                     refusals: 0,
+                    snapshot_transfer: None,
                 });
             }
         }

@@ -39,6 +39,9 @@ impl GroupReplica {
                 continue;
             }
             let ready = self.core.peer_ready(&peer);
+            if let Some(peer) = self.peers.get_mut(at) {
+                peer.snapshot_transfer.take_if(|transfer| transfer.0 != ready.session);
+            }
             if ready.ask {
                 self.send_election_request(context, peer);
             }
@@ -203,11 +206,11 @@ impl GroupReplica {
         let now = context.now;
         match &sent {
             SentRequest::Vote { .. } => self.stop_awaiting(|voter| *voter == peer),
-            // A probe without entries, or a part of a snapshot, says nothing about the peer's space.
+            // A probe without entries says nothing about the peer's space.
             SentRequest::Append { bytes: 1.., .. } if matches!(response, ReplicaResponse::Matched(_)) => {
                 self.note_stored(peer)
             }
-            SentRequest::Snapshot(_) if matches!(response, ReplicaResponse::Installed(_)) => {
+            SentRequest::Snapshot { .. } if matches!(response, ReplicaResponse::Installed(_)) => {
                 self.note_stored(peer)
             }
             _ => {}
@@ -237,8 +240,11 @@ impl GroupReplica {
                     None => self.pause(context, peer, &ticket, &response),
                 }
             }
-            (SentRequest::Snapshot(sending), response) => {
-                self.take_part_response(context, peer, sending, &response)
+            (SentRequest::Snapshot { ticket, last }, ReplicaResponse::Installed(vote)) => {
+                self.core.snapshot_answer(now, &peer, &ticket, last.as_ref(), &vote);
+            }
+            (SentRequest::Snapshot { ticket, .. }, refusal) => {
+                self.snapshot_refused(context, peer, &ticket, &refusal)
             }
         }
     }

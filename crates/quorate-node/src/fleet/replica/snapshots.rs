@@ -1,7 +1,7 @@
-//! The snapshots of a replica: building, sending and installing. Each is one file, which workers stream (`snapshot_files.rs`).
+//! The snapshots of a replica: building, sending and installing. Each is one file (`snapshot_files.rs`).
 
-use bytes::Bytes;
 use quorate_core::log::next_index;
+use quorate_core::message::Ticket;
 use quorate_core::{Install, Time};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -9,11 +9,16 @@ use super::GroupReplica;
 use crate::fleet::context::{DriverContext, JobResult, SnapshotWriteError};
 use crate::fleet::entry::{LogId, Placed, ReplicaId, Vote};
 use crate::fleet::failure::ReplicaFailure;
-use crate::fleet::links::{OutgoingSnapshot, ResponseTarget, SentRequest};
+use crate::fleet::links::{PendingRequest, ResponseTarget, SentRequest};
 use crate::fleet::replica_state::{FrozenReplica, SnapshotPosition};
 use crate::fleet::scheduling::DropOnWorker;
-use crate::fleet::snapshot_files::{self, IncomingFile, OutgoingFile};
-use crate::fleet::wire::{ReplicaRequest, ReplicaResponse};
+use crate::fleet::snapshot_files::{self, IncomingFile, SMALL_BYTES_MAX, SourceFile};
+use crate::fleet::spool::Spool;
+use crate::fleet::transfers::OutgoingSnapshot;
+use crate::fleet::wire::ReplicaResponse;
+
+/// A single failure may have been a passing lack of space.
+const SPOOL_FAILURES_MAX: u8 = 2;
 
 #[derive(Default)]
 pub(super) struct ReplicaSnapshots {
@@ -29,23 +34,11 @@ pub(super) struct ReplicaSnapshots {
     pub(super) lacks_space: bool,
     /// The disk is nearly full, so the next one is measured before it is written.
     needs_size: bool,
-    /// The file and the last part of one that waits for its installation, and who sent it.
-    received: Option<Box<(DropOnWorker<IncomingFile>, Bytes)>>,
+    /// Snapshots in a row that fitted only without a spool on the disk, although the free space seemed enough, as under a quota.
+    spool_failures: u8,
+    /// One that waits for its installation, and who sent it.
+    received: Option<Box<DropOnWorker<IncomingFile>>>,
     pub(super) sender: Option<ResponseTarget>,
-}
-
-/// A snapshot that is arriving.
-pub(crate) struct Reception {
-    /// The request of its latest part.
-    pub(crate) requester: ResponseTarget,
-    pub(crate) vote: Vote,
-    pub(crate) position: SnapshotPosition,
-    /// The offset of the next part.
-    pub(crate) offset: u64,
-    /// Empty while a job writes to it.
-    pub(crate) file: DropOnWorker<IncomingFile>,
-    /// When its last part arrived.
-    pub(crate) heard: Time,
 }
 
 impl ReplicaSnapshots {
@@ -103,11 +96,15 @@ impl GroupReplica {
         let permit = is_due.then(|| context.building.try_acquire(self.key())).flatten();
         let Some(permit) = permit.filter(|_| self.core.next_build()) else { return false };
         let (machine, needs_size) = (self.machine.clone(), self.snapshots.needs_size);
+        // A spool on the disk may have taken the space that the last attempt lacked.
+        let avoids_spool = needs_size || self.snapshots.spool_failures >= SPOOL_FAILURES_MAX;
         self.snapshots.is_writing = true;
         context.run(self.key(), move || {
+            let freeze =
+                || if avoids_spool { machine.freeze_for(&Spool::default()) } else { machine.freeze() };
             // A frozen state can be written only once. No entry is applied during this job, so the second one is equal.
-            let size = if needs_size { snapshot_files::measure(machine.freeze()?).ok() } else { None };
-            Ok(JobResult::Frozen(Box::new(machine.freeze()?), size, permit))
+            let size = if needs_size { snapshot_files::measure(freeze()?).ok() } else { None };
+            Ok(JobResult::Frozen(Box::new(freeze()?), size, permit))
         });
         true
     }
@@ -145,6 +142,10 @@ impl GroupReplica {
         let is_full = built == Err(SnapshotWriteError::NoSpace);
         (snapshots.is_writing, snapshots.lacks_space) = (false, is_full && snapshots.needs_size);
         let is_tight = built.is_ok_and(|(_, bytes)| !context.setup.log.has_space_for_snapshot(bytes, 0));
+        if built.is_ok() && snapshots.spool_failures < SPOOL_FAILURES_MAX {
+            let blames_spool = snapshots.needs_size && snapshots.failures == 1 && !is_tight;
+            snapshots.spool_failures = if blames_spool { snapshots.spool_failures + 1 } else { 0 };
+        }
         snapshots.needs_size = is_full || snapshots.needs_size && is_tight;
         self.core.built(built.ok().and_then(|(last, _)| last));
         let Ok((last, bytes)) = built else {
@@ -170,95 +171,87 @@ impl GroupReplica {
         if !context.serves(self.key()) {
             return;
         }
-        let (key, snapshots) = (self.key(), context.setup.snapshots.clone());
-        let Some(permit) = context.sending.try_acquire(key) else { return };
-        let Some(work) = self.core.next_snapshot(context.now, &peer) else { return };
-        let session = self.core.peer_ready(&peer).session;
-        let (ticket, vote, file) = (work.ticket, work.vote, DropOnWorker::default());
-        let sending = Box::new(OutgoingSnapshot { ticket, session, vote, last: None, offset: 0, file });
-        self.read_part(context, peer, sending, move || {
-            let reader =
-                snapshots.reader(key)?.ok_or(ReplicaFailure::Damage("its snapshot is missing".to_owned()))?;
-            Ok(OutgoingFile { reader, _permit: permit })
-        });
-    }
-
-    /// Starts the job that reads the next part from the file that `open` returns.
-    fn read_part(
-        &self,
-        context: &mut DriverContext,
-        peer: ReplicaId,
-        mut sending: Box<OutgoingSnapshot>,
-        open: impl FnOnce() -> Result<OutgoingFile, ReplicaFailure> + Send + 'static,
-    ) {
-        let (queue, ticket) = (context.dropped.0.clone(), sending.ticket);
-        context.run(self.key(), move || {
-            let (part, file) = match open().and_then(|file| Ok(file.next_part(sending.offset)?)) {
-                Ok(read) => read,
-                Err(failure) => return Ok(JobResult::ReadFailed { peer, ticket, first: None, failure }),
-            };
-            if sending.offset == 0 {
-                sending.last = SnapshotPosition::of(&part)?.applied;
-            }
-            sending.file = DropOnWorker::new(file, queue);
-            Ok(JobResult::PartRead { peer, sending, part })
-        });
-    }
-
-    pub(super) fn send_part(
-        &mut self,
-        context: &mut DriverContext,
-        peer: ReplicaId,
-        mut sending: Box<OutgoingSnapshot>,
-        bytes: Bytes,
-    ) {
-        // `session` identifies the core's replication stream to this peer. Drop a transfer of an earlier stream.
-        if self.core.peer_ready(&peer).session != sending.session {
+        let key = self.key();
+        let Some(link) = context.links.to(peer.node) else { return };
+        // The size of a file that is being replaced is unknown.
+        let is_small = self.snapshots.bytes <= SMALL_BYTES_MAX && !self.snapshots.is_writing;
+        let Some(permits) = link.acquire_for_snapshot(key, is_small, &mut context.sending) else { return };
+        let opening = is_small.then(|| context.opening.try_acquire(key));
+        if matches!(opening, Some(None)) {
             return;
         }
-        let (vote, offset, is_last) = (sending.vote, sending.offset, sending.file.is_empty());
-        sending.offset += bytes.len() as u64;
-        context.counters.snapshots_sent += u64::from(is_last);
-        self.send_request(
-            context,
-            peer,
-            ReplicaRequest::Snapshot { vote, offset, bytes, is_last },
-            SentRequest::Snapshot(sending),
-        );
+        let Some(work) = self.core.next_snapshot(context.now, &peer) else { return };
+        let (ticket, vote, session) = (work.ticket, work.vote, self.core.peer_ready(&peer).session);
+        let (setup, dropped) = (context.setup.clone(), context.dropped.0.clone());
+        context.run(key, move || {
+            let _opening = opening;
+            Ok(match SourceFile::open(&setup, key, permits, dropped) {
+                Ok((file, last)) => {
+                    let snapshot = Box::new(OutgoingSnapshot { to: peer, vote, last, file });
+                    JobResult::Opened { ticket, session, snapshot }
+                }
+                Err(failure) => JobResult::ReadFailed { peer, ticket, first: None, failure },
+            })
+        });
     }
 
-    pub(super) fn take_part_response(
+    pub(super) fn begin_snapshot_transfer(
         &mut self,
         context: &mut DriverContext,
-        peer: ReplicaId,
-        mut sending: Box<OutgoingSnapshot>,
-        response: &ReplicaResponse,
+        ticket: Ticket,
+        session: u64,
+        snapshot: OutgoingSnapshot,
     ) {
-        match (response, sending.file.take()) {
-            (ReplicaResponse::Received, Some(file)) => self.read_part(context, peer, sending, || Ok(file)),
-            (ReplicaResponse::Installed(vote), None) => {
-                self.core.snapshot_answer(context.now, &peer, &sending.ticket, sending.last.as_ref(), vote);
-            }
-            (_, file) => {
-                self.pause(context, peer, &sending.ticket, response);
-                context.dispose(self.key(), file);
-            }
+        let (key, peer, sent) =
+            (self.key(), snapshot.to, SentRequest::Snapshot { ticket, last: snapshot.last });
+        // `session` identifies the core's replication stream to this peer. Drop a transfer of an earlier stream.
+        if self.core.peer_ready(&peer).session != session {
+            return;
+        }
+        context.counters.snapshots_sent += 1;
+        let cancel = context.links.send_snapshot(snapshot, PendingRequest::Raft { key, peer, sent });
+        if let Some(peer) = self.peer(peer) {
+            peer.snapshot_transfer = cancel.map(|cancel| Box::new((session, cancel)));
+        }
+    }
+
+    /// Each attempt verifies the whole file, so the pause grows with each refusal of any cause.
+    pub(super) fn snapshot_refused(
+        &mut self,
+        context: &DriverContext,
+        peer: ReplicaId,
+        ticket: &Ticket,
+        refusal: &ReplicaResponse,
+    ) {
+        self.pause(context, peer, ticket, refusal);
+        if let Some(peer) = self.peer(peer).filter(|_| *refusal != ReplicaResponse::NO_SPACE) {
+            peer.paused_until = Some(context.now + context.setup.backoff(peer.refusals));
+            peer.refusals = peer.refusals.saturating_add(1);
         }
     }
 
     // --- Installing.
 
-    /// Offers a snapshot whose last part has arrived.
-    pub(crate) fn offer(&mut self, context: &mut DriverContext, reception: Reception, part: Bytes) {
-        let Reception { requester, vote, position, file, .. } = reception;
-        let SnapshotPosition { applied: Some(last), members_at, members } = position else {
+    pub(crate) fn is_installing(&self) -> bool {
+        self.snapshots.sender.is_some()
+    }
+
+    /// Offers a complete snapshot to the core.
+    pub(crate) fn offer(
+        &mut self,
+        context: &mut DriverContext,
+        requester: ResponseTarget,
+        vote: Vote,
+        mut file: DropOnWorker<IncomingFile>,
+    ) {
+        let position = file.get_mut().and_then(|file| file.position().ok());
+        let Some(SnapshotPosition { applied: Some(last), members_at, members }) = position else {
             return context.respond(requester, ReplicaResponse::Refused);
         };
         match self.core.install(context.now, &vote, &last, Placed::new(members_at, members.membership())) {
             Install::Accepted => {
                 self.note_followed(members_at, members.plan);
-                (self.snapshots.received, self.snapshots.sender) =
-                    (Some(Box::new((file, part))), Some(requester));
+                (self.snapshots.received, self.snapshots.sender) = (Some(Box::new(file)), Some(requester));
             }
             Install::Covered(reply) | Install::HigherVote(reply) => {
                 self.respond_after(
@@ -277,11 +270,11 @@ impl GroupReplica {
         if self.snapshots.is_writing || self.core.next_install().is_none() {
             return false;
         }
-        let (mut file, part) = *self.snapshots.received.take().unwrap_or_default();
-        let (group, setup, machine) = (self.group, context.setup.clone(), self.machine.clone());
+        let file = self.snapshots.received.take().and_then(|mut file| file.take());
+        let (group, machine) = (self.group, self.machine.clone());
         context.run(self.key(), move || {
-            let file = file.take().ok_or_else(|| "the snapshot to install was not received".to_owned())?;
-            Ok(JobResult::Installed(match file.finish(&setup, &part) {
+            let file = file.ok_or_else(|| "the snapshot to install was not received".to_owned())?;
+            Ok(JobResult::Installed(match file.publish() {
                 Ok(stored) => Ok(machine.install_file(stored)??),
                 Err(error) => Err(SnapshotWriteError::reported(group, &error)),
             }))

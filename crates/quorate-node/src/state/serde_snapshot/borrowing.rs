@@ -17,6 +17,7 @@ use serde::de::{
 /// Maximum chunks of an arena. Each adds a quarter to its size, so memory runs out first.
 pub(super) const CHUNKS_MAX: usize = 256;
 const CHUNK_BYTES_MIN: usize = 64 * 1024;
+const HINTED_LENGTH_MAX: usize = 1 << 26;
 
 pub(super) struct Arena<'de> {
     unused: slice::IterMut<'de, Vec<u8>>,
@@ -48,7 +49,7 @@ impl<'de> Arena<'de> {
 pub(super) struct PostcardInput<'de, R> {
     pub(super) input: R,
     pub(super) arena: Arena<'de>,
-    pub(super) scratch: Vec<u8>,
+    pub(super) buffer: Vec<u8>,
 }
 
 impl<'de, R: Read + 'de> postcard::de_flavors::Flavor<'de> for PostcardInput<'de, R> {
@@ -62,19 +63,24 @@ impl<'de, R: Read + 'de> postcard::de_flavors::Flavor<'de> for PostcardInput<'de
         Ok(byte)
     }
 
+    /// Postcard hides longer lengths from a visitor, which might reserve that much. Data of another type can claim any length.
+    fn size_hint(&self) -> Option<usize> {
+        Some(HINTED_LENGTH_MAX)
+    }
+
     fn try_take_n(&mut self, count: usize) -> postcard::Result<&'de [u8]> {
         self.try_take_n_temp(count)?;
-        self.arena.copy(&self.scratch).ok_or(DeserializeUnexpectedEnd)
+        self.arena.copy(&self.buffer).ok_or(DeserializeUnexpectedEnd)
     }
 
     fn try_take_n_temp<'a>(&'a mut self, count: usize) -> postcard::Result<&'a [u8]>
     where
         'de: 'a,
     {
-        self.scratch.clear();
+        self.buffer.clear();
         // The buffer grows only with the bytes that arrive, because the count may be damaged.
-        match self.input.by_ref().take(count as u64).read_to_end(&mut self.scratch) {
-            Ok(read) if read == count => Ok(&self.scratch),
+        match self.input.by_ref().take(count as u64).read_to_end(&mut self.buffer) {
+            Ok(read) if read == count => Ok(&self.buffer),
             _ => Err(DeserializeUnexpectedEnd),
         }
     }
