@@ -372,10 +372,11 @@ impl FleetDriver {
             unsynced,
             ..
         } = &mut self.context;
-        links.wake_waiting(sending, ready);
-        [building, opening, sending, campaigning]
+        [building, opening, &mut *sending, campaigning]
             .into_iter()
             .for_each(|semaphore| semaphore.wake_waiting(ready));
+        // After those that wait for `sending`. Otherwise, a link with a backlog would take each permit that it has just freed.
+        links.wake_waiting(sending, ready);
         setup.log.flush();
         links.flush();
         if !unsynced.is_empty() {

@@ -4,6 +4,8 @@
 //! other requests. A response returns on the stream of its request. This module matches responses to requests, limits the entries and
 //! heartbeats in flight, and detects dead streams. It also sends and acknowledges the coalesced heartbeats, and records their times.
 //! `replica/heartbeats.rs` derives the leases of the groups from those times.
+//!
+//! A snapshot is a request too, with a stream of its own (`transfers.rs`). The link limits their number.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter::once;

@@ -131,7 +131,7 @@ impl LinkWindow {
     }
 }
 
-/// Takes the values of [`DropOnWorker`] back to the driver. It holds only open files, which their permits limit.
+/// Takes the values of [`DropOnWorker`] back to the driver. It holds only the data of transfers, whose number is limited.
 pub(crate) type DropQueue = mpsc::UnboundedSender<Box<dyn Send>>;
 
 /// A file of a transfer.

@@ -31,7 +31,7 @@ const PART_LEASES_MAX: u32 = 10;
 
 /// A snapshot that is arriving.
 pub(super) struct Reception {
-    /// Whether it counts for the limit: it is large, and not complete.
+    /// Whether it counts for the limit: it is large, not complete, and not about to be refused for its size.
     has_slot: bool,
     last_progress: Time,
     route: ReceptionRoute,
@@ -102,7 +102,7 @@ impl FleetDriver {
             Err(refusal) => return snapshot.respond(&refusal),
         };
         // A transfer that resumes has a part of its space already.
-        let may_fit = self.receptions.contains_key(&key)
+        let may_fit = self.receptions.get(&key).is_some_and(|earlier| earlier.has_slot)
             || self.context.setup.log.has_space_for_snapshot(snapshot.length(), files.replaced);
         if !may_fit && self.discard_interrupted() {
             // The space is free at the next attempt.
@@ -119,8 +119,10 @@ impl FleetDriver {
         let receiving = receiver.clone();
         transfers.spawn(async move { receiving.receive(snapshot).await });
         let route = ReceptionRoute::Stream(Some(receiver), transfers);
-        self.receptions
-            .insert(key, Reception { has_slot: !is_small, last_progress: self.context.now, route });
+        self.receptions.insert(
+            key,
+            Reception { has_slot: !is_small && may_fit, last_progress: self.context.now, route },
+        );
     }
 
     /// Ends a reception, and offers its snapshot.

@@ -278,7 +278,7 @@ impl GroupReplica {
 
     // --- Receiving.
 
-    /// Handles a request of another node. The driver collects the parts of snapshots.
+    /// Handles a request of another node. Snapshots arrive through `driver/receptions.rs`.
     pub(crate) fn receive(
         &mut self,
         context: &mut DriverContext,
