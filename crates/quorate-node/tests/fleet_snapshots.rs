@@ -1,6 +1,7 @@
 //! Faults in the middle of the stream of a group's snapshot. `memory.rs` shows that it is a stream.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use futures_util::future::try_join_all;
@@ -391,14 +392,28 @@ async fn a_serde_snapshot_for_the_application_needs_no_disk() {
     assert_eq!(disk(&place, 1).changes(), changes);
 }
 
+/// Its spool is six times its snapshot: JSON escapes the text, and then fails at the map. An ordinary spool would not do, because the
+/// simulated disk does not count a file without a name.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct LargeSpool(String, BTreeMap<(), ()>);
+
+impl StateMachine for LargeSpool {
+    type Command = usize;
+    type Response = ();
+
+    fn apply(&mut self, _index: u64, bytes: usize) {
+        *self = Self("\u{1}".repeat(bytes), [((), ())].into());
+    }
+}
+
 #[tokio::test(crate = "world")]
 async fn a_single_node_takes_a_serde_snapshot_under_a_quota_that_its_spool_would_exceed() {
     let place = Place::new();
     let folder = place.dir(1).join("snapshots");
     world::machine().mount(&folder).unwrap();
     let builder = place.builder(1).bootstrap().verify_every(None);
-    let node = within(builder.start(Text(String::new()))).await.unwrap();
-    node.propose(2 << 20).await.unwrap();
+    let node = within(builder.start(LargeSpool::default())).await.unwrap();
+    node.propose(1 << 20).await.unwrap();
     world::machine().disk(&folder).set_quota(3 * MIB);
     // The first attempt discovers the quota.
     _ = node.snapshot().await;
@@ -412,12 +427,12 @@ async fn a_group_takes_a_serde_snapshot_under_a_quota_that_its_spool_would_excee
     let (disk, builder) =
         (disk(&place, 1), place.builder(1).bootstrap().snapshot_every(8).verify_every(None));
     disk.set_capacity(Some(DISK_BYTES));
-    let fleet = within(Fleet::start(builder, |_| Text(String::new()))).await.unwrap();
+    let fleet = within(Fleet::start(builder, |_| LargeSpool::default())).await.unwrap();
     let group = fleet.create(1, Placement::voters([1])).await.unwrap();
     pass(1).await;
     disk.set_quota(DISK_BYTES - disk.free().unwrap() + 3 * MIB);
     for _ in 0..8 {
-        group.propose(2 << 20).await.unwrap();
+        group.propose(1 << 20).await.unwrap();
     }
-    eventually(async || group.status().await.unwrap().snapshot_bytes, |bytes| *bytes > 2 * MIB).await;
+    eventually(async || group.status().await.unwrap().snapshot_bytes, |bytes| *bytes > MIB).await;
 }

@@ -30,12 +30,12 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     let run = Run::start(older.as_deref().unwrap_or(Path::new(PROGRAM))).await;
     let operator = async {
         run.cluster.start(4);
-        // With these, the snapshot of the range that moves has several parts.
-        let (large, value) = ((0..12).map(|number| format!("/kv/5001-large-{number}")), "x".repeat(50_000));
-        for path in large.clone() {
+        run.change(Change::Split(5000), 0).await;
+        // The snapshot of the range that moves gets two parts. The repeated writes make sure that it has all keys.
+        let (large, value) = ((0..40).map(|number| format!("/kv/5001-large-{number}")), "x".repeat(15_000));
+        for path in large.clone().cycle().take(90) {
             run.cluster.send(&format!("PUT {path}"), &value).await;
         }
-        run.change(Change::Split(5000), 0).await;
         let restarts = [Path::new(PROGRAM)]
             .into_iter()
             .chain(older.as_deref())
