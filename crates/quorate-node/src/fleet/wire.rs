@@ -16,7 +16,7 @@ use crate::state::command::{ApplyReply, decode_first};
 /// The version of the messages.
 pub(crate) const PROTOCOL: u8 = 1;
 
-/// The message of the transport's error `NotStored` that stands for [`ReplicaResponse::NO_SPACE`]. Senders compare it, so it cannot change.
+/// The message of the transport's error `NotStored` that means [`ReplicaResponse::NO_SPACE`]. Senders compare it, so it cannot change.
 pub(crate) const SNAPSHOT_NO_SPACE: &str = "the disk of the groups lacks the space";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

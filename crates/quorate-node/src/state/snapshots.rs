@@ -314,7 +314,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         next.saturating_sub(older).saturating_sub(unfinished)
     }
 
-    /// Whether the spool of a snapshot may grow to `bytes` bytes, of which `written` are on the disk. Blocks.
+    /// Whether the spool of a snapshot may grow to `bytes` bytes. `written` bytes are on the disk already. Blocks.
     pub(crate) fn has_space_for_spool(&self, bytes: u64, written: u64) -> bool {
         let free = self.store.directory().free().unwrap_or(u64::MAX).saturating_add(written);
         // The spool, the snapshot, and the margin below which `storage/space.rs` stops keeping log for other members.

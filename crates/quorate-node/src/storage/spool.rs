@@ -13,7 +13,7 @@ use crate::storage::state_bytes::{IN_MEMORY_BYTES_MAX, PIECE_BYTES, StateBytes};
 
 /// The folder in which a [`Spool`] creates its file. Functions block.
 pub(crate) trait SpoolDisk: Send + Sync + 'static {
-    /// Whether a file may grow to `bytes` bytes, of which `written` are on the disk.
+    /// Whether a file may grow to `bytes` bytes. `written` bytes are on the disk already.
     fn has_space(&self, bytes: u64, written: u64) -> bool;
 
     fn create(&self) -> Result<SnapshotWriter<HostDirectory>, LogError>;

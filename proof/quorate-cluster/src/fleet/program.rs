@@ -50,7 +50,7 @@ impl Program {
             let reason =
                 match Fleet::start_with(self.builder(machine, &members), self.limits, Ledger::new).await {
                     Ok(fleet) => {
-                        // One machine stands for a node of release acaaaa0.
+                        // One machine receives snapshots in parts, as release acaaaa0 does.
                         if machine == 4 {
                             fleet.refuse_snapshot_streams();
                         }
