@@ -14,6 +14,7 @@ mod source;
 mod tidy;
 mod upgrade;
 
+use std::ffi::OsStr;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{self, ExitCode};
@@ -86,7 +87,7 @@ fn main() -> ExitCode {
 }
 
 fn contract(arguments: &[String]) -> Result<bool, String> {
-    run_program(&source(false)?, &["--package", "contract"], arguments)
+    build_and_run("contract", "debug", &["--workspace"], arguments)
 }
 
 fn sim(arguments: &[String]) -> Result<bool, String> {
@@ -121,7 +122,7 @@ fn build_and_run(name: &str, profile: &str, options: &[&str], arguments: &[Strin
     if !cargo("build", &source)?.args(options).args(["--bin", name]).status().is_ok_and(|it| it.success()) {
         return Err(format!("cannot build {name}"));
     }
-    run(process::Command::new(target()?.join(profile).join(name)).args(arguments))
+    run(child(target()?.join(profile).join(name)).args(arguments))
 }
 
 /// Whether one of these words is an argument, or a part of one such as `--layer=library`.
@@ -157,11 +158,25 @@ fn target() -> Result<PathBuf, String> {
 /// A cargo command for the sources in this folder.
 fn cargo(what: &str, source: &Path) -> Result<process::Command, String> {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-    let mut command = process::Command::new(cargo);
+    let mut command = child(cargo);
     command.args([what, "--quiet", "--manifest-path"]).arg(source.join("Cargo.toml"));
     // The same folder for both sources, so that dependencies are built once.
     command.arg("--target-dir").arg(target()?);
     Ok(command)
+}
+
+/// A command without the variables that `cargo run` has set for xtask itself.
+///
+/// The build script of ring watches them. So ring, and the node with it, would be built again at each change between `cargo test` and
+/// `cargo xtask`.
+fn child(program: impl AsRef<OsStr>) -> process::Command {
+    let mut command = process::Command::new(program);
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(name);
+        }
+    }
+    command
 }
 
 /// Prints to stdout. Unlike `println!`, does not panic when the reader (such as `head`) has closed the pipe.
