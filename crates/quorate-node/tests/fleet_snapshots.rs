@@ -15,8 +15,8 @@ use crate::common::fleet::{eventually, fails, replica};
 use crate::common::recovery::pass;
 use crate::common::{Place, until, within, world};
 
-const MIB: u64 = 1 << 20;
-const DISK_BYTES: u64 = 32 * MIB;
+pub(crate) const MIB: u64 = 1 << 20;
+pub(crate) const DISK_BYTES: u64 = 32 * MIB;
 
 thread_local! {
     /// Called after each MiB of a snapshot that a state writes or reads.
@@ -25,7 +25,7 @@ thread_local! {
 
 /// A state whose snapshot has this many MiB. It ignores the errors of its writes, as a dropped `BufWriter` does.
 #[derive(Default)]
-struct Generated(u8);
+pub(crate) struct Generated(u8);
 
 impl StateMachine for Generated {
     type Command = u8;
@@ -77,12 +77,12 @@ async fn start(builder: Builder) -> Fleet<Generated> {
     within(Fleet::start(builder, |_| Generated::default())).await.unwrap()
 }
 
-fn disk(place: &Place, node: NodeId) -> SimDisk {
+pub(crate) fn disk(place: &Place, node: NodeId) -> SimDisk {
     world::machine().disk(place.dir(node).join("groups"))
 }
 
 /// The snapshot file with this ending, once it has 2 MiB.
-fn large_file(disk: &SimDisk, ending: &str) -> Option<String> {
+pub(crate) fn large_file(disk: &SimDisk, ending: &str) -> Option<String> {
     let is_it = |name: &String| {
         name.contains("group-") && name.ends_with(ending) && disk.file_len(name) > Some(2 * MIB)
     };

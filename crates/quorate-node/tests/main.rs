@@ -30,6 +30,7 @@ mod fleet_recovery;
 mod fleet_rejoin;
 mod fleet_salvage;
 mod fleet_skip;
+mod fleet_snapshot_sharing;
 mod fleet_snapshots;
 mod fleet_superseded;
 mod history;

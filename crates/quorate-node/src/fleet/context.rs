@@ -19,7 +19,7 @@ use super::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
 use super::links::{Links, ResponseTarget};
 use super::replica_state::{FrozenReplica, NewState, ReplicaState};
-use super::scheduling::{DropOnWorker, DropQueue, ReplicaQueue, ReplicaSemaphore, Workers};
+use super::scheduling::{DropOnWorker, DropQueue, PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers};
 use super::snapshot_files::IncomingFile;
 use super::timers::TimerQueue;
 use super::transfers::OutgoingSnapshot;
@@ -80,12 +80,13 @@ pub(crate) struct DriverContext {
     pub(crate) ready: ReplicaQueue,
     /// Writes that are not durable yet, oldest first.
     pub(crate) unsynced: VecDeque<(Position, Key, Synced)>,
-    /// Permits to build a snapshot.
-    pub(crate) building: ReplicaSemaphore,
+    /// Permits to build a snapshot, and the replicas that wait for one.
+    pub(crate) building: Arc<Semaphore>,
+    pub(crate) builders: PermitQueue<OwnedSemaphorePermit>,
     /// Permits to open a small snapshot for a peer. On a slow disk, these jobs would otherwise take all workers.
     pub(crate) opening: ReplicaSemaphore,
     /// Permits to send a large snapshot.
-    pub(crate) sending: ReplicaSemaphore,
+    pub(crate) sending: Arc<Semaphore>,
     /// Permits to keep the file of a received snapshot open.
     pub(crate) receiving: Arc<Semaphore>,
     /// The files of transfers that have ended. The driver passes them to a worker.

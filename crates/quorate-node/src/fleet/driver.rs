@@ -46,7 +46,8 @@ use super::links::{Links, NetworkEvent, PendingRequest};
 use super::recovery::superseded::Superseded;
 use super::replica::{CAMPAIGNS_MAX, GroupReplica};
 use super::replica_state::EXPIRY_INTERVAL;
-use super::scheduling::{ReplicaQueue, ReplicaSemaphore, Workers};
+use super::scheduling::{PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers, semaphore};
+use super::snapshot_files::InterruptedSpace;
 use super::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
 use super::wire::{CallOutcome, LeaderCall, ReplicaRequest};
 use crate::api::error::StopReason;
@@ -123,6 +124,7 @@ pub(crate) struct FleetDriver {
     catalog: Arc<Catalog>,
     /// The snapshots that are arriving.
     receptions: BTreeMap<Key, Reception>,
+    interrupted_space: Arc<InterruptedSpace>,
     context: DriverContext,
     budget: Budget,
     /// Messages that have arrived, and wait for the budget of a later round.
@@ -199,9 +201,10 @@ impl FleetDriver {
             workers: Workers::new(setup.limits.workers),
             ready: ReplicaQueue::default(),
             unsynced: VecDeque::new(),
-            building: ReplicaSemaphore::new(setup.limits.snapshots),
+            building: semaphore(setup.limits.snapshots),
+            builders: PermitQueue::new(),
             opening: ReplicaSemaphore::new(setup.limits.snapshots),
-            sending: ReplicaSemaphore::new(setup.limits.snapshots),
+            sending: semaphore(setup.limits.snapshots),
             receiving: Arc::new(Semaphore::new(receptions::files_max(setup.limits))),
             dropped: mpsc::unbounded_channel(),
             campaigning: ReplicaSemaphore::new(CAMPAIGNS_MAX),
@@ -229,6 +232,7 @@ impl FleetDriver {
             unreadable: None,
             catalog,
             receptions: BTreeMap::new(),
+            interrupted_space: Arc::default(),
             context,
             budget: Budget::default(),
             backlog: VecDeque::new(),
@@ -360,23 +364,8 @@ impl FleetDriver {
         if let Some(probe) = &self.context.setup.probe {
             self.absent.values().for_each(|absent| probe.note_problem(absent.group, &absent.problem));
         }
-        let DriverContext {
-            setup,
-            links,
-            workers,
-            ready,
-            building,
-            opening,
-            sending,
-            campaigning,
-            unsynced,
-            ..
-        } = &mut self.context;
-        [building, opening, &mut *sending, campaigning]
-            .into_iter()
-            .for_each(|semaphore| semaphore.wake_waiting(ready));
-        // After those that wait for `sending`. Otherwise, a link with a backlog would take each permit that it has just freed.
-        links.wake_waiting(sending, ready);
+        self.pass_permits();
+        let DriverContext { setup, links, workers, unsynced, .. } = &mut self.context;
         setup.log.flush();
         links.flush();
         if !unsynced.is_empty() {
@@ -384,6 +373,17 @@ impl FleetDriver {
         }
         let others = [workers.supervise(&setup.host, now), self.deadlines.peek().map(|Reverse((at, _))| *at)];
         Ok(others.into_iter().flatten().fold(self.next_tick, Time::min))
+    }
+
+    /// Passes free permits to the replicas that wait for them.
+    fn pass_permits(&mut self) {
+        let DriverContext { now, links, ready, building, builders, opening, sending, campaigning, .. } =
+            &mut self.context;
+        builders.revoke_unused(*now, ready);
+        while builders.grant(ready, || building.clone().try_acquire_owned().ok()) {}
+        opening.wake_waiting(ready);
+        campaigning.wake_waiting(ready);
+        links.pass_permits(*now, sending, ready);
     }
 
     /// Steps a replica, if there is one, and stops it if it fails.
@@ -494,7 +494,7 @@ impl FleetDriver {
             JobResult::Nothing => return,
             JobResult::PartStored(requester, file) => return self.part_stored(key, requester, file),
             JobResult::DeletionFailed => return self.undeleted.push(key),
-            JobResult::Built(Err(SnapshotWriteError::NoSpace)) => _ = self.discard_interrupted(),
+            JobResult::Built(Err(SnapshotWriteError::NoSpace)) => self.discard_interrupted(),
             _ => {}
         }
         if self.replicas.contains_key(&key) {

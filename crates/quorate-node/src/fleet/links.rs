@@ -20,12 +20,12 @@ use futures_util::stream::FuturesUnordered;
 use quorate_core::Time;
 use quorate_core::message::Ticket;
 use quorate_grpc::{FrameStream, IncomingSnapshot, Lane};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::entry::{Key, LogId, ReplicaId, Vote};
 use super::framed::Framed;
-use super::scheduling::{DropOnWorker, LinkWindow, ReplicaQueue, ReplicaSemaphore};
+use super::scheduling::{DropOnWorker, LinkWindow, PermitQueue, ReplicaQueue, ReplicaSemaphore, semaphore};
 use super::snapshot_files::IncomingFile;
 use super::transfers::{OutgoingSnapshot, SnapshotSender};
 use super::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest, ReplicaResponse};
@@ -66,7 +66,7 @@ pub(crate) struct Links {
     snapshot_events: (mpsc::UnboundedSender<NetworkEvent>, mpsc::UnboundedReceiver<NetworkEvent>),
     /// The streams of complete snapshots that wait for their response.
     installing: BTreeMap<StreamId, oneshot::Sender<ReplicaResponse>>,
-    /// The last number of a request or a frame stream.
+    /// The last number of a request, a frame stream or a grant.
     numbers: u64,
     pub(crate) messages_sent: u64,
 }
@@ -76,6 +76,12 @@ enum OutboundStream {
     Down,
     Dialing { was_down: bool },
     Up(Box<Link>),
+}
+
+impl OutboundStream {
+    fn link(&mut self) -> Option<&mut Link> {
+        if let Self::Up(link) = self { Some(link) } else { None }
+    }
 }
 
 /// The two streams to another node. They end together, and all requests in flight with them.
@@ -98,7 +104,10 @@ pub(crate) struct Link {
     pending: BTreeMap<u64, PendingRequest>,
     /// The snapshots among them. Each has a stream of its own.
     transfers: JoinSet<LinkResponse>,
-    large_snapshots: ReplicaSemaphore,
+    large_snapshots: Arc<Semaphore>,
+    /// Replicas that wait for one of those permits together with one that all links share, and the number of the last grant.
+    large_senders: PermitQueue<Vec<OwnedSemaphorePermit>>,
+    last_grant: u64,
     small_snapshots: ReplicaSemaphore,
     needs_parts: Arc<AtomicBool>,
     /// Bytes of entries, heartbeats of single groups, and snapshots.
@@ -221,23 +230,49 @@ impl Links {
         self.snapshot_events.0.clone()
     }
 
-    /// Gives a turn to the replicas that can send a snapshot now.
-    pub(crate) fn wake_waiting(&mut self, sending: &ReplicaSemaphore, ready: &mut ReplicaQueue) {
-        for outbound in self.outbound.values_mut() {
-            if let OutboundStream::Up(link) = outbound {
-                link.large_snapshots(sending).wake_waiting(ready);
-                link.small_snapshots.wake_waiting(ready);
-            }
+    /// Gives a turn to the replicas that can send a snapshot now. The links take turns at the permits of `sending`.
+    pub(crate) fn pass_permits(&mut self, now: Time, sending: &Arc<Semaphore>, ready: &mut ReplicaQueue) {
+        for link in self.outbound.values_mut().filter_map(OutboundStream::link) {
+            link.large_senders.revoke_unused(now, ready);
+            link.small_snapshots.wake_waiting(ready);
         }
+        loop {
+            let links = self.outbound.values_mut().filter_map(OutboundStream::link);
+            let waiting = links.filter(|link| link.large_senders.waiting() > 0);
+            let Some(link) = waiting.min_by_key(|link| (link.large_in_flight(), link.last_grant)) else {
+                return;
+            };
+            // The receiver may be slow, so leave the last shared permit to a link that has none.
+            if link.large_in_flight() > 0 && sending.available_permits() <= 1 {
+                return;
+            }
+            let both = [&link.large_snapshots, sending].into_iter();
+            if !link
+                .large_senders
+                .grant(ready, || both.map(|it| it.clone().try_acquire_owned().ok()).collect())
+            {
+                return;
+            }
+            self.numbers += 1;
+            link.last_grant = self.numbers;
+        }
+    }
+
+    /// Snapshots that wait for their turn on a link.
+    pub(crate) fn snapshots_waiting(&mut self) -> usize {
+        let links = self.outbound.values_mut().filter_map(OutboundStream::link);
+        links
+            .map(|link| {
+                link.large_senders.waiting() + link.small_snapshots.waiting() + link.snapshots.waiting()
+            })
+            .sum()
     }
 
     /// Sends the messages of this round.
     pub(crate) fn flush(&mut self) {
-        for outbound in self.outbound.values_mut() {
-            if let OutboundStream::Up(link) = outbound {
-                link.control.flush();
-                link.bulk.flush();
-            }
+        for link in self.outbound.values_mut().filter_map(OutboundStream::link) {
+            link.control.flush();
+            link.bulk.flush();
         }
         self.inbound.values_mut().for_each(|inbound| inbound.stream.flush());
     }
@@ -255,10 +290,7 @@ impl Links {
         if !self.outbound.contains_key(&node) {
             self.dial(node);
         }
-        match self.outbound.get_mut(&node) {
-            Some(OutboundStream::Up(link)) => Some(link),
-            _ => None,
-        }
+        self.outbound.get_mut(&node)?.link()
     }
 
     /// Whether the [hosting node](Self::hosting_node) has said that its disk is full.
@@ -496,7 +528,9 @@ impl Link {
             has_reported_full: false,
             pending: BTreeMap::new(),
             transfers: JoinSet::new(),
-            large_snapshots: ReplicaSemaphore::new(LARGE_SNAPSHOTS_MAX),
+            large_snapshots: semaphore(LARGE_SNAPSHOTS_MAX),
+            large_senders: PermitQueue::new(),
+            last_grant: 0,
             small_snapshots: ReplicaSemaphore::new(SMALL_SNAPSHOTS_MAX),
             needs_parts: Arc::default(),
             entries: LinkWindow::new(IN_FLIGHT_BYTES_MAX),
@@ -505,12 +539,11 @@ impl Link {
         }
     }
 
-    /// Takes the permits to send a snapshot. A large one also needs one of `sending`, which all links share.
+    /// Takes the permits to send a snapshot. Those for a large one come only from [`Links::pass_permits`].
     pub(crate) fn acquire_for_snapshot(
         &mut self,
         key: Key,
         is_small: bool,
-        sending: &mut ReplicaSemaphore,
     ) -> Option<Vec<OwnedSemaphorePermit>> {
         if !self.snapshots.has_capacity_for(key) {
             return None;
@@ -518,13 +551,11 @@ impl Link {
         if is_small {
             return Some(vec![self.small_snapshots.try_acquire(key)?]);
         }
-        Some(vec![self.large_snapshots(sending).try_acquire(key)?, sending.try_acquire(key)?])
+        self.large_senders.take(key, || None)
     }
 
-    /// The receiver may be slow, so this leaves the last shared permit to a link that has none.
-    fn large_snapshots(&mut self, sending: &ReplicaSemaphore) -> &mut ReplicaSemaphore {
-        self.large_snapshots.set_limit(if sending.free() > 1 { LARGE_SNAPSHOTS_MAX } else { 1 });
-        &mut self.large_snapshots
+    fn large_in_flight(&self) -> usize {
+        LARGE_SNAPSHOTS_MAX - self.large_snapshots.available_permits()
     }
 
     /// Removes the request that has got its response.

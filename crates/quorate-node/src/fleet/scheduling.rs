@@ -2,7 +2,7 @@
 //!
 //! A replica cannot await. If a resource is exhausted, its key is queued there, and it gets another turn when the resource is free.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -49,7 +49,7 @@ impl ReplicaQueue {
     }
 }
 
-/// A resource that a few replicas may use at once.
+/// A resource that a few replicas may use at once. A replica may overtake those that wait; see [`PermitQueue`] for a strict order.
 pub(crate) struct ReplicaSemaphore {
     permits: Arc<Semaphore>,
     capacity: usize,
@@ -60,13 +60,8 @@ pub(crate) struct ReplicaSemaphore {
 
 impl ReplicaSemaphore {
     pub(crate) fn new(permits: usize) -> Self {
-        let capacity = permits.clamp(1, 1 << 16);
-        Self {
-            permits: Arc::new(Semaphore::new(capacity)),
-            capacity,
-            withheld: 0,
-            waiting: ReplicaQueue::default(),
-        }
+        let permits = semaphore(permits);
+        Self { capacity: permits.available_permits(), permits, withheld: 0, waiting: ReplicaQueue::default() }
     }
 
     /// Admits a replica only while fewer than `limit` have a permit. Those that have one keep it.
@@ -74,8 +69,12 @@ impl ReplicaSemaphore {
         self.withheld = self.capacity.saturating_sub(limit.max(1));
     }
 
-    pub(crate) fn free(&self) -> usize {
+    fn free(&self) -> usize {
         self.permits.available_permits().saturating_sub(self.withheld)
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.len()
     }
 
     /// Takes a permit. If none is free, the replica gets a turn later.
@@ -98,6 +97,62 @@ impl ReplicaSemaphore {
     }
 }
 
+/// A semaphore for a configured limit, which may be any number.
+pub(crate) fn semaphore(permits: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(permits.clamp(1, 1 << 16)))
+}
+
+/// Replicas that get a permit in the order of their requests.
+///
+/// A permit is granted to the first replica, and kept here until its turn. If the replica were only woken, the one that has just freed
+/// the permit would have its turn earlier, and could take it again each time.
+pub(crate) struct PermitQueue<P> {
+    waiting: ReplicaQueue,
+    /// Each with the time until which it is [held](Self::hold).
+    granted: BTreeMap<Key, (P, Option<Time>)>,
+}
+
+impl<P> PermitQueue<P> {
+    pub(crate) fn new() -> Self {
+        Self { waiting: ReplicaQueue::default(), granted: BTreeMap::new() }
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Takes the permit that a replica was granted, or else one from `acquire` if no replica waits. Without one, the replica is queued.
+    pub(crate) fn take(&mut self, key: Key, acquire: impl FnOnce() -> Option<P>) -> Option<P> {
+        let granted = self.granted.remove(&key).map(|(permit, _)| permit);
+        let permit = granted.or_else(|| self.waiting.is_empty().then(acquire).flatten());
+        if permit.is_none() {
+            self.waiting.push(key);
+        }
+        permit
+    }
+
+    /// Keeps the grant of a replica beyond its turn. A further call does not extend the time.
+    pub(crate) fn hold(&mut self, key: Key, until: Time) {
+        if let Some((_, held)) = self.granted.get_mut(&key) {
+            held.get_or_insert(until);
+        }
+    }
+
+    /// Frees the permits that their replicas have not taken in their turn.
+    pub(crate) fn revoke_unused(&mut self, now: Time, ready: &ReplicaQueue) {
+        self.granted.retain(|key, (_, held)| held.map_or(ready.present.contains(key), |until| now < until));
+    }
+
+    /// Gives the first replica a permit from `acquire`, and a turn. Returns whether there were both.
+    pub(crate) fn grant(&mut self, ready: &mut ReplicaQueue, acquire: impl FnOnce() -> Option<P>) -> bool {
+        let Some(permit) = (!self.waiting.is_empty()).then(acquire).flatten() else { return false };
+        let Some(key) = self.waiting.pop() else { return false };
+        self.granted.insert(key, (permit, None));
+        ready.push(key);
+        true
+    }
+}
+
 /// A limit on what all replicas have in flight on a link. The last request may exceed it.
 pub(crate) struct LinkWindow {
     in_flight: u64,
@@ -117,6 +172,10 @@ impl LinkWindow {
             self.waiting.push(key);
         }
         has_capacity
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.len()
     }
 
     pub(crate) fn take(&mut self, amount: u64) {
@@ -250,4 +309,34 @@ fn work<T>(queue: &Mutex<JobQueue<T>>, results: &mpsc::UnboundedSender<T>) {
 
 fn lock<T>(queue: &Mutex<JobQueue<T>>) -> MutexGuard<'_, JobQueue<T>> {
     queue.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grant_lasts_for_one_turn_unless_it_is_held() {
+        let (permits, mut queue, mut ready) = (semaphore(1), PermitQueue::new(), ReplicaQueue::default());
+        let (acquire, at) =
+            (|| permits.try_acquire().ok(), |seconds| Time::ZERO + Duration::from_secs(seconds));
+        let taken = [1, 2, 3].map(|key| queue.take(key, acquire));
+        drop(taken);
+        assert!(queue.take(1, acquire).is_none());
+
+        assert!(queue.grant(&mut ready, acquire));
+        queue.revoke_unused(at(0), &ready);
+        assert!(!queue.grant(&mut ready, acquire));
+        assert_eq!(ready.pop(), Some(2));
+        queue.revoke_unused(at(0), &ready);
+
+        assert!(queue.grant(&mut ready, acquire));
+        assert_eq!(ready.pop(), Some(3));
+        for (now, is_free) in [(1, false), (2, true)] {
+            queue.hold(3, at(now + 1));
+            queue.revoke_unused(at(now), &ready);
+            assert_eq!(queue.grant(&mut ready, acquire), is_free);
+        }
+        assert!(queue.take(1, acquire).is_some());
+    }
 }

@@ -4,6 +4,7 @@
 
 use std::io::{self, Read as _, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use quorate_grpc::{SnapshotFiles, SnapshotSink, SnapshotSource};
 use quorate_host::HostDirectory;
@@ -98,6 +99,27 @@ pub(crate) struct ReplicaFiles {
     /// Permits to keep the file of a received snapshot open.
     pub(crate) permits: Arc<Semaphore>,
     pub(crate) dropped: DropQueue,
+    pub(crate) progress: Arc<ReceptionProgress>,
+    pub(crate) interrupted: Arc<InterruptedSpace>,
+}
+
+/// The state of the files of one reception, for the driver.
+#[derive(Default)]
+pub(crate) struct ReceptionProgress {
+    /// Bytes written since the last error, also to the files of earlier transfers.
+    pub(crate) bytes: AtomicU64,
+    /// Whether an error has removed the files, so that there is nothing to resume.
+    pub(crate) has_failed: AtomicBool,
+}
+
+/// The disk space of all interrupted transfers of a node.
+///
+/// The driver cannot tell whether a snapshot needs that space: it knows the free space only as of the last write to the log.
+#[derive(Default)]
+pub(crate) struct InterruptedSpace {
+    pub(crate) bytes: AtomicU64,
+    /// Set by a transfer that has lacked space, and would fit with this.
+    pub(crate) is_needed: AtomicBool,
 }
 
 impl ReplicaFiles {
@@ -112,12 +134,19 @@ impl ReplicaFiles {
         ))
     }
 
-    /// Logs an error, and returns it as the sender gets it.
-    fn reported(&self, error: io::Error) -> io::Error {
-        match SnapshotWriteError::reported(self.group, &error) {
-            SnapshotWriteError::NoSpace => io::Error::new(io::ErrorKind::StorageFull, SNAPSHOT_NO_SPACE),
-            SnapshotWriteError::Other => error,
+    /// Records the failure of a snapshot of at least `length` bytes. Returns the error as the sender gets it.
+    fn fail(&self, length: u64, error: io::Error) -> io::Error {
+        self.progress.has_failed.store(true, Ordering::Relaxed);
+        let written = self.progress.bytes.swap(0, Ordering::Relaxed);
+        if SnapshotWriteError::reported(self.group, &error) != SnapshotWriteError::NoSpace {
+            return error;
         }
+        // A snapshot that can never fit is sent again and again. It must not keep all others from resuming.
+        let freed = written.saturating_add(self.interrupted.bytes.load(Ordering::Relaxed));
+        if self.setup.log.has_space_for_stream(length, freed, self.replaced) {
+            self.interrupted.is_needed.store(true, Ordering::Relaxed);
+        }
+        io::Error::new(io::ErrorKind::StorageFull, SNAPSHOT_NO_SPACE)
     }
 }
 
@@ -133,11 +162,11 @@ impl SnapshotFiles for ReplicaFiles {
     fn create(&self, _from: &str, length: u64) -> io::Result<Self::Sink> {
         // The driver has checked the space for a small one.
         if length > SMALL_BYTES_MAX {
-            check_space(&self.setup, 0, length, self.replaced).map_err(|error| self.reported(error))?;
+            check_space(&self.setup, 0, length, self.replaced).map_err(|error| self.fail(length, error))?;
         }
-        self.clone()
-            .begin(Some(length))
-            .ok_or_else(|| io::Error::other("too many snapshots are being received"))
+        let file = self.clone().begin(Some(length));
+        self.progress.has_failed.store(file.is_none(), Ordering::Relaxed);
+        file.ok_or_else(|| io::Error::other("too many snapshots are being received"))
     }
 
     fn own(&self, _length: u64) -> io::Result<Option<SourceFile>> {
@@ -204,7 +233,10 @@ impl SnapshotSink for DropOnWorker<IncomingFile> {
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let file = self.get_mut().ok_or(io::ErrorKind::NotFound)?;
-        file.append(bytes).map_err(|error| file.files.reported(error))
+        let end = file.files.progress.bytes.load(Ordering::Relaxed).saturating_add(bytes.len() as u64);
+        file.append(bytes).map_err(|error| file.files.fail(file.length.unwrap_or(end), error))?;
+        file.files.progress.bytes.store(end, Ordering::Relaxed);
+        Ok(())
     }
 
     /// The file is made durable only after the core has accepted it.

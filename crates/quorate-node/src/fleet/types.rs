@@ -225,6 +225,10 @@ pub struct FleetStatus {
     pub key_bytes: u64,
     /// Estimated memory for the sessions of clients; see [`Limits::session_bytes`].
     pub session_bytes: u64,
+    /// Snapshots that wait for their turn to be written or sent; see [`Limits::snapshots`].
+    pub snapshots_waiting: usize,
+    /// Snapshots above 512 KiB that are arriving.
+    pub snapshots_arriving: usize,
 }
 
 /// Events of all groups on a node, since it started.

@@ -3,6 +3,7 @@
 //! The transport receives the data. A replica has a receiver only during a transfer, and for a while after an interrupted one.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use crate::fleet::context::{JobResult, SnapshotWriteError};
 use crate::fleet::entry::{Key, LogId, Vote};
 use crate::fleet::links::{NetworkEvent, ResponseTarget, StreamId};
 use crate::fleet::scheduling::DropOnWorker;
-use crate::fleet::snapshot_files::{IncomingFile, ReplicaFiles, SMALL_BYTES_MAX};
+use crate::fleet::snapshot_files::{IncomingFile, ReceptionProgress, ReplicaFiles, SMALL_BYTES_MAX};
 use crate::fleet::types::Limits;
 use crate::fleet::wire::ReplicaResponse;
 
@@ -31,7 +32,7 @@ const PART_LEASES_MAX: u32 = 10;
 
 /// A snapshot that is arriving.
 pub(super) struct Reception {
-    /// Whether it counts for the limit: it is large, not complete, and not about to be refused for its size.
+    /// Whether it counts for the limit: it is large, and not complete.
     has_slot: bool,
     last_progress: Time,
     route: ReceptionRoute,
@@ -39,8 +40,13 @@ pub(super) struct Reception {
 
 enum ReceptionRoute {
     /// With a task for each transfer. A new one may begin before its predecessor has ended. A complete one has no receiver.
-    Stream(Option<Arc<SnapshotReceiver<ReplicaInstaller, ReplicaFiles>>>, JoinSet<()>),
+    Stream(Option<StreamReceiver>, JoinSet<()>),
     Parts(ReceivedParts),
+}
+
+struct StreamReceiver {
+    receiver: Arc<SnapshotReceiver<ReplicaInstaller, ReplicaFiles>>,
+    progress: Arc<ReceptionProgress>,
 }
 
 struct ReceivedParts {
@@ -62,6 +68,15 @@ impl Reception {
         let ReceptionRoute::Stream(_, transfers) = &mut self.route else { return false };
         while transfers.try_join_next().is_some() {}
         transfers.is_empty()
+    }
+
+    /// The size of the files with which a large transfer could resume.
+    fn resumable_bytes(&self) -> Option<u64> {
+        let ReceptionRoute::Stream(Some(StreamReceiver { progress, .. }), _) = &self.route else {
+            return None;
+        };
+        (self.has_slot && !progress.has_failed.load(Ordering::Relaxed))
+            .then(|| progress.bytes.load(Ordering::Relaxed))
     }
 }
 
@@ -101,28 +116,24 @@ impl FleetDriver {
             Ok(files) => Arc::new(files),
             Err(refusal) => return snapshot.respond(&refusal),
         };
-        // A transfer that resumes has a part of its space already.
-        let may_fit = self.receptions.get(&key).is_some_and(|earlier| earlier.has_slot)
-            || self.context.setup.log.has_space_for_snapshot(snapshot.length(), files.replaced);
-        if !may_fit && self.discard_interrupted() {
-            // The space is free at the next attempt.
-            return snapshot.respond(&ReplicaResponse::Refused);
-        }
-        let (receiver, mut transfers) = match self.receptions.remove(&key).map(|earlier| earlier.route) {
-            Some(ReceptionRoute::Stream(receiver, transfers)) => (receiver, transfers),
+        let (stream, mut transfers) = match self.receptions.remove(&key).map(|earlier| earlier.route) {
+            Some(ReceptionRoute::Stream(stream, transfers)) => (stream, transfers),
             _ => (None, JoinSet::new()),
         };
-        let receiver = receiver.unwrap_or_else(|| {
+        self.count_interrupted();
+        let stream = stream.unwrap_or_else(|| {
             let installer = Arc::new(ReplicaInstaller { key, events: self.context.links.snapshot_events() });
-            Arc::new(SnapshotReceiver::new(self.context.inner.peers.transport(), installer, files))
+            let (transport, progress) = (self.context.inner.peers.transport(), files.progress.clone());
+            StreamReceiver {
+                receiver: Arc::new(SnapshotReceiver::new(transport, installer, files)),
+                progress,
+            }
         });
-        let receiving = receiver.clone();
-        transfers.spawn(async move { receiving.receive(snapshot).await });
-        let route = ReceptionRoute::Stream(Some(receiver), transfers);
-        self.receptions.insert(
-            key,
-            Reception { has_slot: !is_small && may_fit, last_progress: self.context.now, route },
-        );
+        let receiver = stream.receiver.clone();
+        transfers.spawn(async move { receiver.receive(snapshot).await });
+        let route = ReceptionRoute::Stream(Some(stream), transfers);
+        self.receptions
+            .insert(key, Reception { has_slot: !is_small, last_progress: self.context.now, route });
     }
 
     /// Ends a reception, and offers its snapshot.
@@ -146,10 +157,13 @@ impl FleetDriver {
     }
 
     pub(super) fn expire_receptions(&mut self) {
+        if self.interrupted_space.is_needed.swap(false, Ordering::Relaxed) {
+            self.discard_interrupted();
+        }
         let (now, setup) = (self.context.now, &self.context.setup);
         self.receptions.retain(|_, reception| {
             if reception.is_interrupted() {
-                return reception.has_slot
+                return reception.resumable_bytes().is_some()
                     && now < reception.last_progress + RESUME_TIMEOUT
                     && setup.log.has_space();
             }
@@ -159,13 +173,25 @@ impl FleetDriver {
             reception.last_progress = now;
             true
         });
+        self.count_interrupted();
     }
 
-    /// Discards the interrupted transfers, to free their disk space. Returns whether there were any.
-    pub(super) fn discard_interrupted(&mut self) -> bool {
-        let before = self.receptions.len();
+    /// Discards the interrupted transfers, to free their disk space.
+    pub(super) fn discard_interrupted(&mut self) {
         self.receptions.retain(|_, it| !(it.has_slot && it.is_interrupted()));
-        self.receptions.len() < before
+    }
+
+    /// Large snapshots whose data is arriving.
+    pub(super) fn snapshots_arriving(&mut self) -> usize {
+        self.receptions.values_mut().map(|it| usize::from(it.has_slot && !it.is_interrupted())).sum()
+    }
+
+    fn count_interrupted(&mut self) {
+        let sizes = self
+            .receptions
+            .values_mut()
+            .filter_map(|it| it.resumable_bytes().filter(|_| it.is_interrupted()));
+        self.interrupted_space.bytes.store(sizes.fold(0, u64::saturating_add), Ordering::Relaxed);
     }
 
     /// Checks that a replica can receive a snapshot of at least `bytes` bytes now.
@@ -181,7 +207,17 @@ impl FleetDriver {
             return Err(ReplicaResponse::NO_SPACE);
         }
         let (permits, dropped) = (context.receiving.clone(), context.dropped.0.clone());
-        Ok(ReplicaFiles { setup: context.setup.clone(), group, key, replaced, permits, dropped })
+        let (progress, interrupted) = (Arc::default(), self.interrupted_space.clone());
+        Ok(ReplicaFiles {
+            setup: context.setup.clone(),
+            group,
+            key,
+            replaced,
+            permits,
+            dropped,
+            progress,
+            interrupted,
+        })
     }
 
     /// Whether a replica may receive a large snapshot beside the others. Discards the oldest interrupted ones if there are too many.
@@ -191,7 +227,9 @@ impl FleetDriver {
             self.receptions.iter_mut().filter(|(other, it)| **other != key && it.has_slot)
         {
             match reception.is_interrupted() {
-                true => interrupted.push((reception.last_progress, *other)),
+                true => {
+                    interrupted.extend(reception.resumable_bytes().map(|_| (reception.last_progress, *other)))
+                }
                 false => active += 1,
             }
         }
@@ -256,11 +294,7 @@ impl FleetDriver {
             }
             Err(error) => {
                 self.receptions.remove(&key);
-                let error = SnapshotWriteError::of(&error);
-                if error == SnapshotWriteError::NoSpace {
-                    self.discard_interrupted();
-                }
-                self.context.respond(requester, error.response());
+                self.context.respond(requester, SnapshotWriteError::of(&error).response());
             }
         }
     }

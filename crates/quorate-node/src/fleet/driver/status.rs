@@ -41,6 +41,10 @@ impl FleetDriver {
             log_bytes: log.bytes(),
             key_bytes: usage.key_bytes,
             session_bytes: usage.session_bytes,
+            snapshots_waiting: self.context.builders.waiting()
+                + self.context.opening.waiting()
+                + self.context.links.snapshots_waiting(),
+            snapshots_arriving: self.snapshots_arriving(),
             is_full: !log.has_space(),
             removing: members
                 .membership

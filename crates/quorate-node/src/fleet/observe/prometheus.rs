@@ -104,6 +104,12 @@ fn render(text: &mut MetricsText, status: &FleetStatus) {
         ("groups_resting", "Replicas that need no timer and no heartbeat of their own.", status.resting),
         ("groups_ill", "Replicas that an operator should look at; the status names them.", status.ill_count),
         ("groups_pinning", "Groups that keep old files of the shared log, up to 100.", status.pinning.len()),
+        (
+            "group_snapshots_waiting",
+            "Snapshots that wait for their turn to be written or sent.",
+            status.snapshots_waiting,
+        ),
+        ("group_snapshots_arriving", "Snapshots above 512 KiB that are arriving.", status.snapshots_arriving),
     ] {
         text.single(name, "gauge", help, Some(value));
     }

@@ -24,8 +24,10 @@ impl GroupReplica {
         if let Some(again) = self.apply_again.take_if(|again| again.0 <= context.now) {
             self.apply(context, again.1);
         }
-        if self.busy_since.is_some() {
-            return;
+        if let Some(since) = self.busy_since {
+            // Under steady load, one job follows the other, so each permit for a snapshot comes during a job. A state machine that hangs
+            // must not keep it.
+            return context.builders.hold(self.key(), since + context.setup.options.lease);
         }
         if self.install(context) || self.freeze(context) {
             self.busy_since = Some(context.now);

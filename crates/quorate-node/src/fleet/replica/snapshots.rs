@@ -93,7 +93,8 @@ impl GroupReplica {
     /// Starts the job that freezes the state for a snapshot, if one is due and it is this replica's turn.
     pub(super) fn freeze(&mut self, context: &mut DriverContext) -> bool {
         let is_due = self.core.ready().build && context.now >= self.snapshots.not_before;
-        let permit = is_due.then(|| context.building.try_acquire(self.key())).flatten();
+        let acquire = || context.building.clone().try_acquire_owned().ok();
+        let permit = is_due.then(|| context.builders.take(self.key(), acquire)).flatten();
         let Some(permit) = permit.filter(|_| self.core.next_build()) else { return false };
         let (machine, needs_size) = (self.machine.clone(), self.snapshots.needs_size);
         // A spool on the disk may have taken the space that the last attempt lacked.
@@ -175,7 +176,7 @@ impl GroupReplica {
         let Some(link) = context.links.to(peer.node) else { return };
         // The size of a file that is being replaced is unknown.
         let is_small = self.snapshots.bytes <= SMALL_BYTES_MAX && !self.snapshots.is_writing;
-        let Some(permits) = link.acquire_for_snapshot(key, is_small, &mut context.sending) else { return };
+        let Some(permits) = link.acquire_for_snapshot(key, is_small) else { return };
         let opening = is_small.then(|| context.opening.try_acquire(key));
         if matches!(opening, Some(None)) {
             return;
