@@ -1,9 +1,9 @@
 //! Groups and links share the permits and the disk space for snapshots.
 
 use std::io::{self, Read, Write};
-use std::sync::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_log::Directory as _;
 use quorate_node::fleet::{Fleet, GroupId, HealthProblem, Limits, Placement};
@@ -190,51 +190,173 @@ async fn a_snapshot_that_cannot_fit_leaves_interrupted_transfers_alone() {
     assert!(disk(&place, 2).file_len(&file).is_some());
 }
 
-/// The states whose snapshots have begun, and how many of these may end.
-static BEGUN: Mutex<Vec<u8>> = Mutex::new(Vec::new());
-static ALLOWED: AtomicUsize = AtomicUsize::new(0);
+/// Interrupts the transfer of a group of 28 MiB after 16 MiB. By then, its sender has a newer snapshot.
+async fn interrupt_outdated(place: &Place, sender: Fleet<Generated>, group: GroupId) {
+    let disk = disk(place, 2);
+    let earlier = disk.list().unwrap();
+    let has = |mib: u64| {
+        let is_new = |name: &&String| name.contains(".snap.") && !earlier.contains(*name);
+        disk.list().unwrap().iter().filter(is_new).any(|name| disk.file_len(name) > Some(mib * MIB))
+    };
+    world::slow_down();
+    add(&sender, group, 2);
+    until(|| has(0)).await;
+    let built = async || sender.status().await.unwrap().counters.snapshots_built;
+    let before = built().await;
+    for _ in 0..8 {
+        sender.group(group).propose(28).await.unwrap();
+    }
+    eventually(&built, |now| *now > before).await;
+    until(|| has(16)).await;
+    assert!(!has(20), "the transfer is too far");
+    sender.abort().await;
+}
 
-struct Gated(u8);
+async fn restart(place: &Place, id: NodeId) -> Fleet<Generated> {
+    let builder = place.builder(id).snapshot_every(8).snapshot_keep(0).verify_every(None);
+    within(Fleet::start_with(builder, limits(4), |_| Generated::default())).await.unwrap()
+}
 
-impl StateMachine for Gated {
+#[tokio::test(crate = "world")]
+async fn a_removed_file_does_not_count_as_space_of_an_interrupted_transfer() {
+    let place = Place::new();
+    let [one, _two, three] = nodes(&place, 4).await;
+    create(&three, 1, 28).await;
+    create(&one, 2, 36).await;
+    allow(&place, 70);
+    interrupt_outdated(&place, three, 1).await;
+    let three = restart(&place, 3).await;
+    until(|| large_file(&disk(&place, 2), ".tmp").is_none()).await;
+    let file = interrupt(&place, three).await;
+    pass(12).await;
+    assert!(disk(&place, 2).file_len(&file).is_some());
+    add(&one, 2, 2);
+    refused(&one, 2).await;
+    pass(3).await;
+    assert!(disk(&place, 2).file_len(&file).is_some());
+}
+
+#[tokio::test(crate = "world")]
+async fn a_snapshot_in_parts_that_cannot_fit_leaves_interrupted_transfers_alone() {
+    let place = Place::new();
+    let ([_one, two], file) = refused_then_interrupted(&place).await;
+    two.refuse_snapshot_streams();
+    pass(26).await;
+    assert!(disk(&place, 2).file_len(&file).is_some());
+}
+
+/// Group 1 is being sent to node 2, and group 2 waits.
+async fn one_sent_one_waiting(place: &Place, snapshots: usize) -> [Fleet<Generated>; 2] {
+    let [one, two] = nodes(place, snapshots).await;
+    for (group, size) in [(1, 80), (2, 3), (3, 3)] {
+        create(&one, group, size).await;
+    }
+    world::slow_down();
+    add(&one, 1, 2);
+    until(|| large_file(&disk(place, 2), ".tmp").is_some()).await;
+    add(&one, 2, 2);
+    eventually(async || one.status().await.unwrap().snapshots_waiting, |count| *count == 1).await;
+    [one, two]
+}
+
+#[tokio::test(crate = "world")]
+async fn the_permit_of_a_deleted_group_is_passed_on() {
+    let place = Place::new();
+    let [one, two] = one_sent_one_waiting(&place, 1).await;
+    one.remove(2).await.unwrap();
+    add(&one, 3, 2);
+    replica(&two, 3, |status| status.snapshot_bytes > 3 * MIB).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn a_link_leaves_the_last_permit_to_another_link() {
+    let place = Place::new();
+    let [_one, two] = one_sent_one_waiting(&place, 2).await;
+    assert_eq!(two.status().await.unwrap().snapshots_arriving, 1);
+}
+
+/// Counts the calls that have begun, and blocks each until it is allowed to end.
+#[derive(Default)]
+struct Gate {
+    begun: AtomicUsize,
+    allowed: AtomicUsize,
+}
+
+impl Gate {
+    fn enter(&self) {
+        let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+        while self.allowed.load(Ordering::SeqCst) < number {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    async fn reached(&self, count: usize) {
+        eventually(async || self.begun.load(Ordering::SeqCst), |begun| *begun >= count).await;
+    }
+}
+
+#[derive(Default)]
+struct Gates {
+    apply: Gate,
+    write: Gate,
+    other_snapshots: AtomicUsize,
+}
+
+struct OpenOnDrop(Arc<Gates>);
+
+impl Drop for OpenOnDrop {
+    fn drop(&mut self) {
+        self.0.apply.allowed.store(usize::MAX, Ordering::SeqCst);
+        self.0.write.allowed.store(usize::MAX, Ordering::SeqCst);
+    }
+}
+
+/// The command 3 blocks, and so does the snapshot of the value 1.
+#[derive(Clone)]
+struct Stepped(u8, Arc<Gates>);
+
+impl StateMachine for Stepped {
     type Command = u8;
     type Response = ();
 
     fn apply(&mut self, _index: u64, value: u8) {
+        if value == 3 {
+            self.1.apply.enter();
+        }
         self.0 = value;
     }
 }
 
-impl Snapshot for Gated {
-    type Frozen = u8;
+impl Snapshot for Stepped {
+    type Frozen = Self;
 
-    fn freeze(&self) -> u8 {
-        self.0
+    fn freeze(&self) -> Self {
+        self.clone()
     }
 
-    fn write_snapshot(value: u8, out: &mut dyn Write) -> io::Result<()> {
-        if value > 0 {
-            BEGUN.lock().unwrap().push(value);
-            let (number, start) = (BEGUN.lock().unwrap().len(), std::time::Instant::now());
-            while ALLOWED.load(Ordering::SeqCst) < number && start.elapsed() < DEADLINE {
-                std::thread::sleep(Duration::from_millis(1));
-            }
+    fn write_snapshot(state: Self, out: &mut dyn Write) -> io::Result<()> {
+        match state.0 {
+            0 => {}
+            1 => state.1.write.enter(),
+            _ => _ = state.1.other_snapshots.fetch_add(1, Ordering::SeqCst),
         }
-        out.write_all(&[value])
+        out.write_all(&[state.0])
     }
 
     fn read_snapshot(&self, input: &mut dyn Read) -> io::Result<Self> {
         let mut value = [0];
-        input.read_exact(&mut value).map(|()| Self(value[0]))
+        input.read_exact(&mut value).map(|()| Self(value[0], self.1.clone()))
     }
 }
 
-/// On real threads, because a job blocks.
+/// Group 1 always has a snapshot due. Group 2 is always applying, in jobs that outlast its first grant. On real threads, because jobs block.
 #[tokio::test]
-async fn a_busy_group_passes_its_permit_to_write_a_snapshot_on() {
-    let place = Place::new();
+async fn busy_groups_share_the_permit_to_write_a_snapshot() {
+    let (place, gates) = (Place::new(), Arc::<Gates>::default());
     let builder = place.builder(1).bootstrap().snapshot_every(8).verify_every(None);
-    let fleet = within(Fleet::start_with(builder, limits(1), |_| Gated(0))).await.unwrap();
+    let state = Stepped(0, gates.clone());
+    let fleet = within(Fleet::start_with(builder, limits(1), move |_| state.clone())).await.unwrap();
+    let _open = OpenOnDrop(gates.clone());
     let write = async |group: u8| {
         for _ in 0..8 {
             fleet.group(GroupId::from(group)).propose(group).await.unwrap();
@@ -243,13 +365,38 @@ async fn a_busy_group_passes_its_permit_to_write_a_snapshot_on() {
     for group in [1_u8, 2] {
         fleet.create(GroupId::from(group), Placement::voters([1])).await.unwrap();
         write(group).await;
+        gates.write.reached(1).await;
     }
-    let mut begun = Vec::new();
-    for count in 1..=5 {
+    let commit = async || {
+        let (before, caller) = (replica(&fleet, 2, |_| true).await.committed, fleet.with_timeout(DEADLINE));
+        tokio::spawn(async move { _ = caller.group(2).propose(3).await });
+        replica(&fleet, 2, |status| status.committed > before).await;
+    };
+    let built = async || fleet.status().await.unwrap().counters.snapshots_built;
+    commit().await;
+    gates.apply.reached(1).await;
+    let mut job_duration = Duration::ZERO;
+    for round in 1..=10 {
+        let start = Instant::now();
         write(1).await;
-        ALLOWED.store(count, Ordering::SeqCst);
-        begun = eventually(async || BEGUN.lock().unwrap().clone(), |begun| begun.len() > count).await;
+        commit().await;
+        let before = built().await;
+        gates.write.allowed.store(round, Ordering::SeqCst);
+        eventually(&built, |now| *now > before).await;
+        // Each status takes a round of the driver, so group 2 has had its turn after these.
+        built().await;
+        built().await;
+        if round == 1 {
+            gates.write.reached(2).await;
+            job_duration = start.elapsed() * 3 / 2;
+        }
+        tokio::time::sleep_until((start + job_duration).into()).await;
+        gates.apply.allowed.store(round, Ordering::SeqCst);
+        gates.apply.reached(round + 1).await;
+        gates.write.reached(round + 1).await;
+        if gates.other_snapshots.load(Ordering::SeqCst) > 0 {
+            return;
+        }
     }
-    ALLOWED.store(usize::MAX, Ordering::SeqCst);
-    assert!(begun.contains(&2), "{begun:?}");
+    panic!("group 2 has written no snapshot");
 }

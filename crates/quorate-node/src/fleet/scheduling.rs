@@ -131,11 +131,11 @@ impl<P> PermitQueue<P> {
         permit
     }
 
-    /// Keeps the grant of a replica beyond its turn. A further call does not extend the time.
-    pub(crate) fn hold(&mut self, key: Key, until: Time) {
-        if let Some((_, held)) = self.granted.get_mut(&key) {
-            held.get_or_insert(until);
-        }
+    /// Keeps the grant of a replica beyond its turn. Returns false if it has no grant, or one that is held already.
+    pub(crate) fn hold(&mut self, key: Key, until: Time) -> bool {
+        let Some((_, held @ None)) = self.granted.get_mut(&key) else { return false };
+        *held = Some(until);
+        true
     }
 
     /// Frees the permits that their replicas have not taken in their turn.
@@ -143,7 +143,7 @@ impl<P> PermitQueue<P> {
         self.granted.retain(|key, (_, held)| held.map_or(ready.present.contains(key), |until| now < until));
     }
 
-    /// Gives the first replica a permit from `acquire`, and a turn. Returns whether there were both.
+    /// Gives the first replica a permit from `acquire`, and a turn. Returns false without a replica or without a permit.
     pub(crate) fn grant(&mut self, ready: &mut ReplicaQueue, acquire: impl FnOnce() -> Option<P>) -> bool {
         let Some(permit) = (!self.waiting.is_empty()).then(acquire).flatten() else { return false };
         let Some(key) = self.waiting.pop() else { return false };

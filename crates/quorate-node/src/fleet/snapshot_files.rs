@@ -39,7 +39,7 @@ pub(crate) struct SourceFile {
 
 enum SourceData {
     Small(Vec<u8>),
-    Large(SnapshotReader<HostDirectory>),
+    Large { reader: SnapshotReader<HostDirectory>, _counted: Option<CountedBytes> },
 }
 
 impl SourceFile {
@@ -59,13 +59,15 @@ impl SourceFile {
         let wanted = if is_small { length } else { POSITION_BYTES_MAX as u64 };
         reader.by_ref().take(wanted).read_to_end(&mut start).map_err(|error| reader.classify(&error))?;
         let last = SnapshotPosition::of(&start)?.applied;
-        let data = if is_small { SourceData::Small(start) } else { SourceData::Large(reader) };
+        let data =
+            if is_small { SourceData::Small(start) } else { SourceData::Large { reader, _counted: None } };
         Ok((Self { data: DropOnWorker::new((data, permits), dropped), length, checksum }, last))
     }
 
-    fn new(reader: SnapshotReader<HostDirectory>, dropped: DropQueue) -> Self {
+    fn new(reader: SnapshotReader<HostDirectory>, counted: Option<CountedBytes>, dropped: DropQueue) -> Self {
         let (length, checksum) = (reader.data_len(), reader.data_crc());
-        Self { data: DropOnWorker::new((SourceData::Large(reader), Vec::new()), dropped), length, checksum }
+        let data = SourceData::Large { reader, _counted: counted };
+        Self { data: DropOnWorker::new((data, Vec::new()), dropped), length, checksum }
     }
 }
 
@@ -82,7 +84,7 @@ impl SnapshotSource for SourceFile {
     fn read_at(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let read = match &self.data.get_mut().ok_or(io::ErrorKind::NotFound)?.0 {
             SourceData::Small(bytes) => bytes.get(offset as usize..).unwrap_or_default().read(buffer)?,
-            SourceData::Large(reader) => reader.read_at(buffer, offset)?,
+            SourceData::Large { reader, .. } => reader.read_at(buffer, offset)?,
         };
         if read == buffer.len() { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
@@ -106,10 +108,29 @@ pub(crate) struct ReplicaFiles {
 /// The state of the files of one reception, for the driver.
 #[derive(Default)]
 pub(crate) struct ReceptionProgress {
-    /// Bytes written since the last error, also to the files of earlier transfers.
+    /// Size of its files, including those of earlier transfers that it keeps.
     pub(crate) bytes: AtomicU64,
     /// Whether an error has removed the files, so that there is nothing to resume.
     pub(crate) has_failed: AtomicBool,
+}
+
+/// The share of one file in [`ReceptionProgress::bytes`], until this is dropped.
+struct CountedBytes {
+    progress: Arc<ReceptionProgress>,
+    bytes: u64,
+}
+
+impl CountedBytes {
+    fn add(&mut self, bytes: u64) {
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.progress.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+impl Drop for CountedBytes {
+    fn drop(&mut self) {
+        self.progress.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 /// The disk space of all interrupted transfers of a node.
@@ -118,7 +139,7 @@ pub(crate) struct ReceptionProgress {
 #[derive(Default)]
 pub(crate) struct InterruptedSpace {
     pub(crate) bytes: AtomicU64,
-    /// Set by a transfer that has lacked space, and would fit with this.
+    /// Set by a transfer that has lacked space, and would fit without the interrupted ones.
     pub(crate) is_needed: AtomicBool,
 }
 
@@ -127,23 +148,27 @@ impl ReplicaFiles {
     pub(crate) fn begin(self, length: Option<u64>) -> Option<DropOnWorker<IncomingFile>> {
         let is_small = length.is_some_and(|length| length <= SMALL_BYTES_MAX);
         let permit = if is_small { None } else { Some(self.permits.clone().try_acquire_owned().ok()?) };
-        let dropped = self.dropped.clone();
+        let (dropped, counted) =
+            (self.dropped.clone(), CountedBytes { progress: self.progress.clone(), bytes: 0 });
         Some(DropOnWorker::new(
-            IncomingFile { files: self, length, start: Vec::new(), writer: None, permit },
+            IncomingFile { files: self, length, start: Vec::new(), writer: None, counted, permit },
             dropped,
         ))
     }
 
-    /// Records the failure of a snapshot of at least `length` bytes. Returns the error as the sender gets it.
-    fn fail(&self, length: u64, error: io::Error) -> io::Error {
+    /// Records the failure of a transfer. Returns the error as the sender gets it.
+    fn fail(&self, length: Option<u64>, error: io::Error) -> io::Error {
         self.progress.has_failed.store(true, Ordering::Relaxed);
-        let written = self.progress.bytes.swap(0, Ordering::Relaxed);
         if SnapshotWriteError::reported(self.group, &error) != SnapshotWriteError::NoSpace {
             return error;
         }
-        // A snapshot that can never fit is sent again and again. It must not keep all others from resuming.
-        let freed = written.saturating_add(self.interrupted.bytes.load(Ordering::Relaxed));
-        if self.setup.log.has_space_for_stream(length, freed, self.replaced) {
+        // A snapshot that can never fit is sent again and again. It must not keep all others from resuming. One that arrives in
+        // parts has no known length, so it waits until they expire.
+        let fits =
+            |freed| length.is_some_and(|it| self.setup.log.has_space_for_stream(it, freed, self.replaced));
+        let [own, others] =
+            [&self.progress.bytes, &self.interrupted.bytes].map(|it| it.load(Ordering::Relaxed));
+        if !fits(own) && fits(own.saturating_add(others)) {
             self.interrupted.is_needed.store(true, Ordering::Relaxed);
         }
         io::Error::new(io::ErrorKind::StorageFull, SNAPSHOT_NO_SPACE)
@@ -162,7 +187,8 @@ impl SnapshotFiles for ReplicaFiles {
     fn create(&self, _from: &str, length: u64) -> io::Result<Self::Sink> {
         // The driver has checked the space for a small one.
         if length > SMALL_BYTES_MAX {
-            check_space(&self.setup, 0, length, self.replaced).map_err(|error| self.fail(length, error))?;
+            check_space(&self.setup, 0, length, self.replaced)
+                .map_err(|error| self.fail(Some(length), error))?;
         }
         let file = self.clone().begin(Some(length));
         self.progress.has_failed.store(file.is_none(), Ordering::Relaxed);
@@ -170,16 +196,20 @@ impl SnapshotFiles for ReplicaFiles {
     }
 
     fn own(&self, _length: u64) -> io::Result<Option<SourceFile>> {
-        Ok(self.setup.snapshots.reader(self.key)?.map(|reader| SourceFile::new(reader, self.dropped.clone())))
+        Ok(self
+            .setup
+            .snapshots
+            .reader(self.key)?
+            .map(|reader| SourceFile::new(reader, None, self.dropped.clone())))
     }
 
     fn salvage(&self, mut unfinished: Self::Sink) -> io::Result<Option<SourceFile>> {
-        let Some(IncomingFile { writer: Some(writer), length, .. }) = unfinished.take() else {
+        let Some(IncomingFile { writer: Some(writer), length, counted, .. }) = unfinished.take() else {
             return Ok(None);
         };
         // The next snapshot has about the same size. If it needs this space, free it now: a `SourceFile` would do so too late.
         check_space(&self.setup, 0, length.unwrap_or(0), self.replaced)?;
-        Ok(Some(SourceFile::new(writer.finish_unnamed()?, self.dropped.clone())))
+        Ok(Some(SourceFile::new(writer.finish_unnamed()?, Some(counted), self.dropped.clone())))
     }
 }
 
@@ -190,6 +220,7 @@ pub(crate) struct IncomingFile {
     /// The first bytes; of a small snapshot, all.
     start: Vec<u8>,
     writer: Option<SnapshotWriter<HostDirectory>>,
+    counted: CountedBytes,
     /// `None` for a small snapshot.
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -233,9 +264,8 @@ impl SnapshotSink for DropOnWorker<IncomingFile> {
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let file = self.get_mut().ok_or(io::ErrorKind::NotFound)?;
-        let end = file.files.progress.bytes.load(Ordering::Relaxed).saturating_add(bytes.len() as u64);
-        file.append(bytes).map_err(|error| file.files.fail(file.length.unwrap_or(end), error))?;
-        file.files.progress.bytes.store(end, Ordering::Relaxed);
+        file.append(bytes).map_err(|error| file.files.fail(file.length, error))?;
+        file.counted.add(bytes.len() as u64);
         Ok(())
     }
 

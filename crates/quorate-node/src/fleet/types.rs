@@ -116,7 +116,8 @@ pub struct Limits {
     /// accepts only commands that [free space](crate::StateMachine::frees_space).
     pub group_bytes: u64,
     /// Maximum snapshots that are written at once, and maximum ones that are sent. Twice as many may arrive. The default is 4.
-    /// At most two go to the same node. Those known to have at most 512 KiB do not count; 16 of them go to each node.
+    /// At most two go to the same node. Those known to have at most 512 KiB count only while they are written; 16 of them go to
+    /// each node.
     pub snapshots: usize,
     /// Maximum threads for state machines. A slow group occupies one of them. The default is 64.
     pub workers: usize,
@@ -225,9 +226,10 @@ pub struct FleetStatus {
     pub key_bytes: u64,
     /// Estimated memory for the sessions of clients; see [`Limits::session_bytes`].
     pub session_bytes: u64,
-    /// Snapshots that wait for their turn to be written or sent; see [`Limits::snapshots`].
+    /// Snapshots that wait for their turn to be written or sent; see [`Limits::snapshots`]. One that is no longer needed counts until
+    /// its turn. A node of release acaaaa0 reports 0.
     pub snapshots_waiting: usize,
-    /// Snapshots above 512 KiB that are arriving.
+    /// Snapshots above 512 KiB that are arriving. A node of release acaaaa0 reports 0.
     pub snapshots_arriving: usize,
 }
 

@@ -25,9 +25,7 @@ impl GroupReplica {
             self.apply(context, again.1);
         }
         if let Some(since) = self.busy_since {
-            // Under steady load, one job follows the other, so each permit for a snapshot comes during a job. A state machine that hangs
-            // must not keep it.
-            return context.builders.hold(self.key(), since + context.setup.options.lease);
+            return self.hold_build_permit(context, since);
         }
         if self.install(context) || self.freeze(context) {
             self.busy_since = Some(context.now);

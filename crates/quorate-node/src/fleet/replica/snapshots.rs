@@ -36,6 +36,8 @@ pub(super) struct ReplicaSnapshots {
     needs_size: bool,
     /// Snapshots in a row that fitted only without a spool on the disk, although the free space seemed enough, as under a quota.
     spool_failures: u8,
+    /// Permits for the next one that were granted during a job of the state machine.
+    permits_held: u8,
     /// One that waits for its installation, and who sent it.
     received: Option<Box<DropOnWorker<IncomingFile>>>,
     pub(super) sender: Option<ResponseTarget>,
@@ -90,6 +92,18 @@ impl GroupReplica {
         self.snapshots.bytes.saturating_sub(self.machine.stored_extras_bytes())
     }
 
+    /// Keeps a permit for a snapshot that was granted during a job of the state machine, for a limited time.
+    ///
+    /// Under steady load, one job follows the other, so each permit comes during a job. A state machine that hangs must not keep it.
+    /// One that is only slow asks again after its job, and gets twice the time.
+    pub(super) fn hold_build_permit(&mut self, context: &mut DriverContext, busy_since: Time) {
+        let held = self.snapshots.permits_held;
+        let duration = context.setup.options.lease.saturating_mul(2_u32.saturating_pow(held.into()));
+        if context.builders.hold(self.key(), busy_since + duration) {
+            self.snapshots.permits_held = held.saturating_add(1);
+        }
+    }
+
     /// Starts the job that freezes the state for a snapshot, if one is due and it is this replica's turn.
     pub(super) fn freeze(&mut self, context: &mut DriverContext) -> bool {
         let is_due = self.core.ready().build && context.now >= self.snapshots.not_before;
@@ -99,7 +113,7 @@ impl GroupReplica {
         let (machine, needs_size) = (self.machine.clone(), self.snapshots.needs_size);
         // A spool on the disk may have taken the space that the last attempt lacked.
         let avoids_spool = needs_size || self.snapshots.spool_failures >= SPOOL_FAILURES_MAX;
-        self.snapshots.is_writing = true;
+        (self.snapshots.is_writing, self.snapshots.permits_held) = (true, 0);
         context.run(self.key(), move || {
             let freeze =
                 || if avoids_spool { machine.freeze_for(&Spool::default()) } else { machine.freeze() };
