@@ -107,7 +107,7 @@ impl Transport {
     /// [handler](crate::CallHandler::accept_frame_stream) has accepted it.
     ///
     /// Frames from this end are paced like all requests, so that they do not delay heartbeats on a slow link. Those from the
-    /// other end are not. So open a frame stream at the end that sends most.
+    /// other end are not. So open a frame stream at the end that sends most, or use a [`PacedSender`](crate::PacedSender).
     ///
     /// # Errors
     /// If the member cannot be reached within `ttl`, or refuses. A member whose version has no frame streams refuses with

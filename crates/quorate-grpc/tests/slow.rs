@@ -8,11 +8,11 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, stream};
+use futures_util::{FutureExt, StreamExt as _, stream};
 use quorate::network::RPCOption;
 use quorate::raft::VoteRequest;
 use quorate::{RaftNetworkV2, Snapshot, SnapshotMeta, StoredMembership, Vote};
-use quorate_grpc::{Connection, Connector, Incoming, TcpConnector, TransportOptions};
+use quorate_grpc::{Connection, Connector, Incoming, Lane, PacedSender, TcpConnector, TransportOptions};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::common::*;
@@ -219,6 +219,28 @@ async fn small_calls_pass_large_ones() {
         call.await.unwrap_err()
     };
     let (_, time, slowest) = beside(call(MB), async || drop(call(1).await)).await;
+    assert!(time < LARGE_MAX && slowest < Duration::from_millis(1200), "{time:?}, small calls {slowest:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_responses_pass_a_paced_sender() {
+    let (near, mut far) = slow_nodes();
+    let opened = near.transport.open_frame_stream::<Types>(&far.id, &far.member, 1, Lane::Bulk, WAIT_MAX);
+    let (mut stream, data) = (opened.await.unwrap(), Vec::from_iter((0..251).cycle().take(MB)));
+    let (mut sender, sent) = (PacedSender::new(far.frame_streams.try_recv().unwrap().2), data.clone());
+    tokio::spawn(async move { sender.send(sent.into()).await });
+    let receive = async {
+        let mut received = Vec::new();
+        while let Some(frame) = stream.receiver.next().await {
+            received.extend(frame);
+            stream.sender.send(Vec::new().into());
+        }
+        received
+    };
+    let call =
+        async || drop(near.transport.call::<Types>(&far.id, &far.member, 5, vec![0].into(), WAIT_MAX).await);
+    let (received, time, slowest) = beside(receive, call).await;
+    assert!(received == data);
     assert!(time < LARGE_MAX && slowest < Duration::from_millis(1200), "{time:?}, small calls {slowest:?}");
 }
 

@@ -436,3 +436,20 @@ async fn a_group_takes_a_serde_snapshot_under_a_quota_that_its_spool_would_excee
     }
     eventually(async || group.status().await.unwrap().snapshot_bytes, |bytes| *bytes > MIB).await;
 }
+
+#[tokio::test(crate = "world")]
+async fn a_backup_fetches_a_state_again_after_a_reset() {
+    let place = Place::new();
+    let [_one, two] = pair(&place, 20).await;
+    world::slow_down();
+    let reset = async {
+        until(|| large_file(&disk(&place, 2), ".tmp").is_some()).await;
+        for _ in 0..100 {
+            world::current().reset_connection([127, 0, 0, 1], [127, 0, 0, 1]);
+        }
+    };
+    // The callers of a query wait ten times as long as it took before they ask its node again.
+    let two = two.with_timeout(std::time::Duration::from_secs(3));
+    let (backup, ()) = tokio::join!(two.backup_to(place.path("backup")), reset);
+    assert!(backup.unwrap().bytes > 20 * MIB);
+}

@@ -332,3 +332,19 @@ async fn a_group_without_a_quorum_holds_up_readiness_and_a_removal() {
     assert_eq!(status, 200, "{body}");
     tokio::join!(a.0.terminate(), c.0.terminate());
 }
+
+#[tokio::test]
+async fn a_waiting_move_does_not_undo_a_later_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b) = (Member::serve(folder.path(), 1, "").await, Member::serve(folder.path(), 2, "").await);
+    a.says("init", 0, "bootstrapped").await;
+    a.says(&format!("member add {}", b.1), 0, "learner").await;
+    assert_eq!(a.curl("PUT /1", "").await.0, 200);
+    b.0.terminate().await;
+    let take_back = crate::common::within(async {
+        while !a.run("group show 1").await.1.contains("is moving") {}
+        a.says("group move 1 --voters 1", 0, "has the voters 1").await;
+    });
+    tokio::join!(a.says("group move 1 --voters 2", 1, "has replaced this move"), take_back);
+    a.says("group show 1", 0, "has the voters 1").await;
+}

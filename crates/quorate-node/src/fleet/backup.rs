@@ -94,6 +94,7 @@ impl<S: StateMachine> Fleet<S> {
     /// The backup is incomplete, and names the groups concerned, if:
     ///
     /// - a group cannot be read within the timeout, for example because it has no quorum. The backup waits only once for each outage;
+    /// - on each replica of a group, the state takes more than about 50 s to encode, or the connection breaks during three transfers;
     /// - a group is removed before it is read, and an older one has changed since it was read;
     /// - a group is removed after it is read, and its id is used again;
     /// - new groups appear and get commands faster than they are read.

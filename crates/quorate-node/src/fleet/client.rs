@@ -104,6 +104,8 @@ impl FleetClient {
         self.node.inner().wait_linearizable(budget.left()).await.map_err(|error| match error {
             ReadError::Stopped(reason) => GroupError::Stopped(reason),
             ReadError::Uninitialized => GroupError::Catalog(ProposeError::Uninitialized),
+            // This read had only the rest of the time.
+            ReadError::NoLeader(NotAccepted::NoLeader { .. }) => GroupError::no_catalog(budget.waited()),
             ReadError::NoLeader(reason) => GroupError::Catalog(reason.into()),
             _ => GroupError::no_catalog(budget.waited()),
         })

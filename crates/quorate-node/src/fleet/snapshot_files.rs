@@ -184,11 +184,12 @@ impl SnapshotFiles for ReplicaFiles {
         Err(invalid("a snapshot that was only received cannot be sent"))
     }
 
-    fn create(&self, _from: &str, length: u64) -> io::Result<Self::Sink> {
+    fn create(&self, from: &str, length: u64) -> io::Result<Self::Sink> {
         // The driver has checked the space for a small one.
         if length > SMALL_BYTES_MAX {
             check_space(&self.setup, 0, length, self.replaced)
                 .map_err(|error| self.fail(Some(length), error))?;
+            tracing::info!(group = self.group, from, bytes = length, "receiving a snapshot");
         }
         let file = self.clone().begin(Some(length));
         self.progress.has_failed.store(file.is_none(), Ordering::Relaxed);
@@ -270,7 +271,10 @@ impl SnapshotSink for DropOnWorker<IncomingFile> {
     }
 
     /// The file is made durable only after the core has accepted it.
-    fn finish(self) -> io::Result<Self> {
+    fn finish(mut self) -> io::Result<Self> {
+        if let Some(file) = self.get_mut().filter(|file| file.permit.is_some()) {
+            tracing::info!(group = file.files.group, "received a snapshot");
+        }
         Ok(self)
     }
 }

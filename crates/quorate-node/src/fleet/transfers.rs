@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::entry::{LogId, ReplicaId, Vote};
 use super::links::NetworkEvent;
-use super::snapshot_files::SourceFile;
+use super::snapshot_files::{SMALL_BYTES_MAX, SourceFile};
 use super::wire::{ReplicaRequest, ReplicaResponse, SNAPSHOT_NO_SPACE};
 use crate::api::member::NodeId;
 use crate::node::untyped::UntypedNode;
@@ -43,7 +43,7 @@ pub(crate) struct SnapshotSender {
 impl SnapshotSender {
     /// Returns the response of the peer, or a refusal if the transfer has failed.
     pub(crate) async fn send(self, snapshot: OutgoingSnapshot) -> ReplicaResponse {
-        let to = snapshot.to;
+        let (to, is_large) = (snapshot.to, snapshot.file.length() > SMALL_BYTES_MAX);
         let sent = if self.node == self.inner.local.id() || self.needs_parts.load(Ordering::Relaxed) {
             self.send_parts(snapshot).await.map_err(SnapshotSendError::Read)
         } else {
@@ -58,6 +58,9 @@ impl SnapshotSender {
             }
             Err(SnapshotSendError::Transport(TransportError::UnknownGroup { .. })) => {
                 self.needs_parts.store(true, Ordering::Relaxed)
+            }
+            Err(error) if is_large => {
+                tracing::info!(%to, %error, "cannot send the snapshot of a group; trying again")
             }
             Err(error) => tracing::debug!(%to, %error, "cannot send the snapshot of a group; trying again"),
         }

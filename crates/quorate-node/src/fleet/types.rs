@@ -352,7 +352,7 @@ impl fmt::Display for HealthProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Failed { cause } => {
-                write!(f, "the replica has stopped: {cause}; restart the node, or move the group away")
+                write!(f, "the replica has stopped: {cause}; restart the node, with its previous program if that was just changed, or move the group away")
             }
             Self::Damaged { cause } => write!(
                 f,

@@ -291,8 +291,10 @@ pub trait StateMachine: Snapshot {
 /// because the keys of a map are not text, it is written in postcard, to which no field can be added. If the state does
 /// not decode to the same state, no snapshot is stored: the log is kept instead, and an error is logged.
 ///
-/// That check takes time, and memory for two more copies of the state. Above 1 MiB, the encoded bytes pass through a temporary file, so
-/// they are written twice. They stay in memory in these cases:
+/// That check takes time, and memory for two more copies of the state. The [checks for divergence](crate::docs::divergence) may hold further
+/// copies at the same time.
+///
+/// Above 1 MiB, the encoded bytes pass through a temporary file, so they are written twice. They stay in memory in these cases:
 ///
 /// - The disk lacks a reserve and about five times the size of this snapshot or of the previous one, or cannot create the file.
 /// - A snapshot with such a file has hit a disk quota. A single node then uses none until it starts again.

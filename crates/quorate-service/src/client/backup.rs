@@ -10,7 +10,7 @@ use super::http::{HttpResponse, NO_RESPONSE};
 use super::{Call, CallKind, Client, ClientError, cluster_header, decode, protocol};
 use crate::api::StatusReply;
 
-/// Maximum pause while a server sends a backup.
+/// Maximum pause while a server sends a backup that it has prepared.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// The bytes of a backup. Write them to a [`BackupFile`](quorate_node::BackupFile), which verifies them.
@@ -18,6 +18,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 pub struct BackupStream {
     server: String,
     response: HttpResponse,
+    timeout: Duration,
 }
 
 impl<S> Client<S> {
@@ -44,7 +45,9 @@ impl<S> Client<S> {
             let mut only = self.at_member(&server);
             only.http.only_cluster = cluster.clone().or(only.http.only_cluster);
             let stream = |server: &str, response: HttpResponse| match response.header("content-type") {
-                Some("application/octet-stream") => Ok(BackupStream { server: server.to_owned(), response }),
+                Some("application/octet-stream") => {
+                    Ok(BackupStream { server: server.to_owned(), response, timeout: self.timeout })
+                }
                 _ => Err("it is no backup".to_owned()),
             };
             match only.send(&get(route, CallKind::Stream), stream).await {
@@ -70,12 +73,46 @@ impl BackupStream {
     ///
     /// # Errors
     ///
-    /// [`ClientError::Unavailable`] if the connection breaks, or the server sends nothing for a minute.
+    /// [`ClientError::Unavailable`] if the connection breaks, or the server sends nothing for a minute. A fleet fetches each
+    /// group before it sends it, so it may pause for the timeout of the client if that is longer.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
-        let chunk = timeout(SILENCE_MAX, self.response.chunk()).await;
-        chunk.unwrap_or_else(|_| Err(NO_RESPONSE.to_owned())).map_err(|cause| {
+        let (waited, remedy) = match self.size() {
+            Some(_) => (SILENCE_MAX, ""),
+            None => (SILENCE_MAX.max(self.timeout), " (a large group on a slow link needs a longer timeout)"),
+        };
+        let chunk = timeout(waited, self.response.chunk()).await;
+        chunk.unwrap_or_else(|_| Err(format!("{NO_RESPONSE}{remedy}"))).map_err(|cause| {
             let cause = format!("the backup was interrupted: {cause}");
-            ClientError::Unavailable { server: self.server.clone(), waited: SILENCE_MAX, cause }
+            ClientError::Unavailable { server: self.server.clone(), waited, cause }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::body::Body;
+    use futures_util::stream;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_backup_of_unknown_size_may_pause_for_the_timeout() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (server, timeout) = (listener.local_addr().unwrap().to_string(), 5 * SILENCE_MAX);
+        let silent = async || {
+            (
+                [("content-type", "application/octet-stream")],
+                Body::from_stream(stream::pending::<std::io::Result<Bytes>>()),
+            )
+        };
+        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(silent)).await });
+        let client: Client = Client::new([server.clone()], timeout);
+        let response = client.send(&get("/", CallKind::Stream), |_, response| Ok(response)).await.unwrap();
+        tokio::time::pause();
+        let begun = Instant::now();
+        let error = BackupStream { server, response, timeout }.next().await.unwrap_err();
+        assert!(begun.elapsed() >= timeout && error.to_string().contains("longer timeout"), "{error}");
     }
 }

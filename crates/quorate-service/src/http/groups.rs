@@ -15,7 +15,9 @@ use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use quorate_node::fleet::{BalancingChange, Fleet, GroupError, GroupSurvey, ListedGroup, Restored};
+use quorate_node::fleet::{
+    BalancingChange, Fleet, GroupError, GroupSurvey, ListedGroup, Placement, Restored,
+};
 use quorate_node::{BackupError, ProposeError};
 
 use super::app::{App, time_limit};
@@ -125,8 +127,17 @@ async fn place(
     headers: HeaderMap,
     JsonBody(MoveGroup { id, placement }): JsonBody<MoveGroup>,
 ) -> Answer<Done> {
-    limited(&fleet, &headers)?.place(id, placement).await?;
-    Ok(DONE)
+    let Err(error) = limited(&fleet, &headers)?.place(id, placement.clone()).await else { return Ok(DONE) };
+    let is_wanted =
+        |now: Placement| now == placement || now.copies.is_some() && now.copies == placement.copies;
+    // Clients repeat a change with an unknown outcome. That would undo the later placement.
+    if matches!(error, GroupError::OutcomeUnknown { .. }) && !fleet.placement(id).is_some_and(is_wanted) {
+        let cause = format!(
+            "another placement or a removal of group {id} has replaced this move; see `group show {id}`"
+        );
+        return Err(ApiError::new(StatusCode::CONFLICT, "superseded", cause));
+    }
+    Err(error.into())
 }
 
 async fn skip(

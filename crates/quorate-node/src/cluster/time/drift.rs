@@ -50,8 +50,9 @@ impl PeerClock {
     fn read(&mut self, here: Instant, there: Duration) {
         let (here_before, there_before) = self.earlier;
         let span = here.saturating_duration_since(here_before);
-        match there.checked_sub(there_before) {
-            // The member was restarted.
+        // A member counts from its start. If the earlier reading was soon after a start too, a restart need not lower the count.
+        let is_restarted = there <= span + READING_MAX;
+        match there.checked_sub(there_before).filter(|_| !is_restarted) {
             None => *self = Self::new(here, there),
             Some(passed) if span >= SPAN_MIN => {
                 self.ahead = Some((passed.as_secs_f64() / span.as_secs_f64() - 1.0) * 100.0);
@@ -134,6 +135,8 @@ mod tests {
         assert_eq!(read(300, 1290), [-20.0]);
         assert!(read(400, 5).is_empty(), "a restart is not a difference");
         assert!(read(500, 105).is_empty());
+        assert!(read(610, 107).is_empty(), "nor is one after which the count is higher");
+        assert_eq!(read(710, 157), [-50.0]);
     }
 
     #[test]

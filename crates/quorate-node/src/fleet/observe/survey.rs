@@ -2,8 +2,8 @@
 //!
 //! Each query has a frame stream of its own, apart from the driver's links.
 //!
-//! The first frame in each direction is JSON. A state follows in pieces, and the asking node acknowledges each with an empty frame. That
-//! keeps a large state from filling the buffers of a slow link.
+//! The first frame in each direction is JSON. A state follows in pieces, and the asking node acknowledges each with an empty frame. The
+//! sender paces them by that, so that a large state does not fill the buffers of a slow link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use quorate_grpc::FrameStream;
+use quorate_grpc::{FrameStream, PacedSender};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -32,20 +32,24 @@ use crate::fleet::spool::{SPOOL_TIME, Spool};
 use crate::fleet::types::{FleetStatus, GroupId, GroupStatus, Placement};
 use crate::fleet::{Fleet, WeakFleet};
 use crate::state::state_machine::StateMachine;
-use crate::storage::state_bytes::StateBytes;
+use crate::storage::state_bytes::{PIECE_BYTES, StateBytes};
 
 /// Maximum time that a member has to tell its status.
 const STATUS_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum wait for the next frame of a state. The first one waits for a quorum, and for the state to be written.
 const SILENCE_MAX: Duration = Duration::from_secs(50);
-/// Maximum pieces of a state in flight.
-const PIECES_MAX: usize = 4;
+/// Maximum transfers of one state whose connections break.
+const TRANSFERS_MAX: usize = 3;
+/// Time to reach the node again after each.
+const RECONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum queries that are answered at once, and maximum states among them. Each state takes a temporary file.
 const QUERIES_MAX: usize = STATE_QUERIES_MAX + 64;
 pub(crate) const STATES_MAX: usize = 4;
 /// Maximum queries that have or await a permit for a state. Further ones get no response. They may wait for a minute, and if they took
 /// all places, this node would tell no status, and look dead.
 const STATE_QUERIES_MAX: usize = 128;
+/// The cause of a query whose stream has ended early.
+const BROKEN: &str = "the connection broke";
 /// Maximum groups that a survey names.
 const NAMED_MAX: usize = 100;
 /// The pause of queries to a node that did not respond, as a multiple of the time that the failed query took.
@@ -195,7 +199,7 @@ impl Fleet<()> {
         if node == self.inner().local.id() {
             return Ok(self.status().await?);
         }
-        Ok(self.query(node, FleetQuery::Status).await?.0)
+        self.query(node, FleetQuery::Status).await
     }
 
     /// The groups whose replicas on a node have stopped. A status names only the first ones.
@@ -203,7 +207,7 @@ impl Fleet<()> {
         if node == self.inner().local.id() {
             return Ok(self.stopped_here().await?);
         }
-        Ok(self.query(node, FleetQuery::Stopped).await?.0)
+        self.query(node, FleetQuery::Stopped).await
     }
 
     async fn stopped_here(&self) -> Result<Vec<GroupId>, GroupError> {
@@ -214,7 +218,7 @@ impl Fleet<()> {
         if node == self.inner().local.id() {
             return Ok(self.group(group).status().await?);
         }
-        Ok(self.query(node, FleetQuery::Replica(group)).await?.0)
+        self.query(node, FleetQuery::Replica(group)).await
     }
 
     pub(crate) async fn report_on(
@@ -226,7 +230,7 @@ impl Fleet<()> {
         if node == self.inner().local.id() {
             return Ok(self.report_here(group, replica_id).await?);
         }
-        Ok(self.query(node, FleetQuery::Report { group, replica_id }).await?.0)
+        self.query(node, FleetQuery::Report { group, replica_id }).await
     }
 
     /// A snapshot of the state that a node builds from all that it stores for a replica.
@@ -291,21 +295,42 @@ impl Fleet<()> {
         Ok((AppliedSample { index, extras_bytes }, bytes))
     }
 
-    /// Sends a query whose response is followed by a state.
+    /// Sends a query whose response is followed by a state. Repeats it if its connection breaks: the callers would give the node up.
     async fn fetch<T: DeserializeOwned>(
         &self,
         node: NodeId,
         query: FleetQuery,
     ) -> Result<(T, StateBytes), QueryError> {
-        let (StateHead { about, size }, mut stream) = self.query(node, query).await?;
+        let mut stream = self.open_query(node, query).await?;
+        for _ in 1..TRANSFERS_MAX {
+            match self.receive_state(stream).await {
+                Err(QueryError::Unreachable(cause)) if cause == BROKEN => {}
+                result => return result,
+            }
+            let mut budget = self.client.retry_budget(self.timeout.min(RECONNECT_WITHIN));
+            stream = loop {
+                let has_time = budget.pause().await;
+                match self.open_query(node, query).await {
+                    Err(_) if has_time => {}
+                    opened => break opened?,
+                }
+            };
+        }
+        self.receive_state(stream).await
+    }
+
+    async fn receive_state<T: DeserializeOwned>(
+        &self,
+        mut stream: FrameStream,
+    ) -> Result<(T, StateBytes), QueryError> {
+        let StateHead { about, size } = response(&mut stream).await?;
         // A failure of the local disk must not count as silence of the other node.
         let unstored = |error| GroupError::Invalid {
             cause: format!("cannot store a temporary copy of the state: {error}"),
         };
         let (mut spool, mut received) = (Spool::new(&self.client.setup), 0_u64);
         while received < size {
-            let piece = receive(&mut stream).await?;
-            stream.sender.send(Bytes::new());
+            let piece = receive_piece(&mut stream, size - received).await?;
             if received == 0 && piece.len() as u64 == size {
                 return Ok((about, piece.into()));
             }
@@ -316,23 +341,21 @@ impl Fleet<()> {
         Ok((about, state.and_then(|state| state).map_err(unstored)?))
     }
 
-    async fn query<T: DeserializeOwned>(
-        &self,
-        node: NodeId,
-        query: FleetQuery,
-    ) -> Result<(T, FrameStream), QueryError> {
+    async fn query<T: DeserializeOwned>(&self, node: NodeId, query: FleetQuery) -> Result<T, QueryError> {
+        response(&mut self.open_query(node, query).await?).await
+    }
+
+    async fn open_query(&self, node: NodeId, query: FleetQuery) -> Result<FrameStream, QueryError> {
         let member = self.inner().local.state().members().membership.get_node(&node).cloned();
         let member = member.ok_or_else(|| unreachable("the node is no member of the cluster"))?;
-        let mut stream = self
+        let stream = self
             .inner()
             .peers
             .open_query_stream(node, &member)
             .await
             .map_err(|error| unreachable(error.reason()))?;
         send(&stream, &query)?;
-        let response: Result<T, GroupError> =
-            serde_json::from_slice(&receive(&mut stream).await?).map_err(unreachable)?;
-        Ok((response?, stream))
+        Ok(stream)
     }
 
     /// Serves the queries of other nodes, until this one stops.
@@ -419,18 +442,33 @@ async fn serve_query(
 }
 
 async fn send_state<T: Serialize>(
-    mut stream: FrameStream,
+    stream: FrameStream,
     state: Result<(T, StateBytes), GroupError>,
 ) -> Result<(), QueryError> {
     send(&stream, &state.as_ref().map(|(about, state)| StateHead { about, size: state.len() }))?;
-    let mut pieces = state?.1.pieces().enumerate();
-    while let Some((number, piece)) = pieces.next().await {
-        if number >= PIECES_MAX {
-            receive(&mut stream).await?;
+    let (mut pieces, mut sender) = (state?.1.pieces(), PacedSender::new(stream));
+    while let Some(piece) = pieces.next().await {
+        if !timeout(SILENCE_MAX, sender.send(piece.map_err(unreachable)?)).await.or_else(late)? {
+            return Err(unreachable(BROKEN));
         }
-        stream.sender.send(piece.map_err(unreachable)?);
     }
     Ok(())
+}
+
+/// Joins frames of a state with `left` further bytes. They can be small, and each piece takes a blocking job.
+async fn receive_piece(stream: &mut FrameStream, left: u64) -> Result<Bytes, QueryError> {
+    let mut piece = Vec::new();
+    while (piece.len() as u64) < left.min(PIECE_BYTES as u64) {
+        piece.extend_from_slice(&receive(stream).await?);
+        stream.sender.send(Bytes::new());
+    }
+    Ok(piece.into())
+}
+
+async fn response<T: DeserializeOwned>(stream: &mut FrameStream) -> Result<T, QueryError> {
+    let response: Result<T, GroupError> =
+        serde_json::from_slice(&receive(stream).await?).map_err(unreachable)?;
+    Ok(response?)
 }
 
 fn send(stream: &FrameStream, value: &impl Serialize) -> Result<(), QueryError> {
@@ -440,7 +478,7 @@ fn send(stream: &FrameStream, value: &impl Serialize) -> Result<(), QueryError> 
 
 async fn receive(stream: &mut FrameStream) -> Result<Bytes, QueryError> {
     let frame = timeout(SILENCE_MAX, stream.receiver.next()).await;
-    frame.map_or_else(late, |frame| frame.ok_or_else(|| unreachable("the connection broke")))
+    frame.map_or_else(late, |frame| frame.ok_or_else(|| unreachable(BROKEN)))
 }
 
 fn late<T>(_: tokio::time::error::Elapsed) -> Result<T, QueryError> {
