@@ -19,6 +19,7 @@ use bytes::Bytes;
 use crate::error::{DialFailure, HandshakeError, TransportError, VersionRange};
 use crate::identity::{Identity, NodeTag, PeerIdentity};
 use crate::io::{Certificate, CloseHandle, Guarded, certificate_name, machine_name};
+use crate::pace::Pacer;
 use crate::roster::{PeerStatus, Roster};
 use crate::wire;
 
@@ -50,6 +51,8 @@ pub(crate) struct AcceptedConnection {
     pub(crate) gate: Arc<CloseHandle>,
     /// `None` if the connection is not secured.
     pub(crate) certificate: Option<Certificate>,
+    /// Shared by each [`PacedSender`](crate::PacedSender) on this connection.
+    pub(crate) responses: Pacer,
 }
 
 /// Decides which connections and requests are accepted.
@@ -351,8 +354,15 @@ impl Admission {
         }
         let message_size_max = message_size_max.min(self.message_size_max);
         let protocol = other.protocol.max.min(self.protocol.max);
-        let session =
-            Arc::new(AcceptedConnection { peer, purpose, protocol, message_size_max, gate, certificate });
+        let session = Arc::new(AcceptedConnection {
+            peer,
+            purpose,
+            protocol,
+            message_size_max,
+            gate,
+            certificate,
+            responses: Pacer::default(),
+        });
         if purpose == ConnectionPurpose::Raft {
             self.register_member(&session)?;
         } else {

@@ -62,7 +62,7 @@ pub struct FrameReceiver {
     /// The frames, and where they go when this half has ended.
     open: Option<(Frames, oneshot::Sender<Frames>)>,
     shared: Arc<FrameStreamState>,
-    session: Arc<AcceptedConnection>,
+    pub(crate) session: Arc<AcceptedConnection>,
     // Weak, so that a frame stream does not keep a stopped node alive.
     inner: Weak<TransportInner>,
 }

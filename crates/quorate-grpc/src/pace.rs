@@ -148,8 +148,23 @@ impl Pacer {
 
     /// Adapts the limit to a probe that has just returned.
     pub(crate) fn measured(&self, probe: &RateProbe) {
+        self.change(|state| state.measured(probe, probe.begun.elapsed()));
+    }
+
+    /// The bytes sent so far, if there is no capacity for more.
+    pub(crate) fn blocked_at(&self) -> Option<u64> {
+        let state = self.lock();
+        (state.load() >= state.window).then_some(state.sent)
+    }
+
+    /// Frees the capacity of the first `bytes` bytes, without a measurement.
+    pub(crate) fn arrived(&self, bytes: u64) {
+        self.change(|state| state.arrived = state.arrived.max(bytes));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut PacerState)) {
         let mut state = self.lock();
-        state.measured(probe, probe.begun.elapsed());
+        change(&mut state);
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
         waiting.into_iter().for_each(Waker::wake);

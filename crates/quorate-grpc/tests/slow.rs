@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::{FutureExt, StreamExt as _, stream};
 use quorate::network::RPCOption;
 use quorate::raft::VoteRequest;
@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::common::*;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// 1 Mbit/s.
 const BYTES_PER_SECOND: u32 = 125_000;
@@ -223,25 +223,33 @@ async fn small_calls_pass_large_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn small_responses_pass_a_paced_sender() {
+async fn small_responses_pass_paced_senders_and_a_stalled_one_stops_no_other() {
     let (near, mut far) = slow_nodes();
-    let opened = near.transport.open_frame_stream::<Types>(&far.id, &far.member, 1, Lane::Bulk, WAIT_MAX);
-    let (mut stream, data) = (opened.await.unwrap(), Vec::from_iter((0..251).cycle().take(MB)));
-    let (mut sender, sent) = (PacedSender::new(far.frame_streams.try_recv().unwrap().2), data.clone());
-    tokio::spawn(async move { sender.send(sent.into()).await });
-    let receive = async {
-        let mut received = Vec::new();
-        while let Some(frame) = stream.receiver.next().await {
-            received.extend(frame);
-            stream.sender.send(Vec::new().into());
-        }
-        received
-    };
+    let (data, mut transfers) = (Vec::from_iter((0..251).cycle().take(MB)), Vec::new());
+    for _ in 0..5 {
+        let opened = near.transport.open_frame_stream::<Types>(&far.id, &far.member, 1, Lane::Bulk, WAIT_MAX);
+        let mut stream = opened.await.unwrap();
+        let (mut sender, sent) = (PacedSender::new(far.frame_streams.try_recv().unwrap().2), data.clone());
+        tokio::spawn(async move {
+            _ = sender.send(sent.into()).await;
+            sender.finish().await;
+        });
+        transfers.push(async move {
+            let mut received = Vec::new();
+            while let Some(frame) = stream.receiver.next().await {
+                received.extend(frame);
+                stream.sender.send(Vec::new().into());
+            }
+            received
+        });
+    }
+    let _stalled = transfers.remove(0);
     let call =
         async || drop(near.transport.call::<Types>(&far.id, &far.member, 5, vec![0].into(), WAIT_MAX).await);
-    let (received, time, slowest) = beside(receive, call).await;
-    assert!(received == data);
-    assert!(time < LARGE_MAX && slowest < Duration::from_millis(1200), "{time:?}, small calls {slowest:?}");
+    let (received, _, slowest) = beside(timeout(4 * LARGE_MAX, join_all(transfers)), call).await;
+    assert!(received.unwrap().iter().all(|received| *received == data));
+    // The window overshoots each time that it doubles. Without pacing, a call would wait for 40 s.
+    assert!(slowest < Duration::from_millis(1500), "{slowest:?}");
 }
 
 #[tokio::test(start_paused = true)]

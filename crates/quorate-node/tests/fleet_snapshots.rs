@@ -444,12 +444,71 @@ async fn a_backup_fetches_a_state_again_after_a_reset() {
     world::slow_down();
     let reset = async {
         until(|| large_file(&disk(&place, 2), ".tmp").is_some()).await;
-        for _ in 0..100 {
-            world::current().reset_connection([127, 0, 0, 1], [127, 0, 0, 1]);
-        }
+        reset_connections();
     };
-    // The callers of a query wait ten times as long as it took before they ask its node again.
-    let two = two.with_timeout(std::time::Duration::from_secs(3));
     let (backup, ()) = tokio::join!(two.backup_to(place.path("backup")), reset);
     assert!(backup.unwrap().bytes > 20 * MIB);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_backup_waits_for_a_sender_that_restarts_within_the_timeout() {
+    let place = Place::new();
+    let [one, two] = pair(&place, 20).await;
+    world::slow_down();
+    let restart = async {
+        until(|| large_file(&disk(&place, 2), ".tmp").is_some()).await;
+        one.abort().await;
+        pass(7).await;
+        start(place.builder(1)).await
+    };
+    let two = two.with_timeout(std::time::Duration::from_secs(40));
+    let (backup, _one) = tokio::join!(two.backup_to(place.path("backup")), restart);
+    assert!(backup.unwrap().bytes > 20 * MIB);
+}
+
+/// Opening a stream and the query take at most 100 ms for each group.
+#[tokio::test(crate = "world")]
+async fn a_backup_measures_its_link_only_once() {
+    let place = Place::new();
+    let [one, two] = pair(&place, 1).await;
+    for group in 2..=20 {
+        one.create(group, Placement::voters([1])).await.unwrap();
+        one.group(group).propose(1).await.unwrap();
+    }
+    world::slow_down();
+    let begun = world::current().elapsed();
+    two.backup_to(place.path("backup")).await.unwrap();
+    let time = world::current().elapsed() - begun;
+    assert!(time < std::time::Duration::from_secs(5), "{time:?}");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_recovery_survives_one_reset_at_any_time() {
+    use crate::common::recovery::{create, remove_lost};
+    let place = Place::new();
+    let [one, _two, three] = crate::common::fleet::fleets(&place).await;
+    create(&one, 7, [2, 3]).await;
+    three.abort().await;
+    remove_lost(&one, 3).await;
+    world::slow_down();
+    let mut failures = Vec::new();
+    for millis in (0..400).step_by(20) {
+        pass(2).await;
+        let bytes = one.untyped().salvage().await.unwrap();
+        let reset = async {
+            quorate_node::testing::World::pass(std::time::Duration::from_millis(millis)).await;
+            reset_connections();
+        };
+        let (file, ()) = tokio::join!(futures_util::StreamExt::collect::<Vec<_>>(bytes), reset);
+        let text = String::from_utf8_lossy(&file.concat()).into_owned();
+        failures.extend(text.split_once("cannot be read").map(|(_, cause)| (millis, cause.to_owned())));
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+/// Each call of the world draws one of the few connections.
+fn reset_connections() {
+    for _ in 0..100 {
+        world::current().reset_connection([127, 0, 0, 1], [127, 0, 0, 1]);
+    }
 }

@@ -336,6 +336,19 @@ impl<S> Client<S> {
         self.post(&format!("/v1/admin/{name}"), body, CallKind::Change).await
     }
 
+    /// As [`admin`](Self::admin), for a change that waits long. A retry after a lost response could undo a later change.
+    pub(crate) async fn admin_once<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        body: &impl Serialize,
+    ) -> Result<T, ClientError> {
+        self.send_once_until(
+            &Call::post(&format!("/v1/admin/{name}"), body, CallKind::Change)?,
+            self.deadline(),
+        )
+        .await
+    }
+
     pub(crate) async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         self.json(&backup::get(path, CallKind::Read)).await
     }

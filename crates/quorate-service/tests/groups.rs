@@ -333,18 +333,58 @@ async fn a_group_without_a_quorum_holds_up_readiness_and_a_removal() {
     tokio::join!(a.0.terminate(), c.0.terminate());
 }
 
-#[tokio::test]
-async fn a_waiting_move_does_not_undo_a_later_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Member::serve(folder.path(), 1, "").await, Member::serve(folder.path(), 2, "").await);
+/// Group 1 is on node 1, and node 2 is down.
+async fn with_stopped_learner(dir: &Path) -> Member {
+    let (a, b) = (Member::serve(dir, 1, "").await, Member::serve(dir, 2, "").await);
     a.says("init", 0, "bootstrapped").await;
     a.says(&format!("member add {}", b.1), 0, "learner").await;
     assert_eq!(a.curl("PUT /1", "").await.0, 200);
     b.0.terminate().await;
-    let take_back = crate::common::within(async {
-        while !a.run("group show 1").await.1.contains("is moving") {}
+    a
+}
+
+async fn until_moving(a: &Member) {
+    within(async { while !a.run("group show 1").await.1.contains("is moving") {} }).await;
+}
+
+#[tokio::test]
+async fn a_move_that_lost_its_connection_does_not_undo_a_later_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let a = with_stopped_learner(folder.path()).await;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // Dropping this future closes its connections.
+    let proxy = async || {
+        let mut copies = tokio::task::JoinSet::new();
+        while let Ok((mut near, _)) = listener.accept().await {
+            let mut far = tokio::net::TcpStream::connect(&a.1).await.unwrap();
+            copies.spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+        }
+    };
+    let line = format!("group move 1 --voters 2 -s {} --timeout 100", listener.local_addr().unwrap());
+    let first = Process::start(service(), &line);
+    tokio::select! {
+        () = proxy() => unreachable!(),
+        () = until_moving(&a) => {}
+    }
+    a.says("group move 1 --voters 1", 0, "has the voters 1").await;
+    tokio::select! {
+        () = proxy() => unreachable!(),
+        () = until_moving(&a) => panic!("the retry has undone the later placement"),
+        _ = first.ended() => {}
+    }
+}
+
+#[tokio::test]
+async fn a_replaced_move_does_not_claim_that_nothing_was_changed() {
+    let folder = tempfile::tempdir().unwrap();
+    let a = with_stopped_learner(folder.path()).await;
+    let take_back = async {
+        until_moving(&a).await;
         a.says("group move 1 --voters 1", 0, "has the voters 1").await;
-    });
-    tokio::join!(a.says("group move 1 --voters 2", 1, "has replaced this move"), take_back);
-    a.says("group show 1", 0, "has the voters 1").await;
+    };
+    let headers = [(quorate_service::api::TIMEOUT_HEADER, "100000")];
+    let body = r#"{"id": 1, "placement": {"voters": [2]}}"#;
+    let ((status, body), ()) =
+        tokio::join!(curl(&a.1, "POST /v1/admin/move-group", &headers, body), take_back);
+    assert!(status == 409 && !body.contains("not_accepted"), "{status} {body}");
 }

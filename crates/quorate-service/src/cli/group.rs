@@ -125,7 +125,7 @@ pub(crate) async fn run(global: &Global, command: GroupCommand) -> Result<(), Fa
             (placement.preferred, placement.copies) = (prefer, copies);
             let text = format!("group {id} has {}", placed(&placement));
             let client = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
-            let Done { .. } = client.admin("move-group", &MoveGroup { id, placement }).await?;
+            let Done { .. } = client.admin_once("move-group", &MoveGroup { id, placement }).await?;
             done(global, &text)
         }
         GroupCommand::Skip { id, entry } => {

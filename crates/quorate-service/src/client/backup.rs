@@ -64,7 +64,7 @@ pub(super) fn get(path: &str, kind: CallKind) -> Call<'_> {
 }
 
 impl BackupStream {
-    /// The size of the whole backup in bytes. `None` if a proxy has removed it.
+    /// The size of the whole backup in bytes. `None` for a fleet, or if a proxy has removed it.
     pub(crate) fn size(&self) -> Option<u64> {
         self.response.headers.get(hyper::header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
     }

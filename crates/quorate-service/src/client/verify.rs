@@ -52,14 +52,24 @@ impl<S> Client<S> {
         self.send_once(&Call::post("/v1/admin/refill", &request, CallKind::Change)?).await
     }
 
-    /// Repeats a request only while it is certain that no server has begun it.
+    /// For work that takes any time.
     async fn send_once<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, ClientError> {
+        self.send_once_until(call, Instant::now() + TIMEOUT_MAX).await
+    }
+
+    /// Repeats a request only while it is certain that no server has begun it. Waits for a response until `end`.
+    pub(super) async fn send_once_until<T: DeserializeOwned>(
+        &self,
+        call: &Call<'_>,
+        end: Instant,
+    ) -> Result<T, ClientError> {
         // Without this, a server that hangs would look like one that works.
         self.status(false).await?;
-        let (started, deadline, mut attempts) = (Instant::now(), self.deadline(), AttemptResults::default());
+        let (started, deadline, mut attempts) =
+            (Instant::now(), self.deadline().min(end), AttemptResults::default());
         loop {
             let (server, begun) = (self.route().current(), Instant::now());
-            let attempt = Attempt { id: None, server: server.clone(), deadline: begun + TIMEOUT_MAX };
+            let attempt = Attempt { id: None, server: server.clone(), deadline: end };
             // Unlike `deliver`, this stays with a server that loses its leadership during the work.
             let response =
                 async { self.http.send(call.request_for(&attempt)?, attempt.deadline, false).await };

@@ -113,6 +113,13 @@ impl ApiError {
         this
     }
 
+    /// The error for a change that may have had an effect, and that the client must not repeat.
+    pub(super) fn overtaken(code: &str, error: impl ToString) -> Self {
+        let mut this = Self::conflict(code, error);
+        this.body.outcome = Outcome::Unknown;
+        this
+    }
+
     /// Returns the error of a node that could not do what was asked.
     pub(crate) fn failed(error: impl ToString) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "failed", error)

@@ -3,7 +3,7 @@
 //! Each query has a frame stream of its own, apart from the driver's links.
 //!
 //! The first frame in each direction is JSON. A state follows in pieces, and the asking node acknowledges each with an empty frame. The
-//! sender paces them by that, so that a large state does not fill the buffers of a slow link.
+//! sender paces the pieces by these acknowledgements, so that a large state does not fill the buffers of a slow link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use quorate_grpc::{FrameStream, PacedSender};
+use quorate_grpc::{CallError, FrameStream, PacedSender, TransportError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -38,9 +38,9 @@ use crate::storage::state_bytes::{PIECE_BYTES, StateBytes};
 const STATUS_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum wait for the next frame of a state. The first one waits for a quorum, and for the state to be written.
 const SILENCE_MAX: Duration = Duration::from_secs(50);
-/// Maximum transfers of one state whose connections break.
+/// Maximum transfers of one state or report, if their connections break.
 const TRANSFERS_MAX: usize = 3;
-/// Time to reach the node again after each.
+/// Time to reach a node again after its connection broke.
 const RECONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum queries that are answered at once, and maximum states among them. Each state takes a temporary file.
 const QUERIES_MAX: usize = STATE_QUERIES_MAX + 64;
@@ -230,7 +230,10 @@ impl Fleet<()> {
         if node == self.inner().local.id() {
             return Ok(self.report_here(group, replica_id).await?);
         }
-        self.query(node, FleetQuery::Report { group, replica_id }).await
+        self.repeat_query(node, FleetQuery::Report { group, replica_id }, |mut stream| async move {
+            response(&mut stream).await
+        })
+        .await
     }
 
     /// A snapshot of the state that a node builds from all that it stores for a replica.
@@ -295,28 +298,38 @@ impl Fleet<()> {
         Ok((AppliedSample { index, extras_bytes }, bytes))
     }
 
-    /// Sends a query whose response is followed by a state. Repeats it if its connection breaks: the callers would give the node up.
+    /// Sends a query whose response is followed by a state.
     async fn fetch<T: DeserializeOwned>(
         &self,
         node: NodeId,
         query: FleetQuery,
     ) -> Result<(T, StateBytes), QueryError> {
-        let mut stream = self.open_query(node, query).await?;
+        self.repeat_query(node, query, |stream| self.receive_state(stream)).await
+    }
+
+    /// Sends a query, and repeats it if its connection breaks. A backup or a recovery would otherwise give the node up.
+    async fn repeat_query<T, F: Future<Output = Result<T, QueryError>>>(
+        &self,
+        node: NodeId,
+        query: FleetQuery,
+        receive: impl Fn(FrameStream) -> F,
+    ) -> Result<T, QueryError> {
+        let mut opened = self.open_query(node, query).await;
         for _ in 1..TRANSFERS_MAX {
-            match self.receive_state(stream).await {
-                Err(QueryError::Unreachable(cause)) if cause == BROKEN => {}
+            let broken = match async { receive(opened?).await }.await {
+                Err(error) if error.is_broken() => error,
                 result => return result,
-            }
-            let mut budget = self.client.retry_budget(self.timeout.min(RECONNECT_WITHIN));
-            stream = loop {
-                let has_time = budget.pause().await;
-                match self.open_query(node, query).await {
-                    Err(_) if has_time => {}
-                    opened => break opened?,
-                }
             };
+            let mut budget = self.client.retry_budget(self.timeout.min(RECONNECT_WITHIN));
+            opened = Err(broken);
+            while opened.is_err() && budget.pause().await {
+                opened = self.open_query(node, query).await.or(opened);
+            }
+            if opened.is_err() {
+                break;
+            }
         }
-        self.receive_state(stream).await
+        receive(opened?).await
     }
 
     async fn receive_state<T: DeserializeOwned>(
@@ -348,12 +361,11 @@ impl Fleet<()> {
     async fn open_query(&self, node: NodeId, query: FleetQuery) -> Result<FrameStream, QueryError> {
         let member = self.inner().local.state().members().membership.get_node(&node).cloned();
         let member = member.ok_or_else(|| unreachable("the node is no member of the cluster"))?;
-        let stream = self
-            .inner()
-            .peers
-            .open_query_stream(node, &member)
-            .await
-            .map_err(|error| unreachable(error.reason()))?;
+        let stream =
+            self.inner().peers.open_query_stream(node, &member).await.map_err(|error| match error {
+                CallError::OutcomeUnknown(TransportError::Lost { .. }) => unreachable(BROKEN),
+                error => unreachable(error.reason()),
+            })?;
         send(&stream, &query)?;
         Ok(stream)
     }
@@ -376,6 +388,12 @@ impl Fleet<()> {
     }
 }
 
+impl QueryError {
+    fn is_broken(&self) -> bool {
+        matches!(self, Self::Unreachable(cause) if cause == BROKEN)
+    }
+}
+
 impl SilentNodes {
     pub(crate) fn is_paused(&self, node: NodeId) -> bool {
         self.pause(node).is_some()
@@ -391,7 +409,10 @@ impl SilentNodes {
             return Err(QueryError::Unreachable(cause));
         }
         let (began, response) = (Instant::now(), response.await);
-        if let Err(QueryError::Unreachable(cause)) = &response {
+        // A node whose connection broke was not silent for that time, and may be back soon.
+        if let Err(error @ QueryError::Unreachable(cause)) = &response
+            && !error.is_broken()
+        {
             let pause = began.elapsed().min(SILENCE_MAX).saturating_mul(BACKOFF_FACTOR);
             self.lock().insert(node, (Instant::now() + pause, cause.clone()));
         }
@@ -452,7 +473,7 @@ async fn send_state<T: Serialize>(
             return Err(unreachable(BROKEN));
         }
     }
-    Ok(())
+    timeout(SILENCE_MAX, sender.finish()).await.or_else(late)
 }
 
 /// Joins frames of a state with `left` further bytes. They can be small, and each piece takes a blocking job.
