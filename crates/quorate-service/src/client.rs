@@ -6,6 +6,7 @@ pub(crate) mod call;
 mod connect;
 mod failover;
 pub(crate) mod http;
+mod once;
 mod request_ids;
 mod route;
 #[cfg(test)]
@@ -323,7 +324,8 @@ impl<S> Client<S> {
     }
 
     /// Sends the admin request with this name under `/v1/admin/`. Admin requests are idempotent, so they are retried. They have no
-    /// request id: an attempt that is held up on its way may still take effect after a later one was refused.
+    /// request id: an attempt that is held up on its way may still take effect after a later one was refused. A retry can also undo
+    /// the change of another client in between, such as a later `move-group`.
     ///
     /// # Errors
     ///

@@ -370,7 +370,7 @@ async fn a_move_that_lost_its_connection_does_not_undo_a_later_one() {
     tokio::select! {
         () = proxy() => unreachable!(),
         () = until_moving(&a) => panic!("the retry has undone the later placement"),
-        _ = first.ended() => {}
+        (exit, text) = first.ended() => assert!(exit == 6 && !text.contains("that is safe"), "{exit} {text}"),
     }
 }
 
@@ -386,5 +386,23 @@ async fn a_replaced_move_does_not_claim_that_nothing_was_changed() {
     let body = r#"{"id": 1, "placement": {"voters": [2]}}"#;
     let ((status, body), ()) =
         tokio::join!(curl(&a.1, "POST /v1/admin/move-group", &headers, body), take_back);
-    assert!(status == 409 && !body.contains("not_accepted"), "{status} {body}");
+    assert!(
+        status == 409 && body.contains("placement_replaced") && !body.contains("not_accepted"),
+        "{status} {body}"
+    );
+}
+
+#[tokio::test]
+async fn a_move_stays_at_a_server_that_names_a_silent_leader() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut member = Member::serve(folder.path(), 1, "").await;
+    member.says("init", 0, "bootstrapped").await;
+    let bind = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (leader, follower) = (bind().await, bind().await);
+    let header = (quorate_service::api::LEADER_HEADER, leader.local_addr().unwrap().to_string());
+    let status = ([header], member.curl("GET /v1/status", "").await.1);
+    let routes = Router::new().route("/v1/status", axum::routing::get(status)).fallback(r#"{"ok": true}"#);
+    member.1 = follower.local_addr().unwrap().to_string();
+    tokio::spawn(async move { axum::serve(follower, routes).await });
+    member.says("group move 1 --voters 1", 0, "has the voters 1").await;
 }

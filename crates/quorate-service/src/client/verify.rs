@@ -3,11 +3,9 @@
 use quorate_node::fleet::GroupId;
 use quorate_node::{NodeId, Refilled, Verification};
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::{
-    Attempt, AttemptFailure, AttemptResults, Call, CallKind, Client, ClientError, TIMEOUT_MAX, decode,
-};
+use super::{Call, CallKind, Client, ClientError, TIMEOUT_MAX};
 use crate::api::{RefillRequest, VerificationPage, VerifyGroupsRequest, VerifyRequest};
 
 impl<S> Client<S> {
@@ -52,52 +50,10 @@ impl<S> Client<S> {
         self.send_once(&Call::post("/v1/admin/refill", &request, CallKind::Change)?).await
     }
 
-    /// For work that takes any time.
+    /// As [`send_once_until`](Self::send_once_until), for a response that may take a day.
     async fn send_once<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, ClientError> {
-        self.send_once_until(call, Instant::now() + TIMEOUT_MAX).await
-    }
-
-    /// Repeats a request only while it is certain that no server has begun it. Waits for a response until `end`.
-    pub(super) async fn send_once_until<T: DeserializeOwned>(
-        &self,
-        call: &Call<'_>,
-        end: Instant,
-    ) -> Result<T, ClientError> {
-        // Without this, a server that hangs would look like one that works.
+        // This finds the leader.
         self.status(false).await?;
-        let (started, deadline, mut attempts) =
-            (Instant::now(), self.deadline().min(end), AttemptResults::default());
-        loop {
-            let (server, begun) = (self.route().current(), Instant::now());
-            let attempt = Attempt { id: None, server: server.clone(), deadline: end };
-            // Unlike `deliver`, this stays with a server that loses its leadership during the work.
-            let response =
-                async { self.http.send(call.request_for(&attempt)?, attempt.deadline, false).await };
-            let delivered = Box::pin(self.unless_silent(&server, response)).await;
-            let (stage, cause) =
-                match self.answered(call, &server, delivered, |_, response| decode(&response)).await {
-                    Ok(value) => return Ok(value),
-                    Err(AttemptFailure::Final(error)) => return Err(error),
-                    Err(AttemptFailure::Expired { cause, .. }) => {
-                        return Err(ClientError::OutcomeUnknown { cause });
-                    }
-                    Err(
-                        AttemptFailure::Retry { stage, cause }
-                        | AttemptFailure::Unreadable { stage, cause, .. },
-                    ) => (stage, cause),
-                };
-            if !attempts.tried.contains(&server) {
-                attempts.tried.push(server.clone());
-            }
-            attempts.note(call.kind, &server, stage, begun.elapsed(), &cause);
-            let (pause, waited) = (self.move_on(&server, stage, &attempts), started.elapsed());
-            if stage.is_in_doubt()
-                || Instant::now() + pause >= deadline
-                || self.is_hopeless(&attempts, waited)
-            {
-                return Err(attempts.error(call.kind == CallKind::Change, server, waited, cause));
-            }
-            sleep(pause).await;
-        }
+        self.send_once_until(call, Instant::now() + TIMEOUT_MAX).await
     }
 }

@@ -133,7 +133,7 @@ async fn place(
     // Clients repeat a change with an unknown outcome. That would undo the later placement.
     if matches!(error, GroupError::OutcomeUnknown { .. }) && !fleet.placement(id).is_some_and(is_wanted) {
         let cause = format!(
-            "another placement or a removal of group {id} has replaced this move, which may have ended before; see `group show {id}`"
+            "another placement or a removal of group {id} has replaced this move, which may have completed first; see `group show {id}`"
         );
         return Err(ApiError::overtaken("placement_replaced", cause));
     }
