@@ -406,3 +406,16 @@ async fn a_move_stays_at_a_server_that_names_a_silent_leader() {
     tokio::spawn(async move { axum::serve(follower, routes).await });
     member.says("group move 1 --voters 1", 0, "has the voters 1").await;
 }
+
+#[tokio::test]
+async fn a_move_passes_a_server_that_refuses_and_one_that_is_down() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut a, empty) =
+        (Member::serve(folder.path(), 1, "").await, Member::serve(folder.path(), 2, "").await);
+    a.says("init", 0, "bootstrapped").await;
+    assert_eq!(a.curl("PUT /1", "").await.0, 200);
+    let down = tokio::net::TcpSocket::new_v4().unwrap();
+    down.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    a.1 = format!("{},{},{}", empty.1, down.local_addr().unwrap(), a.1);
+    a.says("group move 1 --voters 1", 0, "has the voters 1").await;
+}

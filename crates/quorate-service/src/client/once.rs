@@ -15,53 +15,62 @@ impl<S> Client<S> {
     ) -> Result<T, ClientError> {
         let (started, deadline, mut attempts) =
             (Instant::now(), self.deadline().min(end), AttemptResults::default());
+        let status = backup::get("/v1/status", CallKind::Read);
         loop {
-            let server = match self.responding_server(deadline).await {
-                Ok(server) => server,
-                Err(error) if attempts.count == 0 => return Err(error),
-                Err(error) => {
-                    let server = self.route().current();
-                    return Err(attempts.error(false, server, started.elapsed(), error.to_string()));
-                }
-            };
-            let begun = Instant::now();
-            let attempt = Attempt { id: None, server: server.clone(), deadline: end };
-            // Unlike `deliver`, this stays with a server that loses its leadership during the work.
-            let response =
-                async { self.http.send(call.request_for(&attempt)?, attempt.deadline, false).await };
-            let delivered = Box::pin(self.unless_silent(&server, response)).await;
-            let (stage, cause) =
-                match self.answered(call, &server, delivered, |_, response| decode(&response)).await {
-                    Ok(value) => return Ok(value),
-                    Err(AttemptFailure::Final(error)) => return Err(error),
-                    Err(AttemptFailure::Expired { cause, .. }) => {
-                        return Err(ClientError::OutcomeUnknown { cause });
-                    }
-                    Err(
-                        AttemptFailure::Retry { stage, cause }
-                        | AttemptFailure::Unreadable { stage, cause, .. },
-                    ) => (stage, cause),
-                };
+            let (server, begun) = (self.route().current(), Instant::now());
             if !attempts.tried.contains(&server) {
                 attempts.tried.push(server.clone());
             }
+            // A server that hangs would leave the outcome unknown, so it must tell its status first.
+            let attempt = |deadline| Attempt { id: None, server: server.clone(), deadline };
+            let delivered =
+                self.deliver(&status, attempt(self.end_of_attempt(&status, deadline, &attempts))).await;
+            let checked = self
+                .answered(&status, &server, delivered, |_, it| decode::<StatusReply>(&it).map(drop))
+                .await;
+            let (is_sent, result) = match checked {
+                Ok(()) => (true, self.attempt_once(call, attempt(end)).await),
+                Err(failure) => (false, Err(failure)),
+            };
+            let (stage, cause) = match result {
+                Ok(value) => return Ok(value),
+                Err(AttemptFailure::Final(error)) => return Err(error),
+                Err(AttemptFailure::Expired { cause, .. }) => {
+                    return Err(ClientError::OutcomeUnknown { cause });
+                }
+                Err(
+                    AttemptFailure::Retry { stage, cause } | AttemptFailure::Unreadable { stage, cause, .. },
+                ) => (stage, cause),
+            };
+            let (is_in_doubt, took) = (is_sent && stage.is_in_doubt(), begun.elapsed());
+            if is_in_doubt {
+                attempts.longest_error = None;
+            }
             // The error of a change would say that a retry is safe.
-            attempts.note(CallKind::Write, &server, stage, begun.elapsed(), &cause);
+            attempts.note(CallKind::Write, &server, stage, took, &cause);
             let (pause, waited) = (self.move_on(&server, stage, &attempts), started.elapsed());
-            if stage.is_in_doubt()
-                || Instant::now() + pause >= deadline
-                || self.is_hopeless(&attempts, waited)
-            {
-                return Err(attempts.error(call.kind == CallKind::Change, server, waited, cause));
+            let needed =
+                if self.needs_whole_attempt(call.kind, false, &attempts) { pause + took } else { pause };
+            if is_in_doubt || Instant::now() + needed >= deadline || self.is_hopeless(&attempts, waited) {
+                return Err(attempts.error(
+                    is_in_doubt && call.kind == CallKind::Change,
+                    server,
+                    waited,
+                    cause,
+                ));
             }
             sleep(pause).await;
         }
     }
 
-    /// A server that has just told its status. The leader that it names may hang, and would leave the outcome of a request unknown.
-    async fn responding_server(&self, deadline: Instant) -> Result<String, ClientError> {
-        let responder = |server: &str, response| decode(&response).map(|_: StatusReply| server.to_owned());
-        let client = self.with_timeout(deadline.saturating_duration_since(Instant::now()));
-        client.send(&backup::get("/v1/status", CallKind::Read), responder).await
+    /// Unlike `deliver`, this stays with a server that loses its leadership during the work.
+    async fn attempt_once<T: DeserializeOwned>(
+        &self,
+        call: &Call<'_>,
+        attempt: Attempt,
+    ) -> Result<T, AttemptFailure> {
+        let response = async { self.http.send(call.request_for(&attempt)?, attempt.deadline, false).await };
+        let delivered = Box::pin(self.unless_silent(&attempt.server, response)).await;
+        self.answered(call, &attempt.server, delivered, |_, response| decode(&response)).await
     }
 }

@@ -52,8 +52,10 @@ impl<S> Client<S> {
 
     /// As [`send_once_until`](Self::send_once_until), for a response that may take a day.
     async fn send_once<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, ClientError> {
+        let deadline = self.deadline();
         // This finds the leader.
         self.status(false).await?;
-        self.send_once_until(call, Instant::now() + TIMEOUT_MAX).await
+        let client = self.with_timeout(deadline.saturating_duration_since(Instant::now()));
+        client.send_once_until(call, Instant::now() + TIMEOUT_MAX).await
     }
 }
