@@ -188,7 +188,11 @@ async fn commands_that_find_no_space_say_so() {
     }
     disk.make_space();
     disk.take(server, Some("snapshots")).await;
+    // A running node may begin a snapshot while the disk fills up. That one fails, and frees enough space for the next.
+    assert_eq!(server.terminate().await, Some(0));
     disk.fill(0);
+    server.start();
+    server.caught_up().await;
     server.ok(&["delete", "0000"]).await;
     let snapshot = ["snapshot", "--timeout", "1"];
     until("it names the cause", async || {
