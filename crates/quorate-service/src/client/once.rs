@@ -3,7 +3,10 @@
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-use super::{Attempt, AttemptFailure, AttemptResults, Call, CallKind, Client, ClientError, backup, decode};
+use super::{
+    Attempt, AttemptFailure, AttemptResults, AttemptStage, Call, CallKind, Client, ClientError, backup,
+    decode, protocol,
+};
 use crate::api::StatusReply;
 
 impl<S> Client<S> {
@@ -26,15 +29,29 @@ impl<S> Client<S> {
             let delivered =
                 self.deliver(&status, attempt(self.end_of_attempt(&status, deadline, &attempts))).await;
             let checked = self
-                .answered(&status, &server, delivered, |_, it| decode::<StatusReply>(&it).map(drop))
+                .answered(&status, &server, delivered, |_, it| {
+                    decode::<StatusReply>(&it).map(|it| it.node.leader.is_some())
+                })
                 .await;
             let (is_sent, result) = match checked {
-                Ok(()) => (true, self.attempt_once(call, attempt(end)).await),
+                // A node that is cut off would take all of the time.
+                Ok(false) if call.kind == CallKind::Change && self.route().untried(&attempts.tried) > 0 => {
+                    let stage = AttemptStage::Answered { in_doubt: false, uninitialized: false, pause: None };
+                    (false, Err(AttemptFailure::Retry { stage, cause: format!("{server} knows no leader") }))
+                }
+                Ok(_) => (true, self.attempt_once(call, attempt(end)).await),
                 Err(failure) => (false, Err(failure)),
             };
             let (stage, cause) = match result {
                 Ok(value) => return Ok(value),
                 Err(AttemptFailure::Final(error)) => return Err(error),
+                Err(AttemptFailure::Unreadable { stage, cause, is_from_node }) if !is_sent => {
+                    attempts.foreign.insert(server.clone(), cause.clone());
+                    if is_from_node || self.servers().iter().all(|it| attempts.foreign.contains_key(it)) {
+                        return Err(protocol(&server, cause));
+                    }
+                    (stage, cause)
+                }
                 Err(AttemptFailure::Expired { cause, .. }) => {
                     return Err(ClientError::OutcomeUnknown { cause });
                 }
@@ -51,13 +68,10 @@ impl<S> Client<S> {
             let (pause, waited) = (self.move_on(&server, stage, &attempts), started.elapsed());
             let needed =
                 if self.needs_whole_attempt(call.kind, false, &attempts) { pause + took } else { pause };
-            if is_in_doubt || Instant::now() + needed >= deadline || self.is_hopeless(&attempts, waited) {
-                return Err(attempts.error(
-                    is_in_doubt && call.kind == CallKind::Change,
-                    server,
-                    waited,
-                    cause,
-                ));
+            let is_late = Instant::now() + pause >= deadline || Instant::now() + needed >= end;
+            if is_in_doubt || is_late || self.is_hopeless(&attempts, waited) {
+                let may_have_changed = is_in_doubt && call.kind == CallKind::Change;
+                return Err(attempts.error(may_have_changed, server, waited, cause));
             }
             sleep(pause).await;
         }

@@ -231,3 +231,10 @@ async fn a_log_only_node_of_another_cluster_does_not_refuse_the_token() {
     learn_leader(&client, &log_only, 1);
     assert_eq!(client.get_json("/v1/status").await, Ok(()));
 }
+
+#[tokio::test]
+async fn a_change_that_is_sent_once_recognizes_another_program() {
+    let client: Client = Client::new([serve(async |_| "<html>".into_response()).await], LONG);
+    let error = client.admin_once::<()>("move-group", &()).await.unwrap_err();
+    assert!(matches!(error, ClientError::Protocol { .. }), "{error}");
+}
