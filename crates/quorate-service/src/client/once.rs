@@ -1,5 +1,7 @@
 //! Requests that must not be repeated after a lost response.
 
+use std::time::Duration;
+
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
@@ -59,7 +61,9 @@ impl<S> Client<S> {
                     AttemptFailure::Retry { stage, cause } | AttemptFailure::Unreadable { stage, cause, .. },
                 ) => (stage, cause),
             };
-            let (is_in_doubt, took) = (is_sent && stage.is_in_doubt(), begun.elapsed());
+            let is_in_doubt = is_sent && stage.is_in_doubt();
+            // A slow status must neither hide the cause of a refusal, nor end the search early.
+            let took = if is_sent { begun.elapsed() } else { Duration::ZERO };
             if is_in_doubt {
                 attempts.longest_error = None;
             }
