@@ -1,8 +1,11 @@
 //! The main group: the node's own Raft group, which replicates the application's state, or the catalog of a fleet.
 //!
-//! It consists of one component for each subject of `cluster/`, `requests/`, `repair/` and `verify/`. A component has the caller's side,
+//! It consists of one component for each subject of the layers from `cluster/` up to `verify/`. A component has the caller's side,
 //! the leader's side and the background task of its subject, and its constructor names the components that it uses. This file builds them,
 //! starts their tasks, and shuts them down. [`raft_handler`] and [`call_handler`] serve the requests of other nodes.
+//!
+//! A request for the leader has two functions. For example, `change` runs on any node, finds the leader and retries, and `change_here` does
+//! the work if this node leads. A parameter `within` is a timeout.
 
 mod call_handler;
 mod raft_handler;
@@ -23,36 +26,36 @@ use crate::api::alarm::AlarmChecks;
 use crate::api::attributes::AttributesChange;
 use crate::api::builder::Builder;
 use crate::api::error::StopReason;
-use crate::cluster::backups::BackupTaker;
-use crate::cluster::compaction::SpaceKeeper;
-use crate::cluster::eligibility::Eligibility;
+use crate::backups::BackupTaker;
 use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::history_store::HistoryStore;
-use crate::cluster::joining::Joining;
-use crate::cluster::leadership::Leadership;
-use crate::cluster::leadership::connection::LeaderConnection;
-use crate::cluster::leadership::transfer::LeadershipTransfer;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::members::MembershipChanger;
 use crate::cluster::peers::Peers;
-use crate::cluster::purge_watermark::PurgeWatermarks;
 use crate::cluster::roster::ForeignHandshakes;
-use crate::cluster::time::ClusterTime;
-use crate::cluster::time::drift::ClockDriftMonitor;
-use crate::cluster::time::timers::Timers;
 use crate::cluster::type_exchange;
+use crate::compaction::SpaceKeeper;
+use crate::compaction::purge_watermark::PurgeWatermarks;
+use crate::joining::Joining;
+use crate::leadership::Leadership;
+use crate::leadership::connection::LeaderConnection;
+use crate::leadership::eligibility::Eligibility;
+use crate::leadership::transfer::LeadershipTransfer;
+use crate::members::MembershipChanger;
 use crate::network::certificates::Certificates;
+use crate::proposals::Proposals;
+use crate::proposals::timers::Timers;
+use crate::reads::Reads;
+use crate::reads::queries::ApplicationQueries;
 use crate::repair::log_refill::LogRepair;
-use crate::repair::quarantine::RepairMarker;
 use crate::repair::state_refill::StateRepair;
-use crate::requests::proposals::Proposals;
-use crate::requests::queries::ApplicationQueries;
-use crate::requests::reads::Reads;
 use crate::state::apply::LogReader;
 use crate::state::raft_types::NodeConfig;
 use crate::state::snapshots::NodeSnapshots;
+use crate::storage::quarantine::RepairMarker;
 use crate::storage::space::Space;
 use crate::storage::time_file::TimeRecord;
+use crate::time::ClusterTime;
+use crate::time::drift::ClockDriftMonitor;
 use crate::verify::Verifier;
 use quorate_host::probe::Probes;
 

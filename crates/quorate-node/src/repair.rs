@@ -4,8 +4,9 @@
 //! up. Damage in an open state on disk is recorded by [`damage`], and [`state_refill`] replaces that state while the node keeps voting.
 //!
 //! This is for the main group; a fleet repairs its replicas itself. A start with a damaged log fails if it knows no other voter or no vote.
+//!
+//! [`quarantine`]: crate::storage::quarantine
+//! [`damage`]: crate::state::damage
 
-pub(crate) mod damage;
 pub(crate) mod log_refill;
-pub(crate) mod quarantine;
 pub(crate) mod state_refill;

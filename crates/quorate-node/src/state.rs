@@ -9,12 +9,14 @@
 //! | log entries and their encoding | `raft_types`, `entry`, `command`, `old_formats` |
 //! | the command types of programs, and their comparison | `schema`, `command_types` |
 //! | what the node replicates for itself | `settings`, `quorums`, `replicated_metadata`, `idempotency` |
-//! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead` |
+//! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead`, `damage` |
+//! | limits for proposals that are not applied yet | `admission`, `window` |
 //! | snapshots | `snapshots`, `header`, `serde_snapshot`, `transfers`, `stream` (sent without a file) |
 //! | what members compare, and the result | `audit`, `divergences` |
 //! | events for subscribers | `feed`, `evicted_keys` |
 //! | utilities: a digest of serde values, a copy-on-write map | `fingerprint`, `shared_map` |
 
+pub(crate) mod admission;
 pub(crate) mod application;
 pub(crate) mod apply;
 pub(crate) mod audit;
@@ -22,6 +24,7 @@ pub(crate) mod check;
 pub(crate) mod client_sessions;
 pub(crate) mod command;
 pub(crate) mod command_types;
+pub(crate) mod damage;
 pub(crate) mod disk_state_machine;
 pub(crate) mod divergences;
 pub(crate) mod entry;
@@ -46,3 +49,4 @@ pub(crate) mod snapshots;
 pub(crate) mod state_machine;
 pub(crate) mod stream;
 pub(crate) mod transfers;
+pub(crate) mod window;

@@ -34,6 +34,7 @@ pub(crate) mod join_file;
 pub(crate) mod log;
 pub(crate) mod log_only;
 pub(crate) mod open;
+pub(crate) mod quarantine;
 pub(crate) mod replace;
 pub(crate) mod skip;
 pub(crate) mod space;

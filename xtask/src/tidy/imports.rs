@@ -21,36 +21,14 @@ pub(super) const RULES: &[Rule] = &[
     },
 ];
 
-/// The modules of a folder, in layers from the bottom up. A layer also lists the types that its parent re-exports.
-/// A subject such as repair has parts in several layers, so the longest name that matches a module decides.
-const LAYERS: &[(&str, &[&[&str]])] = &[
-    ("crates/quorate/src/", &[&["types"], &["engine"], &["raft", "Raft"]]),
+/// The top-level modules of a crate, in layers from the bottom up, as in `ARCHITECTURE.md`. A layer also lists the types that the crate's
+/// root re-exports from it.
+const LAYERS: &[(&str, &str)] = &[
+    ("crates/quorate/src/", "types < engine < raft Raft"),
     (
         "crates/quorate-node/src/",
-        &[
-            &["tls", "api", "network", "lifecycle", "atomic_files"],
-            &["state", "repair/damage", "requests/admission", "requests/window"],
-            &["storage", "repair/quarantine"],
-            &["offline"],
-            &["cluster", "cluster/members/fleet_hooks"],
-            &[
-                "cluster/leadership",
-                "cluster/foreign_nodes",
-                "cluster/compaction",
-                "cluster/time/drift",
-                "cluster/history_store",
-            ],
-            &["cluster/eligibility", "requests", "cluster/purge_watermark", "cluster/time"],
-            &["cluster/leadership/transfer", "requests/proposals", "cluster/backups"],
-            &["cluster/members", "repair/state_refill", "cluster/time/timers"],
-            &["cluster/joining", "repair", "verify"],
-            &["main_group/raft_handler"],
-            &["main_group"],
-            &["observe"],
-            &["node", "Node"],
-            &["fleet"],
-            &["testing"],
-        ],
+        "tls api network lifecycle atomic_files < state < storage < offline < cluster < leadership < compaction < reads < time \
+         < proposals < backups < members < joining < repair < verify < main_group < observe < node Node < fleet < testing",
     ),
 ];
 
@@ -64,18 +42,12 @@ const CORE: Ban = Ban {
 };
 
 const WIRE: Ban = Ban {
-    places: &[
-        "crates/quorate-node/src/main_group.rs",
-        "crates/quorate-node/src/main_group/",
-        "crates/quorate-node/src/cluster/",
-        "crates/quorate-node/src/requests/",
-        "crates/quorate-node/src/repair/",
-        "crates/quorate-node/src/verify",
-    ],
+    places: &["crates/quorate-node/src/"],
     paths: &[(&["crate::cluster::wire"], "call a function of `Peers`")],
     exceptions: &[
         ("crates/quorate-node/src/cluster/peers", ALL),
         ("crates/quorate-node/src/main_group/call_handler", ALL),
+        ("crates/quorate-node/src/decoders.rs", ALL),
     ],
 };
 
@@ -146,10 +118,8 @@ fn core_pure(repo: &Repo, findings: &mut Findings) {
 fn layers(repo: &Repo, findings: &mut Findings) {
     for (folder, layers) in LAYERS {
         let layer_of = |module: &str| {
-            let names =
-                layers.iter().zip(0..).flat_map(|(names, layer)| names.iter().map(move |name| (name, layer)));
-            let matching = names.filter(|(name, _)| std::path::Path::new(module).starts_with(name));
-            matching.max_by_key(|(name, _)| name.len()).map(|(_, layer)| layer)
+            let top = module.split('/').next()?;
+            layers.split('<').position(|layer| layer.split_whitespace().any(|name| name == top))
         };
         for (file, source) in &repo.sources {
             let Some(module) = file.trim_end_matches(".rs").strip_prefix(folder) else { continue };
@@ -209,11 +179,11 @@ mod tests {
             "use crate::{Raft, a};",
             "use crate::types::A;",
         );
-        let path = "crates/quorate-node/src/requests/reads/a.rs";
-        assert_rule("layers", path, "use crate::cluster::members::A;", "use crate::cluster::roster::A;");
+        let path = "crates/quorate-node/src/reads/a.rs";
+        assert_rule("layers", path, "use crate::members::A;", "use crate::cluster::roster::A;");
         assert_rule("layers", path, "use crate::fleet::A;", "use crate::storage::A;");
         assert_rule("layers", path, "use super::super::proposals;", "mod b { use super::super::proposals; }");
-        assert_rule("layers", path, "type A = super::super::super::Node;", "type A = super::Node;");
+        assert_rule("layers", path, "type A = super::super::Node;", "type A = super::Node;");
         assert_rule("wire-format", path, "use crate::cluster::wire::A;", "use crate::cluster::peers::A;");
     }
 

@@ -1,6 +1,6 @@
 //! The status of a node and of the members, as known to the node that was asked.
 //!
-//! `observe/` fills in [`Status`] and [`QuorumStatus`], and `cluster/leadership/progress.rs` fills in [`Members`].
+//! `observe/` fills in [`Status`] and [`QuorumStatus`], and `leadership/progress.rs` fills in [`Members`].
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::api::builder::Timeouts;
 use crate::api::error::StopReason;
 use crate::api::member::{ClusterId, Member, NodeId};
-use crate::cluster::members::fleet_hooks::{FleetRole, Placements};
+use crate::cluster::fleet_hooks::{FleetRole, Placements};
 use crate::lifecycle::Lifecycle;
 use crate::state::apply::Raft;
 use crate::state::raft_types::NodeConfig;

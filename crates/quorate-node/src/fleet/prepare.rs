@@ -13,7 +13,7 @@ use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::time::Time;
 use crate::node::untyped::UntypedNode;
-use crate::requests::shared_rounds::SharedRounds;
+use crate::reads::shared_rounds::SharedRounds;
 use crate::state::command::LogCommand;
 
 /// Difference between the times of two clusters from which a restore warns.

@@ -1,6 +1,6 @@
 //! One queue for the timers of all groups that a node leads, and the task that proposes their *wake* entries.
 //!
-//! The rules are those of `cluster/time/timers.rs`. A replica enters its deadline in its turn, and needs no further turn until that has
+//! The rules are those of `proposals/timers.rs`. A replica enters its deadline in its turn, and needs no further turn until that has
 //! come. So a group with a distant timer stays quiesced.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use super::error::GroupError;
 use super::prepare::CommandPreparer;
 use super::wire::{CallOutcome, LeaderCall};
 use crate::api::time::Time;
-use crate::cluster::time::timers::{PAUSE_FAILED, PAUSE_MIN, wait_for};
+use crate::proposals::timers::{PAUSE_FAILED, PAUSE_MIN, wait_for};
 use crate::state::command::LogCommand;
 
 /// Maximum wake entries of a node in flight.

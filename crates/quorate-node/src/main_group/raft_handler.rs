@@ -1,7 +1,7 @@
 //! Passes the Raft requests of peers from the transport to the library.
 //!
 //! On the way, it records contact with the leader, and accounts for the disk space of arriving entries. While the log is being
-//! [repaired](crate::repair::quarantine), it refuses votes and leadership transfers: the library does not know that entries are
+//! [repaired](crate::storage::quarantine), it refuses votes and leadership transfers: the library does not know that entries are
 //! missing. A snapshot that this node has requested for a refill goes to the state repair instead.
 
 use std::collections::VecDeque;
@@ -16,11 +16,11 @@ use quorate::raft::{
 };
 use quorate_grpc::PeerService;
 
-use crate::cluster::eligibility::{Eligibility, HealthCondition};
-use crate::cluster::leadership::Leadership;
-use crate::cluster::leadership::connection::LeaderConnection;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::type_exchange;
+use crate::leadership::Leadership;
+use crate::leadership::connection::LeaderConnection;
+use crate::leadership::eligibility::{Eligibility, HealthCondition};
 use crate::repair::log_refill::LogRepair;
 use crate::repair::state_refill::StateRepair;
 use crate::state::old_formats::StoredEntry;

@@ -21,7 +21,7 @@ use crate::api::verification::{RefillError, Refilled, Verification};
 use crate::main_group::MainGroup;
 use crate::node::start::{RunningNode, start};
 use crate::observe::ready::{NotReady, ready};
-use crate::requests::proposals::Checked;
+use crate::proposals::Checked;
 use crate::state::command::LogCommand;
 use crate::state::command_types::ProgramCommands;
 use crate::state::on_disk::StoreFactory;

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use quorate::RaftMetrics;
 
 use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
-use crate::cluster::eligibility::{HealthCondition, HealthConditions};
-use crate::cluster::members::MEMBERS_MAX;
+use crate::leadership::eligibility::{HealthCondition, HealthConditions};
 use crate::main_group::MainGroup;
+use crate::members::MEMBERS_MAX;
 use crate::observe::quorum::{can_commit, has_successor};
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;

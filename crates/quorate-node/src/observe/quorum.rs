@@ -9,7 +9,7 @@ use quorate::RaftMetrics;
 
 use crate::api::member::NodeId;
 use crate::api::status::QuorumStatus;
-use crate::cluster::eligibility::{HealthConditions, HealthGrade};
+use crate::leadership::eligibility::{HealthConditions, HealthGrade};
 use crate::main_group::MainGroup;
 use crate::observe::explain::{explain, needs};
 use crate::state::quorums::{Quorums, Rule};

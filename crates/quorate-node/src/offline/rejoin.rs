@@ -58,7 +58,7 @@ pub(crate) fn rejoin<S: StateMachine>(
     }
     // An entry that the recovered log lacks must not delete a replica, so the kept catalog has only entries that are known to be
     // there or committed. A damaged catalog is not kept: without the repair marker, a later recovery would take it for complete.
-    // That marker is the file which shows an unfinished repair (`repair/quarantine.rs`). `replace` below removes it.
+    // That marker is the file which shows an unfinished repair (`storage/quarantine.rs`). `replace` below removes it.
     let replicated = ReplicatedState::new(ApplicationState::new(catalog));
     if !is_damaged {
         let kept =

@@ -1,4 +1,4 @@
-//! Ends the [repair](crate::repair::quarantine) of a damaged log.
+//! Ends the [repair](crate::storage::quarantine) of a damaged log.
 //!
 //! Ordinary replication refills the log. This module decides when the node may vote again. It also keeps the ids of the other voters in
 //! a file, so that a start with an unreadable log knows whether there are others to fetch it from.
@@ -15,13 +15,13 @@ use tokio::time::timeout;
 use crate::api::leadership_watch::Leader;
 use crate::api::member::NodeId;
 use crate::api::status::Members;
-use crate::cluster::leadership::Leadership;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::members::MembershipChanger;
-use crate::cluster::purge_watermark::PurgeWatermarks;
-use crate::repair::quarantine::RepairMarker;
+use crate::compaction::purge_watermark::PurgeWatermarks;
+use crate::leadership::Leadership;
+use crate::members::MembershipChanger;
 use crate::state::raft_types::{SnapshotMetaOf, StoredMembership, Vote};
 use crate::state::replicated::ReplicatedState;
+use crate::storage::quarantine::RepairMarker;
 
 /// Pause between two attempts to find out what the leader has.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -172,8 +172,8 @@ fn last_log(members: &Members) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::repair::quarantine::others;
     use crate::state::application::ApplicationState;
+    use crate::storage::quarantine::others;
     use crate::test_group::{TestGroup, assert_causes, builder, dir, run};
 
     fn leader(term: u64) -> Option<Leader> {

@@ -1,4 +1,4 @@
-//! Replaces a [damaged](crate::repair::damage) state on disk by that of another member, while the node runs. An operator can
+//! Replaces a [damaged](crate::state::damage) state on disk by that of another member, while the node runs. An operator can
 //! ask for the same if any state [differs](crate::verify) from the others.
 //!
 //! The node keeps its log and goes on voting, because elections depend only on the log. If it abstained as in the repair of a log, one
@@ -20,10 +20,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::error::ReadError;
 use crate::api::member::{Member, NodeId};
-use crate::cluster::backups::BackupTaker;
+use crate::backups::BackupTaker;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, UNEXPECTED_RESPONSE};
-use crate::requests::reads::Reads;
+use crate::reads::Reads;
 use crate::state::apply::LogReader;
 use crate::state::audit::Audited;
 use crate::state::divergences::MAIN;

@@ -19,9 +19,9 @@ use quorate::sessions::Sessions;
 
 use crate::api::member::Uid;
 use crate::api::time::Time;
-use crate::repair::damage::StateDamage;
 use crate::state::application::{ApplicationState, LogOnly, UntypedStateMachine, WriteSnapshot};
 use crate::state::command::{LogCommand, SessionReply, invalid, unpanicked};
+use crate::state::damage::StateDamage;
 use crate::state::disk_state_machine::{
     ApplyCommand, Batch, Disk, DiskStateMachine, Failed, NoSpaceYet, RaftMetadataChanges, Run, io_error,
 };

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::member::{Member, NodeId};
 use crate::api::status::{LogPosition, Tombstone};
-use crate::requests::admission::ProposalResponder;
+use crate::state::admission::ProposalResponder;
 use crate::state::command::{ApplyReply, LogCommand, SessionReply};
 use crate::state::entry::NodeEntry;
 use crate::state::replicated_metadata::TimeAndMetadata;

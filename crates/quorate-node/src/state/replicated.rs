@@ -19,7 +19,6 @@ use quorate::{Instant as _, watch};
 use crate::api::error::{StartError, StopReason};
 use crate::api::member::EntryId;
 use crate::api::time::Time;
-use crate::repair::damage::{StateDamage, is_damage};
 #[cfg(feature = "testing")]
 use crate::state::application::ApplicationState;
 use crate::state::application::UntypedStateMachine;
@@ -28,6 +27,7 @@ use crate::state::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
 use crate::state::client_sessions::{known_reply, record_reply, reply_to_duplicate};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
 use crate::state::command_types::CommandTypes;
+use crate::state::damage::{StateDamage, is_damage};
 use crate::state::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
 #[cfg(feature = "testing")]
 use crate::state::disk_state_machine::{Disk, DiskStateMachine};

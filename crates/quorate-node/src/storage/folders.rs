@@ -5,7 +5,7 @@
 //! mounted. The log store would create a new log in the empty mount point. The identity is intact, so the other members would accept the
 //! node. It could then vote for B in term 7, or elect a leader that lacks entries which it has acknowledged. So if a folder that held
 //! data is empty, or a link without a target, the start fails, and changes nothing. The disk may come back. Only if there is no folder at
-//! all, nothing can be mounted there, and the node may be [repaired](crate::repair::quarantine). The folder `state` holds no vote, so an
+//! all, nothing can be mounted there, and the node may be [repaired](crate::storage::quarantine). The folder `state` holds no vote, so an
 //! empty one is filled again if the local file `voters` names another voter with a state.
 //!
 //! An identity that belongs to a cluster proves that there was a log, because the log is created first. Two small files
@@ -24,8 +24,8 @@ use serde::{Deserialize, Serialize};
 use crate::api::error::StartError;
 use crate::api::member::{NodeId, Uid};
 use crate::atomic_files::{read_small, remove_file, replace_file, sync};
-use crate::repair::quarantine;
 use crate::storage::groups_folder::OPENINGS_FILE;
+use crate::storage::quarantine;
 use crate::storage::state_folders::{self, STATE};
 use quorate_host::fs;
 use quorate_host::probe::ProbedFolder;

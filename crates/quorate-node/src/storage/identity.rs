@@ -34,10 +34,10 @@ use crate::api::member::{ClusterId, EntryId, NodeId, Uid};
 use crate::atomic_files::{
     create_private_dir, parent, read_text, replace_file, replace_file_in_place, sync_parent,
 };
-use crate::repair::quarantine;
-use crate::repair::quarantine::create_first_log;
 use crate::storage::folders::{self, FolderOwner};
 use crate::storage::join_file;
+use crate::storage::quarantine;
+use crate::storage::quarantine::create_first_log;
 use crate::storage::replace::{self, DirectoryPart, Recovery};
 use crate::storage::state_folders::StateFolders;
 use quorate_host::Host;
@@ -144,7 +144,7 @@ impl DirectoryIdentity {
     }
 
     /// Locks the directory, formats it if `format` allows and it is empty, and counts this start as an incarnation. If
-    /// folders were removed, begins to [repair](crate::repair::quarantine) them.
+    /// folders were removed, begins to [repair](crate::storage::quarantine) them.
     ///
     /// The new incarnation is durable on return.
     pub(crate) fn open(dir: &Path, node_id: NodeId, format: bool) -> Result<Self, StartError> {

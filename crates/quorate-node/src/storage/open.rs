@@ -1,5 +1,5 @@
 //! Opens the log, the snapshots and the state of a data directory. If they are damaged, begins to
-//! [repair](crate::repair::quarantine) them.
+//! [repair](crate::storage::quarantine) them.
 //!
 //! This is the step "Storage" of a start, after the identity is locked. Damaged data is set aside only if another voter should have a copy:
 //! any voter for the log, and one with a state for the snapshots and the state. Otherwise the start fails. The local file `voters` decides
@@ -18,8 +18,6 @@ use quorate_log::{LogError, LogStore, read_vote};
 use crate::api::builder::Builder;
 use crate::api::error::{StartError, is_lack_of_space};
 use crate::atomic_files::replace_file;
-use crate::repair::quarantine;
-use crate::repair::quarantine::REPAIR_FILE;
 use crate::state::old_formats::EntryCodec;
 use crate::state::on_disk::{Prepared, StoreFactory, StoreLocation, UntypedStoreOpener};
 use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig};
@@ -29,6 +27,8 @@ use crate::storage::folders::{self, LOG, SNAPSHOTS};
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{at_once, create_log, log_options, refusal, unusable, unwritten};
 use crate::storage::log_only;
+use crate::storage::quarantine;
+use crate::storage::quarantine::REPAIR_FILE;
 use crate::storage::replace::{self, DirectoryPart};
 use crate::storage::space::{NodeFolders, Space};
 use crate::storage::spool::Spool;

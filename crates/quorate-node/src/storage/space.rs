@@ -11,7 +11,7 @@
 //! | `LOG_RECORDS_BYTES` | the log's own records, but no command |
 //!
 //! The check comes before the append, because the log writes in order. An entry that waits there for space also blocks later votes, and
-//! the purge that would free the space. A leader checks in [`Space::admit`], and a follower in [`Space::arrive`]. `cluster/compaction.rs`
+//! the purge that would free the space. A leader checks in [`Space::admit`], and a follower in [`Space::arrive`]. `compaction.rs`
 //! polls [`DiskUsage`], and triggers snapshots and purges.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Stores the cluster time with a reading of this host's clocks. After a restart, `cluster/time.rs` derives from it how much time has
+//! Stores the cluster time with a reading of this host's clocks. After a restart, `time.rs` derives from it how much time has
 //! passed, so that the application's leases and timers also advance while all members are stopped.
 //!
 //! The file is JSON with a checksum. It is rewritten every few seconds, even if the disk is full. So it has a fixed size, and is

@@ -3,7 +3,7 @@
 //! Membership changes of the main group need the groups that a member holds, and new placements for them before it leaves (a drain). The
 //! readiness check needs to know whether this node's replicas have caught up.
 //!
-//! The trait documents each method, in `cluster/members/fleet_hooks.rs`. A *silent* member has stopped responding to the leader.
+//! The trait documents each method, in `cluster/fleet_hooks.rs`. A *silent* member has stopped responding to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use quorate::watch;
 use super::locations::hosting_node;
 use super::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use crate::api::member::NodeId;
-use crate::cluster::members::fleet_hooks::{Drain, DrainPlan, Placements};
+use crate::cluster::fleet_hooks::{Drain, DrainPlan, Placements};
 use crate::fleet::balance::planner::choose_target;
 use crate::fleet::observe::ready::Starting;
 use crate::fleet::types::{GroupId, Placement};

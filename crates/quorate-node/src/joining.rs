@@ -1,0 +1,363 @@
+//! How this node enters its cluster: it joins one, or [bootstraps](bootstrap) one. It then [announces](announce) changes of its
+//! addresses.
+//!
+//! A join has two steps. The node asks the seed addresses (`Builder::join`) to add it as a learner, and stores the cluster id. Unless it is
+//! to stay a learner, it then requests its promotion until the leader finds that it has caught up. A file records the intent to vote, so a
+//! restart between the steps resumes the join, and does not promote a node that was meant to stay a learner.
+//!
+//! An empty directory never takes over the id of a member. Suppose that A and B have committed an entry that C lacks, and B loses its
+//! disk. If B came back empty as the same voter, it would vote for C, which would overwrite the entry. It could also vote twice in one
+//! term. So each directory has a random uid, and the members refuse a known id with another uid. The machine must join under a new id,
+//! as a learner.
+
+mod announce;
+mod bootstrap;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use quorate_grpc::HandshakeError;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use self::bootstrap::Bootstrapping;
+use crate::api::error::{JoinError, MembershipError, StopReason};
+use crate::api::member::ClusterId;
+use crate::api::membership_change::MembershipChange;
+use crate::cluster::foreign_nodes::ForeignNodes;
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::peers::{Joined, PeerCallError, Peers, Redirect};
+use crate::cluster::roster::{adopt, stop_reason};
+use crate::cluster::type_exchange;
+use crate::leadership::Leadership;
+use crate::members::MembershipChanger;
+use crate::secret::HIDDEN;
+use crate::storage::join_file;
+use quorate_host::Host;
+
+/// Pause before the first retry. It doubles with each retry.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+/// Maximum pause between two attempts.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Maximum duration of one attempt, so that a leader that hangs does not use up the whole timeout.
+const ATTEMPT_MAX: Duration = Duration::from_secs(5);
+/// Maximum time without progress in catching up before this node requests its promotion again.
+const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+
+/// Joins or bootstraps a cluster for this node.
+pub(crate) struct Joining {
+    local: Arc<LocalMember>,
+    leadership: Arc<Leadership>,
+    peers: Arc<Peers>,
+    members: Arc<MembershipChanger>,
+    foreign_nodes: Arc<ForeignNodes>,
+    data_dir: PathBuf,
+    /// The addresses of the other members that this node was started with.
+    seed_addrs: Vec<String>,
+    /// Why the leader does not promote this node.
+    promotion_refusal: Mutex<Option<MembershipError>>,
+    /// How long the start of a fleet waits for this node's promotion, if one is due.
+    deferred_promotion: OnceLock<Duration>,
+    bootstrapping: Mutex<Bootstrapping>,
+    /// Notified when this node lets another node bootstrap a cluster, which this node can then join.
+    agreed_to_bootstrap: Notify,
+}
+
+impl Joining {
+    pub(crate) fn new(
+        local: Arc<LocalMember>,
+        leadership: Arc<Leadership>,
+        peers: Arc<Peers>,
+        members: Arc<MembershipChanger>,
+        foreign_nodes: Arc<ForeignNodes>,
+        data_dir: PathBuf,
+        seed_addrs: Vec<String>,
+    ) -> Self {
+        Self {
+            local,
+            leadership,
+            peers,
+            members,
+            foreign_nodes,
+            data_dir,
+            seed_addrs,
+            promotion_refusal: Mutex::default(),
+            deferred_promotion: OnceLock::new(),
+            bootstrapping: Mutex::default(),
+            agreed_to_bootstrap: Notify::new(),
+        }
+    }
+
+    /// Why the leader does not promote this node, if it has joined to vote.
+    pub(crate) fn promotion_refusal(&self) -> Option<MembershipError> {
+        self.promotion_refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Asks the members at these addresses to add this node to their cluster, and stores the cluster's id.
+    pub(crate) async fn join(&self, members: &[String], within: Duration) -> Result<(), JoinError> {
+        // No node is reached with a password in its address, and each attempt would log it.
+        let hidden = |addr: String| if addr.contains('@') { HIDDEN.to_owned() } else { addr };
+        let others: Vec<String> = members
+            .iter()
+            .filter(|addr| **addr != self.local.member().peer_addr)
+            .cloned()
+            .map(hidden)
+            .collect();
+        if others.is_empty() {
+            return Err(JoinError::SelfConnection { addr: self.local.member().peer_addr.clone() });
+        }
+        let (addr, theirs) = self.ask_to_join(&others, within.min(self.local.timeouts().join)).await?;
+        let adopted = adopt(self.local.identity(), theirs, false).await;
+        let ours = adopted.map_err(|error| JoinError::Io { cause: error.to_string() })?;
+        if ours != theirs {
+            return Err(JoinError::WrongCluster { addr, ours, theirs });
+        }
+        Ok(())
+    }
+
+    /// Asks the members in turn, and the leader that they name. Returns the address that accepted this node, and
+    /// the cluster.
+    async fn ask_to_join(
+        &self,
+        members: &[String],
+        within: Duration,
+    ) -> Result<(String, ClusterId), JoinError> {
+        let started = Instant::now();
+        let deadline = started + within;
+        let had_cluster = self.local.cluster_id().is_some();
+        let mut failed_seeds = FailedSeeds { members, errors: BTreeMap::new() };
+        let mut pause = PAUSE_MIN;
+        let mut turn = 0usize;
+        let (mut leader, mut logged) = (None, String::new());
+        loop {
+            if let Some(reason) = self.local.lifecycle().stop_reason() {
+                return Err(JoinError::Stopped(reason));
+            }
+            // The list may name this node in another way, which must not be reported as a member that is missing.
+            let others: Vec<&String> = members.iter().filter(|addr| !failed_seeds.is_own(addr)).collect();
+            let member = others.get(turn.checked_rem(others.len()).unwrap_or(0)).copied();
+            let addr = leader.take().or_else(|| {
+                turn = turn.wrapping_add(1);
+                member.cloned()
+            });
+            let addr = addr.unwrap_or_default();
+            if let Some(cluster) = self.local.cluster_id().filter(|_| !had_cluster && self.is_member()) {
+                // This node has bootstrapped a cluster since, or a member added it. A cluster id alone is not enough: the node adopts
+                // it in the leader's first handshake, and that leader may die before the other members have the entry that adds this
+                // node. The next leader would then never contact it.
+                return Ok((addr, cluster));
+            }
+            let asked = Instant::now();
+            let cause = match self.join_at(&addr, deadline.saturating_duration_since(asked)).await {
+                Ok(Ok(cluster_id)) => return Ok((addr, cluster_id)),
+                Err(PeerCallError::Redirect(Redirect { leader: next, cause })) => {
+                    // The named leader may be this node itself, if it led before it lost its disk.
+                    let next = next.map(|next| next.1.peer_addr);
+                    leader = next.filter(|addr| *addr != self.local.member().peer_addr);
+                    cause
+                }
+                Ok(Err(error)) if is_busy(&error) => error.to_string(),
+                // The member at this node's address died a moment ago, and counts as alive for an election timeout.
+                Ok(Err(error @ MembershipError::AddressInUse { .. }))
+                    if started.elapsed() < self.local.timeouts().election_max.saturating_mul(4) =>
+                {
+                    error.to_string()
+                }
+                Ok(Err(error)) => return Err(JoinError::Refused(error)),
+                Err(failure) => match self.final_refusal(&addr, &failure, asked.elapsed()) {
+                    Some(error) => failed_seeds.add(&addr, error)?,
+                    None => failure.to_string(),
+                },
+            };
+            if deadline <= Instant::now() {
+                return Err(JoinError::Unreachable { addr, waited: within, cause });
+            }
+            if cause != logged {
+                tracing::info!(%addr, %cause, "cannot join yet; trying again");
+                logged = cause;
+            }
+            tokio::select! {
+                biased;
+                () = self.agreed_to_bootstrap.notified() => pause = PAUSE_MIN,
+                () = tokio::time::sleep(pause.min(deadline.saturating_duration_since(Instant::now()))) => {
+                    pause = pause.saturating_mul(2).min(PAUSE_MAX);
+                }
+            }
+        }
+    }
+
+    /// Whether this node knows itself as a member.
+    fn is_member(&self) -> bool {
+        self.local.metrics().membership_config.get_node(&self.local.id()).is_some()
+    }
+
+    /// Sends one join request.
+    async fn join_at(&self, addr: &str, within: Duration) -> Result<Joined, PeerCallError> {
+        type_exchange::check_before_join(&self.local, &self.peers, addr, within.min(ATTEMPT_MAX)).await?;
+        self.peers.join_at(addr, (self.local.id(), self.local.member()), within.min(ATTEMPT_MAX)).await
+    }
+
+    /// The error if the connection was refused and waiting does not help.
+    fn final_refusal(&self, addr: &str, failure: &PeerCallError, waited: Duration) -> Option<JoinError> {
+        let addr = addr.to_owned();
+        let PeerCallError::Refused(refusal, _) = failure else { return None };
+        match HandshakeError::clone(refusal) {
+            HandshakeError::SelfConnection { .. } => Some(JoinError::SelfConnection { addr }),
+            HandshakeError::WrongCluster { expected, found } => {
+                Some(JoinError::WrongCluster { addr, ours: ClusterId(expected), theirs: ClusterId(found) })
+            }
+            HandshakeError::DuplicateNode { addr_a, addr_b, .. } => {
+                Some(MembershipError::DuplicateNode { id: self.local.id(), addr_a, addr_b }.into())
+            }
+            refusal @ (HandshakeError::WrongProtocol { .. } | HandshakeError::VersionSkew { .. }) => {
+                Some(JoinError::Unreachable { addr, waited, cause: refusal.to_string() })
+            }
+            refusal => stop_reason(&refusal).map(JoinError::Stopped),
+        }
+    }
+
+    /// Requests promotion until this node is a voter or stops. Returns after `within`, and continues in the background.
+    pub(crate) async fn vote_when_ready(self: &Arc<Self>, within: Duration) {
+        let joining = self.clone();
+        let voting = self.local.lifecycle().spawn(async move { joining.become_voter().await });
+        // The task continues when its handle is dropped.
+        let _ = timeout(within, voting).await;
+    }
+
+    /// Leaves [`vote_when_ready`](Self::vote_when_ready) to the fleet. The promotion may have to wait until groups have moved to this node,
+    /// so its replicas must run first.
+    pub(crate) fn defer_promotion(&self, within: Duration) {
+        self.deferred_promotion.get_or_init(|| within);
+    }
+
+    pub(crate) fn deferred_promotion(&self) -> Option<Duration> {
+        self.deferred_promotion.get().copied()
+    }
+
+    async fn become_voter(&self) {
+        let promote = || MembershipChange::Promote { id: self.local.id() };
+        // The leader must know that this node holds no state before it counts its vote.
+        while self.local.is_log_only() && !self.local.state().members().settings.of(self.local.id()).log_only
+        {
+            tokio::time::sleep(PAUSE_MIN).await;
+        }
+        while let Err(error) = self.members.change_when_ready(promote(), CATCH_UP_MAX, Duration::MAX).await {
+            match is_transient(&error) {
+                true => tracing::debug!(%error, "this node does not vote yet"),
+                false => self.set_promotion_refusal(Some(error)),
+            }
+            tokio::time::sleep(PAUSE_MAX).await;
+        }
+        self.set_promotion_refusal(None);
+        if let Err(error) = self.set_joining(false).await {
+            tracing::warn!(%error, "cannot store that the join is complete");
+        }
+        tracing::info!("this node is a voter");
+    }
+
+    /// Keeps the reason for the alarm, and logs each new one.
+    fn set_promotion_refusal(&self, refusal: Option<MembershipError>) {
+        let mut known = self.promotion_refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(error) = refusal.as_ref().filter(|_| *known != refusal) {
+            tracing::warn!(%error, "this node stays a learner; it asks again for its promotion every second");
+        }
+        *known = refusal;
+    }
+
+    /// Whether this node has asked to join as a voter, and has not seen its promotion.
+    pub(crate) async fn is_joining(&self) -> bool {
+        let dir = self.data_dir.clone();
+        let found = Host::default().blocking(move || join_file::is_joining(&dir)).await;
+        found.and_then(|found| found).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot tell whether a join was interrupted; if this node is a learner, it stays one");
+            false
+        })
+    }
+
+    /// Stores whether this node [is joining](Self::is_joining).
+    pub(crate) async fn set_joining(&self, wanted: bool) -> io::Result<()> {
+        let dir = self.data_dir.clone();
+        self.local.change_directory(move || join_file::set_joining(&dir, wanted)).await
+    }
+
+    /// Lets the data directory join again under a new id, if this node has stopped because its machine replaced it.
+    pub(crate) async fn note_replacement(&self) {
+        let Some(StopReason::Replaced { .. }) = self.local.lifecycle().stop_reason() else { return };
+        let (dir, id) = (self.data_dir.clone(), self.local.id());
+        if let Err(error) = self.local.change_directory(move || join_file::record_replaced(&dir, id)).await {
+            tracing::warn!(%error, "cannot store that this node was replaced");
+        }
+    }
+}
+
+/// Whether a join may succeed when it is repeated: a change in progress will finish, and a member without a cluster may get one.
+fn is_busy(error: &MembershipError) -> bool {
+    use MembershipError::{ChangeInProgress, NotAccepted, OutcomeUnknown, Uninitialized};
+    matches!(error, NotAccepted(_) | OutcomeUnknown(_) | ChangeInProgress { .. } | Uninitialized)
+}
+
+/// Whether a request of a node about itself will succeed later, without an operator.
+fn is_transient(error: &MembershipError) -> bool {
+    // A node that is unknown asks the leader to add it again.
+    is_busy(error) || matches!(error, MembershipError::Stopped(_) | MembershipError::UnknownNode { .. })
+}
+
+/// The seed addresses that have failed permanently. The join fails only when all have, because another one may still accept this node.
+struct FailedSeeds<'a> {
+    members: &'a [String],
+    errors: BTreeMap<String, JoinError>,
+}
+
+impl FailedSeeds<'_> {
+    fn is_own(&self, addr: &str) -> bool {
+        matches!(self.errors.get(addr), Some(JoinError::SelfConnection { .. }))
+    }
+
+    /// Records the error of the node at an address, and returns its text.
+    ///
+    /// # Errors
+    ///
+    /// The cluster has rejected this node, or no member is left to ask.
+    fn add(&mut self, addr: &str, error: JoinError) -> Result<String, JoinError> {
+        if !matches!(
+            error,
+            JoinError::SelfConnection { .. } | JoinError::WrongCluster { .. } | JoinError::Unreachable { .. }
+        ) {
+            return Err(error);
+        }
+        let cause = error.to_string();
+        self.errors.insert(addr.to_owned(), error);
+        if self.members.iter().any(|member| !self.errors.contains_key(member)) {
+            return Ok(cause);
+        }
+        // The list may be the same on all nodes, and then it includes this node. The other errors say more.
+        let is_self = |error: &&JoinError| matches!(error, JoinError::SelfConnection { .. });
+        let telling = self.errors.values().find(|error| !is_self(error)).or(self.errors.values().next());
+        telling.cloned().map_or(Ok(cause), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_member_that_cannot_be_joined_does_not_decide_for_the_others() {
+        let members = ["self:1", "web:80", "old:1"].map(str::to_owned);
+        let mut failed_seeds = FailedSeeds { members: &members, errors: BTreeMap::new() };
+        let [own, web, old] = members.clone();
+        let wrong = JoinError::WrongCluster { addr: old.clone(), ours: ClusterId(1), theirs: ClusterId(2) };
+        let http =
+            JoinError::Unreachable { addr: web.clone(), waited: Duration::ZERO, cause: "HTTP".to_owned() };
+        assert!(failed_seeds.add(&own, JoinError::SelfConnection { addr: own.clone() }).is_ok());
+        assert!(failed_seeds.add(&old, wrong.clone()).is_ok());
+        assert!(failed_seeds.is_own(&own) && !failed_seeds.is_own(&old));
+        assert!(failed_seeds.add(&old, wrong.clone()).is_ok(), "the same one again");
+        assert_eq!(failed_seeds.add(&web, http), Err(wrong));
+        let removed = JoinError::Stopped(StopReason::Removed { index: 7 });
+        assert_eq!(failed_seeds.add(&own, removed.clone()), Err(removed));
+    }
+}

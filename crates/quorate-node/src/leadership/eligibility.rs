@@ -1,0 +1,264 @@
+//! Eligibility to lead: the health conditions of this node, and on a leader those of the other members.
+//!
+//! Raft elects any voter with an up-to-date log, even one whose disk is full. So each node derives its own [`HealthConditions`], and
+//! the leader polls the others. Leadership transfers, election priorities, membership changes, alarms, readiness and the status read
+//! the result here.
+
+mod conditions;
+mod voter_attributes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+pub(crate) use self::conditions::{HealthCondition, HealthConditions, HealthGrade};
+use crate::api::member::NodeId;
+use crate::cluster::history_store::HistoryStore;
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
+use crate::leadership::Leadership;
+use crate::network::certificates::Certificates;
+use crate::state::divergences::MAIN;
+use crate::state::settings::ClusterSettings;
+use crate::storage::quarantine::RepairMarker;
+use crate::storage::space::Space;
+use quorate_host::Host;
+use quorate_host::probe::Probes;
+
+/// Maximum interval at which a leader polls the health of the others, and at which changes of attributes take effect.
+pub(crate) const ASK_INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+/// The health conditions of this node, and on a leader those of the other members.
+pub(crate) struct Eligibility {
+    local: Arc<LocalMember>,
+    leadership: Arc<Leadership>,
+    peers: Arc<Peers>,
+    probes: Probes,
+    space: Arc<Space>,
+    repair: Arc<RepairMarker>,
+    certificates: Arc<Certificates>,
+    history_store: Arc<HistoryStore>,
+    marks: Mutex<HealthConditions>,
+    /// The last answer of each member.
+    others: Mutex<BTreeMap<NodeId, HealthConditions>>,
+}
+
+impl Eligibility {
+    #[expect(clippy::too_many_arguments, reason = "a component names the components that it uses")]
+    pub(crate) fn new(
+        local: Arc<LocalMember>,
+        leadership: Arc<Leadership>,
+        peers: Arc<Peers>,
+        probes: Probes,
+        space: Arc<Space>,
+        repair: Arc<RepairMarker>,
+        certificates: Arc<Certificates>,
+        history_store: Arc<HistoryStore>,
+    ) -> Self {
+        Self {
+            local,
+            leadership,
+            peers,
+            probes,
+            space,
+            repair,
+            certificates,
+            history_store,
+            marks: Mutex::default(),
+            others: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn certificates(&self) -> &Certificates {
+        &self.certificates
+    }
+
+    /// The probes that detect a hanging disk.
+    pub(crate) fn probes(&self) -> &Probes {
+        &self.probes
+    }
+
+    /// Sets or clears a health condition that is not derived here. An unhealthy leader soon transfers its leadership.
+    pub(crate) fn mark(&self, condition: HealthCondition, is_present: bool) {
+        lock(&self.marks).set(condition, is_present);
+    }
+
+    /// The present health conditions of this node.
+    pub(crate) fn own(&self) -> HealthConditions {
+        let mut conditions = lock(&self.marks).clone();
+        let hanging = self.probes.hanging();
+        let log_hangs = hanging.iter().any(|folder| folder.is_for_votes);
+        let derived = [
+            (HealthCondition::LogHangs, log_hangs),
+            (HealthCondition::StateHangs, !log_hangs && !hanging.is_empty()),
+            (HealthCondition::Repairing, self.repair.is_running()),
+            (HealthCondition::CertificateExpired, self.certificates.has_expired()),
+            (HealthCondition::LogOnly, self.local.is_log_only()),
+            (HealthCondition::StateDamaged, self.local.state().damage().is_some()),
+            (HealthCondition::StateHalted, self.local.state().is_halted()),
+            (HealthCondition::DiskFull, self.space.is_full()),
+            (HealthCondition::Diverged, self.local.state().divergences.is_outvoted(MAIN)),
+        ];
+        for (condition, _) in derived.into_iter().filter(|(_, is_present)| *is_present) {
+            conditions.set(condition, true);
+        }
+        conditions
+    }
+
+    /// The conditions that this node reports to the leader. A disk without free space is reported as full at once: disks often fill up
+    /// together, and a leader with a full disk would otherwise choose a successor that has the same problem a second later.
+    pub(crate) fn reported(&self) -> HealthConditions {
+        let mut conditions = self.own();
+        conditions.set(
+            HealthCondition::DiskFull,
+            conditions.has(HealthCondition::DiskFull) || !self.space.has_free_space(),
+        );
+        conditions
+    }
+
+    /// The conditions that another member has reported to this leader; none until it has answered. Whether it is log-only must not
+    /// depend on who leads, so the replicated settings decide that.
+    fn of(&self, id: NodeId, settings: &ClusterSettings) -> HealthConditions {
+        let mut conditions = lock(&self.others).get(&id).cloned().unwrap_or_default();
+        conditions.set(HealthCondition::LogOnly, settings.of(id).log_only);
+        conditions
+    }
+
+    /// The health conditions of this node, or those of another member as far as this leader knows them.
+    pub(crate) fn conditions_of(&self, id: NodeId) -> HealthConditions {
+        match id == self.local.id() {
+            true => self.own(),
+            false => self.of(id, &self.local.state().members().settings),
+        }
+    }
+
+    /// Background task: polls the other members, and passes the resulting voter attributes to the library.
+    pub(crate) async fn keep_current(&self) {
+        // The library transfers leadership to a preferred voter after some election timeouts. Its health must be known by then.
+        let interval_max = Host::default().paced(ASK_INTERVAL_MAX);
+        let interval = interval_max.min(self.local.timeouts().election_max);
+        let asking = async {
+            loop {
+                sleep(interval).await;
+                self.ask_members(self.local.timeouts().election_max).await;
+                self.update_voter_attributes();
+            }
+        };
+        // A member that is slow to answer must not delay new attributes.
+        let telling = async {
+            loop {
+                sleep(interval_max).await;
+                self.update_voter_attributes();
+            }
+        };
+        let ((), ()) = tokio::join!(asking, telling);
+    }
+
+    /// Polls the health of the members that respond to this leader. Returns those that the request certainly did not reach.
+    pub(crate) async fn ask_members(&self, within: Duration) -> BTreeSet<NodeId> {
+        let metrics = self.local.metrics();
+        let (membership, silent) = (&metrics.membership_config, self.leadership.silent(&metrics));
+        let is_asked = |id| metrics.state.is_leader() && id != self.local.id();
+        lock(&self.others).retain(|id, _| is_asked(*id) && membership.get_node(id).is_some());
+        let asked = membership.nodes().filter(|(id, _)| is_asked(**id) && !silent.contains(id));
+        let answers = join_all(asked.map(async |(id, member)| {
+            // The transport would report a connection that is only slow as one that failed.
+            let answer = timeout(within, self.ask((*id, member), within.saturating_mul(2))).await;
+            matches!(answer, Ok(Err(failure)) if !failure.is_in_doubt()).then_some(*id)
+        }));
+        answers.await.into_iter().flatten().collect()
+    }
+
+    /// The other voters that answer this node, and would vote.
+    pub(crate) async fn voters_in_reach(&self) -> BTreeSet<NodeId> {
+        let membership = self.local.metrics().membership_config;
+        self.would_vote(
+            membership.voter_ids().filter(|id| *id != self.local.id()).collect(),
+            &BTreeSet::new(),
+        )
+        .await
+    }
+
+    /// Those of `members` that answer this node, and would vote.
+    /// Those in `presumed` also count if they are silent, unless the request certainly did not reach them.
+    pub(crate) async fn would_vote(
+        &self,
+        members: BTreeSet<NodeId>,
+        presumed: &BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
+        let membership = self.local.metrics().membership_config;
+        let answers = join_all(members.into_iter().map(async |id| {
+            let (to, within) = ((id, membership.get_node(&id)?), self.local.timeouts().election_min);
+            let votes = match presumed.contains(&id) {
+                true => self.may_vote(to, within).await,
+                false => self.ask(to, within).await.is_ok_and(|conditions| conditions.votes()),
+            };
+            votes.then_some(id)
+        }));
+        answers.await.into_iter().flatten().collect()
+    }
+
+    /// Whether a member would vote, or is too slow to tell.
+    async fn may_vote(&self, to: Recipient<'_>, within: Duration) -> bool {
+        // The transport would report a connection that is only slow as one that failed.
+        let ask = || self.ask(to, within.saturating_mul(2));
+        let answer = timeout(within, async {
+            match ask().await {
+                // The connection broke. A new one shows whether the member has died.
+                Err(failure) if failure.is_in_doubt() => ask().await,
+                answer => answer,
+            }
+        });
+        match answer.await {
+            Ok(Ok(conditions)) => conditions.votes(),
+            Ok(Err(failure)) => failure.is_in_doubt(),
+            Err(_) => true,
+        }
+    }
+
+    /// Asks a member for its health conditions, and caches them. The request also carries the newest history of this node.
+    pub(crate) async fn ask(
+        &self,
+        to: Recipient<'_>,
+        within: Duration,
+    ) -> Result<HealthConditions, PeerCallError> {
+        let conditions = match self.peers.ask_with(to, Topic::Health, self.history_store.news(), within).await
+        {
+            // An earlier version tells at most whether its disk is full.
+            Err(PeerCallError::Unsupported(_)) => {
+                let is_full = self.peers.has_space(to, within).await == Some(false);
+                is_full.then_some(HealthCondition::DiskFull).into_iter().collect()
+            }
+            answer => answer?,
+        };
+        lock(&self.others).insert(to.0, conditions);
+        Ok(self.conditions_of(to.0))
+    }
+}
+
+fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
+    value.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_group::{TestGroup, assert_causes, run};
+
+    #[test]
+    fn a_leader_learns_the_health_of_the_others() {
+        run(async |_| {
+            let [leader, second] = TestGroup::voters().await;
+            for is_full in [true, false] {
+                second.eligibility.mark(HealthCondition::DiskFull, is_full);
+                assert_causes(leader.eligibility.keep_current(), || {
+                    leader.eligibility.conditions_of(2).has(HealthCondition::DiskFull) == is_full
+                })
+                .await;
+            }
+        });
+    }
+}

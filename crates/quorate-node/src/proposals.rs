@@ -1,0 +1,479 @@
+//! Proposals that are applied at most once. This is the caller's side: it sends each command to the present leader until its result is
+//! known, or the time is over. [`forward`] carries commands to another node; [`append`] and [`append_many`] are the leader's side.
+//!
+//! A retry alone would apply commands twice. A follower forwards "add 1", the leader replicates it, and crashes before it responds. The
+//! follower cannot know whether the entry has survived, and sends the command to the next leader, whose log then has it twice. So the
+//! command gets its request id before the first attempt, and keeps it through all retries and forwarding. The replicated state stores
+//! the response in a session (thesis §6.3), and answers a later copy with it, without applying the command.
+//!
+//! A remote client brings its own id. It may retry through another node, which would otherwise assign a second id to the same command.
+
+mod append;
+mod append_many;
+mod forward;
+mod group_stamps;
+mod keyed;
+pub(crate) mod timers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate::sessions;
+use quorate::sessions::RequestId;
+use tokio::time::timeout;
+
+use self::append::LeaderId;
+pub(crate) use self::append_many::Checked;
+use self::forward::Forwarder;
+use crate::api::builder::GroupLimits;
+use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError, Unanswered};
+use crate::api::leadership_watch::Leader;
+use crate::api::metrics::Meter;
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, Peers, Proposed, Redirect};
+use crate::leadership::{Leadership, RequestAttempts, RequestEffect};
+use crate::reads::Reads;
+use crate::state::admission::{ProposalPermit, ProposalsInFlight};
+use crate::state::command::{CallerRequest as Once, LogCommand};
+use crate::state::replicated_metadata::ReplicatedMetadata;
+use crate::state::window::ApplyWindow;
+use crate::storage::space::Space;
+use crate::time::ClusterTime;
+use quorate_host::Host;
+
+/// A command until its caller has the result.
+struct Proposal<'a> {
+    command: LogCommand,
+    caller: RequestOrigin<'a>,
+    result: Option<Proposed>,
+    _permit: ProposalPermit,
+}
+
+/// Who gave the request its id.
+enum RequestOrigin<'a> {
+    /// This node.
+    Local(sessions::Request<'a>),
+    /// A remote client, which may have sent the request to other nodes too.
+    Remote { is_in_doubt: bool },
+}
+
+/// The proposals through this node, and on a leader those in its log.
+pub(crate) struct Proposals {
+    local: Arc<LocalMember>,
+    leadership: Arc<Leadership>,
+    reads: Arc<Reads>,
+    time: Arc<ClusterTime>,
+    space: Arc<Space>,
+    forwarder: Forwarder,
+    command_bytes_max: usize,
+    /// The proposals of local callers, until they are answered.
+    in_flight: Arc<ProposalsInFlight>,
+    /// All proposals in this leader's log, until they are applied. Those of callers that gave up count too.
+    proposed: Arc<ProposalsInFlight>,
+    window: Arc<ApplyWindow>,
+    /// Small commands pass large ones, but thousands of them would fill the log too.
+    small_window: Arc<ApplyWindow>,
+    /// The sessions of local callers.
+    sessions: sessions::Client,
+    meter: Meter,
+}
+
+impl Proposals {
+    pub(crate) fn new(
+        local: Arc<LocalMember>,
+        leadership: Arc<Leadership>,
+        peers: Arc<Peers>,
+        reads: Arc<Reads>,
+        time: Arc<ClusterTime>,
+        space: Arc<Space>,
+        limits: GroupLimits,
+    ) -> Self {
+        Self {
+            window: ApplyWindow::new(local.timeouts().election_min / 2),
+            small_window: ApplyWindow::new(local.timeouts().election_min / 2),
+            local,
+            leadership,
+            reads,
+            time,
+            space,
+            forwarder: Forwarder::new(peers),
+            command_bytes_max: limits.command_bytes,
+            in_flight: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
+            proposed: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
+            sessions: sessions::Client::new(Host::default().random()),
+            meter: Meter::default(),
+        }
+    }
+
+    pub(crate) fn meter(&self) -> &Meter {
+        &self.meter
+    }
+
+    /// Number and bytes of the proposals of local callers that are not answered yet.
+    pub(crate) fn in_flight(&self) -> (usize, usize) {
+        self.in_flight.usage()
+    }
+
+    /// The limits of these two numbers.
+    pub(crate) fn in_flight_max(&self) -> (usize, usize) {
+        self.in_flight.limits()
+    }
+
+    /// Ends the tasks that forward proposals, once they have sent what is queued.
+    pub(crate) fn close(&self) {
+        self.forwarder.clear();
+    }
+
+    /// Proposes a command, and returns the encoded response. `id` is given by remote clients.
+    pub(crate) async fn propose(
+        &self,
+        command: LogCommand,
+        id: Option<RequestId>,
+        within: Duration,
+    ) -> Proposed {
+        let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
+        let mut proposal = self.begin(command, id)?;
+        // A leader writes to its own log. Any other node sends the command to the leader.
+        if proposal.result.is_none()
+            && self.local.raft().is_leader()
+            && let Ok(result) = self.propose_here(proposal.command.clone(), None, within).await
+        {
+            proposal.settle(result);
+        }
+        self.finish(&mut attempts, proposal).await
+    }
+
+    /// Proposes a command that is applied only if this node writes it to the log as the given leader.
+    pub(crate) async fn propose_as(
+        &self,
+        leader: &Leader,
+        command: LogCommand,
+        within: Duration,
+    ) -> Proposed {
+        let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
+        let mut proposal = self.begin(command, None)?;
+        if let Some(request) = &mut proposal.command.request {
+            request.leader = Some(leader.token());
+        }
+        let leader = LeaderId { term: leader.term, node_id: leader.id };
+        match self.propose_here(proposal.command.clone(), Some(leader), within).await {
+            Ok(result) => proposal.settle(result),
+            Err(_) => proposal.settle(Err(NotAccepted::NotLeader { term: leader.term }.into())),
+        }
+        // The next leader knows whether the command was applied.
+        self.finish(&mut attempts, proposal).await
+    }
+
+    /// Replaces the replicated metadata if it has this revision. Returns whether it has this content then.
+    pub(crate) async fn set_metadata(
+        &self,
+        replaced: u64,
+        bytes: Bytes,
+        within: Duration,
+    ) -> Result<bool, ProposeError> {
+        if bytes.len() > ReplicatedMetadata::BYTES_MAX {
+            return Err(ProposeError::TooLarge { size: bytes.len(), max: ReplicatedMetadata::BYTES_MAX });
+        }
+        // Earlier versions cannot read this entry, so check all members before the first change.
+        if self.local.state().metadata().revision == 0 {
+            self.time.check_readers(within).await?;
+        }
+        // The response is a boolean in one byte; see `TimeAndMetadata::reply_to`.
+        Ok(*self.propose(LogCommand::set_metadata(replaced, &bytes), None, within).await? == [1])
+    }
+
+    /// Proposes several commands. Returns the encoded response to each, in order.
+    pub(crate) async fn propose_many(
+        &self,
+        commands: Vec<(Option<RequestId>, Checked)>,
+        within: Duration,
+    ) -> Vec<Proposed> {
+        let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
+        let begin = |(id, command): (_, Checked)| command.and_then(|command| self.begin(command, id));
+        let mut proposals: Vec<Result<Proposal<'_>, ProposeError>> =
+            commands.into_iter().map(begin).collect();
+        let is_open = |proposal: &&mut Proposal<'_>| proposal.result.is_none();
+        let mut open: Vec<&mut Proposal<'_>> = proposals.iter_mut().flatten().filter(is_open).collect();
+        // One part after the other. If two parts were in flight, the second could enter the log first.
+        while !open.is_empty() {
+            let rest = open.split_off(part_len(open.iter().map(|proposal| proposal.command.payload.len())));
+            self.settle(&mut attempts, open).await;
+            open = rest;
+        }
+        let waited = attempts.elapsed();
+        proposals.into_iter().map(|proposal| self.end(proposal?, waited)).collect()
+    }
+
+    /// Admits a command of a caller, and gives it a request id.
+    fn begin(&self, command: LogCommand, id: Option<RequestId>) -> Result<Proposal<'_>, ProposeError> {
+        // A leader with the older program cannot tell an unknown variant from garbage, so the caller's node checks too.
+        let permit = self
+            .check_size(&command)
+            .and_then(|()| self.check_types(&command))
+            .and_then(|()| self.in_flight.admit(&command));
+        let permit = permit.inspect_err(|_| self.meter.count_failure())?;
+        let (id, caller) = match id {
+            Some(id) => (id, RequestOrigin::Remote { is_in_doubt: false }),
+            None => {
+                let request = self.sessions.begin(self.local.state().applied().unwrap_or(0));
+                (request.id(), RequestOrigin::Local(request))
+            }
+        };
+        let permit = permit.traced(tracing::debug_span!("propose", request = %id));
+        let command = command.with_request(Once { id, leader: None });
+        let result = self.known_result(&command);
+        Ok(Proposal { command, caller, result, _permit: permit })
+    }
+
+    async fn finish(&self, attempts: &mut RequestAttempts, mut proposal: Proposal<'_>) -> Proposed {
+        if proposal.result.is_none() {
+            self.settle(attempts, vec![&mut proposal]).await;
+        }
+        self.end(proposal, attempts.elapsed())
+    }
+
+    /// The result of a proposal that is settled or has failed.
+    fn end(&self, proposal: Proposal<'_>, waited: Duration) -> Proposed {
+        let result = proposal.into_result();
+        self.meter.record(waited, &result);
+        result
+    }
+
+    /// Proposes commands that fit into one message, until each has a result or the time is over.
+    async fn settle(&self, attempts: &mut RequestAttempts, mut open: Vec<&mut Proposal<'_>>) {
+        while !open.is_empty() {
+            self.look_up(attempts, &mut open).await;
+            if let Err(unanswered) = self.attempt(attempts, &mut open).await {
+                open.iter_mut().for_each(|proposal| proposal.fail(&unanswered, attempts.elapsed()));
+            }
+            open.retain(|proposal| proposal.result.is_none());
+        }
+    }
+
+    /// Looks for the results of commands that may have been applied.
+    ///
+    /// This spares most of the repeated log entries. It also protects the cluster from a command at which the state machine
+    /// panics: this node tries to apply the first copy itself before it proposes another. That is best effort: if it gets no read index,
+    /// or does not apply up to it in time, the command may be proposed again.
+    async fn look_up(&self, attempts: &RequestAttempts, open: &mut Vec<&mut Proposal<'_>>) {
+        if !open.iter().any(|proposal| proposal.is_in_doubt()) {
+            return;
+        }
+        let Ok(entry) = self.reads.index(attempts.remaining()).await else { return };
+        // If this node lags, stop waiting: it is safe to propose the commands again.
+        let apply_timeout = attempts.remaining().min(self.local.timeouts().election_max.saturating_mul(2));
+        if timeout(apply_timeout, self.local.state().wait_applied(&entry)).await.is_err() {
+            return;
+        }
+        for proposal in open.iter_mut() {
+            let reply = match &proposal.caller {
+                RequestOrigin::Local(request) => self.local.state().reply_to_own(request.id()),
+                RequestOrigin::Remote { .. } => self.local.state().reply_to(&proposal.command),
+            };
+            if let Some(reply) = reply {
+                proposal.settle(reply.into_result());
+            }
+        }
+        open.retain(|proposal| proposal.result.is_none());
+    }
+
+    async fn attempt(
+        &self,
+        attempts: &mut RequestAttempts,
+        open: &mut [&mut Proposal<'_>],
+    ) -> Result<(), Unanswered> {
+        if open.is_empty() {
+            return Ok(());
+        }
+        attempts.check()?;
+        let commands: Vec<LogCommand> = open.iter().map(|proposal| proposal.command.clone()).collect();
+        let commands = &commands;
+        let here = |within| async move {
+            merge_redirects(self.propose_many_here(commands.iter().cloned().map(Ok).collect(), within).await?)
+        };
+        let there = |id, member, within| async move {
+            Ok(merge_redirects(self.forwarder.propose((id, &member), commands.clone(), within).await?)?)
+        };
+        let outcomes = self.leadership.ask(attempts, here, there).await;
+        if attempts.take_doubt() {
+            open.iter_mut().for_each(|proposal| proposal.unanswered());
+        }
+        for (proposal, outcome) in open.iter_mut().zip(outcomes?) {
+            let Ok(mut result) = outcome else { continue };
+            // The caller has waited for all attempts.
+            match &mut result {
+                Err(ProposeError::NotAccepted(reason)) => reason.waited(attempts.elapsed()),
+                Err(ProposeError::OutcomeUnknown(reason)) => reason.waited(attempts.elapsed()),
+                _ => {}
+            }
+            proposal.settle(result);
+        }
+        if open.iter().any(|proposal| proposal.result.is_none()) {
+            self.leadership.pause(attempts).await
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl Proposal<'_> {
+    /// Records that a copy of the command may be in the log of a leader.
+    fn unanswered(&mut self) {
+        match &mut self.caller {
+            RequestOrigin::Local(request) => request.unanswered(),
+            RequestOrigin::Remote { is_in_doubt } => *is_in_doubt = true,
+        }
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        match &self.caller {
+            RequestOrigin::Local(request) => request.is_in_doubt(),
+            RequestOrigin::Remote { is_in_doubt } => *is_in_doubt,
+        }
+    }
+
+    /// Handles a leader's answer to one copy of the command. `result` stays `None` if the command must be proposed again.
+    ///
+    /// A refusal is final only if no earlier copy is in doubt. Suppose that the first attempt times out with its entry in the log, and
+    /// the second is refused as overloaded. That error promises that the command was not applied. The caller would propose it under a
+    /// new id, and both would take effect. For the same reason, a request whose session has expired gets a new id only if no copy is in
+    /// doubt.
+    fn settle(&mut self, answer: Proposed) {
+        let is_in_doubt = self.is_in_doubt();
+        self.result = match (answer, &mut self.caller) {
+            // This node never reuses an id. But the digests of two copies differ if their type does not serialize the same way each time.
+            // The first copy was applied then, and `look_up` finds its response.
+            (Err(ProposeError::NotAccepted(NotAccepted::Reused)), RequestOrigin::Local(_))
+            | (Err(ProposeError::OutcomeUnknown(_)), _) => {
+                self.unanswered();
+                None
+            }
+            (Err(ProposeError::Expired { index }), RequestOrigin::Local(request)) => {
+                if request.expired(index) {
+                    self.command.request.iter_mut().for_each(|once| once.id = request.id());
+                    None
+                } else {
+                    Some(Err(OutcomeUnknown::Expired.into()))
+                }
+            }
+            // An earlier copy may have been applied. The client knows only of those that it has sent itself.
+            (Err(ProposeError::Expired { .. }), RequestOrigin::Remote { is_in_doubt: true }) => {
+                Some(Err(OutcomeUnknown::Expired.into()))
+            }
+            // The state machine decided this, for all copies.
+            (
+                result @ Err(ProposeError::NotAccepted(
+                    NotAccepted::NotLeader { .. }
+                    | NotAccepted::Reused
+                    | NotAccepted::KeyReused
+                    | NotAccepted::TooManyKeys,
+                )),
+                _,
+            ) => Some(result),
+            // This copy was refused, but another one may be in the log.
+            (Err(refusal), _) if refusal.is_refusal() && is_in_doubt => None,
+            (result, _) => Some(result),
+        };
+    }
+
+    /// Gives up, unless there is a result. The time of a batch may run out when only some of its commands are applied. `NotAccepted` for
+    /// those would make the caller propose them again.
+    fn fail(&mut self, unanswered: &Unanswered, waited: Duration) {
+        let error = match unanswered {
+            Unanswered::Stopped(reason) | Unanswered::OutcomeUnknown(OutcomeUnknown::Stopped(reason))
+                if self.is_in_doubt() =>
+            {
+                OutcomeUnknown::Stopped(reason.clone()).into()
+            }
+            _ if self.is_in_doubt() => OutcomeUnknown::Timeout { waited }.into(),
+            _ => unanswered.clone().into(),
+        };
+        self.result.get_or_insert(Err(error));
+    }
+
+    fn into_result(self) -> Proposed {
+        // Each proposal is settled, or has failed.
+        self.result.unwrap_or_else(|| Err(OutcomeUnknown::LeaderChanged.into()))
+    }
+}
+
+/// Returns one redirect if all commands were redirected. The caller then sends all of them to the next leader.
+fn merge_redirects(mut outcomes: Outcomes) -> Result<Outcomes, Redirect> {
+    if outcomes.iter().all(Result::is_err)
+        && let Some(Err(redirect)) = outcomes.pop()
+    {
+        return Err(redirect);
+    }
+    Ok(outcomes)
+}
+
+/// Number of commands with these sizes that fit into one message. At least one, regardless of its size.
+fn part_len(sizes: impl Iterator<Item = usize>) -> usize {
+    let mut bytes = 0_usize;
+    let fits = |size: &usize| {
+        bytes = bytes.saturating_add(*size);
+        bytes <= BATCH_BYTES_MAX
+    };
+    sizes.take(BATCH_MAX).take_while(fits).count().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn redirected_commands_are_answered_together() {
+        let redirect = Redirect { leader: None, cause: "not here".to_owned() };
+        assert_eq!(merge_redirects(vec![Err(redirect.clone()); 2]), Err(redirect.clone()));
+        let (done, redirect) = (Ok(Ok(Bytes::from_static(b"done"))), Err(redirect));
+        for mixed in [vec![redirect.clone(), done.clone()], vec![done, redirect], Vec::new()] {
+            assert_eq!(merge_redirects(mixed.clone()), Ok(mixed));
+        }
+    }
+
+    /// The client has sent the request once, and would send it again with another id.
+    #[test]
+    fn a_request_that_expired_after_this_node_proposed_it_twice_has_an_unknown_outcome() {
+        for (is_in_doubt, expected) in
+            [(false, ProposeError::Expired { index: 7 }), (true, OutcomeUnknown::Expired.into())]
+        {
+            let permit = ProposalsInFlight::new(1, 1).admit(&LogCommand::new(Bytes::new())).unwrap();
+            let (command, caller) = (LogCommand::new(Bytes::new()), RequestOrigin::Remote { is_in_doubt });
+            let mut proposal = Proposal { command, caller, result: None, _permit: permit };
+            proposal.settle(Err(ProposeError::Expired { index: 7 }));
+            assert_eq!(proposal.into_result(), Err(expected));
+        }
+    }
+
+    #[test]
+    fn a_retry_of_this_node_is_never_rejected_as_reused() {
+        let (client, command) = (sessions::Client::new(1), LogCommand::new(Bytes::new()));
+        let permit = ProposalsInFlight::new(1, 1).admit(&command).unwrap();
+        let caller = RequestOrigin::Local(client.begin(1));
+        let mut proposal = Proposal { command, caller, result: None, _permit: permit };
+        proposal.settle(Err(NotAccepted::Reused.into()));
+        assert!(proposal.result.is_none() && proposal.is_in_doubt());
+    }
+
+    #[test]
+    fn an_applied_command_keeps_its_response_when_its_batch_times_out() {
+        let (command, waited) = (LogCommand::new(Bytes::new()), Duration::ZERO);
+        let permit = ProposalsInFlight::new(1, 1).admit(&command).unwrap();
+        let caller = RequestOrigin::Remote { is_in_doubt: false };
+        let mut proposal = Proposal { command, caller, result: None, _permit: permit };
+        proposal.settle(Ok(Bytes::from_static(b"done")));
+        proposal.fail(&Unanswered::NotAccepted(NotAccepted::NoLeader { waited }), waited);
+        assert_eq!(proposal.into_result(), Ok(Bytes::from_static(b"done")));
+    }
+
+    #[test]
+    fn a_part_is_limited_in_commands_and_bytes() {
+        let part = |sizes: &[usize]| part_len(sizes.iter().copied());
+        assert_eq!(part(&[1; BATCH_MAX + 1]), BATCH_MAX);
+        assert_eq!(part(&[BATCH_BYTES_MAX / 2; 3]), 2);
+        assert_eq!(part(&[BATCH_BYTES_MAX + 1, 1]), 1);
+    }
+}

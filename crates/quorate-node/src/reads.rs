@@ -1,0 +1,135 @@
+//! Linearizable reads on any member with a state, by read index (thesis §6.4): get the index from the leader, wait until it is applied
+//! here, and read locally.
+//!
+//! Concurrent readers share one request to the leader, but a reader must never join a request that is already in flight. Suppose that
+//! the leader has answered with index 10, and the response is delayed. A write commits at index 11 and is acknowledged, and its client
+//! then reads on this node. With the shared index 10, it would miss its own write.
+//!
+//! So readers gather in a round, which is closed before its request is sent. One round is in flight at a time, and the readers that
+//! arrive during it form the next one. Batches grow with the load, and a single reader waits for no timer.
+//!
+//! A log-only node has no state to read. [`queries`] lets it consult a member that has one.
+
+pub(crate) mod queries;
+pub(crate) mod shared_rounds;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::ReadPolicy;
+use quorate::errors::{LinearizableReadError, RaftError};
+use quorate::raft::linearizable_read::{Linearizer, ReadLogId};
+use tokio::time::{Instant, timeout};
+
+use crate::api::error::{NotAccepted, ReadError, Unanswered};
+use crate::api::metrics::Meter;
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::peers::{Peers, Redirect};
+use crate::leadership::{LOST_QUORUM, Leadership, RequestAttempts, RequestEffect, UNCONFIRMED, forward_to};
+use crate::reads::shared_rounds::SharedRounds;
+use crate::state::divergences::MAIN;
+use crate::state::raft_types::LogId;
+
+/// Extra time that a reader waits for its round, because the error of the round says more than a timeout.
+const GRACE: Duration = Duration::from_millis(50);
+
+/// The linearizable reads through this node.
+pub(crate) struct Reads {
+    local: Arc<LocalMember>,
+    leadership: Arc<Leadership>,
+    peers: Arc<Peers>,
+    rounds: SharedRounds<Result<LogId, Unanswered>>,
+    meter: Meter,
+}
+
+impl Reads {
+    pub(crate) fn new(local: Arc<LocalMember>, leadership: Arc<Leadership>, peers: Arc<Peers>) -> Self {
+        Self { local, leadership, peers, rounds: SharedRounds::new(), meter: Meter::default() }
+    }
+
+    pub(crate) fn meter(&self) -> &Meter {
+        &self.meter
+    }
+
+    /// Waits until every command acknowledged before this call is applied here.
+    pub(crate) async fn wait_linearizable(&self, within: Duration) -> Result<(), ReadError> {
+        if self.local.is_log_only() {
+            return Err(ReadError::LogOnly);
+        }
+        if !self.local.state().divergences.serves(MAIN) {
+            return Err(ReadError::Diverged);
+        }
+        let begun = Instant::now();
+        let result = self.catch_up(within).await;
+        self.meter.record(begun.elapsed(), &result);
+        result
+    }
+
+    /// As [`wait_linearizable`](Self::wait_linearizable), but also on a log-only node, and not counted in the metrics.
+    pub(crate) async fn catch_up(&self, within: Duration) -> Result<(), ReadError> {
+        let deadline = Instant::now() + within.min(Duration::from_secs(86_400));
+        let remaining = || deadline.saturating_duration_since(Instant::now());
+        let wanted = loop {
+            match timeout(remaining() + GRACE, self.index(remaining())).await {
+                Ok(Ok(wanted)) => break wanted,
+                // Another reader of the round may have sent the request with a shorter timeout.
+                Ok(Err(Unanswered::NotAccepted(
+                    NotAccepted::NoLeader { .. } | NotAccepted::LeaderUnreachable { .. },
+                ))) if remaining() > Duration::ZERO => {}
+                Ok(Err(unanswered)) => return Err(unanswered.into()),
+                Err(_) => return Err(NotAccepted::NoLeader { waited: within }.into()),
+            }
+        };
+        let applied = async {
+            if self.local.state().applied() < Some(wanted.index) {
+                // A follower applies new entries at once only if the library knows of a read that waits for them.
+                let read = Linearizer::new(self.local.id(), ReadLogId::from_log_id(wanted), None);
+                let _ = read.await_ready(self.local.raft()).await;
+            }
+            self.local.state().wait_applied(&wanted).await;
+        };
+        tokio::select! {
+            biased;
+            () = applied => Ok(()),
+            reason = self.local.lifecycle().stopping() => Err(ReadError::Stopped(reason)),
+            () = tokio::time::sleep(remaining()) => {
+                Err(ReadError::Lagging { wanted: wanted.index, applied: self.local.state().applied(), waited: within })
+            }
+        }
+    }
+
+    /// The entry that must be applied before a read that begins now.
+    pub(crate) async fn index(&self, within: Duration) -> Result<LogId, Unanswered> {
+        let asked = self.rounds.share(|| async {
+            let mut attempts = RequestAttempts::new(RequestEffect::Query, within);
+            // The leader needs no other node to find itself.
+            if self.local.raft().is_leader()
+                && let Ok(entry) = self.index_here(within).await
+            {
+                return Ok(entry);
+            }
+            let there =
+                |id, member, within| async move { self.peers.read_index((id, &member), within).await };
+            self.leadership.ask(&mut attempts, |within| self.index_here(within), there).await
+        });
+        asked.await
+    }
+
+    /// The leader's side of [`index`](Self::index): confirms with a quorum that this node still leads.
+    pub(crate) async fn index_here(&self, within: Duration) -> Result<LogId, Redirect> {
+        let Ok(confirmed) = timeout(within, self.local.raft().get_read_log_id(ReadPolicy::ReadIndex)).await
+        else {
+            return Err(self.leadership.redirect(UNCONFIRMED));
+        };
+        match confirmed {
+            Ok((read, _applied)) => Ok(*read.log_id()),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                Err(forward_to(forward))
+            }
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+                Err(self.leadership.redirect(LOST_QUORUM))
+            }
+            Err(error) => Err(self.leadership.redirect(error.to_string())),
+        }
+    }
+}
