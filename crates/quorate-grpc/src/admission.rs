@@ -12,9 +12,10 @@
 //! tell a member of the new one that it is unknown, outdated or a copy, and stop it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 
 use crate::error::{DialFailure, HandshakeError, TransportError, VersionRange};
 use crate::identity::{Identity, NodeTag, PeerIdentity};
@@ -210,7 +211,7 @@ impl Admission {
 
     /// Address of a member, as it last presented itself. The membership may not have it yet.
     pub(crate) fn address_of(&self, member: &NodeTag) -> Option<String> {
-        let introductions = self.lock_introductions();
+        let introductions = self.introductions.lock();
         introductions.get(&member.uid?).map(|introduced| introduced.address.clone())
     }
 
@@ -245,7 +246,7 @@ impl Admission {
 
     /// Closes all connections, in both directions.
     pub(crate) fn cut_all(&self) {
-        for session in self.lock_sessions().drain(..) {
+        for session in self.sessions.lock().drain(..) {
             session.gate.close();
         }
     }
@@ -371,7 +372,7 @@ impl Admission {
             sessions.push(Arc::clone(&session));
         }
         if self.is_member(&session.peer) {
-            self.lock_introductions().insert(session.peer.uid, session.peer.clone());
+            self.introductions.lock().insert(session.peer.uid, session.peer.clone());
         }
         Ok(session)
     }
@@ -382,7 +383,7 @@ impl Admission {
     /// If a majority has gone on with the copy, before a member ran that has met the later start, it is too late: now this
     /// start has acknowledged entries too. So an established start is refused only while this process has met a later one.
     fn refuse_older_start(&self, peer: &PeerIdentity, is_established: bool) -> Result<(), HandshakeError> {
-        let met = self.lock_introductions().get(&peer.uid).map(PeerIdentity::start);
+        let met = self.introductions.lock().get(&peer.uid).map(PeerIdentity::start);
         let noted = self.roster.latest_start(peer.uid).filter(|_| !is_established);
         match met.into_iter().chain(noted).max_by_key(|start| start.incarnation) {
             Some(last) if last.boot != peer.boot && last.incarnation >= peer.incarnation => {
@@ -434,17 +435,9 @@ impl Admission {
     }
 
     fn lock_live_sessions(&self) -> MutexGuard<'_, Vec<Arc<AcceptedConnection>>> {
-        let mut sessions = self.lock_sessions();
+        let mut sessions = self.sessions.lock();
         sessions.retain(|session| !session.gate.is_closed());
         sessions
-    }
-
-    fn lock_introductions(&self) -> MutexGuard<'_, HashMap<u128, PeerIdentity>> {
-        self.introductions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_sessions(&self) -> MutexGuard<'_, Vec<Arc<AcceptedConnection>>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

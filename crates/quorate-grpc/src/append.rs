@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use quorate::RaftTypeConfig;
 use quorate::entry::RaftEntry;
 use quorate::network::Progress;
 use quorate::raft::AppendEntriesRequest;
+use quorate::rt::nonpoison::Mutex;
 use quorate::type_config::alias::{LogIdOf, VoteOf};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -164,7 +165,7 @@ impl<T> AppendWindow<T> {
 
     /// Ready when another request may be pushed. If none is in flight, one of any size may be pushed.
     pub(crate) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
-        let state = self.lock();
+        let state = self.state.lock();
         let has_capacity = state.in_flight.len() < self.count_max && state.bytes < self.bytes_max;
         if has_capacity || state.in_flight.is_empty() || state.is_closed {
             Poll::Ready(())
@@ -177,16 +178,16 @@ impl<T> AppendWindow<T> {
 
     /// Ends the requests, because the caller has stopped waiting for responses.
     pub(crate) fn close(&self) {
-        self.lock().is_closed = true;
+        self.state.lock().is_closed = true;
         self.capacity_freed.wake();
     }
 
     fn is_closed(&self) -> bool {
-        self.lock().is_closed
+        self.state.lock().is_closed
     }
 
     pub(crate) fn push(&self, item: T, size: usize) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.bytes = state.bytes.saturating_add(size);
         state.in_flight.push_back((item, size));
         state.waiting_since.get_or_insert_with(Instant::now);
@@ -196,7 +197,7 @@ impl<T> AppendWindow<T> {
 
     /// Removes the oldest request in flight, which has been answered.
     pub(crate) fn pop(&self) -> Option<T> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let (item, size) = state.in_flight.pop_front()?;
         state.bytes = state.bytes.saturating_sub(size);
         state.waiting_since = if state.in_flight.is_empty() { None } else { Some(Instant::now()) };
@@ -207,16 +208,16 @@ impl<T> AppendWindow<T> {
 
     /// Stores the error that ended the requests early.
     pub(crate) fn fail(&self, error: TransportError) {
-        self.lock().error.get_or_insert(error);
+        self.state.lock().error.get_or_insert(error);
         self.changed.notify_one();
     }
 
     pub(crate) fn take_error(&self) -> Option<TransportError> {
-        self.lock().error.take()
+        self.state.lock().error.take()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.lock().in_flight.is_empty()
+        self.state.lock().in_flight.is_empty()
     }
 
     /// Completes when requests are in flight, and for the time `limit` no response arrived and no part of a request was
@@ -224,7 +225,7 @@ impl<T> AppendWindow<T> {
     pub(crate) async fn stalled(&self, limit: Duration, progress: &Progress) {
         let (mut parts, mut moved) = (progress.count(), None);
         loop {
-            let since = self.lock().waiting_since.max(moved);
+            let since = self.state.lock().waiting_since.max(moved);
             match since.and_then(|since| since.checked_add(limit)) {
                 _ if self.is_empty() => self.changed.notified().await,
                 Some(deadline) if deadline > Instant::now() => tokio::time::sleep_until(deadline).await,
@@ -232,10 +233,6 @@ impl<T> AppendWindow<T> {
                 _ => (parts, moved) = (progress.count(), Some(Instant::now())),
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, WindowState<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use futures_util::future::{self, FutureExt as _};
 use futures_util::task::AtomicWaker;
 use futures_util::{Stream, StreamExt as _};
 use quorate::impls::TokioRuntime;
+use quorate::rt::nonpoison::Mutex;
 use quorate::{AsyncRuntime as _, RaftTypeConfig};
 use tokio::sync::{Notify, oneshot};
 use tonic::{Code, Request, Streaming};
@@ -320,7 +321,7 @@ impl FrameStreamState {
     }
 
     fn lock(&self) -> MutexGuard<'_, FrameQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 }
 

@@ -1,10 +1,11 @@
 //! What all connections of a transport share.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::Instant;
 
 use crate::admission::Admission;
@@ -39,7 +40,7 @@ impl TransportInner {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let key = (host.to_string(), error.code());
         let now = Instant::now();
-        let mut said = self.refusals_said.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut said = self.refusals_said.lock();
         if said.get(&key).is_some_and(|then| now.saturating_duration_since(*then) < REFUSAL_SAID_FOR) {
             return;
         }

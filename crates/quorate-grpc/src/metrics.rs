@@ -1,8 +1,10 @@
 //! Counters of the transport.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use quorate::rt::nonpoison::Mutex;
 
 use crate::error::{HANDSHAKE_CODES, HandshakeError, TransportError, name_of};
 
@@ -89,12 +91,12 @@ impl TransportMetrics {
 
     /// Bytes on the connections to each member that this node has connected to, by node id.
     pub fn traffic(&self) -> BTreeMap<String, Arc<Traffic>> {
-        self.traffic.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.traffic.lock().clone()
     }
 
     /// The counters for a member.
     pub(crate) fn traffic_with(&self, node_id: &str) -> Arc<Traffic> {
-        let mut traffic = self.traffic.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut traffic = self.traffic.lock();
         if traffic.len() >= COUNTED_PEERS_MAX {
             traffic.retain(|_, counted| Arc::strong_count(counted) > 1);
         }

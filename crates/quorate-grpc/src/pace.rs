@@ -6,13 +6,14 @@
 //! which they wait for each other. While they hardly wait, the limit doubles. Otherwise, it becomes what the link has carried.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::Frame;
 use quorate::network::Progress;
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::Status;
 use tonic::body::Body;
@@ -171,7 +172,7 @@ impl Pacer {
     }
 
     fn lock(&self) -> MutexGuard<'_, PacerState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -5,7 +5,7 @@
 //! get the error at once.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use futures_util::future::{BoxFuture, Shared};
 use hyper_util::rt::TokioIo;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate::rt::nonpoison::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::codegen::Service;
@@ -173,7 +174,7 @@ impl Peer {
 
     /// Opens the control connection without the reconnect delay.
     pub(crate) async fn reconnect(self: &Arc<Self>) -> Result<(), TransportError> {
-        self.lock_health().alone = None;
+        self.health.lock().alone = None;
         self.start_dial(Lane::Control)?.await.map(drop)
     }
 
@@ -207,7 +208,7 @@ impl Peer {
         let Some(inner) = self.inner.upgrade() else { return };
         inner.metrics.count_failure(error);
         if let TransportError::Handshake(refusal) = error
-            && self.lock_health().state != Reachability::Refused(refusal.code())
+            && self.health.lock().state != Reachability::Refused(refusal.code())
         {
             self.change(Reachability::Refused(refusal.code()), refusal);
             inner.admission.roster().refused(&self.address, refusal);
@@ -216,13 +217,13 @@ impl Peer {
 
     /// Ends the reconnect delay, because the peer has shown that it is alive.
     pub(crate) fn seen_alive(&self) {
-        let mut health = self.lock_health();
+        let mut health = self.health.lock();
         health.alone = None;
         health.failing_since = None;
     }
 
     fn start_dial(self: &Arc<Self>, kind: Lane) -> Result<Dial, TransportError> {
-        if let Some((until, error)) = &self.lock_health().alone
+        if let Some((until, error)) = &self.health.lock().alone
             && Instant::now() < *until
         {
             return Err(error.clone());
@@ -287,7 +288,7 @@ impl Peer {
             }
             Err(error) => {
                 let Some(inner) = self.inner.upgrade() else { return };
-                let mut health = self.lock_health();
+                let mut health = self.health.lock();
                 let outage = health.failing_since.get_or_insert_with(Instant::now).elapsed();
                 let (min, max) = (inner.options.reconnect_delay_min, inner.options.reconnect_delay_max);
                 let until = Instant::now().checked_add(backoff::delay_after(outage, min, max));
@@ -320,7 +321,7 @@ impl Peer {
 
     /// Stores the peer's state, and logs it if it changed.
     fn change(&self, new: Reachability, reason: &dyn std::fmt::Display) {
-        let old = std::mem::replace(&mut self.lock_health().state, new);
+        let old = std::mem::replace(&mut self.health.lock().state, new);
         let is_closing = self.inner.upgrade().is_none_or(|inner| inner.is_closing());
         if old == new || is_closing {
             return;
@@ -345,11 +346,7 @@ impl Peer {
             Lane::Control => &self.control,
             Lane::Bulk => &self.bulk,
         };
-        lane.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        lane.lock()
     }
 }
 

@@ -2,12 +2,13 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use quorate::RaftTypeConfig;
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::sleep;
 
 use crate::admission::{AcceptedConnection, RequestKind};
@@ -37,7 +38,7 @@ pub(crate) async fn serve<C: RaftTypeConfig, P: PeerService<C>>(
     let requests = stream::poll_fn({
         let (frames, gate) = (Arc::clone(&frames), Arc::clone(&gate));
         move |cx| {
-            let request = ready!(poll_request(cx, &mut lock(&frames)));
+            let request = ready!(poll_request(cx, &mut frames.lock()));
             if matches!(request, Err(TransportError::Lost { .. })) {
                 // The dialer is gone, so the responses are not needed.
                 gate.close();
@@ -52,32 +53,32 @@ pub(crate) async fn serve<C: RaftTypeConfig, P: PeerService<C>>(
     let (mut idle, mut has_ended) = (pin!(sleep(idle_max)), false);
     let mut poll_respond = |cx: &mut Context<'_>| -> Poll<Result<(), TransportError>> {
         while !has_ended && !gate.is_closed() {
-            if lock(&frames).is_full() {
-                ready!(lock(&frames).poll_flush(cx))?;
+            if frames.lock().is_full() {
+                ready!(frames.lock().poll_flush(cx))?;
             }
             match responses.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(response))) => {
                     window.pop();
-                    lock(&frames).put(&write_message("an answer", &response)?.encode_to_vec(), true);
+                    frames.lock().put(&write_message("an answer", &response)?.encode_to_vec(), true);
                 }
                 Poll::Ready(Some(Err(_)) | None) => has_ended = true,
                 Poll::Pending => break,
             }
         }
-        ready!(lock(&frames).poll_flush(cx))?;
+        ready!(frames.lock().poll_flush(cx))?;
         if has_ended { Poll::Ready(Ok(())) } else { Poll::Pending }
     };
     let is_flushed = poll_fn(|cx| match poll_respond(cx) {
         Poll::Ready(responded) => Poll::Ready(responded.is_ok()),
         Poll::Pending if gate.is_closed() => Poll::Ready(false),
-        Poll::Pending => poll_idle(cx, idle.as_mut(), lock(&frames).moved(), idle_max).map(|()| false),
+        Poll::Pending => poll_idle(cx, idle.as_mut(), frames.lock().moved(), idle_max).map(|()| false),
     });
     let is_flushed = is_flushed.await;
     drop(responses);
     window.take_error().inspect(|error| inner.metrics.count_failure(error));
     match Arc::into_inner(frames).filter(|_| is_flushed) {
         Some(frames) => {
-            hang_up(&mut frames.into_inner().unwrap_or_else(PoisonError::into_inner).into_connection()).await;
+            hang_up(&mut frames.into_inner().into_connection()).await;
         }
         None => gate.close(),
     }
@@ -97,8 +98,4 @@ fn poll_request(
             Frame::Probe => frames.put_probe(),
         }
     }
-}
-
-fn lock(frames: &Mutex<Frames>) -> MutexGuard<'_, Frames> {
-    frames.lock().unwrap_or_else(PoisonError::into_inner)
 }

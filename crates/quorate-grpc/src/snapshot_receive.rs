@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate::rt::nonpoison::Mutex;
 use quorate::watch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -228,7 +229,7 @@ impl<I: SnapshotInstaller<Data = F::Data>, F: SnapshotFiles> SnapshotReceiver<I,
     /// Ends the transfers of other senders whose vote is not greater, and takes their partial files.
     async fn take_from_predecessors(&self, from: &str, vote: &I::Vote) -> Vec<PartialSnapshot<F>> {
         let earlier: Vec<_> = {
-            let slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+            let slots = self.slots.lock();
             let earlier =
                 slots.iter().filter(|(sender, (theirs, _))| *sender != from && I::supersedes(vote, theirs));
             earlier.map(|(_, (_, slot))| Arc::clone(slot)).collect()
@@ -393,7 +394,7 @@ impl<I: SnapshotInstaller<Data = F::Data>, F: SnapshotFiles> SnapshotReceiver<I,
     }
 
     fn slot(&self, from: &str, vote: &I::Vote) -> Result<Arc<SenderSlot<F>>, TransportError> {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock();
         if let Some((latest, slot)) = slots.get_mut(from) {
             *latest = vote.clone();
             return Ok(Arc::clone(slot));

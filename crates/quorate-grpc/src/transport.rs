@@ -1,13 +1,14 @@
 //! [`Transport`]: the connections of one node, and its calls to others.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate::RaftTypeConfig;
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::timeout;
 
 use crate::admission::{Admission, ConnectionPurpose};
@@ -234,7 +235,7 @@ impl PeerTable {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Arc<Peer>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

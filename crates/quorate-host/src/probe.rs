@@ -5,9 +5,10 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use quorate_log::StoredFile as _;
 
 use super::Host;
@@ -69,14 +70,14 @@ impl Probes {
 
     /// The folders whose disks hang.
     pub fn hanging(&self) -> Vec<ProbedFolder> {
-        let (folders, now) = (lock(&self.folders), self.host.0.uptime());
-        let hanging = folders.iter().filter(|(_, syncs)| lock(syncs).duration(now) >= self.stall_max);
+        let (folders, now) = (self.folders.lock(), self.host.0.uptime());
+        let hanging = folders.iter().filter(|(_, syncs)| syncs.lock().duration(now) >= self.stall_max);
         hanging.map(|(folder, _)| *folder).collect()
     }
 
     /// Lets the threads end.
     pub fn stop(&self) {
-        lock(&self.folders).clear();
+        self.folders.lock().clear();
     }
 }
 
@@ -97,23 +98,22 @@ fn open(folder: &Path) -> Option<File> {
 impl DiskProbe {
     /// Records that a sync begins. Returns `false` if the probes have stopped.
     pub(super) fn begin(&self) -> bool {
-        self.syncs.upgrade().inspect(|syncs| lock(syncs).running_since = Some(self.host.0.uptime())).is_some()
+        self.syncs
+            .upgrade()
+            .inspect(|syncs| syncs.lock().running_since = Some(self.host.0.uptime()))
+            .is_some()
     }
 
     pub(super) fn sync(&self) {
         // A disk that fails does not hang. Its errors are reported where they affect data.
         let _ = (self.file.write_at(&[0], 0), self.file.sync_data());
         let Some(syncs) = self.syncs.upgrade() else { return };
-        let mut syncs = lock(&syncs);
+        let mut syncs = syncs.lock();
         syncs.last = syncs
             .running_since
             .take()
             .map_or(Duration::ZERO, |since| self.host.0.uptime().saturating_sub(since));
     }
-}
-
-fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -139,7 +139,7 @@ mod tests {
         let folders = ["", LOG, "missing"].map(|path| ProbedFolder { path, name: path, is_for_votes: true });
         let probes = Probes::start(dir.path(), &folders, Duration::ZERO).unwrap();
         assert_eq!(
-            lock(&probes.folders).iter().map(|(folder, _)| folder.path).collect::<Vec<_>>(),
+            probes.folders.lock().iter().map(|(folder, _)| folder.path).collect::<Vec<_>>(),
             ["", LOG]
         );
         let count = |path: &Path| fs::list(path).unwrap().len();

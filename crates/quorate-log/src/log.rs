@@ -6,10 +6,11 @@ use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use quorate::metrics::{Latencies, LatencyHistogram};
+use quorate::rt::nonpoison::Mutex;
 
 use crate::batch::EntryBatch;
 use crate::error::LogError;
@@ -461,7 +462,7 @@ impl<D: Directory> LogInner<D> {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, LogBuffer> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The state, unless the log has failed.
@@ -493,7 +494,7 @@ impl<D: Directory> LogInner<D> {
 
     /// Returns a file handle for reading a segment, from the cache if possible.
     pub(crate) fn handle(&self, segment: u64, name: &str) -> Result<Arc<D::File>, LogError> {
-        let mut handles = self.handles.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut handles = self.handles.lock();
         if let Some(at) = handles.iter().position(|(sequence, _)| *sequence == segment)
             && let Some(found) = handles.remove(at)
         {
@@ -516,7 +517,7 @@ impl<D: Directory> LogInner<D> {
 
     /// Closes the cached handles of segments before this one, which are removed.
     pub(crate) fn forget_handles(&self, before: u64) {
-        let mut handles = self.handles.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut handles = self.handles.lock();
         handles.retain(|(sequence, _)| *sequence >= before);
     }
 }

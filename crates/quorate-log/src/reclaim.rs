@@ -12,10 +12,11 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use quorate::rt::nonpoison::Mutex;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::disk::free;
@@ -83,7 +84,7 @@ impl Reclaimer {
     }
 
     fn files(&self) -> MutexGuard<'_, VecDeque<Arc<Removed>>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.files.lock()
     }
 }
 

@@ -62,10 +62,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use quorate::metrics::Latencies;
+use quorate::rt::nonpoison::Mutex;
 
 use self::collect::Collector;
 use self::group::GroupIndex;
@@ -496,7 +497,7 @@ impl<D: Directory> SharedLog<D> {
     }
 
     fn table(&self) -> MutexGuard<'_, GroupTable> {
-        self.inner.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.table.lock()
     }
 
     fn fits_snapshot(&self, state: &LogBuffer, available: u64, bytes: u64, replaced: u64) -> bool {

@@ -4,7 +4,9 @@
 //! is verified before a reader is returned, and again while it reads, in a window of bounded size.
 
 use std::io::{self, Read, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
+
+use quorate::rt::nonpoison::Mutex;
 
 use crate::error::{LogError, READING};
 use crate::files::{Directory, SYNC_EVERY, StoredFile};
@@ -99,7 +101,7 @@ impl<D: Directory> SnapshotStore<D> {
     pub fn create(&self, meta: &[u8]) -> Result<SnapshotWriter<D>, LogError> {
         check_meta(meta)?;
         // Two snapshots may be in progress, one built and one received. Each has its own name.
-        let _creating = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _creating = self.creating.lock();
         let taken = list(&self.directory)?;
         let newest = taken.iter().filter_map(|name| sequence_of(name.trim_end_matches(TEMPORARY))).max();
         let name = snapshot_name(newest.unwrap_or(0).saturating_add(1));
@@ -169,7 +171,7 @@ impl<D: Directory> SnapshotStore<D> {
 
     /// Removes all snapshots but the newest intact one, to free space. Returns whether there were any.
     fn remove_older(&self) -> Result<bool, LogError> {
-        let _published = self.published.lock().unwrap_or_else(PoisonError::into_inner);
+        let _published = self.published.lock();
         let Some(newest) = self.sizes().sequence else { return Ok(false) };
         let older: Vec<u64> = self.sequences()?.into_iter().filter(|sequence| *sequence != newest).collect();
         if older.is_empty() {
@@ -206,7 +208,7 @@ impl<D: Directory> SnapshotStore<D> {
     }
 
     fn lock_sizes(&self) -> MutexGuard<'_, SnapshotSizes> {
-        self.sizes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sizes.lock()
     }
 }
 
@@ -307,7 +309,7 @@ impl<D: Directory> SnapshotWriter<D> {
                 return snapshots.sync().map(|()| reader);
             }
         };
-        let mut highest = store.published.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut highest = store.published.lock();
         // Choose the number now: the newest snapshot is the one finished last, not the one begun last.
         let newest = match store.sequences() {
             // The temporary name is above those of the files that existed at its creation. Later files come from this store.

@@ -16,9 +16,10 @@ mod bootstrap;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use quorate_grpc::HandshakeError;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -93,7 +94,7 @@ impl Joining {
 
     /// Why the leader does not promote this node, if it has joined to vote.
     pub(crate) fn promotion_refusal(&self) -> Option<MembershipError> {
-        self.promotion_refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.promotion_refusal.lock().clone()
     }
 
     /// Asks the members at these addresses to add this node to their cluster, and stores the cluster's id.
@@ -260,7 +261,7 @@ impl Joining {
 
     /// Keeps the reason for the alarm, and logs each new one.
     fn set_promotion_refusal(&self, refusal: Option<MembershipError>) {
-        let mut known = self.promotion_refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.promotion_refusal.lock();
         if let Some(error) = refusal.as_ref().filter(|_| *known != refusal) {
             tracing::warn!(%error, "this node stays a learner; it asks again for its promotion every second");
         }

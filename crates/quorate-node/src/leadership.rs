@@ -15,11 +15,12 @@ pub(crate) mod transfer;
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver as _;
 use quorate::errors::{ForwardReason, ForwardToLeader};
+use quorate::rt::nonpoison::Mutex;
 use quorate::type_config::alias::LeaderIdOf;
 use quorate::watch;
 use quorate::{Instant as _, RaftMetrics, ServerState};
@@ -97,7 +98,7 @@ impl Leadership {
             here: leader_id.node_id == own,
         });
         if self.leader.send_if_modified(|known| std::mem::replace(known, leader.clone()) != leader) {
-            *self.since.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+            *self.since.lock() = Instant::now();
             match leader {
                 Some(leader) => {
                     tracing::info!(leader = leader.id, term = leader.term, "a leader is known");
@@ -136,7 +137,7 @@ impl Leadership {
 
     /// How long the known leader has been the same.
     pub(crate) fn leader_age(&self) -> Duration {
-        self.since.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+        self.since.lock().elapsed()
     }
 
     /// The known leader, if its address is known.

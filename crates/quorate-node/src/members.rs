@@ -10,9 +10,10 @@ mod plan;
 mod rule;
 
 use std::cmp::Reverse;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::plan::MEMBERS_MAX;

@@ -19,11 +19,12 @@ mod stopwatch;
 
 use std::mem;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::async_runtime::WatchReceiver as _;
+use quorate::rt::nonpoison::Mutex;
 use quorate::watch;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -151,7 +152,7 @@ impl ClusterTime {
     pub(crate) async fn stamp(&self, within: Duration) -> Stamp {
         let not_leader = || self.leadership.redirect("this node does not lead");
         let (term, (request, stamp)) = (self.term().ok_or_else(not_leader)?, oneshot::channel());
-        lock(&self.requests).push(request);
+        self.requests.lock().push(request);
         self.requested.notify_one();
         match timeout(within, stamp).await {
             // In a later term, the time may have continued from an earlier point.
@@ -175,7 +176,7 @@ impl ClusterTime {
                 never = TimeRounds::new(self, term).run() => match never {},
             }
             drop(self.take_requests());
-            lock(&self.wrong_dates).clear();
+            self.wrong_dates.lock().clear();
         }
     }
 
@@ -301,7 +302,7 @@ impl ClusterTime {
                 "the system clock of node {id} differs from those of the other voters by {ahead:+.0} s: correct the wrong ones"
             )
         };
-        lock(&self.wrong_dates).iter().map(text).collect()
+        self.wrong_dates.lock().iter().map(text).collect()
     }
 
     /// Adopts a leader's record, unless this member has a newer one. Records may be delayed on their way.
@@ -341,18 +342,18 @@ impl ClusterTime {
         let reference =
             walls.iter().map(|(_, wall)| *wall).min_by_key(|wall| wall.abs_diff(date)).unwrap_or(date);
         let wrong = walls.into_iter().filter(|(_, wall)| wall.abs_diff(reference) >= DIFFERENCE_MAX);
-        *lock(&self.wrong_dates) =
+        *self.wrong_dates.lock() =
             wrong.map(|(id, wall)| (id, wall.as_secs_f64() - reference.as_secs_f64())).collect();
     }
 
     async fn until_requested(&self) {
-        while lock(&self.requests).is_empty() {
+        while self.requests.lock().is_empty() {
             self.requested.notified().await;
         }
     }
 
     fn take_requests(&self) -> Vec<StampRequest> {
-        mem::take(&mut lock(&self.requests))
+        mem::take(&mut self.requests.lock())
     }
 
     fn membership(&self) -> Arc<StoredMembership> {
@@ -399,10 +400,6 @@ fn is_outdated(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
 
 fn since_1970(time: Time) -> Duration {
     Duration::from_millis(time.as_millis())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn too_old(id: NodeId) -> ProposeError {

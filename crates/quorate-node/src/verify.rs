@@ -17,10 +17,11 @@ mod schedule;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate::rt::nonpoison::Mutex;
 use quorate_host::Host;
 use tokio::sync::Semaphore;
 
@@ -214,7 +215,7 @@ impl Verifier {
     }
 
     fn replay_mismatches(&self) -> MutexGuard<'_, Vec<Divergence>> {
-        self.replay_mismatches.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replay_mismatches.lock()
     }
 }
 

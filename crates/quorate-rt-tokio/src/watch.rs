@@ -7,8 +7,9 @@
 use std::fmt;
 use std::fmt::{Debug, Formatter};
 use std::ops::Deref;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, MutexGuard, PoisonError};
 
+use quorate_rt::nonpoison::Mutex;
 use quorate_rt::watch::SendError;
 use quorate_rt::{OptionalSend, OptionalSync, RecvError, Watch, WatchReceiver, WatchSender};
 
@@ -71,7 +72,7 @@ impl Borrows {
     }
 
     fn lock(&self) -> MutexGuard<'_, BorrowCounts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 }
 

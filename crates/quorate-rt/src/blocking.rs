@@ -3,17 +3,15 @@
 use std::future::poll_fn;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
+
+use crate::nonpoison::Mutex;
 
 /// State shared between the thread and the waiting future.
 struct BlockingResult<T> {
     result: Option<Result<T, io::Error>>,
     waker: Option<Waker>,
-}
-
-fn lock<T>(slot: &Mutex<BlockingResult<T>>) -> MutexGuard<'_, BlockingResult<T>> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Starts the thread when first polled. Returns the closure's result.
@@ -28,7 +26,7 @@ where
         let result = catch_unwind(AssertUnwindSafe(f));
         let result = result.map_err(|_| io::Error::other("the blocking closure panicked"));
         let waker = {
-            let mut slot = lock(&filled);
+            let mut slot = filled.lock();
             slot.result = Some(result);
             slot.waker.take()
         };
@@ -37,7 +35,7 @@ where
         }
     })?;
     poll_fn(move |cx| {
-        let mut slot = lock(&slot);
+        let mut slot = slot.lock();
         match slot.result.take() {
             Some(result) => Poll::Ready(result),
             None => {

@@ -30,6 +30,8 @@ pub mod deterministic_rng;
 pub mod instant;
 pub mod mpsc;
 pub mod mutex;
+#[doc(hidden)]
+pub mod nonpoison;
 pub mod oneshot;
 pub mod task_local;
 pub mod testing;

@@ -6,12 +6,12 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fmt, fs, io};
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::fleet::Fleet;
 use quorate_node::{Backup, BackupError, BackupFile, BackupInfo, ClusterId, Node, PartialBackup, ReadError};
 use tokio::time::{Instant, sleep};
@@ -64,7 +64,7 @@ impl Backups {
 
     /// Whether backups are due, because they are scheduled and the node belongs to a cluster.
     pub fn is_due(&self) -> bool {
-        self.progress().is_some()
+        self.progress.lock().is_some()
     }
 
     /// What an operator should know: the last backup failed, or none was completed for two intervals.
@@ -73,7 +73,7 @@ impl Backups {
     }
 
     fn alarm_at(&self, now: Instant) -> Option<String> {
-        let progress = self.progress();
+        let progress = self.progress.lock();
         let BackupProgress { since, overdue_after, failure } = progress.as_ref()?;
         if let Some(cause) = failure {
             return Some(format!("the last scheduled backup failed: {cause}"));
@@ -111,7 +111,7 @@ impl Backups {
             }
         };
         let overdue_after = schedule.every.saturating_mul(2).saturating_add(RETRY_MAX);
-        *self.progress() = Some(BackupProgress { since: Instant::now(), overdue_after, failure: None });
+        *self.progress.lock() = Some(BackupProgress { since: Instant::now(), overdue_after, failure: None });
         let dir = schedule.to.clone();
         // The directory may be on a file system that does not respond. Nothing else must wait for it.
         let newest = TokioRuntime::spawn_blocking(move || newest_in(&dir, cluster)).await.ok().flatten();
@@ -144,7 +144,7 @@ impl Backups {
                     let is_incomplete = matches!(error, BackupError::Incomplete { .. });
                     retry = if is_incomplete { retry.saturating_mul(2) } else { RETRY_MAX };
                     self.failures.fetch_add(1, Ordering::Relaxed);
-                    if let Some(progress) = self.progress().as_mut() {
+                    if let Some(progress) = self.progress.lock().as_mut() {
                         progress.failure = Some(error.to_string());
                     }
                     tracing::error!(%error, retry_s = due.as_secs(), "a scheduled backup failed");
@@ -156,14 +156,10 @@ impl Backups {
     fn succeeded(&self, at: SystemTime, age: Duration) {
         self.newest
             .store(at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()), Ordering::Relaxed);
-        if let Some(progress) = self.progress().as_mut() {
+        if let Some(progress) = self.progress.lock().as_mut() {
             let now = Instant::now();
             (progress.since, progress.failure) = (now.checked_sub(age).unwrap_or(now), None);
         }
-    }
-
-    fn progress(&self) -> MutexGuard<'_, Option<BackupProgress>> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -18,11 +18,12 @@ mod verify;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::fleet::{GroupId, GroupSurvey};
 use quorate_node::sessions;
 use quorate_node::tls::ClientTls;
@@ -641,7 +642,7 @@ impl<S> Client<S> {
     }
 
     fn route(&self) -> MutexGuard<'_, Route> {
-        self.route.lock().unwrap_or_else(PoisonError::into_inner)
+        self.route.lock()
     }
 
     /// The connections of this client, for requests without retries.

@@ -11,11 +11,12 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use quorate::rt::nonpoison::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -120,11 +121,11 @@ impl Rests {
     }
 
     fn begin(&self, now: Instant) {
-        self.lock().paused = now;
+        self.0.lock().paused = now;
     }
 
     fn end(&self, now: Instant) {
-        let mut shift = self.lock();
+        let mut shift = self.0.lock();
         if now.saturating_duration_since(shift.paused) >= REST_MIN {
             *shift = Shift::new(now);
         }
@@ -132,13 +133,9 @@ impl Rests {
 
     /// Whether a guest that has work must leave. A single one stays: it would only wait for the other thread.
     fn turns_away(&self, guest: u64, now: Instant) -> bool {
-        let mut shift = self.lock();
+        let mut shift = self.0.lock();
         shift.is_crowded |= *shift.first_guest.get_or_insert(guest) != guest;
         shift.is_crowded && now.saturating_duration_since(shift.begun) >= WORK_MAX
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Shift> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -57,7 +57,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
+
+use quorate_rt::nonpoison::Mutex;
 
 // These numbers decide which sessions are removed, and so which requests are applied. Never change them: during an upgrade,
 // members with other numbers would apply other requests, and their states would differ permanently.
@@ -445,7 +446,7 @@ impl Client {
     /// Begins a request. `applied` is the index of a log entry that some node has applied; the greater, the longer the
     /// request can be repeated.
     pub fn begin(&self, applied: u64) -> Request<'_> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let id = idle.sessions.pop().unwrap_or_else(|| {
             let session = idle.next;
             idle.next = session.wrapping_add(1);
@@ -491,7 +492,7 @@ impl Request<'_> {
 impl Drop for Request<'_> {
     fn drop(&mut self) {
         let next = RequestId { number: self.id.number.saturating_add(1), ..self.id };
-        self.client.idle.lock().unwrap_or_else(PoisonError::into_inner).sessions.push(next);
+        self.client.idle.lock().sessions.push(next);
     }
 }
 

@@ -3,7 +3,7 @@
 //! (Ganesan et al., "Redundancy Does Not Imply Fault Tolerance", FAST 2017.)
 //!
 //! A debug build damages every other block, on the leader those between the ones on the follower, and each in only one way,
-//! in turn. For all, run `cargo test --profile search -p quorate-sim blocks::`.
+//! in turn. For all, run `cargo test --release -p quorate-sim blocks::`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;

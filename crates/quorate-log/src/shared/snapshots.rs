@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 
 use crate::error::LogError;
 use crate::files::{Directory, StoredFile};
@@ -138,7 +139,7 @@ impl<D: Directory> Snapshots<D> {
     }
 
     fn set_size(&self, key: u64, size: Option<u64>) {
-        let Sizes { by_key, ordered } = &mut *self.sizes.lock().unwrap_or_else(PoisonError::into_inner);
+        let Sizes { by_key, ordered } = &mut *self.sizes.lock();
         if let Some(old) = by_key.remove(&key) {
             ordered.remove(&(old, key));
         }

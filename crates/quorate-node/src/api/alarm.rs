@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use quorate::rt::nonpoison::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// A condition that an operator should look at. The alarm clears when its cause is gone.
@@ -115,20 +116,20 @@ pub(crate) struct AlarmChecks {
 
 impl AlarmChecks {
     pub(crate) fn add(&self, kind: AlarmKind, check: Check) {
-        self.conditions.lock().unwrap_or_else(PoisonError::into_inner).push((kind, check));
+        self.conditions.lock().push((kind, check));
     }
 
     pub(crate) fn add_limit(&self, name: &'static str, gauge: Gauge) {
-        self.limits.lock().unwrap_or_else(PoisonError::into_inner).insert(name, gauge);
+        self.limits.lock().insert(name, gauge);
     }
 
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
-        let checks = self.conditions.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let checks = self.conditions.lock().clone();
         checks.into_iter().filter_map(|(kind, check)| Some(Alarm { kind, text: check()? })).collect()
     }
 
     pub(crate) fn limits(&self) -> Vec<LimitUsage> {
-        let gauges = self.limits.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let gauges = self.limits.lock().clone();
         gauges.into_values().map(|gauge| gauge()).collect()
     }
 }

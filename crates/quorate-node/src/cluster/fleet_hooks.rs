@@ -4,10 +4,11 @@
 //! that after its start.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::Instant;
 
 use crate::api::member::NodeId;
@@ -43,17 +44,13 @@ impl FleetRole {
 
     /// Keeps new replicas away from these members for a time.
     pub(crate) fn mark_draining(&self, nodes: &BTreeSet<NodeId>, time: Duration) {
-        let (mut draining, now) = (self.draining(), Instant::now());
+        let (mut draining, now) = (self.draining.lock(), Instant::now());
         draining.extend(nodes.iter().map(|node| (*node, now + time)));
         draining.retain(|_, until| *until > now);
     }
 
     pub(crate) fn is_draining(&self, node: NodeId) -> bool {
-        self.draining().get(&node).is_some_and(|until| Instant::now() < *until)
-    }
-
-    fn draining(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.draining.lock().unwrap_or_else(PoisonError::into_inner)
+        self.draining.lock().get(&node).is_some_and(|until| Instant::now() < *until)
     }
 }
 

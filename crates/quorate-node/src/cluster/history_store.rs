@@ -5,11 +5,12 @@
 //! attaches them to the health checks that it sends anyway. A node that starts asks the others once, so the history also
 //! outlives a restart of all members one by one.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::Instant;
 
 use crate::api::builder::millis;
@@ -165,7 +166,7 @@ impl HistoryStore {
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         kept.others.now_ms = self.now_ms();
         kept
     }

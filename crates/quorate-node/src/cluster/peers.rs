@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 use quorate::type_config::alias::LeaderIdOf;
 use quorate_grpc::{
     CallError, CallRefusal, FrameStream, HandshakeError, IncomingSnapshot, Lane, Transport, TransportError,
@@ -244,20 +244,20 @@ impl Peers {
     /// Returns the incoming frame streams with this purpose.
     pub(crate) fn accept(&self, purpose: StreamPurpose) -> mpsc::Receiver<AcceptedStream> {
         let (accepted, streams) = mpsc::channel(STREAMS_WAITING_MAX);
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner).insert(purpose.kind(), accepted);
+        self.streams.lock().insert(purpose.kind(), accepted);
         streams
     }
 
     /// Returns the snapshots of groups that members begin to send from now on. They are refused before, and after the result is dropped.
     pub(crate) fn accept_snapshots(&self) -> mpsc::Receiver<IncomingSnapshot> {
         let (accepted, snapshots) = mpsc::channel(STREAMS_WAITING_MAX);
-        *self.snapshots.lock().unwrap_or_else(PoisonError::into_inner) = Some(accepted);
+        *self.snapshots.lock() = Some(accepted);
         snapshots
     }
 
     /// Passes on such a snapshot. If too many wait, it is dropped, and its sender tries again.
     pub(crate) fn dispatch_snapshot(&self, snapshot: IncomingSnapshot) {
-        match &*self.snapshots.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.snapshots.lock() {
             Some(accepted) if !accepted.is_closed() => drop(accepted.try_send(snapshot)),
             _ => snapshot.reject_unknown_group(),
         }
@@ -271,7 +271,7 @@ impl Peers {
         lane: Lane,
         stream: FrameStream,
     ) -> Result<(), CallRefusal> {
-        let streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner).get(&kind).cloned();
+        let streams = self.streams.lock().get(&kind).cloned();
         let streams = streams.ok_or(CallRefusal::UnknownKind { kind })?;
         streams
             .try_send((from, lane, stream))

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate::rt::nonpoison::Mutex;
 use quorate_grpc::{HandshakeError, NodeStart, PeerAddress, PeerIdentity, PeerStatus, Roster};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -70,7 +71,7 @@ pub(crate) struct ForeignHandshakes {
 
 impl ForeignHandshakes {
     fn note_answer(&self, address: &str, cluster: ClusterId) {
-        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = self.answers.lock();
         answers.retain(|_, (_, seen)| seen.elapsed() < REPORT_COUNTS_FOR);
         answers.insert(address.to_owned(), (cluster, Instant::now()));
         self.answered.notify_one();
@@ -83,14 +84,14 @@ impl ForeignHandshakes {
 
     /// The cluster of the node that answers at this address, if it is another one.
     pub(crate) fn cluster_at(&self, address: &str) -> Option<ClusterId> {
-        let answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let answers = self.answers.lock();
         let answer = answers.get(address).filter(|(_, seen)| seen.elapsed() < REPORT_COUNTS_FOR);
         answer.map(|(cluster, _)| *cluster)
     }
 
     /// Why this node, which has no cluster, must not bootstrap one.
     pub(crate) fn claim(&self) -> Option<StopReason> {
-        let claim = self.claim.lock().unwrap_or_else(PoisonError::into_inner);
+        let claim = self.claim.lock();
         let claim = claim.as_ref().filter(|(_, seen)| seen.elapsed() < REPORT_COUNTS_FOR);
         claim.map(|(reason, _)| reason.clone())
     }
@@ -198,7 +199,7 @@ impl Roster for NodeRoster {
         let reason = StopReason::UnknownNode { cause };
         if self.identity.cluster_id().is_none() && self.is_joining {
             // The caller may be left over from an older cluster. So this only keeps the node from bootstrapping another one.
-            let mut claim = self.reports.claim.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut claim = self.reports.claim.lock();
             *claim = Some((reason, Instant::now()));
         } else {
             self.lifecycle.stop(reason);

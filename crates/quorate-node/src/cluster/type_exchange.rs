@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -143,7 +143,7 @@ pub(crate) fn answer(local: &LocalMember, peers: &Peers, request: &[u8]) -> Opti
     if let Ok(theirs) = serde_json::from_slice(request) {
         hear(local, types, &theirs);
         // It is upgraded. If it went down before the next request with an idempotency key, keys would still be ignored for its sake.
-        peers.without_keys.lock().unwrap_or_else(PoisonError::into_inner).retain(|id| *id != theirs.node);
+        peers.without_keys.lock().retain(|id| *id != theirs.node);
     }
     types.report()
 }

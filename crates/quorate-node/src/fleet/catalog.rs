@@ -14,9 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::task::Waker;
 
+use quorate::rt::nonpoison::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -211,7 +212,7 @@ impl CatalogCommand {
 
 impl Catalog {
     pub(crate) fn lock(&self) -> MutexGuard<'_, CatalogView> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn plan(&self, group: GroupId) -> Option<Arc<GroupPlan>> {

@@ -4,10 +4,11 @@
 //! call share one [`RetryBudget`]. Changes of the catalog are proposed to the main group instead.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 use quorate::watch;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -415,7 +416,7 @@ impl FleetClient {
     }
 
     fn in_flight(&self) -> MutexGuard<'_, CommandsInFlight> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_flight.lock()
     }
 }
 

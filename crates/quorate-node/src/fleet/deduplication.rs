@@ -4,7 +4,9 @@
 //! node, so only leaders act on these sums: they refuse new keys, and propose entries that evict sessions. They spare a group that has
 //! less than an even share of the limit. Otherwise a few busy groups would stop all others.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
+
+use quorate::rt::nonpoison::Mutex;
 
 use super::extras::GroupExtras;
 use crate::state::idempotency::IdempotencyTable;
@@ -45,7 +47,7 @@ impl NodeUsage {
     }
 
     fn lock(&self) -> MutexGuard<'_, DeduplicationUsage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

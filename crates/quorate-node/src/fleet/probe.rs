@@ -5,7 +5,9 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
+
+use quorate::rt::nonpoison::Mutex;
 
 use super::entry::{Key, Label};
 use super::replica_state::ReplicaState;
@@ -63,7 +65,7 @@ impl FleetProbe {
 
     pub(super) fn add(&self, label: &Label, state: &Arc<ReplicaState>) {
         self.observe(label, state, false);
-        let (mut replicas, key) = (self.replicas(), label.replica_id.since);
+        let (mut replicas, key) = (self.replicas.lock(), label.replica_id.since);
         if replicas.get(&label.group).is_none_or(|(other, ..)| *other <= key) {
             replicas.insert(label.group, (key, label.generation, Arc::downgrade(state)));
         }
@@ -76,12 +78,8 @@ impl FleetProbe {
     }
 
     fn running(&self, group: GroupId) -> Option<(u64, Arc<ReplicaState>)> {
-        let (_, generation, state) = self.replicas().get(&group)?.clone();
+        let (_, generation, state) = self.replicas.lock().get(&group)?.clone();
         Some((generation, state.upgrade().filter(|state| state.last_index().is_ok())?))
-    }
-
-    fn replicas(&self) -> MutexGuard<'_, BTreeMap<GroupId, (Key, u64, Weak<ReplicaState>)>> {
-        self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,10 +9,11 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Arc, MutexGuard, TryLockError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 use quorate_host::HostDirectory;
 use quorate_log::{LogError, SnapshotReader};
 use serde::{Deserialize, Serialize};
@@ -163,7 +164,7 @@ impl ReplicaState {
     }
 
     pub(crate) fn header(&self) -> MutexGuard<'_, ReplicaHeader> {
-        self.header.lock().unwrap_or_else(PoisonError::into_inner)
+        self.header.lock()
     }
 
     /// Sets the last log id and the membership of a group that starts from a given state.

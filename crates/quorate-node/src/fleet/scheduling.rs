@@ -3,11 +3,12 @@
 //! A replica cannot await. If a resource is exhausted, its key is queued there, and it gets another turn when the resource is free.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use quorate::rt::nonpoison::Mutex;
 use quorate_core::Time;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -255,12 +256,12 @@ impl<T: Send + 'static> Workers<T> {
     /// Queues a job, which must not panic.
     pub(crate) fn push(&mut self, job: impl FnOnce() -> T + Send + 'static) {
         self.unfinished += 1;
-        lock(&self.queue).jobs.push_back(Box::new(job));
+        self.queue.lock().jobs.push_back(Box::new(job));
     }
 
     /// Starts a thread if one is needed. Returns when to call this again.
     pub(crate) fn supervise(&mut self, host: &Host, now: Time) -> Option<Time> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         if queue.jobs.is_empty() || queue.threads >= self.threads_max {
             return None;
         }
@@ -286,7 +287,7 @@ impl<T: Send + 'static> Workers<T> {
 
     /// Drops the jobs that have not begun, and waits for the others.
     pub(crate) async fn finish(&mut self) {
-        let dropped = std::mem::take(&mut lock(&self.queue).jobs).len();
+        let dropped = std::mem::take(&mut self.queue.lock().jobs).len();
         for _ in dropped..self.unfinished {
             self.results.1.recv().await;
         }
@@ -295,7 +296,7 @@ impl<T: Send + 'static> Workers<T> {
 
 fn work<T>(queue: &Mutex<JobQueue<T>>, results: &mpsc::UnboundedSender<T>) {
     loop {
-        let mut queue = lock(queue);
+        let mut queue = queue.lock();
         let Some(job) = queue.jobs.pop_front() else {
             queue.threads -= 1;
             return;
@@ -305,10 +306,6 @@ fn work<T>(queue: &Mutex<JobQueue<T>>, results: &mpsc::UnboundedSender<T>) {
         // The driver may have stopped.
         let _ = results.send(job());
     }
-}
-
-fn lock<T>(queue: &Mutex<JobQueue<T>>) -> MutexGuard<'_, JobQueue<T>> {
-    queue.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

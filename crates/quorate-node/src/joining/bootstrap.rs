@@ -12,7 +12,6 @@
 //! the one that has the cluster.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -67,8 +66,7 @@ impl Joining {
 
     /// Answers another node that wants to bootstrap a cluster.
     pub(crate) fn agree_to_bootstrap(&self, asker: NodeId) -> Result<(), BootstrapObjection> {
-        let answer =
-            self.bootstrapping.lock().unwrap_or_else(PoisonError::into_inner).answer(self.local.id(), asker);
+        let answer = self.bootstrapping.lock().answer(self.local.id(), asker);
         if let Some(cluster) = self.local.cluster_id() {
             return Err(BootstrapObjection::Member(cluster));
         }
@@ -209,7 +207,7 @@ impl Joining {
 
     /// Decides to bootstrap, unless this node gave way to another node while it was asking.
     fn decide(&self) -> bool {
-        let mut state = self.bootstrapping.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.bootstrapping.lock();
         if *state == Bootstrapping::Asking {
             *state = Bootstrapping::Decided;
         }
@@ -217,7 +215,7 @@ impl Joining {
     }
 
     fn set_bootstrapping(&self, state: Bootstrapping) {
-        *self.bootstrapping.lock().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.bootstrapping.lock() = state;
     }
 }
 

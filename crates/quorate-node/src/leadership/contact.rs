@@ -4,9 +4,9 @@
 //! contact, the status can report that there is no leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::Instant;
 
 use crate::api::member::NodeId;
@@ -28,7 +28,7 @@ impl Contact {
     }
 
     fn heard_at(&self, vote: &Vote, now: Instant) {
-        let mut leader = lock(&self.leader);
+        let mut leader = self.leader.lock();
         if leader.as_ref().is_none_or(|(newest, _)| newest <= vote) {
             *leader = Some((*vote, now));
         }
@@ -36,14 +36,14 @@ impl Contact {
 
     /// When the last request of this leader came. `None` if there was none since the start of this process.
     pub(crate) fn last_request_of(&self, term: u64, id: NodeId) -> Option<Instant> {
-        let leader = lock(&self.leader);
+        let leader = self.leader.lock();
         let (vote, heard) = leader.as_ref()?;
         ((vote.leader_id.term, vote.leader_id.node_id) == (term, id)).then_some(*heard)
     }
 
     /// The last other node that was heard as a leader, and how long ago.
     pub(crate) fn last_leader(&self) -> Option<(NodeId, Duration)> {
-        lock(&self.leader).map(|(vote, heard)| (vote.leader_id.node_id, heard.elapsed()))
+        self.leader.lock().map(|(vote, heard)| (vote.leader_id.node_id, heard.elapsed()))
     }
 
     /// Records the membership that is in effect.
@@ -52,19 +52,15 @@ impl Contact {
     }
 
     fn know_at(&self, membership: &StoredMembership, now: Instant) {
-        let mut members = lock(&self.members);
+        let mut members = self.members.lock();
         let known = |(id, _): (&NodeId, _)| (*id, members.get(id).copied().unwrap_or(now));
         *members = membership.nodes().map(known).collect();
     }
 
     /// The time since this node learned of a member.
     pub(crate) fn age_of(&self, id: NodeId) -> Duration {
-        lock(&self.members).get(&id).map_or(Duration::ZERO, Instant::elapsed)
+        self.members.lock().get(&id).map_or(Duration::ZERO, Instant::elapsed)
     }
-}
-
-fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -104,6 +100,6 @@ mod tests {
         contact.know_at(&membership(&[1, 2]), after(1));
         contact.know_at(&membership(&[1, 3]), after(2));
         contact.know_at(&membership(&[1, 2, 3]), after(3));
-        assert_eq!(*lock(&contact.members), [(1, after(1)), (2, after(3)), (3, after(2))].into());
+        assert_eq!(*contact.members.lock(), [(1, after(1)), (2, after(3)), (3, after(2))].into());
     }
 }

@@ -8,10 +8,11 @@ mod conditions;
 mod voter_attributes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::{sleep, timeout};
 
 pub(crate) use self::conditions::{HealthCondition, HealthConditions, HealthGrade};
@@ -83,12 +84,12 @@ impl Eligibility {
 
     /// Sets or clears a health condition that is not derived here. An unhealthy leader soon transfers its leadership.
     pub(crate) fn mark(&self, condition: HealthCondition, is_present: bool) {
-        lock(&self.marks).set(condition, is_present);
+        self.marks.lock().set(condition, is_present);
     }
 
     /// The present health conditions of this node.
     pub(crate) fn own(&self) -> HealthConditions {
-        let mut conditions = lock(&self.marks).clone();
+        let mut conditions = self.marks.lock().clone();
         let hanging = self.probes.hanging();
         let log_hangs = hanging.iter().any(|folder| folder.is_for_votes);
         let derived = [
@@ -122,7 +123,7 @@ impl Eligibility {
     /// The conditions that another member has reported to this leader; none until it has answered. Whether it is log-only must not
     /// depend on who leads, so the replicated settings decide that.
     fn of(&self, id: NodeId, settings: &ClusterSettings) -> HealthConditions {
-        let mut conditions = lock(&self.others).get(&id).cloned().unwrap_or_default();
+        let mut conditions = self.others.lock().get(&id).cloned().unwrap_or_default();
         conditions.set(HealthCondition::LogOnly, settings.of(id).log_only);
         conditions
     }
@@ -162,7 +163,7 @@ impl Eligibility {
         let metrics = self.local.metrics();
         let (membership, silent) = (&metrics.membership_config, self.leadership.silent(&metrics));
         let is_asked = |id| metrics.state.is_leader() && id != self.local.id();
-        lock(&self.others).retain(|id, _| is_asked(*id) && membership.get_node(id).is_some());
+        self.others.lock().retain(|id, _| is_asked(*id) && membership.get_node(id).is_some());
         let asked = membership.nodes().filter(|(id, _)| is_asked(**id) && !silent.contains(id));
         let answers = join_all(asked.map(async |(id, member)| {
             // The transport would report a connection that is only slow as one that failed.
@@ -234,13 +235,9 @@ impl Eligibility {
             }
             answer => answer?,
         };
-        lock(&self.others).insert(to.0, conditions);
+        self.others.lock().insert(to.0, conditions);
         Ok(self.conditions_of(to.0))
     }
-}
-
-fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

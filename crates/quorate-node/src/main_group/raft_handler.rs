@@ -5,7 +5,7 @@
 //! missing. A snapshot that this node has requested for a refill goes to the state repair instead.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt as _};
 use quorate::async_runtime::WatchReceiver as _;
@@ -14,6 +14,7 @@ use quorate::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use quorate::rt::nonpoison::Mutex;
 use quorate_grpc::PeerService;
 
 use crate::cluster::local_member::LocalMember;
@@ -105,13 +106,13 @@ impl PeerService<NodeConfig> for RaftRequests {
                     Box::pin(local.until_library_stops()).await;
                 }
                 let arrived = space.arrive(&request).await;
-                arriving.lock().unwrap_or_else(PoisonError::into_inner).push_back(arrived);
+                arriving.lock().push_back(arrived);
                 request
             }
         });
         // Each request has one response, in order.
         self.local.raft().stream_append(input).inspect(move |_| {
-            drop(answered.lock().unwrap_or_else(PoisonError::into_inner).pop_front());
+            drop(answered.lock().pop_front());
         })
     }
 

@@ -3,7 +3,6 @@
 //! New settings enter the log first, and then the rule that follows from them. If the leader dies in between, the voters keep
 //! the old rule. So each leader with a state compares the two, and changes the rule if that is allowed. If it is not, an alarm says why.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -23,7 +22,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 impl MembershipChanger {
     /// On a leader: why the voters do not have the quorum rule that the settings ask for.
     pub(crate) fn rule_refusal(&self) -> Option<MembershipError> {
-        self.rule_refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.rule_refusal.lock().clone()
     }
 
     /// Gives the voters the rule that the settings ask for, whenever this node leads.
@@ -71,7 +70,7 @@ impl MembershipChanger {
 
     /// Keeps the reason for the status, and logs the first one.
     fn note_refusal(&self, refusal: Option<MembershipError>) {
-        let mut known = self.rule_refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.rule_refusal.lock();
         if let Some(error) = refusal.as_ref().filter(|_| known.is_none()) {
             tracing::warn!(%error, "the quorum rule that was set is not in force yet; trying again");
         }

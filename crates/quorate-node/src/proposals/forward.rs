@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate::rt::nonpoison::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tracing::{Span, debug_span};
@@ -106,12 +107,12 @@ impl Forwarder {
 
     /// Removes all queues. Proposals that are queued already are still sent.
     pub(super) fn clear(&self) {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.queues.lock().clear();
     }
 
     /// The sender of a queue, which is created if necessary. A *sender* here is a queue, not a `Lane` of the transport.
     fn to(&self, (id, member): (NodeId, &Member), priority: Priority) -> mpsc::Sender<QueuedForward> {
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.lock();
         if let Some((known, sender)) = queues.get(&(id, priority))
             && known == member
         {
@@ -200,7 +201,7 @@ impl PendingCommands {
     }
 
     fn take(&self) -> Option<Vec<LogCommand>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 }
 

@@ -1,6 +1,5 @@
 //! The caller's side of proposals with an idempotency key. [`idempotency`](crate::state::idempotency) decides which are applied.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -102,7 +101,7 @@ impl Proposals {
 
 /// Notes the response of a member. Without one, as during the restart for its upgrade, the previous one counts.
 fn lacks_keys(peers: &Peers, member: NodeId, response: &Result<IgnoredAny, PeerCallError>) -> bool {
-    let mut members = peers.without_keys.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut members = peers.without_keys.lock();
     match response {
         Ok(_) => members.retain(|id| *id != member),
         Err(PeerCallError::Unsupported(_)) if !members.contains(&member) => members.push(member),

@@ -3,10 +3,11 @@
 //! A log-only node has no state, but may need something from it, such as the rights of a client. It sends opaque bytes to a voter with
 //! a state. The response is a stale read.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 
 use crate::api::member::NodeId;
 use crate::cluster::local_member::LocalMember;
@@ -38,7 +39,7 @@ impl ApplicationQueries {
     }
 
     pub(crate) fn answer_with(&self, answer: QueryHandler) {
-        *self.answer.lock().unwrap_or_else(PoisonError::into_inner) = Some(answer);
+        *self.answer.lock() = Some(answer);
     }
 
     /// Asks the voters with a state one by one, the leader first, until one answers. Each has `within` for that.
@@ -60,7 +61,7 @@ impl ApplicationQueries {
     /// The application's answer. `None` if it gives none, or the state of this node is incomplete.
     pub(crate) fn answer(&self, query: &[u8]) -> Option<Bytes> {
         // Code of the application never runs under a lock.
-        let answer = self.answer.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(Arc::clone)?;
+        let answer = self.answer.lock().as_ref().map(Arc::clone)?;
         (!self.local.is_log_only()
             && !self.repair.is_running()
             && self.local.state().divergences.serves(MAIN))

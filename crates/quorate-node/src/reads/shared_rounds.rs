@@ -1,7 +1,8 @@
 //! Lets concurrent callers share one request to the leader, if it is sent after all of them have arrived. `reads.rs` says why that matters.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use quorate::rt::nonpoison::Mutex;
 use tokio::sync::OnceCell;
 
 /// Groups callers into rounds. One round is in flight at a time, and the callers that arrive during it form the next one.
@@ -29,11 +30,11 @@ impl<T: Clone> SharedRounds<T> {
     }
 
     fn join(&self) -> Arc<OnceCell<T>> {
-        self.gathering.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.gathering.lock().clone()
     }
 
     fn close(&self, round: &Arc<OnceCell<T>>) {
-        let mut gathering = self.gathering.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gathering = self.gathering.lock();
         if Arc::ptr_eq(&gathering, round) {
             *gathering = Arc::default();
         }

@@ -10,10 +10,11 @@
 //! at least as much as the node has. Afterwards, the node applies the rest from its own log.
 
 use std::future::pending;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::network::RPCOption;
+use quorate::rt::nonpoison::Mutex;
 use quorate::{RaftNetworkFactory as _, RaftNetworkV2 as _};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -200,7 +201,7 @@ impl StateRepair {
         applied: u64,
     ) -> Result<SnapshotOf<SnapshotFile>, String> {
         let (expected, mut received) = oneshot::channel();
-        *self.expected.lock().unwrap_or_else(PoisonError::into_inner) = Some(expected);
+        *self.expected.lock() = Some(expected);
         let sent = self.peers.send_state((id, member), self.local.id(), applied, TRANSFER_MAX).await;
         sent.map_err(|failure| failure.to_string())?;
         let Ok(state) = received.try_recv() else {
@@ -212,7 +213,7 @@ impl StateRepair {
 
     /// Passes on a state that a member has sent on request. Removes it if it is not expected any more.
     pub(crate) fn receive_state(&self, state: SnapshotOf<SnapshotFile>) {
-        let expected = self.expected.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let expected = self.expected.lock().take();
         if let Some(expected) = expected {
             drop(expected.send(state));
         }

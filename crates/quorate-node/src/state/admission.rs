@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use quorate::RaftTypeConfig;
+use quorate::rt::nonpoison::Mutex;
 use quorate::sessions::RequestId;
 use tokio::sync::{Notify, oneshot};
 use tracing::Span;
@@ -85,7 +86,7 @@ impl ProposalsInFlight {
     }
 
     fn requests(&self) -> MutexGuard<'_, BTreeSet<RequestId>> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
+        self.requests.lock()
     }
 
     /// The maximum number of proposals, and of their bytes.

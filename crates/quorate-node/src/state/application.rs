@@ -7,7 +7,9 @@
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
+
+use quorate::rt::nonpoison::Mutex;
 
 use crate::api::member::EntryId;
 use crate::api::time::Time;
@@ -295,11 +297,11 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn set_scratch(&self, scratch: Arc<Scratch>) {
-        *self.scratch.lock().unwrap_or_else(PoisonError::into_inner) = Some(scratch);
+        *self.scratch.lock() = Some(scratch);
     }
 
     fn freeze(&self) -> WriteSnapshot {
-        let scratch = self.scratch.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let scratch = self.scratch.lock().clone();
         self.freeze_with(scratch)
     }
 

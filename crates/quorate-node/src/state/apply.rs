@@ -7,10 +7,11 @@
 //! [`NodeApplier::resume`] applies them after `repair/state_refill.rs` has fetched an intact state. The refill of any state does the same.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
+use quorate::rt::nonpoison::Mutex;
 use quorate::storage::{EntryResponder, RaftLogReader, RaftSnapshotBuilder, RaftStateMachine};
 use quorate::type_config::TypeConfigExt as _;
 use quorate::{Instant as _, OptionalSend, Snapshot, SnapshotMeta};
@@ -356,7 +357,7 @@ impl<C: NodeTypes, D: Directory> RaftSnapshotBuilder<C> for NodeSnapshotBuilder<
     type SnapshotData = SnapshotFile<C, D>;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<SnapshotFile<C, D>, C>> {
-        let source = self.source.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let source = self.source.lock().take();
         let snapshots = self.snapshots.clone();
         let frozen = match source.ok_or_else(|| invalid("this snapshot was built already"))? {
             SnapshotContent::Memory(frozen) => frozen,

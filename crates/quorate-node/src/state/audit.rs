@@ -10,9 +10,10 @@ mod digest;
 mod responses;
 
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{MutexGuard, OnceLock};
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -125,7 +126,7 @@ impl Audit {
     }
 
     pub(crate) fn record(&self) -> MutexGuard<'_, AuditRecord> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+        self.record.lock()
     }
 
     /// The entries whose checksums are offered for a comparison. The oldest are left out, because they may be gone before it ends.
@@ -143,7 +144,7 @@ impl Audit {
     }
 
     fn gate(&self) -> MutexGuard<'_, ApplyGate> {
-        self.gate.lock().unwrap_or_else(PoisonError::into_inner)
+        self.gate.lock()
     }
 }
 

@@ -9,9 +9,10 @@ pub(crate) mod record;
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use quorate::rt::nonpoison::Mutex;
 use quorate::watch;
 
 use self::record::{CommandType, RecordSource, TypeRecord, TypeUsage};
@@ -194,12 +195,12 @@ impl CommandTypes {
 
     /// Whether a member has ever reported its command type. Releases up to acaaaa0 do not.
     pub(crate) fn has_record_of(&self, member: NodeId) -> bool {
-        self.current().0.members.contains_key(&member)
+        self.current.lock().0.members.contains_key(&member)
     }
 
     /// Notes what a committed command uses.
     pub(crate) fn note(&self, command: &LogCommand) {
-        let scanners = self.current().1.clone();
+        let scanners = self.current.lock().1.clone();
         let used = self.program.scan(&scanners.unused, command);
         let version = command.version.min(self.program.description.version);
         if version > scanners.applied_version || !used.is_empty() {
@@ -216,7 +217,7 @@ impl CommandTypes {
         command: &LogCommand,
         is_member: impl Fn(NodeId) -> bool,
     ) -> Option<(NodeId, u32)> {
-        let scanners = self.current().1.clone();
+        let scanners = self.current.lock().1.clone();
         scanners.members.iter().find_map(|member| {
             let element =
                 self.program.scan(&member.unreadable, command).pop().filter(|_| is_member(member.id))?;
@@ -233,7 +234,7 @@ impl CommandTypes {
 
     /// The record for other members; `None` while this node has only its own program to go by.
     pub(crate) fn report(&self) -> Option<TypeRecord> {
-        Some(self.current().0.clone()).filter(|record| !record.usage.assumed.is_empty())
+        Some(self.current.lock().0.clone()).filter(|record| !record.usage.assumed.is_empty())
     }
 
     /// Takes in the record of a member. Its usage counts here too, because its snapshot may arrive at any time.
@@ -246,7 +247,7 @@ impl CommandTypes {
             return Ok(());
         }
         let is_upgraded = self.awaits_first_peer.swap(false, Ordering::SeqCst) || !self.is_checked();
-        let source = match (self.current().0.usage.assumed.is_empty(), self.was_empty) {
+        let source = match (self.current.lock().0.usage.assumed.is_empty(), self.was_empty) {
             (true, true) => RecordSource::PeerOfEmpty,
             (true, false) => RecordSource::PeerOfUnrecorded,
             (false, _) if is_upgraded => RecordSource::PeerOfUpgraded,
@@ -315,11 +316,11 @@ impl CommandTypes {
 
     /// Stores the record if it has changed. Blocks.
     pub(crate) fn store(&self) -> io::Result<()> {
-        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.stored.lock();
         if !self.is_checked() {
             return Ok(());
         }
-        let record = self.current().0.clone();
+        let record = self.current.lock().0.clone();
         // A restart of a member with the same program is not worth a write.
         let is_stored = stored.as_ref().is_some_and(|stored| {
             (&stored.program, &stored.usage) == (&record.program, &record.usage)
@@ -327,7 +328,7 @@ impl CommandTypes {
                 && stored.other_programs().eq(record.other_programs())
         });
         let written = if is_stored { Ok(()) } else { (self.write)(&record) };
-        let current = self.current();
+        let current = self.current.lock();
         self.has_new_usage.store(current.0.usage != record.usage, Ordering::SeqCst);
         written.map(|()| *stored = Some(record))
     }
@@ -345,7 +346,7 @@ impl CommandTypes {
     }
 
     fn change(&self, change: impl FnOnce(&mut TypeRecord)) {
-        let (record, scanners) = &mut *self.current();
+        let (record, scanners) = &mut *self.current.lock();
         let before = record.clone();
         change(record);
         self.has_new_usage.fetch_or(record.usage != before.usage, Ordering::SeqCst);
@@ -355,10 +356,6 @@ impl CommandTypes {
         } else if record.members.keys().ne(before.members.keys()) {
             self.revision.send_modify(|_| ());
         }
-    }
-
-    fn current(&self) -> MutexGuard<'_, (TypeRecord, Arc<Scanners>)> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

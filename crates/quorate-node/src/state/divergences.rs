@@ -1,8 +1,10 @@
 //! The replicas of this node that differ from those of other members. `verify.rs` decides that; alarms, reads and proposals look it up.
 
 use std::collections::BTreeMap;
+use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use quorate::rt::nonpoison::Mutex;
 
 use crate::api::verification::Divergence;
 
@@ -24,7 +26,7 @@ impl Divergences {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Divergence>> {
-        self.by_key.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_key.lock()
     }
 
     pub(crate) fn is_outvoted(&self, key: u64) -> bool {

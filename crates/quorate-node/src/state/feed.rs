@@ -7,9 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::{fmt, mem};
 
+use quorate::rt::nonpoison::Mutex;
 use quorate::watch;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -161,7 +162,7 @@ impl<E> Feed<E> {
 
     /// Adds all events of the log entry at `index` at once, so that no [reader](Self::reader) sees only a part of them.
     pub fn push_all(&self, index: u64, items: impl IntoIterator<Item = FeedItem<E>>) {
-        let mut recent = lock(&self.0);
+        let mut recent = self.0.lock();
         let before = recent.newest();
         for item in items {
             recent.wake(item.key.as_bytes(), before);
@@ -173,14 +174,14 @@ impl<E> Feed<E> {
 
     /// Sets the maximum number of events to keep, and their maximum size in bytes.
     pub fn set_limits(&self, events_max: usize, bytes_max: usize) {
-        let mut recent = lock(&self.0);
+        let mut recent = self.0.lock();
         recent.limits = (events_max, bytes_max);
         recent.trim();
     }
 
     /// Drops all events, and continues after `index`. [Readers](Self::reader) that are behind it get [`FeedError::Missed`].
     pub fn restart(&self, index: u64) {
-        let mut recent = lock(&self.0);
+        let mut recent = self.0.lock();
         recent.wake_all();
         (recent.events, recent.bytes, recent.complete_after) = (VecDeque::new(), 0, index);
         (recent.backlogged, recent.evicted) = ((0, 0), EvictedKeys::default());
@@ -195,7 +196,7 @@ impl<E> Feed<E> {
     /// state must use [`push_all`](Self::push_all), after its transaction if it is on disk. When it is read from a snapshot or
     /// restored, it must keep its feed, and [`restart`](Self::restart) it. Readers end when the feed is dropped.
     pub fn reader(&self, prefix: String, after: u64) -> FeedReader<E> {
-        let recent = &mut *lock(&self.0);
+        let recent = &mut *self.0.lock();
         recent.last_reader += 1;
         let (id, complete_after) =
             (recent.last_reader, recent.evicted.newest(&prefix).unwrap_or(recent.complete_after));
@@ -210,7 +211,7 @@ impl<E> Feed<E> {
     where
         E: Clone,
     {
-        lock(&self.0).batch("", after, last)
+        self.0.lock().batch("", after, last)
     }
 }
 
@@ -242,13 +243,13 @@ impl<E> FeedReader<E> {
     ///
     /// [`FeedError::Missed`] if not.
     pub fn check(&self) -> Result<(), FeedError> {
-        let recent = lock(&self.recent);
+        let recent = self.recent.lock();
         recent.check(&self.prefix, self.position_in(&recent))
     }
 
     /// The index up to which all events have been returned.
     pub fn position(&self) -> u64 {
-        self.position_in(&lock(&self.recent))
+        self.position_in(&self.recent.lock())
     }
 
     fn position_in(&self, recent: &RecentEvents<E>) -> u64 {
@@ -261,7 +262,7 @@ impl<E> FeedReader<E> {
     where
         E: Clone,
     {
-        let mut recent = lock(&self.recent);
+        let mut recent = self.recent.lock();
         let (found, reached) = recent.batch(&self.prefix, self.position_in(&recent), recent.newest())?;
         recent.move_reader(&self.prefix, (self.after, self.id), Some(reached));
         (self.after, self.waiting) = (reached, None);
@@ -454,7 +455,7 @@ impl<'de, E> Deserialize<'de> for Feed<E> {
 
 impl<E> Drop for Feed<E> {
     fn drop(&mut self) {
-        let mut recent = lock(&self.0);
+        let mut recent = self.0.lock();
         recent.is_closed = true;
         recent.wake_all();
     }
@@ -462,7 +463,7 @@ impl<E> Drop for Feed<E> {
 
 impl<E> Drop for FeedReader<E> {
     fn drop(&mut self) {
-        let (mut recent, prefix) = (lock(&self.recent), self.prefix.as_bytes());
+        let (mut recent, prefix) = (self.recent.lock(), self.prefix.as_bytes());
         self.waiting = None;
         if recent.waiting.get(prefix).is_some_and(watch::Sender::is_closed) {
             recent.waiting.remove(prefix);
@@ -481,10 +482,6 @@ impl<E> fmt::Debug for FeedReader<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FeedReader").field("prefix", &self.prefix).finish_non_exhaustive()
     }
-}
-
-fn lock<E>(recent: &Mutex<RecentEvents<E>>) -> MutexGuard<'_, RecentEvents<E>> {
-    recent.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -552,7 +549,7 @@ mod tests {
         let mut reader = feed.reader("a".to_owned(), 0);
         assert_eq!(next(&mut reader), None);
         drop(reader);
-        assert!(lock(&feed.0).waiting.is_empty() && lock(&feed.0).backlogs.is_empty());
+        assert!(feed.0.lock().waiting.is_empty() && feed.0.lock().backlogs.is_empty());
     }
 
     #[test]
@@ -570,7 +567,7 @@ mod tests {
         assert!(matches!(next(&mut busy), Some(Err(FeedError::Missed { after: 0, .. }))));
         assert!(feed.reader("m".to_owned(), 0).check().is_err());
         drop(busy);
-        assert_eq!(lock(&feed.0).backlogged, (0, 0));
+        assert_eq!(feed.0.lock().backlogged, (0, 0));
     }
 
     #[test]

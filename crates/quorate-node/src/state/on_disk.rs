@@ -13,8 +13,9 @@ use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
+use quorate::rt::nonpoison::{Mutex, RwLock};
 use quorate::sessions::Sessions;
 
 use crate::api::member::Uid;
@@ -459,7 +460,7 @@ impl DiskState {
         &self,
         run: impl FnOnce(ApplyCommand<'_>, &mut MetadataRows) -> Result<RaftMetadataChanges, Failed>,
     ) -> io::Result<()> {
-        let mut rows = self.rows();
+        let mut rows = self.rows.lock();
         let rows = rows.as_mut().ok_or_else(stopped)?;
         let (opened, mut has_run) = (self.current(), false);
         let run = |apply: ApplyCommand<'_>| {
@@ -533,7 +534,7 @@ impl DiskState {
 
     /// Calls `freeze` between two batches. Blocks.
     pub(crate) fn between_batches<T>(&self, freeze: impl FnOnce() -> T) -> io::Result<T> {
-        let rows = self.rows();
+        let rows = self.rows.lock();
         if rows.is_some() { Ok(freeze()) } else { Err(stopped()) }
     }
 
@@ -556,20 +557,17 @@ impl DiskState {
         &self,
         prepared: Prepared<C>,
     ) -> io::Result<(AppliedPosition<C>, Sessions<SessionReply>)> {
-        let mut present = self.rows();
+        let mut present = self.rows.lock();
         let present = present.as_mut().ok_or_else(stopped)?;
         prepared.keep()?;
         let Prepared { opened, metadata: RaftMetadata { position, sessions, rows } } = prepared;
         self.bytes.store(self.location.folders.size(&opened.folder.path), Ordering::Relaxed);
         // In this order, an alarm about damage ends only after readers have the intact state.
         opened.store.show();
-        let replaced = std::mem::replace(
-            &mut *self.opened.write().unwrap_or_else(PoisonError::into_inner),
-            Arc::new(opened),
-        );
+        let replaced = std::mem::replace(&mut *self.opened.write(), Arc::new(opened));
         replaced.folder.is_kept.store(false, Ordering::Relaxed);
         *present = rows;
-        self.replaced.lock().unwrap_or_else(PoisonError::into_inner).push(replaced);
+        self.replaced.lock().push(replaced);
         self.remove_replaced();
         Ok((position, sessions))
     }
@@ -598,12 +596,12 @@ impl DiskState {
     /// Waits for the end of the present batch. No other one is applied after that. Blocks.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
-        *self.rows() = None;
+        *self.rows.lock() = None;
     }
 
     /// Closes and removes the former states that have no readers left.
     fn remove_replaced(&self) {
-        let mut replaced = self.replaced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut replaced = self.replaced.lock();
         let is_in_use =
             |opened: &Arc<StoreInFolder>| Arc::strong_count(opened) > 1 || opened.store.is_in_use();
         let (kept, unused) = std::mem::take(&mut *replaced).into_iter().partition(is_in_use);
@@ -613,11 +611,7 @@ impl DiskState {
     }
 
     fn current(&self) -> Arc<StoreInFolder> {
-        self.opened.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn rows(&self) -> MutexGuard<'_, Option<MetadataRows>> {
-        self.rows.lock().unwrap_or_else(PoisonError::into_inner)
+        self.opened.read().clone()
     }
 }
 

@@ -7,10 +7,11 @@
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate::metrics::LatencyHistogram;
+use quorate::rt::nonpoison::{Mutex, RwLock};
 use quorate::sessions::{RequestId, Sessions};
 use quorate::type_config::TypeConfigExt as _;
 use quorate::vote::RaftLeaderIdExt as _;
@@ -214,23 +215,23 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// The log position of the state.
     pub fn position(&self) -> AppliedPosition<C> {
-        self.position.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.position.read().clone()
     }
 
     /// The members and the removed members, as of the last applied entry.
     pub fn members(&self) -> Arc<KnownMembers<C>> {
-        self.position.read().unwrap_or_else(PoisonError::into_inner).members.clone()
+        self.position.read().members.clone()
     }
 
     /// The newest timestamp that was applied.
     pub(crate) fn time(&self) -> Option<Time> {
-        let position = self.position.read().unwrap_or_else(PoisonError::into_inner);
+        let position = self.position.read();
         position.extras.time.max(position.extras.keys.time())
     }
 
     /// The replicated metadata, as of the last applied entry.
     pub(crate) fn metadata(&self) -> ReplicatedMetadata {
-        self.position.read().unwrap_or_else(PoisonError::into_inner).extras.metadata.clone()
+        self.position.read().extras.metadata.clone()
     }
 
     /// The index after which the feeds of the state are complete. It rises before the state is replaced.
@@ -266,7 +267,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// The reply to the request of a command, if it was applied here.
     pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
         let id = command.request.as_ref().filter(|_| self.divergences.serves(MAIN))?.id;
-        let answer = self.sessions().response(id).cloned();
+        let answer = self.sessions.lock().response(id).cloned();
         answer.map(|answer| reply_to_duplicate(&*self.application, &answer, command))
     }
 
@@ -275,7 +276,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         if !self.divergences.serves(MAIN) {
             return None;
         }
-        self.sessions().response(id).map(|answer| answer.reply.clone())
+        self.sessions.lock().response(id).map(|answer| answer.reply.clone())
     }
 
     /// Applies one entry, and notifies the readers that wait for it. Returns the response to a command, if it
@@ -284,12 +285,12 @@ impl<C: NodeTypes> ReplicatedState<C> {
         self.check_failure()?;
         let apply: ApplyCommand<'_> =
             &mut |at, command, is_awaited| Ok(self.application.apply(at, command, is_awaited)?);
-        let mut extras = self.position.read().unwrap_or_else(PoisonError::into_inner).extras.clone();
+        let mut extras = self.position.read().extras.clone();
         let mut applying = Applying::begin(self);
         let reply =
             self.reply_to_entry(&entry, &mut extras, is_awaited, &mut self.audited(apply, &mut applying))?;
         applying.finish(entry.log_id.index);
-        let mut position = self.position.write().unwrap_or_else(PoisonError::into_inner);
+        let mut position = self.position.write();
         position.extras.keys = extras.keys;
         position.advance(&entry);
         drop(position);
@@ -329,7 +330,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
                 }
             }
             self.own_command_types().inspect(|types| types.store_usage());
-            rows.add(&position, &self.sessions(), changed)
+            rows.add(&position, &self.sessions.lock(), changed)
         });
         if applied.is_ok() {
             applying.finish(index_of(position.applied.as_ref()));
@@ -345,7 +346,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
                 if (1..entries.len()).contains(&replies.len())
                     && let Ok(sessions) = on_disk.stored_sessions::<C>()
                 {
-                    *self.sessions() = sessions;
+                    *self.sessions.lock() = sessions;
                     drop(self.apply_batch(
                         on_disk,
                         entries.get(..replies.len()).unwrap_or_default(),
@@ -360,7 +361,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         }
         self.check_failure()?;
         let last = position.applied.clone();
-        *self.position.write().unwrap_or_else(PoisonError::into_inner) = position;
+        *self.position.write() = position;
         last.into_iter().for_each(|last| self.notify(last));
         Ok(replies)
     }
@@ -469,7 +470,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
                 ApplyReply::EMPTY
             }
         };
-        if let Some(reply) = known_reply(&mut self.sessions(), (index, request.id), repeat) {
+        if let Some(reply) = known_reply(&mut self.sessions.lock(), (index, request.id), repeat) {
             return Ok(reply);
         }
         let is_other = |(term, id): &_| C::LeaderId::new_committed(*term, *id) != entry.log_id.leader_id;
@@ -479,7 +480,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         };
         let reply = if is_awaited { answer.reply.clone() } else { ApplyReply::EMPTY };
         // The table was not locked in the meantime, but only this task changes it.
-        record_reply(&mut self.sessions(), (index, request.id), answer);
+        record_reply(&mut self.sessions.lock(), (index, request.id), answer);
         Ok(reply)
     }
 
@@ -522,14 +523,10 @@ impl<C: NodeTypes> ReplicatedState<C> {
         Err(io::Error::other(self.failure.get_or_init(|| failed).clone()))
     }
 
-    fn sessions(&self) -> MutexGuard<'_, Sessions<SessionReply>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Freezes the current state. Call this from the task that applies entries, so that none is applied at the
     /// same time.
     pub(crate) fn freeze(&self) -> FrozenState<C> {
-        let sessions = self.sessions().clone();
+        let sessions = self.sessions.lock().clone();
         let write = self.call(|| self.application.freeze());
         let write = match &self.on_disk {
             Some(on_disk) => on_disk.damage().watch(write),
@@ -546,8 +543,8 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     fn set(&self, applying: Applying<'_>, position: AppliedPosition<C>, sessions: Sessions<SessionReply>) {
         let applied = position.applied.clone();
-        *self.position.write().unwrap_or_else(PoisonError::into_inner) = position;
-        *self.sessions() = sessions;
+        *self.position.write() = position;
+        *self.sessions.lock() = sessions;
         applying.replaced(applied.as_ref().map(|last| last.index));
         self.applied.send_replace(applied);
     }

@@ -10,9 +10,10 @@
 
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use quorate_grpc::{SnapshotFiles, SnapshotSink, SnapshotSource};
 use quorate_log::{
     Directory, LogError, NewestSnapshot, SnapshotExport, SnapshotReader, SnapshotSizes, SnapshotStore,
@@ -198,25 +199,25 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// Adds an applied entry of this size.
     pub(crate) fn grow(&self, bytes: u64) {
-        let mut growth = self.growth();
+        let mut growth = self.growth.lock();
         growth.bytes = growth.bytes.saturating_add(bytes);
     }
 
     /// Bytes of the log that were applied, but are not in a finished snapshot or in the one in progress.
     pub(crate) fn grown(&self) -> u64 {
-        let growth = self.growth();
+        let growth = self.growth.lock();
         growth.bytes.saturating_sub(growth.in_build.unwrap_or(0))
     }
 
     /// Requests the next snapshot, even if little has changed.
     pub(crate) fn request(&self) {
-        self.growth().is_requested = true;
+        self.growth.lock().is_requested = true;
     }
 
     /// Whether enough has changed for a snapshot, or one was requested.
     pub(crate) fn is_worthwhile(&self) -> bool {
         let newest = self.store.sizes().newest;
-        let mut growth = self.growth();
+        let mut growth = self.growth.lock();
         std::mem::take(&mut growth.is_requested)
             || self.is_on_disk()
             || newest < LARGE_BYTES
@@ -224,17 +225,17 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     }
 
     pub(crate) fn begin_build(&self) {
-        let mut growth = self.growth();
+        let mut growth = self.growth.lock();
         growth.in_build = Some(growth.bytes);
         (growth.has_received, growth.has_spool) = (false, false);
     }
 
     pub(crate) fn is_building(&self) -> bool {
-        self.growth().in_build.is_some()
+        self.growth.lock().in_build.is_some()
     }
 
     pub(crate) fn end_build(&self, failure: Option<&io::Error>) {
-        let mut growth = self.growth();
+        let mut growth = self.growth.lock();
         let covered = growth.in_build.take().filter(|_| failure.is_none());
         growth.bytes = growth.bytes.saturating_sub(covered.unwrap_or(0));
         growth.failure = failure.map(ToString::to_string);
@@ -247,16 +248,16 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// Why the last snapshot was not taken, if it failed.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.growth().failure.clone()
+        self.growth.lock().failure.clone()
     }
 
     pub(crate) fn lacks_space(&self) -> bool {
-        self.growth().lacks_space
+        self.growth.lock().lacks_space
     }
 
     /// Resets the growth after a snapshot was installed, which covers all applied entries.
     pub(crate) fn forget_growth(&self) {
-        self.growth().bytes = 0;
+        self.growth.lock().bytes = 0;
     }
 
     /// The stored size of the state, in bytes: that of the newest snapshot, or of the folder of a storage engine.
@@ -297,7 +298,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// Removes all files. Blocks.
     pub(crate) fn clear(&self) -> io::Result<()> {
-        let _changing = self.changing();
+        let _changing = self.changing.lock();
         self.set_newest(None);
         self.store.clear().map_err(io::Error::other)
     }
@@ -307,10 +308,10 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     pub fn needs(&self) -> u64 {
         if let Some(disk) = &self.disk {
             // A storage engine may write everything twice: to its own log, and to its place.
-            return self.growth().bytes.saturating_mul(2).saturating_add(disk.on_disk.spare_bytes());
+            return self.growth.lock().bytes.saturating_mul(2).saturating_add(disk.on_disk.spare_bytes());
         }
         let SnapshotSizes { newest, older, unfinished, .. } = self.store.sizes();
-        let next = newest.saturating_add(self.growth().bytes);
+        let next = newest.saturating_add(self.growth.lock().bytes);
         next.saturating_sub(older).saturating_sub(unfinished)
     }
 
@@ -318,18 +319,14 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     pub(crate) fn has_space_for_spool(&self, bytes: u64, written: u64) -> bool {
         let free = self.store.directory().free().unwrap_or(u64::MAX).saturating_add(written);
         // The spool, the snapshot, and the margin below which `storage/space.rs` stops keeping log for other members.
-        let (copies, growth) = (bytes.max(self.state_bytes()).saturating_mul(4), self.growth());
+        let (copies, growth) = (bytes.max(self.state_bytes()).saturating_mul(4), self.growth.lock());
         !growth.avoids_spool && free >= copies.saturating_add(growth.bytes).saturating_add(LOG_RESERVE_BYTES)
     }
 
     /// Creates the file of a spool. Blocks.
     pub(crate) fn create_spool(&self) -> Result<SnapshotWriter<D>, LogError> {
-        self.growth().has_spool = true;
+        self.growth.lock().has_spool = true;
         self.store.create(&[])
-    }
-
-    fn growth(&self) -> MutexGuard<'_, LogGrowth> {
-        self.growth.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Begins to write a snapshot. Blocks.
@@ -344,10 +341,10 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         writer: SnapshotWriter<D>,
         position: &AppliedPosition<C>,
     ) -> io::Result<DurableSnapshot<C, D>> {
-        let changing = self.changing();
+        let changing = self.changing.lock();
         if let Some(received) = self
             .newest()
-            .filter(|stored| position.applied == stored.position.applied && self.growth().has_received)
+            .filter(|stored| position.applied == stored.position.applied && self.growth.lock().has_received)
         {
             return Ok(received);
         }
@@ -359,10 +356,10 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// Makes a snapshot that is about to be installed durable and the newest. Blocks.
     pub(crate) fn keep(&self, snapshot: SnapshotFile<C, D>) -> io::Result<DurableSnapshot<C, D>> {
-        self.growth().has_received = true;
+        self.growth.lock().has_received = true;
         match snapshot {
             SnapshotFile::Stored(stored) => Ok(stored),
-            SnapshotFile::Received(writer) => self.finish(*writer, &self.changing()),
+            SnapshotFile::Received(writer) => self.finish(*writer, &self.changing.lock()),
             SnapshotFile::View(_)
             | SnapshotFile::Streamed(_)
             | SnapshotFile::Prepared(_)
@@ -446,7 +443,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
             SnapshotFile::Stored(stored) => Ok(SnapshotSend::File(stored.reader.clone())),
             SnapshotFile::Streamed(stream) => Ok(SnapshotSend::Stream(stream.clone())),
             SnapshotFile::View(view) => {
-                let view = view.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let view = view.lock().take();
                 let written = self.write_view(view.ok_or_else(|| invalid("this view was sent already"))?)?;
                 if let Some(disk) = &self.disk {
                     disk.views.set_sent(written.clone());
@@ -476,12 +473,8 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         drop(former);
     }
 
-    fn changing(&self) -> MutexGuard<'_, ()> {
-        self.changing.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn lock(&self) -> MutexGuard<'_, Option<DurableSnapshot<C, D>>> {
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.newest.lock()
     }
 }
 

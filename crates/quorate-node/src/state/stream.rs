@@ -8,12 +8,12 @@
 use std::collections::VecDeque;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::mpsc::{Receiver, SendError, SyncSender, channel, sync_channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, mem};
 
 use crate::state::application::WriteSnapshot;
 use crate::state::command::unpanicked;
+use quorate::rt::nonpoison::Mutex;
 use quorate_host::Host;
 
 /// Maximum size of the pieces that the thread passes on, in bytes.
@@ -81,7 +81,7 @@ impl ViewStream {
         if offset >= self.length {
             return Ok(0);
         }
-        let read = self.read_from(&mut lock(&self.pass), buffer, offset);
+        let read = self.read_from(&mut self.pass.lock(), buffer, offset);
         if read.is_err() || self.is_closed() {
             self.close();
         }
@@ -95,7 +95,7 @@ impl ViewStream {
             None => pass.insert(self.begin_pass()?),
         };
         loop {
-            *lock(&self.idle) = Duration::ZERO;
+            *self.idle.lock() = Duration::ZERO;
             if self.is_closed() {
                 return Err(closed());
             }
@@ -107,20 +107,20 @@ impl ViewStream {
     }
 
     fn begin_pass(&self) -> io::Result<Pass> {
-        let ahead = lock(&self.requests).as_mut().and_then(|request| request()).ok_or_else(closed)?;
+        let ahead = self.requests.lock().as_mut().and_then(|request| request()).ok_or_else(closed)?;
         Ok(Pass { ahead, behind: VecDeque::new(), end: 0 })
     }
 
     /// Records that time has passed, and returns the time since the last read.
     pub(crate) fn age(&self, passed: Duration) -> Duration {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         *idle = idle.saturating_add(passed);
         *idle
     }
 
     /// Lets the thread drop the view. Later reads fail.
     pub(crate) fn close(&self) {
-        *lock(&self.requests) = None;
+        *self.requests.lock() = None;
         // Otherwise a read is running, which does this at its end.
         if let Ok(mut pass) = self.pass.try_lock() {
             *pass = None;
@@ -128,7 +128,7 @@ impl ViewStream {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        lock(&self.requests).is_none()
+        self.requests.lock().is_none()
     }
 }
 
@@ -258,10 +258,6 @@ fn closed() -> io::Error {
     io::Error::other(
         "the view of the state is closed: the node has stopped, or its disk was full while the view was not read; try again",
     )
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Debug for ViewStream {

@@ -5,9 +5,10 @@
 //! [`TransferFailure`] keeps the last error for an alarm.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use quorate_log::Directory;
 
 use crate::state::raft_types::{AppliedPosition, NodeTypes};
@@ -68,20 +69,20 @@ impl<C: NodeTypes, D: Directory> SerializedViews<C, D> {
     }
 
     pub(crate) fn add(&self, stream: &Arc<ViewStream>) {
-        lock(&self.streams).push(Arc::downgrade(stream));
+        self.streams.lock().push(Arc::downgrade(stream));
     }
 
     pub(crate) fn set_sent(&self, written: SerializedView<C, D>) {
-        *lock(&self.sent) = Some(written);
+        *self.sent.lock() = Some(written);
     }
 
     pub(crate) fn forget_sent(&self) {
-        *lock(&self.sent) = None;
+        *self.sent.lock() = None;
     }
 
     /// The last view that was sent, if another transfer can use it.
     pub(crate) fn sent(&self) -> Option<SerializedView<C, D>> {
-        let mut sent = lock(&self.sent);
+        let mut sent = self.sent.lock();
         sent.take_if(|sent| sent.position().applied.as_ref().is_none_or(|last| !(self.reaches)(last.index)));
         match sent.as_ref()? {
             // A stream serves one reader at a time. A second reference means that a transfer still uses it.
@@ -92,14 +93,14 @@ impl<C: NodeTypes, D: Directory> SerializedViews<C, D> {
 
     /// Records that time has passed, and frees the space of views that are not read.
     pub(crate) fn age(&self, passed: Duration, is_disk_full: bool) {
-        let mut streams = lock(&self.streams);
+        let mut streams = self.streams.lock();
         streams.retain(|stream| stream.strong_count() > 0);
         for stream in streams.iter().filter_map(Weak::upgrade) {
             if stream.age(passed) >= IDLE_ON_FULL_DISK_MAX && is_disk_full {
                 stream.close();
             }
         }
-        lock(&self.sent).take_if(|sent| match sent {
+        self.sent.lock().take_if(|sent| match sent {
             SerializedView::File(_) => is_disk_full,
             SerializedView::Stream(_, stream) => stream.age(Duration::ZERO) >= IDLE_MAX,
         });
@@ -107,7 +108,7 @@ impl<C: NodeTypes, D: Directory> SerializedViews<C, D> {
 
     /// Closes all streams, so that the state can be closed.
     pub(crate) fn close(&self) {
-        lock(&self.streams).iter().filter_map(Weak::upgrade).for_each(|stream| stream.close());
+        self.streams.lock().iter().filter_map(Weak::upgrade).for_each(|stream| stream.close());
     }
 }
 
@@ -115,28 +116,24 @@ impl TransferFailure {
     /// Records why this node cannot send or receive a snapshot; `action` is that verb. Repeated failures are logged once.
     pub(crate) fn record(&self, action: &str, error: &io::Error) {
         let text = format!("this node cannot {action} a snapshot ({error}), so a member cannot catch up");
-        if lock(&self.0).replace((text.clone(), Duration::ZERO)).is_none() {
+        if self.0.lock().replace((text.clone(), Duration::ZERO)).is_none() {
             tracing::error!("{text}");
         }
     }
 
     pub(crate) fn forget(&self) {
-        *lock(&self.0) = None;
+        *self.0.lock() = None;
     }
 
     /// Records that time has passed.
     pub(crate) fn age(&self, passed: Duration) {
-        lock(&self.0).take_if(|(_, age)| {
+        self.0.lock().take_if(|(_, age)| {
             *age = age.saturating_add(passed);
             *age >= FAILURE_AGE_MAX
         });
     }
 
     pub(crate) fn text(&self) -> Option<String> {
-        lock(&self.0).as_ref().map(|(text, _)| text.clone())
+        self.0.lock().as_ref().map(|(text, _)| text.clone())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,10 +4,11 @@
 //! lease would wait for ten seconds. So large commands wait here instead, in order, and small ones pass them in a window of their own. Tiny
 //! ones bypass both windows.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use quorate::Instant as _;
+use quorate::rt::nonpoison::Mutex;
 use quorate::type_config::TypeConfigExt as _;
 use quorate::type_config::alias::InstantOf;
 use tokio::sync::Notify;
@@ -75,7 +76,7 @@ impl ApplyWindow {
     }
 
     fn lock(&self) -> MutexGuard<'_, WindowBytes> {
-        self.bytes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.bytes.lock()
     }
 }
 

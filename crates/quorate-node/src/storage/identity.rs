@@ -25,8 +25,9 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::MutexGuard;
 
+use quorate::rt::nonpoison::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
 use crate::api::error::StartError;
@@ -224,7 +225,7 @@ impl DirectoryIdentity {
     }
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        *self.cluster_id.read().unwrap_or_else(PoisonError::into_inner)
+        *self.cluster_id.read()
     }
 
     pub(crate) fn has_bootstrapped(&self) -> bool {
@@ -262,12 +263,12 @@ impl DirectoryIdentity {
         parts: Vec<DirectoryPart>,
         recovery: Option<Recovery>,
     ) -> Result<(), StartError> {
-        let (_changing, mut file) = (self.changing(), self.file());
+        let (_changing, mut file) = (self.changing.lock(), self.file());
         let failed = |error: io::Error| StartError::io("change", &file.dir, &error);
         file.ensure_locked().map_err(failed)?;
         replace::decide(&file.dir, parts, recovery).map_err(failed)?;
         file.complete_change()?;
-        *self.cluster_id.write().unwrap_or_else(PoisonError::into_inner) = file.body.cluster();
+        *self.cluster_id.write() = file.body.cluster();
         Ok(())
     }
 
@@ -332,7 +333,7 @@ impl DirectoryIdentity {
 
     /// Releases the lock of the directory. Nothing may be written to the directory after this.
     pub(crate) fn release(&self) {
-        let _changing = self.changing();
+        let _changing = self.changing.lock();
         self.file().lock = None;
     }
 
@@ -358,7 +359,7 @@ impl DirectoryIdentity {
     ///
     /// Those of `change`, or the lock is released already.
     pub(crate) fn while_locked<T>(&self, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let _changing = self.changing();
+        let _changing = self.changing.lock();
         self.file().ensure_locked()?;
         change()
     }
@@ -374,16 +375,12 @@ impl DirectoryIdentity {
 
     fn store(&self, file: &mut IdentityFile, body: Body) -> io::Result<()> {
         file.store(body)?;
-        *self.cluster_id.write().unwrap_or_else(PoisonError::into_inner) = file.body.cluster();
+        *self.cluster_id.write() = file.body.cluster();
         Ok(())
     }
 
-    fn changing(&self) -> MutexGuard<'_, ()> {
-        self.changing.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn file(&self) -> MutexGuard<'_, IdentityFile> {
-        self.file.lock().unwrap_or_else(PoisonError::into_inner)
+        self.file.lock()
     }
 }
 

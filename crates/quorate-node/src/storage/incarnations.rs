@@ -18,8 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{OnceLock, PoisonError, RwLock};
+use std::sync::OnceLock;
 
+use quorate::rt::nonpoison::RwLock;
 use quorate_grpc::NodeStart;
 
 use crate::api::member::Uid;
@@ -70,7 +71,7 @@ impl Incarnations {
 
     /// The latest start with this data directory.
     pub(crate) fn latest(&self, uid: Uid) -> Option<NodeStart> {
-        self.latest.read().unwrap_or_else(PoisonError::into_inner).get(&uid).copied()
+        self.latest.read().get(&uid).copied()
     }
 
     /// Whether a start takes the place of the one that is stored. It always does if it `is_established`: the cluster has continued with it.
@@ -92,12 +93,12 @@ impl Incarnations {
         if !self.is_newer(uid, start, is_established) {
             return Ok(());
         }
-        let mut latest = self.latest.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut latest = self.latest.read().clone();
         latest.retain(|uid, _| members.contains(uid));
         latest.insert(uid, start);
         let text = encode(&latest);
         replace_file_in_place(&self.dir, FILE, text.as_bytes())?;
-        *self.latest.write().unwrap_or_else(PoisonError::into_inner) = latest;
+        *self.latest.write() = latest;
         Ok(())
     }
 }

@@ -2,7 +2,9 @@
 //! members differ, and an upgrade can replay the commands, also those that snapshots cover. Recording ends at `TRACE_BYTES_MAX`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
+
+use quorate::rt::nonpoison::Mutex;
 
 use crate::api::member::NodeId;
 use crate::fleet::GroupId;
@@ -175,7 +177,7 @@ impl CommandTrace {
     }
 
     fn lock(&self) -> MutexGuard<'_, TracedLogs> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+        self.all.lock()
     }
 }
 

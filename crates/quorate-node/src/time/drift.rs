@@ -7,10 +7,11 @@
 //! time.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::api::member::{Member, NodeId};
@@ -111,7 +112,7 @@ impl ClockDriftMonitor {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerClock>> {
-        self.clocks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clocks.lock()
     }
 }
 

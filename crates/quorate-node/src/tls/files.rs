@@ -1,11 +1,12 @@
 //! Files with certificates and keys, and values that are made from them and replaced when they change.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate::rt::nonpoison::Mutex;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio::time::Instant;
 use webpki::{EndEntityCert, KeyUsage};
@@ -80,18 +81,18 @@ impl<T> Reloaded<T> {
     }
 
     pub(crate) fn current(&self) -> Arc<T> {
-        self.made().value.clone()
+        self.made.lock().value.clone()
     }
 
     /// Time since the value last changed.
     pub(crate) fn age(&self) -> Duration {
-        self.made().changed_at.elapsed()
+        self.made.lock().changed_at.elapsed()
     }
 
     /// The alarm for an expired certificate, else for new files that cannot be used, else for a certificate that expires soon.
     /// `whose` names the certificate in the text, such as "HTTPS".
     pub(crate) fn alarm(&self, whose: &str, expiry: Option<CertificateExpiry>) -> Option<String> {
-        let problem = self.made().problem.clone();
+        let problem = self.made.lock().problem.clone();
         let problem = problem.map(|problem| format!("the new certificates are not in use: {problem}"));
         if expiry.is_some_and(CertificateExpiry::is_over) {
             let advice = problem.as_deref().unwrap_or("issue a new one");
@@ -111,7 +112,7 @@ impl<T> Reloaded<T> {
         T: Send + Sync + 'static,
     {
         let is_due = {
-            let mut made = self.made();
+            let mut made = self.made.lock();
             let is_due = made.read_at.elapsed() >= RELOAD_INTERVAL;
             if is_due {
                 made.read_at = Instant::now();
@@ -131,14 +132,14 @@ impl<T> Reloaded<T> {
     /// Files that cannot be used are tried again each time: a certificate may only become valid later, and two files are
     /// never replaced at the same moment. Each problem is logged once.
     pub(crate) fn reload(&self) -> Result<bool, TlsError> {
-        let _turn = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.reading.lock();
         let made = read(&self.files).and_then(|contents| {
-            if self.made().contents == contents {
+            if self.made.lock().contents == contents {
                 return Ok(None);
             }
             Ok(Some(((self.make)(&contents)?, contents)))
         });
-        let mut current = self.made();
+        let mut current = self.made.lock();
         match made {
             Ok(new) => {
                 current.problem = None;
@@ -155,10 +156,6 @@ impl<T> Reloaded<T> {
                 Err(error)
             }
         }
-    }
-
-    fn made(&self) -> MutexGuard<'_, Made<T>> {
-        self.made.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

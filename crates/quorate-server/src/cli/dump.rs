@@ -5,11 +5,12 @@ use std::fs::File;
 use std::io::{self, BufWriter, Read, Write as _};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::input::Lines;
 use quorate_node::read_backup_with;
 use quorate_node::secret::shown_file;
@@ -144,7 +145,7 @@ pub(crate) async fn load(global: &ServerGlobal, args: LoadArgs) -> Result<(), Fa
     // Fail at once if the cluster does not work, instead of after the timeout of each write.
     client.get(&first, Consistency::Linearizable).await?;
     let pairs = Mutex::new(DumpPairs::open(name, file)?);
-    let source = move |_| pairs.lock().unwrap_or_else(PoisonError::into_inner).next()?.ok();
+    let source = move |_| pairs.lock().next()?.ok();
     let progress = Arc::new(LoadProgress::default());
     let mut loading =
         pin!(load::run(&client, CLIENTS, global.timeout(WAIT_MAX), Arc::new(source), progress.clone()));

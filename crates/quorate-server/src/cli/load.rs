@@ -1,11 +1,12 @@
 //! Concurrent clients. Each retries a write until it is acknowledged.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
+use quorate::rt::nonpoison::Mutex;
 use quorate_service::Failure;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -69,7 +70,7 @@ impl LoadProgress {
 
     /// Returns the next pair to write. Numbers have no gaps: at the end, all numbers below the count were written.
     fn take(&self, source: &Source) -> Option<(String, Bytes)> {
-        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.next.lock();
         let pair = source(*next)?;
         *next = next.saturating_add(1);
         Some(pair)

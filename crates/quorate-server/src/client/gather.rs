@@ -5,8 +5,8 @@
 //! own, or the same reason why there is none.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use hyper::http::Error as InvalidRequest;
 use hyper::{Request, StatusCode};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::sessions::RequestId;
 use quorate_service::Client;
 use quorate_service::extension::client::{HttpResponse, NoResponse, served_within};
@@ -121,7 +122,7 @@ impl Lanes {
     }
 
     fn to(&self, client: &Client, target: BatchTarget) -> BatchQueue {
-        let mut lanes = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lanes = self.queues.lock();
         // The queue is closed if the runtime that served it has ended.
         if let Some(lane) = lanes.get(&target).filter(|lane| !lane.queue.is_closed()) {
             return lane.clone();
@@ -361,7 +362,7 @@ impl PendingOperation {
     }
 
     fn take(&self) -> Option<Vec<u8>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 }
 

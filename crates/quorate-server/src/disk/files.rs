@@ -7,12 +7,13 @@ use std::collections::{HashSet, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::path::{self, Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::thread;
 use std::time::Instant;
 
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::{AbstractTree as _, AnyTree, Error, InternalValue, SeqNo, SequenceNumberCounter, TableId};
+use quorate::rt::nonpoison::{Mutex, RwLock};
 use rustix::fs::{FlockOperation, flock, fstatvfs};
 
 use crate::disk::tree::{LARGE_VALUE_BYTES, guard};
@@ -69,7 +70,7 @@ impl Files {
 
     /// The first change that is not visible now. The files of this moment stay until the result is dropped.
     pub(super) fn moment(&self) -> Arc<SeqNo> {
-        let mut moments = lock(&self.moments);
+        let mut moments = self.moments.lock();
         moments.retain(|moment| moment.strong_count() > 0);
         let moment = Arc::new(self.changes.get());
         moments.push(Arc::downgrade(&moment));
@@ -78,13 +79,13 @@ impl Files {
 
     /// The oldest moment that somebody may read. What was outdated before is not needed.
     pub(super) fn oldest(&self) -> SeqNo {
-        let moments = lock(&self.moments);
+        let moments = self.moments.lock();
         moments.iter().find_map(Weak::upgrade).map_or_else(|| self.changes.get(), |oldest| *oldest)
     }
 
     /// Waits until no rows are being added.
     pub(super) fn adding(&self) -> Adding<'_> {
-        lock(&self.current_bytes)
+        self.current_bytes.lock()
     }
 
     /// Adds rows as a new file, durably. They are in order, and those without a value delete their keys.
@@ -125,7 +126,7 @@ impl Files {
         let result = self.change(|| merge(self.oldest()));
         let (after, moment) = (self.tree.current_version(), self.changes.get());
         let referenced: HashSet<_> = after.iter_tables().map(|table| table.id()).collect();
-        let mut merged = lock(&self.merged);
+        let mut merged = self.merged.lock();
         for table in before.iter_tables().filter(|table| !referenced.contains(&table.id())) {
             merged.push_back((moment, Box::new(table.clone())));
         }
@@ -141,7 +142,7 @@ impl Files {
         if self.tree.version_free_list_len() > 0 {
             self.change(|| self.tree.get_version_history_lock().maintenance(&self.folder.path, oldest))?;
         }
-        let mut merged = lock(&self.merged);
+        let mut merged = self.merged.lock();
         while merged.front().is_some_and(|(moment, _)| *moment <= oldest) {
             let begun = Instant::now();
             merged.pop_front();
@@ -156,7 +157,7 @@ impl Files {
     ///
     /// Those of `change`. After a [lack of space](is_lack_of_space) or damage, the files are as before.
     fn change(&self, change: impl FnOnce() -> Result<(), Error>) -> io::Result<()> {
-        let changing = self.changing.read().unwrap_or_else(PoisonError::into_inner);
+        let changing = self.changing.read();
         self.record_referenced();
         let changed = guard(change);
         self.record_referenced();
@@ -171,7 +172,7 @@ impl Files {
     }
 
     fn record_referenced(&self) {
-        let (version, mut referenced) = (self.tree.current_version(), lock(&self.referenced));
+        let (version, mut referenced) = (self.tree.current_version(), self.referenced.lock());
         if referenced.len() > 2 * (version.table_count() + version.blob_file_count()) {
             referenced.retain(|file| !matches!(file.try_exists(), Ok(false)));
         }
@@ -181,13 +182,13 @@ impl Files {
 
     /// Removes what a failed change has written. The tree would do that only when it is opened.
     fn remove_unreferenced(&self) -> io::Result<()> {
-        let _alone = self.changing.write().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.changing.write();
         let current = fs::read(self.folder.path.join(CURRENT_VERSION_FILE))?;
         if !current.starts_with(&self.tree.current_version().id().to_le_bytes()) {
             // Only the last sync failed, so the next start may need the new files.
             return Err(io::Error::other("the list of files cannot be synced"));
         }
-        let referenced = lock(&self.referenced);
+        let referenced = self.referenced.lock();
         for folder in [TABLES_FOLDER, BLOBS_FOLDER] {
             for file in fs::read_dir(self.folder.path.join(folder))? {
                 let file = file?.path();
@@ -247,7 +248,7 @@ impl TreeFolder {
     /// Free space on its disk, in bytes.
     pub(super) fn free(&self) -> io::Result<u64> {
         #[cfg(test)]
-        if let Some(capacity) = *lock(&self.capacity) {
+        if let Some(capacity) = *self.capacity.lock() {
             return Ok(capacity.saturating_sub(self.used()));
         }
         let disk = fstatvfs(&self.file)?;
@@ -270,8 +271,4 @@ impl TreeFolder {
 
 pub(super) fn is_lack_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

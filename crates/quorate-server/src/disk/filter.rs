@@ -1,13 +1,14 @@
 //! What runs within a merge, for each row: syncs its files in parts, and ends it before it fills the disk, or when the state is closed.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::{io, mem};
 
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
+use quorate::rt::nonpoison::Mutex;
 
-use crate::disk::files::{BackgroundSyncs, TreeFolder, lock};
+use crate::disk::files::{BackgroundSyncs, TreeFolder};
 
 /// Number of rows after which the free space is measured again. They take about 1 MiB at most.
 const ROWS: u32 = 1024;
@@ -65,10 +66,10 @@ impl Control {
     /// `StorageFull` if it does not fit, `Interrupted` after [`stop`](Self::stop), and its own errors.
     pub(super) fn run(&self, orders: Orders, merge: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.check()?;
-        *lock(&self.orders) = orders;
+        *self.orders.lock() = orders;
         let merged = merge();
         self.taken.store(0, Relaxed);
-        lock(&self.failure).take().map_or(merged, |error| Err(io::Error::other(error)))
+        self.failure.lock().take().map_or(merged, |error| Err(io::Error::other(error)))
     }
 
     /// Space that the running merge has taken, in bytes.
@@ -93,7 +94,7 @@ impl Factory for Filters {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Filter { control: self.0.clone(), orders: mem::take(&mut lock(&self.0.orders)), rows: 0 })
+        Box::new(Filter { control: self.0.clone(), orders: mem::take(&mut self.0.orders.lock()), rows: 0 })
     }
 }
 
@@ -120,6 +121,6 @@ impl CompactionFilter for Filter {
 
     /// All new files exist now, and the list of files does not name them yet.
     fn finish(self: Box<Self>) {
-        *lock(&self.control.failure) = self.control.folder.sync_large_values().err();
+        *self.control.failure.lock() = self.control.folder.sync_large_values().err();
     }
 }

@@ -5,15 +5,14 @@
 use std::io::{self, BufWriter, Write as _};
 use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use imbl::OrdMap;
 use lsm_tree::Slice;
+use quorate::rt::nonpoison::Mutex;
 use quorate_host::StoredFile as _;
 use quorate_host::fs::{self, File};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::disk::files::lock;
 use crate::disk::tables::{Put, Row, Rows, Store, Stored};
 use crate::encoding::invalid;
 use crate::machine::TooLarge;
@@ -55,13 +54,13 @@ impl Flat {
     }
 
     fn next_file(&self) -> PathBuf {
-        self.folder.join((lock(&self.state).0 + 1).to_string())
+        self.folder.join((self.state.lock().0 + 1).to_string())
     }
 
     /// A row is the size of its name, the size and the checksum of its value, its name, and its value.
     fn read_next(&self) -> io::Result<()> {
         let file = File::open(self.next_file())?;
-        let (mut offset, mut state) = (0, lock(&self.state));
+        let (mut offset, mut state) = (0, self.state.lock());
         while offset < file.size()? {
             let head = read(&file, offset, 24)?;
             let mut numbers = head.as_chunks().0.iter().map(|number| u64::from_le_bytes(*number));
@@ -106,7 +105,7 @@ impl Flat {
 
 impl Store for Flat {
     fn rows(&self) -> Box<dyn Rows> {
-        Box::new(lock(&self.state).1.clone())
+        Box::new(self.state.lock().1.clone())
     }
 
     fn add(&self, mut changes: &mut dyn Iterator<Item = Stored>, _: u64, _: u64) -> io::Result<()> {

@@ -6,12 +6,13 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, MutexGuard};
 
 use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::{AbstractTree as _, AnyTree, Error, SeqNo, Table};
+use quorate::rt::nonpoison::Mutex;
 
-use crate::disk::files::{Adding, Files, is_lack_of_space, lock};
+use crate::disk::files::{Adding, Files, is_lack_of_space};
 use crate::disk::filter::{Control, Keys, Orders};
 use crate::disk::tree::guard;
 
@@ -82,7 +83,7 @@ impl Merges {
 
     /// Waits until no files are being merged.
     pub(super) fn merger<'a>(&'a self, files: &'a Files, move_readers: &'a dyn Fn()) -> Merger<'a> {
-        Merger { merges: self, files, excess_min: lock(&self.excess_min), move_readers }
+        Merger { merges: self, files, excess_min: self.excess_min.lock(), move_readers }
     }
 }
 
@@ -397,7 +398,7 @@ mod tests {
 
         /// Fills the disk, except for this many bytes.
         fn leave(&self, free: u64) {
-            *lock(&self.tables.files().folder.capacity) = Some(self.used() + free);
+            *self.tables.files().folder.capacity.lock() = Some(self.used() + free);
         }
 
         /// Compares ranges and single reads with the model: they find the newest row in different ways.

@@ -279,7 +279,6 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::disk::files::lock;
     use crate::watch::Change;
 
     /// The keys in memory, the changes that wait, and the revisions of the keys in each state that was passed to the tree.
@@ -428,7 +427,7 @@ mod tests {
     #[test]
     fn the_file_is_for_many_keys_and_gives_its_space_back() {
         let mut state = State::new();
-        let set_free = |state: &State, bytes| *lock(&state.folder.capacity) = Some(bytes);
+        let set_free = |state: &State, bytes| *state.folder.capacity.lock() = Some(bytes);
         set_free(&state, 2 * FREE_MIN);
         assert!(!state.revisions.check(KEYS_MIN - 1, 0).unwrap());
         assert!(!state.revisions.check(KEYS_MIN, FREE_MIN).unwrap());

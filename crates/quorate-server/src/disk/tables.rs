@@ -7,14 +7,15 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::{io, str};
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use lsm_tree::Slice;
+use quorate::rt::nonpoison::Mutex;
 
-use crate::disk::files::{TreeFolder, lock};
+use crate::disk::files::TreeFolder;
 use crate::disk::tree::Tree;
 use crate::encoding::invalid;
 use crate::lease_format::{self, Owners, damaged};
@@ -153,7 +154,7 @@ impl Tables {
     fn of(store: impl Store, path: &Path) -> io::Result<(Self, StateSummary)> {
         let tables = Self { store: Box::new(store), stored_leases: Mutex::default() };
         let (format, summary) = tables.pairs().summary(path)?;
-        *lock(&tables.stored_leases) = (format != 2).then(|| summary.leases.clone());
+        *tables.stored_leases.lock() = (format != 2).then(|| summary.leases.clone());
         tables.store.set_size(summary.stored_bytes());
         Ok((tables, summary))
     }
@@ -181,7 +182,7 @@ impl Tables {
         let pairs = pairs.iter().map(|(key, Change { revision, value, .. })| {
             (name(PAIR, key.as_bytes()), value.as_ref().map(|value| encode(*revision, value)))
         });
-        let mut stored_leases = lock(&self.stored_leases);
+        let mut stored_leases = self.stored_leases.lock();
         let (old_row, before) = (
             stored_leases.is_none().then(|| (LEASES.into(), None)),
             stored_leases.clone().unwrap_or_default(),
@@ -227,7 +228,7 @@ impl Tables {
             put(TOKENS.into(), summary.written_tokens()?)?;
             Ok(summary.stored_bytes())
         })?;
-        *lock(&self.stored_leases) = Some(summary.leases.clone());
+        *self.stored_leases.lock() = Some(summary.leases.clone());
         Ok(summary)
     }
 

@@ -10,17 +10,18 @@
 //! A simulated machine has no threads. There, the caller that would wake one does its work.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, MutexGuard, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 use quorate_host::Host;
 use quorate_node::RaftMetadataChanges;
 
 use crate::budget::Buffer;
-use crate::disk::files::{is_lack_of_space, lock};
+use crate::disk::files::is_lack_of_space;
 use crate::disk::gaps::{Gaps, KeySpan};
 use crate::disk::key_cache::KeyCache;
 use crate::disk::merges::fits;
@@ -297,7 +298,7 @@ impl WriteBuffer {
         self.sync()?;
         let (result, changed) = access(&self.shared.tables)?;
         if let Some(summary) = changed {
-            let mut revisions = lock(&self.shared.revisions);
+            let mut revisions = self.shared.revisions.lock();
             revisions.forget();
             revisions.add(&RowChanges { summary: summary.clone(), ..RowChanges::default() });
             let mut state = self.shared.lock();
@@ -371,7 +372,7 @@ impl WriteBufferInner {
     }
 
     fn lock(&self) -> MutexGuard<'_, WriteBufferState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn note(&self, error: &io::Error) {
@@ -421,7 +422,7 @@ impl WriteBufferInner {
         }
         let (writing, added, is_last) = (state.take(), state.added, state.is_closed);
         drop(state);
-        lock(&self.revisions).add(&writing);
+        self.revisions.lock().add(&writing);
         let Some(is_written) = self.without_panic(|| fits(self.tables.write(&writing))) else { return false };
         let mut state = self.lock();
         if is_written {
@@ -489,10 +490,10 @@ impl WriteBufferInner {
                 self.note(&error);
                 tracing::warn!(%error, "cannot read a part of the state; see \"A disk returns wrong data\" in the documentation");
             }
-            lock(&self.revisions).forget();
+            self.revisions.lock().forget();
             return true;
         }
-        let is_due = lock(&self.revisions).check(keys, self.tables.store.needs());
+        let is_due = self.revisions.lock().check(keys, self.tables.store.needs());
         if let Err(error) = is_due.and_then(|is_due| if is_due { self.save_keys() } else { Ok(()) }) {
             tracing::warn!(%error, "cannot write the file `revisions` of the state; puts may be slower after the next start");
             drop(self.pause(SAVE_PAUSE, |state| state.is_unread));
@@ -502,7 +503,7 @@ impl WriteBufferInner {
 
     /// Copies the known keys to their file. Leaves half of the time to others, unless the state is being closed.
     fn save_keys(&self) -> io::Result<()> {
-        let mut revisions = lock(&self.revisions);
+        let mut revisions = self.revisions.lock();
         let places = self.lock().known.places();
         revisions.begin(places)?;
         let (mut next, mut is_too_long) = (Some(0), true);
@@ -524,7 +525,7 @@ impl WriteBufferInner {
             }
             drop(revisions);
             drop(self.pause(begun.elapsed(), |_| false));
-            revisions = lock(&self.revisions);
+            revisions = self.revisions.lock();
         }
         Ok(())
     }
@@ -877,7 +878,7 @@ mod tests {
         let (dir, mut rng, mut model) =
             (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(3), Model::new());
         let set_capacity = |recent: &WriteBuffer, bytes| {
-            *recent.shared.tables.files().folder.capacity.lock().unwrap() = bytes;
+            *recent.shared.tables.files().folder.capacity.lock() = bytes;
         };
         let recent = open(dir.path());
         set_capacity(&recent, Some(0));

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 
 use crate::api::{Blob, EventId, Pair, WatchEvent};
 use crate::budget::Buffer;
@@ -106,7 +107,7 @@ impl UnreadEvents {
     }
 
     fn lock(&self) -> MutexGuard<'_, Texts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::mem;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -18,6 +18,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, Stream};
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::{Node, ReadError};
 use quorate_service::extension::http::{RETRY_AFTER_MS, UNBUFFERED};
 
@@ -272,7 +273,7 @@ impl KeyWatches {
     pub(super) fn show_limits(&self, node: &Node<()>) {
         let (places, unread) = (self.places.clone(), self.unread.clone());
         node.watch_limit("watches", "spread the watches over more members", move || {
-            (lock(&places).all, WATCHES_MAX)
+            (places.lock().all, WATCHES_MAX)
         });
         node.watch_limit("unread_event_bytes", "the slowest watches end at the limit", move || {
             unread.usage()
@@ -281,7 +282,7 @@ impl KeyWatches {
 
     /// Admits a watch. A token may have [`SHARE_TIMES`] as many as are still free.
     fn admit(&self, token: Option<TokenId>) -> Result<WatchPlace, ApiError> {
-        let mut places = lock(&self.places);
+        let mut places = self.places.lock();
         let own = token.and_then(|token| places.of_tokens.get(&token).copied()).unwrap_or(0);
         let error = match WATCHES_MAX - places.all {
             0 => format!("this node has {WATCHES_MAX} watches, which is the limit: use another node"),
@@ -302,16 +303,12 @@ impl KeyWatches {
 
 impl Drop for WatchPlace {
     fn drop(&mut self) {
-        let mut places = lock(&self.places);
+        let mut places = self.places.lock();
         places.all -= 1;
         if let Some((token, own @ 2..)) = self.token.and_then(|token| places.of_tokens.remove_entry(&token)) {
             places.of_tokens.insert(token, own - 1);
         }
     }
-}
-
-fn lock(places: &Mutex<WatchCounts>) -> MutexGuard<'_, WatchCounts> {
-    places.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -325,6 +322,6 @@ mod tests {
         let held = [Some(TokenId(1)), Some(TokenId(2)), None].map(fill);
         assert_eq!(held.each_ref().map(Vec::len), [768, 192, 64]);
         drop(held);
-        assert!(lock(&watches.places).of_tokens.is_empty() && fill(None).len() == WATCHES_MAX);
+        assert!(watches.places.lock().of_tokens.is_empty() && fill(None).len() == WATCHES_MAX);
     }
 }

@@ -1,6 +1,6 @@
 //! The page that a browser shows, and its picture in the README. Without Chromium, only the server's side is tested.
 //!
-//! `PICTURE=1 cargo test --profile search -p quorate-server --test processes the_demo_can_be_watched` takes the picture again.
+//! `PICTURE=1 cargo test --release -p quorate-server --test processes the_demo_can_be_watched` takes the picture again.
 
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};

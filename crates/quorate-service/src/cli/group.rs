@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Subcommand;
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::fleet::{
     EncodedState, FleetStatus, GroupId, GroupStatus, GroupSurvey, Origin, Placement, Restored, SavedGroup,
     SavedGroups,
@@ -221,15 +221,14 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
             restored =
                 sent.map_err(|error| error.with_note(&format!("group {id} is not restored; {again}")))?;
         }
-        if let Ok((line, done, missing)) = progress_of.lock().as_deref_mut() {
-            *done = done.saturating_add(1);
-            missing.remove(&id);
-            line.count(*done, Some(count), "groups");
-        }
+        let (line, done, missing) = &mut *progress_of.lock();
+        *done = done.saturating_add(1);
+        missing.remove(&id);
+        line.count(*done, Some(count), "groups");
         Ok::<_, Failure>(restored)
     });
     let restored = restored.await?;
-    let missing = progress.into_inner().map(|(_, _, missing)| missing).unwrap_or_default();
+    let missing = progress.into_inner().2;
     let mut has_tokens = None;
     if ids.is_empty() && !metadata.is_empty() {
         has_tokens = Some(

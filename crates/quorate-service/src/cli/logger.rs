@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 use std::io::{self, IsTerminal as _, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::secret::shown;
 use quorate_node::show;
 use tracing::field::Field;
@@ -133,7 +134,7 @@ impl LogWriter {
     }
 
     fn repeats(&self) -> MutexGuard<'_, Repeats> {
-        self.0.repeats.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.repeats.lock()
     }
 }
 
@@ -240,11 +241,11 @@ mod tests {
         let written = Arc::new(Mutex::new(String::new()));
         let log = LogWriter::new({
             let written = written.clone();
-            move |line| written.lock().unwrap().push_str(line)
+            move |line| written.lock().push_str(line)
         });
         tracing::subscriber::with_default(tracing_subscriber::registry().with(log.layer(false)), events);
         drop(Logger(log));
-        let written = written.lock().unwrap();
+        let written = written.lock();
         written.lines().map(|line| line.split_once("Z ").unwrap().1.trim().to_owned()).collect()
     }
 

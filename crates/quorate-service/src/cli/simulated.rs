@@ -1,9 +1,9 @@
 //! Commands in a process of a simulated machine. For tests.
 
 use std::ffi::OsString;
-use std::sync::{Mutex, PoisonError};
 
 use clap::{Command, FromArgMatches};
+use quorate::rt::nonpoison::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::cli::exit::{Exit, Failure};
@@ -56,5 +56,5 @@ pub(super) fn print(is_error: bool, bytes: &[u8]) -> bool {
 
 /// Takes the signals; `None` outside of such a process.
 pub(super) fn signals() -> Option<Signals> {
-    SIGNALS.try_with(|signals| signals.lock().unwrap_or_else(PoisonError::into_inner).take()).ok()?
+    SIGNALS.try_with(|signals| signals.lock().take()).ok()?
 }

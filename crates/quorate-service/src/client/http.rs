@@ -1,7 +1,7 @@
 //! HTTP requests over connections that are kept open.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::client::legacy;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::tls::ClientTls;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -96,13 +97,13 @@ impl Http {
 
     /// The same connections for a pinned route. What that learns about clusters does not affect this one.
     pub(super) fn pinned(&self, server: &str) -> Self {
-        let known = self.clusters().get(server).map(|cluster| (server.to_owned(), cluster.clone()));
+        let known = self.clusters.lock().get(server).map(|cluster| (server.to_owned(), cluster.clone()));
         Self { clusters: Arc::new(Mutex::new(known.into_iter().collect())), ..self.clone() }
     }
 
     /// Sets the cluster that a server belongs to; `None` if it is unknown.
     pub(super) fn assign(&self, route: &Route, server: &str, cluster: Option<HeaderValue>) {
-        let mut clusters = self.clusters();
+        let mut clusters = self.clusters.lock();
         if clusters.len() >= CLUSTERS_MAX {
             clusters.retain(|known, _| route.contains(known));
         }
@@ -113,7 +114,7 @@ impl Http {
     }
 
     fn cluster_of(&self, server: &str) -> Option<HeaderValue> {
-        self.only_cluster.clone().or_else(|| self.clusters().get(server).cloned())
+        self.only_cluster.clone().or_else(|| self.clusters.lock().get(server).cloned())
     }
 
     /// Whether a response comes from another cluster than the expected one. Log-only nodes of older versions only name theirs.
@@ -121,10 +122,6 @@ impl Http {
         let differs = |named| self.cluster_of(server).is_some_and(|expected| expected != named);
         response.status == StatusCode::MISDIRECTED_REQUEST
             || response.headers.get(CLUSTER_HEADER).is_some_and(differs)
-    }
-
-    fn clusters(&self) -> MutexGuard<'_, HashMap<String, HeaderValue>> {
-        self.clusters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends a request. The head of the response must arrive before `deadline`, and the body too, unless it `is_endless`.

@@ -1,9 +1,10 @@
 //! The sources of request ids. An id names a log index, so each group of a fleet needs a source of its own.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::fleet::GroupId;
 use quorate_node::sessions;
 
@@ -26,7 +27,7 @@ pub(super) struct IdSource {
 impl RequestIds {
     pub(super) fn source(&self, group: Option<GroupId>) -> Arc<IdSource> {
         let Some(group) = group else { return self.main.clone() };
-        let mut groups = self.groups();
+        let mut groups = self.groups.lock();
         if groups.len() >= GROUPS_MAX && !groups.contains_key(&group) {
             groups.pop_first();
         }
@@ -35,11 +36,7 @@ impl RequestIds {
 
     /// Later requests to this group begin new sessions. Those in flight keep their ids.
     pub(super) fn forget(&self, group: GroupId) {
-        self.groups().remove(&group);
-    }
-
-    fn groups(&self) -> MutexGuard<'_, BTreeMap<GroupId, Arc<IdSource>>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+        self.groups.lock().remove(&group);
     }
 }
 

@@ -1,9 +1,9 @@
 //! Access to the status and metrics of a log-only node. It holds no tokens, so a voter with a state authorizes its clients.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::{Node, ReadError};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -48,7 +48,7 @@ impl DelegatedAuthorization {
             node.ask_voters(&question, ANSWER_MAX).await
         });
         let answer = asked.await.ok().flatten();
-        let mut admitted = self.admitted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut admitted = self.admitted.lock();
         match answer {
             Some(answer) if answer == ADMIT => {
                 if admitted.len() >= ADMITTED_MAX {

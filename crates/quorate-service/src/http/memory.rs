@@ -10,9 +10,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::Instant;
 
 use super::RETRY_AFTER_MS;
@@ -109,7 +110,7 @@ impl Memory {
     }
 
     fn lock(&self) -> MutexGuard<'_, Used> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+        self.used.lock()
     }
 
     fn release(&self, client: ClientId, bytes: usize) {
@@ -232,7 +233,7 @@ mod tests {
         let all = memory.reserve(client("10.0.0.9"), 60).unwrap();
         assert!(!all.grow(1) && all.has_failed());
         drop(all);
-        assert!(memory.used.lock().unwrap().clients.is_empty());
+        assert!(memory.used.lock().clients.is_empty());
     }
 
     #[test]

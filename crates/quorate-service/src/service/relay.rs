@@ -3,10 +3,11 @@
 //! The node that has the client checks its token. Members trust each other, and never pass a read on a second time.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 use quorate_host::Host;
 use quorate_node::fleet::{Fleet, GroupId, GroupLocation, RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX};
 use quorate_node::{NodeId, StateMachine};
@@ -72,7 +73,7 @@ impl<S: StateMachine> GroupReads<S> {
         let relayed = Arc::<Mutex<RelayLoad>>::default();
         let load = relayed.clone();
         fleet.node().watch_limit("relayed_reads", "send clients to the nodes of their groups", move || {
-            (lock(&load).total, RELAYED_MAX)
+            (load.lock().total, RELAYED_MAX)
         });
         Self { fleet, handlers, relayed }
     }
@@ -176,7 +177,7 @@ impl<S: StateMachine> GroupReads<S> {
     /// The nodes to ask, in order, with their addresses for clients. `None` is this node.
     fn replicas(&self, location: &GroupLocation) -> Vec<Option<(NodeId, String)>> {
         let mut others = Vec::from_iter(location.others.clone());
-        let mut load = lock(&self.relayed);
+        let mut load = self.relayed.lock();
         load.silent.retain(|_, since| since.elapsed() < AVOIDED_FOR);
         others.sort_by_key(|(node, _)| (load.silent.get(node).copied(), Some(*node) != location.leader));
         location.is_here.then_some(None).into_iter().chain(others.into_iter().map(Some)).collect()
@@ -227,7 +228,7 @@ impl<S: StateMachine> GroupReads<S> {
         let _permit = RelayPermit::take(&self.relayed, share)?;
         let response =
             self.fleet.with_timeout(within).relay(node, CHANNEL, encoded.into()).await.map_err(|error| {
-                lock(&self.relayed).silent.insert(node, Instant::now());
+                self.relayed.lock().silent.insert(node, Instant::now());
                 ApiError::unavailable("unreachable", format!("cannot read group {}: {error}", request.group))
             })?;
         let answer: RelayedAnswer = serde_json::from_slice(&response).map_err(|error| misread(&error))?;
@@ -237,7 +238,7 @@ impl<S: StateMachine> GroupReads<S> {
 
 impl<'a> RelayPermit<'a> {
     fn take(relayed: &'a Mutex<RelayLoad>, share: RelayShare) -> Result<Self, ApiError> {
-        let mut load = lock(relayed);
+        let mut load = relayed.lock();
         if load.total + load.by_share.get(&share).unwrap_or(&0) >= RELAYED_MAX {
             let error = "this node relays too many reads: try again, or ask a node of the group";
             return Err(ApiError::unavailable(NOT_RELAYED, error));
@@ -250,7 +251,7 @@ impl<'a> RelayPermit<'a> {
 
 impl Drop for RelayPermit<'_> {
     fn drop(&mut self) {
-        let mut load = lock(self.0);
+        let mut load = self.0.lock();
         load.total -= 1;
         let left = load.by_share.remove(&self.1).filter(|count| *count > 1);
         load.by_share.extend(left.map(|count| (self.1, count - 1)));
@@ -283,10 +284,6 @@ fn misread(error: &serde_json::Error) -> ApiError {
         "too_new",
         format!("cannot decode a message of another member: {error}; complete the upgrade"),
     )
-}
-
-fn lock(relayed: &Mutex<RelayLoad>) -> MutexGuard<'_, RelayLoad> {
-    relayed.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

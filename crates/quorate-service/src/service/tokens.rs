@@ -1,8 +1,9 @@
 //! The access tokens of an application whose state knows nothing of them. They are in the replicated metadata of its nodes.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::{Node, ProposeError};
 
 use crate::access::{AccessError, Digest, Token, TokenRole, Tokens, invalid};
@@ -107,7 +108,7 @@ impl MetadataTokens {
 
     fn current(&self) -> Tokens {
         let metadata = self.node.metadata();
-        let mut decoded = self.decoded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut decoded = self.decoded.lock();
         if decoded.0 != metadata.revision {
             let tokens = decode(&metadata.bytes).unwrap_or_else(|error| {
                 tracing::error!(%error, "all clients are refused");

@@ -5,12 +5,13 @@
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
 use quorate_core::message::Reply;
 use quorate_core::work::Apply;
+use quorate_rt::nonpoison::Mutex;
 
 use crate::base::{BoxAsyncOnceMut, OptionalSend};
 use crate::engine::clients::Taken;
@@ -206,7 +207,7 @@ where
     }
 
     async fn install(&mut self) -> Result<(), StorageError<C>> {
-        let offer = self.incoming.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let offer = self.incoming.lock().take();
         let Some(AcceptedSnapshot { snapshot, done }) = offer else {
             self.engine.step(|state, _| state.replica.install_failed());
             return Ok(());

@@ -8,13 +8,14 @@ use std::future::poll_fn;
 use std::mem::replace;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, TryFutureExt, stream};
 use quorate_core::message::{AppendReply, Ticket};
 use quorate_core::work::SendHeartbeat;
+use quorate_rt::nonpoison::Mutex;
 
 use crate::engine::peer::{Outlet, PeerHandle};
 use crate::engine::state::Engine;
@@ -45,7 +46,7 @@ impl<C: RaftTypeConfig> HeartbeatStream<C> {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<(Ticket, InstantOf<C>)>> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sent.lock()
     }
 
     /// When the oldest heartbeat in flight was sent.

@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_core::Time;
 use quorate_core::message::WriteSeq;
 use quorate_core::work::Write;
+use quorate_rt::nonpoison::Mutex;
 
 use crate::base::OptionalSend;
 use crate::engine::state::{Engine, EngineState, Pending};
@@ -39,7 +40,7 @@ impl<C: RaftTypeConfig, LR: OptionalSend> Readers<C, LR> {
     /// Returns a new reader, or `None` if the node has stopped.
     pub(crate) async fn get(&self, engine: &Engine<C>) -> Option<LR> {
         let (tx, rx) = C::oneshot();
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push(tx);
+        self.waiting.lock().push(tx);
         self.wanted.raise();
         engine.log_work.raise();
         match C::AsyncRuntime::select2(rx, engine.until_stopped()).await {
@@ -52,7 +53,7 @@ impl<C: RaftTypeConfig, LR: OptionalSend> Readers<C, LR> {
         if !self.wanted.lower() {
             return Vec::new();
         }
-        std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.waiting.lock())
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use quorate_core::message::Ticket;
 use quorate_core::work::PeerReady;
+use quorate_rt::nonpoison::Mutex;
 
 use crate::engine::sync::Signal;
 use crate::network::Progress;
@@ -71,7 +72,7 @@ impl StreamSignal {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Arc<Outlet>>> {
-        self.outlet.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outlet.lock()
     }
 }
 
@@ -295,7 +296,7 @@ impl<C: RaftTypeConfig> InFlightRequests<C> {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Sent<C>>> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sent.lock()
     }
 }
 

@@ -17,7 +17,7 @@ use quorate_core::{Broken, Placed, Refusal, Replica, ServerState, Time};
 use crate::config::Config;
 use crate::engine::clients::Clients;
 use crate::engine::peer::PeerHandle;
-use crate::engine::sync::{LockGuard, MarkWaiters, PoisonFreeMutex, Signal, take_front};
+use crate::engine::sync::{EngineMutex, LockGuard, MarkWaiters, Signal, take_front};
 use crate::engine::waiting_reads::WaitingReads;
 use crate::engine::waiting_writes::{AdmittedWrites, WaitingWrites, Write, WriteInbox};
 use crate::errors::{
@@ -117,7 +117,7 @@ pub(crate) struct Engine<C: RaftTypeConfig> {
     pub(crate) id: C::NodeId,
     pub(crate) config: Arc<Config>,
     origin: InstantOf<C>,
-    state: PoisonFreeMutex<EngineState<C>>,
+    state: EngineMutex<EngineState<C>>,
     pub(crate) inbox: WriteInbox<C>,
     /// Copy of the replica's value that can be read without the lock.
     flushed_seq: AtomicU64,
@@ -213,7 +213,7 @@ impl<C: RaftTypeConfig> Engine<C> {
             id: state.replica.id().clone(),
             config,
             origin,
-            state: PoisonFreeMutex::new(state),
+            state: EngineMutex::new(state),
             inbox: WriteInbox::default(),
             flushed_seq: AtomicU64::new(0),
             many_clients: Signal::default(),

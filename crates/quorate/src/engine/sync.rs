@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::mem::replace;
 use std::ops::{Deref, DerefMut};
+use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use futures_util::task::AtomicWaker;
+use quorate_rt::nonpoison::Mutex;
 
 /// A flag that wakes a loop. It is raised by tasks that create work, and lowered by the loop that waits for it.
 ///
@@ -78,13 +79,13 @@ thread_local! {
     static LOCKED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A mutex that stays usable after a panic.
+/// The lock of the engine's state.
 ///
 /// The application's entries, wakers and closures may call their node whenever they are used or dropped. Under this
 /// lock, such a call would deadlock. In debug builds it panics instead.
-pub(crate) struct PoisonFreeMutex<T>(Mutex<T>);
+pub(crate) struct EngineMutex<T>(Mutex<T>);
 
-impl<T> PoisonFreeMutex<T> {
+impl<T> EngineMutex<T> {
     pub(crate) fn new(value: T) -> Self {
         Self(Mutex::new(value))
     }
@@ -92,7 +93,7 @@ impl<T> PoisonFreeMutex<T> {
     pub(crate) fn lock(&self) -> LockGuard<'_, T> {
         #[cfg(debug_assertions)]
         assert!(!LOCKED.replace(true), "code of the application runs under the lock of its node");
-        LockGuard(self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        LockGuard(self.0.lock())
     }
 }
 

@@ -9,9 +9,10 @@
 
 use std::collections::VecDeque;
 use std::mem::{replace, swap, take};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 use quorate_core::Time;
+use quorate_rt::nonpoison::Mutex;
 use smallvec::SmallVec;
 
 use crate::base::BoxFuture;
@@ -92,7 +93,7 @@ impl<C: RaftTypeConfig> WriteInbox<C> {
     }
 
     fn lock(&self) -> MutexGuard<'_, InboxState<C>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,8 +1,10 @@
 //! Interface for exporters of metrics.
 
 use std::fmt::Debug;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use quorate_rt::nonpoison::Mutex;
 
 use super::RaftMetrics;
 use crate::log_id::LogIdOptionExt;
@@ -77,8 +79,7 @@ pub(crate) struct Recording {
 impl Recording {
     pub(crate) fn set(&self, recorder: Option<Arc<dyn MetricsRecorder>>) {
         let on = recorder.is_some();
-        let before =
-            std::mem::replace(&mut *self.recorder.lock().unwrap_or_else(PoisonError::into_inner), recorder);
+        let before = std::mem::replace(&mut *self.recorder.lock(), recorder);
         self.on.store(on, Ordering::Release);
         drop(before);
     }
@@ -93,7 +94,7 @@ impl Recording {
         if !self.is_on() {
             return;
         }
-        let recorder = self.recorder.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let recorder = self.recorder.lock().clone();
         if let Some(recorder) = recorder {
             what(&*recorder);
         }

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem::swap;
 use std::pin::pin;
-use std::sync::PoisonError;
 use std::task::Poll;
 
 use futures_util::{Stream, StreamExt, stream};
@@ -226,7 +225,7 @@ where
         let outcome = state.replica.install(now, &vote, &last, placed);
         if outcome == Install::Accepted {
             // A refused offer is dropped outside the lock.
-            swap(&mut *incoming.lock().unwrap_or_else(PoisonError::into_inner), &mut offer);
+            swap(&mut *incoming.lock(), &mut offer);
         }
         outcome
     })

@@ -2,14 +2,12 @@
 #![cfg_attr(not(feature = "runtime-stats"), allow(dead_code, unreachable_pub))]
 
 use std::marker::PhantomData;
-#[cfg(feature = "runtime-stats")]
-use std::sync::Mutex;
-#[cfg(feature = "runtime-stats")]
-use std::sync::PoisonError;
 
 use quorate_core::Replica;
 use quorate_core::work::Event;
 use quorate_macros::VariantName;
+#[cfg(feature = "runtime-stats")]
+use quorate_rt::nonpoison::Mutex;
 
 #[cfg(feature = "runtime-stats")]
 use crate::stats::RuntimeStats;
@@ -44,7 +42,7 @@ impl<C: RaftTypeConfig> Counting<C> {
     }
 
     fn with<T>(&self, f: impl FnOnce(&mut RuntimeStats<C>) -> T) -> T {
-        f(&mut self.stats.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.stats.lock())
     }
 
     pub(crate) fn command(&self, name: CommandName) {

@@ -5,9 +5,11 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
+
+use quorate_rt::nonpoison::Mutex;
 
 /// Interval at which threads check for changes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(5);
@@ -73,7 +75,7 @@ impl Proxy {
 
     /// Replaces the current fault.
     pub fn set(&self, fault: Fault) {
-        lock(&self.state).fault = fault;
+        self.state.lock().fault = fault;
         if fault == Fault::Refuse {
             self.cut();
         }
@@ -81,7 +83,7 @@ impl Proxy {
 
     /// Cuts all open connections.
     pub fn cut(&self) {
-        for stream in std::mem::take(&mut lock(&self.state).open).values().flatten() {
+        for stream in std::mem::take(&mut self.state.lock().open).values().flatten() {
             close(stream);
         }
     }
@@ -89,13 +91,9 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        lock(&self.state).stopped = true;
+        self.state.lock().stopped = true;
         self.cut();
     }
-}
-
-fn lock(state: &Mutex<ProxyState>) -> MutexGuard<'_, ProxyState> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn close(stream: &TcpStream) {
@@ -104,7 +102,7 @@ fn close(stream: &TcpStream) {
 }
 
 fn accept(listener: &TcpListener, target: SocketAddr, state: &Arc<Mutex<ProxyState>>) {
-    while !lock(state).stopped {
+    while !state.lock().stopped {
         match listener.accept() {
             Ok((client, _)) => {
                 if let Err(error) = forward(client, target, state) {
@@ -118,7 +116,7 @@ fn accept(listener: &TcpListener, target: SocketAddr, state: &Arc<Mutex<ProxySta
 
 /// Connects `client` to the server, with one thread per direction.
 fn forward(client: TcpStream, target: SocketAddr, state: &Arc<Mutex<ProxyState>>) -> Result<(), io::Error> {
-    if lock(state).fault == Fault::Refuse {
+    if state.lock().fault == Fault::Refuse {
         return Ok(());
     }
     let server = TcpStream::connect(target)?;
@@ -129,7 +127,7 @@ fn forward(client: TcpStream, target: SocketAddr, state: &Arc<Mutex<ProxyState>>
     }
     let ways = [(client.try_clone()?, server.try_clone()?), (server.try_clone()?, client.try_clone()?)];
     let number = {
-        let mut state = lock(state);
+        let mut state = state.lock();
         if state.stopped || state.open.len() >= CONNECTIONS_MAX {
             return Ok(());
         }
@@ -145,7 +143,7 @@ fn forward(client: TcpStream, target: SocketAddr, state: &Arc<Mutex<ProxyState>>
             let _ = pump(&from, &to, &state);
             close(&from);
             close(&to);
-            lock(&state).open.remove(&number);
+            state.lock().open.remove(&number);
         });
     }
     Ok(())
@@ -160,7 +158,7 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, state: &Mutex<ProxyState>) -> 
             Ok(0) => return Ok(()),
             Ok(count) => count,
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-                if lock(state).stopped {
+                if state.lock().stopped {
                     return Ok(());
                 }
                 continue;
@@ -168,10 +166,10 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, state: &Mutex<ProxyState>) -> 
             Err(error) => return Err(error),
         };
         let Some(mut bytes) = chunk.get(..count) else { return Ok(()) };
-        let mut fault = lock(state).fault;
+        let mut fault = state.lock().fault;
         while fault == Fault::Hold {
             thread::sleep(LOOK_INTERVAL);
-            fault = lock(state).fault;
+            fault = state.lock().fault;
         }
         lost |= fault == Fault::Lose;
         if lost {

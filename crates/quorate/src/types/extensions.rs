@@ -4,7 +4,8 @@ use std::any::{TypeId, type_name};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fmt::{Debug, Formatter};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use quorate_rt::nonpoison::Mutex;
 
 use crate::base::{BoxAny, OptionalSend};
 
@@ -25,35 +26,31 @@ impl Extensions {
         }
         // Created outside the lock, since `default` may use these extensions.
         let default = T::default();
-        let mut values = self.lock();
+        let mut values = self.values.lock();
         let value = values.entry(TypeId::of::<T>()).or_insert_with(|| Box::new(default.clone()));
         value.downcast_ref::<T>().cloned().unwrap_or(default)
     }
 
     /// Whether there is a value of type `T`.
     pub fn contains<T: 'static>(&self) -> bool {
-        self.lock().contains_key(&TypeId::of::<T>())
+        self.values.lock().contains_key(&TypeId::of::<T>())
     }
 
     /// Removes and returns the value of type `T`.
     pub fn remove<T: 'static>(&self) -> Option<T> {
-        let value = self.lock().remove(&TypeId::of::<T>())?;
+        let value = self.values.lock().remove(&TypeId::of::<T>())?;
         let value = value.downcast::<T>();
         debug_assert!(value.is_ok(), "the value kept for {} is of another type", type_name::<T>());
         value.ok().map(|value| *value)
     }
 
     fn find<T: Clone + 'static>(&self) -> Option<T> {
-        self.lock().get(&TypeId::of::<T>()).and_then(|value| value.downcast_ref::<T>()).cloned()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<TypeId, BoxAny>> {
-        self.values.lock().unwrap_or_else(PoisonError::into_inner)
+        self.values.lock().get(&TypeId::of::<T>()).and_then(|value| value.downcast_ref::<T>()).cloned()
     }
 }
 
 impl Debug for Extensions {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Extensions").field("count", &self.lock().len()).finish()
+        f.debug_struct("Extensions").field("count", &self.values.lock().len()).finish()
     }
 }

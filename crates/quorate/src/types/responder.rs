@@ -1,6 +1,8 @@
 //! Receivers for the results of writes.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use quorate_rt::nonpoison::Mutex;
 
 use crate::base::OptionalSend;
 use crate::runtime::OneshotSender;
@@ -130,7 +132,7 @@ impl<C: RaftTypeConfig> UserResponder<C> {
     }
 
     pub(crate) fn on_commit(&self, log_id: LogIdOf<C>) {
-        let mut shared = self.lock();
+        let mut shared = self.shared.lock();
         if !std::mem::replace(&mut shared.committed, true)
             && let Some(responder) = &mut shared.responder
         {
@@ -139,13 +141,9 @@ impl<C: RaftTypeConfig> UserResponder<C> {
     }
 
     fn on_complete(self, result: ClientWriteResult<C>) {
-        let responder = self.lock().responder.take();
+        let responder = self.shared.lock().responder.take();
         if let Some(responder) = responder {
             responder.on_complete(result);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ResponderState<C>> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

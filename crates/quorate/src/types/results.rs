@@ -4,11 +4,12 @@
 
 use std::mem::replace;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::vec::IntoIter;
 
 use futures_util::Stream;
+use quorate_rt::nonpoison::Mutex;
 
 use crate::errors::Fatal;
 use crate::type_config::RaftTypeConfig;
@@ -32,10 +33,6 @@ enum ResultSlot<C: RaftTypeConfig> {
 
 type Shared<C> = Arc<Mutex<ResultSlots<C>>>;
 
-fn lock<C: RaftTypeConfig>(place: &Shared<C>) -> MutexGuard<'_, ResultSlots<C>> {
-    place.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Receives the result of one of the writes.
 pub(crate) struct ResultSender<C: RaftTypeConfig> {
     /// `None` once the result was sent.
@@ -50,7 +47,7 @@ impl<C: RaftTypeConfig> ResultSender<C> {
 
     fn put(&mut self, arrival: ResultSlot<C>) {
         let Some(shared) = self.place.take() else { return };
-        let mut place = lock(&shared);
+        let mut place = shared.lock();
         let is_next = place.taken == self.at;
         if let Some(result) = place.results.get_mut(self.at) {
             *result = arrival;
@@ -107,7 +104,7 @@ impl<C: RaftTypeConfig> Stream for Results<C> {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if self.ready.as_slice().is_empty() {
             let Some(shared) = &self.place else { return Poll::Ready(None) };
-            let mut place = lock(shared);
+            let mut place = shared.lock();
             let ready = place.take();
             if ready.is_empty() && place.taken < place.results.len() {
                 place.waker = Some(context.waker().clone());

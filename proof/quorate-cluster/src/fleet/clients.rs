@@ -1,10 +1,11 @@
 //! Calls of the fleet. Each runs in the process of its node, and tells the model when it begins and ends.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate::rt::nonpoison::Mutex;
 use quorate_node::fleet::{Fleet, GroupError, GroupId, GroupSnapshot, Placement};
 use quorate_node::{MembershipError, Snapshot as _};
 use tokio::sync::{mpsc, oneshot};
@@ -188,7 +189,7 @@ impl Clients {
     }
 
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<Machine, mpsc::UnboundedSender<Job>>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock()
     }
 }
 

@@ -8,10 +8,11 @@ mod transactions;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 use quorate_check::rng::SeededRng;
 use quorate_check::{linearizability, revisions};
 use quorate_server::client::Client;
@@ -274,7 +275,7 @@ impl Worker {
 
 impl SharedHistory {
     fn lock(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 
     /// The present time. Virtual time may stand still between two requests, which would let them overlap.

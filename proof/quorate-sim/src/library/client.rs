@@ -1,12 +1,13 @@
 //! The clients: their requests over the network, the answers of a node, and the recorded history.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use quorate::raft::linearizable_read::{Linearizer, ReadLogId};
+use quorate::rt::nonpoison::Mutex;
 use quorate::sessions::RequestId;
 use quorate::{RaftState, ReadPolicy};
 use quorate_node::testing::{ApplyReply, CallerRequest as Once, LogCommand, decode, encode};
@@ -199,7 +200,7 @@ pub struct ClientTally {
 
 impl History {
     fn with<T>(&self, f: impl FnOnce(&mut Record) -> T) -> T {
-        f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.0.lock())
     }
 
     pub fn operations(&self) -> Vec<Op> {

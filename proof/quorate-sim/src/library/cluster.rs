@@ -1,7 +1,7 @@
 //! The simulated machines: starts, kills and pauses them, and advances time while checking everything.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use quorate::errors::Fatal;
 use quorate::{Config, RaftMetrics, ReadPolicy};
@@ -185,7 +185,7 @@ impl<C: Types> Cluster<C> {
     /// The handle of a running node.
     pub fn raft(&self, id: u64) -> Option<Raft<C>> {
         let running = self.machines.get(&id)?.running.as_ref()?;
-        match &*running.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*running.lock() {
             Booted::Up(raft) => Some(raft.clone()),
             Booted::Starting | Booted::Refused(_) => None,
         }
@@ -335,7 +335,7 @@ impl<C: Types> Cluster<C> {
         assert!(most <= IN_FLIGHT_MAX, "I19: {most} messages in flight");
         for id in self.ids() {
             let Some(running) = self.machine(id).running.clone() else { continue };
-            let ended = match &*running.lock().unwrap_or_else(PoisonError::into_inner) {
+            let ended = match &*running.lock() {
                 Booted::Starting => None,
                 Booted::Refused(why) => Some((true, why.clone())),
                 Booted::Up(raft) => {

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 use quorate_log::sim_disk::SimDisk;
 use quorate_log::{Directory, StoredFile};
 use quorate_node::testing::{StoreFolders, decode, encode};
@@ -53,16 +53,12 @@ impl Engine {
 
     /// The value of a key.
     pub fn get(&self, key: &str) -> Option<Bytes> {
-        self.last().state.get(key).map(|value| value.bytes)
+        self.last.lock().state.get(key).map(|value| value.bytes)
     }
 
     /// As [`checksum`].
     pub fn checksum(&self) -> u32 {
-        checksum(&self.last().state)
-    }
-
-    fn last(&self) -> MutexGuard<'_, Commit> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        checksum(&self.last.lock().state)
     }
 
     fn commit(&self, last: &mut Commit, next: Commit) -> Result<(), Failed> {
@@ -113,7 +109,7 @@ impl DiskStateMachine for Engine {
     const COMMAND_VERSION: u32 = KeyValue::COMMAND_VERSION;
 
     fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
-        let mut last = self.last();
+        let mut last = self.last.lock();
         let mut next = Commit {
             number: last.number + 1,
             state: copy(&written(&last.state)?)?,
@@ -130,11 +126,11 @@ impl DiskStateMachine for Engine {
     }
 
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
-        Ok(self.last().metadata.clone().into_iter().collect())
+        Ok(self.last.lock().metadata.clone().into_iter().collect())
     }
 
     fn sync(&self) -> Result<(), Failed> {
-        let last = self.last();
+        let last = self.last.lock();
         let newest = format!("{}-{}", self.folder, last.number);
         self.disk.open(&newest)?.sync_data()?;
         self.disk.sync()?;
@@ -147,7 +143,7 @@ impl DiskStateMachine for Engine {
     }
 
     fn view(&self) -> Result<Vec<u8>, Failed> {
-        Ok(written(&self.last().state)?)
+        Ok(written(&self.last.lock().state)?)
     }
 
     fn write_snapshot(view: &Vec<u8>, out: &mut dyn Write) -> Result<(), Failed> {
@@ -156,7 +152,7 @@ impl DiskStateMachine for Engine {
 
     fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
         let state = KeyValue::default().read_snapshot(input)?;
-        let mut last = self.last();
+        let mut last = self.last.lock();
         let next = Commit { number: last.number + 1, state, metadata: BTreeMap::new() };
         self.commit(&mut last, next)
     }

@@ -4,10 +4,11 @@
 //! handle them. `quorate-cluster` uses certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 use quorate_rt::{AsyncRuntime, Select2};
 use tokio::sync::{mpsc, oneshot};
 
@@ -119,7 +120,7 @@ impl<C: Types> Net<C> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<C>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Lets `server` answer for the node from now on.
@@ -402,7 +403,7 @@ impl Channel {
     }
 
     fn lock(&self) -> MutexGuard<'_, ChannelState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn is_silent(&self) -> bool {

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::Config;
 use quorate::log_id::LogIdOptionExt;
 use quorate::raft::PurgeWatermark;
+use quorate::rt::nonpoison::Mutex;
 use quorate::sessions::Sessions;
 use quorate::storage::{RaftLogReader, RaftLogStorage};
 use quorate_grpc::testing as codec;
@@ -130,7 +131,7 @@ pub fn start<C: Types>(boot: Boot<C>) -> Outcome<C> {
             Ok(raft) => Booted::Up(raft),
             Err(why) => Booted::Refused(why),
         };
-        *reported.lock().unwrap_or_else(PoisonError::into_inner) = booted;
+        *reported.lock() = booted;
     });
     outcome
 }

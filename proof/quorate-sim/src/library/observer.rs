@@ -4,10 +4,11 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use quorate::EntryPayload;
 use quorate::raft::AppendEntriesRequest;
+use quorate::rt::nonpoison::Mutex;
 use quorate::type_config::alias::StoredMembershipOf;
 use quorate::vote::RaftLeaderId;
 use quorate_core::Membership;
@@ -252,27 +253,23 @@ impl<C: Types> Observer<C> {
 }
 
 impl<C: Types> Watch<C> {
-    fn lock(&self) -> MutexGuard<'_, Observer<C>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The first violation.
     pub fn violation(&self) -> Option<String> {
-        self.lock().violation.clone()
+        self.0.lock().violation.clone()
     }
 
     pub fn tally(&self) -> SeenTally {
-        self.lock().tally.clone()
+        self.0.lock().tally.clone()
     }
 
     /// The number of entries known to be committed.
     pub fn committed_end(&self) -> u64 {
-        self.lock().committed_log.last_key_value().map_or(0, |(index, _)| index + 1)
+        self.0.lock().committed_log.last_key_value().map_or(0, |(index, _)| index + 1)
     }
 
     /// I1, I9: a node sends one vote per term, even over crashes, and only a vote that is durable.
     pub fn granted(&self, node: u64, vote: &Vote<C>) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let before = observer.granted.get(&node).cloned();
         if let Some(before) = before {
             let ordered = before.leader_id().partial_cmp(vote.leader_id());
@@ -291,7 +288,7 @@ impl<C: Types> Watch<C> {
 
     /// I9: a node's durable vote never goes back.
     pub fn saved(&self, node: u64, vote: &Vote<C>) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let before = observer.saved.insert(node, vote.clone());
         if let Some(before) = before.filter(|before| !may_follow::<C>(before, vote)) {
             let text = format!("I9: node {node} saved the vote {vote} over {before}");
@@ -308,7 +305,7 @@ impl<C: Types> Watch<C> {
         has: &BTreeMap<u64, LogId<C>>,
         purged: u64,
     ) -> Option<Lost> {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let observer = &mut *observer;
         let saved = observer.saved.get(&node).cloned();
         if let Some(saved) = saved.filter(|saved| vote.is_none_or(|vote| !may_follow::<C>(saved, vote))) {
@@ -331,12 +328,12 @@ impl<C: Types> Watch<C> {
 
     /// Records a violation.
     pub fn violated(&self, text: String) {
-        self.lock().note(|| text);
+        self.0.lock().note(|| text);
     }
 
     /// The voters of every membership that is or may come into force.
     pub fn voters(&self) -> Vec<Membership<u64>> {
-        let observer = self.lock();
+        let observer = self.0.lock();
         let last = observer.memberships.last_key_value();
         let end = last.map_or(0, |(index, _)| index + 1);
         let proposed = observer.added.memberships().filter(|(id, _)| id.index >= end);
@@ -352,7 +349,7 @@ impl<C: Types> Watch<C> {
     /// I4: entries with the same log id are equal once they have left the memory of the leader, to another node or to
     /// its disk.
     pub fn published(&self, node: u64, entries: impl IntoIterator<Item = (LogId<C>, u64)>) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         for (log_id, hash) in entries {
             let known = *observer.written.entry(log_id.clone()).or_insert(hash);
             if known != hash {
@@ -364,17 +361,17 @@ impl<C: Types> Watch<C> {
 
     /// A node writes a membership to its log.
     pub fn proposed(&self, log_id: &LogId<C>, members: &Members) {
-        self.lock().added.proposed(log_id, members);
+        self.0.lock().added.proposed(log_id, members);
     }
 
     /// A node writes entries to its log.
     pub fn appends(&self, node: u64, entries: &[(LogId<C>, u64)]) {
-        self.lock().added.appends(node, entries.iter().map(|(log_id, _)| log_id));
+        self.0.lock().added.appends(node, entries.iter().map(|(log_id, _)| log_id));
     }
 
     /// I12: a node uses the membership of the entry that it names, with all addresses.
     pub fn uses(&self, node: u64, stored: &StoredMembershipOf<C>) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         if let Some(wrong) = observer.added.uses(node, stored) {
             observer.note(|| wrong);
         }
@@ -382,17 +379,17 @@ impl<C: Types> Watch<C> {
 
     /// A node calls another one at this address.
     pub fn calls(&self, from: u64, to: u64, address: &str) {
-        self.lock().added.calls(from, to, address);
+        self.0.lock().added.calls(from, to, address);
     }
 
     /// Forgets all calls, before a period without changes.
     pub fn forget_calls(&self) {
-        self.lock().added.forget_calls();
+        self.0.lock().added.forget_calls();
     }
 
     /// I4: a leader sends the entries of its own log.
     pub fn sends(&self, node: u64, request: &AppendEntriesRequest<C>) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         // A request that was created before the node stopped leading may leave later.
         if observer.saved.get(&node) != Some(&request.vote) {
             return;
@@ -406,7 +403,7 @@ impl<C: Types> Watch<C> {
     /// These entries are now on the node's disk.
     pub fn flushed(&self, node: u64, entries: Vec<(LogId<C>, u64)>) {
         self.published(node, entries.iter().cloned());
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         observer.tally.appended += entries.len() as u64;
         let durable = observer.durable.entry(node).or_default();
         durable.extend(entries.into_iter().map(|(log_id, _)| (log_id.index, log_id)));
@@ -414,7 +411,7 @@ impl<C: Types> Watch<C> {
 
     /// A node is about to remove all entries at or after an index.
     pub fn truncates(&self, node: u64, from: u64) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         observer.added.truncates(node, from);
         observer.durable.entry(node).or_default().split_off(&from);
         let committed = observer.applied.get(&node).copied().flatten();
@@ -426,7 +423,7 @@ impl<C: Types> Watch<C> {
 
     /// A node is about to remove all entries up to and including an index.
     pub fn purges(&self, node: u64, upto: u64) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let observer = &mut *observer;
         observer.tally.purged += 1;
         observer.added.purges(node, upto);
@@ -446,7 +443,7 @@ impl<C: Types> Watch<C> {
 
     /// I5, I10: all nodes apply the same entries, in order.
     pub fn applied(&self, node: u64, entry: &C::Entry) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let observer = &mut *observer;
         let (index, hash) = (entry.log_id.index, hash_of::<C>(entry));
         let last = observer.applied.entry(node).or_default();
@@ -471,7 +468,7 @@ impl<C: Types> Watch<C> {
 
     /// I17: an installed snapshot never moves a state back, and contains only committed entries.
     pub fn installed(&self, node: u64, last: &LogId<C>) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let observer = &mut *observer;
         observer.tally.installed += 1;
         let applied = observer.applied.entry(node).or_default();
@@ -491,7 +488,7 @@ impl<C: Types> Watch<C> {
 
     /// I16, I17: an installed snapshot equals the one built.
     pub fn holds_snapshot(&self, node: u64, last: &LogId<C>, checksum: u32) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let known = observer.images.get(&last.index).copied();
         if known.is_some_and(|known| known != checksum) {
             observer.note(|| {
@@ -502,7 +499,7 @@ impl<C: Types> Watch<C> {
 
     /// I17: snapshots of one index are identical, byte by byte.
     pub fn built(&self, node: u64, last: &LogId<C>, checksum: u32) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         observer.tally.built += 1;
         observer.snapshots.insert(node, last.index + 1);
         let known = *observer.images.entry(last.index).or_insert(checksum);
@@ -518,7 +515,7 @@ impl<C: Types> Watch<C> {
         let Some(state) = state else { return };
         let end = state.shared.applied().map_or(0, |last| last + 1);
         let found = (state.checksum)();
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let known = *observer.states_at.entry(end).or_insert(found);
         if known != found {
             observer.note(|| {
@@ -529,7 +526,7 @@ impl<C: Types> Watch<C> {
 
     /// The state on disk of a node is durable up to this entry.
     pub fn synced(&self, node: u64, last: &LogId<C>) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         observer.tally.built += 1;
         observer.snapshots.insert(node, last.index + 1);
         observer.states.insert(node, last.index + 1);
@@ -539,7 +536,7 @@ impl<C: Types> Watch<C> {
     pub fn leads(&self, node: u64, vote: &Vote<C>) {
         let leader = vote.leader_id();
         let key = (leader.term(), *leader.node_id());
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         if key.1 != node {
             let text = format!("I2: node {node} leads with the vote {vote}");
             observer.violation.get_or_insert(text);
@@ -562,18 +559,18 @@ impl<C: Types> Watch<C> {
 
     /// A node is asked for a command.
     pub fn asked(&self, command: u64) {
-        self.lock().tells(command, |asked| asked.asked += 1);
+        self.0.lock().tells(command, |asked| asked.asked += 1);
     }
 
     /// A node tells a client that it did not make a write and will not.
     pub fn refused(&self, command: u64) {
-        self.lock().tells(command, |asked| asked.refused += 1);
+        self.0.lock().tells(command, |asked| asked.refused += 1);
     }
 
     /// I7: an entry to be acknowledged is on the disks of a quorum. The membership is that of the entry's index or a
     /// later one that may be in force at the leader. If there is no quorum, returns the nodes that have the entry.
     pub fn lacks_quorum(&self, log_id: &LogId<C>) -> Option<BTreeSet<u64>> {
-        let observer = self.lock();
+        let observer = self.0.lock();
         let at = observer.memberships.range(..=log_id.index).next_back();
         let later = observer.added.memberships().filter(|(id, _)| id.index > log_id.index);
         let is_committed =
@@ -588,7 +585,7 @@ impl<C: Types> Watch<C> {
 
     /// I13: an acknowledged write was applied, and is the one that the client asked for.
     pub fn acknowledged(&self, log_id: &LogId<C>, command: u64) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let observer = &mut *observer;
         match observer
             .committed_log
@@ -611,7 +608,7 @@ impl<C: Types> Watch<C> {
 
     /// The index below which a read that begins now must see all entries.
     pub fn floor(&self) -> u64 {
-        self.lock().seen
+        self.0.lock().seen
     }
 
     /// I14: a read that began with `floor` will wait for the entries below `end`. No client has seen those yet: the reads
@@ -621,21 +618,21 @@ impl<C: Types> Watch<C> {
             let text = format!(
                 "I14: a read of node {node} waits for entries up to {end}, but others had seen {floor}"
             );
-            self.lock().note(|| text);
+            self.0.lock().note(|| text);
         }
     }
 
     /// I14: a read that began with `floor` sees the entries below `seen`, and all later reads must too.
     pub fn read(&self, node: u64, floor: u64, seen: u64) {
         self.awaits(node, floor, seen);
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         observer.seen = observer.seen.max(seen);
     }
 
     /// Begins a lease read for checking. Returns the index that it must see, and the last entry of the newest leader
     /// that has committed anything.
     pub fn probe(&self) -> (u64, Option<LogId<C>>) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         observer.tally.probes += 1;
         (observer.seen, observer.newest.clone())
     }
@@ -645,23 +642,23 @@ impl<C: Types> Watch<C> {
     pub fn leased(&self, node: u64, (floor, newest): (u64, Option<LogId<C>>), read: &LogId<C>) {
         if let Some(newest) = newest.filter(|newest| read.leader_id < newest.leader_id) {
             let text = format!("I15: node {node} reads {read} by its lease, but {newest} was committed");
-            self.lock().note(|| text);
+            self.0.lock().note(|| text);
         }
         if read.index + 1 < floor {
             let text = format!("I15: node {node} reads {read} by its lease, but others had seen {floor}");
-            self.lock().note(|| text);
+            self.0.lock().note(|| text);
         }
     }
 
     /// Whether there was news since the last call, so that leases should be checked.
     pub fn take_news(&self) -> bool {
-        std::mem::take(&mut self.lock().news)
+        std::mem::take(&mut self.0.lock().news)
     }
 
     /// I12: a node that has applied all committed entries uses the last membership among them, and calls the members at
     /// their addresses.
     pub fn acts_on(&self, node: u64, applied: u64, members: &Members) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let observer = &mut *observer;
         if let Some(wrong) = observer.added.called(node, members) {
             observer.note(|| wrong);
@@ -677,13 +674,13 @@ impl<C: Types> Watch<C> {
 
     /// The application of a node saved its state with the entries below `end`.
     pub fn saved_state(&self, node: u64, end: u64) {
-        self.lock().states.insert(node, end);
+        self.0.lock().states.insert(node, end);
     }
 
     /// I10, I17: a node starts with an application state that contains the entries below `end`. None of them may be
     /// applied again, and no older snapshot may replace this state.
     pub fn restored(&self, node: u64, end: u64) {
-        let mut observer = self.lock();
+        let mut observer = self.0.lock();
         let saved = observer.states.insert(node, end).unwrap_or_default();
         observer.restored.insert(node, end);
         observer.applied.insert(node, end.checked_sub(1));
@@ -695,6 +692,6 @@ impl<C: Types> Watch<C> {
 
     /// The end of the snapshot with which a node starts.
     pub fn has_snapshot(&self, node: u64, end: u64) {
-        self.lock().snapshots.insert(node, end);
+        self.0.lock().snapshots.insert(node, end);
     }
 }

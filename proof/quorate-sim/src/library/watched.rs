@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
+use quorate::rt::nonpoison::Mutex;
 use quorate::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use quorate::type_config::alias::{SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use quorate::{EntryPayload, LogState, OptionalSend, RaftSnapshotBuilder};
@@ -82,7 +83,7 @@ impl<C: Types> RaftLogStorage<C> for WatchedLog<C> {
         let ids: Ids<C> = entries.iter().map(|entry| (entry.log_id.clone(), hash_of::<C>(entry))).collect();
         self.watch.appends(self.node, &ids);
         let number = {
-            let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = self.pending.lock();
             pending.appended += 1;
             let number = pending.appended;
             pending.entries.insert(number, ids);
@@ -95,7 +96,7 @@ impl<C: Types> RaftLogStorage<C> for WatchedLog<C> {
             if let Ok(outcome) = rx.await {
                 if outcome.is_ok() {
                     // A callback also covers all earlier appends.
-                    let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut pending = pending.lock();
                     let later = pending.entries.split_off(&(number + 1));
                     let flushed = std::mem::replace(&mut pending.entries, later);
                     watch.flushed(node, flushed.into_values().flatten().collect());

@@ -9,10 +9,11 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Wake, Waker};
 
 use crate::library::clock::Clock;
+use quorate::rt::nonpoison::Mutex;
 use quorate_check::rng::SeededRng;
 
 /// The owner of tasks that belong to no node: clients, operators, the network.
@@ -85,7 +86,7 @@ struct TaskWaker {
 
 impl Ready {
     fn lock(&self) -> MutexGuard<'_, Vec<TaskId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,9 +1,10 @@
 //! The metrics and the alarm of a node with many groups. No metric has a label for each group, so their number is bounded.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::sleep;
 
 use crate::api::alarm::AlarmKind;
@@ -37,9 +38,7 @@ impl Fleet<()> {
     pub(crate) fn watch_health(&self) {
         let (fleet, text) = (self.downgrade(), Arc::new(Mutex::new(None::<String>)));
         let shown = text.clone();
-        self.node().raise_while(AlarmKind::IllGroups, move || {
-            shown.lock().unwrap_or_else(PoisonError::into_inner).clone()
-        });
+        self.node().raise_while(AlarmKind::IllGroups, move || shown.lock().clone());
         let counted = self.downgrade();
         self.node().watch_limit("groups", "remove or merge groups", move || {
             (counted.upgrade().map_or(0, |fleet| fleet.catalog().lock().plans.groups.len()), GROUPS_MAX)
@@ -58,7 +57,7 @@ impl Fleet<()> {
                 // Keep naming one group while it is unhealthy, so that the text does not change with each check.
                 worst = worst.filter(|group| unhealthy.contains(group));
                 worst = worst.or_else(|| unhealthy.iter().copied().find(|group| before.contains(group)));
-                *text.lock().unwrap_or_else(PoisonError::into_inner) = worst.map(|group| {
+                *text.lock() = worst.map(|group| {
                     phrases.push(format!(
                         "group {group} is unhealthy, and others may be: the status lists them with their causes"
                     ));

@@ -6,12 +6,13 @@
 //! sender paces the pieces by these acknowledgements, so that a large state does not fill the buffers of a slow link.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
+use quorate::rt::nonpoison::Mutex;
 use quorate_grpc::{CallError, FrameStream, PacedSender, TransportError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -424,7 +425,7 @@ impl SilentNodes {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, String)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

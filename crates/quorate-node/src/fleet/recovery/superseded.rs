@@ -15,12 +15,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::rebuild::{LogEnd, StoredReplica};
@@ -88,9 +89,7 @@ impl Fleet<()> {
     pub(crate) fn save_superseded(&self, dir: PathBuf) {
         let (fleet, alarm) = (self.downgrade(), Arc::new(Mutex::new(None::<String>)));
         let (shown, mut is_returning) = (alarm.clone(), self.client.setup.is_returning);
-        self.node().raise_while(AlarmKind::IllGroups, move || {
-            shown.lock().unwrap_or_else(PoisonError::into_inner).clone()
-        });
+        self.node().raise_while(AlarmKind::IllGroups, move || shown.lock().clone());
         self.inner().local.lifecycle().spawn(async move {
             let (mut next_attempt, mut pause) = (Instant::now(), INTERVAL);
             let (mut unsaved, mut saved, mut truncated) = (None, None, BTreeMap::new());
@@ -113,8 +112,7 @@ impl Fleet<()> {
                 drop(fleet);
                 let has_read_dir = find_file(dir.clone(), &mut saved).await.is_ok();
                 let texts = unsaved.iter().chain(saved.iter().map(|(_, text)| text)).cloned();
-                *alarm.lock().unwrap_or_else(PoisonError::into_inner) =
-                    texts.reduce(|one, two| format!("{one}. Also, {two}"));
+                *alarm.lock() = texts.reduce(|one, two| format!("{one}. Also, {two}"));
                 if has_read_dir && saved.is_none() && !is_returning {
                     return;
                 }

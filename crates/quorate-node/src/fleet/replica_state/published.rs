@@ -1,6 +1,6 @@
 //! What the driver and subscribers need to know of a replica's state. They must not wait for a command, so the workers publish a copy.
 
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 use futures_util::future::BoxFuture;
 
@@ -117,7 +117,7 @@ impl ReplicaState {
     }
 
     pub(super) fn published(&self) -> MutexGuard<'_, PublishedState> {
-        self.published.lock().unwrap_or_else(PoisonError::into_inner)
+        self.published.lock()
     }
 }
 

@@ -3,9 +3,10 @@
 use std::io;
 use std::mem::take;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use quorate::rt::nonpoison::Mutex;
 use quorate::sessions::Sessions;
 use quorate::storage::RaftLogStorage as _;
 use quorate_host::fs;
@@ -121,8 +122,7 @@ fn apply_log(
     let (on_disk, state) = ReplicatedState::on_disk(location, store);
     let commands = Arc::new(Mutex::new(Vec::<u64>::new()));
     let seen = commands.clone();
-    let observer: ApplyObserver =
-        Arc::new(move |_, at, _, _| seen.lock().unwrap_or_else(PoisonError::into_inner).push(at.index));
+    let observer: ApplyObserver = Arc::new(move |_, at, _, _| seen.lock().push(at.index));
     state.observer.get_or_init(|| observer);
     let mut trial =
         ReplayTrial::begin(&*state, CHECKSUMS.read(dir, stopped.survivor.cluster_id).remove(&MAIN));
@@ -135,7 +135,7 @@ fn apply_log(
     let mut apply = |batch: Vec<_>| -> io::Result<()> {
         if !batch.is_empty() {
             state.apply_batch(&on_disk, &batch, Duration::MAX)?;
-            trial.applied_commands(take(&mut *commands.lock().unwrap_or_else(PoisonError::into_inner)));
+            trial.applied_commands(take(&mut *commands.lock()));
         }
         Ok(())
     };

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Formatter};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::{fmt, io};
 
+use quorate_rt::nonpoison::Mutex;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
@@ -136,7 +137,7 @@ impl Disk {
         let (first, changes) = (tree.clone(), Vec::new());
         let state = CrashDiskState { first, live: tree, changes, failing_sync: None, syncs: 0, next_node };
         let world = Arc::new(SharedCrashDisk { number, state: Mutex::new(state) });
-        let mut disks = DISKS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut disks = DISKS.lock();
         disks.retain(|_, disk| disk.strong_count() > 0);
         disks.insert(number, Arc::downgrade(&world));
         Self { world }
@@ -361,14 +362,14 @@ impl FileTree {
 
 impl SharedCrashDisk {
     fn lock(&self) -> MutexGuard<'_, CrashDiskState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Finds the disk of a path, and the path's parts on that disk. `None` for a path of the real file system.
     pub(super) fn find(path: &Path) -> Option<io::Result<(Arc<Self>, Vec<String>)>> {
         let mut parts = path.strip_prefix(ROOT).ok()?.components();
         let number = parts.next()?.as_os_str().to_str()?.parse().ok()?;
-        let world = DISKS.lock().unwrap_or_else(PoisonError::into_inner).get(&number).and_then(Weak::upgrade);
+        let world = DISKS.lock().get(&number).and_then(Weak::upgrade);
         let Some(world) = world else { return Some(Err(io::ErrorKind::NotFound.into())) };
         let way = parts.map(|part| part.as_os_str().to_string_lossy().into_owned()).collect();
         Some(Ok((world, way)))

@@ -20,7 +20,9 @@ use std::io::{Read, Seek, SeekFrom, Write};
 #[cfg(unix)]
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
+
+use quorate_rt::nonpoison::Mutex;
 
 use super::disk::{SharedCrashDisk, TreeNode};
 
@@ -181,7 +183,7 @@ impl SimulatedFile {
     }
 
     fn at(&self) -> MutexGuard<'_, u64> {
-        self.at.lock().unwrap_or_else(PoisonError::into_inner)
+        self.at.lock()
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::fmt::Display;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::entry::RaftEntry;
@@ -41,6 +41,7 @@ pub(super) enum StoreCall {
 
 use StoreCall::Append;
 use StoreCall::{Committed, Purge, Settle, Truncate, Vote};
+use quorate_rt::nonpoison::Mutex;
 
 /// The scripts. Each runs on an empty store.
 #[rustfmt::skip]
@@ -339,7 +340,7 @@ where
                     if outcome.is_ok() {
                         done.store(clock(), Ordering::SeqCst);
                     }
-                    if let Some(tx) = tx.lock().unwrap_or_else(PoisonError::into_inner).take() {
+                    if let Some(tx) = tx.lock().take() {
                         // The suite may have given up on this store.
                         let _ = tx.send(outcome);
                     }

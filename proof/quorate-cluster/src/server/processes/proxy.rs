@@ -10,8 +10,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use quorate::rt::nonpoison::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -54,7 +55,7 @@ pub(super) struct Gate {
 
 impl Proxy {
     pub(super) fn knows(&self, machine: u8, pid: u32) {
-        self.pids.lock().unwrap_or_else(PoisonError::into_inner).insert(machine, pid);
+        self.pids.lock().insert(machine, pid);
     }
 
     pub(super) fn impose(&self, faults: &Faults, cut: Cut) {
@@ -87,7 +88,7 @@ impl Proxy {
 
     async fn forward(self: Arc<Self>, stream: TcpStream, to: u8, target: SocketAddr) -> io::Result<()> {
         let (dialler, gate) = (stream.peer_addr()?, stream.local_addr()?);
-        let pids = self.pids.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let pids = self.pids.lock().clone();
         // This reads files, which may block.
         let from = tokio::task::spawn_blocking(move || dialler::of(dialler, gate, &pids)).await?.unwrap_or(0);
         let mut faults = self.faults.subscribe();

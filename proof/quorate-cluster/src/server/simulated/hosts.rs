@@ -6,10 +6,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use quorate::rt::nonpoison::Mutex;
 use quorate_check::rng::SeededRng;
 use quorate_node::testing::{self, World};
 use quorate_server::cli::simulated::{self, Console};
@@ -91,8 +92,8 @@ impl Hosts {
             move |is_error, bytes: &[u8]| match here() {
                 None => {}
                 Some(machine) if is_node => events::log(machine, &String::from_utf8_lossy(bytes)),
-                Some(_) if is_error => lock(&printed).error.extend_from_slice(bytes),
-                Some(_) => lock(&printed).output.extend_from_slice(bytes),
+                Some(_) if is_error => printed.lock().error.extend_from_slice(bytes),
+                Some(_) => printed.lock().output.extend_from_slice(bytes),
             }
         });
         let ((terminate, terminated), (hangup, hangups)) = (oneshot::channel(), mpsc::unbounded_channel());
@@ -109,7 +110,7 @@ impl Hosts {
         let (own, shared) = (process.clone(), printed.clone());
         drop(process.run(async move {
             let code = tokio::spawn(main).await.unwrap_or(PANICKED);
-            lock(&shared).code = own.is_alive().then_some(code);
+            shared.lock().code = own.is_alive().then_some(code);
             own.kill();
         }));
         Ok(Program { machine, process, printed, terminate: Some(terminate), hangup })
@@ -215,7 +216,7 @@ impl Process for Program {
     }
 
     fn end(self: Box<Self>) -> Outcome {
-        let Printed { output, error, code } = std::mem::take(&mut *lock(&self.printed));
+        let Printed { output, error, code } = std::mem::take(&mut *self.printed.lock());
         let outcome = Outcome::new(code.map(i32::from), &output, &error);
         if !output.is_empty() || !error.is_empty() {
             events::log(0, &format!("  {code:?} {}{}\n", outcome.output, outcome.error));
@@ -228,8 +229,4 @@ impl Drop for Program {
     fn drop(&mut self) {
         self.process.kill();
     }
-}
-
-fn lock(printed: &Mutex<Printed>) -> MutexGuard<'_, Printed> {
-    printed.lock().unwrap_or_else(PoisonError::into_inner)
 }
