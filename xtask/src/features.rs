@@ -76,11 +76,8 @@ pub(crate) fn run(Options { quick, names }: Options) -> Result<bool, String> {
     }
     let all = resolved(&top, &["--workspace"])?;
     for package in resolved(&top, &["--edges=no-dev"])?.difference(&all) {
-        // Only the tests give the service and the server their feature `testing`.
-        if !package.starts_with("quorate-serv") {
-            print(&format!("FAILED: the tests build {package} again; give `shared-build` their features\n"))?;
-            failed += 1;
-        }
+        print(&format!("FAILED: the tests build {package} again; give `shared-build` their features\n"))?;
+        failed += 1;
     }
     print(&format!("{} builds, {failed} failed\n", builds.len())).map(|()| failed == 0)
 }

@@ -59,9 +59,6 @@ struct Forwarded {
     arguments: Vec<String>,
 }
 
-/// The profile of optimized checkers. It builds faster than `release`.
-const SEARCH: &str = "search";
-
 fn main() -> ExitCode {
     let outcome = match Command::parse() {
         Command::Tidy { rules } => tidy::run(rules),
@@ -98,7 +95,7 @@ fn sim(arguments: &[String]) -> Result<bool, String> {
     }
     // The core alone builds in seconds, the whole library in minutes.
     let whole = has(&["library", "storage"]) || mutants && !has(&["core", "--exhaustive", "--replay"]);
-    let mut which = vec!["--profile", SEARCH, "--package", "quorate-sim"];
+    let mut which = vec!["--release", "--package", "quorate-sim"];
     which.extend((!whole).then_some("--no-default-features"));
     run_program(&source(mutants)?, &which, arguments)
 }
@@ -107,7 +104,7 @@ fn sim(arguments: &[String]) -> Result<bool, String> {
 fn cluster(arguments: &[String]) -> Result<bool, String> {
     let has = |words: &[&str]| has_any(arguments, words);
     let (profile, mut options) = match has(&["--release"]) {
-        true => (SEARCH, vec!["--profile", SEARCH, "--package=quorate-cluster", "--package=quorate-server"]),
+        true => ("release", vec!["--release", "--package=quorate-cluster", "--package=quorate-server"]),
         // With the features of the whole workspace, as for the tests, which have built most of this.
         false => ("debug", vec!["--workspace"]),
     };
