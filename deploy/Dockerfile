@@ -4,12 +4,12 @@
 FROM docker.io/library/rust:1-slim-trixie AS build
 COPY . /src
 WORKDIR /src
-RUN cargo build --release --locked --package quorate-server
+RUN cargo build --profile dist --locked --package quorate-server
 
 FROM docker.io/library/debian:trixie-slim
 # New volumes get the owner of these directories.
 RUN install --directory --mode 0700 --owner 7400 --group 7400 /data /tls
-COPY --from=build /src/target/release/quorate /usr/local/bin/
+COPY --from=build /src/target/dist/quorate /usr/local/bin/
 USER 7400:7400
 EXPOSE 7400 7500
 ENTRYPOINT ["quorate"]

@@ -154,10 +154,10 @@ impl Store for Client {
     }
 }
 
-/// The release build of the server. `cargo xtask bench` puts it beside this program.
+/// The server in the profile `dist`, which `cargo xtask bench` builds.
 pub fn server() -> PathBuf {
-    let program = std::env::current_exe().unwrap().with_file_name("quorate");
-    assert!(program.exists(), "{} is missing: build the server into the same folder", program.display());
+    let program = std::env::current_exe().unwrap().with_file_name("../dist/quorate");
+    assert!(program.exists(), "{} is missing: build the server with --profile dist", program.display());
     program
 }
 

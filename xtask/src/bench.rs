@@ -191,9 +191,9 @@ impl Bench {
         if !built.is_ok_and(|status| status.success()) {
             return Err("cannot build the benchmarks".to_owned());
         }
-        // The server as users get it: with its own profile and allocator.
+        // The server as in its container: with its own profile and allocator.
         let mut server = crate::cargo("build", Path::new(&crate::repo::top()?))?;
-        server.args(["--release", "--package", "quorate-server"]);
+        server.args(["--profile=dist", "--package", "quorate-server"]);
         if etcd && compares && !server.status().is_ok_and(|status| status.success()) {
             return Err("cannot build the server".to_owned());
         }
