@@ -25,7 +25,7 @@ const TEXT_ENDINGS: &[&str] = &[
     "script",
     ".ci/run",
     ".ci/steps",
-    ".ci/release",
+    ".ci/full",
 ];
 
 /// All files tracked by git, except those in [`OUTSIDE`].
