@@ -50,17 +50,16 @@ pub(crate) fn find_all(checkers: &[&dyn Checker], options: &Options) -> Result<b
         all().filter(|it| it.checkers.contains(&&*checker.name())).collect::<Vec<_>>()
     };
     let pairs = checkers.iter().flat_map(|checker| of(*checker).into_iter().map(move |it| (*checker, it)));
-    let chosen = Vec::from_iter(pairs.filter(|(_, mutant)| is_chosen(mutant)));
+    let chosen = Vec::from_iter(options.part_of(pairs.filter(|(_, mutant)| is_chosen(mutant))));
     if chosen.is_empty() {
-        return Err("there is no such seeded bug for this checker".to_owned());
+        let place = if options.part.is_some() { "in this part" } else { "for this checker" };
+        return Err(format!("there is no such seeded bug {place}"));
     }
-    let some = options.some.unwrap_or(usize::MAX).clamp(1, chosen.len());
-    let first = options.turn % chosen.len() * some % chosen.len();
     print(
         "| bug | what it does | checker | breaks | found by | runs | seconds |\n|--:|---|---|---|---|--:|--:|\n",
     );
     let mut by_stage = [0; STAGES.len()];
-    for (checker, Mutant { number, what, .. }) in chosen.iter().cycle().skip(first).take(some) {
+    for (checker, Mutant { number, what, .. }) in &chosen {
         let (begun, mut runs) = (Instant::now(), 0);
         let (rule, by) = match find(*checker, *number, options, &mut runs)? {
             None => (String::new(), "**NOT FOUND**".to_owned()),
@@ -77,8 +76,8 @@ pub(crate) fn find_all(checkers: &[&dyn Checker], options: &Options) -> Result<b
         print(&format!("| {number} | {what} | {name} | {rule} | {by} | {runs} | {seconds:.1} |\n"));
     }
     let ([drawn, fixed], found) = (by_stage, by_stage.iter().sum::<usize>());
-    print(&format!("\n{found} of {some} found: {drawn} by drawing, {fixed} by a fixed case\n"));
-    Ok(found == some)
+    print(&format!("\n{found} of {} found: {drawn} by drawing, {fixed} by a fixed case\n", chosen.len()));
+    Ok(found == chosen.len())
 }
 
 /// Returns the first run that fails with a bug, and its place in [`STAGES`].

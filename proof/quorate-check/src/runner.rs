@@ -28,7 +28,7 @@ static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
 /// Which runs to play, and when to stop.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(about = None, long_about = None)]
+#[command(about = None, long_about = None, group = clap::ArgGroup::new("list").multiple(true))]
 pub struct Options {
     /// First seed; each seed is one run
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -46,7 +46,7 @@ pub struct Options {
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["with", "mutants"])]
     pub acts: Option<String>,
     /// Play the fixed cases first. With --mutants: draw only for bugs without a case
-    #[arg(long)]
+    #[arg(long, group = "list")]
     pub cases: bool,
     /// Play only seeds that have all of these acts, such as on-disk,fill
     #[arg(long, value_name = "ACTS", value_delimiter = ',', conflicts_with = "mutants")]
@@ -67,14 +67,11 @@ pub struct Options {
     #[arg(long, value_name = "N")]
     pub mutant: Option<u32>,
     /// Search for each seeded bug: in the first seeds, then in its fixed case. The run that finds it must pass without it
-    #[arg(long)]
+    #[arg(long, group = "list")]
     pub mutants: bool,
-    /// With --mutants: search for K bugs only
-    #[arg(long, value_name = "K", requires = "mutants")]
-    pub some: Option<usize>,
-    /// With --some: take the Nth group of K bugs, starting over after the last
-    #[arg(long, value_name = "N", default_value_t = 0, requires = "some")]
-    pub turn: usize,
+    /// Take only every Nth fixed case, or with --mutants every Nth seeded bug, beginning with the Kth. The parts 1/N to N/N cover all
+    #[arg(long, value_name = "K/N", value_parser = part, requires = "list")]
+    pub part: Option<(usize, usize)>,
 }
 
 /// The result of a search.
@@ -207,7 +204,8 @@ impl Options {
     /// The fixed cases if they are wanted, and then the seeds.
     pub fn runs<'a>(&'a self, checker: &'a dyn Checker) -> impl Iterator<Item = Run> + Send + 'a {
         let run = |seed, acts| Run { seed, acts, mutant: self.mutant.unwrap_or(0), is_reported: true };
-        let fixed = cases(checker.cases())
+        let fixed = self
+            .part_of(cases(checker.cases()))
             .filter(|_| self.cases)
             .map(move |(_, acts)| run(self.seed, acts.to_owned()));
         let mut all = (0..)
@@ -223,6 +221,12 @@ impl Options {
             (seeds, minutes) => (seeds.map_or(usize::MAX, |seeds| seeds as usize), minutes),
         };
         fixed.chain(within(minutes, drawn.take(seeds)))
+    }
+
+    /// The cases or seeded bugs that `--part` chooses.
+    pub(crate) fn part_of<I: Iterator>(&self, all: I) -> impl Iterator<Item = I::Item> + use<I> {
+        let (first, parts) = self.part.unwrap_or((1, 1));
+        all.skip(first - 1).step_by(parts)
     }
 }
 
@@ -267,6 +271,13 @@ impl SearchResult {
             _ => Ok(()),
         }
     }
+}
+
+fn part(text: &str) -> Result<(usize, usize), &'static str> {
+    let numbers = text.split_once('/').and_then(|(first, parts)| first.parse().ok().zip(parts.parse().ok()));
+    numbers
+        .filter(|(first, parts)| (1..=*parts).contains(first))
+        .ok_or("write K/N with K from 1 to N, such as 2/5")
 }
 
 fn minutes(text: &str) -> Result<Duration, String> {

@@ -132,11 +132,23 @@ fn a_seeded_bug_is_found_only_by_a_run_that_passes_without_it() {
 }
 
 #[test]
-fn turns_in_a_row_miss_no_seeded_bug() {
+fn the_parts_have_each_seeded_bug_once() {
     let own = mutants::all().filter(|mutant| mutant.checkers.contains(&"clocks"));
-    let own = BTreeSet::from_iter(own.map(|mutant| mutant.number).chain([0]));
-    let turn = |turn| run(&format!("--mutants --some 5 --turn {turn}"), |run, _| outcome(run.mutant > 0)).1;
-    assert_eq!(BTreeSet::from_iter((0..own.len().div_ceil(5)).flat_map(turn).map(|run| run.mutant)), own);
+    let part = |part| run(&format!("--mutants --part {part}/5"), |run, _| outcome(run.mutant > 0)).1;
+    let mut found = Vec::from_iter((1..=5).flat_map(part).map(|run| run.mutant).filter(|it| *it > 0));
+    found.sort_unstable();
+    assert_eq!(found, Vec::from_iter(own.map(|mutant| mutant.number)));
+}
+
+#[test]
+fn a_part_divides_the_cases_and_not_the_seeds() {
+    let acts =
+        |options| Vec::from_iter(run(options, |_, _| outcome(false)).1.into_iter().map(|run| run.acts));
+    assert_eq!(acts("--cases --part 1/2"), ["form 1"]);
+    assert_eq!(acts("--cases --part 2/2 --seeds 1"), ["form 2", "form 3, fill-all"]);
+    for wrong in ["--cases --part 0/2", "--cases --part 3/2", "--cases --part 1/0", "--part 1/2"] {
+        assert!(Arguments::try_parse_from(format!("check {wrong}").split(' ')).is_err(), "{wrong}");
+    }
 }
 
 #[test]
