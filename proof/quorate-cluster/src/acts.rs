@@ -1,189 +1,207 @@
-//! The language of sequences, such as `form 3, stop 2, write 1`. The manual of this crate explains each act.
+//! The language of sequences, such as `form 3, stop 2, pass 100ms`. The manual of this crate explains each act.
+//!
+//! The table `verbs!` has the usage of each act. Parsing, printing and error messages all follow from it. An [`Act`] stores each
+//! argument as a number:
+//!
+//! | usage | example | number |
+//! |---|---|---|
+//! | `<n>`, `<1..255>s` | `5s` | 5 |
+//! | `<node>`, `<nodes>` | `2`, `1+2+3` | one digit for each machine |
+//! | `<target>`, `<targets>` | the same, `leader`, `2+leader` | the same, with 0 for the leader |
+//! | `crash\|freeze` | `freeze` | the position of the word, from 1 |
+//! | `[tls]`, `[zones=<n>]` | | 0 if it is left out |
 
 use std::fmt;
-use std::str::FromStr;
 
-use crate::divergence;
+use self::Workload::{Fleet, Server, Service, ServiceFleet};
+use crate::{fleet, server};
 
-/// Marks an act that a workload does not have.
-const NO: usize = usize::MAX;
+const ALL: &[Workload] = &[Server, Service, ServiceFleet, Fleet];
+/// The programs on `quorate-service`.
+const SERVICES: &[Workload] = &[Server, Service, ServiceFleet];
+/// For these acts, `service-fleet` would need a model of where each group is, as the workload `fleet` has.
+const ONE_GROUP: &[Workload] = &[Server, Service];
 
-/// Defines the verbs. Each has its name, and the number of its arguments for the key-value server or a service, and for a fleet.
+/// Defines the verbs, each with its usage and its workloads.
 macro_rules! verbs {
-    ($($verb:ident $name:literal $server:tt $fleet:tt,)*) => {
+    ($($verb:ident $usage:literal $workloads:expr,)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum Verb {
             $($verb,)*
         }
 
-        const VERBS: &[(Verb, &str, [usize; 2])] = &[$((Verb::$verb, $name, [$server, $fleet]),)*];
+        const VERBS: &[(Verb, &str, &[Workload])] = &[$((Verb::$verb, $usage, $workloads),)*];
     };
 }
 
 verbs! {
     // The faults of `faults.rs`, from `Hang` to `Mend`.
-    Hang "hang" 1 1,
-    Slow "slow" 2 2,
-    NoFiles "no-files" 1 1,
-    Throttle "throttle" 2 2,
-    Fix "fix" 1 1,
-    ClockAhead "clock-ahead" 1 1,
-    ClockBack "clock-back" 1 1,
-    ClockRight "clock-right" 1 1,
-    Reset "reset" 2 2,
-    RestartProxy "restart-proxy" 2 2,
-    RestartProxies "restart-proxies" 1 1,
-    Cut "cut" 2 2,
-    Refuse "refuse" 2 2,
-    Block "block" 2 2,
-    Bridge "bridge" 2 2,
-    Isolate "isolate" 1 1,
-    Deafen "deafen" 1 1,
-    Mute "mute" 1 1,
-    Chain "chain" 0 0,
-    Lag "lag" 1 1,
-    Mend "mend" 0 0,
+    Hang "hang <target>" ALL,
+    Slow "slow <target> sync=<0..10000>ms" ALL,
+    NoFiles "no-files <target>" ALL,
+    Throttle "throttle <target> step=<0..10000>us" ALL,
+    Fix "fix [<node>]" ALL,
+    ClockAhead "clock-ahead <target>" ALL,
+    ClockBack "clock-back <target>" ALL,
+    ClockRight "clock-right [<node>]" ALL,
+    Reset "reset <target> <node>" ALL,
+    RestartProxy "restart-proxy <target> for=<0..10000>ms" ALL,
+    RestartProxies "restart-proxies for=<0..1000000>ms" ALL,
+    Cut "cut <target> <node>" ALL,
+    Refuse "refuse <target> <node>" ALL,
+    Block "block from=<target> to=<node>" ALL,
+    Bridge "bridge <target> reaches=<node>" ALL,
+    Isolate "isolate <targets>" ALL,
+    Deafen "deafen <target>" ALL,
+    Mute "mute <target>" ALL,
+    Chain "chain" ALL,
+    Lag "lag <0..1000000>ms" ALL,
+    Mend "mend" ALL,
 
-    // Other acts of all workloads.
-    Form "form" 1 3,
-    Start "start" 1 1,
-    Stop "stop" 1 1,
-    Kill "kill" 1 1,
-    Halt "halt" 1 1,
-    PowerFail "power-fail" 1 1,
-    PowerFailAll "power-fail-all" 0 0,
-    PowerFailAt "power-fail-at" 2 2,
-    Fill "fill" 1 1,
-    Rot "rot" 1 1,
-    Heal "heal" 0 0,
-    Join "join" 1 0,
-    Replace "replace" 2 2,
-    Backup "backup" 1 1,
-    Write "write" 1 2,
-    Read "read" 1 2,
-    Clients "clients" 0 0,
-    Rest "rest" 0 0,
-    Pass "pass" 1 1,
-    Check "check" 0 0,
+    // Other basic acts.
+    Form "form <1..6>" SERVICES,
+    Start "start <node>" ALL,
+    Stop "stop <target>" ALL,
+    Kill "kill <target>" ALL,
+    Halt "halt <target>" ALL,
+    PowerFail "power-fail <target>" ALL,
+    PowerFailAll "power-fail-all" ALL,
+    PowerFailAt "power-fail-at <node> disk-change=<1..255>" ALL,
+    Fill "fill <node>" ALL,
+    Rot "rot <node>" &[Server, Fleet],
+    Heal "heal" ALL,
+    Join "join <node>" ONE_GROUP,
+    Replace "replace <node> by=<node>" ONE_GROUP,
+    Backup "backup <node>" ONE_GROUP,
+    Write "write <node>" SERVICES,
+    Read "read <node>" SERVICES,
+    Clients "clients" ALL,
+    Rest "rest" ALL,
+    Pass "pass <0..1000000>ms" ALL,
+    Check "check" ALL,
 
     // The key-value server and a service. Each released build can play the acts from `StartAll` to `Upgrade`.
-    StartAll "start-all" 0 NO,
-    StopAll "stop-all" 0 NO,
-    KillAll "kill-all" 0 NO,
-    Resume "resume" 1 NO,
-    Only "only" 2 NO,
-    LoseLog "lose-log" 1 NO,
-    EmptyLog "empty-log" 1 NO,
-    LoseSnapshots "lose-snapshots" 1 NO,
-    LoseDisk "lose-disk" 1 NO,
-    Return "return" 1 NO,
-    Copy "copy" 1 NO,
-    Older "older" 1 NO,
-    Clone "clone" 2 NO,
-    Restore "restore" 1 NO,
-    Recover "recover" 1 NO,
-    RecoverCut "recover-cut" 2 NO,
-    JoinCut "join-cut" 1 NO,
-    Add "add" 1 NO,
-    ReplaceUnknown "replace-unknown" 1 NO,
-    Remove "remove" 1 NO,
-    Transfer "transfer" 1 NO,
-    Snapshot "snapshot" 1 NO,
-    SkipWrong "skip-wrong" 1 1,
-    Move "move" 1 NO,
-    Init "init" 1 NO,
-    TokenWrong "token-wrong" 1 NO,
-    Token "token" 1 NO,
-    TokenLost "token-lost" 1 NO,
-    Interrupt "interrupt" 1 NO,
-    AtOnce "at-once" 0 NO,
-    Upgrade "upgrade" 1 NO,
-    LogOnly "log-only" 1 NO,
-    Prefer "prefer" 1 NO,
-    ByMachine "by-machine" 0 NO,
-    Zones "zones" 0 NO,
-    Tls "tls" 0 NO,
-    SnapshotOften "snapshot-often" 0 NO,
-    Rule "rule" 1 NO,
-    Learn "learn" 1 NO,
-    Promote "promote" 1 NO,
-    StopTwo "stop-two" 2 NO,
-    Without "without" 1 NO,
-    Free "free" 1 NO,
-    Expire "expire" 1 NO,
-    Renew "renew" 1 NO,
-    TokenRevoke "token-revoke" 1 NO,
-    Sleep "sleep" 1 NO,
-    Busy "busy" 0 NO,
-    DelayResponses "delay-responses" 2 NO,
-    Failover "failover" 3 3,
+    StartAll "start-all" SERVICES,
+    StopAll "stop-all" SERVICES,
+    KillAll "kill-all" SERVICES,
+    Resume "resume <node>" SERVICES,
+    Only "only <node> <node>" SERVICES,
+    LoseLog "lose-log <node>" ONE_GROUP,
+    EmptyLog "empty-log <node>" ONE_GROUP,
+    LoseSnapshots "lose-snapshots <node>" ONE_GROUP,
+    LoseDisk "lose-disk <node>" ONE_GROUP,
+    Return "return <node>" ONE_GROUP,
+    Copy "copy <node>" ONE_GROUP,
+    Older "older <node>" ONE_GROUP,
+    Clone "clone from=<node> to=<node>" ONE_GROUP,
+    Restore "restore <node>" ONE_GROUP,
+    Recover "recover <node>" ONE_GROUP,
+    RecoverCut "recover-cut <node> disk-change=<1..255>" ONE_GROUP,
+    JoinCut "join-cut <node>" ONE_GROUP,
+    Add "add <node>" ONE_GROUP,
+    ReplaceUnknown "replace-unknown by=<node>" ONE_GROUP,
+    Remove "remove <node>" ONE_GROUP,
+    Transfer "transfer <node>" SERVICES,
+    Snapshot "snapshot <node>" ONE_GROUP,
+    SkipWrong "skip-wrong <node>" ONE_GROUP,
+    Move "move <node>" SERVICES,
+    Init "init <node>" ONE_GROUP,
+    TokenWrong "token-wrong <node>" ONE_GROUP,
+    Token "token <node>" ONE_GROUP,
+    TokenLost "token-lost <node>" ONE_GROUP,
+    Interrupt "interrupt after=<1..255>0ms" ONE_GROUP,
+    AtOnce "at-once" ONE_GROUP,
+    Upgrade "upgrade <node>" &[Server],
+    LogOnly "log-only <node>" ONE_GROUP,
+    Prefer "prefer <node>" ONE_GROUP,
+    ByMachine "by-machine" ONE_GROUP,
+    Zones "zones" SERVICES,
+    Tls "tls" SERVICES,
+    SnapshotOften "snapshot-often" SERVICES,
+    Rule "rule majority|even|two-copies|zones" ONE_GROUP,
+    Learn "learn <node>" ONE_GROUP,
+    Promote "promote <node>" ONE_GROUP,
+    StopTwo "stop-two <node> <node>" SERVICES,
+    Without "without <node>" SERVICES,
+    Free "free <node>" SERVICES,
+    Expire "expire <node>" ONE_GROUP,
+    Renew "renew <node>" ONE_GROUP,
+    TokenRevoke "token-revoke <node>" ONE_GROUP,
+    Sleep "sleep <1..255>s" ONE_GROUP,
+    Busy "busy" ONE_GROUP,
+    DelayResponses "delay-responses <target> for=<0..10000>ms" SERVICES,
+    Failover "failover crash|freeze [proxies-down=<0..1000>ms] [idempotency-keys]" ONE_GROUP,
 
-    // Only the key-value server, from `OnDisk` on.
-    OnDisk "on-disk" 1 NO,
-    Cramp "cramp" 1 NO,
-    StateApart "state-apart" 1 NO,
-    Load "load" 2 NO,
-    Unload "unload" 1 NO,
-    EmptyState "empty-state" 1 NO,
-    LoseState "lose-state" 1 NO,
-    Touch "touch" 1 NO,
-    Watch "watch" 1 NO,
-    WriteIf "write-if" 1 NO,
-    Transact "transact" 1 NO,
-    DeletePrefix "delete-prefix" 1 NO,
-    Lock "lock" 2 NO,
-    Prolong "prolong" 1 NO,
-    Unlock "unlock" 1 NO,
-    AwaitExpiry "await-expiry" 0 NO,
+    // Only the key-value server.
+    OnDisk "on-disk <node>" &[Server],
+    Cramp "cramp <node>" &[Server],
+    StateApart "state-apart <node>" &[Server],
+    Load "load <node> size=<1..255>MiB" &[Server],
+    Unload "unload <node>" &[Server],
+    EmptyState "empty-state <node>" &[Server],
+    LoseState "lose-state <node>" &[Server],
+    Touch "touch <node>" &[Server],
+    Watch "watch <node>" &[Server],
+    WriteIf "write-if <node>" &[Server],
+    Transact "transact <node>" &[Server],
+    DeletePrefix "delete-prefix <node>" &[Server],
+    Lock "lock <node> lease=<1..255>s" &[Server],
+    Prolong "prolong <node>" &[Server],
+    Unlock "unlock <node>" &[Server],
+    AwaitExpiry "await-expiry" &[Server],
 
     // A service and a fleet: the acts of `divergence.rs`.
-    Diverge "diverge" 2 2,
-    Deploy "deploy" 2 2,
-    UseAdded "use-added" 1 1,
+    Diverge "diverge <target> wrong=state|response found-by=verify|schedule|restart" &[Service, Fleet],
+    Deploy "deploy <node> release=first|added-variant|raised-version|moved-variant" &[Service, Fleet],
+    UseAdded "use-added <node>" &[Service, Fleet],
 
-    // A fleet.
-    Retire "retire" NO 2,
-    Decommission "decommission" NO 2,
-    Wipe "wipe" NO 1,
-    MountLate "mount-late" NO 2,
-    Roll "roll" NO 1,
-    Lose "lose" NO 2,
-    Survive "survive" NO 3,
-    Create "create" NO 4,
-    Crowd "crowd" NO 3,
-    CreateFrom "create-from" NO 4,
-    Place "place" NO 4,
-    RemoveGroup "remove-group" NO 1,
-    Abandon "abandon" NO 1,
-    Wait "wait" NO 0,
-    Lease "lease" NO 2,
-    Burst "burst" NO 2,
-    Bloat "bloat" NO 1,
-    Poison "poison" NO 2,
-    Fatal "fatal" NO 1,
-    Skip "skip" NO 2,
-    Escape "escape" NO 2,
-    Overflow "overflow" NO 1,
-    Damage "damage" NO 3,
-    Ticket "ticket" NO 2,
-    ClockRate "clock-rate" NO 2,
-    Import "import" NO 1,
-    Split "split" NO 3,
-    SlowDrop "slow-drop" NO 1,
-    Balance "balance" NO 4,
-    Drain "drain" NO 1,
-    Pause "pause" NO 0,
-    Away "away" NO 2,
-    Stall "stall" NO 0,
-    AwaitMove "await-move" NO 0,
-    Balanced "balanced" NO 0,
-    Serve "serve" NO 1,
-    Prompt "prompt" NO 0,
+    // A fleet. The first acts have the names of acts above, with other arguments.
+    FleetForm "form <1..9> [by-machine] [tls]" &[Fleet],
+    FleetJoin "join" &[Fleet],
+    FleetReplace "replace <node> [dies-first]" &[Fleet],
+    FleetBackup "backup [stall-at-piece=<n>]" &[Fleet],
+    FleetWrite "write node=<node> group=<n>" &[Fleet],
+    FleetRead "read node=<node> group=<n>" &[Fleet],
+    FleetSkipWrong "skip-wrong group=<n>" &[Fleet],
+    FleetFailover "failover groups=<n> dies=<node> step=<n>us" &[Fleet],
+    Retire "retire <node> [dies-first]" &[Fleet],
+    Decommission "decommission <node> [arriving-group=<n>]" &[Fleet],
+    Wipe "wipe <node>" &[Fleet],
+    MountLate "mount-late <node> after=<n>ms" &[Fleet],
+    Roll "roll [wipe]" &[Fleet],
+    Lose "lose <nodes> [replace-first]" &[Fleet],
+    Survive "survive <node> [rejoins=<node>] [after-recovery]" &[Fleet],
+    Create "create group=<n> voters=<nodes> [learners=<nodes>] [leader=<node>]" &[Fleet],
+    Crowd "crowd groups=<n> voters=<nodes> [leader=<node>]" &[Fleet],
+    CreateFrom "create-from group=<n> source=<n> voters=<nodes> [size=<n>KiB]" &[Fleet],
+    Place "place group=<n> voters=<nodes> [learners=<nodes>] [leader=<node>]" &[Fleet],
+    RemoveGroup "remove-group <n>" &[Fleet],
+    Abandon "abandon group=<n>" &[Fleet],
+    Wait "wait" &[Fleet],
+    Lease "lease node=<node> group=<n>" &[Fleet],
+    Burst "burst group=<n> commands=<n>" &[Fleet],
+    Bloat "bloat group=<n>" &[Fleet],
+    Poison "poison node=<node> group=<n>" &[Fleet],
+    Fatal "fatal group=<n>" &[Fleet],
+    Skip "skip group=<n> node=<node>" &[Fleet],
+    Escape "escape group=<n> by=trim|move|removal" &[Fleet],
+    Overflow "overflow <node>" &[Fleet],
+    Damage "damage <node> file=segment|snapshot [behind=<node>]" &[Fleet],
+    Ticket "ticket node=<node> group=<n>" &[Fleet],
+    ClockRate "clock-rate <node> speed=<n>%" &[Fleet],
+    Import "import voters=<nodes>" &[Fleet],
+    Split "split voters=<nodes> [stall-at-piece=<n>] [create-first]" &[Fleet],
+    SlowDrop "slow-drop group=<n>" &[Fleet],
+    Balance "balance groups=<n> copies=<n> moves-max=<n> [zones=<n>]" &[Fleet],
+    Drain "drain <node>" &[Fleet],
+    Pause "pause" &[Fleet],
+    Away "away <node> [drained=<node>]" &[Fleet],
+    Stall "stall" &[Fleet],
+    AwaitMove "await-move" &[Fleet],
+    Balanced "balanced" &[Fleet],
+    Serve "serve [within=<n>ms]" &[Fleet],
+    Prompt "prompt" &[Fleet],
 }
-
-/// The acts of [`Workload::ServiceFleet`] beside the faults. Others need a model of where each group is, as the workload `fleet` has.
-const OF_SERVICE_FLEET: &str = "tls zones snapshot-often form start start-all stop stop-all stop-two kill kill-all halt resume only \
-    without power-fail power-fail-all power-fail-at fill free heal move transfer write read clients delay-responses rest pass check";
 
 /// What the nodes run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -210,54 +228,99 @@ pub(crate) struct Act {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Acts(pub(crate) Vec<Act>);
 
+/// One word of a usage, such as `[within=<n>ms]`.
+struct Parameter {
+    usage: &'static str,
+    is_optional: bool,
+    /// `within=`, or empty.
+    key: &'static str,
+    kind: Kind,
+}
+
+enum Kind {
+    Number {
+        min: u32,
+        max: u32,
+        unit: &'static str,
+    },
+    Machines {
+        is_set: bool,
+        allows_leader: bool,
+    },
+    /// Words with `|` between them.
+    Choice(&'static str),
+}
+
 impl Workload {
     pub(crate) fn name(self) -> String {
         clap::ValueEnum::to_possible_value(&self).map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// Its verbs, each with the number of its arguments.
-    pub(crate) fn verbs(self) -> impl Iterator<Item = (Verb, usize)> {
-        let count = move |verb: Verb, [server, fleet]: [usize; 2]| match self {
-            Self::Server if !divergence::VERBS.contains(&verb) => server,
-            Self::Service if divergence::VERBS.contains(&verb) => server,
-            Self::Service if verb < Verb::OnDisk && !matches!(verb, Verb::Rot | Verb::Upgrade) => server,
-            Self::ServiceFleet
-                if verb.is_fault() || OF_SERVICE_FLEET.split(' ').any(|it| it == verb.name()) =>
-            {
-                server
-            }
-            Self::Fleet => fleet,
-            _ => NO,
-        };
-        VERBS
-            .iter()
-            .map(move |(verb, _, counts)| (*verb, count(*verb, *counts)))
-            .filter(|(_, count)| *count != NO)
+    pub(crate) fn verbs(self) -> impl Iterator<Item = Verb> {
+        VERBS.iter().filter(move |(.., workloads)| workloads.contains(&self)).map(|(verb, ..)| *verb)
+    }
+
+    pub(crate) fn verb(self, name: &str) -> Option<Verb> {
+        self.verbs().find(|verb| verb.name() == name)
     }
 
     /// Parses a sequence of this workload.
     pub(crate) fn parse(self, text: &str) -> Result<Acts, String> {
-        let acts: Vec<Act> = text.split(',').map(str::parse).collect::<Result<_, _>>()?;
-        for act in &acts {
-            let found = self.verbs().find(|(verb, _)| *verb == act.verb);
-            let (_, count) =
-                found.ok_or_else(|| format!("this workload has no act `{}`", act.verb.name()))?;
-            if act.numbers.iter().skip(count).any(|number| *number > 0) {
-                return Err(format!("`{act}`: it has too many numbers; the limit is {count}"));
-            }
-        }
-        match acts.iter().find(|act| !act.verb.is_setup()) {
-            Some(Act { verb: Verb::Form, numbers: [1..=9, ..] }) => Ok(Acts(acts)),
+        let acts: Vec<Act> =
+            text.split(',').map(|act| self.parse_act(act.trim())).collect::<Result<_, _>>()?;
+        match acts.iter().map(|act| act.verb).find(|verb| !verb.is_setup()) {
+            Some(Verb::Form | Verb::FleetForm) => Ok(Acts(acts)),
             _ => {
                 Err("a sequence begins with `form N`, for N nodes; only the setup comes before it".to_owned())
             }
         }
     }
+
+    /// Each parameter takes the first word that fits it, so named arguments may come in any order.
+    pub(crate) fn parse_act(self, text: &str) -> Result<Act, String> {
+        let mut words = text.split_whitespace();
+        let name = words.next().ok_or("an act is missing between two commas")?;
+        let verb = self.verb(name).ok_or_else(|| format!("this workload has no act `{name}`"))?;
+        let machines = if self == Fleet { fleet::MACHINES } else { server::MACHINES.into() };
+        let error =
+            |why: &str| format!("`{text}`: {why}; write `{}`. The nodes are 1 to {machines}", verb.usage());
+        let (mut words, mut act) = (Vec::from_iter(words), Act::new(verb, &[]));
+        if self == Fleet && verb != Verb::Diverge && words.iter().any(|word| word.ends_with("leader")) {
+            return Err(error("a fleet has many leaders, so name a node"));
+        }
+        if self == Fleet && words.contains(&"release=raised-version") {
+            return Err(error("only `service` has this release"));
+        }
+        for (parameter, number) in verb.parameters().zip(&mut act.numbers) {
+            match (0..).zip(&words).find_map(|(at, word)| Some((at, parameter.parse(word, machines)?))) {
+                Some((at, value)) => {
+                    words.remove(at);
+                    *number = value;
+                }
+                None if parameter.is_optional => {}
+                None => return Err(error(&format!("`{}` is missing or invalid", parameter.usage))),
+            }
+        }
+        words.first().map_or(Ok(act), |word| Err(error(&format!("`{word}` is unexpected"))))
+    }
 }
 
 impl Verb {
     pub(crate) fn name(self) -> &'static str {
-        VERBS.get(self as usize).map_or("", |(_, name, _)| name)
+        self.usage().split(' ').next().unwrap_or_default()
+    }
+
+    fn usage(self) -> &'static str {
+        VERBS.get(self as usize).map_or("", |(_, usage, _)| usage)
+    }
+
+    fn parameters(self) -> impl Iterator<Item = Parameter> {
+        self.usage().split(' ').skip(1).map(Parameter::new)
+    }
+
+    /// Whether its first argument may be `leader`.
+    pub(crate) fn has_target(self) -> bool {
+        self.usage().contains("<target")
     }
 
     /// Whether the act is one of the [faults](crate::faults) that all workloads have.
@@ -292,12 +355,74 @@ impl Act {
         let [first, second, ..] = self.numbers.map(|number| u8::try_from(number).unwrap_or(u8::MAX));
         [first, second]
     }
+
+    /// Whether it has this argument, such as `tls` or `by=move`.
+    pub(crate) fn has(self, argument: &str) -> bool {
+        debug_assert!(self.verb.parameters().any(|it| it.parse(argument, 0).is_some()), "{self}: {argument}");
+        self.arguments().any(|it| it == argument)
+    }
+
+    fn arguments(self) -> impl Iterator<Item = String> {
+        let given =
+            self.verb.parameters().zip(self.numbers).filter(|(it, number)| !it.is_optional || *number > 0);
+        given.map(|(parameter, number)| parameter.print(number))
+    }
 }
 
 impl Acts {
     /// Whether one of these acts is in the sequence.
     pub(crate) fn has(&self, verbs: &[Verb]) -> bool {
         self.0.iter().any(|act| verbs.contains(&act.verb))
+    }
+}
+
+impl Parameter {
+    fn new(usage: &'static str) -> Self {
+        let inner = usage.trim_matches(['[', ']']);
+        let (key, value) = inner.split_at(inner.find('=').map_or(0, |at| at + 1));
+        let kind = match value.strip_prefix('<').and_then(|rest| rest.split_once('>')) {
+            Some((name @ ("node" | "nodes" | "target" | "targets"), _)) => {
+                Kind::Machines { is_set: name.ends_with('s'), allows_leader: name.starts_with("target") }
+            }
+            Some((range, unit)) => {
+                let (min, max) = range.split_once("..").unwrap_or_default();
+                Kind::Number { min: min.parse().unwrap_or(0), max: max.parse().unwrap_or(u32::MAX), unit }
+            }
+            None => Kind::Choice(value),
+        };
+        Self { usage, is_optional: inner != usage, key, kind }
+    }
+
+    fn parse(&self, word: &str, machines: u64) -> Option<u64> {
+        let value = word.strip_prefix(self.key)?;
+        match self.kind {
+            Kind::Number { min, max, unit } => {
+                value.strip_suffix(unit)?.parse().ok().filter(|it| (min..=max).contains(it)).map(u64::from)
+            }
+            Kind::Machines { is_set: false, .. } if value.contains('+') => None,
+            Kind::Machines { allows_leader, .. } => value.split('+').try_fold(0_u64, |set, name| {
+                let machine = match name {
+                    // Only the last digit can be 0.
+                    "leader" if allows_leader && !value.contains("leader+") => 0,
+                    _ => name.parse().ok().filter(|it| (1..=machines).contains(it))?,
+                };
+                set.checked_mul(10)?.checked_add(machine)
+            }),
+            Kind::Choice(words) => words.split('|').position(|it| it == value).map(|at| at as u64 + 1),
+        }
+    }
+
+    fn print(&self, number: u64) -> String {
+        let value = match self.kind {
+            Kind::Number { unit, .. } => format!("{number}{unit}"),
+            Kind::Machines { .. } => {
+                Vec::from_iter(number.to_string().chars().map(String::from)).join("+").replace('0', "leader")
+            }
+            Kind::Choice(words) => {
+                words.split('|').zip(1..).filter(|it| it.1 == number).map(|it| it.0).collect()
+            }
+        };
+        format!("{}{value}", self.key)
     }
 }
 
@@ -310,9 +435,8 @@ pub(crate) fn digits(set: u64) -> impl Iterator<Item = u64> {
 
 impl fmt::Display for Act {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = self.numbers.iter().rposition(|number| *number > 0).map_or(0, |last| last + 1);
         f.write_str(self.verb.name())?;
-        self.numbers.iter().take(count).try_for_each(|number| write!(f, " {number}"))
+        self.arguments().try_for_each(|argument| write!(f, " {argument}"))
     }
 }
 
@@ -322,43 +446,45 @@ impl fmt::Display for Acts {
     }
 }
 
-impl FromStr for Act {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let mut words = text.split_whitespace();
-        let name = words.next().ok_or("an act is missing between two commas")?;
-        let (verb, ..) =
-            VERBS.iter().find(|(_, known, _)| *known == name).ok_or(format!("no act `{name}`"))?;
-        match words.map(|word| word.parse::<u32>().map(u64::from)).collect::<Result<Vec<_>, _>>() {
-            Ok(numbers) if numbers.len() <= 4 => Ok(Self::new(*verb, &numbers)),
-            _ => Err(format!("`{}`: an act takes up to four whole numbers", text.trim())),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn acts_are_read_as_they_are_written() {
-        let text = "form 3, create 1 123 0 2, place 1 12, heal";
-        assert_eq!(Workload::Fleet.parse(text).unwrap().to_string(), text);
+        for (workload, text, numbers) in [
+            (Fleet, "create group=1 voters=1+2+3 leader=2", [1, 123, 0, 2]),
+            (Fleet, "form 3 tls", [3, 0, 1, 0]),
+            (Server, "failover freeze proxies-down=600ms", [2, 600, 0, 0]),
+            (Server, "isolate 2+leader", [20, 0, 0, 0]),
+            (Server, "interrupt after=120ms", [12, 0, 0, 0]),
+        ] {
+            let act = workload.parse_act(text).unwrap();
+            assert_eq!((act.numbers, &*act.to_string()), (numbers, text));
+        }
+        assert_eq!(Fleet.parse_act("write group=2 node=1"), Ok(Act::new(Verb::FleetWrite, &[1, 2])));
         assert_eq!(Vec::from_iter(digits(124)), [4, 2, 1]);
     }
 
     #[test]
     fn a_wrong_act_is_named() {
-        for (text, part) in [
-            ("form 3, jump 1", "no act `jump`"),
-            ("form 3, create 1", "no act `create`"),
-            ("form 3, stop 1 2", "the limit is 1"),
-            ("form 3, stop x", "whole numbers"),
-            ("form 3,, stop 1", "missing"),
-            ("stop 1", "begins with `form"),
+        for (workload, text, part) in [
+            (Server, "form 3, jump 1", "no act `jump`"),
+            (Server, "form 3, create 1", "no act `create`"),
+            (Server, "form 3, stop 1 2", "`2` is unexpected; write `stop <target>`"),
+            (Server, "form 3, stop x", "`<target>` is missing or invalid"),
+            (Server, "form 3, stop 7", "1 to 6"),
+            (Server, "form 3, stop 1+2", "`<target>`"),
+            (Server, "form 3, start leader", "`<node>`"),
+            (Server, "form 3, isolate leader+2", "`<targets>`"),
+            (Server, "form 3, pass 100", ">ms`"),
+            (Server, "form 3, lock 1 lease=256s", "`lease=<1..255>s`"),
+            (Server, "form 3,, stop 1", "missing"),
+            (Server, "stop 1", "begins with `form"),
+            (Fleet, "form 3, kill leader", "many leaders"),
+            (Fleet, "form 3, deploy 1 release=raised-version", "only `service`"),
         ] {
-            let error = Workload::Server.parse(text).unwrap_err();
+            let error = workload.parse(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
         }
     }
@@ -368,7 +494,7 @@ mod tests {
         let manual =
             [include_str!("../README.md"), include_str!("../server.md"), include_str!("../fleet.md")]
                 .concat();
-        for (_, name, _) in VERBS {
+        for name in VERBS.iter().map(|(verb, ..)| verb.name()) {
             assert!(manual.contains(&format!("`{name}`")) || manual.contains(&format!("`{name} ")), "{name}");
         }
     }

@@ -56,7 +56,8 @@ pub(crate) trait Replicas {
 pub(crate) fn draw(rng: &mut SeededRng, nodes: &[u64], newest: u64) -> Vec<Act> {
     let [one, other] = [(); 2].map(|()| rng.pick(nodes).copied().unwrap_or(1));
     if rng.chance(3, 5) {
-        let mut acts = vec![Act::new(Verb::Diverge, &[one * rng.below(2), 1 + rng.below(6)])];
+        let (target, kind) = (one * rng.below(2), rng.below(6));
+        let mut acts = vec![Act::new(Verb::Diverge, &[target, 1 + kind % 2, 1 + kind / 2])];
         let end = rng.pick(&[Verb::Stop, Verb::PowerFail]).filter(|_| rng.chance(1, 2));
         let fault = end.map_or_else(|| faults::draw(rng, other, one)[0], |end| Act::new(*end, &[other]));
         if rng.chance(1, 2) {
@@ -85,7 +86,10 @@ pub(crate) fn keeps_defect(verb: Verb) -> bool {
         || (Start..=Fill).contains(&verb)
         || (Write..=Pass).contains(&verb)
         || (StartAll..=Only).contains(&verb)
-        || matches!(verb, Heal | Transfer | Snapshot | Free | Wait | Lease | Burst | Serve)
+        || matches!(
+            verb,
+            Heal | Transfer | Snapshot | Free | Wait | FleetWrite | FleetRead | Lease | Burst | Serve
+        )
 }
 
 /// Only the machine with a defect may have the alarm, and only for the group with the defect.
@@ -103,7 +107,7 @@ pub(crate) async fn perform(nodes: &mut impl Replicas, act: Act) -> Played<bool>
     let [machine, number, ..] = act.numbers;
     match act.verb {
         _ if deployment(|all| all.is_blurred) => Ok(false),
-        Verb::Diverge => diverge(nodes, machine, number).await,
+        Verb::Diverge => diverge(nodes, machine, act).await,
         Verb::Deploy => deploy(nodes, machine, number).await,
         _ => use_added(nodes, machine).await,
     }
@@ -164,8 +168,7 @@ async fn use_added(nodes: &mut impl Replicas, machine: u64) -> Played<bool> {
     .map(|()| true)
 }
 
-/// The manual says what `how` means.
-async fn diverge(nodes: &mut impl Replicas, mut machine: u64, how: u64) -> Played<bool> {
+async fn diverge(nodes: &mut impl Replicas, mut machine: u64, act: Act) -> Played<bool> {
     let Some((group, holders)) = nodes.fit_group().await? else { return Ok(false) };
     for holder in &holders {
         if !holders.contains(&machine) && nodes.leads(*holder, group).await? {
@@ -178,7 +181,8 @@ async fn diverge(nodes: &mut impl Replicas, mut machine: u64, how: u64) -> Playe
     {
         return Ok(false);
     }
-    let (is_late, in_state, in_response) = (how > 4, !matches!(how, 2 | 4), how.is_multiple_of(2));
+    let (is_late, in_response) = (act.has("found-by=restart"), act.has("wrong=response"));
+    let in_state = is_late || !in_response;
     let arm = |defect: &mut Defect| (defect.in_state, defect.in_response) = (in_state, in_response);
     deployment(|all| all.defect = Some(Defect { machine, group, ..Defect::default() }));
     deployment(|all| all.wrong_group = Some(group));
@@ -201,15 +205,16 @@ async fn diverge(nodes: &mut impl Replicas, mut machine: u64, how: u64) -> Playe
     } else if with_defect(|defect| holders.iter().any(|holder| !defect.applied.contains(holder))) {
         deployment(|all| all.is_blurred = true);
     }
-    await_alarm(nodes, how).await.map(|()| true)
+    await_alarm(nodes, act).await.map(|()| true)
 }
 
 /// The machine with the defect raises the alarm, and no other does. It gives up the leadership, and keeps the alarm in a restart.
-async fn await_alarm(nodes: &mut impl Replicas, how: u64) -> Played {
+async fn await_alarm(nodes: &mut impl Replicas, act: Act) -> Played {
     let Defect { machine, group, index, in_state, in_response, .. } = with_defect(|defect| defect.clone());
-    let words = if how > 4 { "before its restart" } else { "in the minority" };
+    let is_late = act.has("found-by=restart");
+    let words = if is_late { "before its restart" } else { "in the minority" };
     until(nodes, Promise::Notices, async |nodes| {
-        if !matches!(how, 3 | 4) {
+        if !act.has("found-by=schedule") {
             drop(nodes.compare(machine, group).await);
         }
         let (mut alarms, leads) = (alarms(nodes).await?, nodes.leads(machine, group).await?);
@@ -218,8 +223,8 @@ async fn await_alarm(nodes: &mut impl Replicas, how: u64) -> Played {
         let named = named.and_then(|rest| rest.split(' ').next()?.parse().ok());
         let has_index = if in_response { named == index } else { named >= index };
         if has_index && text.contains(words) && alarms.is_empty() && !leads {
-            nodes.count(if how > 4 { "changed programs noticed" } else { "defects outvoted" });
-            with_defect(|defect| defect.is_outvoted = how <= 4);
+            nodes.count(if is_late { "changed programs noticed" } else { "defects outvoted" });
+            with_defect(|defect| defect.is_outvoted = !is_late);
             return Ok(None);
         }
         let is_gone = in_state && nodes.is_stained(machine, group).await == Some(false);
@@ -228,8 +233,8 @@ async fn await_alarm(nodes: &mut impl Replicas, how: u64) -> Played {
     .await?;
     // The alarm shows before it is stored.
     nodes.pass(PAUSE).await;
-    if matches!(how, 1 | 3) {
-        nodes.end(machine, how == 1).await?;
+    if in_state && !is_late {
+        nodes.end(machine, act.has("found-by=verify")).await?;
         nodes.launch(machine).await?;
         let is_silent =
             nodes.alarm(machine).await?.is_empty() && nodes.is_stained(machine, group).await == Some(true);

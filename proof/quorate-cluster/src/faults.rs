@@ -198,21 +198,22 @@ impl Condition {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::acts::Workload;
 
     #[test]
     fn each_partition_has_its_shape() {
         for (act, blocked, cut_off) in [
             ("cut 1 2", "12 21", "1"),
             ("refuse 1 2", "12 21", "1"),
-            ("block 1 2", "12", "1"),
-            ("bridge 1 2", "13 14 31 41", "1"),
-            ("isolate 12", "13 14 23 24 31 32 41 42", "1 2"),
+            ("block from=1 to=2", "12", "1"),
+            ("bridge 1 reaches=2", "13 14 31 41", "1"),
+            ("isolate 1+2", "13 14 23 24 31 32 41 42", "1 2"),
             ("deafen 2", "12 32 42", "2"),
             ("mute 2", "21 23 24", "2"),
             ("chain", "13 14 24 31 41 42", "3 4"),
         ] {
             let mut faults = Faults::default();
-            assert!(faults.apply(act.parse().unwrap(), &[1, 2, 3, 4]));
+            assert!(faults.apply(Workload::Server.parse_act(act).unwrap(), &[1, 2, 3, 4]));
             assert_eq!(
                 Vec::from_iter(faults.cuts.keys().map(|(from, to)| format!("{from}{to}"))).join(" "),
                 blocked

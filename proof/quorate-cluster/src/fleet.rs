@@ -23,7 +23,9 @@ mod tickets;
 
 pub(crate) use self::draw::draw;
 pub(crate) use self::play::simulate;
-use crate::acts::{Act, Acts, Verb, Workload};
+
+/// Maximum number of machines: a set has one digit for each. An act on a machine that has not joined does nothing.
+pub(crate) const MACHINES: u64 = 9;
 
 /// The basic situations, which a search with `--floor` must reach.
 pub(crate) const FLOOR: &[(&str, u64)] = &[
@@ -75,28 +77,3 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("ways out of full disks", 1),
     ("wrong skips refused", 4),
 ];
-
-/// Parses a sequence, and checks that each machine has one digit. An act on a machine that has not joined does nothing.
-pub(crate) fn parse(text: &str) -> Result<Acts, String> {
-    use Verb::*;
-    let machines = |&Act { verb, numbers: [first, second, third, fourth] }: &Act| match verb {
-        Pass | Lag | Serve | Backup | Isolate | Lose | Split | CreateFrom | Import | RestartProxies => [0, 0],
-        RemoveGroup | Abandon | Burst | Bloat | Escape | SlowDrop | Balance | Fatal | SkipWrong => [0, 0],
-        Cut | Block | Bridge | Survive | Reset | Refuse | Away => [first, second],
-        Damage => [first, third],
-        Failover | Skip => [second, 0],
-        Crowd => [third, 0],
-        Create | Place => [fourth, 0],
-        _ => [first, 0],
-    };
-    let acts = Workload::Fleet.parse(text)?;
-    let is_unknown =
-        |act: &&Act| matches!((act.verb, act.numbers[1]), (Diverge, 0 | 7..) | (Deploy, 0 | 3 | 5..));
-    if let Some(act) = acts.0.iter().find(is_unknown) {
-        return Err(format!("`{act}`: its second number has no meaning in a fleet"));
-    }
-    match acts.0.iter().find(|act| machines(act).iter().any(|machine| *machine > 9)) {
-        Some(act) => Err(format!("`{act}`: the machines are 1 to 9")),
-        None => Ok(acts),
-    }
-}

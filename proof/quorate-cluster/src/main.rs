@@ -149,14 +149,13 @@ impl Checker for Cluster {
 
     fn check_acts(&self, acts: &str) -> Result<(), String> {
         match self.workload {
-            Workload::Fleet => fleet::parse(acts).map(drop),
             Workload::Clocks => Err("this workload draws its acts while it runs, and takes none".to_owned()),
-            _ => server::parse(self.workload, acts).map(drop),
+            workload => workload.parse(acts).map(drop),
         }
     }
 
     fn has_verb(&self, name: &str) -> bool {
-        self.workload.verbs().any(|(verb, _)| verb.name() == name)
+        self.workload.verb(name).is_some()
     }
 
     fn play(&self, run: &Run) -> Result<Outcome, String> {
@@ -206,12 +205,10 @@ impl Checker for Cluster {
     }
 
     fn summary(&self, tally: &Tally) -> String {
-        let count = |(verb, _): (acts::Verb, _)| format!("{} {}", verb.name(), tally.count(verb.name()));
+        let count = |verb: acts::Verb| format!("{} {}", verb.name(), tally.count(verb.name()));
         let acts = Vec::from_iter(self.workload.verbs().map(count));
         let mut events = Tally::default();
-        events.extend(
-            tally.iter().filter(|(name, _)| name.parse::<acts::Act>().is_err() && !name.contains(" + ")),
-        );
+        events.extend(tally.iter().filter(|(name, _)| !self.has_verb(name) && !name.contains(" + ")));
         let lines = String::from_iter(acts.chunks(8).map(|line| format!("  {}\n", line.join(", "))));
         // A tally leaves out zeros, but this one is a result.
         let is_zero = self.is_simulated() && tally.count("needless elections") == 0;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 /// Uses certificates, a state on disk, tokens, concurrent clients, offline commands, and a power failure between two writes.
 const ACTS: &str =
-    "tls, on-disk 1, form 2, token 1, clients, power-fail-at 1 3, write 1, backup 1, restore 1";
+    "tls, on-disk 1, form 2, token 1, clients, power-fail-at 1 disk-change=3, write 1, backup 1, restore 1";
 
 #[test]
 fn a_seed_repeats_its_run_and_another_one_does_not() {

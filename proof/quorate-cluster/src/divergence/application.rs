@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::simulation::here;
 
-/// The releases. The second adds [`Mark::Added`] and changes the type of the state, the third raises the command version, and the fourth
+/// The releases of `deploy`. The second adds [`Mark::Added`] and changes the type of the state, the third raises the command version, and the fourth
 /// moves a variant.
 pub(crate) const FIRST: u64 = 1;
 pub(crate) const EXTENDED: u64 = 2;

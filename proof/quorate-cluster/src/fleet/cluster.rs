@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::acts::Act;
 use crate::faults::Faults;
+use crate::fleet::MACHINES;
 use crate::fleet::clients::Clients;
 use crate::fleet::program::{DATA, Machine, Program, install_certificate};
 use crate::fleet::record::{self, count};
@@ -22,8 +23,6 @@ use crate::simulation::{self, Timing, address};
 /// The quota of a group in most runs, in bytes.
 pub(crate) const QUOTA_BYTES: u64 = 256 << 10;
 const DISK_BYTES: u64 = 64 << 20;
-/// Acts have one digit for each machine.
-const MACHINES_MAX: Machine = 9;
 /// Time after the start of a node in which the others may not have stored that start yet.
 const FIRST_HANDSHAKE_MAX: Duration = Duration::from_millis(500);
 
@@ -101,7 +100,7 @@ impl<'a> Cluster<'a> {
 
     /// Starts a node on a new machine, unless all numbers are used.
     pub(crate) fn add(&mut self) -> Result<Option<Machine>, Violation> {
-        if self.last_node == MACHINES_MAX {
+        if self.last_node == MACHINES {
             return Ok(None);
         }
         self.last_node += 1;

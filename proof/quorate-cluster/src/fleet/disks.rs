@@ -9,7 +9,7 @@ use quorate_node::fleet::{GroupId, HealthProblem, Placement};
 use quorate_node::testing::Random;
 use tokio::time::sleep;
 
-use crate::acts::Verb;
+use crate::acts::{Act, Verb};
 use crate::fleet::checks::{answer, settled_groups, unless, until};
 use crate::fleet::ledger::Load;
 use crate::fleet::model::Change;
@@ -37,9 +37,9 @@ const IDLE_COMMAND: &str = "this command rots";
 const FILLER_BYTES: usize = 32 << 10;
 
 impl Play<'_> {
-    /// While disks are full and nothing else is wrong, a group takes one of its ways out behind ordinary commands: 0 is a command that
-    /// frees space, 1 a move to the machines with space, 2 its removal.
-    pub(crate) async fn escape(&mut self, group: GroupId, way: u64) -> Verdict {
+    /// While disks are full and nothing else is wrong, a group takes one of its ways out behind ordinary commands: a command that
+    /// frees space, a move to the machines with space, or its removal.
+    pub(crate) async fn escape(&mut self, group: GroupId, act: Act) -> Verdict {
         let with_space = Vec::from_iter(self.cluster.healthy());
         let is_poisoned = record::with(|record| !record.poisoned.is_empty());
         if !self.is_settled || is_poisoned || !self.cluster.is_only_full() || with_space.is_empty() {
@@ -55,19 +55,14 @@ impl Play<'_> {
             sleep(Duration::from_millis(self.random.pick([0, 300]))).await;
         }
         count("ways out of full disks", 1);
-        if way == 0 {
+        if act.has("by=trim") {
             let trim = async || answer(clients.write(at, group, Load::Trim, false)).await;
             return self.explained(group, until(Promise::Space, trim).await.map(drop)).await;
         }
         self.unsettle();
         let target = Placement::voters(with_space.into_iter().take(3));
-        self.complete(
-            Promise::Space,
-            at,
-            group,
-            if way == 1 { Change::Place(target) } else { Change::Remove },
-        )
-        .await
+        let change = if act.has("by=move") { Change::Place(target) } else { Change::Remove };
+        self.complete(Promise::Space, at, group, change).await
     }
 
     /// Moves a group to a machine on which its snapshot does not fit, and takes the move back. Another group there serves all the time.

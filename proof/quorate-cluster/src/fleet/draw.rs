@@ -29,7 +29,7 @@ pub(crate) fn draw(seed: u64) -> Acts {
     let (has_machine_ids, has_tls) = (random.below(2) == 0, random.below(5) == 0);
     let nodes = (1..=size).collect();
     let mut draw = Draw { random, acts: Vec::new(), nodes, last_node: size, groups, has_machine_ids };
-    draw.add(Verb::Form, &[size, has_machine_ids.into(), has_tls.into()]);
+    draw.add(Verb::FleetForm, &[size, has_machine_ids.into(), has_tls.into()]);
     (1..=groups).for_each(|group| draw.place(Verb::Create, group));
     draw.add(Verb::Wait, &[]);
     // With a generator of their own, these acts leave the others of a seed as they are.
@@ -113,7 +113,7 @@ impl Draw {
                     self.add(Verb::Pass, &[ms]);
                 }
                 self.add(Verb::Start, &[leader]);
-                self.add(Verb::Write, &[first, group]);
+                self.add(Verb::FleetWrite, &[first, group]);
                 self.add(Verb::Wait, &[]);
             }
         }
@@ -139,7 +139,7 @@ impl Draw {
         }
         if self.chance(6) {
             let pieces = self.random.below(16);
-            self.add(Verb::Backup, &[pieces]);
+            self.add(Verb::FleetBackup, &[pieces]);
         }
         self.fault(victim);
         if self.chance(2) {
@@ -171,7 +171,7 @@ impl Draw {
         match self.random.below(25) {
             0 | 1 => {
                 let changes = self.random.pick([4, 12, 40]);
-                let changes = self.random.below(changes);
+                let changes = 1 + self.random.below(changes);
                 self.add(Verb::PowerFailAt, &[victim, changes]);
                 self.changes();
             }
@@ -237,7 +237,7 @@ impl Draw {
         self.add(Verb::Clients, &[]);
         if self.nodes.len() <= 3 || self.nodes.len() == 4 && self.chance(2) {
             self.add_node();
-            self.add(Verb::Join, &[]);
+            self.add(Verb::FleetJoin, &[]);
             self.changes();
         } else {
             let (node, dies) = (self.node(), self.random.below(2));
@@ -379,7 +379,7 @@ impl Draw {
         match self.random.below(if self.has_machine_ids { 24 } else { 19 }) {
             0 | 1 => self.decommission(node, group),
             2 | 3 if self.last_node < 9 => {
-                self.add(Verb::Replace, &[node, flag]);
+                self.add(Verb::FleetReplace, &[node, flag]);
                 self.swap(node);
             }
             4 | 5 if self.last_node < 8 => self.lose(node, flag),
@@ -395,7 +395,7 @@ impl Draw {
             10 => self.no_files(node, group),
             11..14 => {
                 let behind = self.other(node) * self.random.below(2);
-                self.add(Verb::Damage, &[node, flag, behind]);
+                self.add(Verb::Damage, &[node, 1 + flag, behind]);
             }
             14 | 15 => {
                 let ([voters, ..], pieces) = (self.placement(), 1 + self.random.below(12));
@@ -421,7 +421,7 @@ impl Draw {
     fn decommission(&mut self, node: u64, group: u64) {
         if self.nodes.len() <= 3 && !self.chance(4) {
             self.add_node();
-            self.add(Verb::Join, &[]);
+            self.add(Verb::FleetJoin, &[]);
         }
         if self.chance(2) {
             // After the longer time, the leader of the catalog knows who is silent.
@@ -456,7 +456,7 @@ impl Draw {
     fn full_followers(&mut self, leader: u64, group: u64) {
         let followers = self.lead(leader, group);
         followers.into_iter().for_each(|follower| self.add(Verb::Fill, &[follower]));
-        let way = self.random.below(3);
+        let way = 1 + self.random.below(3);
         self.add(Verb::Escape, &[group, way]);
         self.add(Verb::Heal, &[]);
     }
@@ -478,7 +478,7 @@ impl Draw {
     fn failover(&mut self) {
         let (victim, (groups, micros)) =
             (self.node(), self.random.pick([(600, 100), (600, 600), (1200, 600)]));
-        self.add(Verb::Failover, &[groups, victim, micros]);
+        self.add(Verb::FleetFailover, &[groups, victim, micros]);
     }
 
     /// Moves a group to this leader and two followers, which it returns.
@@ -534,7 +534,7 @@ impl Draw {
         }
         if self.nodes.len() < 5 && self.chance(2) {
             self.add_node();
-            self.add(Verb::Join, &[]);
+            self.add(Verb::FleetJoin, &[]);
         } else {
             self.add(Verb::Drain, &[drained]);
         }
@@ -580,7 +580,7 @@ impl Draw {
             // With more replicas, each reason for a refusal would hide the others.
             let learner = self.other(victim);
             self.add(Verb::Place, &[group, victim, learner]);
-            self.add(Verb::SkipWrong, &[group]);
+            self.add(Verb::FleetSkipWrong, &[group]);
         }
     }
 
@@ -644,8 +644,8 @@ impl Draw {
     }
 
     fn wrong_clock(&mut self, node: u64) {
-        match self.random.pick([None, None, Some(0), Some(3000)]) {
-            Some(permille) => self.add(Verb::ClockRate, &[node, permille]),
+        match self.random.pick([None, None, Some(0), Some(300)]) {
+            Some(percent) => self.add(Verb::ClockRate, &[node, percent]),
             None => self.add_one_of([Verb::ClockAhead, Verb::ClockBack], &[node]),
         }
     }
@@ -659,12 +659,8 @@ mod tests {
     #[test]
     fn seeds_draw_all_acts_but_those_that_others_include() {
         let drawn: Vec<Acts> = (0..300).map(draw).collect();
-        assert!(drawn.iter().all(|acts| crate::fleet::parse(&acts.to_string()).as_ref() == Ok(acts)));
-        let missing =
-            Workload::Fleet.verbs().filter(|(verb, _)| !drawn.iter().any(|acts| acts.has(&[*verb])));
-        assert_eq!(
-            Vec::from_iter(missing.map(|(verb, _)| verb.name())),
-            ["fix", "clock-right", "mend", "read"]
-        );
+        assert!(drawn.iter().all(|acts| Workload::Fleet.parse(&acts.to_string()).as_ref() == Ok(acts)));
+        let missing = Workload::Fleet.verbs().filter(|verb| !drawn.iter().any(|acts| acts.has(&[*verb])));
+        assert_eq!(Vec::from_iter(missing.map(Verb::name)), ["fix", "clock-right", "mend", "read"]);
     }
 }

@@ -137,24 +137,25 @@ impl Play<'_> {
         self.act(act).await
     }
 
-    async fn act(&mut self, Act { verb, numbers: [first, second, third, fourth] }: Act) -> Verdict {
+    async fn act(&mut self, act: Act) -> Verdict {
+        let Act { verb, numbers: [first, second, third, fourth] } = act;
         let clients = self.cluster.clients.clone();
         match verb {
-            Verb::Form if self.cluster.ids().is_empty() => {
-                self.cluster.configure(second > 0, third > 0)?;
+            Verb::FleetForm if self.cluster.ids().is_empty() => {
+                self.cluster.configure(act.has("by-machine"), act.has("tls"))?;
                 for _ in 0..first {
                     self.join().await?;
                 }
             }
-            Verb::Form | Verb::Join => drop(self.join().await?),
-            Verb::Retire => self.retire(first, second > 0).await?,
+            Verb::FleetForm | Verb::FleetJoin => drop(self.join().await?),
+            Verb::Retire => self.retire(first, act.has("dies-first")).await?,
             Verb::Decommission => self.decommission(first, second).await?,
-            Verb::Replace => self.replace(first, second > 0).await?,
+            Verb::FleetReplace => self.replace(first, act.has("dies-first")).await?,
             Verb::Wipe => self.wipe(first).await?,
             Verb::MountLate => self.mount_late(first, Duration::from_millis(second)).await?,
-            Verb::Roll => self.roll(first > 0).await?,
-            Verb::Lose => self.lose(first, second > 0).await?,
-            Verb::Survive => self.survive(first, second, third > 0).await?,
+            Verb::Roll => self.roll(act.has("wipe")).await?,
+            Verb::Lose => self.lose(first, act.has("replace-first")).await?,
+            Verb::Survive => self.survive(first, second, act.has("after-recovery")).await?,
             Verb::Create => self.change(first, Change::Create(self.placement(second, third, fourth))),
             Verb::Crowd => self.crowd(first, self.placement(second, 0, third)).await,
             Verb::CreateFrom => {
@@ -166,9 +167,9 @@ impl Play<'_> {
             Verb::RemoveGroup => self.change(first, Change::Remove),
             Verb::Abandon => self.change(first, Change::Abandon),
             Verb::Wait => self.wait().await,
-            Verb::Write => drop(clients.write(first, second, Load::None, true)),
+            Verb::FleetWrite => drop(clients.write(first, second, Load::None, true)),
             Verb::Ticket => self.ask_for_tickets(first, second),
-            Verb::Read => drop(clients.read(first, second, Read::Quorum)),
+            Verb::FleetRead => drop(clients.read(first, second, Read::Quorum)),
             Verb::Lease => drop(clients.read(first, second, Read::Lease)),
             Verb::Burst => self.burst(first, second).await,
             Verb::Bloat => self.bloat(first).await,
@@ -178,19 +179,19 @@ impl Play<'_> {
             Verb::Poison => record::with(|record| _ = record.poisoned.insert((first, second))),
             Verb::Fatal => self.propose_fatal(first),
             Verb::Skip => self.begin_skip(first, second).await,
-            Verb::SkipWrong => self.skip_wrongly(first).await?,
-            Verb::Escape => self.escape(first, second).await?,
+            Verb::FleetSkipWrong => self.skip_wrongly(first).await?,
+            Verb::Escape => self.escape(first, act).await?,
             Verb::Overflow => self.overflow(first).await?,
-            Verb::Damage => self.damage(first, second > 0, third).await?,
-            Verb::Backup => {
+            Verb::Damage => self.damage(first, act.has("file=snapshot"), third).await?,
+            Verb::FleetBackup => {
                 let node = self.caller();
                 self.backups.push(self.backup(node, first));
             }
-            Verb::Split => self.split(self.placement(first, 0, 0), second, third > 0).await?,
-            Verb::Failover => self.failover(first, second, Duration::from_micros(third)).await?,
+            Verb::Split => self.split(self.placement(first, 0, 0), second, act.has("create-first")).await?,
+            Verb::FleetFailover => self.failover(first, second, Duration::from_micros(third)).await?,
             Verb::Rot => self.rot(first).await?,
             Verb::SlowDrop => self.drop_slowly(first).await?,
-            Verb::Balance => self.begin_balancing([first, second, third, fourth]).await?,
+            Verb::Balance => self.begin_balancing(act.numbers).await?,
             Verb::Drain => self.drain_node(first).await?,
             Verb::Pause => self.pause_balancing().await?,
             Verb::Away if second > 0 => self.stay_away_during_drain(first, second).await?,
@@ -201,7 +202,7 @@ impl Play<'_> {
             Verb::Serve => self.serve(first).await?,
             Verb::Prompt => self.prompt().await?,
             Verb::Check => self.check().await?,
-            _ if verb.is_interruption() => self.interrupt(Act::new(verb, &[first, second])).await?,
+            _ if verb.is_interruption() => self.interrupt(act).await?,
             _ => self.fault(verb, first, second),
         }
         Ok(())
@@ -226,9 +227,9 @@ impl Play<'_> {
             Verb::Start => cluster.start(node),
             Verb::Halt => cluster.halt(node),
             Verb::PowerFail => cluster.fail_power(node),
-            Verb::PowerFailAt => cluster.fail_power_after(node, number),
+            Verb::PowerFailAt => cluster.fail_power_after(node, number - 1),
             Verb::PowerFailAll => all.into_iter().for_each(|each| cluster.fail_power(each)),
-            Verb::ClockRate => cluster.set_clock_rate(node, number),
+            Verb::ClockRate => cluster.set_clock_rate(node, number * 10),
             Verb::Fill => cluster.fill(node),
             Verb::Heal => cluster.heal(),
             _ => cluster.inflict(Act::new(verb, &[node, number])),

@@ -7,7 +7,7 @@ use crate::divergence::{self, application::VERSIONED};
 use crate::faults;
 use crate::server::MACHINES;
 use crate::server::elections::STABLE_AFTER;
-use crate::server::play::{ENDS_CLIENTS, HANDOVERS, HITS_LEADER, SUDDEN};
+use crate::server::play::{ENDS_CLIENTS, HANDOVERS, SUDDEN};
 
 /// Acts, and how often each is drawn.
 type Weights = &'static [(Verb, u64)];
@@ -90,7 +90,7 @@ const SETUP: &[(Verb, u64, &[Weights])] = &[
 /// What often follows an act, because a fault shows only when something needs the part that it hit. Each has a chance in ten.
 ///
 /// A second word chooses the machine: the `same` as in the first act, that of the `last` act, the `leader`, or a `follower` that runs.
-/// A number stands for itself, and `|` separates alternatives.
+/// Any other argument stands for itself, and `|` separates alternatives.
 const SEQUELS: &[(Verb, u64, &str)] = &[
     (Verb::Rot, 5, "join, check"),
     (Verb::Rot, 4, "stop same, start same, touch same"),
@@ -135,9 +135,13 @@ const LAST_COPIES: &[&str] = &[
 /// the setup, the cluster sizes, and the first acts in the form of [`SEQUELS`]. `same` is machine 2.
 const SCENARIOS: &[(&[Verb], &[u8], &str)] = &[
     // The voters that are left can commit, but may be too few for an election.
-    (&[], &[5], "rule 3, check, kill follower, stop follower, check, transfer follower|remove leader, check"),
+    (
+        &[],
+        &[5],
+        "rule two-copies, check, kill follower, stop follower, check, transfer follower|remove leader, check",
+    ),
     // Members change under a rule that names zones.
-    (&[Verb::Zones], &[3, 4, 5], "rule 4, join|join|add, check"),
+    (&[Verb::Zones], &[3, 4, 5], "rule zones, join|join|add, check"),
     // The leader leaves under load.
     (&[], &[3, 4, 5], "busy, remove leader|remove leader|stop-two leader"),
     // A state has a disk of its own, or no other voter has a state.
@@ -164,6 +168,9 @@ const CLIENTS: Weights = &[
 
 /// A third of those also has these.
 const CLOCKS: Weights = &[(Verb::ClockAhead, 8), (Verb::ClockBack, 4), (Verb::ClockRight, 2)];
+
+/// Acts beside the [faults](Verb::is_fault) that may hit the leader of concurrent clients.
+const HITS_LEADER: [Verb; 5] = [Verb::Stop, Verb::Kill, Verb::Halt, Verb::PowerFail, Verb::DelayResponses];
 
 /// Times to live of leases, in seconds. The longest one outlasts its sequence, unless all nodes are down for a while.
 const LEASE_SECONDS: [u8; 6] = [1, 2, 3, 5, 12, 200];
@@ -262,7 +269,7 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
         draft.add_faults(nodes, if workload == Workload::ServiceFleet { 1 } else { 6 });
         draft.test_leader(&mut SeededRng::of(seed, 0, 2), nodes);
     }
-    draft.acts.retain(|act| workload.verbs().any(|(verb, _)| verb == act.verb));
+    draft.acts.retain(|act| workload.verbs().any(|verb| verb == act.verb));
     Acts(draft.acts)
 }
 
@@ -339,14 +346,14 @@ impl Draft {
         for act in acts.split_terminator(", ") {
             let act = if act.contains('|') { *self.rng.pick(&Vec::from_iter(act.split('|')))? } else { act };
             let (name, whom) = act.split_once(' ').unwrap_or((act, ""));
-            let (verb, machines, rng) = (name.parse::<Act>().ok()?.verb, &self.machines, &mut self.rng);
+            let (verb, machines, rng) = (Workload::Server.verb(name)?, &self.machines, &mut self.rng);
             let first = match whom {
                 "" => choose(verb, machines, rng)?[0],
                 "same" => same,
                 "last" => last,
                 "leader" => one_of(machines, rng, |machine| machine.runs && machine.leads)?,
                 "follower" => one_of(machines, rng, |machine| machine.runs && !machine.leads)?,
-                number => number.parse().ok()?,
+                _ => Workload::Server.parse_act(act).ok()?.machines()[0],
             };
             let second = choose_second(verb, first, machines, rng)?;
             self.push(Act::on(verb, &[first, second]));
@@ -665,7 +672,6 @@ fn begin(machine: &mut Sketch) {
 mod tests {
     use super::*;
     use crate::server::features::pairs;
-    use crate::server::parse;
     use std::collections::BTreeSet;
 
     fn draw(seed: u64) -> Acts {
@@ -683,11 +689,11 @@ mod tests {
         let mut drawn = BTreeSet::new();
         for seed in 0..3000 {
             let acts = draw(seed);
-            assert_eq!(parse(Workload::Server, &acts.to_string()), Ok(acts.clone()));
+            assert_eq!(Workload::Server.parse(&acts.to_string()), Ok(acts.clone()));
             drawn.extend(acts.0.iter().map(|act| act.verb));
         }
-        let missing = Workload::Server.verbs().filter(|(verb, _)| !drawn.contains(verb));
-        assert_eq!(Vec::from_iter(missing.map(|(verb, _)| verb.name())), ["rest"]);
+        let missing = Workload::Server.verbs().filter(|verb| !drawn.contains(verb));
+        assert_eq!(Vec::from_iter(missing.map(Verb::name)), ["rest"]);
     }
 
     #[test]
@@ -696,7 +702,10 @@ mod tests {
         for act in sequels.chain(LAST_COPIES).flat_map(|it| it.split_terminator([',', '|'])).map(str::trim) {
             let (name, whom) = act.split_once(' ').unwrap_or((act, "same"));
             let is_word = ["same", "last", "leader", "follower"].contains(&whom);
-            assert!(if is_word { name } else { act }.parse::<Act>().is_ok(), "{act}");
+            assert!(
+                is_word && Workload::Server.verb(name).is_some() || Workload::Server.parse_act(act).is_ok(),
+                "{act}"
+            );
         }
     }
 

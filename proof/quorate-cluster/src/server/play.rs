@@ -16,10 +16,6 @@ use crate::server::world::{ANSWER_MAX, Haste, World};
 /// Acts in which a leader hands over.
 pub(crate) const HANDOVERS: [Verb; 4] = [Verb::Stop, Verb::StopTwo, Verb::Transfer, Verb::Remove];
 
-/// Acts that hit the present leader if their machine is 0, as most [faults](Verb::is_fault) do.
-pub(crate) const HITS_LEADER: [Verb; 5] =
-    [Verb::Stop, Verb::Kill, Verb::Halt, Verb::PowerFail, Verb::DelayResponses];
-
 /// Acts that may begin another cluster, or change the token of clients.
 pub(crate) const ENDS_CLIENTS: [Verb; 8] = [
     Verb::Restore,
@@ -104,15 +100,10 @@ impl World {
         self.elections.violation.take().map_or(Ok(()), |violation| Err(violation.into()))
     }
 
-    /// Replaces the machine 0 by that of the leader, or by the first one if none leads.
+    /// Replaces the machine 0 by that of the leader, or by the first one if none leads. `diverge` finds the leader itself, after it has healed.
     fn aim(&mut self, mut act: Act) -> Result<Act, Trouble> {
-        let has_victim = act.verb.is_fault()
-            && !matches!(
-                act.verb,
-                Verb::Fix | Verb::ClockRight | Verb::Chain | Verb::Lag | Verb::Mend | Verb::RestartProxies
-            );
         let [first, ..] = &mut act.numbers;
-        if first.is_multiple_of(10) && (has_victim || HITS_LEADER.contains(&act.verb)) {
+        if first.is_multiple_of(10) && act.verb.has_target() && act.verb != Verb::Diverge {
             *first += u64::from(self.leader(0)?.unwrap_or(1));
         }
         Ok(act)
@@ -275,7 +266,7 @@ impl World {
             }
             Verb::Expire => self.expire(number),
             Verb::Renew => self.renew_certificate(number),
-            Verb::Failover => self.fail_over(number == 2, act.numbers[1], act.numbers[2] > 0),
+            Verb::Failover => self.fail_over(act.has("freeze"), act.numbers[1], act.has("idempotency-keys")),
             Verb::Heal => self.heal().map(|()| true),
             verb if divergence::VERBS.contains(&verb) => {
                 Ok(self.backend.is_virtual() && at_once(divergence::perform(self, act))?)

@@ -108,7 +108,7 @@ impl Programs {
 
     /// Plays a sequence. A handover that looks wrong counts only if it does so with longer timeouts too.
     pub(crate) fn play(&self, run: &Run) -> Result<quorate_check::Outcome, String> {
-        let (acts, mut tally) = (super::parse(self.workload, &run.acts)?, Tally::default());
+        let (acts, mut tally) = (self.workload.parse(&run.acts)?, Tally::default());
         let (mut slowness, mut attempts) = (SLOWNESS.into_iter().peekable(), 0);
         loop {
             let mut dir = TempDir::with_prefix("quorate-cluster-").map_err(|error| error.to_string())?;

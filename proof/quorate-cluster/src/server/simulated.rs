@@ -22,7 +22,7 @@ const FULL_LOAD_ACTS_MAX: usize = 6;
 const FULL_LOAD_SEEDS: u64 = 64;
 
 pub(crate) fn simulate(workload: Workload, run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
-    let acts = super::parse(workload, &run.acts).map_err(Trouble::Cannot)?;
+    let acts = workload.parse(&run.acts).map_err(Trouble::Cannot)?;
     let terms = Terms { workload, has_older: false, slowness: 1 };
     let mut world = World::new(terms, Rc::new(Hosts::new(run.seed, workload)), Path::new(ROOT))?;
     let is_full = acts.has(&[Verb::Cramp])

@@ -154,6 +154,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::acts::Workload;
 
     /// Echoes a byte, if it passes in time.
     async fn echo(stream: &mut TcpStream, byte: u8, time: Duration) -> Option<io::Result<u8>> {
@@ -176,14 +177,14 @@ mod tests {
         let gate = proxy.clone().gate(2, (target.ip(), 0).into(), target).await.unwrap();
         let impose = |act: &str, cut| {
             let mut faults = Faults::default();
-            faults.apply(act.parse().unwrap(), &[1, 2, 3]);
+            faults.apply(Workload::Server.parse_act(act).unwrap(), &[1, 2, 3]);
             proxy.impose(&faults, cut);
         };
         for cut in [Cut::Hold, Cut::Lose, Cut::Reset] {
             let mut stream = TcpStream::connect(gate.address).await.unwrap();
             impose("cut 2 3", cut);
             assert_eq!(echo(&mut stream, 1, long).await.unwrap().unwrap(), 1);
-            impose("block 2 1", cut);
+            impose("block from=2 to=1", cut);
             match cut {
                 Cut::Reset => assert!(stream.read_u8().await.is_err()),
                 _ => assert!(echo(&mut stream, 2, short).await.is_none()),
