@@ -16,7 +16,7 @@ use quorate_server::machine::{Command, KeyValue};
 use quorate_check::{Run, Tally};
 
 use self::holders::Holders;
-use crate::promise::{Promise, Trouble, Violation, broken};
+use crate::promise::{Promise, Trouble, Violation, broken, fail};
 use crate::simulation::events;
 
 const ACTS: usize = 14;
@@ -295,10 +295,7 @@ impl Sequence {
             let is_about_dates =
                 |alarm: &Alarm| alarm.kind == AlarmKind::ClockDrift && alarm.text.contains("system clock");
             if alarms.iter().any(is_about_dates) != (offset > 0) {
-                return broken(
-                    Promise::Truth,
-                    format!("the wall clocks differ by {offset} ms, and the alarms are {alarms:?}"),
-                );
+                fail!(Truth, "the wall clocks differ by {offset} ms, and the alarms are {alarms:?}");
             }
         }
         Ok(())

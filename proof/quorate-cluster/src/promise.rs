@@ -58,6 +58,14 @@ pub(crate) enum Trouble {
     Cannot(String),
 }
 
+/// Returns from the function with a broken promise. The other arguments are those of `format!`.
+macro_rules! fail {
+    ($promise:ident, $($what:tt)+) => {
+        return $crate::promise::broken($crate::promise::Promise::$promise, format!($($what)+))
+    };
+}
+pub(crate) use fail;
+
 pub(crate) fn ensure(holds: bool, promise: Promise, what: impl FnOnce() -> String) -> Verdict {
     if holds { Ok(()) } else { Err(Violation(promise, what())) }
 }

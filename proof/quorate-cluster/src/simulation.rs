@@ -25,6 +25,9 @@ use crate::promise::{Promise, Trouble, Violation, broken};
 /// The machine of the operator and of the clients.
 pub(crate) const OPERATOR: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
+/// Number of node ids that [`quorate_node::id_on_machine`] has for each machine.
+pub(crate) const MACHINE_IDS: u64 = 1_000_000;
+
 /// Real time after which a sequence counts as endless.
 const JOB_MAX: Duration = Duration::from_secs(900);
 

@@ -10,7 +10,7 @@ use quorate_server::machine::{
     Command, Comparison, Expect, Expiry, KeyValue, Operation, Response, Transaction,
 };
 
-use crate::promise::{Promise, Verdict, Violation, broken};
+use crate::promise::{Verdict, Violation, fail};
 
 /// Times to live, in seconds. Without short ones, the log has no stamps for long.
 const TTLS: [&[u64]; 3] = [&[3, 7, 20, 300], &[5, 40], &[20, 60]];
@@ -111,19 +111,13 @@ impl Holders {
                 let latest = acknowledged + (*ttl + self.excused - excused).div_f64(least) + DELETION_MAX;
                 if present.iter().any(|id| cluster.read_stale(*id, has_ended)) {
                     if now + EARLY_MAX < sent + ttl.div_f64(greatest) {
-                        return broken(
-                            Promise::Lasts,
-                            format!("{key} was asked for at {sent:.2?}, and is free at {now:.2?}"),
-                        );
+                        fail!(Lasts, "{key} was asked for at {sent:.2?}, and is free at {now:.2?}");
                     }
                     lock.holder = None;
                 } else if now > latest + wake_delay
                     && leader.is_some_and(|(_, since)| now > since + TAKEOVER_MAX)
                 {
-                    return broken(
-                        Promise::Ends,
-                        format!("{key} was taken at {acknowledged:.2?}, and is not free at {now:.2?}"),
-                    );
+                    fail!(Ends, "{key} was taken at {acknowledged:.2?}, and is not free at {now:.2?}");
                 }
             }
             // A key without a holder was taken by a request whose response was lost.
@@ -148,10 +142,7 @@ impl Lock {
         };
         let Some(Some(revision)) = response.get().copied() else { return Ok(false) };
         if now < self.trusted_until {
-            return broken(
-                Promise::Excludes,
-                format!("{} has two holders from {now:.2?} to {:.2?}", self.key, self.trusted_until),
-            );
+            fail!(Excludes, "{} has two holders from {now:.2?} to {:.2?}", self.key, self.trusted_until);
         }
         self.trusted_until = sent + self.ttl.mul_f64(TRUSTED);
         self.holder = Some(Holder { sent, acknowledged: now, excused, revision });

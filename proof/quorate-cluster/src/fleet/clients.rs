@@ -1,7 +1,7 @@
 //! Calls of the fleet. Each runs in the process of its node, and tells the model when it begins and ends.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -46,13 +46,13 @@ impl Clients {
     /// Sends the calls for a node to a new process.
     pub(crate) fn connect(&self, node: Machine) -> mpsc::UnboundedReceiver<Job> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        self.nodes().insert(node, sender);
+        self.nodes.lock().insert(node, sender);
         receiver
     }
 
     /// All nodes that ever ran.
     pub(crate) fn ids(&self) -> Vec<Machine> {
-        self.nodes().keys().copied().collect()
+        self.nodes.lock().keys().copied().collect()
     }
 
     pub(crate) fn in_flight(&self) -> usize {
@@ -74,7 +74,7 @@ impl Clients {
                 drop(counted);
             })
         });
-        let _ = self.nodes().get(&node).map(|jobs| jobs.send(job));
+        let _ = self.nodes.lock().get(&node).map(|jobs| jobs.send(job));
         receiver
     }
 
@@ -178,18 +178,9 @@ impl Clients {
                     }
                 });
             }
-            change_on(
-                &fleet,
-                group,
-                Change::Copy(placement, kib),
-                snapshot.map_or(0, |snapshot| snapshot.index),
-            )
-            .await
+            let index = snapshot.map_or(0, |snapshot| snapshot.index);
+            change_on(&fleet, group, Change::Copy(placement, kib), index).await
         }));
-    }
-
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<Machine, mpsc::UnboundedSender<Job>>> {
-        self.nodes.lock()
     }
 }
 

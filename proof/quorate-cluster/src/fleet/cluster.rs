@@ -10,7 +10,7 @@ use quorate_node::testing::{Process, Random, SimulatedMachine, World};
 use quorate_node::tls::Authority;
 use tokio::time::Instant;
 
-use crate::acts::Act;
+use crate::acts::{Act, Verb};
 use crate::faults::Faults;
 use crate::fleet::MACHINES;
 use crate::fleet::clients::Clients;
@@ -134,7 +134,7 @@ impl<'a> Cluster<'a> {
 
     /// Ends a node permanently.
     pub(crate) fn discard(&mut self, id: Machine) {
-        self.fail_power(id);
+        self.inflict(Verb::PowerFail, id, 0);
         self.nodes.remove(&id);
     }
 
@@ -151,10 +151,9 @@ impl<'a> Cluster<'a> {
             (process, started) = (self.run(id, &node.machine), Instant::now());
         }
         process.resume();
-        self.change(id, |node| {
-            (node.process, node.started, node.is_halted, node.is_stopping) = (process, started, false, false);
-            node.power_failed = has_lost_power.then(Instant::now).or(node.power_failed);
-        });
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        (node.process, node.started, node.is_halted, node.is_stopping) = (process, started, false, false);
+        node.power_failed = has_lost_power.then(Instant::now).or(node.power_failed);
     }
 
     /// Starts a node that should end at once, and returns its error.
@@ -166,7 +165,7 @@ impl<'a> Cluster<'a> {
         ended.ok()??.err()
     }
 
-    pub(crate) fn heal(&mut self) {
+    fn heal(&mut self) {
         record::faults(Faults::heal);
         self.impose();
         for id in self.ids() {
@@ -175,62 +174,53 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    pub(crate) fn kill(&mut self, id: Machine) {
-        self.change(id, |node| node.process.kill());
-    }
-
-    pub(crate) fn stop(&mut self, id: Machine) {
-        self.change(id, |node| node.is_stopping = true);
-        drop(self.clients.call(id, |fleet| async move { fleet.shutdown().await }));
-    }
-
-    pub(crate) fn halt(&mut self, id: Machine) {
-        self.change(id, |node| {
-            node.process.halt();
-            node.is_halted = true;
-        });
-    }
-
-    pub(crate) fn fail_power(&mut self, id: Machine) {
-        self.change(id, |node| {
-            node.machine.fail_power();
-            node.power_failed = Some(Instant::now());
-        });
-    }
-
     /// The last power failure of a machine that is still part of the cluster.
     pub(crate) fn last_power_failure(&self) -> Option<Instant> {
         self.nodes.values().filter_map(|node| node.power_failed).max()
     }
 
-    pub(crate) fn fail_power_after(&mut self, id: Machine, changes: u64) {
-        self.change(id, |node| {
-            node.machine.fail_power_after(Some(changes));
-            node.loses_power = true;
-        });
-    }
-
-    /// Performs one of the faults that all workloads have.
-    pub(crate) fn inflict(&mut self, act: Act) {
+    /// Begins or ends a fault.
+    pub(crate) fn inflict(&mut self, verb: Verb, id: Machine, number: u64) {
         let all = self.ids();
-        record::faults(|faults| faults.apply(act, &all));
-        self.impose();
+        match (verb, self.nodes.get_mut(&id)) {
+            (Verb::Start, _) => self.start(id),
+            (Verb::Heal, _) => self.heal(),
+            (Verb::Kill, Some(node)) => node.process.kill(),
+            (Verb::Stop, Some(node)) => {
+                node.is_stopping = true;
+                drop(self.clients.call(id, |fleet| async move { fleet.shutdown().await }));
+            }
+            (Verb::Halt, Some(node)) => {
+                node.process.halt();
+                node.is_halted = true;
+            }
+            (Verb::PowerFail, Some(node)) => {
+                node.machine.fail_power();
+                node.power_failed = Some(Instant::now());
+            }
+            (Verb::PowerFailAt, Some(node)) => {
+                node.machine.fail_power_after(Some(number - 1));
+                node.loses_power = true;
+            }
+            (Verb::PowerFailAll, _) => all.into_iter().for_each(|id| self.inflict(Verb::PowerFail, id, 0)),
+            (Verb::ClockRate, Some(node)) => {
+                node.machine.set_clock_rate((number * 10).try_into().unwrap_or(u32::MAX))
+            }
+            (Verb::Fill, Some(node)) => {
+                node.machine.disk(DATA).set_capacity(Some(0));
+                node.is_full = true;
+            }
+            _ if verb.is_fault() => {
+                record::faults(|faults| faults.apply(Act::new(verb, &[id, number]), &all));
+                self.impose();
+            }
+            _ => {}
+        }
     }
 
     pub(crate) async fn interrupt(&mut self, act: Act) {
         simulation::interrupt(self.world, act, &self.ids()).await;
         self.impose();
-    }
-
-    pub(crate) fn set_clock_rate(&mut self, id: Machine, permille: u64) {
-        self.change(id, |node| node.machine.set_clock_rate(permille.try_into().unwrap_or(u32::MAX)));
-    }
-
-    pub(crate) fn fill(&mut self, id: Machine) {
-        self.change(id, |node| {
-            node.machine.disk(DATA).set_capacity(Some(0));
-            node.is_full = true;
-        });
     }
 
     /// Shrinks a sound disk so that this many bytes are free.
@@ -306,18 +296,11 @@ impl<'a> Cluster<'a> {
     }
 
     fn mend(&mut self, id: Machine) {
-        self.change(id, |node| {
-            node.machine.fail_power_after(None);
-            node.machine.set_clock_rate(1000);
-            node.machine.disk(DATA).set_capacity(Some(DISK_BYTES));
-            (node.loses_power, node.is_full) = (false, false);
-        });
-    }
-
-    fn change(&mut self, id: Machine, change: impl FnOnce(&mut Node)) {
-        if let Some(node) = self.nodes.get_mut(&id) {
-            change(node);
-        }
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.machine.fail_power_after(None);
+        node.machine.set_clock_rate(1000);
+        node.machine.disk(DATA).set_capacity(Some(DISK_BYTES));
+        (node.loses_power, node.is_full) = (false, false);
     }
 
     fn run(&self, id: Machine, machine: &SimulatedMachine) -> Process {

@@ -6,10 +6,11 @@
 use quorate_check::rng::SeededRng;
 use quorate_node::testing::Random;
 
-use crate::acts::{Act, Acts, Verb};
+use crate::acts::{Act, Acts, Verb, Workload};
 use crate::divergence::{self, application::EXTENDED};
 use crate::faults;
 use crate::fleet::balance;
+use crate::fleet::play::pick;
 
 /// The ids of ordinary groups begin at 1, and end here at most. They are few, so that acts meet.
 const GROUPS_MAX: u64 = 6;
@@ -92,29 +93,19 @@ impl Draw {
         match self.random.below(3) {
             0 => {
                 let ms = 750 + self.random.below(150);
-                self.add(Verb::Isolate, &[leader]);
-                self.add(Verb::Pass, &[ms]);
-                self.add(Verb::Lease, &[leader, group]);
-                self.add(Verb::Serve, &[]);
+                self.script(&format!("isolate {leader}, pass {ms}ms, lease node={leader} group={group}"));
+                self.script("serve");
             }
             1 => {
                 self.add_one_of([Verb::Halt, Verb::PowerFail], &[leader]);
-                self.add(Verb::Serve, &[3000]);
+                self.script("serve within=3000ms");
             }
             // A halted follower keeps its link to the leader, and votes for another one when it continues.
             _ => {
                 let ms = 10 + self.random.below(50);
-                self.add(Verb::Cut, &[first, leader]);
-                self.add(Verb::Pass, &[2000]);
-                for (verb, node, ms) in
-                    [(Verb::Halt, leader, 20), (Verb::Halt, second, 1200), (Verb::Start, second, ms)]
-                {
-                    self.add(verb, &[node]);
-                    self.add(Verb::Pass, &[ms]);
-                }
-                self.add(Verb::Start, &[leader]);
-                self.add(Verb::FleetWrite, &[first, group]);
-                self.add(Verb::Wait, &[]);
+                self.script(&format!("cut {first} {leader}, pass 2000ms, halt {leader}, pass 20ms"));
+                self.script(&format!("halt {second}, pass 1200ms, start {second}, pass {ms}ms"));
+                self.script(&format!("start {leader}, write node={first} group={group}, wait"));
             }
         }
         self.add(Verb::Heal, &[]);
@@ -155,8 +146,7 @@ impl Draw {
         }
         if self.chance(4) {
             // A hung disk, or a lost quorum, is noticed only after two election timeouts.
-            self.add(Verb::Pass, &[2200]);
-            self.add(Verb::Serve, &[]);
+            self.script("pass 2200ms, serve");
         }
         if self.chance(2) {
             self.changes();
@@ -248,25 +238,19 @@ impl Draw {
 
     fn health_problem(&mut self) {
         let (node, poisoned, bloated) = (self.node(), self.group(), self.group());
-        self.add(Verb::Check, &[]);
-        self.add(Verb::Poison, &[node, poisoned]);
-        self.add(Verb::Burst, &[poisoned, 10]);
-        self.add(Verb::Bloat, &[bloated]);
-        self.add(Verb::Prompt, &[]);
-        self.add(Verb::Serve, &[]);
+        self.script(&format!("check, poison node={node} group={poisoned}"));
+        self.script(&format!("burst group={poisoned} commands=10, bloat group={bloated}, prompt, serve"));
     }
 
     fn move_onto_dead_node(&mut self) {
         let (dead, group) = (self.node(), self.group());
         let others = self.nodes.iter().filter(|node| **node != dead).fold(0, |all, node| all * 10 + node);
-        self.add(Verb::Check, &[]);
-        self.add(Verb::Kill, &[dead]);
+        self.script(&format!("check, kill {dead}"));
         self.add(Verb::Place, &[group, others % 10 * 10 + dead]);
         self.add(Verb::Wait, &[]);
         self.add(Verb::Place, &[group, others]);
         self.pass();
-        self.add(Verb::Serve, &[]);
-        self.add(Verb::Heal, &[]);
+        self.script("serve, heal");
     }
 
     /// A move waits for a halted node, and is replaced by another one. One voter does not learn that from the catalog.
@@ -279,15 +263,12 @@ impl Draw {
         let both = other * 10 + outdated;
         let (voters, leader, next) = self.random.pick([(outdated, outdated, other), (both, other, both)]);
         self.add(Verb::Place, &[group, voters, 0, leader]);
-        self.add(Verb::Check, &[]);
-        self.add(Verb::Halt, &[halted]);
+        self.script(&format!("check, halt {halted}"));
         self.add(Verb::Place, &[group, voters * 10 + halted, 0, leader]);
-        self.add(Verb::Pass, &[200]);
-        self.add(Verb::Block, &[catalog, outdated]);
+        self.script(&format!("pass 200ms, block from={catalog} to={outdated}"));
         self.add(Verb::Place, &[group, next, 0, next % 10]);
         let ms = self.random.pick([100, 4000]);
-        self.add(Verb::Pass, &[ms]);
-        self.add(Verb::Start, &[halted]);
+        self.script(&format!("pass {ms}ms, start {halted}"));
         self.pass();
         self.add(Verb::Check, &[]);
     }
@@ -298,9 +279,7 @@ impl Draw {
         let second = if self.chance(4) { self.other(node) } else { 0 };
         self.add(Verb::Check, &[]);
         self.add(Verb::Create, &[group, second * 10 + node]);
-        self.add(Verb::Wait, &[]);
-        self.add(Verb::Slow, &[node, sync_ms]);
-        self.add(Verb::Burst, &[group, 10]);
+        self.script(&format!("wait, slow {node} sync={sync_ms}ms, burst group={group} commands=10"));
         self.pass();
         self.add(Verb::PowerFailAll, &[]);
     }
@@ -310,8 +289,7 @@ impl Draw {
         self.add(Verb::Crowd, &[30, voters, leader]);
         self.add(Verb::Rest, &[]);
         self.fault(leader);
-        self.add(Verb::Serve, &[]);
-        self.add(Verb::Heal, &[]);
+        self.script("serve, heal");
     }
 
     fn place(&mut self, verb: Verb, group: u64) {
@@ -338,7 +316,7 @@ impl Draw {
     }
 
     fn node(&mut self) -> u64 {
-        self.nodes.get(self.random.below(self.nodes.len() as u64) as usize).copied().unwrap_or(1)
+        pick(&mut self.random, &self.nodes)
     }
 
     fn other(&mut self, node: u64) -> u64 {
@@ -363,6 +341,12 @@ impl Draw {
 
     fn add_one_of<const N: usize>(&mut self, verbs: [Verb; N], numbers: &[u64]) {
         self.acts.push(Act::new(self.random.pick(verbs), numbers));
+    }
+
+    /// Adds acts that are written as in a fixed case.
+    #[expect(clippy::expect_used, reason = "the scripts are part of this file, whose test draws them")]
+    fn script(&mut self, acts: &str) {
+        self.acts.extend(acts.split(", ").map(|act| Workload::Fleet.parse_act(act).expect("a valid act")));
     }
 
     fn add(&mut self, verb: Verb, numbers: &[u64]) {
@@ -404,7 +388,7 @@ impl Draw {
             16 if flag > 0 => self.add(Verb::Rot, &[node]),
             16 => self.add(Verb::SlowDrop, &[group]),
             19 => self.add(Verb::Wipe, &[node]),
-            20 => self.add(Verb::Roll, &[1]),
+            20 => self.script("roll wipe"),
             21..24 => {
                 let ms = self.random.pick([300, 3000, 6000]);
                 let ms = ms / 2 + self.random.below(ms / 2);
@@ -443,8 +427,7 @@ impl Draw {
         self.add(Verb::Check, &[]);
         let [silent, removed] = self.lead(leader, group);
         self.add_one_of([Verb::Kill, Verb::Halt, Verb::Isolate], &[silent]);
-        self.add(Verb::Pass, &[ms]);
-        self.add(Verb::Decommission, &[removed]);
+        self.script(&format!("pass {ms}ms, decommission {removed}"));
     }
 
     fn lose(&mut self, node: u64, replaces_first: u64) {
@@ -465,14 +448,8 @@ impl Draw {
     fn no_files(&mut self, leader: u64, group: u64) {
         let [follower, _] = self.lead(leader, group);
         // After a restart, the leader could not even note the follower's start, and would not get as far as its groups.
-        self.add(Verb::Halt, &[follower]);
-        self.add(Verb::Pass, &[1500]);
-        self.add(Verb::Burst, &[group, 60]);
-        self.add(Verb::Wait, &[]);
-        self.add(Verb::NoFiles, &[leader]);
-        self.add(Verb::Start, &[follower]);
-        self.add(Verb::Pass, &[1000]);
-        self.add(Verb::Check, &[]);
+        self.script(&format!("halt {follower}, pass 1500ms, burst group={group} commands=60, wait"));
+        self.script(&format!("no-files {leader}, start {follower}, pass 1000ms, check"));
     }
 
     fn failover(&mut self) {
@@ -485,8 +462,7 @@ impl Draw {
     fn lead(&mut self, leader: u64, group: u64) -> [u64; 2] {
         let first = self.other(leader);
         let second = self.nodes.iter().copied().find(|node| ![leader, first].contains(node)).unwrap_or(first);
-        self.add(Verb::Place, &[group, leader * 100 + first * 10 + second, 0, leader]);
-        self.add(Verb::Check, &[]);
+        self.script(&format!("place group={group} voters={leader}+{first}+{second} leader={leader}, check"));
         [first, second]
     }
 
@@ -519,8 +495,7 @@ impl Draw {
             self.add(Verb::Stall, &[]);
         } else if self.chance(4) {
             let (node, group) = (self.node(), balance::FIRST + self.random.below(groups));
-            self.add(Verb::Drain, &[node]);
-            self.add(Verb::Fatal, &[group]);
+            self.script(&format!("drain {node}, fatal group={group}"));
             self.attempt_skip(group);
             self.add(Verb::Check, &[]);
         }
@@ -579,8 +554,8 @@ impl Draw {
         if self.chance(3) {
             // With more replicas, each reason for a refusal would hide the others.
             let learner = self.other(victim);
-            self.add(Verb::Place, &[group, victim, learner]);
-            self.add(Verb::FleetSkipWrong, &[group]);
+            self.script(&format!("place group={group} voters={victim} learners={learner}"));
+            self.script(&format!("skip-wrong group={group}"));
         }
     }
 
@@ -592,8 +567,7 @@ impl Draw {
         if is_early {
             self.fault(victim);
         }
-        self.add(Verb::Skip, &[group, caller]);
-        self.add(Verb::Pass, &[during]);
+        self.script(&format!("skip group={group} node={caller}, pass {during}ms"));
         if !is_early {
             self.fault(victim);
         }
@@ -606,8 +580,7 @@ impl Draw {
     /// Faults meet two attempts at an import. The next check completes it.
     fn import(&mut self) {
         let [voters, ..] = self.placement();
-        self.add(Verb::Heal, &[]);
-        self.add(Verb::Clients, &[]);
+        self.script("heal, clients");
         for _ in 0..2 {
             let (victim, ms) = (self.node(), self.random.below(120));
             if self.chance(3) {
@@ -616,11 +589,10 @@ impl Draw {
             self.add(Verb::Import, &[voters]);
             self.add(Verb::Pass, &[ms]);
             if self.chance(3) {
-                self.add(Verb::PowerFailAll, &[]);
-                self.add(Verb::Heal, &[]);
+                self.script("power-fail-all, heal");
             }
             self.fault(victim);
-            self.add(Verb::Pass, &[2000]);
+            self.script("pass 2000ms");
         }
         if self.chance(3) {
             self.operation();
@@ -630,16 +602,14 @@ impl Draw {
     /// Timers run while one clock goes wrong, and another fault may hit any node.
     fn timers(&mut self) {
         let (wrong, victim, group) = (self.node(), self.node(), self.group());
-        self.add(Verb::Heal, &[]);
-        self.add(Verb::Ticket, &[victim, group]);
+        self.script(&format!("heal, ticket node={victim} group={group}"));
         self.pass();
         self.wrong_clock(wrong);
         self.add(Verb::Ticket, &[wrong, group]);
         self.changes();
         self.fault(victim);
         for node in self.nodes.clone() {
-            self.add(Verb::Ticket, &[node, group]);
-            self.add(Verb::Pass, &[700]);
+            self.script(&format!("ticket node={node} group={group}, pass 700ms"));
         }
     }
 
@@ -654,7 +624,6 @@ impl Draw {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::acts::Workload;
 
     #[test]
     fn seeds_draw_all_acts_but_those_that_others_include() {

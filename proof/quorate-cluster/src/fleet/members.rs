@@ -158,9 +158,7 @@ impl Play<'_> {
         let groups = settled_groups();
         for machine in machines {
             self.fault(Verb::Stop, machine, 0);
-            let has_stopped =
-                async || unless(!self.cluster.is_alive(machine), || "it does not stop".to_owned());
-            until(Promise::Runs, has_stopped).await?;
+            self.until_ended(machine).await?;
             // This also leaves the machine behind in each group.
             self.serve(0).await?;
             if wipes {
@@ -186,6 +184,11 @@ impl Play<'_> {
             until(Promise::Moves, async || answer(self.cluster.clients.call(at, replace)).await).await?;
         }
         Ok(())
+    }
+
+    pub(crate) async fn until_ended(&self, machine: Machine) -> Verdict {
+        let has_ended = async || unless(!self.cluster.is_alive(machine), || format!("node {machine} runs"));
+        until(Promise::Runs, has_ended).await
     }
 
     pub(crate) async fn until_member(&self, machine: Machine) -> Verdict {

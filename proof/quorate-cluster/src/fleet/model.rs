@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_node::fleet::{GroupId, Placement};
 use serde::{Deserialize, Serialize};
 
-use crate::promise::{Promise, Verdict, Violation, ensure};
+use crate::promise::{Promise, Verdict, ensure, fail};
 
 /// A state of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,10 +122,7 @@ impl Model {
         })?;
         let is_new = !self.commands.contains_key(&id);
         let Some(first) = *self.commands.entry(id).or_insert(Some(after)) else {
-            return Err(Violation(
-                Promise::Rejected,
-                format!("command {id} was refused, and gives {after:?}"),
-            ));
+            fail!(Rejected, "command {id} was refused, and gives {after:?}");
         };
         ensure(first == after, Promise::Once, || format!("command {id} gives {first:?} and {after:?}"))?;
         let known = self.group(group);

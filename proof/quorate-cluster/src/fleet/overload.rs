@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use quorate_node::fleet::{GroupId, Placement};
 use tokio::time::{Instant, sleep};
 
-use crate::acts::{Act, Verb};
+use crate::acts::Verb;
 use crate::fleet::checks::{settled_groups, unless, until};
 use crate::fleet::ledger::SLOW_TO_DROP;
 use crate::fleet::model::Change;
@@ -52,7 +52,7 @@ impl Play<'_> {
         let (elections_before, _) = self.elections_and_leaders(victim).await;
 
         for machine in self.cluster.ids() {
-            self.cluster.inflict(Act::new(Verb::Throttle, &[machine, step_time.as_micros() as u64]));
+            self.cluster.inflict(Verb::Throttle, machine, step_time.as_micros() as u64);
         }
         let (end, begun) = (self.random.pick([Verb::Kill, Verb::PowerFail]), Instant::now());
         self.fault(end, victim, 0);

@@ -220,20 +220,7 @@ impl Play<'_> {
         }
         self.is_calm = false;
         self.balance.is_disturbed |= verb != Verb::Heal;
-        let (all, cluster) = (self.cluster.ids(), &mut self.cluster);
-        match verb {
-            Verb::Kill => cluster.kill(node),
-            Verb::Stop => cluster.stop(node),
-            Verb::Start => cluster.start(node),
-            Verb::Halt => cluster.halt(node),
-            Verb::PowerFail => cluster.fail_power(node),
-            Verb::PowerFailAt => cluster.fail_power_after(node, number - 1),
-            Verb::PowerFailAll => all.into_iter().for_each(|each| cluster.fail_power(each)),
-            Verb::ClockRate => cluster.set_clock_rate(node, number * 10),
-            Verb::Fill => cluster.fill(node),
-            Verb::Heal => cluster.heal(),
-            _ => cluster.inflict(Act::new(verb, &[node, number])),
-        }
+        self.cluster.inflict(verb, node, number);
     }
 
     pub(crate) async fn wait(&self) {

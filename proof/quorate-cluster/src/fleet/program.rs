@@ -16,14 +16,11 @@ use crate::divergence::VERIFY_EVERY;
 use crate::fleet::clients::Job;
 use crate::fleet::ledger::Ledger;
 use crate::fleet::record::{self, count};
-use crate::simulation::address;
+use crate::simulation::{MACHINE_IDS, address};
 
 pub(crate) const DATA: &str = "/data";
 /// Time limit of commands and reads. It is short, so that many end during a fault.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of ids that [`id_on_machine`] has for each machine.
-const MACHINE_IDS: NodeId = 1_000_000;
-
 /// The number of a machine, from 1 to 9.
 pub(crate) type Machine = u64;
 

@@ -76,7 +76,7 @@ impl Play<'_> {
         let superseded = self.stored_views(late, &lost).await?;
         let endangered = self.fail_after_commands(&lost).await?;
         self.vacate(lost);
-        early.into_iter().chain([survivor]).for_each(|machine| self.cluster.kill(machine));
+        early.into_iter().chain([survivor]).for_each(|machine| self.cluster.inflict(Verb::Kill, machine, 0));
         let recovered = self.cluster.offline(survivor, || fleet::recover::<Ledger>(DATA, &[], 0))?;
         self.cluster.start(survivor);
         if let Some(early) = early {

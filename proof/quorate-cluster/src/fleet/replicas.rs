@@ -11,12 +11,12 @@ use quorate_node::{AlarmKind, Refilled, Verification};
 use crate::acts::Verb;
 use crate::divergence::Replicas;
 use crate::divergence::application::{Mark, STAIN};
-use crate::fleet::checks::{answer, settled_groups, unless, until};
+use crate::fleet::checks::{answer, settled_groups};
 use crate::fleet::ledger::{Ledger, Load};
 use crate::fleet::play::Play;
 use crate::fleet::program::{DATA, id_of};
 use crate::fleet::record;
-use crate::promise::{Promise, Trouble};
+use crate::promise::Trouble;
 use crate::simulation::below;
 
 impl Replicas for Play<'_> {
@@ -46,8 +46,7 @@ impl Replicas for Play<'_> {
     async fn end(&mut self, machine: u64, is_orderly: bool) -> Result<(), Trouble> {
         self.launch(machine).await?;
         self.fault(if is_orderly { Verb::Stop } else { Verb::Kill }, machine, 0);
-        let has_ended = async || unless(!self.cluster.is_alive(machine), || format!("node {machine} runs"));
-        Ok(until(Promise::Runs, has_ended).await?)
+        Ok(self.until_ended(machine).await?)
     }
 
     async fn launch(&mut self, machine: u64) -> Result<(), Trouble> {

@@ -3,7 +3,7 @@
 use quorate_check::revisions::{Change, Operation, Request, Response};
 use serde_json::Value;
 
-use crate::promise::{Promise, Trouble, broken};
+use crate::promise::{Trouble, fail};
 use crate::server::http;
 use crate::server::model::ClusterId;
 use crate::server::network::Pending;
@@ -64,28 +64,25 @@ impl World {
     /// Closes the stream, and records its changes. With `may_break`, the client may have lost the connection at an earlier event.
     fn collect_changes(&mut self, may_break: bool) -> Result<(), Trouble> {
         let Some(mut follower) = self.store.follower.take() else { return Ok(()) };
-        let received = follower.stream.take().map(|stream| stream()).unwrap_or_default();
-        let text = String::from_utf8_lossy(&received);
-        let complete = text.rsplit_once("\n\n").map_or("", |(complete, _)| complete);
-        let events: Vec<&str> = complete.split("\n\n").collect();
-        let changes = (1..).zip(&events).filter(|(_, event)| field(event, "event: ") == Some("change"));
+        let events = http::events(&follower.stream.take().map(|stream| stream()).unwrap_or_default());
+        let changes = (1..).zip(&events).filter(|(_, event)| event.change.is_some());
         let mut rng = self.rng(&follower.cluster);
         let end = rng.pick(&changes.map(|(end, _)| end).collect::<Vec<usize>>()).copied();
         let (after, mut changes) = (follower.after, std::mem::take(&mut follower.partial));
         for event in events.iter().take(end.filter(|_| may_break && rng.chance(2, 3)).unwrap_or(usize::MAX)) {
-            if field(event, "event: ") == Some("change") {
-                let change = change_of(
-                    &field(event, "data: ").and_then(|data| data.parse().ok()).unwrap_or_default(),
-                )?;
+            if let Some(data) = &event.change {
+                let change = change_of(data)?;
                 if change.revision <= follower.after && !self.model.is_given_up(&follower.cluster) {
-                    let what =
-                        format!("a watch was complete up to {}, and then reports {change:?}", follower.after);
-                    return broken(Promise::Watches, what);
+                    fail!(
+                        Watches,
+                        "a watch was complete up to {}, and then reports {change:?}",
+                        follower.after
+                    );
                 }
                 changes.push(change);
             }
             // An id in the middle of a revision begins with the revision before.
-            if let Some(id) = field(event, "id: ")
+            if let Some(id) = &event.id
                 && let Some(Ok(revision)) = id.split('-').next().map(str::parse)
             {
                 (follower.after, follower.id) = (follower.after.max(revision), id.to_owned());
@@ -101,10 +98,6 @@ impl World {
         self.store.follower = Some(follower);
         Ok(())
     }
-}
-
-fn field<'a>(event: &'a str, name: &str) -> Option<&'a str> {
-    event.lines().find_map(|line| line.strip_prefix(name))
 }
 
 fn change_of(data: &Value) -> Result<Change, Trouble> {

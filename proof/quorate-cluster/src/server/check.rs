@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::promise::{Promise, Trouble, broken};
+use crate::promise::{Promise, Trouble, broken, fail};
 use crate::server::machine::FreeSpace;
 use crate::server::model::Uid;
 use crate::server::observe::Report;
@@ -175,7 +175,7 @@ impl World {
         if self.is_among(number, &serving) {
             return Some(Promise::Serves);
         }
-        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let uid = self.uid(number);
         // Its other values must stay usable.
         if self.model.is_alone_with_rot(&uid) && self.machine(number).is_healthy(FreeSpace::Plenty) {
             return Some(Promise::Serves);
@@ -189,8 +189,7 @@ impl World {
     fn late_truth(&mut self) -> Result<Late, Trouble> {
         for number in self.awake() {
             let must_answer = self.must_answer(number).is_some();
-            let is_ready =
-                self.ask(number, "GET", "/readyz", "", ANSWER_MAX).is_ok_and(|it| it.status == 200);
+            let is_ready = self.get(number, "/readyz").is_ok_and(|it| it.status == 200);
             let report = self.report(number)?;
             if let Some(report) = report.as_ref().filter(|_| is_ready && self.disk(number).is_log_only) {
                 self.note_caught_up(report);
@@ -212,11 +211,11 @@ impl World {
     }
 
     fn has_metrics(&mut self, number: u8) -> Result<bool, Trouble> {
-        let Ok(metrics) = self.ask(number, "GET", "/metrics", "", ANSWER_MAX) else { return Ok(false) };
+        let Ok(metrics) = self.get(number, "/metrics") else { return Ok(false) };
         // The sender repeats such a message on a new stream, so no client would notice. Only a proxy between processes loses bytes.
         let is_intact = metrics.text.contains("\nquorate_malformed_messages_total 0\n");
         if metrics.status == 200 && !is_intact && self.backend.is_virtual() {
-            return broken(Promise::Intact, format!("machine {number} has received a malformed message"));
+            fail!(Intact, "machine {number} has received a malformed message");
         }
         Ok(metrics.status == 200)
     }
@@ -267,7 +266,7 @@ impl World {
     /// What a leader promises, although too few voters run with a disk that works.
     fn false_hope(&mut self, number: u8, report: &Report) -> Option<String> {
         let cluster = report.cluster.as_ref().filter(|_| report.leads())?;
-        let answer = self.ask(number, "GET", "/v1/quorum", "", ANSWER_MAX).ok()?;
+        let answer = self.get(number, "/v1/quorum").ok()?;
         let claims = |name| answer.body.get(name).and_then(Value::as_bool) == Some(true);
         let is_late = report.alarms.iter().any(|(kind, _)| kind == "membership_change");
         if self.is_calm(&report.uid) && !is_late && lacks_rule(&answer.body) {
@@ -334,10 +333,7 @@ impl World {
             self.ensure_not_interrupted()?;
             let Some(report) = self.report(number)? else { break };
             if report.leads() && has_followed {
-                return broken(
-                    Promise::HandsOver,
-                    format!("machine {number} is not fit, and got the leadership back"),
-                );
+                fail!(HandsOver, "machine {number} is not fit, and got the leadership back");
             }
             has_followed |= !report.leads();
             self.backend.sleep(PREFERRED_PAUSE);

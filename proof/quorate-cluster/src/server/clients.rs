@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::acts::Workload;
-use crate::promise::{Promise, Trouble, broken};
-use crate::server::http::{Request, Response, Silence};
+use crate::promise::{Promise, Trouble, broken, fail};
+use crate::server::http::{Request, Response, Silence, events};
 use crate::server::model::{ClusterId, Writes};
 use crate::server::network::Pending;
 use crate::server::store::{JSON, Wire, fast, wire};
@@ -152,9 +152,10 @@ impl World {
                     self.model.acknowledged(&cluster, &key, revision)?;
                 }
                 Some((status @ (200 | 412), _)) if !self.model.is_given_up(&cluster) => {
-                    let what =
-                        format!("{key} has revision {revision}, and `{condition}` has the status {status}");
-                    return broken(Promise::Conditions, what);
+                    fail!(
+                        Conditions,
+                        "{key} has revision {revision}, and `{condition}` has the status {status}"
+                    );
                 }
                 _ => {
                     if is_met {
@@ -179,7 +180,7 @@ impl World {
             self.bulk += 1;
             let (path, value) =
                 (format!("/v1/kv/b{}", self.bulk), String::from_utf8(letters()).unwrap_or_default());
-            self.ask(number, "PUT", &path, &value, BULK_MAX).is_ok_and(|answer| answer.status == 200)
+            self.send(number, ("PUT", &path, &value), "", BULK_MAX).is_ok_and(|answer| answer.status == 200)
         })
     }
 
@@ -307,17 +308,10 @@ impl World {
     /// Ends the watch, and checks what it has got. Returns its cluster, and the revision up to which it claims to be complete.
     pub(crate) fn end_watch(&mut self) -> Result<Option<(ClusterId, u64)>, Trouble> {
         let Some(Watch { stream, cluster, after }) = self.watch.take() else { return Ok(None) };
-        let (text, mut changes, mut until) =
-            (String::from_utf8_lossy(&stream()).into_owned(), Vec::new(), after);
-        let complete = text.rsplit_once("\n\n").map_or("", |(complete, _)| complete);
-        for event in complete.split("\n\n") {
-            let field = |name| event.lines().find_map(|line| line.strip_prefix(name));
-            if field("event: ") == Some("change") {
-                changes
-                    .push(pair_of(&field("data: ").and_then(|data| data.parse().ok()).unwrap_or_default())?);
-            }
-            until = field("id: ").and_then(|id| id.parse().ok()).unwrap_or(until);
-        }
+        let events = events(&stream());
+        let changes = events.iter().flat_map(|event| &event.change).map(pair_of);
+        let changes = changes.collect::<Result<Vec<_>, _>>()?;
+        let until = events.iter().rev().find_map(|event| event.id.as_ref()?.parse().ok()).unwrap_or(after);
         self.tally.add("changes that watches reported", changes.len() as u64);
         self.model.watched(&cluster, after..=until, &changes)?;
         Ok(Some((cluster, until)))

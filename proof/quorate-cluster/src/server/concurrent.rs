@@ -140,7 +140,7 @@ impl World {
     }
 
     fn may_be_foreign(&mut self, number: u8, cluster: &ClusterId) -> bool {
-        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let uid = self.uid(number);
         let is_member = self.model.directory(&uid).cluster.as_ref() == Some(cluster);
         self.model.clusters() > 1 && self.machine(number).has_data() && !is_member
     }

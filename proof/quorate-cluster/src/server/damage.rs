@@ -88,10 +88,11 @@ impl World {
             return Ok(false);
         };
         let (value, path) = (value_of(&key), format!("/v1/kv/{key}"));
-        let is_stored =
-            self.ask(number, "PUT", &path, &value, ANSWER_MAX).is_ok_and(|answer| answer.status == 200)
-                && self.ask(number, "GET", &path, "", ANSWER_MAX).is_ok_and(|answer| answer.status == 200)
-                && self.post(number, "/v1/admin/snapshot", "{}");
+        let is_stored = self
+            .send(number, ("PUT", &path, &value), "", ANSWER_MAX)
+            .is_ok_and(|answer| answer.status == 200)
+            && self.get(number, &path).is_ok_and(|answer| answer.status == 200)
+            && self.post(number, "/v1/admin/snapshot", "{}");
         // Large states take too long to search.
         let files = self.machine(number).state_files().into_iter();
         for (file, _) in files.filter(|(_, size)| is_stored && *size < SEARCHED_BYTES_MAX) {
@@ -110,15 +111,15 @@ impl World {
 
     /// A client reads the damaged value of a machine, which must not be wrong, and writes it again.
     pub(crate) fn touch(&mut self, number: u8) -> Result<bool, Trouble> {
-        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let uid = self.uid(number);
         let Some(key) = self.model.directory(&uid).rotten else { return Ok(false) };
         self.read_rotten(number, &key)?;
-        Ok(self.ask(number, "PUT", &format!("/v1/kv/{key}"), &value_of(&key), ANSWER_MAX).is_ok())
+        Ok(self.send(number, ("PUT", &format!("/v1/kv/{key}"), &value_of(&key)), "", ANSWER_MAX).is_ok())
     }
 
     /// Returns whether a machine has the right value of a key that was damaged.
     pub(crate) fn read_rotten(&mut self, number: u8, key: &str) -> Result<bool, Trouble> {
-        match self.ask(number, "GET", &format!("/v1/kv/{key}?stale=true"), "", ANSWER_MAX) {
+        match self.get(number, &format!("/v1/kv/{key}?stale=true")) {
             Ok(Response { status: 200, text, .. }) if text != value_of(key) => {
                 broken(Promise::Kept, format!("machine {number} returns a damaged value of {key}"))
             }
@@ -129,7 +130,7 @@ impl World {
     /// Whether a node repairs itself if a folder is removed: it knows other voters and its last vote.
     fn can_heal(&mut self, number: u8, part: Part) -> bool {
         let data = self.machine(number).data();
-        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let uid = self.uid(number);
         let before = self.model.directory(&uid);
         // A log-only voter has no state to give.
         let has_others =

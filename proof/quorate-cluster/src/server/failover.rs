@@ -115,7 +115,7 @@ impl World {
         self.backend.sleep(wait);
         self.count_elections()?;
         let Some(leader) = self.lasting_leader() else { return Ok(None) };
-        let uid = self.disk(leader).uid.clone().unwrap_or_default();
+        let uid = self.uid(leader);
         let can_elect =
             self.model.quorums(&self.newest).iter().all(|it| it.can_elect(&|other| *other != uid));
         Ok((can_elect && self.is_calm(&uid)).then_some(leader))
@@ -125,7 +125,7 @@ impl World {
     fn use_first_key(&mut self, number: u8) -> Result<bool, Trouble> {
         let key = format!("k{}", self.next());
         let request = self.probing_write(number, &key, true);
-        let answer = Response::of(self.backend.network().exchange(&request));
+        let answer = self.backend.network().exchange(&request);
         self.judge_write(&self.newest.clone(), &key, &answer)?;
         Ok(answer.is_ok_and(|it| it.status == 200))
     }

@@ -9,7 +9,7 @@ use crate::server::MACHINES;
 use crate::server::backend::{PLENTY_BYTES, Signal};
 use crate::server::machine::FreeSpace;
 use crate::server::network::Network;
-use crate::server::world::{ANSWER_MAX, Disk, World};
+use crate::server::world::{Disk, World};
 use crate::simulation;
 
 /// Free space that the guide asks for beside an eighth of a state on disk, and some for the log.
@@ -160,7 +160,7 @@ impl World {
     }
 
     fn days_left(&mut self, number: u8) -> Option<f64> {
-        let metrics = self.ask(number, "GET", "/metrics", "", ANSWER_MAX).ok()?;
+        let metrics = self.get(number, "/metrics").ok()?;
         let days =
             |line: &str| line.strip_prefix("quorate_certificate_days_left{usage=\"members\"} ")?.parse().ok();
         metrics.text.lines().find_map(days)

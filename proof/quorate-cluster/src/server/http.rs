@@ -45,6 +45,26 @@ pub(crate) enum Silence {
     Unanswered,
 }
 
+/// An event of a watch.
+pub(crate) struct Event {
+    pub(crate) id: Option<String>,
+    pub(crate) change: Option<Value>,
+}
+
+/// The complete events in what a watch has received.
+pub(crate) fn events(received: &[u8]) -> Vec<Event> {
+    let event = |event: &str| {
+        let field = |name| event.lines().find_map(|line| line.strip_prefix(name));
+        let data = || field("data: ").and_then(|data| data.parse().ok()).unwrap_or_default();
+        Event {
+            id: field("id: ").map(str::to_owned),
+            change: (field("event: ") == Some("change")).then(data),
+        }
+    };
+    let text = String::from_utf8_lossy(received);
+    text.rsplit_once("\n\n").unwrap_or_default().0.split("\n\n").map(event).collect()
+}
+
 impl Request {
     /// `headers` are complete lines.
     pub(crate) fn new(

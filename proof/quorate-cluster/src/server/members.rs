@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::promise::{Promise, Trouble, broken};
+use crate::promise::{Trouble, fail};
 use crate::server::backend::Signal;
 use crate::server::machine::FreeSpace;
 use crate::server::model::Uid;
 use crate::server::observe::{Member, members_of};
 use crate::server::operate::CUT_MAX;
-use crate::server::world::{ANSWER_MAX, Disk, World};
+use crate::server::world::World;
 
 /// How long a leader lives after its followers were killed.
 const LEADER_OUTLIVES: Duration = Duration::from_millis(400);
@@ -18,7 +18,6 @@ impl World {
     fn renew(&mut self, number: u8) -> Result<(), Trouble> {
         self.give_place(number)?;
         self.machine(number).id = self.fresh_id();
-        *self.disk(number) = Disk::default();
         Ok(())
     }
 
@@ -148,9 +147,11 @@ impl World {
         // Older builds add the new node before they look for the old one.
         let is_alone = is_alone && !self.is_mixed;
         if matches!(done.code, Some(1 | 5)) && is_alone && has_changed && !is_explained {
-            return broken(
-                Promise::Rejected,
-                format!("`{}` was rejected, and changed the members: {}", arguments.join(" "), done.error),
+            fail!(
+                Rejected,
+                "`{}` was rejected, and changed the members: {}",
+                arguments.join(" "),
+                done.error
             );
         }
         self.observe()?;
@@ -159,7 +160,7 @@ impl World {
 
     /// The members, as the leader knows them.
     fn members(&mut self, number: u8) -> Option<Vec<Member>> {
-        let answer = self.ask(number, "GET", "/v1/status?leader=true", "", ANSWER_MAX).ok()?;
+        let answer = self.get(number, "/v1/status?leader=true").ok()?;
         (answer.status == 200).then(|| members_of(&answer.body))
     }
 }

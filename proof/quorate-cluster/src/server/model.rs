@@ -19,7 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use crate::promise::{Promise, Verdict, broken};
+use crate::promise::{Promise, Verdict, broken, fail};
 use crate::server::quorum::Quorum;
 
 /// The unique id of a data directory.
@@ -126,10 +126,7 @@ impl Model {
     /// A node says which cluster it belongs to.
     pub(crate) fn belongs(&mut self, uid: &str, cluster: &str) -> Verdict {
         if !self.knows(cluster) {
-            return broken(
-                Promise::Unique,
-                format!("node {uid} belongs to cluster {cluster}, which was never created"),
-            );
+            fail!(Unique, "node {uid} belongs to cluster {cluster}, which was never created");
         }
         self.directories.entry(uid.to_owned()).or_default().cluster = Some(cluster.to_owned());
         Ok(())
@@ -232,11 +229,9 @@ impl Model {
         }
         let other = self.revisions.insert((known.family.clone(), revision), key.to_owned());
         match other.filter(|other| other != key) {
-            Some(other) => broken(
-                Promise::Unique,
-                format!(
-                    "{key} was written at revision {revision} in cluster {cluster}, and {other} has that revision already"
-                ),
+            Some(other) => fail!(
+                Unique,
+                "{key} was written at revision {revision} in cluster {cluster}, and {other} has that revision already"
             ),
             None => Ok(()),
         }
@@ -261,13 +256,10 @@ impl Model {
         };
         let revisions = [*span.start()].into_iter().chain(changes.iter().map(|(_, revision)| *revision));
         if !revisions.is_sorted_by(|one, next| one < next) {
-            return broken(Promise::Watches, format!("a watch after {} reports {changes:?}", span.start()));
+            fail!(Watches, "a watch after {} reports {changes:?}", span.start());
         }
         if let Some((key, _)) = changes.iter().find(|(key, _)| known.rejected.contains(key)) {
-            return broken(
-                Promise::Rejected,
-                format!("the write of {key} was rejected, and a watch reports it"),
-            );
+            fail!(Rejected, "the write of {key} was rejected, and a watch reports it");
         }
         let mut due =
             known.writes.iter().filter(|(_, revision)| span.contains(revision) && *revision != span.start());
@@ -297,11 +289,9 @@ impl Model {
         if other_cluster == cluster {
             return Ok(());
         }
-        broken(
-            Promise::Unique,
-            format!(
-                "term {term} has two leaders: {other} in cluster {other_cluster}, and {uid} in cluster {cluster}"
-            ),
+        fail!(
+            Unique,
+            "term {term} has two leaders: {other} in cluster {other_cluster}, and {uid} in cluster {cluster}"
         )
     }
 
@@ -317,15 +307,13 @@ impl Model {
                 Some(other) => format!("has revision {other}"),
                 None => "is gone".to_owned(),
             };
-            return broken(
-                Promise::Kept,
-                format!(
-                    "{key}, acknowledged at revision {revision}, {instead} in a linearizable read of {uid}"
-                ),
+            fail!(
+                Kept,
+                "{key}, acknowledged at revision {revision}, {instead} in a linearizable read of {uid}"
             );
         }
         if let Some(key) = known.rejected.iter().find(|key| found.contains_key(*key)) {
-            return broken(Promise::Rejected, format!("the write of {key} was rejected, and {uid} has it"));
+            fail!(Rejected, "the write of {key} was rejected, and {uid} has it");
         }
         Ok(())
     }

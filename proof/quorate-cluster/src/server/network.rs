@@ -13,7 +13,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::http::{GRACE, RESPONSE_BYTES_MAX, Request, STREAM_BEGINS, Silence};
+use super::http::{GRACE, RESPONSE_BYTES_MAX, Request, Response, STREAM_BEGINS, Silence};
 use crate::simulation::events;
 
 /// The bytes of a response.
@@ -43,7 +43,7 @@ impl Network {
         self.block_on(async { tokio::spawn(task) })
     }
 
-    pub(crate) fn exchange(&self, request: &Request) -> Answer {
+    pub(crate) fn exchange(&self, request: &Request) -> Result<Response, Silence> {
         self.block_on(async {
             let (answer, line) = (exchange(request).await, request.text.lines().next().unwrap_or_default());
             events::hash(&answer);
@@ -52,7 +52,7 @@ impl Network {
                 request.address,
                 answer.as_deref().map(String::from_utf8_lossy)
             ));
-            answer
+            Response::of(answer)
         })
     }
 

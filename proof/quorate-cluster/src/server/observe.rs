@@ -11,7 +11,7 @@ use crate::server::http::Response;
 use crate::server::machine::Machine;
 use crate::server::model::{ClusterId, Uid};
 use crate::server::quorum::Quorum;
-use crate::server::world::{ANSWER_MAX, World};
+use crate::server::world::World;
 
 /// Time for a node to say how it is.
 const STATUS_MAX: Duration = Duration::from_millis(500);
@@ -48,7 +48,7 @@ impl World {
     /// What a node says about itself, if it answers.
     pub(crate) fn report(&mut self, number: u8) -> Result<Option<Report>, Trouble> {
         let within = if self.disk(number).is_log_only { LOG_ONLY_MAX } else { STATUS_MAX };
-        let answer = self.ask(number, "GET", "/v1/status", "", within);
+        let answer = self.send(number, ("GET", "/v1/status", ""), "", within);
         let body = match answer {
             Ok(Response { status: 200, body, .. }) => body,
             Ok(Response { body, .. }) if body.get("code").is_some_and(|code| code == "log_only") => {
@@ -96,7 +96,7 @@ impl World {
     fn report_of_log_only(&mut self, number: u8) -> Option<Report> {
         self.has_answered(number);
         let uid = self.disk(number).uid.clone()?;
-        let ready = self.ask(number, "GET", "/readyz", "", LOG_ONLY_MAX).ok()?;
+        let ready = self.send(number, ("GET", "/readyz", ""), "", LOG_ONLY_MAX).ok()?;
         let lines = ready.text.lines().skip(1).filter_map(|line| line.split_once(": "));
         let alarms = lines.map(|(kind, text)| (kind.to_owned(), text.to_owned())).collect();
         Some(Report { cluster: self.model.directory(&uid).cluster, uid, alarms, body: Value::Null })
@@ -216,7 +216,7 @@ impl World {
     ) -> Option<BTreeSet<Quorum>> {
         if !self.quorums.contains_key(&membership) {
             let uids = members.iter().map(|member| (member.id, member.uid.clone())).collect();
-            let answer = self.ask(number, "GET", "/v1/quorum", "", ANSWER_MAX).ok()?;
+            let answer = self.get(number, "/v1/quorum").ok()?;
             let needs = answer.body.get("needs")?.as_array()?.iter();
             let quorums = needs.map(|text| Quorum::parse(text.as_str()?, &uids)).collect::<Option<_>>()?;
             self.quorums.insert(membership.clone(), quorums);

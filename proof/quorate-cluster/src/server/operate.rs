@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::acts::Workload;
-use crate::promise::{Promise, Trouble, broken};
+use crate::promise::{Trouble, fail};
 use crate::server::backend::Outcome;
 use crate::server::machine::FreeSpace;
 use crate::server::model::{Uid, Writes};
@@ -38,7 +38,7 @@ impl World {
         let is_fleet = self.terms.workload == Workload::ServiceFleet;
         while !self.model.has_voters(&cluster, all.len()) || is_fleet && !self.post(1, "/notes/groups", "") {
             if self.backend.now() > deadline {
-                return broken(Promise::Joins, format!("{nodes} new nodes formed no cluster in time"));
+                fail!(Joins, "{nodes} new nodes formed no cluster in time");
             }
             self.backend.pause(1);
             self.observe()?;
@@ -75,7 +75,7 @@ impl World {
                 return Ok(false);
             }
             if self.backend.now() > deadline {
-                return broken(Promise::WayOut, format!("machine {number} takes no backup: {}", done.error));
+                fail!(WayOut, "machine {number} takes no backup: {}", done.error);
             }
             self.backend.pause(1);
         }
@@ -94,7 +94,7 @@ impl World {
         }
         let done = self.offline(number, &arguments)?;
         let Some(cluster) = done.field("cluster_id").filter(|_| done.is_ok()) else {
-            return broken(Promise::WayOut, format!("a backup cannot be restored: {}", done.error));
+            fail!(WayOut, "a backup cannot be restored: {}", done.error);
         };
         self.guarded.extend(is_guarded.then(|| cluster.clone()));
         self.begin(number, &cluster, (&from, writes, self.store.backup.clone(), tokens))
@@ -115,7 +115,7 @@ impl World {
         (from, writes, ledger, tokens): (&str, Writes, Ledger, Vec<PathBuf>),
     ) -> Result<bool, Trouble> {
         // The model must know the cluster before its node speaks.
-        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let uid = self.uid(number);
         self.model.begins(cluster, &uid, Some((from, writes.clone())));
         self.newest = cluster.to_owned();
         self.tokens.insert(cluster.to_owned(), tokens);
@@ -129,10 +129,7 @@ impl World {
         }
         let Some(uid) = self.disk(number).uid.clone() else {
             let words = self.machine(number).last_words();
-            return broken(
-                Promise::WayOut,
-                format!("the first node of the new cluster does not answer: {words}"),
-            );
+            fail!(WayOut, "the first node of the new cluster does not answer: {words}");
         };
         self.model.begins(cluster, &uid, Some((from, writes)));
         Ok(true)
@@ -183,7 +180,7 @@ impl World {
                 return Ok(false);
             }
             let when = if cut.is_some() { "when it is repeated" } else { "at first" };
-            return broken(Promise::WayOut, format!("`recover` fails {when}: {}", done.error));
+            fail!(WayOut, "`recover` fails {when}: {}", done.error);
         };
         let mut writes = self.model.writes(&from);
         writes.retain(|key, revision| before.holds.get(key) == Some(revision));

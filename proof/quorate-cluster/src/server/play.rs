@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use crate::acts::{Act, Acts, Verb};
 use crate::divergence::{self, end_defect, keeps_defect};
-use crate::promise::{Promise, Trouble, broken};
+use crate::promise::{Trouble, fail};
 use crate::server::backend::Signal;
 use crate::server::damage::Part;
 use crate::server::features::pairs;
-use crate::server::http::{Request, Response};
+use crate::server::http::Request;
 use crate::server::machine::FreeSpace;
 use crate::server::replicas::at_once;
 use crate::server::world::{ANSWER_MAX, Haste, World};
@@ -131,7 +131,7 @@ impl World {
         if hands_over {
             self.check()?;
         }
-        let uid = self.disk(through).uid.clone().unwrap_or_default();
+        let uid = self.uid(through);
         let is_calm = hands_over && self.is_calm(&uid) && self.haste.is_none() && !self.is_at_once();
         let is_calm = is_calm && self.machines.iter().all(|machine| !machine.loses_power);
         let is_calm = is_calm && !self.faults.borrow().is_slow() && !self.has_clients();
@@ -140,10 +140,7 @@ impl World {
         self.observe()?;
         if is_calm && is_done && self.serving().contains(&uid) {
             if wait.as_millis() >= self.election_ms().into() {
-                return broken(
-                    Promise::HandsOver,
-                    format!("`{act}` stopped writes for {} ms", wait.as_millis()),
-                );
+                fail!(HandsOver, "`{act}` stopped writes for {} ms", wait.as_millis());
             }
             let has_changed = leader != self.leader(0)?;
             self.tally.add("handovers while a client wrote", has_changed.into());
@@ -339,7 +336,7 @@ impl World {
 
     fn await_end(&mut self, number: u8) -> Result<(), Trouble> {
         if !self.machine(number).await_end() {
-            return broken(Promise::Runs, format!("machine {number} cannot be stopped"));
+            fail!(Runs, "machine {number} cannot be stopped");
         }
         // A signal ends a process whose disk hangs, and one that has only just started.
         let code = self.machine(number).ended().and_then(|outcome| outcome.code);
@@ -402,7 +399,7 @@ impl World {
         let request =
             Request::new(self.machine(number).addresses[0], ("GET", "/v1/status", ""), "", ANSWER_MAX);
         let done = self.command(&["init"], &[number])?;
-        let status = Response::of(self.backend.network().exchange(&request)).ok();
+        let status = self.backend.network().exchange(&request).ok();
         let text = |name: &str| Some(status.as_ref()?.body.pointer(name)?.as_str()?.to_owned());
         if let (Some(uid), Some(cluster)) = (text("/node/uid"), text("/node/cluster_id"))
             && done.is_ok()

@@ -5,6 +5,7 @@ use crate::divergence::application::deployment;
 use crate::promise::Trouble;
 use crate::server::faults::YEAR;
 use crate::server::world::World;
+use crate::simulation::MACHINE_IDS;
 
 /// Minimum election timeout in milliseconds. It is short, so that a sequence is too.
 const ELECTION_MS: u32 = 300;
@@ -14,9 +15,6 @@ const ZONES: [&str; 6] = ["a", "b", "c", "a", "b", "d"];
 
 /// The quorum rules of the act `rule`, from 1.
 const RULES: [&str; 4] = ["majority", "even", "copies=2", "zones=a,b,c"];
-
-/// Number of node ids of a machine with `--machine`.
-const MACHINE_IDS: u64 = 1_000_000;
 
 /// What all nodes of a sequence have in common.
 #[derive(Clone, Copy, Debug, Default)]

@@ -145,8 +145,7 @@ impl World {
     fn peek_store(&mut self, number: u8) -> Result<(), Trouble> {
         let has_state = !self.disk(number).is_log_only;
         let Some((uid, cluster)) = self.identity(number)?.filter(|_| has_state) else { return Ok(()) };
-        let answer =
-            self.ask(number, "GET", &format!("/v1/range?prefix={PREFIX}&stale=true"), "", ANSWER_MAX);
+        let answer = self.get(number, &format!("/v1/range?prefix={PREFIX}&stale=true"));
         let times = (0, self.note_time());
         if let Some(Response::Found { revision: Some(revision), .. }) =
             self.record(&cluster, Request::Range(PREFIX.to_owned()), times, answer)?

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use quorate_server::secret::Secret;
 
 use crate::acts::Workload;
-use crate::promise::{Promise, Trouble, broken};
-use crate::server::http::{Request, Response};
+use crate::promise::{Trouble, fail};
+use crate::server::http::Request;
 use crate::server::store::JSON;
 use crate::server::world::{ANSWER_MAX, World};
 
@@ -22,7 +22,7 @@ impl World {
         self.haste = None;
         let done = self.command(&["token", "create", "--role", "admin", "--to", &path], &[number])?;
         if done.is_ok() && self.read_token(&file).is_none() {
-            return broken(Promise::WayOut, format!("`token create` succeeded without {path}"));
+            fail!(WayOut, "`token create` succeeded without {path}");
         }
         self.guarded.extend(done.is_ok().then(|| cluster.clone()));
         let files = self.tokens.entry(cluster).or_default();
@@ -45,7 +45,7 @@ impl World {
 
     /// Once a cluster has a token, no member accepts a write without one or with a revoked one, also if it lags.
     pub(crate) fn write_without_token(&mut self, number: u8) -> Result<(), Trouble> {
-        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let uid = self.uid(number);
         let cluster = self.model.directory(&uid).cluster.unwrap_or_default();
         if !self.guarded.contains(&cluster) || self.model.is_given_up(&cluster) {
             return Ok(());
@@ -57,9 +57,9 @@ impl World {
         let revoked = self.revoked.get(&cluster).map(|token| format!("authorization: Bearer {token}\r\n"));
         for token in revoked.into_iter().chain([String::new()]) {
             let request = Request::new(address, (method, &path, &body), &(token + JSON), ANSWER_MAX);
-            let status = Response::of(self.backend.network().exchange(&request)).map(|answer| answer.status);
+            let status = self.backend.network().exchange(&request).map(|answer| answer.status);
             if status == Ok(200) && self.identity(number)? == Some((uid.clone(), cluster.clone())) {
-                return broken(Promise::Guards, format!("machine {number} accepts an unauthorized write"));
+                fail!(Guards, "machine {number} accepts an unauthorized write");
             }
             self.tally.add("writes refused without a token", (status == Ok(401)).into());
         }
@@ -93,10 +93,7 @@ impl World {
                 return Ok(false);
             }
             if self.backend.now() > deadline {
-                return broken(
-                    Promise::WayOut,
-                    format!("machine {number} creates no token with --admin-token"),
-                );
+                fail!(WayOut, "machine {number} creates no token with --admin-token");
             }
             self.backend.pause(1);
         }

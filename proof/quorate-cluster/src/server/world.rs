@@ -10,7 +10,7 @@ use quorate_check::runner::is_interrupted;
 
 use crate::acts::Workload;
 use crate::faults::Faults;
-use crate::promise::{Promise, Trouble, broken};
+use crate::promise::{Trouble, fail};
 use crate::server::MACHINES;
 use crate::server::backend::{Backend, Outcome, Process};
 use crate::server::clients::Watch;
@@ -208,6 +208,11 @@ impl World {
         &mut self.disks[usize::from(number.clamp(1, MACHINES) - 1)]
     }
 
+    /// The id of that directory. It is empty, and so unknown to the model, until a node has answered.
+    pub(crate) fn uid(&mut self, number: u8) -> Uid {
+        self.disk(number).uid.clone().unwrap_or_default()
+    }
+
     /// A number that was not used before, for keys and files.
     pub(crate) fn next(&mut self) -> u64 {
         self.counter += 1;
@@ -371,7 +376,7 @@ impl World {
         }
         let is_too_old = self.machine(number).is_older && words.contains("start the node with their program");
         let excuse = excuse.or_else(|| is_too_old.then(|| "it runs an older build".to_owned()));
-        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let uid = self.uid(number);
         self.model.count_start(&uid, None);
         let is_displaced =
             self.model.directory(&uid).is_replaced && words.contains("removed from the cluster");
@@ -383,16 +388,13 @@ impl World {
         let excuse = excuse.or_else(|| has_engine_failed.then(|| "its state can open no file".to_owned()));
         let machine = self.machine(number);
         if let Some(panic) = machine.panicked() {
-            return broken(Promise::Runs, format!("machine {number} panicked: {panic}"));
+            fail!(Runs, "machine {number} panicked: {panic}");
         }
         if excuse.is_none() {
-            return broken(
-                Promise::Runs,
-                format!("machine {number} is healthy and ended with {status}:\n{words}"),
-            );
+            fail!(Runs, "machine {number} is healthy and ended with {status}:\n{words}");
         }
         if !words.contains("error: ") {
-            return broken(Promise::SaysWhy, format!("machine {number} ended with {status}:\n{words}"));
+            fail!(SaysWhy, "machine {number} ended with {status}:\n{words}");
         }
         Ok(())
     }
@@ -400,7 +402,7 @@ impl World {
     /// Whether a node rightly refuses to start on a full disk. A repair, a move to disk and a node without a cluster begin with a new log
     /// or a new state. Other starts need no space.
     fn lacks_space(&mut self, number: u8, words: &str) -> bool {
-        let uid = self.disk(number).uid.clone().unwrap_or_default();
+        let uid = self.uid(number);
         let Directory { damage, cluster, .. } = self.model.directory(&uid);
         let machine = self.machine(number);
         let states = machine.state_files();
@@ -423,18 +425,11 @@ impl World {
         disk.excuse.or(known).or_else(|| is_foreign.then(|| "it may meet two clusters".to_owned()))
     }
 
-    pub(crate) fn ask(
-        &mut self,
-        number: u8,
-        method: &str,
-        path: &str,
-        body: &str,
-        within: Duration,
-    ) -> Result<Response, Silence> {
-        self.send(number, (method, path, body), "", within)
+    pub(crate) fn get(&mut self, number: u8, path: &str) -> Result<Response, Silence> {
+        self.send(number, ("GET", path, ""), "", ANSWER_MAX)
     }
 
-    /// The same with further headers.
+    /// Sends a request with the token of its cluster, and further headers.
     pub(crate) fn send(
         &mut self,
         number: u8,
@@ -443,7 +438,7 @@ impl World {
         within: Duration,
     ) -> Result<Response, Silence> {
         let (address, headers) = (self.machine(number).addresses[0], self.token_header(number) + headers);
-        Response::of(self.backend.network().exchange(&Request::new(address, request, &headers, within)))
+        self.backend.network().exchange(&Request::new(address, request, &headers, within))
     }
 
     pub(crate) fn token_header(&mut self, number: u8) -> String {
