@@ -93,8 +93,8 @@ impl Draw {
         match self.random.below(3) {
             0 => {
                 let ms = 750 + self.random.below(150);
-                self.script(&format!("isolate {leader}, pass {ms}ms, lease node={leader} group={group}"));
-                self.script("serve");
+                self.script(&format!("isolate {leader}, pass {ms}ms"));
+                self.script(&format!("lease node={leader} group={group}, serve"));
             }
             1 => {
                 self.add_one_of([Verb::Halt, Verb::PowerFail], &[leader]);

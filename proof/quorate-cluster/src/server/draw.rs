@@ -692,6 +692,9 @@ mod tests {
             assert_eq!(Workload::Server.parse(&acts.to_string()), Ok(acts.clone()));
             drawn.extend(acts.0.iter().map(|act| act.verb));
         }
+        for acts in (0..300).map(|seed| super::draw(Workload::Service, seed)) {
+            assert_eq!(Workload::Service.parse(&acts.to_string()), Ok(acts));
+        }
         let missing = Workload::Server.verbs().filter(|verb| !drawn.contains(verb));
         assert_eq!(Vec::from_iter(missing.map(Verb::name)), ["rest"]);
     }
