@@ -22,12 +22,13 @@ use std::time::Duration;
 use quorate::rt::nonpoison::Mutex;
 use quorate_grpc::HandshakeError;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use self::bootstrap::Bootstrapping;
 use crate::api::error::{JoinError, MembershipError, StopReason};
 use crate::api::member::ClusterId;
 use crate::api::membership_change::MembershipChange;
+use crate::backoff::Backoff;
 use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Joined, PeerCallError, Peers, Redirect};
@@ -43,6 +44,7 @@ use quorate_host::Host;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Maximum pause between two attempts.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
 /// Maximum duration of one attempt, so that a leader that hangs does not use up the whole timeout.
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 /// Maximum time without progress in catching up before this node requests its promotion again.
@@ -130,7 +132,7 @@ impl Joining {
         let deadline = started + within;
         let had_cluster = self.local.cluster_id().is_some();
         let mut failed_seeds = FailedSeeds { members, errors: BTreeMap::new() };
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF;
         let mut turn = 0usize;
         let (mut leader, mut logged) = (None, String::new());
         loop {
@@ -182,10 +184,8 @@ impl Joining {
             }
             tokio::select! {
                 biased;
-                () = self.agreed_to_bootstrap.notified() => pause = PAUSE_MIN,
-                () = tokio::time::sleep(pause.min(deadline.saturating_duration_since(Instant::now()))) => {
-                    pause = pause.saturating_mul(2).min(PAUSE_MAX);
-                }
+                () = self.agreed_to_bootstrap.notified() => backoff = BACKOFF,
+                _ = timeout_at(deadline, backoff.wait()) => {}
             }
         }
     }

@@ -24,6 +24,7 @@ use std::time::Duration;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use quorate::rt::nonpoison::Mutex;
+use quorate_node::backoff::Backoff;
 use quorate_node::fleet::{GroupId, GroupSurvey};
 use quorate_node::sessions;
 use quorate_node::tls::ClientTls;
@@ -51,8 +52,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 const ATTEMPT_MAX: Duration = Duration::from_secs(3);
 
 /// Minimum and maximum pause between two attempts.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
 /// Client for one cluster. Clones share their connections and the known leader.
 ///
@@ -818,7 +818,7 @@ fn failed(response: &HttpResponse) -> AttemptFailure {
 
 /// Pause after this number of rounds: doubles up to a limit. Random jitter keeps clients from retrying in step.
 fn backoff(rounds: u32) -> Duration {
-    jitter(BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(rounds.min(16))).min(BACKOFF_MAX))
+    jitter(BACKOFF.after(rounds))
 }
 
 fn jitter(pause: Duration) -> Duration {

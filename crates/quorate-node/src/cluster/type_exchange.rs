@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::api::builder::Builder;
 use crate::api::error::{StartError, StopReason};
+use crate::backoff::Backoff;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
 use crate::state::command_types::record::TypeRecord;
@@ -152,7 +153,8 @@ pub(crate) fn answer(local: &LocalMember, peers: &Peers, request: &[u8]) -> Opti
 pub(crate) async fn keep_exchanged(local: &LocalMember, peers: &Peers) {
     let Some(types) = local.state().command_types() else { return };
     let (mut server, mut revisions) = (local.raft().server_metrics(), types.revision());
-    let (mut delivered, mut pause) = (BTreeMap::new(), local.timeouts().heartbeat);
+    let mut delivered = BTreeMap::new();
+    let mut backoff = Backoff::new(local.timeouts().heartbeat, local.timeouts().election_max);
     loop {
         let membership = server.borrow_and_update().membership_config.clone();
         let revision = *revisions.borrow_and_update();
@@ -170,7 +172,7 @@ pub(crate) async fn keep_exchanged(local: &LocalMember, peers: &Peers) {
             biased;
             changed = server.changed() => if changed.is_err() { return },
             _ = revisions.changed() => {}
-            () = sleep(pause), if answers.contains(&None) => pause = pause.saturating_mul(2).min(local.timeouts().election_max),
+            () = backoff.wait(), if answers.contains(&None) => {}
         }
     }
 }

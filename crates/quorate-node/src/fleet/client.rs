@@ -26,6 +26,7 @@ use super::wire::{CallOutcome, LeaderCall};
 use crate::api::builder::GroupLimits;
 use crate::api::error::{NotAccepted, ProposeError, ReadError, StopReason};
 use crate::api::member::{NodeId, Uid};
+use crate::backoff::Backoff;
 use crate::node::Node;
 use crate::state::command::{Format, LogCommand};
 
@@ -72,16 +73,15 @@ struct CommandPermit<'a> {
 pub(crate) struct RetryBudget {
     began: Instant,
     pub(crate) deadline: Instant,
-    pause: Duration,
-    pause_max: Duration,
+    backoff: Backoff,
 }
 
 impl FleetClient {
     pub(crate) fn retry_budget(&self, timeout: Duration) -> RetryBudget {
         // A timeout such as `Duration::MAX` would overflow the `Instant`.
         let (began, timeout) = (Instant::now(), timeout.min(Duration::from_secs(365 * 86_400)));
-        let pause_max = self.setup.options.heartbeat_interval;
-        RetryBudget { began, deadline: began + timeout, pause: PAUSE_MIN, pause_max }
+        let backoff = Backoff::new(PAUSE_MIN, self.setup.options.heartbeat_interval);
+        RetryBudget { began, deadline: began + timeout, backoff }
     }
 
     pub(crate) fn stopped(&self) -> GroupError {
@@ -450,16 +450,17 @@ impl RetryBudget {
 
     /// Waits before the next attempt. Returns whether there is time for it.
     pub(crate) async fn pause(&mut self) -> bool {
+        let pause = self.backoff.peek();
         // An attempt without the time for a response would turn a certain refusal into an unknown outcome.
-        let is_last = self.left() < self.pause + self.pause / 2;
-        sleep_until(if is_last { self.deadline } else { self.part(self.pause).deadline }).await;
-        self.pause = self.pause.saturating_mul(2).min(self.pause_max);
+        let is_last = self.left() < pause + pause / 2;
+        sleep_until(if is_last { self.deadline } else { self.part(pause).deadline }).await;
+        self.backoff.advance();
         !self.left().is_zero()
     }
 
     /// As [`pause`](Self::pause), but returns whether `event` has ended it early. A read risks nothing by a late attempt.
     async fn pause_until(&mut self, event: impl Future<Output = ()>, call: &LeaderCall) -> bool {
-        let has_time = self.left() > self.pause * 2 || matches!(call, LeaderCall::ReadIndex { .. });
+        let has_time = self.left() > self.backoff.peek() * 2 || matches!(call, LeaderCall::ReadIndex { .. });
         tokio::select! {
             biased;
             () = event, if has_time => true,

@@ -24,7 +24,7 @@ use crate::api::error::{BootstrapError, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::peers::{BootstrapObjection, PeerCallError};
 use crate::cluster::roster::adopt;
-use crate::joining::{ATTEMPT_MAX, Joining, PAUSE_MAX, PAUSE_MIN};
+use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining};
 
 /// How far a node without a cluster has come with bootstrapping one.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -133,7 +133,7 @@ impl Joining {
             return self.listen_for_members().await;
         }
         let deadline = Instant::now() + waited;
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF;
         loop {
             if let Some(reason) = self.local.lifecycle().stop_reason() {
                 return Err(BootstrapError::Stopped(reason));
@@ -149,8 +149,8 @@ impl Joining {
                 return Err(BootstrapError::Unreachable { addr, waited, cause });
             }
             tracing::info!(addr, cause, "cannot bootstrap a cluster yet; asking the others again");
-            tokio::time::sleep(pause.min(deadline.saturating_duration_since(Instant::now()))).await;
-            pause = pause.saturating_mul(2).min(PAUSE_MAX);
+            tokio::time::sleep(backoff.advance().min(deadline.saturating_duration_since(Instant::now())))
+                .await;
         }
     }
 

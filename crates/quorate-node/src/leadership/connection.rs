@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver as _;
 use quorate_grpc::TransportError;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::api::member::{Member, NodeId};
+use crate::backoff::Backoff;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::state::raft_types::NodeConfig;
@@ -73,7 +74,8 @@ impl LeaderConnection {
         let (timeouts, transport) = (self.local.timeouts(), self.peers.transport());
         transport.disconnected(leader.uid.0).await;
         // The report is repeated, because a request that was still queued here cancels it. After an election timeout, it adds nothing.
-        let (end, mut pause) = (Instant::now() + timeouts.election_max, PAUSE_MIN);
+        let end = Instant::now() + timeouts.election_max;
+        let mut backoff = Backoff::new(PAUSE_MIN, timeouts.heartbeat);
         loop {
             let is_connected = transport.is_connected(Some(leader.uid.0));
             if is_connected || Instant::now() < end {
@@ -82,8 +84,7 @@ impl LeaderConnection {
             if is_connected {
                 return;
             }
-            sleep(pause).await;
-            pause = pause.saturating_mul(2).min(timeouts.heartbeat);
+            backoff.wait().await;
         }
     }
 

@@ -13,14 +13,13 @@ use tokio::time::{Instant, timeout};
 use crate::api::error::{NotAccepted, OutcomeUnknown, Unanswered};
 use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
+use crate::backoff::Backoff;
 use crate::cluster::peers::{PeerCallError, Redirect};
 use crate::leadership::Leadership;
 use quorate_host::Host;
 
-/// Pause before the first retry. It doubles with each retry.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// Maximum pause between two retries.
-const BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// Pauses between the attempts.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
 /// What a request does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,7 +141,7 @@ pub(crate) struct RequestAttempts {
     within: Duration,
     started: Instant,
     deadline: Instant,
-    pause: Duration,
+    backoff: Backoff,
     /// Term and id of the known leader when the last attempt began.
     known: Option<(u64, NodeId)>,
     leader: Option<NodeId>,
@@ -161,7 +160,7 @@ impl RequestAttempts {
             within,
             started,
             deadline,
-            pause: BACKOFF_MIN,
+            backoff: BACKOFF,
             known: None,
             leader,
             cause,
@@ -205,8 +204,7 @@ impl RequestAttempts {
 
     fn next_pause(&mut self) -> Duration {
         // Random jitter, so that callers that failed together do not retry together.
-        let pause = self.pause.mul_f64(0.5 + (Host::default().random() % 500) as f64 / 1000.0);
-        self.pause = self.pause.saturating_mul(2).min(BACKOFF_MAX);
+        let pause = self.backoff.advance().mul_f64(0.5 + (Host::default().random() % 500) as f64 / 1000.0);
         pause.min(self.remaining())
     }
 }

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::{MembershipError, StopReason};
 use crate::api::member::{Member, NodeId};
+use crate::backoff::Backoff;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Changed, Peers, Redirect, Topic};
 use crate::leadership::eligibility::{
@@ -28,9 +29,7 @@ use quorate_host::Host;
 /// Interval at which a node checks its own health. Writes can fail until an unhealthy leader has transferred its leadership.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Pause after a failed transfer in `keep_leader_healthy`. Writes wait during each attempt, so it doubles each time.
-const PAUSE_MIN: Duration = Duration::from_secs(5);
-/// Maximum pause after such a transfer.
-const PAUSE_MAX: Duration = Duration::from_secs(80);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(80));
 
 /// Gives the leadership of this node away.
 pub(crate) struct LeadershipTransfer {
@@ -54,7 +53,7 @@ impl LeadershipTransfer {
 
     /// Background task: transfers leadership if this node leads, is unhealthy, and a healthier voter could be elected.
     pub(crate) async fn keep_leader_healthy(&self) {
-        let (mut next, mut pause, mut logged) = (Instant::now(), PAUSE_MIN, self.eligibility.own());
+        let (mut next, mut backoff, mut logged) = (Instant::now(), BACKOFF, self.eligibility.own());
         let interval = Host::default().paced(CHECK_INTERVAL);
         loop {
             sleep(interval).await;
@@ -72,13 +71,10 @@ impl LeadershipTransfer {
                 || own.has(HealthCondition::LogOnly)
                 || own.has(HealthCondition::Stopping)
             {
-                (next, pause) = (Instant::now(), PAUSE_MIN);
+                (next, backoff) = (Instant::now(), BACKOFF);
             } else if Instant::now() >= next {
                 next = match self.transfer_to_healthier().await {
-                    Some(false) => {
-                        let doubled = pause.saturating_mul(2).min(PAUSE_MAX);
-                        Instant::now() + std::mem::replace(&mut pause, doubled)
-                    }
+                    Some(false) => Instant::now() + backoff.advance(),
                     _ => Instant::now() + ASK_INTERVAL_MAX,
                 };
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::api::error::MembershipError;
+use crate::backoff::Backoff;
 use crate::members::MembershipChanger;
 use quorate_host::Host;
 
@@ -15,9 +16,7 @@ use quorate_host::Host;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after a change of the rule. It doubles with each one until the voters have the rule, so that changes that have no
 /// effect do not fill the log.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Maximum pause after such a change.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 impl MembershipChanger {
     /// On a leader: why the voters do not have the quorum rule that the settings ask for.
@@ -27,20 +26,19 @@ impl MembershipChanger {
 
     /// Gives the voters the rule that the settings ask for, whenever this node leads.
     pub(crate) async fn keep_rule(&self) {
-        let (mut next, mut pause) = (Instant::now(), PAUSE_MIN);
+        let (mut next, mut backoff) = (Instant::now(), BACKOFF);
         loop {
             sleep(Host::default().paced(INTERVAL)).await;
             let refusal = match self.unfinished_rule() {
                 None => {
-                    (next, pause) = (Instant::now(), PAUSE_MIN);
+                    (next, backoff) = (Instant::now(), BACKOFF);
                     None
                 }
                 Some(Ok(())) if Instant::now() < next => continue,
                 Some(Ok(())) => {
                     let finished =
                         self.finish_settings(self.local.timeouts().election_max.saturating_mul(4)).await;
-                    next = Instant::now() + pause;
-                    pause = pause.saturating_mul(2).min(PAUSE_MAX);
+                    next = Instant::now() + backoff.advance();
                     finished.err()
                 }
                 // That change has an alarm of its own.

@@ -7,13 +7,12 @@ use tokio::time::Instant;
 
 use crate::api::builder::Builder;
 use crate::api::error::StartError;
+use crate::backoff::Backoff;
 use crate::network::security::Security;
 use quorate_host::Listener;
 
-/// Pause before the first retry. It doubles with each retry.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// Maximum pause between two attempts.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Pauses between the attempts.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// Listens on the builder's address. Returns the listener, and the address to advertise.
 ///
@@ -22,7 +21,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(crate) async fn listen(options: &Builder, security: &Security) -> Result<(Listener, String), StartError> {
     let addr = &options.listen_addr;
     let deadline = Instant::now() + options.bind_timeout;
-    let mut pause = PAUSE_MIN;
+    let mut backoff = BACKOFF;
     let mut attempts: u32 = 0;
     let listener = loop {
         attempts = attempts.saturating_add(1);
@@ -35,8 +34,7 @@ pub(crate) async fn listen(options: &Builder, security: &Security) -> Result<(Li
             return Err(StartError::Bind { addr: addr.clone(), attempts, cause: error.to_string() });
         }
         tracing::warn!(%addr, attempts, %error, "cannot listen yet; trying again");
-        tokio::time::sleep(pause.min(deadline.saturating_duration_since(now))).await;
-        pause = pause.saturating_mul(2).min(PAUSE_MAX);
+        tokio::time::sleep(backoff.advance().min(deadline.saturating_duration_since(now))).await;
     };
     let bound = listener.address;
     if matches!(security, Security::Plain) && !options.insecure_peers && !bound.ip().is_loopback() {

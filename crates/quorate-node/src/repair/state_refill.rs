@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::error::ReadError;
 use crate::api::member::{Member, NodeId};
+use crate::backoff::Backoff;
 use crate::backups::BackupTaker;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, UNEXPECTED_RESPONSE};
@@ -35,9 +36,7 @@ use quorate_host::Host;
 /// Interval between checks for damage, and for a member that can help.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause after a transfer that failed. It doubles with each one, because the sender reads its whole state each time.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Maximum pause after such a transfer.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// Maximum duration of a transfer. One that makes no progress ends much earlier.
 const TRANSFER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -81,7 +80,7 @@ impl StateRepair {
         loop {
             let cause = self.until_damaged(true).await;
             tracing::error!(cause, "the state is damaged; fetching it from another member, if one has it");
-            let mut pause = PAUSE_MIN;
+            let mut backoff = BACKOFF;
             while self.local.state().damage().is_some() {
                 let donors = self.donors().await;
                 for (id, member) in &donors {
@@ -91,8 +90,8 @@ impl StateRepair {
                 }
                 if donors.is_empty() {
                     sleep(Host::default().paced(CHECK_INTERVAL)).await;
-                } else if timeout(pause, self.until_damaged(false)).await.is_err() {
-                    pause = pause.saturating_mul(2).min(PAUSE_MAX);
+                } else {
+                    let _ = timeout(backoff.advance(), self.until_damaged(false)).await;
                 }
             }
             tracing::warn!("the damaged state is replaced");

@@ -20,6 +20,7 @@ use crate::api::builder::{Timeouts, millis};
 use crate::api::error::{StartError, StopReason};
 use crate::api::member::NodeId;
 use crate::api::status::Role;
+use crate::backoff::Backoff;
 use crate::fleet::probe::{FleetProbe, PROBE};
 use crate::fleet::{Fleet, GroupId};
 use crate::node::Node;
@@ -426,14 +427,15 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
         within: Duration,
         mut look: impl FnMut(&Self) -> Option<T>,
     ) -> Option<T> {
-        let (end, pause_max) = (self.elapsed().saturating_add(within), self.timeouts().heartbeat);
-        let mut pause = Duration::from_millis(1);
+        let end = self.elapsed().saturating_add(within);
+        let mut backoff = Backoff::new(Duration::from_millis(1), self.timeouts().heartbeat);
         loop {
             match look(self) {
-                None if self.elapsed() < end => self.machines.pass(pause.min(end - self.elapsed())),
+                None if self.elapsed() < end => {
+                    self.machines.pass(backoff.advance().min(end - self.elapsed()))
+                }
                 found => return found,
             }
-            pause = pause.saturating_mul(2).min(pause_max);
         }
     }
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_host::fs;
+use quorate_node::backoff::Backoff;
 use quorate_node::secret::shown_file;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
@@ -83,14 +84,13 @@ pub(super) async fn provide(file: &Path, hosted: &dyn Hosted) {
 
 /// Repeats an attempt until it succeeds.
 async fn persist<T, F: Future<Output = Result<T, String>>>(what: &str, mut attempt: impl FnMut() -> F) -> T {
-    let mut pause = PAUSE;
+    let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
     loop {
         match attempt().await {
             Ok(value) => return value,
             Err(cause) => error!(%cause, "{what}"),
         }
-        sleep(pause).await;
-        pause = pause.saturating_mul(2).min(PAUSE_MAX);
+        backoff.wait().await;
     }
 }
 

@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep};
 use super::rebuild::{LogEnd, StoredReplica};
 use crate::api::alarm::AlarmKind;
 use crate::api::error::{GROUPS_NAMED_MAX, Groups};
+use crate::backoff::Backoff;
 use crate::fleet::Fleet;
 use crate::fleet::backup::{BackupWriter, SavedGroup, blocking, store};
 use crate::fleet::catalog::CatalogCommand;
@@ -45,10 +46,10 @@ use quorate_host::fs;
 const FILE_PREFIX: &str = "superseded-";
 const FILE_SUFFIX: &str = ".backup";
 
-/// Interval between the checks whether the operator has removed the files, and the first pause between two attempts to write one.
+/// Interval between the checks whether the operator has removed the files.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum pause between two attempts. Each builds the states again.
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// Pauses between the attempts to write a file. Each builds the states again.
+const BACKOFF: Backoff = Backoff::new(INTERVAL, Duration::from_secs(300));
 
 /// Maximum groups that are asked at once whether they run, and the wait for each in election timeouts.
 const PROBES_IN_FLIGHT_MAX: usize = 64;
@@ -91,7 +92,7 @@ impl Fleet<()> {
         let (shown, mut is_returning) = (alarm.clone(), self.client.setup.is_returning);
         self.node().raise_while(AlarmKind::IllGroups, move || shown.lock().clone());
         self.inner().local.lifecycle().spawn(async move {
-            let (mut next_attempt, mut pause) = (Instant::now(), INTERVAL);
+            let (mut next_attempt, mut backoff) = (Instant::now(), BACKOFF);
             let (mut unsaved, mut saved, mut truncated) = (None, None, BTreeMap::new());
             while let Some(fleet) = fleet.upgrade() {
                 let mut wait = INTERVAL;
@@ -103,8 +104,7 @@ impl Fleet<()> {
                             .err()
                             .map(|cause| unsaved_text(&dir, &cause));
                         is_returning = unsaved.is_some();
-                        (next_attempt, pause) =
-                            (Instant::now() + pause, pause.saturating_mul(2).min(PAUSE_MAX));
+                        next_attempt = Instant::now() + backoff.advance();
                     } else {
                         wait = fleet.client.setup.options.heartbeat_interval;
                     }
