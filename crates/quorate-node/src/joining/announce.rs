@@ -15,21 +15,26 @@ use crate::api::attributes::AttributesChange;
 use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
+use crate::backoff::Backoff;
 use crate::cluster::peers::{PeerCallError, Redirect};
-use crate::joining::{ATTEMPT_MAX, Joining, PAUSE_MAX, PAUSE_MIN, is_transient};
+use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining, PAUSE_MAX, PAUSE_MIN, is_transient};
 use crate::leadership::{RequestAttempts, RequestEffect};
+use crate::state::raft_types::StoredMembership;
 
-/// Pause before a member that did not answer is greeted again. It doubles with each attempt.
-const GREETING_PAUSE_MIN: Duration = Duration::from_millis(50);
-
-/// Maximum pause between two greetings.
-const GREETING_PAUSE_MAX: Duration = Duration::from_secs(10);
-
-/// Maximum pause before the attributes of this node are sent to the leader again.
-const ATTRIBUTES_PAUSE_MAX: Duration = Duration::from_secs(5);
-
+/// Pauses before a member that did not answer is greeted again.
+const GREETING_BACKOFF: Backoff = Backoff::new(PAUSE_MIN, Duration::from_secs(10));
+/// Pauses before the attributes of this node are sent to the leader again.
+const ATTRIBUTES_BACKOFF: Backoff = Backoff::new(PAUSE_MIN, Duration::from_secs(5));
 /// Time for which a learner relies on the leader's confirmation that it is a member.
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
+
+/// The result of reporting this node's addresses and command version to the leader.
+#[derive(PartialEq)]
+enum Announcement {
+    Accepted,
+    Refused(MembershipError),
+    NoLeader,
+}
 
 impl Joining {
     /// Keeps this node's entry in the membership up to date: its addresses, and the command version that it reads.
@@ -39,54 +44,52 @@ impl Joining {
     /// asks the present leader from time to time. Other voters would hear from a voter when it campaigns.
     pub(crate) async fn announce(&self) {
         let mut server = self.local.raft().server_metrics();
-        let (mut pause, mut logged) = (PAUSE_MIN, None);
-        let mut confirmed: Option<Instant> = None;
+        let (mut backoff, mut previous, mut accepted_at) = (BACKOFF, None, None);
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
-            let is_voter = membership.voter_ids().any(|id| id == self.local.id());
-            let is_confirmed = is_voter || confirmed.is_some_and(|at| at.elapsed() < CONFIRMED_FOR);
-            let is_right = is_confirmed && membership.get_node(&self.local.id()) == Some(self.local.member());
-            let is_wrong = self.local.cluster_id().is_some() && !is_right;
-            let corrected = async {
-                let answer = self.announce_to(membership.nodes().map(|(_, member)| member)).await;
-                tokio::time::sleep(pause).await;
-                answer
-            };
+            if self.must_announce(&membership, accepted_at) {
+                let result = self.announce_to(membership.nodes().map(|(_, member)| member)).await;
+                backoff.wait().await;
+                if let Announcement::Refused(error) = &result
+                    && previous.as_ref() != Some(&result)
+                {
+                    tracing::warn!(%error, "the cluster does not accept this node as it is");
+                }
+                accepted_at = (result == Announcement::Accepted).then(Instant::now);
+                previous = Some(result);
+                continue;
+            }
             tokio::select! {
                 biased;
-                answer = corrected, if is_wrong => {
-                    confirmed = answer.is_ok().then(Instant::now);
-                    let refusal = answer.err().flatten();
-                    if let Some(error) = refusal.as_ref().filter(|_| refusal != logged) {
-                        tracing::warn!(%error, "the cluster does not accept this node as it is");
-                    }
-                    logged = refusal;
-                    pause = pause.saturating_mul(2).min(PAUSE_MAX);
-                }
-                changed = server.changed(), if !is_wrong => match changed {
-                    Ok(()) => pause = PAUSE_MIN,
+                changed = server.changed() => match changed {
+                    Ok(()) => backoff = BACKOFF,
                     Err(_) => return,
                 },
-                () = tokio::time::sleep(PAUSE_MAX), if !is_wrong && !is_voter => {}
+                () = tokio::time::sleep(PAUSE_MAX), if !self.votes_in(&membership) => {}
             }
         }
     }
 
-    /// Reports this node's addresses and command version to the leader. The result shows in the membership.
-    ///
-    /// # Errors
-    ///
-    /// The reason if the leader rejects the report, and nothing if there is no leader.
-    async fn announce_to(
-        &self,
-        members: impl Iterator<Item = &Member>,
-    ) -> Result<(), Option<MembershipError>> {
+    /// Whether this node has a cluster, and its entry in the membership is outdated or needs the leader's confirmation.
+    fn must_announce(&self, membership: &StoredMembership, accepted_at: Option<Instant>) -> bool {
+        let entry = membership.get_node(&self.local.id());
+        let is_confirmed =
+            self.votes_in(membership) || accepted_at.is_some_and(|at| at.elapsed() < CONFIRMED_FOR);
+        self.local.cluster_id().is_some() && (entry != Some(self.local.member()) || !is_confirmed)
+    }
+
+    fn votes_in(&self, membership: &StoredMembership) -> bool {
+        membership.voter_ids().any(|id| id == self.local.id())
+    }
+
+    /// Reports this node's addresses and command version to the leader, which writes them to the membership.
+    async fn announce_to(&self, members: impl Iterator<Item = &Member>) -> Announcement {
         // A data directory with a new id may know its old one as the leader.
         let is_gone =
             |(id, leader): &(NodeId, Member)| *id != self.local.id() && leader.uid == self.local.member().uid;
         let leader = self.leadership.known().filter(|leader| !is_gone(leader));
         if leader.is_some() && self.is_accepted_by_leader().await {
-            return Ok(());
+            return Announcement::Accepted;
         }
         // The leader cannot reach a node that moved, so that node may not know the leader. Each attempt is a handshake,
         // in which both ends learn the other's address. So members find each other again even if all of them moved.
@@ -94,19 +97,19 @@ impl Joining {
         let known = members
             .filter(|member| member.uid != self.local.member().uid)
             .map(|member| member.peer_addr.clone());
-        let mut refusal = None;
+        let mut result = Announcement::NoLeader;
         for addr in self.seed_addrs.iter().cloned().chain(known) {
             let mut asked = self.join_at(&addr, ATTEMPT_MAX).await;
             if let Err(PeerCallError::Redirect(Redirect { leader: Some(leader), .. })) = asked {
                 asked = self.join_at(&leader.1.peer_addr, ATTEMPT_MAX).await;
             }
             match asked {
-                Ok(Ok(_)) => return Ok(()),
-                Ok(Err(error)) => refusal = Some(error),
+                Ok(Ok(_)) => return Announcement::Accepted,
+                Ok(Err(error)) => result = Announcement::Refused(error),
                 Err(_) => {}
             }
         }
-        Err(refusal)
+        result
     }
 
     /// Asks the leader to confirm this node's id and addresses. In a fleet, the node then has the replicas of its machine's earlier
@@ -126,7 +129,7 @@ impl Joining {
     /// Tells the leader the attributes that this node was started with, once for each start. An operator may change them
     /// later.
     pub(crate) async fn announce_attributes(&self, attributes: AttributesChange) {
-        let (mut pause, mut logged) = (PAUSE_MIN, None);
+        let (mut backoff, mut logged) = (ATTRIBUTES_BACKOFF, None);
         let mut server = self.local.raft().server_metrics();
         // An error means that the node is stopping.
         drop(server.wait_until(|server| server.membership_config.get_node(&self.local.id()).is_some()).await);
@@ -137,8 +140,7 @@ impl Joining {
                 tracing::warn!(error = %refusal, ?attributes, "cannot set the attributes of this node yet; trying again");
                 logged = Some(refusal);
             }
-            tokio::time::sleep(pause).await;
-            pause = pause.saturating_mul(2).min(ATTRIBUTES_PAUSE_MAX);
+            backoff.wait().await;
         }
     }
 
@@ -146,7 +148,7 @@ impl Joining {
     /// directory. Raft alone would not connect two followers.
     pub(crate) async fn greet_members(&self) {
         let mut server = self.local.raft().server_metrics();
-        let (mut greeted, mut pause) = (BTreeSet::from([self.local.member().uid]), GREETING_PAUSE_MIN);
+        let (mut greeted, mut backoff) = (BTreeSet::from([self.local.member().uid]), GREETING_BACKOFF);
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
             let new = membership.nodes().filter(|(_, member)| !greeted.contains(&member.uid));
@@ -154,7 +156,7 @@ impl Joining {
                 join_all(new.map(async |(id, member)| (member.uid, self.greet(*id, member).await))).await;
             let is_done = answers.iter().all(|(_, has_answered)| *has_answered);
             greeted.extend(answers.into_iter().filter(|(_, has_answered)| *has_answered).map(|(uid, _)| uid));
-            if pause >= PAUSE_MAX && greeted.len() < majority(membership.nodes().count()) {
+            if backoff.peek() >= PAUSE_MAX && greeted.len() < majority(membership.nodes().count()) {
                 // The others may have moved while this node was down. They would call a member, but not a node that they have removed
                 // or replaced since. Such a node learns that only from a handshake at the addresses that it was started with.
                 let is_new =
@@ -165,9 +167,7 @@ impl Joining {
             tokio::select! {
                 biased;
                 changed = server.changed(), if is_done => if changed.is_err() { return },
-                () = tokio::time::sleep(pause), if !is_done => {
-                    pause = pause.saturating_mul(2).min(GREETING_PAUSE_MAX);
-                }
+                () = backoff.wait(), if !is_done => {}
             }
         }
     }
