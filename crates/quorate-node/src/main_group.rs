@@ -8,6 +8,7 @@
 //! the work if this node leads. A parameter `within` is a timeout.
 
 mod call_handler;
+mod disk_checks;
 mod raft_handler;
 
 use std::io;
@@ -33,7 +34,6 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::cluster::roster::ForeignHandshakes;
 use crate::cluster::type_exchange;
-use crate::compaction::SpaceKeeper;
 use crate::compaction::purge_watermark::PurgeWatermarks;
 use crate::joining::Joining;
 use crate::leadership::Leadership;
@@ -89,7 +89,7 @@ pub(crate) struct MainGroup {
     pub(crate) members: Arc<MembershipChanger>,
     pub(crate) joining: Arc<Joining>,
     pub(crate) backups: Arc<BackupTaker>,
-    pub(crate) space: SpaceKeeper,
+    pub(crate) space: Arc<Space>,
     pub(crate) watermarks: Arc<PurgeWatermarks>,
     pub(crate) log_repair: Arc<LogRepair>,
     pub(crate) state_repair: Arc<StateRepair>,
@@ -137,8 +137,7 @@ impl MainGroup {
         let backups =
             Arc::new(BackupTaker::new(me(), reads.clone(), time.clone(), snapshots.clone(), dir.clone()));
         let watermarks = Arc::new(PurgeWatermarks::new(me(), leader(), others()));
-        let state_repair =
-            StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots.clone(), log);
+        let state_repair = StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots, log);
         let state_repair = Arc::new(state_repair);
         let verifier =
             Verifier::new(me(), others(), transfer.clone(), backups.clone(), state_repair.clone(), options);
@@ -148,7 +147,7 @@ impl MainGroup {
         local.raft().run();
         Arc::new(Self {
             joining: Arc::new(joining),
-            space: SpaceKeeper::new(me(), others(), space, snapshots),
+            space,
             verifier,
             state_repair,
             clock_drift: ClockDriftMonitor::new(me(), others()),
@@ -187,7 +186,7 @@ impl MainGroup {
             self.eligibility.clone(),
             self.log_repair.clone(),
             self.state_repair.clone(),
-            self.space.disk().clone(),
+            self.space.clone(),
         ));
         let (transport, snapshots) = (self.peers.transport().clone(), self.backups.snapshots().clone());
         let answers = Arc::new(PeerCallHandler::new(Arc::downgrade(self), report));
@@ -214,7 +213,7 @@ impl MainGroup {
 
     /// Starts the work that begins before the node has entered its cluster.
     pub(crate) fn start_work(self: &Arc<Self>) {
-        self.spawn(|group| async move { group.space.keep_space().await });
+        self.spawn(|group| async move { group.keep_checking_disk().await });
         self.spawn(|group| async move { group.eligibility.certificates().keep_current().await });
         self.spawn(|group| async move { group.clock_drift.compare().await });
         self.spawn(|group| async move { group.eligibility.keep_current().await });

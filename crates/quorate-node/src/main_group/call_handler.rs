@@ -154,7 +154,7 @@ async fn respond(
             Err(error) => PeerResponse::Changed(Err(error)),
         },
         PeerRequest::Bootstrap { id } => PeerResponse::MayBootstrap(group.joining.agree_to_bootstrap(id)),
-        PeerRequest::HasSpace => PeerResponse::HasSpace(group.space.disk().has_free_space()),
+        PeerRequest::HasSpace => PeerResponse::HasSpace(group.space.has_free_space()),
         // `Clock` returns the uptime. `Topic::Clocks` exchanges the cluster time, and `Time` does so with earlier versions.
         PeerRequest::Clock => PeerResponse::Clock(group.peers.listening_since().elapsed()),
         PeerRequest::Time(broadcast) => PeerResponse::Time(group.time.receive_broadcast(broadcast)),

@@ -329,7 +329,7 @@ async fn enter(
 fn library_config(options: &Builder, machines: &StoreFactory) -> Config {
     let snapshot_keep = match machines {
         StoreFactory::Memory(_) => options.snapshot_keep,
-        // Snapshots of a state on disk are cheap and frequent. So `SpaceKeeper` alone limits the log, by its size.
+        // Snapshots of a state on disk are cheap and frequent. So `Compactor` alone limits the log, by its size.
         StoreFactory::Disk(_) => u64::MAX,
     };
     Config {

@@ -51,7 +51,7 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     if metrics.state.is_leader() {
         leader_alarms(group, metrics, &mut raise);
     }
-    if group.space.disk().is_full() {
+    if group.space.is_full() {
         raise(AlarmKind::NoSpace, "the disk is full: make space on it, or delete data".to_owned());
     }
     if group.log_repair.is_running() {
@@ -196,7 +196,7 @@ fn leader_alarms(
     for text in group.time.alarms() {
         raise(AlarmKind::ClockDrift, text);
     }
-    if group.space.disk().is_quorum_full() {
+    if group.space.is_quorum_full() {
         let text = "too few voters have disk space for a commit: make space on their disks, or delete data"
             .to_owned();
         raise(AlarmKind::NoSpace, text);

@@ -47,7 +47,7 @@ pub(crate) fn operations(group: &MainGroup) -> Metrics {
         failed_writes: writes.failures(),
         reads: reads.latencies(),
         failed_reads: reads.failures(),
-        syncs: group.space.disk().syncs(),
+        syncs: group.space.syncs(),
         applies: group.local.state().applies.latencies(),
         retries: group.leadership.retries(),
         elections: group.leadership.elections(),

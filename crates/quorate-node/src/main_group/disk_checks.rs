@@ -1,0 +1,64 @@
+//! Runs the periodic checks of the disk. They share one task, so that no snapshot begins in a data directory that is known to be gone.
+
+use std::time::Duration;
+
+use crate::api::error::StopReason;
+use crate::compaction::Compactor;
+use crate::compaction::voter_space::VoterSpace;
+use crate::main_group::MainGroup;
+use quorate_host::Host;
+
+const INTERVAL: Duration = Duration::from_millis(200);
+
+impl MainGroup {
+    /// Keeps space free. Stops the node if its data directory has disappeared.
+    pub(super) async fn keep_checking_disk(&self) {
+        let (interval, snapshots) = (Host::default().paced(INTERVAL), self.backups.snapshots());
+        let mut compactor = Compactor::new(self.local.raft(), &self.space, snapshots);
+        let mut voters = VoterSpace::new(&self.local, &self.peers, &self.space);
+        loop {
+            tokio::time::sleep(interval).await;
+            if let Some(missing) = self.local.identity().missing() {
+                let missing = missing.display();
+                let cause = format!(
+                    "{missing} was removed or moved while the node was running, or a disk was mounted over it; put it back and restart \
+                     the node, or replace the member (member replace) by a new node"
+                );
+                return self.local.lifecycle().stop(StopReason::Fatal { cause });
+            }
+            compactor.check().await;
+            voters.check().await;
+            snapshots.age(interval, self.space.is_full());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_group::{TestGroup, assert_causes, dir, run};
+
+    #[test]
+    fn a_disk_counts_as_full_until_it_has_space_again() {
+        run(async |machine| {
+            let [only] = TestGroup::voters().await;
+            machine.disk(dir(1)).set_capacity(Some(0));
+            assert_causes(only.keep_checking_disk(), || only.space.is_full()).await;
+            machine.disk(dir(1)).set_capacity(None);
+            assert_causes(only.keep_checking_disk(), || !only.space.is_full()).await;
+        });
+    }
+
+    #[test]
+    fn a_node_stops_when_its_directory_is_gone() {
+        run(async |_| {
+            let [only] = TestGroup::voters().await;
+            quorate_host::fs::rename(dir(1), dir(9)).unwrap();
+            let names_cause = |reason: StopReason| reason.to_string().contains("was removed or moved");
+            assert_causes(only.keep_checking_disk(), || {
+                only.local.lifecycle().stop_reason().is_some_and(names_cause)
+            })
+            .await;
+        });
+    }
+}
