@@ -241,9 +241,11 @@ impl Joining {
     async fn become_voter(&self) {
         let promote = || MembershipChange::Promote { id: self.local.id() };
         // The leader must know that this node holds no state before it counts its vote.
-        while self.local.is_log_only() && !self.local.state().members().settings.of(self.local.id()).log_only
-        {
-            tokio::time::sleep(PAUSE_MIN).await;
+        if self.local.is_log_only() {
+            self.local
+                .state()
+                .wait_until(|state| state.members().settings.of(self.local.id()).log_only)
+                .await;
         }
         while let Err(error) = self.members.change_when_ready(promote(), CATCH_UP_MAX, Duration::MAX).await {
             match is_transient(&error) {

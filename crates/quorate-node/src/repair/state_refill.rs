@@ -78,7 +78,7 @@ impl StateRepair {
     /// Replaces the state whenever it is damaged. Never returns, unless the node has to stop.
     pub(crate) async fn keep_state_intact(&self) {
         loop {
-            let cause = self.until_damaged(true).await;
+            let cause = self.until_damaged().await;
             tracing::error!(cause, "the state is damaged; fetching it from another member, if one has it");
             let mut backoff = BACKOFF;
             while self.local.state().damage().is_some() {
@@ -91,22 +91,25 @@ impl StateRepair {
                 if donors.is_empty() {
                     sleep(Host::default().paced(CHECK_INTERVAL)).await;
                 } else {
-                    let _ = timeout(backoff.advance(), self.until_damaged(false)).await;
+                    let _ = timeout(backoff.advance(), self.until_intact()).await;
                 }
             }
             tracing::warn!("the damaged state is replaced");
         }
     }
 
-    /// Waits until the state is damaged, or until it is not. Returns the cause.
-    async fn until_damaged(&self, is_damaged: bool) -> Option<String> {
+    /// Waits until the state is damaged, and returns the cause. Polls, because a storage engine reports damage only when it is asked.
+    async fn until_damaged(&self) -> Option<String> {
         loop {
-            let damage = self.local.state().damage();
-            if damage.is_some() == is_damaged {
-                return damage.and_then(|damage| damage.cause().map(str::to_owned));
+            if let Some(damage) = self.local.state().damage() {
+                return damage.cause().map(str::to_owned);
             }
             sleep(Host::default().paced(CHECK_INTERVAL)).await;
         }
+    }
+
+    async fn until_intact(&self) {
+        self.local.state().wait_until(|state| state.damage().is_none()).await;
     }
 
     /// The members that can send their state now, the leader last.
@@ -146,13 +149,14 @@ impl StateRepair {
     /// Why the node cannot go on.
     async fn replace_state(&self, id: NodeId, member: &Member) -> Result<(), String> {
         let _replacing = self.replacing.lock().await;
-        let paused =
-            self.local.raft().with_state_machine(|machine| Box::pin(async { machine.pause() })).await;
-        let Some(applied) = paused.map_err(|error| error.to_string())? else { return Ok(()) };
+        if self.local.state().damage().is_none() {
+            return Ok(());
+        }
+        let applied = self.pause().await?;
         let fetched = tokio::select! {
             biased;
+            () = self.until_intact() => Err("the leader has sent a snapshot".to_owned()),
             fetched = self.fetch_state(id, member, applied) => fetched,
-            _ = self.until_damaged(false) => Err("the leader has sent a snapshot".to_owned()),
         };
         let state =
             fetched.inspect_err(|cause| tracing::warn!(from = id, cause, "cannot fetch the state")).ok();
@@ -166,11 +170,7 @@ impl StateRepair {
         let (before, mut cause) =
             (loads(), "the state that was fetched cannot be used; see the node's log".to_owned());
         for (id, member) in members.membership.nodes().filter(|(id, _)| donors.contains(id)) {
-            let paused = self
-                .local
-                .raft()
-                .with_state_machine(|machine| Box::pin(async { machine.pause_for_refill() }));
-            let applied = paused.await.map_err(|error| error.to_string())?;
+            let applied = self.pause().await?;
             let fetched = self.fetch_state(*id, member, applied).await;
             let state =
                 fetched.map_err(|error| cause = format!("node {id} cannot send its state: {error}")).ok();
@@ -182,6 +182,12 @@ impl StateRepair {
             }
         }
         Err(cause)
+    }
+
+    /// Defers all entries from now on. Returns the last index that was applied.
+    async fn pause(&self) -> Result<u64, String> {
+        let paused = self.local.raft().with_state_machine(|machine| Box::pin(async { machine.pause() }));
+        paused.await.map_err(|error| error.to_string())
     }
 
     /// Ends the pause, with the state that was fetched, if any. After an error, the node cannot go on.

@@ -32,7 +32,7 @@ use crate::state::snapshots::{DurableSnapshot, NodeSnapshots, SnapshotFile};
 use crate::state::transfers::SerializedView;
 use quorate_host::{HostDirectory, lacks_descriptors, let_others_run};
 
-pub(crate) type Raft = quorate::Raft<NodeConfig, crate::state::apply::NodeApplier>;
+pub(crate) type Raft = quorate::Raft<NodeConfig, NodeApplier>;
 pub(crate) type LogReader = LogStoreReader<NodeConfig, EntryCodec, HostDirectory>;
 
 /// Maximum number of entries in one batch for a thread, which is one transaction of a state on disk.
@@ -55,7 +55,7 @@ pub struct NodeApplier<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> 
     replicated: Arc<ReplicatedState<C>>,
     snapshots: Arc<NodeSnapshots<C, D>>,
     read_ahead: ReadAhead,
-    /// The index of the last entry that was deferred because the state is damaged. The library counts such entries as applied. It purges
+    /// The index of the last entry that was deferred because the state is halted. The library counts such entries as applied. It purges
     /// none of them, because a snapshot ends at the last entry that the state really contains.
     last_deferred: Option<u64>,
 }
@@ -81,14 +81,8 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
         Strm: Stream<Item = io::Result<EntryResponder<C>>> + Unpin + OptionalSend,
     {
         let begun = C::now();
-        if let Some(on_disk) = self.replicated.on_disk.clone() {
-            while self.apply_batch(&on_disk, &mut entries).await? {}
-        } else if self.replicated.is_halted() {
-            while let Some(next) = entries.next().await {
-                self.last_deferred = Some(next?.0.log_id.index);
-            }
-        } else if self.replicated.may_block() {
-            while self.apply_on_thread(&mut entries).await? {}
+        if self.replicated.on_disk.is_some() || self.replicated.may_block() || self.must_defer() {
+            self.apply_in_batches(entries).await?;
         } else {
             let (mut bytes, mut turn) = (0_u64, begun);
             while let Some(next) = entries.next().await {
@@ -182,15 +176,9 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
         Snapshot { meta: meta_of(&self.replicated.position()), snapshot: data }
     }
 
-    /// Applies nothing to a damaged state until [`resume`](Self::resume). Returns its last index; `None` if it is intact.
-    pub(crate) fn pause(&self) -> Option<u64> {
-        self.replicated.damage()?.set_paused(true);
-        Some(self.replicated.applied().unwrap_or(0))
-    }
-
-    /// As [`pause`](Self::pause), for a state that differs from those of other members.
-    pub(crate) fn pause_for_refill(&self) -> u64 {
-        self.replicated.set_refilling(true);
+    /// Defers all entries until [`resume`](Self::resume). Returns the last index that was applied.
+    pub(crate) fn pause(&self) -> u64 {
+        self.replicated.set_paused(true);
         self.replicated.applied().unwrap_or(0)
     }
 
@@ -214,8 +202,7 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
             }
             tracing::warn!(%error, "cannot use the state that was fetched");
         }
-        self.replicated.damage().inspect(|damage| damage.set_paused(false));
-        self.replicated.set_refilling(false);
+        self.replicated.set_paused(false);
         let Some(last) = self.last_deferred.take_if(|_| !self.replicated.is_halted()) else { return Ok(()) };
         let first = self.replicated.applied().map_or(0, |applied| applied.saturating_add(1));
         let entries = log.entries_stream(first..last.saturating_add(1)).await;
@@ -253,35 +240,46 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
         Ok(())
     }
 
-    /// Applies the next entries to a state in memory, on a thread that may block. Returns false if there were none.
-    async fn apply_on_thread(
-        &mut self,
-        entries: &mut (impl Stream<Item = io::Result<EntryResponder<C>>> + Unpin),
-    ) -> io::Result<bool> {
-        let (batch, _) = next_batch::<C>(entries).await?;
-        if batch.is_empty() {
-            return Ok(false);
-        }
-        let (replicated, snapshots) = (self.replicated.clone(), self.snapshots.clone());
-        let apply = move |next| apply_in_memory(&replicated, &snapshots, next).map(drop);
-        C::spawn_blocking(move || batch.into_iter().try_for_each(apply)).await?.map(|()| true)
+    /// Whether the state is halted, or lacks earlier entries.
+    fn must_defer(&self) -> bool {
+        self.last_deferred.is_some() || self.replicated.is_halted()
     }
 
-    /// Applies the next entries to a state on disk. Returns false if there were none.
-    ///
-    /// Defers them while the state is halted by damage. Their callers then propose them again, to the next leader.
-    async fn apply_batch<Strm>(&mut self, on_disk: &Arc<DiskState>, entries: &mut Strm) -> io::Result<bool>
-    where
-        Strm: Stream<Item = io::Result<EntryResponder<C>>> + Unpin + OptionalSend,
-    {
-        let (batch, bytes) = next_batch::<C>(entries).await?;
+    /// Applies each batch on a thread that may block, or defers it. The callers of deferred entries propose them again, to the next leader.
+    async fn apply_in_batches(
+        &mut self,
+        mut entries: impl Stream<Item = io::Result<EntryResponder<C>>> + Unpin,
+    ) -> io::Result<()> {
+        loop {
+            let (batch, bytes) = next_batch::<C>(&mut entries).await?;
+            let Some(last) = batch.last().map(|(entry, _)| entry.log_id.index) else { return Ok(()) };
+            if self.must_defer() {
+                self.last_deferred = Some(last);
+            } else if let Some(on_disk) = self.replicated.on_disk.clone() {
+                match self.apply_on_disk(&on_disk, batch).await {
+                    Ok(()) => self.snapshots.grow(bytes),
+                    // The batch has met damage, which does not stop the node.
+                    Err(_) if self.replicated.is_halted() && self.replicated.failure().is_none() => {
+                        self.last_deferred = Some(last);
+                    }
+                    Err(error) => return Err(error),
+                }
+            } else {
+                let (replicated, snapshots) = (self.replicated.clone(), self.snapshots.clone());
+                let apply = move |next| apply_in_memory(&replicated, &snapshots, next).map(drop);
+                C::spawn_blocking(move || batch.into_iter().try_for_each(apply)).await??;
+            }
+        }
+    }
+
+    /// Applies a batch in one transaction, or in several if it is slow, and responds to its callers.
+    async fn apply_on_disk(
+        &mut self,
+        on_disk: &Arc<DiskState>,
+        batch: Vec<EntryResponder<C>>,
+    ) -> io::Result<()> {
         let split = |(entry, responder): EntryResponder<C>| ((entry, responder.is_some()), responder);
         let (batch, responders): (Vec<_>, Vec<_>) = batch.into_iter().map(split).unzip();
-        let Some(last) = batch.last().map(|(entry, _)| entry.log_id.index) else { return Ok(false) };
-        if self.last_deferred.is_some() || self.replicated.is_halted() {
-            self.last_deferred = Some(last);
-            return Ok(true);
-        }
         let (batch, mut responders) = (Arc::new(batch), responders.into_iter());
         let has_read = self.read_ahead.read::<C>(on_disk, &batch).await;
         let (begun, mut applied) = (C::now(), 0);
@@ -290,12 +288,7 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
             let apply = move || {
                 replicated.apply_batch(&on_disk, batch.get(applied..).unwrap_or_default(), TRANSACTION_TIME)
             };
-            let replies = C::spawn_blocking(apply).await?;
-            if replies.is_err() && self.replicated.is_halted() && self.replicated.failure().is_none() {
-                self.last_deferred = Some(last);
-                return Ok(true);
-            }
-            for (reply, responder) in replies?.into_iter().zip(&mut responders) {
+            for (reply, responder) in C::spawn_blocking(apply).await??.into_iter().zip(&mut responders) {
                 applied += 1;
                 if let Some(responder) = responder {
                     responder.send(reply);
@@ -305,8 +298,7 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
         if !has_read {
             self.read_ahead.took(begun.elapsed(), applied);
         }
-        self.snapshots.grow(bytes);
-        Ok(true)
+        Ok(())
     }
 }
 

@@ -18,8 +18,6 @@ pub(crate) struct StateDamage {
     is_stuck: AtomicBool,
     /// The entry whose command needs a damaged part.
     entry: OnceLock<EntryId>,
-    /// Set while another state is fetched, which must not be older than this one.
-    is_paused: AtomicBool,
 }
 
 impl StateDamage {
@@ -48,15 +46,6 @@ impl StateDamage {
     /// Whether nothing can be applied to this state any more.
     pub(crate) fn is_stuck(&self) -> bool {
         self.is_stuck.load(Ordering::Acquire)
-    }
-
-    /// Whether nothing is applied to this state now.
-    pub(crate) fn is_halted(&self) -> bool {
-        self.is_stuck() || self.is_paused.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn set_paused(&self, is_paused: bool) {
-        self.is_paused.store(is_paused, Ordering::Release);
     }
 
     /// Records damage that does not keep commands from being applied.
@@ -144,11 +133,11 @@ mod tests {
         damage.failed(&io::ErrorKind::StorageFull.into());
         assert_eq!(damage.cause(), None);
         failing(io::ErrorKind::InvalidData)(&mut Vec::new()).unwrap_err();
-        assert!(damage.cause().is_some() && !damage.is_halted());
+        assert!(damage.cause().is_some() && !damage.is_stuck());
 
         let intact = || damage.clone().watch(Box::new(|_| Ok(())))(&mut Vec::new());
         intact().unwrap();
         damage.failed(&io::ErrorKind::InvalidData.into());
-        assert!(damage.is_halted() && intact().is_err());
+        assert!(damage.is_stuck() && intact().is_err());
     }
 }

@@ -68,8 +68,8 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     audit: Audit,
     /// Of this state, and of the replicas of a fleet.
     pub(crate) divergences: Arc<Divergences>,
-    /// Set while a state that differs from other members is replaced. The new one must not be older.
-    is_refilling: AtomicBool,
+    /// Set while another state is fetched, which must not be older than this one.
+    is_paused: AtomicBool,
     pub(crate) observer: OnceLock<ApplyObserver>,
 }
 
@@ -138,7 +138,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         );
         let loaded = index_of(position.applied.as_ref()).into();
         let (position, sessions) = (RwLock::new(position), Mutex::new(sessions));
-        let (applies, may_block, divergences, is_refilling, observer, command_types) = Default::default();
+        let (applies, may_block, divergences, is_paused, observer, command_types) = Default::default();
         Self {
             application,
             on_disk: None,
@@ -152,7 +152,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
             command_types,
             audit,
             divergences,
-            is_refilling,
+            is_paused,
             observer,
         }
     }
@@ -198,11 +198,11 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// Whether no entries are applied now, because the state is damaged, or is being refilled.
     pub(crate) fn is_halted(&self) -> bool {
-        self.is_refilling.load(Ordering::Acquire) || self.damage().is_some_and(|damage| damage.is_halted())
+        self.is_paused.load(Ordering::Acquire) || self.damage().is_some_and(|damage| damage.is_stuck())
     }
 
-    pub(crate) fn set_refilling(&self, is_refilling: bool) {
-        self.is_refilling.store(is_refilling, Ordering::Release);
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Ordering::Release);
     }
 
     /// The error of a node whose library did not start on this state.
@@ -262,6 +262,13 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let is_applied =
             |applied: &Option<LogId<C>>| applied.as_ref().is_some_and(|last| last.index >= index);
         let _ = self.applied.subscribe().wait_for(is_applied).await;
+    }
+
+    /// Waits for a condition that only an applied entry or a replacement of the state can make true. Cancellation safe.
+    pub(crate) async fn wait_until(&self, holds: impl Fn(&Self) -> bool) {
+        // Not `wait_for`, which would lock the channel while the condition calls the application.
+        let mut applied = self.applied.subscribe();
+        while !holds(self) && applied.changed().await.is_ok() {}
     }
 
     /// The reply to the request of a command, if it was applied here.
