@@ -67,7 +67,6 @@ mod replica_state;
 mod scheduling;
 mod skip;
 mod snapshot_files;
-mod spool;
 mod start;
 mod tasks;
 mod timers;
@@ -101,8 +100,6 @@ pub use self::observe::survey::{FleetSurvey, GroupSurvey};
 pub use self::relay::{RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX, RelayError};
 pub use self::replay::replay;
 use self::replica_state::{NewState, ReplicaState};
-#[doc(hidden)]
-pub use self::spool::{EncodedState, Spool};
 pub use self::types::{
     Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, HealthProblem, Limits, Placement,
 };
@@ -115,6 +112,8 @@ use crate::node::untyped::UntypedNode;
 use crate::state::application::ApplicationState;
 use crate::state::state_machine::StateMachine;
 use crate::state::stream::read_checked;
+#[doc(hidden)]
+pub use crate::storage::{spool::Spool, state_bytes::EncodedState};
 
 /// Maximum index of a snapshot from which a group starts.
 const SEED_INDEX_MAX: u64 = 1 << 62;

@@ -32,6 +32,7 @@ use crate::state::audit::{Audited as _, Checkpoint};
 use crate::state::command::unpanicked;
 use crate::state::command_types::CommandTypes;
 use crate::storage::groups_folder::GroupSnapshots;
+use crate::storage::spool::Spool;
 use quorate_host::{Host, HostDirectory};
 
 /// Maximum bytes of entries in one request, and in flight from one group to one peer. An entry may exceed it.
@@ -205,6 +206,11 @@ impl Setup {
         state.count_in(&self.deduplication);
         state.publish();
         Ok(state.with_command_types(self.command_types.clone()))
+    }
+
+    /// An empty spool on the disk of the groups.
+    pub(crate) fn spool(&self) -> Spool {
+        Spool::with_disk((self.log.clone(), self.snapshots.clone()))
     }
 
     /// Exponential backoff: 0, 1, 3, 7, … heartbeat intervals for 0, 1, 2, 3, … consecutive `failures`, up to a limit.

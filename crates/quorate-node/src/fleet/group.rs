@@ -16,7 +16,6 @@ use super::driver::DriverRequest;
 use super::error::GroupError;
 use super::extras::SavedState;
 use super::replica_state::{FrozenReplica, ReplicaState};
-use super::spool::{SPOOL_TIME, Spool};
 use super::types::{GroupId, GroupSnapshot, GroupStatus};
 use super::wire::{CallOutcome, LeaderCall};
 use crate::api::idempotency_key::IdempotencyKey;
@@ -27,6 +26,7 @@ use crate::state::command::{CallerRequest, LogCommand};
 use crate::state::feed::{Feed, FeedError};
 use crate::state::idempotency::{KeyedRequest, decode_keyed, digest_of};
 use crate::state::state_machine::StateMachine;
+use crate::storage::spool::{SPOOL_TIME, Spool};
 
 /// One group of a [`Fleet`](super::Fleet), by its id. Cheap to clone; it keeps the node running, as the fleet's handle does.
 ///
@@ -205,7 +205,7 @@ impl<S: StateMachine> Group<S> {
     pub(crate) async fn save(&self) -> Result<SavedState, GroupError> {
         let mut budget = self.retry_budget();
         let machine = self.client.read(self.id, false, &mut budget).await?;
-        let spool = Spool::new(&self.client.setup);
+        let spool = self.client.setup.spool();
         self.export(machine, &budget, SPOOL_TIME, spool, FrozenReplica::export).await
     }
 

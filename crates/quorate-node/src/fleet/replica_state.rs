@@ -25,7 +25,6 @@ use super::entry::{
     split_format,
 };
 use super::extras::{GroupExtras, SavedState, check_request_index};
-use super::spool::Spool;
 use super::types::GroupId;
 use super::wire::CallOutcome;
 use crate::api::time::Time;
@@ -35,6 +34,7 @@ use crate::state::command::{ApplyReply, LogCommand, SessionReply, decode_first, 
 use crate::state::command_types::CommandTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::stream::{read_checked, write_checked};
+use crate::storage::spool::Spool;
 use crate::storage::state_bytes::StateBytes;
 
 /// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.

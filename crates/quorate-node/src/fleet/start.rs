@@ -16,7 +16,6 @@ use super::driver::{FleetDriver, OpenedReplicas};
 use super::failure::ReplicaFailure;
 use super::prepare::CommandPreparer;
 use super::replica_state::NewState;
-use super::spool::Spool;
 use super::types::Limits;
 use crate::api::builder::Builder;
 use crate::api::error::{ConfigError, StartError, StopReason};
@@ -158,7 +157,7 @@ async fn open_replicas(setup: &Setup, timeout: Duration) -> Result<OpenedReplica
 
 /// Lets all states of this node stream their snapshots.
 fn with_scratch(setup: Setup) -> Setup {
-    let (scratch, new_state) = (Spool::new(&setup).scratch(), setup.new_state.clone());
+    let (scratch, new_state) = (setup.spool().scratch(), setup.new_state.clone());
     let new_state = Arc::new(move |group| {
         let (application, typed) = new_state(group);
         application.set_scratch(scratch.clone());

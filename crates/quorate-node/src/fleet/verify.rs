@@ -11,7 +11,6 @@ use super::backup::{BackupWriter, store};
 use super::driver::{AuditRequest, DriverRequest};
 use super::entry::Key;
 use super::replica_state::ReplicaState;
-use super::spool::Spool;
 use super::{Fleet, GroupError, GroupId, WeakFleet};
 use crate::api::member::NodeId;
 use crate::api::verification::{RefillError, Refilled, Verification};
@@ -138,7 +137,7 @@ impl Fleet<()> {
         let head = self.file_header(true).await.map_err(|error| error.to_string())?;
         let state = self.state_of(key).await;
         let (plan, state) = self.catalog().plan(group).zip(state).ok_or("the replica does not run")?;
-        let spool = Spool::new(&self.client.setup);
+        let spool = self.client.setup.spool();
         let snapshot = self.client.setup.host.blocking(move || state.freeze()?.spooled(spool)).await;
         let snapshot = snapshot.map_err(|error| error.to_string())??;
         if !self.client.setup.log.has_space_for_snapshot(snapshot.len(), 0) {

@@ -1,15 +1,24 @@
 //! [`Spool`]: holds an encoded state in a snapshot file without a name, so that it can be measured, or read twice.
+//!
+//! In a backup, an import or a recovery, the state of a group cannot go straight to its reader. Backup files and queries name its size
+//! first, a frozen state can be written only once, and a backup asks another replica if a transfer breaks.
 
 use std::io::{self, Read as _, Write};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_host::{Host, HostDirectory};
+use quorate_log::shared::SharedLog;
 use quorate_log::{LogError, SnapshotWriter};
 
 use crate::state::serde_snapshot::Scratch;
 use crate::state::snapshots::NodeSnapshots;
-use crate::storage::state_bytes::{IN_MEMORY_BYTES_MAX, PIECE_BYTES, StateBytes};
+use crate::storage::groups_folder::GroupSnapshots;
+use crate::storage::state_bytes::{EncodedState, IN_MEMORY_BYTES_MAX, PIECE_BYTES, StateBytes};
+
+/// Time to write a state, in addition to the request timeout. That alone is too short to bring a large state to the disk.
+pub(crate) const SPOOL_TIME: Duration = Duration::from_secs(40);
 
 /// The folder in which a [`Spool`] creates its file. Functions block.
 pub(crate) trait SpoolDisk: Send + Sync + 'static {
@@ -27,6 +36,18 @@ impl SpoolDisk for Weak<NodeSnapshots> {
 
     fn create(&self) -> Result<SnapshotWriter<HostDirectory>, LogError> {
         self.upgrade().ok_or(LogError::Closed)?.create_spool()
+    }
+}
+
+impl SpoolDisk for (SharedLog<HostDirectory>, GroupSnapshots) {
+    fn has_space(&self, bytes: u64, written: u64) -> bool {
+        // The backup may be written to the same disk, so leave space for a second copy.
+        self.0.has_space_for_stream(bytes.saturating_mul(2), written, 0)
+    }
+
+    fn create(&self) -> Result<SnapshotWriter<HostDirectory>, LogError> {
+        // The key appears only in the temporary name.
+        self.1.create(0, 0)
     }
 }
 
@@ -60,6 +81,11 @@ impl Spool {
     /// Adds a piece without blocking.
     pub async fn push(mut self, piece: Bytes) -> io::Result<Self> {
         Host::default().blocking(move || self.write_all(&piece).map(|()| self)).await?
+    }
+
+    /// Returns all pieces without blocking.
+    pub async fn into_state(self) -> io::Result<EncodedState> {
+        Host::default().blocking(|| self.finish()).await?.map(EncodedState)
     }
 
     /// The number of bytes so far.

@@ -91,6 +91,28 @@ impl StateBytes {
     }
 }
 
+/// The state of a group as a backup holds it; a large one is in a file. Cheap to clone. Not a stable API.
+#[derive(Clone)]
+pub struct EncodedState(pub(crate) StateBytes);
+
+impl EncodedState {
+    /// Its size in bytes.
+    pub fn size(&self) -> u64 {
+        self.0.len()
+    }
+
+    /// Removes up to `count` bytes from the beginning. Returns them and the rest.
+    pub async fn split(self, count: usize) -> io::Result<(Bytes, Self)> {
+        self.0.unblocked(move |mut rest| Ok((rest.split_to(count)?, Self(rest)))).await
+    }
+}
+
+impl From<Bytes> for EncodedState {
+    fn from(bytes: Bytes) -> Self {
+        Self(bytes.into())
+    }
+}
+
 impl Read for StateBytes {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let range = match self {

@@ -14,7 +14,6 @@ use crate::fleet::catalog::CatalogCommand;
 use crate::fleet::entry::extend;
 use crate::fleet::error::GroupError;
 use crate::fleet::extras::{GroupExtras, SavedState};
-use crate::fleet::spool::{EncodedState, Spool};
 use crate::fleet::types::{GroupId, Placement};
 use crate::offline::restore::read_for_import;
 use crate::state::application::ApplicationState;
@@ -22,7 +21,8 @@ use crate::state::fingerprint::mix;
 use crate::state::state_machine::StateMachine;
 use crate::state::stream::write_checked;
 use crate::storage::backup_file::BackupError;
-use crate::storage::state_bytes::StateBytes;
+use crate::storage::spool::Spool;
+use crate::storage::state_bytes::{EncodedState, StateBytes};
 
 struct DividedBackup {
     /// Of the backup, and of the ids of the groups.
@@ -55,7 +55,7 @@ impl<S: StateMachine> Fleet<S> {
         empty: Old,
         divide: impl FnOnce(Old) -> Parts + Send + 'static,
     ) -> Result<Restored, BackupError> {
-        let (file, spool) = (backup.into(), Spool::new(&self.client.setup));
+        let (file, spool) = (backup.into(), self.client.setup.spool());
         let divided = blocking(move || DividedBackup::read(&file, empty, divide, spool)).await?;
         Box::pin(self.untyped().import_groups(divided)).await
     }

@@ -18,7 +18,6 @@ use crate::fleet::balance::planner::choose_target;
 use crate::fleet::catalog::{CatalogMachine, GroupPlan};
 use crate::fleet::error::GroupError;
 use crate::fleet::extras::SavedState;
-use crate::fleet::spool::EncodedState;
 use crate::fleet::types::{GroupId, Limits, Placement};
 use crate::offline::inspect::Survivor;
 use crate::offline::recover::RecoverError;
@@ -27,7 +26,8 @@ use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupFile, open_file};
 use crate::storage::group_backup_file::{BackupRecord, BackupTrailer, Decoder, Verified, verify};
 use crate::storage::replace::Recovered;
-use crate::storage::state_bytes::StateBytes;
+use crate::storage::spool::Spool;
+use crate::storage::state_bytes::{EncodedState, StateBytes};
 use quorate_host::fs;
 
 /// Maximum groups that are restored at once, and the size of their states in bytes above which no further one begins.
@@ -218,6 +218,12 @@ pub fn rejoin(
 }
 
 impl Fleet<()> {
+    /// An empty spool on the disk of this node, for a state that arrives in pieces.
+    #[doc(hidden)]
+    pub fn spool(&self) -> Spool {
+        self.client.setup.spool()
+    }
+
     /// Restores one group of a file. Not a stable API.
     #[doc(hidden)]
     pub async fn restore_group(

@@ -29,10 +29,10 @@ use crate::fleet::error::GroupError;
 use crate::fleet::extras::SavedState;
 use crate::fleet::recovery::rebuild::Rebuilt;
 use crate::fleet::recovery::survivors::ReplicaReport;
-use crate::fleet::spool::{SPOOL_TIME, Spool};
 use crate::fleet::types::{FleetStatus, GroupId, GroupStatus, Placement};
 use crate::fleet::{Fleet, WeakFleet};
 use crate::state::state_machine::StateMachine;
+use crate::storage::spool::SPOOL_TIME;
 use crate::storage::state_bytes::{PIECE_BYTES, StateBytes};
 
 /// Maximum time that a member has to tell its status.
@@ -289,8 +289,8 @@ impl Fleet<()> {
         let SavedState { index, extras_bytes, bytes } = match generation {
             Some(_) => group.save().await?,
             // An earlier version would take the extras for a part of the state.
-            None if is_stale => group.save_stale(Spool::of(self), SPOOL_TIME).await?,
-            None => group.save_without_extras(Spool::of(self), SPOOL_TIME).await?,
+            None if is_stale => group.save_stale(self.spool(), SPOOL_TIME).await?,
+            None => group.save_without_extras(self.spool(), SPOOL_TIME).await?,
         };
         // A read of a sealed group continues with the next group of that id.
         if generation.is_some_and(|generation| self.plan_of(id, generation).is_none()) {
@@ -342,7 +342,7 @@ impl Fleet<()> {
         let unstored = |error| GroupError::Invalid {
             cause: format!("cannot store a temporary copy of the state: {error}"),
         };
-        let (mut spool, mut received) = (Spool::new(&self.client.setup), 0_u64);
+        let (mut spool, mut received) = (self.client.setup.spool(), 0_u64);
         while received < size {
             let piece = receive_piece(&mut stream, size - received).await?;
             if received == 0 && piece.len() as u64 == size {

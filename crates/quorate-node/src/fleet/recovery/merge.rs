@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::rebuild::{Rebuilt, StateReplay};
 use crate::fleet::entry::{EntryHeader, LeaderId, LogId, extend};
-use crate::fleet::spool::Spool;
 use crate::state::command::{decode, invalid};
+use crate::storage::spool::Spool;
 use crate::storage::state_bytes::StateBytes;
 
 /// All that can be read of a replica.

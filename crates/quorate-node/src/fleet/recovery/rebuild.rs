@@ -16,11 +16,11 @@ use super::merge::Remains;
 use crate::fleet::context::{APPEND_BYTES_MAX, Setup};
 use crate::fleet::entry::{EntryHeader, EntryKind, GroupMembership, Key, LogId, Vote};
 use crate::fleet::replica_state::{FrozenReplica, NewState, ReplicaHeader, ReplicaState};
-use crate::fleet::spool::Spool;
 use crate::fleet::types::GroupId;
 use crate::state::command::decode;
 use crate::state::serde_snapshot::is_scratch_error;
 use crate::state::stream::{read_checked, write_checked};
+use crate::storage::spool::Spool;
 use crate::storage::state_bytes::StateBytes;
 
 /// Maximum attempts to read a replica whose log is purged during the read.
@@ -128,7 +128,7 @@ impl StoredReplica {
             let machine = replay.run(snapshot.as_ref(), end, |indexes, visit| {
                 self.each_entry(indexes.start, indexes.end, visit)
             })?;
-            Rebuilt::of(&machine, log_end.last.filter(|_| log_end.is_whole), Spool::new(&self.setup))
+            Rebuilt::of(&machine, log_end.last.filter(|_| log_end.is_whole), self.setup.spool())
         })
     }
 
@@ -198,8 +198,7 @@ impl StoredReplica {
 
     /// `None` if the state machine cannot write it. An error of the disk fails the recovery, which would otherwise lose this state.
     fn running_snapshot(&self) -> Result<Option<StateBytes>, String> {
-        let (Some(frozen), mut spool, mut is_written) = (self.frozen(), Spool::new(&self.setup), false)
-        else {
+        let (Some(frozen), mut spool, mut is_written) = (self.frozen(), self.setup.spool(), false) else {
             return Ok(None);
         };
         let stored = write_checked(&mut spool, |out| {

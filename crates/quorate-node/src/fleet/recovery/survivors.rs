@@ -27,7 +27,6 @@ use crate::fleet::driver::DriverRequest;
 use crate::fleet::entry::{LogId, ReplicaId};
 use crate::fleet::error::GroupError;
 use crate::fleet::observe::survey::{QueryError, STATES_MAX, SilentNodes};
-use crate::fleet::spool::Spool;
 use crate::fleet::types::{GroupId, GroupStatus, HealthProblem};
 use crate::fleet::wire::{CallOutcome, LeaderCall};
 use crate::storage::group_backup_file::BackupTrailer;
@@ -164,7 +163,7 @@ impl Fleet<()> {
                 .into_iter()
                 .map(|bytes| merge::Remains::decode(bytes).map_err(|error| error.to_string()))
                 .collect::<Result<Vec<_>, _>>()?;
-            let spool = Spool::new(&setup);
+            let spool = setup.spool();
             merge::rebuild(
                 &StateReplay { new_state: setup.new_state, group, initial_members },
                 &remains,
@@ -407,7 +406,7 @@ impl Fleet<()> {
     ) -> Result<StateBytes, GroupError> {
         let (_, stored) = self.stored_replica(group, replica_id).await?;
         self.on_blocking_thread(group, move || {
-            stored.remains()?.encode(Spool::new(&stored.setup)).map_err(|error| error.to_string())
+            stored.remains()?.encode(stored.setup.spool()).map_err(|error| error.to_string())
         })
         .await
     }

@@ -13,9 +13,9 @@ use crate::fleet::links::{PendingRequest, ResponseTarget, SentRequest};
 use crate::fleet::replica_state::{FrozenReplica, SnapshotPosition};
 use crate::fleet::scheduling::DropOnWorker;
 use crate::fleet::snapshot_files::{self, IncomingFile, SMALL_BYTES_MAX, SourceFile};
-use crate::fleet::spool::Spool;
 use crate::fleet::transfers::OutgoingSnapshot;
 use crate::fleet::wire::ReplicaResponse;
+use crate::storage::spool::Spool;
 
 /// A single failure may have been a passing lack of space.
 const SPOOL_FAILURES_MAX: u8 = 2;
