@@ -21,6 +21,7 @@ use quorate::errors::{LinearizableReadError, RaftError};
 use quorate::raft::linearizable_read::{Linearizer, ReadLogId};
 use tokio::time::{Instant, timeout};
 
+use crate::api::builder::REQUEST_MAX;
 use crate::api::error::{NotAccepted, ReadError, Unanswered};
 use crate::api::metrics::Meter;
 use crate::cluster::local_member::LocalMember;
@@ -67,7 +68,7 @@ impl Reads {
 
     /// As [`wait_linearizable`](Self::wait_linearizable), but also on a log-only node, and not counted in the metrics.
     pub(crate) async fn catch_up(&self, within: Duration) -> Result<(), ReadError> {
-        let deadline = Instant::now() + within.min(Duration::from_secs(86_400));
+        let deadline = Instant::now() + within.min(REQUEST_MAX);
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let wanted = loop {
             match timeout(remaining() + GRACE, self.index(remaining())).await {

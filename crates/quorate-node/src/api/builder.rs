@@ -14,6 +14,9 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 
 /// Minimum number of heartbeats in the shortest election timeout.
 const ELECTION_HEARTBEATS_MIN: u32 = 5;
+/// Maximum duration of a request to a member, even of one that reads or transfers a whole state: one day.
+pub(crate) const REQUEST_MAX: Duration = Duration::from_secs(86_400);
+
 /// Maximum of each checked timeout and interval: one hour.
 const DURATION_MAX: Duration = Duration::from_secs(3600);
 

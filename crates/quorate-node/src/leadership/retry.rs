@@ -10,6 +10,7 @@ use std::time::Duration;
 use quorate::watch;
 use tokio::time::{Instant, timeout};
 
+use crate::api::builder::REQUEST_MAX;
 use crate::api::error::{NotAccepted, OutcomeUnknown, Unanswered};
 use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
@@ -153,7 +154,7 @@ pub(crate) struct RequestAttempts {
 impl RequestAttempts {
     pub(crate) fn new(effect: RequestEffect, within: Duration) -> Self {
         let started = Instant::now();
-        let deadline = started + within.min(Duration::from_secs(86_400));
+        let deadline = started + within.min(REQUEST_MAX);
         let (leader, cause) = (None, String::new());
         Self {
             effect,

@@ -19,6 +19,7 @@ use quorate::{RaftNetworkFactory as _, RaftNetworkV2 as _};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use crate::api::builder::REQUEST_MAX;
 use crate::api::error::ReadError;
 use crate::api::member::{Member, NodeId};
 use crate::backoff::Backoff;
@@ -37,8 +38,6 @@ use quorate_host::Host;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause after a transfer that failed. It doubles with each one, because the sender reads its whole state each time.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
-/// Maximum duration of a transfer. One that makes no progress ends much earlier.
-const TRANSFER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Fetches a state for this node, and sends its state to others.
 pub(crate) struct StateRepair {
@@ -137,7 +136,7 @@ impl StateRepair {
 
     /// Waits until the library has passed the entry at this index to the state machine, which need not have applied it.
     async fn until_passed(&self, index: u64) {
-        let wait = self.local.raft().wait(Some(TRANSFER_MAX));
+        let wait = self.local.raft().wait(Some(REQUEST_MAX));
         // After an error, the state machine rejects a state that is ahead.
         drop(wait.applied_index_at_least(Some(index), "the entry is committed here").await);
     }
@@ -207,7 +206,8 @@ impl StateRepair {
     ) -> Result<SnapshotOf<SnapshotFile>, String> {
         let (expected, mut received) = oneshot::channel();
         *self.expected.lock() = Some(expected);
-        let sent = self.peers.send_state((id, member), self.local.id(), applied, TRANSFER_MAX).await;
+        // A transfer that makes no progress ends much earlier.
+        let sent = self.peers.send_state((id, member), self.local.id(), applied, REQUEST_MAX).await;
         sent.map_err(|failure| failure.to_string())?;
         let Ok(state) = received.try_recv() else {
             return Err(UNEXPECTED_RESPONSE.to_owned());

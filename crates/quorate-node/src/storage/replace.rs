@@ -224,7 +224,7 @@ pub(crate) fn interrupted(
     let mut copies = Vec::new();
     let mut save = || {
         let copy = states.join(copies.len().to_string());
-        copy_all(dir, &copy);
+        super::disk_state_check::copy_all(dir, &copy).unwrap();
         copies.push(copy);
     };
     save();
@@ -235,18 +235,4 @@ pub(crate) fn interrupted(
         save();
     }
     copies
-}
-
-#[cfg(test)]
-fn copy_all(from: &Path, to: &Path) {
-    use std::fs;
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_all(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
-        }
-    }
 }

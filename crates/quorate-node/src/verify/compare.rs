@@ -12,10 +12,9 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use super::judge::{ChecksumsAt, Evidence};
-use super::queries::{
-    AuditQuery, AuditSummary, CATCH_UP_TIMEOUTS, DigestReply, INDEXES_MAX, LONG_QUERY_MAX, VerdictNotice,
-};
+use super::queries::{AuditQuery, AuditSummary, CATCH_UP_TIMEOUTS, DigestReply, INDEXES_MAX, VerdictNotice};
 use super::{Verifier, from_replay};
+use crate::api::builder::REQUEST_MAX;
 use crate::api::member::NodeId;
 use crate::api::verification::{DivergenceKind, Verdict, Verification};
 
@@ -131,7 +130,7 @@ impl<'a> Comparison<'a> {
     async fn digests_at(&mut self, end: u64, reached: u64) -> Result<BTreeMap<NodeId, u64>, u64> {
         let (query, mut silent) = (AuditQuery::Digest { end }, self.remaining());
         let mut replies = FuturesUnordered::from_iter(self.queries(&silent, &query));
-        let (begun, mut limit, mut values) = (Instant::now(), LONG_QUERY_MAX, BTreeMap::new());
+        let (begun, mut limit, mut values) = (Instant::now(), REQUEST_MAX, BTreeMap::new());
         let catch_up = self.verifier.local.timeouts().election_max.saturating_mul(2 * CATCH_UP_TIMEOUTS);
         while let Ok(Some((node, reply))) = timeout_at(begun + limit, replies.next()).await {
             silent.remove(&node);

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::Verifier;
+use crate::api::builder::REQUEST_MAX;
 use crate::api::member::NodeId;
 use crate::api::verification::{Divergence, DivergenceKind, Verdict};
 use crate::cluster::peers::{PeerCallError, Topic};
@@ -22,8 +23,6 @@ use crate::state::audit::{Audited, Schemes};
 pub(super) const INDEXES_MAX: usize = 2048;
 /// Maximum wait for a replica that lags, but makes progress, in election timeouts.
 pub(super) const CATCH_UP_TIMEOUTS: u32 = 30;
-/// Maximum duration of a digest, and of a refill.
-pub(super) const LONG_QUERY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -101,7 +100,7 @@ impl Verifier {
         query: &AuditQuery,
     ) -> Result<T, String> {
         let within = match query {
-            AuditQuery::Digest { .. } | AuditQuery::Refill { .. } => LONG_QUERY_MAX,
+            AuditQuery::Digest { .. } | AuditQuery::Refill { .. } => REQUEST_MAX,
             _ => self.local.timeouts().election_max.saturating_mul(2),
         };
         let body = serde_json::to_vec(&(key, schemes, query)).map_err(|error| error.to_string())?;
