@@ -291,7 +291,10 @@ mod tests {
             second.reads.catch_up(LONG).await.unwrap();
             let state = second.local.state();
             state.on_disk.as_ref().unwrap().damage().found("a rotten page".to_owned());
-            assert_causes(second.state_repair.keep_state_intact(), || state.damage().is_none()).await;
+            let repaired =
+                assert_causes(second.state_repair.keep_state_intact(), || state.damage().is_none());
+            let woken = tokio::time::timeout(LONG, second.state_repair.until_intact());
+            tokio::join!(woken, repaired).0.unwrap();
             assert_eq!(sums.shown().unwrap().read().view().unwrap(), 7);
         });
     }
