@@ -19,8 +19,10 @@ use quorate::{RaftNetworkFactory as _, RaftNetworkV2 as _};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use crate::api::builder::REQUEST_MAX;
 use crate::api::error::ReadError;
 use crate::api::member::{Member, NodeId};
+use crate::backoff::Backoff;
 use crate::backups::BackupTaker;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, UNEXPECTED_RESPONSE};
@@ -35,11 +37,7 @@ use quorate_host::Host;
 /// Interval between checks for damage, and for a member that can help.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause after a transfer that failed. It doubles with each one, because the sender reads its whole state each time.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Maximum pause after such a transfer.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Maximum duration of a transfer. One that makes no progress ends much earlier.
-const TRANSFER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Fetches a state for this node, and sends its state to others.
 pub(crate) struct StateRepair {
@@ -79,9 +77,9 @@ impl StateRepair {
     /// Replaces the state whenever it is damaged. Never returns, unless the node has to stop.
     pub(crate) async fn keep_state_intact(&self) {
         loop {
-            let cause = self.until_damaged(true).await;
+            let cause = self.until_damaged().await;
             tracing::error!(cause, "the state is damaged; fetching it from another member, if one has it");
-            let mut pause = PAUSE_MIN;
+            let mut backoff = BACKOFF;
             while self.local.state().damage().is_some() {
                 let donors = self.donors().await;
                 for (id, member) in &donors {
@@ -91,23 +89,26 @@ impl StateRepair {
                 }
                 if donors.is_empty() {
                     sleep(Host::default().paced(CHECK_INTERVAL)).await;
-                } else if timeout(pause, self.until_damaged(false)).await.is_err() {
-                    pause = pause.saturating_mul(2).min(PAUSE_MAX);
+                } else {
+                    let _ = timeout(backoff.advance(), self.until_intact()).await;
                 }
             }
             tracing::warn!("the damaged state is replaced");
         }
     }
 
-    /// Waits until the state is damaged, or until it is not. Returns the cause.
-    async fn until_damaged(&self, is_damaged: bool) -> Option<String> {
+    /// Waits until the state is damaged, and returns the cause. Polls, because a storage engine reports damage only when it is asked.
+    async fn until_damaged(&self) -> Option<String> {
         loop {
-            let damage = self.local.state().damage();
-            if damage.is_some() == is_damaged {
-                return damage.and_then(|damage| damage.cause().map(str::to_owned));
+            if let Some(damage) = self.local.state().damage() {
+                return damage.cause().map(str::to_owned);
             }
             sleep(Host::default().paced(CHECK_INTERVAL)).await;
         }
+    }
+
+    async fn until_intact(&self) {
+        self.local.state().wait_until(|state| state.damage().is_none()).await;
     }
 
     /// The members that can send their state now, the leader last.
@@ -135,7 +136,7 @@ impl StateRepair {
 
     /// Waits until the library has passed the entry at this index to the state machine, which need not have applied it.
     async fn until_passed(&self, index: u64) {
-        let wait = self.local.raft().wait(Some(TRANSFER_MAX));
+        let wait = self.local.raft().wait(Some(REQUEST_MAX));
         // After an error, the state machine rejects a state that is ahead.
         drop(wait.applied_index_at_least(Some(index), "the entry is committed here").await);
     }
@@ -147,13 +148,14 @@ impl StateRepair {
     /// Why the node cannot go on.
     async fn replace_state(&self, id: NodeId, member: &Member) -> Result<(), String> {
         let _replacing = self.replacing.lock().await;
-        let paused =
-            self.local.raft().with_state_machine(|machine| Box::pin(async { machine.pause() })).await;
-        let Some(applied) = paused.map_err(|error| error.to_string())? else { return Ok(()) };
+        if self.local.state().damage().is_none() {
+            return Ok(());
+        }
+        let applied = self.pause().await?;
         let fetched = tokio::select! {
             biased;
+            () = self.until_intact() => Err("the leader has sent a snapshot".to_owned()),
             fetched = self.fetch_state(id, member, applied) => fetched,
-            _ = self.until_damaged(false) => Err("the leader has sent a snapshot".to_owned()),
         };
         let state =
             fetched.inspect_err(|cause| tracing::warn!(from = id, cause, "cannot fetch the state")).ok();
@@ -167,11 +169,7 @@ impl StateRepair {
         let (before, mut cause) =
             (loads(), "the state that was fetched cannot be used; see the node's log".to_owned());
         for (id, member) in members.membership.nodes().filter(|(id, _)| donors.contains(id)) {
-            let paused = self
-                .local
-                .raft()
-                .with_state_machine(|machine| Box::pin(async { machine.pause_for_refill() }));
-            let applied = paused.await.map_err(|error| error.to_string())?;
+            let applied = self.pause().await?;
             let fetched = self.fetch_state(*id, member, applied).await;
             let state =
                 fetched.map_err(|error| cause = format!("node {id} cannot send its state: {error}")).ok();
@@ -183,6 +181,12 @@ impl StateRepair {
             }
         }
         Err(cause)
+    }
+
+    /// Defers all entries from now on. Returns the last index that was applied.
+    async fn pause(&self) -> Result<u64, String> {
+        let paused = self.local.raft().with_state_machine(|machine| Box::pin(async { machine.pause() }));
+        paused.await.map_err(|error| error.to_string())
     }
 
     /// Ends the pause, with the state that was fetched, if any. After an error, the node cannot go on.
@@ -202,7 +206,8 @@ impl StateRepair {
     ) -> Result<SnapshotOf<SnapshotFile>, String> {
         let (expected, mut received) = oneshot::channel();
         *self.expected.lock() = Some(expected);
-        let sent = self.peers.send_state((id, member), self.local.id(), applied, TRANSFER_MAX).await;
+        // A transfer that makes no progress ends much earlier.
+        let sent = self.peers.send_state((id, member), self.local.id(), applied, REQUEST_MAX).await;
         sent.map_err(|failure| failure.to_string())?;
         let Ok(state) = received.try_recv() else {
             return Err(UNEXPECTED_RESPONSE.to_owned());
@@ -286,7 +291,10 @@ mod tests {
             second.reads.catch_up(LONG).await.unwrap();
             let state = second.local.state();
             state.on_disk.as_ref().unwrap().damage().found("a rotten page".to_owned());
-            assert_causes(second.state_repair.keep_state_intact(), || state.damage().is_none()).await;
+            let repaired =
+                assert_causes(second.state_repair.keep_state_intact(), || state.damage().is_none());
+            let woken = tokio::time::timeout(LONG, second.state_repair.until_intact());
+            tokio::join!(woken, repaired).0.unwrap();
             assert_eq!(sums.shown().unwrap().read().view().unwrap(), 7);
         });
     }
