@@ -346,7 +346,9 @@ mod tests {
     }
 
     fn random(rng: &mut StdRng, size: usize) -> Vec<u8> {
-        (0..size).map(|_| rng.random()).collect()
+        let mut bytes = vec![0; size];
+        rng.fill(&mut bytes[..]);
+        bytes
     }
 
     #[test]

@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use quorate::base::BoxStream;
-use quorate::entry::EntryPayload;
 use quorate::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use quorate::network::{
     NetAppend, NetSnapshot, NetStreamAppend, NetVote, RPCOption, RaftNetworkV2, stream_append_sequential,
@@ -20,152 +19,35 @@ use quorate::raft::{
 };
 use quorate::testing::network::{NetworkBuilder, Suite};
 use quorate::type_config::alias::{SnapshotOf, VoteOf};
-use quorate::{BasicNode, Config, Raft, RaftNetworkFactory};
-use quorate_grpc::{
-    GrpcNetwork, GrpcNetworkFactory, HandshakeError, Identity, NoCalls, PeerStatus, Roster, SnapshotFiles,
-    SnapshotSink, SnapshotSource, Transport, TransportOptions, tcp_incoming,
-};
-use quorate_log::{LogStore, Options};
-use tempfile::TempDir;
+use quorate::{Config, Raft, RaftNetworkFactory};
+use quorate_grpc::{GrpcNetwork, GrpcNetworkFactory, NoCalls, Transport, TransportOptions, tcp_incoming};
+use quorate_kit::{Log, Number};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// A member that is known by its address alone.
-#[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
-struct Member(BasicNode);
-
-impl std::fmt::Display for Member {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl quorate_grpc::PeerAddress for Member {
-    fn peer_address(&self) -> String {
-        self.0.addr.clone()
-    }
-
-    fn uid(&self) -> Option<u128> {
-        None
-    }
-}
-
-quorate::declare_raft_types!(Types: Node = Member);
+use crate::common::{self, CLUSTER, TestNode, TestSnapshot, TestSnapshots, Types};
 
 /// Counts the bytes of its entries. Its snapshots have that length.
 type Machine = quorate_kit::Machine<Types>;
 
-impl quorate_kit::Kind for Types {
-    type Image = Vec<u8>;
+quorate_kit::kind!(Types, TestSnapshot, member);
 
-    fn id(number: u64) -> u64 {
-        number
+impl Number for TestSnapshot {
+    fn of(number: u64) -> Self {
+        Self { content: Arc::new(vec![7; number as usize]), ..Self::default() }
     }
 
-    fn node(number: u64) -> Member {
-        Member(BasicNode::new(number))
-    }
-
-    fn data(bytes: u64) -> String {
-        "x".repeat(bytes as usize)
-    }
-
-    fn answer(bytes: u64) -> String {
-        bytes.to_string()
-    }
-
-    fn sum(answer: &String) -> u64 {
-        answer.parse().unwrap()
-    }
-
-    fn number(entry: &Self::Entry) -> u64 {
-        if let EntryPayload::Normal(data) = &entry.payload { data.len() as u64 } else { 0 }
-    }
-
-    fn copy(entry: &Self::Entry) -> Self::Entry {
-        entry.clone()
-    }
-
-    fn image(bytes: u64) -> Vec<u8> {
-        vec![7; bytes as usize]
-    }
-
-    fn of_image(image: &Vec<u8>) -> u64 {
-        image.len() as u64
+    fn number(&self) -> u64 {
+        self.content.len() as u64
     }
 }
 
-struct InMemory;
-
-struct Source(Vec<u8>);
-
-#[derive(Default)]
-struct Sink(Vec<u8>);
-
-impl SnapshotFiles for InMemory {
-    type Data = Vec<u8>;
-    type Source = Source;
-    type Sink = Sink;
-
-    fn open(&self, data: &Vec<u8>) -> io::Result<Source> {
-        Ok(Source(data.clone()))
-    }
-
-    fn create(&self, _from: &str, _length: u64) -> io::Result<Sink> {
-        Ok(Sink::default())
-    }
-}
-
-impl SnapshotSource for Source {
-    fn length(&self) -> u64 {
-        self.0.len() as u64
-    }
-
-    fn checksum(&self) -> Option<u32> {
-        None
-    }
-
-    fn read_at(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let offset = offset as usize;
-        buffer.copy_from_slice(&self.0[offset..offset + buffer.len()]);
-        Ok(())
-    }
-}
-
-impl SnapshotSink for Sink {
-    type Data = Vec<u8>;
-
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn finish(self) -> io::Result<Vec<u8>> {
-        Ok(self.0)
-    }
-}
-
-/// All nodes belong to one cluster.
-struct OneCluster;
-
-impl Roster for OneCluster {
-    fn cluster_id(&self) -> Option<u128> {
-        Some(1)
-    }
-
-    fn standing(&self, _node_id: &str) -> PeerStatus {
-        PeerStatus::Unknown
-    }
-
-    fn adopt_cluster(&self, _cluster_id: u128) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    fn refused(&self, _address: &str, _error: &HandshakeError) {}
+/// A member that is known by its address alone.
+fn member(address: impl ToString) -> TestNode {
+    TestNode { address: address.to_string(), uid: 0 }
 }
 
 struct Builder {
-    directory: TempDir,
     config: Arc<Config>,
     /// One transport per node, for serving and for calling.
     transports: Mutex<HashMap<u64, Transport>>,
@@ -187,29 +69,26 @@ impl Drop for Serving {
 }
 
 fn transport(id: u64) -> Transport {
-    let identity =
-        Identity { node_id: id.to_string(), uid: u128::from(id), incarnation: 1, address: String::new() };
     let options = TransportOptions {
         reconnect_delay_max: Duration::from_millis(100),
         keep_alive_interval: Duration::from_millis(200),
-
         ..Default::default()
     };
-    Transport::new(identity, Arc::new(OneCluster), options)
+    common::transport(id, Some(CLUSTER), "", options).0
 }
 
 impl NetworkBuilder<Types, Machine> for Builder {
-    type Factory = GrpcNetworkFactory<Types, InMemory>;
+    type Factory = GrpcNetworkFactory<Types, TestSnapshots>;
     type Server = Serving;
 
     fn factory(&self, id: u64) -> Self::Factory {
-        self.transport(id).network(id, Arc::new(InMemory))
+        self.transport(id).network(id, Arc::new(TestSnapshots::default()))
     }
 
     async fn raft(&self, id: u64) -> Raft<Types, Machine> {
-        let path = tempfile::tempdir_in(self.directory.path()).unwrap().keep();
-        let log = LogStore::<Types>::open(path, Options::default()).unwrap();
-        Raft::new(id, self.config.clone(), self.factory(id), log, Machine::default()).await.unwrap()
+        Raft::new(id, self.config.clone(), self.factory(id), Log::default(), Machine::default())
+            .await
+            .unwrap()
     }
 
     async fn serve(&self, raft: Raft<Types, Machine>) -> Result<(SocketAddr, Serving), io::Error> {
@@ -217,7 +96,7 @@ impl NetworkBuilder<Types, Machine> for Builder {
         let address = listener.local_addr()?;
         let transport = self.transport(*raft.node_id());
         let serving = tokio::spawn(async move {
-            let (incoming, snapshots) = (tcp_incoming(listener), Arc::new(InMemory));
+            let (incoming, snapshots) = (tcp_incoming(listener), Arc::new(TestSnapshots::default()));
             let never = std::future::pending();
             transport
                 .serve::<Types, _, _, _>(incoming, Arc::new(raft), snapshots, Arc::new(NoCalls), never)
@@ -227,8 +106,8 @@ impl NetworkBuilder<Types, Machine> for Builder {
         Ok((address, Serving(serving)))
     }
 
-    fn node(&self, address: SocketAddr) -> Member {
-        Member(BasicNode::new(address))
+    fn node(&self, address: SocketAddr) -> TestNode {
+        member(address)
     }
 
     fn app_data(&self, bytes: usize) -> String {
@@ -243,11 +122,7 @@ fn builder() -> Builder {
         heartbeat_interval: 100,
         ..Config::default()
     };
-    Builder {
-        directory: tempfile::tempdir().unwrap(),
-        config: Arc::new(config.validate().unwrap()),
-        transports: Mutex::default(),
-    }
+    Builder { config: Arc::new(config.validate().unwrap()), transports: Mutex::default() }
 }
 
 macro_rules! cases {
@@ -299,10 +174,10 @@ enum Wrong {
 
 struct BrokenBuilder(Builder, Wrong);
 
-struct BrokenFactory(GrpcNetworkFactory<Types, InMemory>, Wrong);
+struct BrokenFactory(GrpcNetworkFactory<Types, TestSnapshots>, Wrong);
 
 struct BrokenNetwork {
-    network: GrpcNetwork<Types, InMemory>,
+    network: GrpcNetwork<Types, TestSnapshots>,
     wrong: Wrong,
     voted: Option<VoteResponse<Types>>,
 }
@@ -310,14 +185,14 @@ struct BrokenNetwork {
 impl RaftNetworkFactory<Types> for BrokenFactory {
     type Network = BrokenNetwork;
 
-    async fn new_client(&mut self, target: u64, node: &Member) -> BrokenNetwork {
+    async fn new_client(&mut self, target: u64, node: &TestNode) -> BrokenNetwork {
         let target = if self.1 == Wrong::TrustsAnybody { 3 } else { target };
         BrokenNetwork { network: self.0.new_client(target, node).await, wrong: self.1, voted: None }
     }
 }
 
 impl RaftNetworkV2<Types> for BrokenNetwork {
-    type SnapshotData = Vec<u8>;
+    type SnapshotData = TestSnapshot;
 
     async fn append_entries(
         &mut self,
@@ -369,7 +244,7 @@ impl RaftNetworkV2<Types> for BrokenNetwork {
     async fn full_snapshot(
         &mut self,
         vote: VoteOf<Types>,
-        snapshot: SnapshotOf<Types, Vec<u8>>,
+        snapshot: SnapshotOf<Types, TestSnapshot>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
@@ -393,7 +268,7 @@ impl NetworkBuilder<Types, Machine> for BrokenBuilder {
         self.0.serve(raft).await
     }
 
-    fn node(&self, address: SocketAddr) -> Member {
+    fn node(&self, address: SocketAddr) -> TestNode {
         self.0.node(address)
     }
 

@@ -5,6 +5,7 @@ mod common;
 mod conformance;
 mod frame_streams;
 mod golden;
+mod log_lines;
 mod raw_connections;
 mod requests;
 mod slow;

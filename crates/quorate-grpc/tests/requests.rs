@@ -15,11 +15,11 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::common::*;
 
-fn ttl() -> RPCOption {
+pub(crate) fn ttl() -> RPCOption {
     RPCOption::new(WAIT_MAX)
 }
 
-fn ask() -> VoteRequest<Types> {
+pub(crate) fn ask() -> VoteRequest<Types> {
     VoteRequest::new(Vote::new(2, 1), Some(log_id(7)))
 }
 

@@ -32,7 +32,11 @@ fn ttl() -> RPCOption {
 }
 
 fn content() -> Arc<Vec<u8>> {
-    Arc::new((0..LENGTH).map(|at| if at % 1024 < 16 { (at / 1024 % 251) as u8 } else { FILLER }).collect())
+    let mut content = vec![FILLER; LENGTH];
+    for (number, block) in content.chunks_mut(1024).enumerate() {
+        block[..16].fill((number % 251) as u8);
+    }
+    Arc::new(content)
 }
 
 fn snapshot(index: u64, checksum: Option<u32>) -> SnapshotOf<Types, TestSnapshot> {
@@ -130,24 +134,24 @@ fn edited(rng: &mut StdRng, data: &[u8]) -> Vec<u8> {
             // The receiver has it elsewhere, or more than once.
             _ => data[start.min(data.len())..end.min(data.len())].to_vec(),
         };
-        edited.splice(start..end, new);
+        edited = [&edited[..start], &new, &edited[end..]].concat();
     }
     edited
 }
 
 #[tokio::test]
 async fn a_snapshot_arrives_whole_for_any_base_and_wherever_the_connection_breaks() {
+    let [old, _] = changed();
     for seed in 0..24 {
         let (mut rng, meddler) = (StdRng::seed_from_u64(seed), Meddler::new());
         let a = Node::start_meddled(1, pieces(), meddler.clone()).await;
         let b = Node::start(2, pieces()).await;
-        let [old, _] = changed();
         let mut sent = snapshot(9, None);
         sent.snapshot.content = Arc::new(edited(&mut rng, &old));
         // In some runs, its disk returns damaged data, from the comparison or only later.
         let reads_left = rng.random::<bool>().then(|| Arc::new(rng.random_range(0..300).into()));
         *b.snapshots.own.lock().unwrap() =
-            Some(TestSnapshot { content: old, reads_left, ..TestSnapshot::default() });
+            Some(TestSnapshot { content: old.clone(), reads_left, ..TestSnapshot::default() });
         let mut attempts = 0;
         loop {
             attempts += 1;

@@ -1,5 +1,4 @@
 //! Reads what openraft 0.7, 0.8 and 0.9 wrote. `openraft/old-data` holds the files and the program that writes them.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

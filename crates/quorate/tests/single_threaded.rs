@@ -12,8 +12,7 @@ use std::future::Future;
 use std::rc::Rc;
 
 use quorate::raft::responder::ProgressResponder;
-use quorate::{Entry, EntryPayload};
-use quorate_kit::{Cluster, Kind, soon};
+use quorate_kit::{Cluster, Number, kind, soon};
 use tokio::task::LocalSet;
 
 use crate::life::{config, live};
@@ -22,9 +21,13 @@ use crate::life::{config, live};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shared(Rc<Cell<u64>>);
 
-impl Shared {
+impl Number for Shared {
     fn of(number: u64) -> Self {
         Self(Rc::new(Cell::new(number)))
+    }
+
+    fn number(&self) -> u64 {
+        self.0.get()
     }
 }
 
@@ -49,49 +52,7 @@ impl<'de> serde::Deserialize<'de> for Shared {
 }
 
 quorate::declare_raft_types!(pub Local: D = Shared, R = Shared);
-
-impl Kind for Local {
-    type Image = Rc<Cell<u64>>;
-
-    fn id(number: u64) -> u64 {
-        number
-    }
-
-    fn node(number: u64) -> quorate::BasicNode {
-        quorate::BasicNode::new(number)
-    }
-
-    fn data(number: u64) -> Shared {
-        Shared::of(number)
-    }
-
-    fn answer(sum: u64) -> Shared {
-        Shared::of(sum)
-    }
-
-    fn sum(answer: &Shared) -> u64 {
-        answer.0.get()
-    }
-
-    fn number(entry: &Self::Entry) -> u64 {
-        match &entry.payload {
-            EntryPayload::Normal(number) => number.0.get(),
-            _ => 0,
-        }
-    }
-
-    fn copy(entry: &Self::Entry) -> Self::Entry {
-        Entry { log_id: entry.log_id, payload: entry.payload.clone() }
-    }
-
-    fn image(sum: u64) -> Rc<Cell<u64>> {
-        Rc::new(Cell::new(sum))
-    }
-
-    fn of_image(image: &Rc<Cell<u64>>) -> u64 {
-        image.get()
-    }
-}
+kind!(Local, Shared, quorate::BasicNode::new);
 
 /// Runs a test on one thread, with a paused clock.
 fn on_one_thread(test: impl Future<Output = ()>) {

@@ -38,6 +38,7 @@ pub const WAIT_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct TestNode {
     pub address: String,
+    /// 0 if it is not known.
     pub uid: u128,
 }
 
@@ -53,12 +54,13 @@ impl PeerAddress for TestNode {
     }
 
     fn uid(&self) -> Option<u128> {
-        Some(self.uid)
+        Some(self.uid).filter(|uid| *uid != 0)
     }
 }
 
 declare_raft_types!(
     pub Types:
+        R = u64,
         Node = TestNode,
 );
 

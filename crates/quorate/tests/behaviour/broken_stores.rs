@@ -8,9 +8,9 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::Fatal;
 use quorate::{BasicNode, ServerState};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
-use crate::network::{Kind, Node};
-use crate::stores::{Add, Lie, Machine};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
+use super::network::{Kind, Node};
+use super::stores::{Add, Lie, Machine};
 
 /// Waits until the node has stopped with a storage error that contains `what`.
 async fn stops(node: &Node, what: &str) {
@@ -227,7 +227,7 @@ async fn a_node_whose_vote_is_older_than_its_log_does_not_lead_in_a_term_that_ha
             cluster.start(id).await;
         }
         let next = cluster.leader().await;
-        crate::cluster::acknowledged(&next).await;
+        super::cluster::acknowledged(&next).await;
         let last = soon(next.client_write(Add(1))).await.unwrap();
         cluster.applied(last.log_id.index).await;
         assert_eq!(last.data, 3);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use quorate::{BasicNode, ChangeMembers, Config, ReadPolicy};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, by_hand, compact, config, elapse, soon, spawn, term, write};
-use crate::network::{Failure, Kind, Purpose};
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, WAIT_MAX, by_hand, compact, config, elapse, soon, spawn, term, write};
+use super::network::{Failure, Kind, Purpose};
+use super::stores::Add;
 
 #[tokio::test(start_paused = true)]
 async fn each_call_learns_how_long_it_may_take() {

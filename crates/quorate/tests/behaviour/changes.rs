@@ -7,13 +7,11 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ClientWriteError, RaftError};
 use quorate::{BasicNode, ChangeMembers, Config, ServerState};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
-use crate::network::{Kind, Node};
-use crate::stores::Add;
-
-fn configs(node: &Node) -> Vec<BTreeSet<u64>> {
-    node.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
-}
+use super::cluster::{
+    Cluster, LONG, WAIT_MAX, acknowledged, config, configs, elapse, last_log, soon, spawn, term,
+};
+use super::network::{Kind, Node};
+use super::stores::Add;
 
 /// Three voters, and two learners that have caught up.
 async fn found(config: Config) -> (Cluster, Node, [u64; 2]) {

@@ -1,6 +1,6 @@
 //! Nodes in one process, which a test can start, stop and crash.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use quorate::type_config::TypeConfigExt;
 use quorate::{BasicNode, Config, SnapshotPolicy};
 use tokio::task::JoinHandle;
 
-use crate::network::{Network, Node, Router};
-use crate::stores::{Add, Id, Machine, MemLog, Types};
+use super::network::{Network, Node, Router};
+use super::stores::{Add, Id, Machine, MemLog, Types};
 
 /// The result of a client's write.
 pub type Written = Result<ClientWriteResponse<Types>, RaftError<Types, ClientWriteError<Types>>>;
@@ -224,4 +224,9 @@ pub fn term(node: &Node) -> u64 {
 /// The index of the last entry of a node's log.
 pub fn last_log(node: &Node) -> Option<u64> {
     node.metrics().borrow_watched().last_log_index
+}
+
+/// The voter sets of a node's membership.
+pub fn configs(node: &Node) -> Vec<BTreeSet<u64>> {
+    node.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use quorate::async_runtime::WatchReceiver;
 use quorate::{Config, SnapshotPolicy};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, build, by_hand, config, elapse, soon, write};
-use crate::network::{Kind, Node};
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, WAIT_MAX, build, by_hand, config, elapse, soon, write};
+use super::network::{Kind, Node};
+use super::stores::Add;
 
 fn shown(node: &Node) -> (Option<u64>, Option<u64>) {
     let metrics = node.metrics().borrow_watched().clone();

@@ -7,8 +7,8 @@ use quorate::raft::WriteOption;
 use quorate::raft::responder::ProgressResponder;
 use quorate::{BasicNode, Config, ServerState};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, write};
-use crate::stores::{Add, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, write};
+use super::stores::{Add, Types};
 
 #[tokio::test(start_paused = true)]
 async fn many_writes_are_proposed_in_one_step_each_with_its_own_receiver() {
@@ -48,7 +48,7 @@ async fn a_caller_waits_until_a_node_has_caught_up() {
     let (mut cluster, leader, others) = Cluster::of_three(config()).await;
     write(&leader, 5).await;
     let last = last_log(&leader);
-    let on = |node: &crate::network::Node| node.wait(WAIT_MAX);
+    let on = |node: &super::network::Node| node.wait(WAIT_MAX);
     on(&leader).replication(others[0], last, 0).await.unwrap();
     on(&leader).replication(*leader.node_id(), last, 0).await.unwrap();
     assert_eq!(on(&leader).replication(9, last, 0).await.unwrap_err(), ReplicationWaitError::NodeNotFound);

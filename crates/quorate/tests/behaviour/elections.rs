@@ -5,9 +5,9 @@ use std::time::Duration;
 use quorate::ServerState;
 use quorate::async_runtime::WatchReceiver;
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
-use crate::network::Kind;
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
+use super::network::Kind;
+use super::stores::Add;
 
 #[tokio::test(start_paused = true)]
 async fn a_blocked_state_machine_costs_no_leadership() {

@@ -3,8 +3,8 @@
 use quorate::async_runtime::WatchReceiver;
 use quorate::{Config, ReadPolicy};
 
-use crate::cluster::{Cluster, WAIT_MAX, config};
-use crate::stores::Add;
+use super::cluster::{Cluster, WAIT_MAX, config};
+use super::stores::Add;
 
 #[tokio::test(start_paused = true)]
 async fn a_single_node_founds_a_cluster_and_applies_writes() {

@@ -8,9 +8,9 @@ use quorate::errors::Fatal;
 use quorate::impls::leader_id_adv::LeaderId;
 use quorate::{Config, LogId, ReadPolicy, ServerState, Snapshot, SnapshotMeta, SnapshotPolicy, Vote};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
-use crate::network::Node;
-use crate::stores::{Add, LogFaults, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
+use super::network::Node;
+use super::stores::{Add, LogFaults, Types};
 
 /// Waits until the node has stopped with a storage error that contains `what`. Every call must then return this error.
 async fn stopped_by_storage(node: &Node, what: &str) {
@@ -231,7 +231,7 @@ async fn a_node_that_was_built_runs_on_request_and_only_once() {
     let mut cluster = Cluster::new(config());
     let (router, config) = (cluster.router.clone(), cluster.config.clone());
     let disk = cluster.disks.entry(1).or_default().clone();
-    let network = crate::network::Network { from: 1, router };
+    let network = super::network::Network { from: 1, router };
     let node = Node::build(1, config, network, disk.log, disk.machine).await.unwrap();
     elapse(LONG).await;
     assert_eq!(last_log(&node), None);

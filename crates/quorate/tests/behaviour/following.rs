@@ -13,9 +13,9 @@ use quorate::{
     StoredMembership, Vote,
 };
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn};
-use crate::network::{Kind, Node};
-use crate::stores::{Add, Id, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn};
+use super::network::{Kind, Node};
+use super::stores::{Add, Id, Types};
 
 fn id(term: u64, index: u64) -> Id {
     LogId::new(LeaderId { term, node_id: 9 }, index)

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use quorate::async_runtime::{Instant, WatchReceiver};
 
-use crate::cluster::{Cluster, LONG, by_hand, compact, config, elapse, soon, write};
-use crate::network::{Kind, Node};
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, by_hand, compact, config, elapse, soon, write};
+use super::network::{Kind, Node};
+use super::stores::Add;
 
 /// Writes to the current leader, until a write is acknowledged.
 async fn write_somewhere(cluster: &Cluster) -> u64 {

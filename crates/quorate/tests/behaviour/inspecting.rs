@@ -7,8 +7,8 @@ use quorate::errors::{Fatal, PreconditionFailed};
 use quorate::impls::leader_id_adv::LeaderId;
 use quorate::{Config, Precondition, ServerState, SnapshotPolicy, Vote};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, steady};
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, steady};
+use super::stores::Add;
 
 #[tokio::test(start_paused = true)]
 async fn the_state_shows_what_the_calls_before_did() {

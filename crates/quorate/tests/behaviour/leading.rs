@@ -8,9 +8,9 @@ use quorate::errors::ForwardReason;
 use quorate::raft::TransferLeaderRequest;
 use quorate::{Config, ReadPolicy, ServerState};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
-use crate::network::{Kind, Node};
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
+use super::network::{Kind, Node};
+use super::stores::Add;
 
 /// Starts a write, and returns once the entry is in the leader's log.
 async fn begin_write(leader: &Node) -> tokio::task::JoinHandle<bool> {

@@ -9,8 +9,8 @@ use quorate::async_runtime::{Instant as _, WatchReceiver};
 use quorate::errors::{ForwardReason, ForwardToLeader};
 use quorate::metrics::WaitError;
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, soon, spawn, steady, term};
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, soon, spawn, steady, term};
+use super::stores::Add;
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_peers_never_seems_to_have_lost_its_quorum() {

@@ -10,9 +10,9 @@ use quorate::raft::{ChangeMembershipRequest, Precondition};
 use quorate::type_config::alias::CommittedLeaderIdOf;
 use quorate::{BasicNode, ChangeMembers, Config, ServerState, StepDownPolicy};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
-use crate::network::{Kind, Node};
-use crate::stores::{Add, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, configs, elapse, last_log, soon, spawn};
+use super::network::Kind;
+use super::stores::{Add, Types};
 
 fn node(id: u64) -> BasicNode {
     BasicNode::new(format!("node {id}"))
@@ -29,10 +29,6 @@ fn change_error(
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => error,
         other => panic!("not about the membership: {other}"),
     }
-}
-
-fn configs(node: &Node) -> Vec<BTreeSet<u64>> {
-    node.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
 }
 
 #[tokio::test(start_paused = true)]

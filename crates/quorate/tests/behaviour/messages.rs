@@ -12,9 +12,9 @@ use quorate::{
     BasicNode, Entry, EntryPayload, LogId, Membership, ServerState, Snapshot, SnapshotMeta, StoredMembership,
 };
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn};
-use crate::network::Node;
-use crate::stores::{Add, Id, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn};
+use super::network::Node;
+use super::stores::{Add, Id, Types};
 
 pub fn vote(term: u64, node_id: u64, committed: bool) -> VoteOf<Types> {
     VoteOf::<Types> { leader_id: LeaderId { term, node_id }, committed }

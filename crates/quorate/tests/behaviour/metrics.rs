@@ -8,11 +8,11 @@ use quorate::metrics::RaftDataMetrics;
 use quorate::raft::{AppendEntriesRequest, FlushPoint};
 use quorate::{Config, RaftMetrics, ServerState, Vote};
 
-use crate::cluster::{
+use super::cluster::{
     Cluster, LONG, WAIT_MAX, acknowledged, by_hand, config, elapse, soon, spawn, steady, term,
 };
-use crate::network::Node;
-use crate::stores::{Add, Id, Types};
+use super::network::Node;
+use super::stores::{Add, Id, Types};
 
 async fn found() -> (Cluster, Node, [u64; 2]) {
     let mut cluster = Cluster::new(config());

@@ -17,8 +17,8 @@ use quorate::raft::{
 use quorate::type_config::alias::{SnapshotOf, VoteOf};
 use quorate::{BasicNode, RPCTypes, Raft, RaftNetworkFactory, RaftNetworkV2};
 
-use crate::cluster::{elapse, spawn};
-use crate::stores::{Machine, Types};
+use super::cluster::{elapse, spawn};
+use super::stores::{Machine, Types};
 
 pub type Node = Raft<Types, Machine>;
 

@@ -9,9 +9,9 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::Fatal;
 use quorate::metrics::MetricsRecorder;
 
-use crate::cluster::{Cluster, LONG, config, elapse, soon};
-use crate::network::Node;
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, config, elapse, soon};
+use super::network::Node;
+use super::stores::Add;
 
 /// Records all values, and calls its node each time. This would hang if the recorder was called while a lock is held.
 #[derive(Default)]
@@ -114,7 +114,7 @@ async fn a_leaders_recorder_is_notified_of_batches_and_positions() {
     assert_eq!((book.sum("written"), book.sum("appended"), book.sum("applied")), (100, 101, 101));
     leader.trigger().snapshot().await.unwrap();
     let purged = |m: &quorate::RaftMetrics<_>| m.purged.is_some();
-    leader.wait(crate::cluster::WAIT_MAX).metrics(purged, "purged").await.unwrap();
+    leader.wait(super::cluster::WAIT_MAX).metrics(purged, "purged").await.unwrap();
     elapse(LONG).await;
     let last = leader.metrics().borrow_watched().last_log_index;
     for name in ["last log", "committed", "applied index", "snapshot", "purged"] {

@@ -9,9 +9,9 @@ use quorate::errors::{ClientWriteError, RaftError};
 use quorate::raft::responder::ProgressResponder;
 use quorate::{BasicNode, Config, ReadPolicy};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term, write};
-use crate::network::{Kind, Node};
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term, write};
+use super::network::{Kind, Node};
+use super::stores::Add;
 
 #[tokio::test(start_paused = true)]
 async fn a_write_that_another_leader_replaces_is_discarded() {

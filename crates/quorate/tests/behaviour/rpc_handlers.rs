@@ -10,10 +10,10 @@ use quorate::raft::{
 use quorate::type_config::alias::VoteOf;
 use quorate::{ServerState, SnapshotMeta};
 
-use crate::cluster::{Cluster, LONG, config, elapse, last_log, soon, spawn, term};
-use crate::messages::{entry, id, request, vote};
-use crate::network::Node;
-use crate::stores::{Add, Id, Types};
+use super::cluster::{Cluster, LONG, config, elapse, last_log, soon, spawn, term};
+use super::messages::{entry, id, request, vote};
+use super::network::Node;
+use super::stores::{Add, Id, Types};
 
 /// A single node. The test plays the leader, node 9.
 async fn alone() -> (Cluster, Node) {
@@ -191,7 +191,7 @@ async fn the_target_of_a_transfer_waits_for_its_own_disk() {
     log.fail(|faults| faults.withhold = true);
     let last = soon(leader.client_write(Add(1))).await.unwrap().log_id;
     let node = cluster.nodes[&target].clone();
-    node.wait(crate::cluster::WAIT_MAX).applied_index(Some(last.index), "taken").await.unwrap();
+    node.wait(super::cluster::WAIT_MAX).applied_index(Some(last.index), "taken").await.unwrap();
     let request = TransferLeaderRequest::new(from, target, Some(last));
     let transfer = spawn(async move { node.handle_transfer_leader(request).await });
     elapse(std::time::Duration::from_millis(20)).await;
@@ -241,7 +241,7 @@ async fn a_snapshot_that_comes_back_to_its_sender_is_no_success() {
     let leader = cluster.found([1]).await;
     let own = leader.metrics().borrow_watched().vote;
     leader.trigger().snapshot().await.unwrap();
-    leader.wait(crate::cluster::WAIT_MAX).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
+    leader.wait(super::cluster::WAIT_MAX).metrics(|m| m.snapshot.is_some(), "built").await.unwrap();
     let snapshot = leader.get_snapshot().await.unwrap().unwrap();
     assert!(soon(leader.install_full_snapshot(own, snapshot)).await.is_err());
     soon(leader.client_write(Add(1))).await.unwrap();

@@ -10,9 +10,9 @@ use quorate::raft::ChangeMembershipRequest;
 use quorate::rule::Rule;
 use quorate::{BasicNode, ChangeMembers, EntryPayload, Membership};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, write};
-use crate::network::Node;
-use crate::stores::{Add, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, write};
+use super::network::Node;
+use super::stores::{Add, Types};
 
 fn copies(count: u32, voters: &[u64]) -> Rule<u64> {
     Rule::copies(count, voters.iter().copied().collect()).unwrap()

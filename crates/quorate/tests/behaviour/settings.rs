@@ -8,9 +8,9 @@ use futures_util::StreamExt;
 use quorate::async_runtime::WatchReceiver;
 use quorate::{Config, ServerState, SnapshotPolicy};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term};
-use crate::network::{Kind, Node, Router};
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term};
+use super::network::{Kind, Node, Router};
+use super::stores::Add;
 
 async fn write(leader: &Node, count: u64) {
     let results = leader.client_write_many((0..count).map(|_| Add(1))).await.unwrap();

@@ -10,9 +10,9 @@ use quorate::raft::{ClientWriteResponse, Precondition};
 use quorate::type_config::alias::CommittedLeaderIdOf;
 use quorate::{BasicNode, Config, EntryPayload, Membership, ServerState};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
-use crate::network::{Kind, Node};
-use crate::stores::{Add, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
+use super::network::{Kind, Node};
+use super::stores::{Add, Types};
 
 type Members = Membership<u64, BasicNode>;
 type Refused = RaftError<Types, ClientWriteError<Types>>;

@@ -4,11 +4,11 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::Fatal;
 use quorate::{BasicNode, Config, SnapshotPolicy};
 
-use crate::cluster::{
+use super::cluster::{
     Cluster, LONG, WAIT_MAX, by_hand, compact, config, elapse, last_log, soon, spawn, write,
 };
-use crate::network::Kind;
-use crate::stores::Add;
+use super::network::Kind;
+use super::stores::Add;
 
 #[tokio::test(start_paused = true)]
 async fn writes_go_on_while_a_snapshot_is_built() {

@@ -11,11 +11,11 @@ use quorate::raft::VoteRequest;
 use quorate::storage::{RaftLogStorage, RaftStateMachine};
 use quorate::{BasicNode, Config, EntryPayload, ServerState, SnapshotMeta, StoredMembership, Vote};
 
-use crate::cluster::{
+use super::cluster::{
     Cluster, LONG, WAIT_MAX, acknowledged, by_hand, config, elapse, last_log, soon, spawn, term,
 };
-use crate::network::Kind;
-use crate::stores::{Add, Machine};
+use super::network::Kind;
+use super::stores::{Add, Machine};
 
 fn members(ids: impl IntoIterator<Item = u64>) -> BTreeMap<u64, BasicNode> {
     ids.into_iter().map(|id| (id, BasicNode::new(format!("node {id}")))).collect()

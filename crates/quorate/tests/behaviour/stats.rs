@@ -3,8 +3,8 @@
 use quorate::errors::Fatal;
 use quorate::stats::{CommandName, ExternalCommandName, NotificationName, RaftMsgName, SMCommandName};
 
-use crate::cluster::{Cluster, config};
-use crate::stores::Add;
+use super::cluster::{Cluster, config};
+use super::stores::Add;
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_counts_its_work_and_every_entry_once_a_stage() {

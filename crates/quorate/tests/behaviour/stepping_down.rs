@@ -8,9 +8,9 @@ use quorate::raft::linearizable_read::LinearizerOption;
 use quorate::raft::{AppendEntriesRequest, WatchChangeHandle};
 use quorate::{BasicNode, ReadPolicy, ServerState, Vote};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
-use crate::network::{Kind, Node};
-use crate::stores::{Add, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
+use super::network::{Kind, Node};
+use super::stores::{Add, Types};
 
 type Reported = Arc<Mutex<Vec<&'static str>>>;
 
@@ -66,7 +66,7 @@ async fn a_stopped_node_does_not_lead() {
     assert_eq!(leader.as_leader().unwrap_err(), ForwardToLeader::empty());
 }
 
-fn discarded(written: crate::cluster::Written) {
+fn discarded(written: super::cluster::Written) {
     let error = written.unwrap_err();
     assert!(matches!(error, RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))), "{error}");
 }

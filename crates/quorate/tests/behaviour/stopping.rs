@@ -6,8 +6,8 @@ use futures_util::future::join;
 use quorate::ServerState;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, WAIT_MAX, config, elapse, last_log, soon, term};
-use crate::stores::Add;
+use super::cluster::{Cluster, WAIT_MAX, config, elapse, last_log, soon, term};
+use super::stores::Add;
 
 const DELAY: Duration = Duration::from_millis(20);
 

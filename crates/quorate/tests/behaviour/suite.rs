@@ -3,7 +3,7 @@
 use quorate::StorageError;
 use quorate::testing::log::{StoreBuilder, Suite};
 
-use crate::stores::{Machine, MemLog, Types};
+use super::stores::{Machine, MemLog, Types};
 
 struct InMemory;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quorate::errors::Fatal;
 
-use crate::cluster::{Cluster, WAIT_MAX, last_log, soon, spawn, steady};
-use crate::network::Node;
-use crate::stores::{Add, Types};
+use super::cluster::{Cluster, WAIT_MAX, last_log, soon, spawn, steady};
+use super::network::Node;
+use super::stores::{Add, Types};
 
 /// Runs `clients` tasks with `writes` writes each. Returns their errors.
 async fn load(leader: &Node, clients: u64, writes: u64) -> Vec<Option<Fatal<Types>>> {

@@ -6,9 +6,9 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::AllowNextRevertError;
 use quorate::{Config, ServerState};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, soon, term};
-use crate::network::{Kind, Node};
-use crate::stores::Add;
+use super::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, soon, term};
+use super::network::{Kind, Node};
+use super::stores::Add;
 
 #[tokio::test(start_paused = true)]
 async fn a_heartbeat_by_hand_goes_out_though_the_clock_sends_none() {

@@ -6,9 +6,9 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use quorate::{Config, ServerState, Vote};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
-use crate::network::{Failure, Kind};
-use crate::stores::{Add, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
+use super::network::{Failure, Kind};
+use super::stores::{Add, Types};
 
 /// The lease, which is also the longest election timeout.
 const LEASE: Duration = Duration::from_millis(300);
@@ -193,7 +193,7 @@ async fn a_winner_writes_a_blank_entry_at_once_and_feeds_voters_and_learners() {
     let (mut cluster, leader, _) = Cluster::of_three(config()).await;
     cluster.start(4).await;
     soon(leader.add_learner(4, quorate::BasicNode::new("node 4"), true)).await.unwrap();
-    let end = crate::cluster::last_log(&leader).unwrap();
+    let end = super::cluster::last_log(&leader).unwrap();
     cluster.applied(end).await;
     cluster.stop(*leader.node_id()).await;
     let next = cluster.leader().await;

@@ -9,9 +9,9 @@ use quorate::raft::{FlushPoint, WatchChangeHandle};
 use quorate::vote::RaftLeaderId;
 use quorate::{Config, SnapshotPolicy, Vote};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, soon, spawn, term};
-use crate::network::{Network, Node};
-use crate::stores::{Add, Gate, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, soon, spawn, term};
+use super::network::{Network, Node};
+use super::stores::{Add, Gate, Types};
 
 type Leading = LeaderId<u64, u64>;
 
@@ -96,7 +96,7 @@ async fn progress_tells_what_is_durable_committed_applied_and_in_a_snapshot() {
     let writer = leader.clone();
     let write = spawn(async move { writer.client_write(Add(1)).await.unwrap().log_id });
     elapse(LONG).await;
-    let behind = |entry: Option<_>| entry.is_some_and(|entry: crate::stores::Id| entry.index == 1);
+    let behind = |entry: Option<_>| entry.is_some_and(|entry: super::stores::Id| entry.index == 1);
     assert!(behind(log.get().unwrap().last_log_id), "a write that is not flushed is not durable");
     assert!(behind(commit.get()), "nor is it committed");
     cluster.disks[&1].log.release();

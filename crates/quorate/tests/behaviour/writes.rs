@@ -12,9 +12,9 @@ use quorate::raft::WriteResult;
 use quorate::{BasicNode, Config};
 use tokio::task::JoinHandle;
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, Written, config, elapse, last_log, soon, spawn};
-use crate::network::Node;
-use crate::stores::{Add, Types};
+use super::cluster::{Cluster, LONG, WAIT_MAX, Written, config, elapse, last_log, soon, spawn};
+use super::network::Node;
+use super::stores::{Add, Types};
 
 type Results = BoxStream<'static, Result<WriteResult<Types>, Fatal<Types>>>;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate::async_runtime::WatchReceiver;
 use quorate::vote::RaftLeaderId;
 use quorate::{Config, LogIdOptionExt, ReadPolicy, SnapshotPolicy};
-use quorate_kit::{Cluster, Kind, Node, WAIT_MAX, soon};
+use quorate_kit::{Cluster, Kind, Node, Number, WAIT_MAX, soon};
 
 /// Takes snapshots only on request, and keeps no log entries that a snapshot covers.
 pub fn config() -> Config {
@@ -21,8 +21,8 @@ pub fn config() -> Config {
 pub async fn write<C: Kind>(leader: &Node<C>, numbers: impl IntoIterator<Item = u64>) -> (u64, u64) {
     let mut last = (0, 0);
     for number in numbers {
-        let written = soon(leader.client_write(C::data(number))).await.unwrap_or_else(|e| panic!("{e}"));
-        last = (C::sum(&written.data), written.log_id.index);
+        let written = soon(leader.client_write(C::D::of(number))).await.unwrap_or_else(|e| panic!("{e}"));
+        last = (written.data.number(), written.log_id.index);
     }
     last
 }
@@ -72,14 +72,15 @@ async fn shows_itself<C: Kind>(leader: &Node<C>, index: u64) {
 
 async fn changes_members<C: Kind>(cluster: &mut Cluster<C>, leader: &Node<C>) {
     cluster.start(4).await;
-    soon(leader.add_learner(C::id(4), C::node(4), true)).await.unwrap_or_else(|e| panic!("{e}"));
+    soon(leader.add_learner(C::NodeId::of(4), C::node(4), true)).await.unwrap_or_else(|e| panic!("{e}"));
     let own = cluster.number_of(leader);
     let gone = [1, 2, 3].into_iter().find(|number| *number != own).unwrap();
-    let voters: BTreeSet<_> = [1, 2, 3, 4].into_iter().filter(|number| *number != gone).map(C::id).collect();
+    let voters: BTreeSet<_> =
+        [1, 2, 3, 4].into_iter().filter(|number| *number != gone).map(C::NodeId::of).collect();
     let changed = soon(leader.change_membership(voters.clone(), false)).await;
     let changed = changed.unwrap_or_else(|e| panic!("{e}")).membership.unwrap();
     assert_eq!(changed.voter_ids().collect::<BTreeSet<_>>(), voters);
-    assert_eq!(changed.get_node(&C::id(4)), Some(&C::node(4)));
+    assert_eq!(changed.get_node(&C::NodeId::of(4)), Some(&C::node(4)));
     cluster.stop(gone).await;
     cluster.disks.remove(&gone);
 }
@@ -91,7 +92,7 @@ async fn compacts<C: Kind>(cluster: &mut Cluster<C>, leader: &Node<C>) {
     leader.wait(WAIT_MAX).purged(applied, "purged").await.unwrap();
     let (sum, _) = write(leader, [5, 5]).await;
     cluster.start(5).await;
-    let added = soon(leader.add_learner(C::id(5), C::node(5), true)).await;
+    let added = soon(leader.add_learner(C::NodeId::of(5), C::node(5), true)).await;
     cluster.applied(added.unwrap_or_else(|e| panic!("{e}")).log_id.index).await;
     assert_eq!((sum, cluster.sums()), (220, vec![220; 4]));
     let snapshots: Vec<_> =
@@ -110,7 +111,7 @@ async fn elects<C: Kind>(cluster: &mut Cluster<C>, leader: Node<C>) {
     cluster.applied(index).await;
     assert_eq!((sum, cluster.sums()), (250, vec![250; 4]));
     // Transfer leadership back.
-    next.trigger().transfer_leader(C::id(number)).await.unwrap();
+    next.trigger().transfer_leader(C::NodeId::of(number)).await.unwrap();
     cluster.nodes[&number].wait(WAIT_MAX).state(quorate::ServerState::Leader, "leads").await.unwrap();
     write(&cluster.leader().await, [10]).await;
 }

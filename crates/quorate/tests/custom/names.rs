@@ -4,10 +4,10 @@ use std::cell::Cell;
 use std::fmt;
 
 use quorate::impls::leader_id_std;
-use quorate::{Entry, EntryPayload};
-use quorate_kit::Kind;
+use quorate::rt::deterministic_rng::DeterministicRng;
+use quorate_kit::{Number, kind};
 
-use crate::life::live;
+use super::life::live;
 use crate::thin::Thin;
 
 /// The name of a node.
@@ -15,9 +15,13 @@ use crate::thin::Thin;
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Name(String);
 
-impl Name {
-    pub fn of(number: u64) -> Self {
+impl Number for Name {
+    fn of(number: u64) -> Self {
         Self(format!("node-{number}"))
+    }
+
+    fn number(&self) -> u64 {
+        self.0["node-".len()..].parse().unwrap()
     }
 }
 
@@ -46,6 +50,16 @@ impl Place {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Unique(pub u64);
 
+impl Number for Unique {
+    fn of(number: u64) -> Self {
+        Self(number)
+    }
+
+    fn number(&self) -> u64 {
+        self.0
+    }
+}
+
 impl fmt::Display for Unique {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)
@@ -56,69 +70,29 @@ impl fmt::Display for Unique {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Answer(pub u64);
 
+impl Number for Answer {
+    fn of(number: u64) -> Self {
+        Self(number)
+    }
+
+    fn number(&self) -> u64 {
+        self.0
+    }
+}
+
+pub type SeededRuntime = DeterministicRng<Thin>;
+
 quorate::declare_raft_types!(
     pub Several: D = Unique, R = Answer, NodeId = Name, Node = Place, AsyncRuntime = Thin
 );
 quorate::declare_raft_types!(
-    pub OneATerm: D = Unique, R = Answer, NodeId = Name, Node = Place, AsyncRuntime = Thin,
+    pub OneATerm: D = Unique, R = Answer, NodeId = Name, Node = Place, AsyncRuntime = SeededRuntime,
     LeaderId = leader_id_std::LeaderId<Self::Term, Self::NodeId>
 );
 
-macro_rules! kind {
-    ($config:ty) => {
-        impl Kind for $config {
-            /// `Send`, but not `Sync`.
-            type Image = Cell<u64>;
-
-            fn id(number: u64) -> Name {
-                Name::of(number)
-            }
-
-            fn node(number: u64) -> Place {
-                Place::of(number)
-            }
-
-            fn data(number: u64) -> Unique {
-                Unique(number)
-            }
-
-            fn answer(sum: u64) -> Answer {
-                Answer(sum)
-            }
-
-            fn sum(answer: &Answer) -> u64 {
-                answer.0
-            }
-
-            fn number(entry: &Self::Entry) -> u64 {
-                match &entry.payload {
-                    EntryPayload::Normal(Unique(number)) => *number,
-                    _ => 0,
-                }
-            }
-
-            fn copy(entry: &Self::Entry) -> Self::Entry {
-                let payload = match &entry.payload {
-                    EntryPayload::Blank => EntryPayload::Blank,
-                    EntryPayload::Normal(Unique(number)) => EntryPayload::Normal(Unique(*number)),
-                    EntryPayload::Membership(membership) => EntryPayload::Membership(membership.clone()),
-                };
-                Entry { log_id: entry.log_id.clone(), payload }
-            }
-
-            fn image(sum: u64) -> Cell<u64> {
-                Cell::new(sum)
-            }
-
-            fn of_image(image: &Cell<u64>) -> u64 {
-                image.get()
-            }
-        }
-    };
-}
-
-kind!(Several);
-kind!(OneATerm);
+// Snapshots are `Send`, but not `Sync`.
+kind!(Several, Cell<u64>, Place::of);
+kind!(OneATerm, Cell<u64>, Place::of);
 
 #[tokio::test(start_paused = true)]
 async fn names_for_nodes_and_several_leaders_a_term() {
@@ -127,13 +101,13 @@ async fn names_for_nodes_and_several_leaders_a_term() {
 
 #[tokio::test(start_paused = true)]
 async fn names_for_nodes_and_one_leader_a_term() {
-    live::<OneATerm>().await;
+    SeededRuntime::scope(1, live::<OneATerm>()).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn where_a_term_has_one_leader_that_leader_has_a_term() {
-    let mut cluster = quorate_kit::Cluster::<OneATerm>::new(crate::life::config());
-    let leader = cluster.found([1, 2, 3]).await;
+    let mut cluster = quorate_kit::Cluster::<OneATerm>::new(super::life::config());
+    let leader = SeededRuntime::scope(1, cluster.found([1, 2, 3])).await;
     let leads = leader.as_leader().unwrap();
     assert_eq!((leads.term(), leads.to_committed_leader_id().term), (1, 1));
 }

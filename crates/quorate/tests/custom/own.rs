@@ -15,11 +15,11 @@ use quorate::raft::{AppendEntriesRequest, ChangeMembershipRequest, ClientWriteRe
 use quorate::type_config::alias::LogIdOf;
 use quorate::vote::{RaftLeaderId, RaftTerm, RaftVote};
 use quorate::{LogId, Membership, OptionalSend, RaftTypeConfig};
-use quorate_kit::{Cluster, Kind, Node, WAIT_MAX, soon};
+use quorate_kit::{Cluster, Node, Number, NumberEntry, WAIT_MAX, kind, soon};
 
-use crate::life::{config, live};
-use crate::names::{Answer, Place, Unique};
-use crate::ranked_ids::{Chair, Epoch, RankedId, Reign};
+use super::life::{config, live};
+use super::names::{Answer, Place, Unique};
+use super::ranked_ids::{Chair, Epoch, RankedId, Reign};
 use crate::thin::Thin;
 
 /// A vote with one variant for each of its two states.
@@ -221,48 +221,17 @@ impl RaftTypeConfig for ByHand {
     type ErrorSource = Cause;
 }
 
-impl Kind for ByHand {
-    type Image = Box<u64>;
+kind!(ByHand, Unique, Place::of);
 
-    fn id(number: u64) -> RankedId {
-        RankedId::of(number)
+impl NumberEntry for Record {
+    fn number(&self) -> u64 {
+        self.cargo.number.as_ref().map_or(0, Unique::number)
     }
 
-    fn node(number: u64) -> Place {
-        Place::of(number)
-    }
-
-    fn data(number: u64) -> Unique {
-        Unique(number)
-    }
-
-    fn answer(sum: u64) -> Answer {
-        Answer(sum)
-    }
-
-    fn sum(answer: &Answer) -> u64 {
-        answer.0
-    }
-
-    fn number(entry: &Record) -> u64 {
-        entry.cargo.number.as_ref().map_or(0, |number| number.0)
-    }
-
-    fn copy(entry: &Record) -> Record {
-        let number = entry.cargo.number.as_ref().map(|number| Unique(number.0));
-        Record {
-            at: entry.at,
-            cargo: Cargo { number, members: entry.get_membership(), _dropped: Call },
-            by: entry.by.clone(),
-        }
-    }
-
-    fn image(sum: u64) -> Box<u64> {
-        Box::new(sum)
-    }
-
-    fn of_image(image: &Box<u64>) -> u64 {
-        **image
+    fn copy(&self) -> Self {
+        let number = self.cargo.number.as_ref().map(|number| Unique(number.0));
+        let cargo = Cargo { number, members: self.get_membership(), _dropped: Call };
+        Self { at: self.at, cargo, by: self.by.clone() }
     }
 }
 

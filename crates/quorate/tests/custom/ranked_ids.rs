@@ -5,11 +5,11 @@ use std::fmt;
 
 use quorate::async_runtime::WatchReceiver;
 use quorate::vote::{RaftLeaderId, RaftTerm};
-use quorate::{Entry, EntryPayload};
-use quorate_kit::{Cluster, Kind};
+use quorate_kit::{Cluster, Number};
 
-use crate::life::{config, live};
-use crate::thin::Thin;
+use super::life::config;
+use super::names::Unique;
+use super::own::ByHand;
 
 /// A node id with a rank: nodes with a higher rank are preferred as leaders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,9 +19,13 @@ pub struct RankedId {
     pub rank: u8,
 }
 
-impl RankedId {
-    pub fn of(number: u64) -> Self {
+impl Number for RankedId {
+    fn of(number: u64) -> Self {
         Self { number, rank: u8::from(number.is_multiple_of(2)) }
+    }
+
+    fn number(&self) -> u64 {
+        self.number
     }
 }
 
@@ -134,65 +138,15 @@ impl RaftLeaderId for Chair {
     }
 }
 
-quorate::declare_raft_types!(
-    pub Ranked: D = u64, R = u64, NodeId = RankedId, Node = (), Term = Epoch, LeaderId = Chair, AsyncRuntime = Thin
-);
-
-impl Kind for Ranked {
-    type Image = u64;
-
-    fn id(number: u64) -> RankedId {
-        RankedId::of(number)
-    }
-
-    fn node(_number: u64) {}
-
-    fn data(number: u64) -> u64 {
-        number
-    }
-
-    fn answer(sum: u64) -> u64 {
-        sum
-    }
-
-    fn sum(answer: &u64) -> u64 {
-        *answer
-    }
-
-    fn number(entry: &Self::Entry) -> u64 {
-        match entry.payload {
-            EntryPayload::Normal(number) => number,
-            _ => 0,
-        }
-    }
-
-    fn copy(entry: &Self::Entry) -> Self::Entry {
-        Entry { log_id: entry.log_id.clone(), payload: entry.payload.clone() }
-    }
-
-    fn image(sum: u64) -> u64 {
-        sum
-    }
-
-    fn of_image(image: &u64) -> u64 {
-        *image
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn leaders_by_epoch_and_rank() {
-    live::<Ranked>().await;
-}
-
 /// Nodes of both ranks lead in turn over several ages, so that every order of epoch, rank and node id occurs.
 #[tokio::test(start_paused = true)]
 async fn leaders_by_epoch_and_rank_take_turns() {
-    let mut cluster = Cluster::<Ranked>::new(config());
+    let mut cluster = Cluster::<ByHand>::new(config());
     let mut leader = cluster.found([1, 2, 3, 4, 5]).await;
     let mut sum = 0;
     for number in [2, 3, 4, 5, 1, 2, 4] {
         sum += 1;
-        leader.client_write(1).await.unwrap();
+        leader.client_write(Unique(1)).await.unwrap();
         let before = leader.metrics().borrow_watched().current_term;
         if cluster.number_of(&leader) != number {
             leader.trigger().transfer_leader(RankedId::of(number)).await.unwrap();
@@ -202,7 +156,7 @@ async fn leaders_by_epoch_and_rank_take_turns() {
         leader = cluster.leader().await;
         assert!(leader.metrics().borrow_watched().current_term >= before);
     }
-    let index = leader.client_write(1).await.unwrap().log_id.index;
+    let index = leader.client_write(Unique(1)).await.unwrap().log_id.index;
     assert!(leader.metrics().borrow_watched().current_term.age > 1);
     cluster.applied(index).await;
     assert_eq!(cluster.sums(), [sum + 1; 5]);

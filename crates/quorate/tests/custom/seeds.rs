@@ -4,19 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate::Config;
-use quorate::rt::deterministic_rng::DeterministicRng;
 use quorate_kit::Cluster;
 
-use crate::thin::Thin;
-
-type SeededRuntime = DeterministicRng<Thin>;
-
-quorate::declare_raft_types!(pub Seeded: D = u64, R = u64, AsyncRuntime = SeededRuntime);
-quorate_kit::kind_of_numbers!(Seeded);
+use super::names::{OneATerm, SeededRuntime};
 
 /// Stops the first leader. Returns the next one, and how long its election took.
 async fn next_leader() -> (u64, Duration) {
-    let mut cluster = Cluster::<Seeded>::new(Config::default());
+    let mut cluster = Cluster::<OneATerm>::new(Config::default());
     let first = cluster.found([1, 2, 3]).await;
     let stopped = tokio::time::Instant::now();
     cluster.stop(cluster.number_of(&first)).await;

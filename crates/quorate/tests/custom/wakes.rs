@@ -7,11 +7,8 @@ use std::time::Duration;
 use quorate::Config;
 use quorate_kit::{Cluster, soon};
 
+use super::names::{Several, Unique};
 use crate::thin::Thin;
-
-quorate::declare_raft_types!(pub Metered: D = u64, R = u64, AsyncRuntime = Thin);
-
-quorate_kit::kind_of_numbers!(Metered);
 
 /// The polls of the two tasks that each node starts: its driver, and that of its state machine.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -23,7 +20,7 @@ struct Polls {
 /// The polls per write of each node's tasks, the leader first, with this many concurrent clients.
 async fn polls_per_write(clients: usize, rounds: u64) -> Vec<Polls> {
     Thin::forget();
-    let mut cluster = Cluster::<Metered>::new(Config::default());
+    let mut cluster = Cluster::<Several>::new(Config::default());
     let leader = cluster.found([1, 2, 3]).await;
     cluster.applied(1).await;
     let counters = Thin::polls();
@@ -31,7 +28,7 @@ async fn polls_per_write(clients: usize, rounds: u64) -> Vec<Polls> {
     tokio::time::sleep(Duration::from_millis(75)).await;
     let before = now();
     for _ in 0..rounds {
-        let writes = (0..clients).map(|n| leader.client_write(n as u64));
+        let writes = (0..clients).map(|n| leader.client_write(Unique(n as u64)));
         for write in soon(futures_util::future::join_all(writes)).await {
             write.unwrap();
         }
@@ -43,7 +40,7 @@ async fn polls_per_write(clients: usize, rounds: u64) -> Vec<Polls> {
         let at = (id as usize - 1) * 2;
         Polls { driver: per_write[at], apply: per_write[at + 1] }
     };
-    let first = *leader.node_id();
+    let first = cluster.number_of(&leader);
     let others = [1, 2, 3].into_iter().filter(|id| *id != first);
     std::iter::once(first).chain(others).map(of).collect()
 }

@@ -4,9 +4,9 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ClientWriteError, Fatal, RaftError};
 use quorate::{BasicNode, Config, ReadPolicy, ServerState};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
-use crate::network::Kind;
-use crate::stores::Add;
+use crate::behaviour::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
+use crate::behaviour::network::Kind;
+use crate::behaviour::stores::Add;
 
 /// A client's entry is truncated on the leader where the client waits. Later, another node that has the entry commits
 /// it. So the client must not be notified that retrying is safe.

@@ -7,10 +7,10 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ClientWriteError, RaftError};
 use quorate::{BasicNode, Config, ServerState, SnapshotPolicy};
 
-use crate::cluster::{Cluster, WAIT_MAX, config, elapse, soon};
-use crate::network::Node;
+use crate::behaviour::cluster::{Cluster, WAIT_MAX, config, elapse, soon};
+use crate::behaviour::network::Node;
+use crate::behaviour::stores::{Machine, Types};
 use crate::scenarios::load::Load;
-use crate::stores::{Machine, Types};
 
 const NODES: u64 = 5;
 
@@ -159,7 +159,8 @@ impl Trouble {
 #[tokio::test(start_paused = true)]
 async fn scenario_40_changes_partitions_kills_and_pauses_together_lose_and_fork_nothing() {
     let mut done = (0, 0, 0);
-    for seed in 1..=4 {
+    // `cargo xtask sim --layer library` plays many more such schedules.
+    for seed in 1..=2 {
         // Keep the whole log, so that a state machine that lost its state can be rebuilt.
         let settings = Config { snapshot_policy: SnapshotPolicy::Never, ..config() };
         let mut cluster = Cluster::new(settings);

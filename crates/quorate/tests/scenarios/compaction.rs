@@ -4,9 +4,9 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ClientWriteError, RaftError};
 use quorate::{Config, SnapshotPolicy};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, by_hand, compact, config, elapse, soon, spawn};
-use crate::network::{Kind, Node};
-use crate::stores::Add;
+use crate::behaviour::cluster::{Cluster, LONG, WAIT_MAX, by_hand, compact, config, elapse, soon, spawn};
+use crate::behaviour::network::{Kind, Node};
+use crate::behaviour::stores::Add;
 
 async fn write(leader: &Node, numbers: std::ops::RangeInclusive<u64>) -> u64 {
     let mut last = 0;

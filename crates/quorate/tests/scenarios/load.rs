@@ -9,9 +9,9 @@ use quorate::ReadPolicy;
 use quorate::errors::{ClientWriteError, RaftError};
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, elapse, soon};
-use crate::network::Node;
-use crate::stores::{Add, Machine};
+use crate::behaviour::cluster::{Cluster, elapse, soon};
+use crate::behaviour::network::Node;
+use crate::behaviour::stores::{Add, Machine};
 
 /// Pause of a client between two operations.
 const PAUSE: Duration = Duration::from_millis(10);

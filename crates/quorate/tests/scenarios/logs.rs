@@ -9,8 +9,8 @@ use quorate::impls::leader_id_adv::LeaderId;
 use quorate::raft::VoteRequest;
 use quorate::type_config::alias::VoteOf;
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term};
-use crate::stores::{Add, Types};
+use crate::behaviour::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term};
+use crate::behaviour::stores::{Add, Types};
 
 /// A voter receives an entry, but its disk is slow. If a candidate then requests a vote, the voter must compare its log
 /// including that entry: the entry will be acknowledged, so a candidate without it must not win.

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use quorate::{Config, ReadPolicy, ServerState};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
-use crate::stores::{Add, Machine};
+use crate::behaviour::cluster::{
+    Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term,
+};
+use crate::behaviour::stores::{Add, Machine};
 
 /// A single node is its own quorum, so only its disk counts. Entries that are written but not synced are not
 /// acknowledged, and a power failure loses exactly these.

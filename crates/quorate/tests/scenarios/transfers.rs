@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quorate::{BasicNode, ReadPolicy, ServerState};
 
-use crate::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, term};
+use crate::behaviour::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, term};
+use crate::behaviour::stores::Add;
 use crate::scenarios::load::Load;
-use crate::stores::Add;
 
 /// Leadership moves between the nodes while clients write to and read from all of them. The first transfer is to a new
 /// voter that lags far behind. Each acknowledged write is applied once, and no read is stale.

@@ -10,8 +10,8 @@ use quorate::testing::log_id;
 use quorate::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use quorate::{EntryPayload, RaftSnapshotBuilder, StorageError};
 
-use crate::Adv;
-use crate::memory::{Builder, MemLog};
+use super::memory::{Builder, MemLog};
+use crate::types::Adv;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {

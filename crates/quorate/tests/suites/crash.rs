@@ -2,9 +2,10 @@
 
 use std::io::{Read, Seek, SeekFrom, Write};
 
-use quorate::testing::crash::{Disk, Loss, Suite, fs};
+use quorate::storage::RaftLogStorage;
+use quorate::testing::crash::{Disk, Loss, StoreOpener, Suite, fs};
 
-use crate::file_store::{FileBug, FileLog, Opener};
+use super::file_store::{FileBug, FileLog, Opener};
 
 /// Enough draws to catch every bug below.
 const DRAWS: u64 = 8;
@@ -154,4 +155,11 @@ fn other_paths_lead_to_the_real_file_system() {
     assert!(fs::read_dir("src").unwrap().any(|entry| entry.unwrap().file_name() == "lib.rs"));
     let gone = Disk::new().path();
     assert_eq!(fs::read_dir(gone).err().unwrap().kind(), std::io::ErrorKind::NotFound);
+}
+
+#[tokio::test]
+async fn a_store_without_the_optional_methods_has_no_committed_log_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = Opener(None).open(dir.path()).await.unwrap();
+    assert_eq!(log.read_committed().await.unwrap(), None);
 }

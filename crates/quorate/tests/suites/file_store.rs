@@ -16,7 +16,7 @@ use quorate::testing::log_id;
 use quorate::type_config::alias::{EntryOf, LogIdOf, VoteOf};
 use quorate::{EntryPayload, LogState, RaftLogReader, Vote};
 
-use crate::Adv;
+use crate::types::Adv;
 
 /// Typical bugs of stores that write files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,6 +63,8 @@ pub struct FileLog(Arc<Mutex<Files>>);
 
 struct Files {
     bug: Option<FileBug>,
+    /// Whether the store has a bug and a real directory. A killed process needs no syncs, and thousands of real ones take minutes.
+    skips_syncs: bool,
     dir: PathBuf,
     log: fs::File,
     end: u64,
@@ -77,11 +79,9 @@ struct Files {
 impl Files {
     fn open(dir: &Path, bug: Option<FileBug>) -> io::Result<Self> {
         let log = fs::OpenOptions::new().read(true).write(true).create(true).open(dir.join("log"))?;
-        if bug != Some(FileBug::CreationIsNotSynced) {
-            fs::File::open(dir)?.sync_all()?;
-        }
         let mut files = Self {
             bug,
+            skips_syncs: bug.is_some() && dir.exists(),
             dir: dir.to_path_buf(),
             log,
             end: 0,
@@ -90,6 +90,9 @@ impl Files {
             purged: None,
             vote: None,
         };
+        if bug != Some(FileBug::CreationIsNotSynced) {
+            files.sync(&fs::File::open(dir)?)?;
+        }
         if let Some([term, node, index]) = files.read("purged")? {
             files.purged = Some(log_id::<Adv>(term, node, index));
         }
@@ -98,6 +101,10 @@ impl Files {
         }
         files.read_log()?;
         Ok(files)
+    }
+
+    fn sync(&self, file: &fs::File) -> io::Result<()> {
+        if self.skips_syncs { Ok(()) } else { file.sync_all() }
     }
 
     fn read_log(&mut self) -> io::Result<()> {
@@ -134,7 +141,7 @@ impl Files {
         if self.bug == Some(FileBug::OpeningDoesNotSync) && at == bytes.len() {
             return Ok(());
         }
-        self.log.sync_all()
+        self.sync(&self.log)
     }
 
     fn append(&mut self, entries: Vec<EntryOf<Adv>>, callback: IOFlushed<Adv>) -> io::Result<()> {
@@ -156,13 +163,13 @@ impl Files {
         self.log.write_all_at(&bytes, begin)?;
         if self.bug == Some(FileBug::CallbackComesBeforeSync) {
             callback.io_completed(Ok(()));
-            return self.log.sync_data();
+            return self.sync(&self.log);
         }
         match self.bug {
             Some(FileBug::EntriesAreNotSynced) => {}
-            Some(FileBug::SyncErrorIsIgnored) => drop(self.log.sync_data()),
-            Some(FileBug::SyncIsTriedAgain) => self.log.sync_data().or_else(|_| self.log.sync_data())?,
-            _ => self.log.sync_data()?,
+            Some(FileBug::SyncErrorIsIgnored) => drop(self.sync(&self.log)),
+            Some(FileBug::SyncIsTriedAgain) => self.sync(&self.log).or_else(|_| self.sync(&self.log))?,
+            _ => self.sync(&self.log)?,
         }
         callback.io_completed(Ok(()));
         Ok(())
@@ -174,7 +181,7 @@ impl Files {
         if self.bug != Some(FileBug::TruncationIsForgotten) {
             self.log.set_len(at)?;
         }
-        if self.bug == Some(FileBug::TruncationIsNotSynced) { Ok(()) } else { self.log.sync_all() }
+        if self.bug == Some(FileBug::TruncationIsNotSynced) { Ok(()) } else { self.sync(&self.log) }
     }
 
     /// Replaces a small file, which holds three numbers and a checksum.
@@ -184,18 +191,18 @@ impl Files {
         let (temporary, name) = (self.dir.join("new"), self.dir.join(name));
         if self.bug == Some(FileBug::VoteIsReplacedInPlace) {
             fs::write(&name, &content)?;
-            fs::File::open(name)?.sync_all()?;
-            return fs::File::open(&self.dir)?.sync_all();
+            self.sync(&fs::File::open(name)?)?;
+            return self.sync(&fs::File::open(&self.dir)?);
         }
         fs::write(&temporary, &content)?;
         if self.bug != Some(FileBug::FileIsNotSyncedBeforeRename) {
-            fs::File::open(&temporary)?.sync_all()?;
+            self.sync(&fs::File::open(&temporary)?)?;
         }
         fs::rename(temporary, name)?;
         if self.bug == Some(FileBug::RenameIsNotSynced) {
             Ok(())
         } else {
-            fs::File::open(&self.dir)?.sync_all()
+            self.sync(&fs::File::open(&self.dir)?)
         }
     }
 

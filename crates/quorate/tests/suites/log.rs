@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate::testing::log::Suite;
 
-use crate::memory::{Bug, Builder};
-use crate::{Adv, Std};
+use super::memory::{Bug, Builder};
+use crate::types::{Adv, Std};
 
 #[tokio::test(start_paused = true)]
 async fn sound_stores_pass_with_both_kinds_of_leader_ids() {

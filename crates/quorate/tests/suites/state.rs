@@ -7,8 +7,8 @@ use quorate::testing::{blank_ent, log_id};
 use quorate::type_config::alias::{LogIdListOf, LogIdOf};
 use quorate::{Precondition, RaftLogReader, RaftSnapshotBuilder, RaftState, StorageHelper, Vote};
 
-use crate::Adv;
-use crate::memory::{Builder, Machine, MemLog};
+use super::memory::{Builder, Machine, MemLog};
+use crate::types::Adv;
 
 async fn stores() -> (MemLog<Adv>, Machine<Adv>) {
     let ((), log, machine) = Builder(None).build().await.unwrap();

@@ -1,15 +1,15 @@
-//! The chapter `getting_started` of the guide shows the files of this package.
+//! The chapter `getting_started` of the guide shows the files of `examples/guide`.
 
-const TEXT: &str = include_str!("../../../crates/quorate/docs/getting_started.md");
+const TEXT: &str = include_str!("../docs/getting_started.md");
 
 #[test]
 fn the_guide_shows_each_file() {
     for (name, code) in [
-        ("types", include_str!("../src/types.rs")),
-        ("log_store", include_str!("../src/log_store.rs")),
-        ("state_machine", include_str!("../src/state_machine.rs")),
-        ("network", include_str!("../src/network.rs")),
-        ("main", include_str!("../src/main.rs")),
+        ("types", include_str!("../../../examples/guide/src/types.rs")),
+        ("log_store", include_str!("../../../examples/guide/src/log_store.rs")),
+        ("state_machine", include_str!("../../../examples/guide/src/state_machine.rs")),
+        ("network", include_str!("../../../examples/guide/src/network.rs")),
+        ("main", include_str!("../../../examples/guide/src/main.rs")),
     ] {
         let shown = format!("`src/{name}.rs`:\n\n```rust\n{code}```\n");
         assert!(TEXT.contains(&shown), "copy src/{name}.rs to the guide");
@@ -23,7 +23,7 @@ fn the_guide_shows_lines_of_lib() {
     assert!(!shown.is_empty());
     for line in shown.lines().filter(|line| !line.starts_with("# ")) {
         assert!(
-            include_str!("../src/lib.rs").lines().any(|own| own == line),
+            include_str!("../../../examples/guide/src/lib.rs").lines().any(|own| own == line),
             "src/lib.rs has no line `{line}`"
         );
     }
@@ -31,7 +31,8 @@ fn the_guide_shows_lines_of_lib() {
 
 #[test]
 fn the_guide_adds_each_dependency() {
-    let (_, dependencies) = include_str!("../Cargo.toml").split_once("[dependencies]\n").unwrap_or_default();
+    let (_, dependencies) =
+        include_str!("../../../examples/guide/Cargo.toml").split_once("[dependencies]\n").unwrap_or_default();
     let mut names =
         dependencies.lines().filter_map(|line| line.split_once(" = ")).map(|(name, _)| name).peekable();
     assert!(names.peek().is_some());

@@ -1,12 +1,9 @@
 //! The behaviour of a node, with in-memory stores and a network of function calls, on a paused clock.
-#![cfg(not(feature = "single-threaded"))]
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
-#![allow(unreachable_pub, reason = "shared by the modules of one test binary, or of two")]
 
 mod broken_stores;
 mod calls;
 mod changes;
-mod cluster;
+pub mod cluster;
 mod compaction;
 mod conditions;
 mod elections;
@@ -20,15 +17,13 @@ mod looking;
 mod membership;
 mod messages;
 mod metrics;
-mod network;
+pub mod network;
 mod reads;
 mod recorder;
 mod replication;
 mod restarts;
 mod rpc_handlers;
 mod rules;
-#[path = "../scenarios/mod.rs"]
-mod scenarios;
 mod settings;
 mod single_steps;
 mod snapshots;
@@ -37,12 +32,9 @@ mod startup;
 mod stats;
 mod stepping_down;
 mod stopping;
-mod stores;
+pub mod stores;
 mod suite;
 mod table;
-#[allow(dead_code, reason = "the polls are counted elsewhere")]
-#[path = "../custom/thin.rs"]
-mod thin;
 mod threads;
 mod triggers;
 mod votes;

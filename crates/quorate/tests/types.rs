@@ -8,12 +8,12 @@ use quorate::{BasicNode, Membership, StoredMembership, Vote};
 
 quorate::declare_raft_types!(
     /// Several leaders per term.
-    pub(crate) Adv
+    pub Adv
 );
 
 quorate::declare_raft_types!(
     /// One leader per term.
-    pub(crate) Std:
+    pub Std:
         LeaderId = leader_id_std::LeaderId<u64, u64>,
         /// The order is free, and a trailing comma is allowed.
         D = String,
