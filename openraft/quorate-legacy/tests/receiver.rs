@@ -1,125 +1,26 @@
 //! The receiver of a transfer, chunk by chunk, and both ends together over an unreliable network.
 
 use std::collections::BTreeMap;
-use std::io::Cursor;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{NetworkError, RPCError, RaftError, RemoteError, Unreachable};
+use openraft::errors::RaftError;
 use openraft::log_id::LogId;
-use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::VoteRequest;
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::LeaderIdOf;
 use openraft::vote::RaftLeaderId;
-use openraft::{
-    Config, Membership, Raft, RaftMetrics, RaftNetworkFactory, SnapshotPolicy, StoredMembership, Vote,
-};
-use openraft_memstore::{
-    ClientRequest, IntoMemClientRequest, MemStateMachine, MemStoreStateMachine, TypeConfig, new_mem_store,
-};
+use openraft::{Config, Membership, RaftMetrics, SnapshotPolicy, StoredMembership, Vote};
+use openraft_memstore::{ClientRequest, IntoMemClientRequest};
 use quorate_legacy::prelude::*;
 
-type Node = Raft<TypeConfig, Arc<MemStateMachine>>;
-
-/// A timeout that only a hang can exceed.
-const WAIT_MAX: Option<Duration> = Some(Duration::from_secs(60));
+use crate::network::{Node, Router, Traffic, WAIT_MAX, start};
+use crate::store::{Store, TypeConfig};
 
 /// Advances the paused clock by this many seconds and runs all resulting work.
 async fn elapse(seconds: u64) {
     TypeConfig::sleep(Duration::from_secs(seconds)).await;
-}
-
-// --- An in-process network.
-
-#[derive(Clone, Default)]
-struct Router {
-    nodes: Arc<Mutex<BTreeMap<u64, Node>>>,
-    traffic: Arc<Mutex<Traffic>>,
-}
-
-#[derive(Default)]
-struct Traffic {
-    /// One in this many chunks is lost: alternately the request or its response.
-    lose_every: u64,
-    chunks: u64,
-    lost: u64,
-    names: Vec<String>,
-}
-
-struct Link {
-    router: Router,
-    target: u64,
-}
-
-impl Link {
-    fn node(&self) -> Result<Node, Unreachable<TypeConfig>> {
-        let node = self.router.nodes.lock().unwrap().get(&self.target).cloned();
-        node.ok_or_else(|| Unreachable::from_string(format!("no node {}", self.target)))
-    }
-}
-
-impl RaftNetworkFactory<TypeConfig> for Router {
-    type Network = Adapter<TypeConfig, Link, Cursor<Vec<u8>>>;
-
-    async fn new_client(&mut self, target: u64, _node: &()) -> Self::Network {
-        Link { router: self.clone(), target }.into_v2()
-    }
-}
-
-impl RaftNetwork<TypeConfig> for Link {
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig, RaftError<TypeConfig>>> {
-        let answer = self.node()?.append_entries(rpc).await;
-        answer.map_err(|error| RemoteError::new(self.target, error).into())
-    }
-
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig, RaftError<TypeConfig>>> {
-        self.node()?.vote(rpc).await.map_err(|error| RemoteError::new(self.target, error).into())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        rpc: InstallSnapshotRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<
-        InstallSnapshotResponse<TypeConfig>,
-        RPCError<TypeConfig, RaftError<TypeConfig, InstallSnapshotError>>,
-    > {
-        let (there, back) = {
-            let mut traffic = self.router.traffic.lock().unwrap();
-            traffic.chunks += 1;
-            traffic.names.push(rpc.meta.snapshot_id.clone());
-            let lost = traffic.lose_every > 0 && traffic.chunks.is_multiple_of(traffic.lose_every);
-            traffic.lost += u64::from(lost);
-            (lost && traffic.lost % 2 == 1, lost && traffic.lost.is_multiple_of(2))
-        };
-        let lost = |way: &str| NetworkError::from_string(format!("lost on the way {way}"));
-        if there {
-            return Err(lost("there").into());
-        }
-        let answer = self.node()?.install_snapshot(rpc).await;
-        if back {
-            return Err(lost("back").into());
-        }
-        answer.map_err(|error| RemoteError::new(self.target, error).into())
-    }
-}
-
-async fn start(router: &Router, id: u64, config: Config) -> (Node, Arc<MemStateMachine>) {
-    let (log, machine) = new_mem_store();
-    let config = Arc::new(config.validate().unwrap());
-    let node = Node::new(id, config, router.clone(), log, machine.clone()).await.unwrap();
-    router.nodes.lock().unwrap().insert(id, node.clone());
-    (node, machine)
 }
 
 // --- A single node, with manually sent chunks.
@@ -127,18 +28,16 @@ async fn start(router: &Router, id: u64, config: Config) -> (Node, Arc<MemStateM
 /// A follower that receives a snapshot from a leader of term 5.
 struct Follower {
     node: Node,
-    machine: Arc<MemStateMachine>,
+    store: Arc<Store>,
     content: Vec<u8>,
 }
 
 impl Follower {
     async fn start() -> Self {
-        let (node, machine) = start(&Router::default(), 2, Config::default()).await;
-        let state = MemStoreStateMachine {
-            client_status: [("a".to_string(), "done".to_string())].into(),
-            ..MemStoreStateMachine::default()
-        };
-        Self { node, machine, content: serde_json::to_vec(&state).unwrap() }
+        let store = Store::new();
+        let node = start(&Router::default(), 2, &store, Config::default()).await;
+        let state = BTreeMap::from([("a", "done")]);
+        Self { node, store, content: serde_json::to_vec(&state).unwrap() }
     }
 
     fn chunk(&self, name: &str, from: usize, to: usize) -> InstallSnapshotRequest<TypeConfig> {
@@ -162,8 +61,8 @@ impl Follower {
         self.content.len()
     }
 
-    async fn status(&self) -> Option<String> {
-        self.machine.get_state_machine().await.client_status.get("a").cloned()
+    fn status(&self) -> Option<String> {
+        self.store.lock().status.get("a").cloned()
     }
 }
 
@@ -179,10 +78,10 @@ async fn chunks_become_a_snapshot() {
     // Send a chunk again, and an earlier, overlapping one.
     follower.send("ss1", 4, 8).await.unwrap();
     follower.send("ss1", 2, 6).await.unwrap();
-    assert_eq!(follower.status().await, None);
+    assert_eq!(follower.status(), None);
     let vote = follower.send("ss1", 8, follower.end()).await.unwrap();
     assert_eq!(vote, Vote::new_committed(5, 1));
-    assert_eq!(follower.status().await.as_deref(), Some("done"));
+    assert_eq!(follower.status().as_deref(), Some("done"));
     let metrics = follower.node.metrics().borrow_watched().clone();
     assert_eq!(metrics.snapshot.map(|last| last.index), Some(9));
 
@@ -204,7 +103,7 @@ async fn a_chunk_without_what_was_before_it_is_refused() {
     follower.send("ss2", 0, 4).await.unwrap();
     assert_eq!(follower.send("ss1", 8, 9).await, mismatch("ss1+0", "ss1+8"));
     follower.send("ss2", 4, follower.end()).await.unwrap();
-    assert_eq!(follower.status().await.as_deref(), Some("done"));
+    assert_eq!(follower.status().as_deref(), Some("done"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,7 +122,7 @@ async fn the_snapshot_of_a_deposed_leader_is_refused_when_it_is_whole() {
     follower.node.vote(VoteRequest::new(candidate, None)).await.unwrap();
     assert_eq!(follower.send("ss1", 0, 4).await, Ok(candidate));
     assert_eq!(follower.send("ss1", 4, follower.end()).await, Ok(candidate));
-    assert_eq!(follower.status().await, None, "it is not installed");
+    assert_eq!(follower.status(), None, "it is not installed");
     assert_eq!(follower.send("ss1", 4, follower.end()).await, mismatch("ss1+0", "ss1+4"));
 }
 
@@ -259,10 +158,11 @@ async fn caught_up_over(lose_every: u64) -> Traffic {
         enable_pre_vote: Some(false),
         ..Config::default()
     };
-    let (leader, machine) = start(&router, 1, config()).await;
+    let (store, copy) = (Store::new(), Store::new());
+    let leader = start(&router, 1, &store, config()).await;
     leader.initialize(BTreeMap::from([(1, ())])).await.unwrap();
     leader.wait(WAIT_MAX).current_leader(1, "is the leader").await.unwrap();
-    for client in 0..20 {
+    for client in 0..30 {
         leader.client_write(ClientRequest::make_request(client, 1)).await.unwrap();
     }
     let last = leader.metrics().borrow_watched().last_applied.unwrap();
@@ -272,7 +172,7 @@ async fn caught_up_over(lose_every: u64) -> Traffic {
     leader.wait(WAIT_MAX).purged(Some(last), "the entries are purged").await.unwrap();
 
     router.traffic.lock().unwrap().lose_every = lose_every;
-    let (learner, copy) = start(&router, 2, config()).await;
+    let learner = start(&router, 2, &copy, config()).await;
     leader.add_learner(2, (), true).await.unwrap();
     let snapshot = |m: &RaftMetrics<TypeConfig>| m.snapshot == Some(last);
     learner.wait(WAIT_MAX).metrics(snapshot, "the snapshot was installed").await.unwrap();
@@ -281,8 +181,7 @@ async fn caught_up_over(lose_every: u64) -> Traffic {
         .applied_index_at_least(Some(last.index + 1), "later entries are applied")
         .await
         .unwrap();
-    let (state, copied) = (machine.get_state_machine().await, copy.get_state_machine().await);
-    assert_eq!(state.client_status, copied.client_status);
+    assert_eq!(store.lock().status, copy.lock().status);
     std::mem::take(&mut *router.traffic.lock().unwrap())
 }
 

@@ -22,12 +22,13 @@ use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::{LeaderIdOf, SnapshotOf, VoteOf};
 use openraft::vote::RaftLeaderId;
 use openraft::{RaftNetworkV2, StoredMembership, Vote};
-use openraft_memstore::TypeConfig;
 use quorate_legacy::network_v1::{
     Adapter, InstallSnapshotError, InstallSnapshotRequest, InstallSnapshotResponse, RaftNetwork,
     SnapshotMismatch,
 };
 use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
+
+use crate::store::TypeConfig;
 
 /// How the receiver responds to a chunk.
 #[derive(Clone)]

@@ -11,6 +11,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::{EntryOf, LeaderIdOf, LogIdOf};
 use openraft::vote::RaftLeaderId;
 use openraft::{RaftLogReader, RaftSnapshotBuilder};
+use openraft_legacy::network_v1::SnapshotReceiverFactory;
 use quorate_memstore::{
     BlockConfig, BlockOperation, ClientRequest, IntoMemClientRequest, MemLogStore, MemStateMachine,
     TypeConfig, new_mem_store,
@@ -138,7 +139,9 @@ async fn a_snapshot_carries_the_state_to_another_machine() {
     let snapshot = builder.build_snapshot().await.unwrap();
     assert_eq!(snapshot.meta.last_log_id, Some(id(3)));
 
-    to.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
+    let mut received = to.begin_receiving_snapshot().await.unwrap();
+    received.get_mut().extend(snapshot.snapshot.into_inner());
+    to.install_snapshot(&snapshot.meta, received).await.unwrap();
     assert_eq!(to.get_state_machine().await.client_status["a"], "request-3");
     assert_eq!(to.applied_state().await.unwrap().0, Some(id(3)));
     assert_eq!(to.get_current_snapshot().await.unwrap().unwrap().meta, snapshot.meta);

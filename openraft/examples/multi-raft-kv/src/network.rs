@@ -11,7 +11,8 @@ use openraft::errors::{
 };
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::Snapshot;
 use openraft::type_config::TypeConfigExt;
@@ -77,6 +78,9 @@ async fn call(raft: &Raft, path: &str, request: &[u8]) -> Result<Vec<u8>, serde_
         "append" => serde_json::to_vec(&raft.append_entries(serde_json::from_slice(request)?).await),
         "vote" => serde_json::to_vec(&raft.vote(serde_json::from_slice(request)?).await),
         "pre-vote" => serde_json::to_vec(&raft.pre_vote(serde_json::from_slice(request)?).await),
+        "transfer" => {
+            serde_json::to_vec(&raft.handle_transfer_leader(serde_json::from_slice(request)?).await)
+        }
         "snapshot" => {
             let message: SnapshotMessage = serde_json::from_slice(request)?;
             let snapshot = Snapshot { meta: message.meta, snapshot: Cursor::new(message.data) };
@@ -180,6 +184,16 @@ impl GroupRouter<TypeConfig, GroupId> for Router {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.call::<_, _, RaftError<TypeConfig>>(target, group_id, "pre-vote", &rpc, option).await
+    }
+
+    async fn transfer_leader(
+        &self,
+        target: NodeId,
+        group_id: GroupId,
+        rpc: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call::<_, _, Fatal<TypeConfig>>(target, group_id, "transfer", &rpc, option).await
     }
 
     async fn full_snapshot(

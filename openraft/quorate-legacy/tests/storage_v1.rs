@@ -1,8 +1,5 @@
 //! A store written for the storage trait of openraft 0.8 and 0.9, behind the adaptor.
 
-mod cluster;
-mod store;
-
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +17,7 @@ use openraft::{RaftLogReader, Vote};
 use openraft_memstore::{ClientRequest, IntoMemClientRequest};
 use quorate_legacy::storage_v1::{Adaptor, RaftStorage};
 
-use crate::storage_v1::store::{Entry, Fault, LogId, Store, TypeConfig};
+use crate::store::{Entry, Fault, LogId, Store, TypeConfig};
 
 type Part = Adaptor<TypeConfig, Arc<Store>>;
 

@@ -1,85 +1,15 @@
 //! Nodes on stores of the old trait, connected by a version 1 network: all that an application of openraft 0.9 keeps.
 
 use std::collections::BTreeMap;
-use std::io::Cursor;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{RPCError, RaftError, RemoteError, Unreachable};
-use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
-use openraft::{Config, Raft, RaftMetrics, RaftNetworkFactory, ReadPolicy, SnapshotPolicy};
+use openraft::{Config, RaftMetrics, ReadPolicy, SnapshotPolicy};
 use openraft_memstore::{ClientRequest, ClientResponse, IntoMemClientRequest};
-use quorate_legacy::prelude::*;
-use quorate_legacy::storage_v1::Adaptor;
 
-use crate::storage_v1::Part;
-use crate::storage_v1::store::{Fault, Store, TypeConfig};
+use crate::network::{self, Node, Router, WAIT_MAX};
+use crate::store::{Fault, Store, TypeConfig};
 
-type Node = Raft<TypeConfig, Part>;
-
-/// A timeout that only a hang can exceed.
-const WAIT_MAX: Option<Duration> = Some(Duration::from_secs(60));
-
-/// Reaches all nodes in the map.
-#[derive(Clone, Default)]
-struct Router {
-    nodes: Arc<Mutex<BTreeMap<u64, Node>>>,
-}
-
-struct Link {
-    router: Router,
-    target: u64,
-}
-
-impl Link {
-    fn node(&self) -> Result<Node, Unreachable<TypeConfig>> {
-        let node = self.router.nodes.lock().unwrap().get(&self.target).cloned();
-        node.ok_or_else(|| Unreachable::from_string(format!("no node {}", self.target)))
-    }
-}
-
-impl RaftNetworkFactory<TypeConfig> for Router {
-    type Network = Adapter<TypeConfig, Link, Cursor<Vec<u8>>>;
-
-    async fn new_client(&mut self, target: u64, _node: &()) -> Self::Network {
-        Link { router: self.clone(), target }.into_v2()
-    }
-}
-
-impl RaftNetwork<TypeConfig> for Link {
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig, RaftError<TypeConfig>>> {
-        let response = self.node()?.append_entries(rpc).await;
-        response.map_err(|error| RemoteError::new(self.target, error).into())
-    }
-
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig, RaftError<TypeConfig>>> {
-        self.node()?.vote(rpc).await.map_err(|error| RemoteError::new(self.target, error).into())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        rpc: InstallSnapshotRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<
-        InstallSnapshotResponse<TypeConfig>,
-        RPCError<TypeConfig, RaftError<TypeConfig, InstallSnapshotError>>,
-    > {
-        let response = self.node()?.install_snapshot(rpc).await;
-        response.map_err(|error| RemoteError::new(self.target, error).into())
-    }
-}
-
-/// Starts a node, also again on the store of a stopped one.
 async fn start(router: &Router, id: u64, store: &Arc<Store>) -> Node {
     let config = Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(20),
@@ -87,11 +17,7 @@ async fn start(router: &Router, id: u64, store: &Arc<Store>) -> Node {
         snapshot_max_chunk_size: 16,
         ..Config::default()
     };
-    let (log_store, state_machine) = Adaptor::new(store.clone());
-    let config = Arc::new(config.validate().unwrap());
-    let node = Node::new(id, config, router.clone(), log_store, state_machine).await.unwrap();
-    router.nodes.lock().unwrap().insert(id, node.clone());
-    node
+    network::start(router, id, store, config).await
 }
 
 async fn write(node: &Node, serial: u64) -> ClientResponse {
