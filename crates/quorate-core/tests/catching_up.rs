@@ -7,6 +7,8 @@ use quorate_core::{Membership, Options};
 use quorate_sim::core::wire::{Body, Envelope};
 use quorate_sim::core::{Cluster, Std};
 
+use crate::common::with_nodes;
+
 const STEP_US: u64 = 5_000;
 
 /// Three nodes: 1 leads, and 3 restarts without a log that the leader still has. One entry is written each
@@ -24,10 +26,7 @@ struct Load {
 impl Load {
     fn new(snapshot_us: u64) -> Self {
         let options = Options { snapshot_after: Some(50), keep_in_log: 20, ..Options::default() };
-        let mut cluster: Cluster<Std> = Cluster::new(options, 1, None);
-        for _ in 0..3 {
-            cluster.add_node(Default::default());
-        }
+        let mut cluster: Cluster<Std> = with_nodes(3, Cluster::new(options, 1, None));
         cluster.initialize(1, (1..=3).collect());
         cluster.stabilize();
         cluster.crash(3, 0, true);

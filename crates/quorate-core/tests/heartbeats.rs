@@ -7,12 +7,11 @@ use quorate_core::message::{Append, EntryIds};
 use quorate_core::{Options, Time};
 use quorate_sim::core::{Cluster, Std};
 
+use crate::common::with_nodes;
+
 /// Three voters with default settings: heartbeats every 50 ms, election timeouts of 150 to 300 ms. Node 1 leads.
 fn founded() -> Cluster<Std> {
-    let mut cluster: Cluster<Std> = Cluster::new(Options::default(), 1, None);
-    for _ in 0..3 {
-        cluster.add_node(Default::default());
-    }
+    let mut cluster: Cluster<Std> = with_nodes(3, Cluster::new(Options::default(), 1, None));
     cluster.initialize(1, (1..=3).collect());
     cluster.stabilize();
     cluster.run(100);

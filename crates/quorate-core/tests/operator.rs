@@ -9,19 +9,15 @@ use quorate_core::{ChangeRefusal, Membership, Options, Refusal, ServerState};
 use quorate_sim::core::wire::Body;
 use quorate_sim::core::{Cluster, Std};
 
+use crate::common::{members, with_nodes};
+
 fn founded(count: u64, options: Options) -> Cluster<Std> {
-    let mut cluster: Cluster<Std> = Cluster::new(Options { snapshot_after: None, ..options }, 1, None);
-    for _ in 0..count {
-        cluster.add_node(Default::default());
-    }
+    let mut cluster: Cluster<Std> =
+        with_nodes(count, Cluster::new(Options { snapshot_after: None, ..options }, 1, None));
     cluster.initialize(1, (1..=count).collect());
     cluster.stabilize();
     assert_eq!(cluster.leader(), Some(1));
     cluster
-}
-
-fn uniform(voters: &[u64]) -> Membership<u64> {
-    Membership::new(vec![voters.iter().copied().collect::<BTreeSet<u64>>()], [])
 }
 
 fn state(cluster: &Cluster<Std>, id: u64) -> ServerState {
@@ -151,7 +147,7 @@ fn a_commit_to_save_goes_before_an_append_that_may_wait() {
 fn a_removed_leader_that_never_steps_down_by_itself_goes_on_request() {
     let mut cluster = founded(3, Options { removed_leader_step_down: None, ..Options::default() });
     cluster.partition(&BTreeSet::from([1]));
-    cluster.change(1, uniform(&[2, 3]), None).unwrap();
+    cluster.change(1, members(&[2, 3]), None).unwrap();
     cluster.refresh(1);
     assert_eq!(state(&cluster, 1), ServerState::Leader, "the membership without it is not committed");
     cluster.heal();
@@ -189,10 +185,10 @@ fn a_member_keeps_its_role_when_it_checks_its_membership_again() {
 #[test]
 fn why_a_change_is_refused_comes_in_order() {
     let mut cluster = founded(4, Options::default());
-    cluster.change(1, uniform(&[1, 2, 3]), None).unwrap();
+    cluster.change(1, members(&[1, 2, 3]), None).unwrap();
     cluster.net.retain(|envelope| !matches!(envelope.body, Body::Append { .. }));
     let now = cluster.node(1).clock.at(cluster.now_us);
-    let unsafe_too = uniform(&[7, 8]);
+    let unsafe_too = members(&[7, 8]);
     assert_eq!(
         cluster.node(1).replica.change_refusal(now, &unsafe_too),
         Some(ChangeRefusal::InProgress),

@@ -9,6 +9,8 @@ use quorate_core::{ChangeRefusal, Membership, Options, Rule, Time, VoterAttribut
 use quorate_sim::core::wire::{Body, Context};
 use quorate_sim::core::{Cluster, Std};
 
+use crate::common::with_nodes;
+
 const LOG_ONLY: VoterAttributes = VoterAttributes { log_only: true, priority: 0 };
 
 fn members(configs: &[&[u64]], learners: &[u64]) -> Membership<u64> {
@@ -18,10 +20,7 @@ fn members(configs: &[&[u64]], learners: &[u64]) -> Membership<u64> {
 /// 2 goes away after a few entries; 1 and 3 write on. 4 is no member yet.
 fn with_one_away() -> Cluster<Std> {
     let options = Options { snapshot_after: Some(4), keep_in_log: 0, ..Options::default() };
-    let mut cluster: Cluster<Std> = Cluster::new(options, 1, None);
-    for _ in 0..4 {
-        cluster.add_node(Default::default());
-    }
+    let mut cluster: Cluster<Std> = with_nodes(4, Cluster::new(options, 1, None));
     cluster.initialize(1, [1, 2, 3].into());
     cluster.run(100);
     cluster.propose(1, 3).unwrap();
@@ -102,10 +101,7 @@ fn a_log_only_node_receives_a_newer_snapshot_than_announced() {
 fn the_only_possible_leader_stays_while_its_disk_hangs() {
     let stall = Some(Duration::from_millis(600));
     let options = Options { snapshot_after: None, disk_stall_max: stall, ..Options::default() };
-    let mut cluster: Cluster<Std> = Cluster::new(options, 1, None);
-    for _ in 0..5 {
-        cluster.add_node(Default::default());
-    }
+    let mut cluster: Cluster<Std> = with_nodes(5, Cluster::new(options, 1, None));
     cluster.initialize_with(1, Rule::copies(2, BTreeSet::from([1, 2, 3, 4, 5])).unwrap());
     cluster.run(300);
     for id in [3, 4, 5] {
@@ -124,10 +120,7 @@ fn the_only_possible_leader_stays_while_its_disk_hangs() {
 }
 
 fn founded(options: Options, voters: u64, others: u64) -> Cluster<Std> {
-    let mut cluster: Cluster<Std> = Cluster::new(options, 1, None);
-    for _ in 0..voters + others {
-        cluster.add_node(Default::default());
-    }
+    let mut cluster: Cluster<Std> = with_nodes(voters + others, Cluster::new(options, 1, None));
     cluster.initialize(1, (1..=voters).collect());
     cluster.run(100);
     cluster

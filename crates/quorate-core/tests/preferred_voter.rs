@@ -4,13 +4,14 @@ use quorate_core::{Options, VoterAttributes};
 use quorate_sim::core::failover::FailoverModes;
 use quorate_sim::core::{Cluster, Std};
 
+use crate::common::with_nodes;
+
 /// Node 1 has led for long, and node 3 has just got a priority.
 fn cluster() -> Cluster<Std> {
-    let mut cluster =
-        Cluster::new(Options { pre_vote: true, payload_entries_max: 2, ..Options::default() }, 1, None);
-    for _ in 0..3 {
-        cluster.add_node(Default::default());
-    }
+    let mut cluster = with_nodes(
+        3,
+        Cluster::new(Options { pre_vote: true, payload_entries_max: 2, ..Options::default() }, 1, None),
+    );
     cluster.set_failover(FailoverModes::parse("at-lease-end"), 1);
     cluster.initialize(1, [1, 2, 3].into());
     cluster.run(2020);

@@ -6,6 +6,8 @@ use quorate_core::Options;
 use quorate_sim::core::failover::FailoverModes;
 use quorate_sim::core::{Adv, Cluster, Ids, Std};
 
+use crate::common::with_nodes;
+
 /// The syncs from the crash of the leader to the first commit of its successor. `None` if there is none within 40. `fast` is a node whose disk is not slow.
 fn syncs_until_commit<L: Ids>(
     mode: &str,
@@ -14,10 +16,8 @@ fn syncs_until_commit<L: Ids>(
     fast: Option<u64>,
     seed: u64,
 ) -> Option<u64> {
-    let mut cluster: Cluster<L> = Cluster::new(Options { pre_vote: true, ..Options::default() }, seed, None);
-    for _ in 0..size {
-        cluster.add_node(Default::default());
-    }
+    let mut cluster: Cluster<L> =
+        with_nodes(size, Cluster::new(Options { pre_vote: true, ..Options::default() }, seed, None));
     cluster.set_failover(FailoverModes::parse(mode), seed);
     cluster.initialize(1, (1..=size).collect());
     cluster.stabilize();

@@ -10,15 +10,14 @@ use quorate_sim::core::wire::{Body, Envelope, Payload};
 use quorate_sim::core::{Cluster, Std};
 use quorate_sim::trace::Trace;
 
+use crate::common::with_nodes;
+
 fn options() -> Options {
     Options { snapshot_after: None, ..Options::default() }
 }
 
 fn cluster_with(count: u64, options: Options) -> Cluster<Std> {
-    let mut cluster: Cluster<Std> = Cluster::new(options, 1, Some(Trace::default()));
-    for _ in 0..count {
-        cluster.add_node(Default::default());
-    }
+    let mut cluster: Cluster<Std> = with_nodes(count, Cluster::new(options, 1, Some(Trace::default())));
     cluster.initialize(1, (1..=count).collect());
     cluster.stabilize();
     assert_eq!(cluster.leader(), Some(1));

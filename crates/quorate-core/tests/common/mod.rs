@@ -1,4 +1,4 @@
-//! A replica with a disk that completes every write.
+//! Short constructors, and a disk that completes every write.
 #![allow(unreachable_pub)]
 
 use std::collections::BTreeSet;
@@ -7,6 +7,7 @@ use quorate_core::ids::LogId;
 use quorate_core::ids::leader_id_adv::LeaderId;
 use quorate_core::work::Write;
 use quorate_core::{Membership, Replica, Time};
+use quorate_sim::core::{Cluster, Ids};
 
 pub type L = LeaderId<u64, u64>;
 
@@ -19,6 +20,14 @@ pub fn id(term: u64, index: u64) -> LogId<L> {
 
 pub fn members(voters: &[u64]) -> Membership<u64> {
     Membership::new(vec![voters.iter().copied().collect::<BTreeSet<u64>>()], [])
+}
+
+/// Adds `count` nodes with exact clocks.
+pub fn with_nodes<I: Ids>(count: u64, mut cluster: Cluster<I>) -> Cluster<I> {
+    for _ in 0..count {
+        cluster.add_node(Default::default());
+    }
+    cluster
 }
 
 /// Completes all queued writes.
