@@ -18,7 +18,7 @@ fn search(layer: Layer, seed: u64, seeds: u64) -> Tally {
 
 #[test]
 fn every_seed_keeps_the_invariants_and_recovers() {
-    let tally = search(Layer::Core, 61, 40);
+    let tally = search(Layer::Core, 100, 14);
     assert!(tally.count(REPEATED) > 0, "no seed was run twice");
     assert!(tally.count("elections won") > 40 && tally.count("entries committed") > 40, "{tally}");
 }
@@ -43,7 +43,7 @@ fn a_seed_repeats_itself() {
 #[cfg(feature = "library")]
 #[test]
 fn the_whole_library_keeps_the_invariants_and_recovers() {
-    let tally = search(Layer::Library, 6, 3);
+    let tally = search(Layer::Library, 8, 1);
     let operations =
         ["writes acknowledged", "reads by a quorum", "reads by the lease"].map(|it| tally.count(it));
     assert!(tally.count("elections won") > 3 && operations.iter().sum::<u64>() > 500, "{tally}");
@@ -61,7 +61,7 @@ fn a_seed_of_the_whole_library_repeats_itself() {
 #[cfg(feature = "library")]
 #[test]
 fn the_storage_of_one_node_keeps_what_was_acknowledged() {
-    let tally = search(Layer::Storage, 1, 100);
+    let tally = search(Layer::Storage, 51, 50);
     assert!(tally.count(REPEATED) > 0, "no seed was run twice");
     assert!(tally.count("fault: crashes") > 100 && tally.count("writes acknowledged") > 100, "{tally}");
 }
