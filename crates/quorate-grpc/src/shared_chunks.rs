@@ -346,9 +346,7 @@ mod tests {
     }
 
     fn random(rng: &mut StdRng, size: usize) -> Vec<u8> {
-        let mut bytes = vec![0; size];
-        rng.fill(&mut bytes[..]);
-        bytes
+        (0..size).map(|_| rng.random()).collect()
     }
 
     #[test]
