@@ -4,10 +4,8 @@
 //! problems, and `Err` if it could not run.
 
 mod bench;
-mod coverage;
 mod features;
 mod fuzz;
-mod lines;
 mod mutants;
 mod repo;
 mod source;
@@ -41,14 +39,11 @@ enum Command {
     Sim(Forwarded),
     /// Play faults and operations on whole clusters
     Cluster(Forwarded),
-    Coverage(coverage::Options),
     Fuzz(fuzz::Options),
     Upgrade(upgrade::Options),
     Bench(bench::Options),
     /// Generate the code of the protobuf files again, and fail if it was outdated
     Protobuf,
-    /// Count lines of code, tests and comments per crate
-    Lines,
 }
 
 #[derive(Args)]
@@ -66,12 +61,10 @@ fn main() -> ExitCode {
         Command::Features(options) => features::run(options),
         Command::Sim(Forwarded { arguments }) => sim(&arguments),
         Command::Cluster(Forwarded { arguments }) => cluster(&arguments),
-        Command::Coverage(options) => coverage::run(options),
         Command::Fuzz(options) => fuzz::run(options),
         Command::Upgrade(options) => upgrade::run(options),
         Command::Bench(options) => bench::run(options),
         Command::Protobuf => source(false).and_then(|top| run_program(&top.join("xtask/protobuf"), &[], &[])),
-        Command::Lines => lines::run(),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
@@ -184,7 +177,7 @@ fn print(text: &str) -> Result<(), String> {
 #[test]
 fn wrong_arguments_are_refused_before_anything_runs() {
     let parse = |line: &str| Command::try_parse_from(["xtask"].into_iter().chain(line.split(' ')));
-    for line in ["coverage --fast", "coverage --last a b", "fuzz --seconds", "fuzz --seconds 0", "lines x"] {
+    for line in ["upgrade --fast", "upgrade --from a b", "fuzz --seconds", "fuzz --seconds 0", "tidy x"] {
         assert!(parse(line).is_err(), "{line}");
     }
     assert!(matches!(parse("sim --help -x"), Ok(Command::Sim(sim)) if sim.arguments == ["--help", "-x"]));

@@ -60,11 +60,6 @@ impl Crate {
     pub(crate) fn get(&self, key: &str) -> Option<&toml::Value> {
         key.split('.').try_fold(&self.manifest, |table, part| table.get(part))
     }
-
-    /// Whether a path is in the crate.
-    pub(crate) fn holds(&self, path: &str) -> bool {
-        path.strip_prefix(self.path.as_str()).is_some_and(|rest| rest.starts_with('/'))
-    }
 }
 
 impl Repo {

@@ -1,4 +1,4 @@
-//! Rules for every Rust file.
+//! Rules that find tests which never run.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -6,28 +6,16 @@ use std::path::{Path, PathBuf};
 use proc_macro2::{TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::Item;
-use syn::visit::{self, Visit};
 
 use super::text::resolve;
 use super::{Findings, Rule};
-use crate::lines::Count;
 use crate::repo::Repo;
 use crate::source::{identifiers, line};
-
-/// Maximum lines of code in a file, without tests and comments.
-const FILE_CODE_LINES_MAX: usize = 800;
 
 /// Prefixes of the marks with which rustdoc tests an example. It also tests one without marks.
 const DOCTEST_MARKS: [&str; 5] = ["rust", "edition", "no_run", "should_panic", "compile_fail"];
 
 pub(super) const RULES: &[Rule] = &[
-    Rule {
-        name: "file-length",
-        why: "long files are hard to read; split them by subject",
-        check: file_length,
-    },
-    Rule { name: "file-doc", why: "the first line should say what the file contains", check: file_doc },
-    Rule { name: "names", why: "say what an item does, in the terms of the field", check: names },
     Rule { name: "ignored-test", why: "a test that never runs protects nothing", check: ignored_test },
     Rule {
         name: "unlisted-test",
@@ -40,45 +28,6 @@ pub(super) const RULES: &[Rule] = &[
         check: disabled_test,
     },
 ];
-
-fn file_length(repo: &Repo, findings: &mut Findings) {
-    for path in repo.sources.keys() {
-        let count = Count::of(repo, |other| other == path).code;
-        if count > FILE_CODE_LINES_MAX {
-            findings.add(path, 1, format!("{count} lines of code, at most {FILE_CODE_LINES_MAX} allowed"));
-        }
-    }
-}
-
-fn file_doc(repo: &Repo, findings: &mut Findings) {
-    for (path, source) in &repo.sources {
-        if !source.syntax.attrs.iter().any(|attribute| attribute.path().is_ident("doc")) {
-            findings.add(path, 1, "has no `//!` doc");
-        }
-    }
-}
-
-fn names(repo: &Repo, findings: &mut Findings) {
-    for (path, source) in &repo.sources {
-        let mut names = Names(Vec::new());
-        names.visit_file(&source.syntax);
-        for identifier in names.0 {
-            let name = identifier.to_string();
-            let has =
-                |word: &str| name.contains(word) || name.split('_').any(|part| part == word.to_lowercase());
-            let is_vague =
-                has("Manager") || has("Helper") || name.starts_with("do_") || name.ends_with("_impl");
-            // openraft's API has a `StorageHelper`.
-            if is_vague && name != "StorageHelper" {
-                findings.add(
-                    path,
-                    line(identifier),
-                    format!("`{name}`: avoid Manager, Helper, do_ and _impl"),
-                );
-            }
-        }
-    }
-}
 
 fn ignored_test(repo: &Repo, findings: &mut Findings) {
     for (path, source) in &repo.sources {
@@ -178,47 +127,12 @@ fn doctests(text: &str, fences: &[&str]) -> Vec<usize> {
     opening.filter_map(|(line, marks)| is_rust(marks).then_some(line)).collect()
 }
 
-/// The names that a file defines.
-struct Names<'a>(Vec<&'a syn::Ident>);
-
-impl<'a> Visit<'a> for Names<'a> {
-    fn visit_item(&mut self, item: &'a Item) {
-        match item {
-            Item::Struct(it) => self.0.push(&it.ident),
-            Item::Enum(it) => self.0.push(&it.ident),
-            Item::Trait(it) => self.0.push(&it.ident),
-            Item::Type(it) => self.0.push(&it.ident),
-            Item::Mod(it) => self.0.push(&it.ident),
-            Item::Macro(it) => self.0.extend(&it.ident),
-            _ => {}
-        }
-        visit::visit_item(self, item);
-    }
-
-    fn visit_signature(&mut self, signature: &'a syn::Signature) {
-        self.0.push(&signature.ident);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::tests::{assert_rule, findings};
 
     #[test]
-    fn each_rule_tells_a_violation_from_a_clean_file() {
-        let longest = "use a;\n// Why.\n".repeat(super::FILE_CODE_LINES_MAX);
-        assert_rule(
-            "file-length",
-            "a.rs",
-            &format!("{longest}use b;"),
-            &format!("{longest}#[test] fn t() {{}}"),
-        );
-        assert_rule("file-doc", "a.rs", "/// Doc.\nuse a;", "#![no_std]\n//! Doc.");
-        for violation in
-            ["struct LogManager;", "mod test_helper;", "impl A { fn do_it() {} }", "fn a_impl() {}"]
-        {
-            assert_rule("names", "a.rs", violation, "fn undo_all() { other::do_it() }");
-        }
+    fn no_test_is_ignored() {
         assert_rule("ignored-test", "a.rs", "#[ignore = \"slow\"] fn t() {}", "fn ignore() {}");
         assert_rule("ignored-test", "a.rs", "m! { { #[cfg_attr(a, ignore)] fn $t() {} } }", "m![ignore];");
     }

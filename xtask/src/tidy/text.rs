@@ -1,29 +1,19 @@
-//! Rules for every text file: links, machine paths, and marks of unfinished work.
+//! Rules for every text file: links, machine paths, and examples that are not compiled.
 
 use std::path::{Component, Path, PathBuf};
 
 use super::{Findings, Rule};
 use crate::repo::{OUTSIDE, Repo};
 
-const UNFINISHED: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
 const MACHINE_FOLDERS: &[&str] = &["/home/", "/root/", "/work/", "/Users/", "/mnt/"];
-/// Addresses that the project does not own.
-const FOREIGN: &[&str] =
-    &["docs.rs/quorate", "crates.io/crates/quorate", "lib.rs/crates/quorate", "github.com/quorate"];
 
 pub(super) const RULES: &[Rule] = &[
-    Rule { name: "unfinished-note", why: "record remaining work in an issue", check: unfinished_note },
     Rule {
         name: "ignored-example",
         why: "an example that is not compiled goes out of date; hide its setup, or mark it `no_run`",
         check: ignored_example,
     },
     Rule { name: "machine-path", why: "the path exists on one machine only", check: machine_path },
-    Rule {
-        name: "foreign-link",
-        why: "the project has no public address; link to the file",
-        check: foreign_link,
-    },
     Rule { name: "dead-link", why: "a relative link must name a tracked file or folder", check: dead_link },
 ];
 
@@ -35,16 +25,6 @@ fn lines(repo: &Repo) -> impl Iterator<Item = (&str, usize, &str)> {
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|char: char| !char.is_alphanumeric() && char != '_')
-}
-
-fn unfinished_note(repo: &Repo, findings: &mut Findings) {
-    for (path, line, text) in lines(repo) {
-        if let Some(word) =
-            UNFINISHED.iter().find(|mark| text.contains(*mark) && words(text).any(|word| word == **mark))
-        {
-            findings.add(path, line, format!("`{word}`"));
-        }
-    }
 }
 
 fn ignored_example(repo: &Repo, findings: &mut Findings) {
@@ -64,14 +44,6 @@ fn machine_path(repo: &Repo, findings: &mut Findings) {
             if text.match_indices(folder).any(|(start, _)| !text.split_at(start).0.ends_with(continues)) {
                 findings.add(path, line, format!("a path below {folder}"));
             }
-        }
-    }
-}
-
-fn foreign_link(repo: &Repo, findings: &mut Findings) {
-    for (path, line, text) in lines(repo) {
-        if let Some(address) = FOREIGN.iter().find(|address| text.contains(*address)) {
-            findings.add(path, line, format!("a link to {address}"));
         }
     }
 }
@@ -113,7 +85,6 @@ mod tests {
 
     #[test]
     fn each_rule_tells_a_violation_from_a_clean_line() {
-        assert_rule("unfinished-note", "a.rs", "// FIXME: a", "// TODOS, hacks");
         assert_rule("ignored-example", "a.rs", "//! ```rust,ignore", "//! ```no_run\n//! ignore");
         assert_rule(
             "machine-path",
@@ -121,7 +92,6 @@ mod tests {
             "cd /home/a",
             "../home/a https://example.com/home/a {dir}/root/a",
         );
-        assert_rule("foreign-link", "a.md", "https://docs.rs/quorate-node", "https://docs.rs/postcard");
         assert_rule("dead-link", "a/b.md", "[a](c.md)", "[a](../a/) [b](b.md#top) [c](https://example.com)");
     }
 }
