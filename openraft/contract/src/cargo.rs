@@ -57,8 +57,11 @@ impl Workspace {
         })
     }
 
-    pub(crate) fn package(&self, name: &str) -> Option<&Package> {
-        self.packages.iter().find(|package| package.name == name)
+    pub(crate) fn package(&self, name: &str) -> Result<&Package, String> {
+        self.packages
+            .iter()
+            .find(|package| package.name == name)
+            .ok_or_else(|| format!("the crate `{name}` is missing"))
     }
 
     /// Runs rustdoc on the crates of a build, and returns the JSON files.
@@ -66,7 +69,8 @@ impl Workspace {
         if let Some(files) = self.documented.borrow().get(&build) {
             return Ok(files.clone());
         }
-        let packages: Vec<&Package> = build.packages().iter().filter_map(|name| self.package(name)).collect();
+        let packages: Vec<&Package> =
+            build.packages().iter().map(|name| self.package(name)).collect::<Result<_, _>>()?;
         let out = self.target.join("contract").join(format!("{build:?}").to_lowercase());
         let file = |package: &&Package| out.join(format!("{}.json", package.library));
         let files: Vec<PathBuf> = packages.iter().map(file).collect();

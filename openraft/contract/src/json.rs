@@ -63,11 +63,18 @@ impl Family {
         Ok(())
     }
 
-    /// The public items of each crate that has a list, without impls. Other crates have types of the same names.
+    /// The public items of each crate that replaces one of openraft, without impls. Other crates have types of the same names.
     pub(crate) fn surfaces(&self) -> Result<Vec<Surface>, String> {
-        let has_list =
-            |name: &&String| crate::PAIRS.iter().any(|pair| pair.package.replace('-', "_") == **name);
-        self.crates.keys().filter(has_list).map(|name| Ok(self.walk(name, name)?.surface)).collect()
+        let names = [
+            "quorate",
+            "quorate_legacy",
+            "quorate_memstore",
+            "quorate_multi",
+            "quorate_rt",
+            "quorate_rt_tokio",
+        ];
+        let names = names.into_iter().filter(|name| self.crates.contains_key(*name));
+        names.map(|name| Ok(self.walk(name, name)?.surface)).collect()
     }
 
     /// The public items of a crate, with `root` as the name of the crate, and the impls of all crates.

@@ -114,15 +114,12 @@ const PAIRS: &[Pair] = &[
         package: "quorate",
         build: Build::All,
     },
-    Pair { build: Build::Default, ..family("openraft-rt", "openraft_rt", "quorate-rt") },
-    Pair { build: Build::Default, ..family("openraft-rt-tokio", "openraft_rt_tokio", "quorate-rt-tokio") },
-    family("openraft-legacy", "openraft_legacy", "quorate-legacy"),
-    family("openraft-multi", "openraft_multi", "quorate-multi"),
-    family("openraft-memstore", "openraft_memstore", "quorate-memstore"),
+    runtime("openraft-rt", "openraft_rt", "quorate-rt"),
+    runtime("openraft-rt-tokio", "openraft_rt_tokio", "quorate-rt-tokio"),
 ];
 
-const fn family(list: &'static str, root: &'static str, package: &'static str) -> Pair {
-    Pair { title: list, list, root, package, build: Build::All }
+const fn runtime(list: &'static str, root: &'static str, package: &'static str) -> Pair {
+    Pair { title: list, list, root, package, build: Build::Default }
 }
 
 fn main() -> ExitCode {
@@ -167,10 +164,7 @@ fn compare(filter: &str) -> Result<bool, String> {
     let mut families = BTreeMap::new();
     let mut total = Comparison::default();
     for (pair, list, lines) in lists.iter().filter(|(pair, ..)| pair.title.contains(filter)) {
-        let Some(package) = workspace.package(pair.package) else {
-            print(&format!("\n== {}: SKIPPED, there is no crate `{}` yet\n", pair.title, pair.package))?;
-            continue;
-        };
+        let package = workspace.package(pair.package)?;
         let (family, known) = match families.entry(pair.build) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(none) => {
@@ -247,12 +241,12 @@ mod tests {
 
     #[test]
     fn what_must_have_a_default_is_in_a_list() {
-        let lists: Vec<String> = PAIRS.iter().map(|pair| pair.lines(true).unwrap()).collect();
+        let files = std::fs::read_dir(folder().join("released")).unwrap();
+        let lists: Vec<String> = files.map(|file| read(&file.unwrap().path()).unwrap()).collect();
         let provided = provided().unwrap();
         assert!(provided.len() > 40);
         for name in provided {
-            let called = [format!("::{name}<"), format!("::{name}(")];
-            let found = lists.iter().any(|list| called.iter().any(|text| list.contains(text.as_str())));
+            let found = lists.iter().any(|list| list.contains(&format!("::{name}  ")));
             assert!(found, "`{name}` of provided.txt is in no list");
         }
     }

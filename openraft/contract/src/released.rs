@@ -3,8 +3,6 @@
 //!
 //! A line is the key of an item, two spaces, and its normal form with the attributes of serde. Cargo features are items too.
 
-use std::collections::BTreeSet;
-
 use crate::Build;
 use crate::cargo::{Package, Workspace};
 use crate::compare::Comparison;
@@ -28,22 +26,26 @@ const ADVICE: &str = "\nPrograms that were written for a release must still comp
 pub(crate) fn compare(workspace: &Workspace, records: bool) -> Result<bool, String> {
     let family = Family::of(workspace, Build::All)?;
     let aliases = crate::aliases(family.surfaces()?.iter());
+    let v09 = Family::of(workspace, Build::V09)?;
+    let v09_aliases = crate::aliases([v09.own_surface("quorate_v09")?].iter());
+    let crates = Build::All.packages().iter().map(|name| (*name, &family, &aliases));
+    let provided = crate::provided()?;
     let mut total = Comparison::default();
     let (mut renames, mut lists) = (Renames::default(), Vec::new());
-    for name in Build::All.packages() {
-        let package = workspace.package(name).ok_or_else(|| format!("the crate `{name}` is missing"))?;
-        let mut today = items(&family, package, &aliases)?;
+    for (name, family, aliases) in crates.chain([("quorate-v09", &v09, &v09_aliases)]) {
+        let package = workspace.package(name)?;
+        let mut today = items(family, package, aliases)?;
         let path = crate::folder().join("released").join(format!("{name}.txt"));
         let list = if path.exists() { crate::read(&path)? } else { String::new() };
         renames.0.extend(family.deprecated_reexports(&package.library));
         renames.resolve_aliases(&read(&list), &mut today);
         let released = read(&renames.apply(&list));
         // A type that has moved to another crate, and is re-exported, keeps its methods and traits.
-        let moved = normal::forms(&family.reexported_surface(&package.library)?, &aliases);
+        let moved = normal::forms(&family.reexported_surface(&package.library)?, aliases);
         for (key, form) in moved.into_iter().filter(|(key, _)| released.contains_key(key)) {
             today.entry(key).or_insert(form);
         }
-        let mut comparison = Comparison::of(&released, &today, &BTreeSet::new(), &mut Deliberate::default());
+        let mut comparison = Comparison::of(&released, &today, &provided, &mut Deliberate::default());
         comparison.lines = released.len();
         let new = today.keys().filter(|key| !released.contains_key(*key)).count();
         crate::print(&format!(

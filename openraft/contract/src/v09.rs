@@ -38,7 +38,7 @@ pub(crate) fn compare(workspace: &Workspace, deliberate: &mut Deliberate) -> Res
     for (key, form) in shared.into_iter().filter(|(key, _)| !own.contains(type_of(key))) {
         ours.entry(key).or_insert(form);
     }
-    let features = &workspace.package("quorate-v09").ok_or("the crate `quorate-v09` is missing")?.features;
+    let features = &workspace.package("quorate-v09")?.features;
     if let Some(missing) = FEATURES.split_whitespace().find(|name| !features.contains_key(*name)) {
         return Err(format!("`quorate-v09` lacks the feature `{missing}`"));
     }

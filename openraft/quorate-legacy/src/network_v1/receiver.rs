@@ -53,7 +53,7 @@ where
     /// [`SnapshotMismatch`], which says where the sender can continue. The response contains this node's vote. The
     /// sender's vote is checked only when the snapshot is complete.
     ///
-    /// Cancel safe: the same chunk may be sent again.
+    /// Cancel safe: the same chunk may be sent again. Unlike in openraft, the future is `Send`, so that a server can spawn it.
     fn install_snapshot(
         &self,
         req: InstallSnapshotRequest<C>,
