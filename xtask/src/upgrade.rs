@@ -12,16 +12,13 @@ use crate::repo::{git, top};
 /// Upgrade a server cluster and a fleet from an older build, node by node, and back
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// A commit or tag [default: the newest release]
-    #[arg(long, value_name = "REVISION")]
+    /// The number of a release, such as 0.1.3, or a commit [default: the newest release]
+    #[arg(long, value_name = "RELEASE")]
     from: Option<String>,
     /// Skip the tests if the clone lacks the revision; with QUORATE_NO_SKIPS set, only a shallow clone may
     #[arg(long)]
     allow_missing: bool,
 }
-
-/// The newest commit that counts as a release, until there is a tag.
-const RELEASED: &str = "acaaaa0";
 
 /// Part of the name of each upgrade test.
 const FILTER: &str = "a_cluster_is_upgraded";
@@ -54,10 +51,11 @@ const PROGRAMS: [Program; 2] = [
 
 /// Runs the tests with the older programs.
 pub(crate) fn run(Options { from, allow_missing }: Options) -> Result<bool, String> {
-    let from = from.or_else(newest_release).unwrap_or_else(|| RELEASED.to_owned());
-    let Ok(commit) = git(&["rev-parse", "--quiet", "--verify", &format!("{from}^{{commit}}")]) else {
-        let missing =
-            format!("this clone does not have revision {from}; fetch the whole history and its tags");
+    let changelog = fs::read_to_string(Path::new(&top()?).join("CHANGELOG.md"))
+        .map_err(|error| format!("cannot read CHANGELOG.md: {error}"))?;
+    let (from, revision) = resolve(from.as_deref(), &changelog)?;
+    let Ok(commit) = git(&["rev-parse", "--quiet", "--verify", &format!("{revision}^{{commit}}")]) else {
+        let missing = format!("this clone does not have revision {revision}; fetch the whole history");
         let is_shallow = git(&["rev-parse", "--is-shallow-repository"])?.trim_end() == "true";
         return match (allow_missing, is_shallow || std::env::var_os("QUORATE_NO_SKIPS").is_none()) {
             (true, true) => crate::print(&format!("SKIPPED upgrade: {missing}\n")).map(|()| true),
@@ -94,10 +92,18 @@ fn programs_tested(report: &str) -> usize {
     report.split("test result: ok. ").skip(1).filter(|counts| !counts.starts_with("0 passed")).count()
 }
 
-/// The newest release before the current commit, if there is one.
-fn newest_release() -> Option<String> {
-    let tag = git(&["describe", "--tags", "--abbrev=0", "--match", "v*", "HEAD^"]).ok()?;
-    Some(tag.trim_end().to_owned())
+/// The name and the revision of the older build. A release has a heading such as `## 0.1.0 (commit abc)`, and the newest comes first.
+fn resolve<'a>(from: Option<&'a str>, changelog: &'a str) -> Result<(&'a str, &'a str), String> {
+    let mut releases = changelog
+        .lines()
+        .filter_map(|line| line.strip_prefix("## ")?.strip_suffix(')')?.split_once(" (commit "));
+    match from {
+        None => releases.next().ok_or_else(|| "CHANGELOG.md names no release; pass --from".to_owned()),
+        Some(number) if number.contains('.') && number.starts_with(char::is_numeric) => releases
+            .find(|(released, _)| *released == number)
+            .ok_or_else(|| format!("{number} is not released; CHANGELOG.md lists the releases")),
+        Some(revision) => Ok((revision, revision)),
+    }
 }
 
 /// Builds the programs of a commit, unless that was done before. Returns their paths.
@@ -158,6 +164,15 @@ mod tests {
     fn a_program_that_runs_no_test_does_not_count() {
         let report = |passed| format!("test result: ok. {passed} passed; 0 failed; 7 filtered out\n");
         assert_eq!(programs_tested(&[0, 1, 10].map(report).concat()), 2);
+    }
+
+    #[test]
+    fn the_changelog_maps_releases_to_commits() {
+        let changelog = "## 0.1.2 (unreleased)\n## 0.1.1 (commit b)\n## 0.1.0 (commit a)\n";
+        assert_eq!(resolve(None, changelog), Ok(("0.1.1", "b")));
+        assert_eq!(resolve(Some("0.1.0"), changelog), Ok(("0.1.0", "a")));
+        assert_eq!(resolve(Some("1c"), changelog), Ok(("1c", "1c")));
+        assert!(resolve(Some("0.1.2"), changelog).is_err());
     }
 
     #[test]

@@ -207,9 +207,10 @@ mod tests {
     /// Each file lists the arguments of a release. It is never edited.
     #[test]
     fn command_lines_of_releases_work() {
-        accepts_all_of(include_str!("../tests/golden/commands-0.1.txt"));
-        accepts_all_of(include_str!("../tests/golden/commands-2526ff8.txt"));
-        accepts_all_of(include_str!("../tests/golden/commands-acaaaa0.txt"));
+        accepts_all_of(include_str!("../tests/golden/commands-0.1.0.txt"));
+        accepts_all_of(include_str!("../tests/golden/commands-0.1.1.txt"));
+        accepts_all_of(include_str!("../tests/golden/commands-0.1.2.txt"));
+        accepts_all_of(include_str!("../tests/golden/commands-0.1.3.txt"));
     }
 
     fn accepts_all_of(release: &str) {

@@ -20,7 +20,7 @@ const OLDER: &str = "QUORATE_OLDER_FLEET";
 /// Offset of the file size in the header of a log segment.
 const SEGMENT_SIZE_AT: usize = 64;
 
-/// The first letter of the keys of each range that commit acaaaa0 wrote, with its group. Group 13, from `z` on, was removed.
+/// The first letter of the keys of each range in the golden data, with its group. Group 13, from `z` on, was removed.
 const RANGES: [(char, u64); 3] = [('a', 0), ('h', 21), ('p', 17)];
 
 /// After each restart, a range splits and another one moves, so both builds exchange changes of the catalog, entries and snapshots.
@@ -60,38 +60,28 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
 
 /// Node 4 runs in this process, because the example does not use these features.
 #[tokio::test]
-async fn a_cluster_is_upgraded_before_it_uses_what_acaaaa0_cannot_read() {
-    let older = std::env::var(OLDER).ok().filter(|program| program.contains("acaaaa0"));
+async fn a_cluster_is_upgraded_while_it_uses_keys_and_automatic_placement() {
+    let older = std::env::var(OLDER).ok();
     let run = Run::start(Path::new(older.as_deref().unwrap_or(PROGRAM))).await;
     let cluster = &run.cluster;
-    let builder = Node::builder(4, cluster.data(4), cluster.peer_address(4)).request_timeout(DEADLINE);
-    let fleet = Fleet::start(builder.join_as_learner(cluster.peer_address(1)), Range::new).await.unwrap();
+    let fleet = start_in_process(cluster).await;
+    let all_work = async |_| {
+        use_keys_and_placement(&fleet)
+            .await
+            .into_iter()
+            .try_for_each(|it| it.map_err(|error| error.to_string()))
+    };
+    until(all_work).await;
+    assert_eq!(cluster.send("GET /kv/new", "").await, "value");
+    cluster.send("PUT /kv/new", "later").await;
     cluster.program.replace(PROGRAM.into());
     for id in (1..=3).filter(|_| older.is_some()) {
-        // On a busy machine, the error may first name a member that was slow to respond.
-        until(async |_| {
-            let errors = use_new_features(&fleet).await.map(Result::unwrap_err);
-            println!("before the upgrade of node {id}: {:#?}", errors.each_ref().map(GroupError::to_string));
-            let is_clear = |error: &GroupError| {
-                !error.may_have_effect()
-                    && (id..=3).any(|old| error.to_string().contains(&format!("node {old} ")))
-            };
-            if errors.iter().all(is_clear) { Ok(()) } else { Err(format!("{errors:?}")) }
-        })
-        .await;
-        assert_eq!(fleet.fetch_groups().await.unwrap().len(), 1);
-        assert_eq!(cluster.send_or("GET /kv/new", "", Some("no_key")).await, None);
+        until(all_work).await;
         run.wait_for(&[1, 2, 3], "ill_count", 0).await;
         cluster.terminate(id).await;
         cluster.start(id);
         until(async |_| cluster.ask(id, "GET /readyz", "", DEADLINE).await).await;
     }
-    let all_work = async |_| {
-        use_new_features(&fleet).await.into_iter().try_for_each(|it| it.map_err(|error| error.to_string()))
-    };
-    until(all_work).await;
-    assert_eq!(cluster.send("GET /kv/new", "").await, "value");
-    cluster.send("PUT /kv/new", "later").await;
     until(all_work).await;
     assert_eq!(cluster.send("GET /kv/new", "").await, "later", "the retries have no effect");
     assert_eq!(settled_placement(cluster, FIRST).await["copies"], 3);
@@ -99,18 +89,56 @@ async fn a_cluster_is_upgraded_before_it_uses_what_acaaaa0_cannot_read() {
     fleet.abort().await;
 }
 
-/// Four nodes were killed. The catalog and each group have a snapshot with sessions, and later entries in the log. Group 21 was moving
-/// to node 4, which was down. The cluster has an access token.
 #[tokio::test]
-async fn the_data_of_acaaaa0_is_read() {
+async fn the_data_and_the_backup_of_0_1_2_are_read() {
+    read_data("0.1.2").await;
+    read_backup("0.1.2").await;
+}
+
+/// This cluster also has groups that it places itself, a token for one group, request ids and idempotency keys. Its wall clocks were 100
+/// years ahead and its boot id was random, so that the keys never expire in a test. The program of node 4 had an additional route for the
+/// requests with ids and keys.
+#[tokio::test]
+async fn the_data_and_the_backup_of_0_1_3_are_read() {
+    let cluster = read_data("0.1.3").await;
+    (1..=3).for_each(|id| cluster.start(id));
+    let fleet = start_in_process(&cluster).await;
+    // Request 1 is in the snapshot of the group, and request 2 in its log. The pair was deleted after each.
+    for number in [1, 2] {
+        let set = || range::Command::Set { key: "a-once".to_owned(), value: Some("value".to_owned()) };
+        let (id, key) =
+            (Client::new(number).begin(0).id(), IdempotencyKey::new(None, &number.to_string()).unwrap());
+        fleet.group(FIRST).propose_for_client(Some(id), set()).await.unwrap();
+        fleet.group(FIRST).propose_with_key(key, set()).await.unwrap();
+    }
+    fleet.abort().await;
+    assert_eq!(
+        cluster.send_or("GET /kv/a-once", "", Some("no_key")).await,
+        None,
+        "the retries have no effect"
+    );
+    let balancing = cluster.send("GET /v1/balancing", "").await;
+    assert!(balancing.contains(r#""moves_max":2"#), "{balancing}");
+    let has_copies_and_token = async |cluster: Cluster| {
+        assert_eq!(settled_placement(&cluster, 101).await["copies"], 3);
+        let tokens = cluster.send("POST /v1/admin/list-tokens", "{}").await;
+        assert!(tokens.contains("groups:17"), "{tokens}");
+    };
+    has_copies_and_token(cluster).await;
+    has_copies_and_token(read_backup("0.1.3").await).await;
+}
+
+/// Four nodes were killed. The catalog and each range have a snapshot with sessions, and later entries in the log. Group 21 was
+/// moving to node 4, which was down. The cluster has an access token. Returns the cluster, stopped.
+async fn read_data(release: &str) -> Cluster {
     let cluster = Cluster::stopped();
     for id in NODES {
-        copy_golden(&golden(&format!("data-acaaaa0/node-{id}")), &cluster.data(id));
+        copy_golden(&golden(&format!("data-{release}/node-{id}")), &cluster.data(id));
     }
     // The second start reads what the first one has changed.
     for start in ["first", "second"] {
         NODES.into_iter().for_each(|id| cluster.start(id));
-        has_the_keys_of_acaaaa0(&cluster, 18).await;
+        has_the_keys(&cluster, 18).await;
         let placements = [
             json!({"voters": [1, 2, 3], "learners": [], "preferred": 1}),
             json!({"voters": [2, 3, 4], "learners": [], "preferred": 2}),
@@ -127,27 +155,33 @@ async fn the_data_of_acaaaa0_is_read() {
         }
         NODES.into_iter().for_each(|id| cluster.kill(id));
     }
+    cluster
 }
 
 /// The backup of that cluster, from before its last writes and the move of group 21.
-#[tokio::test]
-async fn the_backup_of_acaaaa0_is_read() {
+async fn read_backup(release: &str) -> Cluster {
     let cluster = Cluster::new(Path::new(PROGRAM)).await;
     cluster.start(4);
     cluster.run(&["member", "promote", "4"]).await;
-    cluster.run(&["group", "restore", "--from", golden("data-acaaaa0/backup").to_str().unwrap()]).await;
-    has_the_keys_of_acaaaa0(&cluster, 15).await;
+    let backup = golden(&format!("data-{release}/backup"));
+    cluster.run(&["group", "restore", "--from", backup.to_str().unwrap()]).await;
+    has_the_keys(&cluster, 15).await;
     assert_eq!(settled_placement(&cluster, 21).await["voters"], json!([1, 2, 3]));
     assert_eq!(
         settled_placement(&cluster, 17).await,
         json!({"voters": [3], "learners": [4], "preferred": null})
     );
+    cluster
 }
 
-/// The file lists the arguments of the command `group`, which the server does not have. It is never edited.
+/// Each file lists the arguments of the commands in which a fleet differs from the server. It is never edited.
 #[test]
-fn command_lines_of_acaaaa0_work() {
-    let released = fs::read_to_string(golden("commands-acaaaa0.txt")).unwrap();
+fn command_lines_of_releases_work() {
+    accepts_all_of(include_str!("golden/commands-0.1.2.txt"));
+    accepts_all_of(include_str!("golden/commands-0.1.3.txt"));
+}
+
+fn accepts_all_of(released: &str) {
     for line in released.lines() {
         let (path, argument) = line.split_once(": ").unwrap();
         let help = Command::new(PROGRAM).args(path.split(' ').skip(1)).arg("-h").output().unwrap().stdout;
@@ -164,8 +198,14 @@ fn command_lines_of_acaaaa0_work() {
     }
 }
 
+/// Starts node 4 in this process.
+async fn start_in_process(cluster: &Cluster) -> Fleet<Range> {
+    let builder = Node::builder(4, cluster.data(4), cluster.peer_address(4)).request_timeout(DEADLINE);
+    Fleet::start(builder.join_as_learner(cluster.peer_address(1)), Range::new).await.unwrap()
+}
+
 /// Each of these calls can be repeated.
-async fn use_new_features(fleet: &Fleet<Range>) -> [Result<(), GroupError>; 5] {
+async fn use_keys_and_placement(fleet: &Fleet<Range>) -> [Result<(), GroupError>; 5] {
     let set = || range::Command::Set { key: "new".to_owned(), value: Some("value".to_owned()) };
     let (id, key) = (Client::new(7).begin(0).id(), IdempotencyKey::new(None, "key").unwrap());
     [
@@ -200,7 +240,7 @@ fn copy_golden(golden: &Path, to: &Path) {
 }
 
 /// Each range has the keys with the numbers below `end`. Those with the number 0 were deleted.
-async fn has_the_keys_of_acaaaa0(cluster: &Cluster, end: u64) {
+async fn has_the_keys(cluster: &Cluster, end: u64) {
     for (letter, group) in RANGES {
         assert_eq!(cluster.send(&format!("GET /range/{letter}"), "").await, group.to_string());
         for number in 0..=end {
@@ -211,7 +251,7 @@ async fn has_the_keys_of_acaaaa0(cluster: &Cluster, end: u64) {
     assert_eq!(cluster.send_or("GET /kv/z", "", Some("no_group")).await, None);
     let tokens: Value =
         serde_json::from_str(&cluster.send("POST /v1/admin/list-tokens", "{}").await).unwrap();
-    assert_eq!(tokens["tokens"][0]["role"], "admin", "{tokens}");
+    assert!(tokens["tokens"].as_array().unwrap().iter().any(|token| token["role"] == "admin"), "{tokens}");
 }
 
 /// Waits until a group has reached its placement, and returns it.

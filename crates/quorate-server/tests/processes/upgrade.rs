@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_node::{AlarmKind, QuorumStatus, StateMachine as _};
-use quorate_server::api::{Pair, StatusReply, TransactionRequest};
+use quorate_server::api::{Pair, StatusReply};
 use quorate_server::client::{Consistency, RangeQuery};
-use quorate_server::machine::{Expect, Expiry, KeyValue};
+use quorate_server::machine::KeyValue;
 use quorate_server::secret::Secret;
 
-use crate::cluster::{Cluster, PROGRAM, Server, Writer, copy_dir, found, quorate, stderr, until};
+use crate::cluster::{Cluster, PROGRAM, Server, Writer, copy_dir, found, quorate, until};
 
 /// A data directory of each version, written by [`write_data`]. The zeroes at the end of the log are left out.
 ///
@@ -29,8 +29,8 @@ const OLDER: &str = "QUORATE_OLDER_SERVER";
 /// builds read snapshots of the other.
 const FLAGS: [&str; 4] = ["--snapshot-every", "50", "--snapshot-keep", "0"];
 
-/// The version of commands that has added leases, transactions and deletion by prefix.
-const LEASES_VERSION: u32 = 3;
+/// The access token of the golden data. Clusters without tokens ignore it.
+const TOKEN: &str = "the-admin-token-of-the-golden-files";
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -43,88 +43,34 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     // The alarm is about the versions of commands, which two builds may share.
     let StatusReply { version, members, .. } = cluster.server(1).status().await;
     let reads = members.members.iter().map(|listed| listed.member.command_version).min().flatten();
-    let (reads_less, lacks_leases) = (reads != Some(KeyValue::COMMAND_VERSION), reads < Some(LEASES_VERSION));
+    let reads_less = reads != Some(KeyValue::COMMAND_VERSION);
     assert_eq!(version != env!("CARGO_PKG_VERSION") || reads_less, is_other);
-    let lease = if lacks_leases { None } else { Some(cluster.client.grant_lease(HOUR).await.unwrap()) };
+    let lease = cluster.client.grant_lease(HOUR).await.unwrap();
     let writer = Writer::start(&cluster);
     for id in 1..=3 {
-        if let Some(lease) = lease {
-            assert_eq!(cluster.server(id).client().renew_lease(lease).await, Ok(true));
-        }
-        assert!(
-            replace(&mut cluster, id, Path::new(PROGRAM)).await,
-            "the data of the older build is refused"
-        );
+        assert_eq!(cluster.server(id).client().renew_lease(lease).await, Ok(true));
+        replace(&mut cluster, id, Path::new(PROGRAM)).await;
         shows_mixed_versions(cluster.server(id), reads_less && id < 3).await;
-        if lacks_leases && id < 3 {
-            refuses_new_commands(cluster.server(id)).await;
-        }
+        // Both builds honour idempotency keys, so the cluster does at each step.
+        let (server, key) = (&*cluster.server(id), id.to_string());
+        let grant = || send(server, "POST /v1/leases", ("idempotency-key", &key), r#"{"ttl_ms":3600000}"#);
+        let id_of = |lease: String| {
+            serde_json::from_str::<serde_json::Value>(&lease).unwrap()["id"].as_u64().unwrap()
+        };
+        assert_eq!(id_of(grant().await), id_of(grant().await));
     }
     for id in 1..=3 {
         assert_eq!(cluster.server(id).status().await.version, env!("CARGO_PKG_VERSION"));
         writer.compare(cluster.server(id)).await;
     }
-    // No new command was accepted, so the way back is open.
+    // No new format was used, so the way back is open.
     for id in 1..=3 {
-        assert!(replace(&mut cluster, id, &older).await, "the older build refuses the data");
+        replace(&mut cluster, id, &older).await;
     }
     for id in 1..=3 {
         writer.compare(cluster.server(id)).await;
     }
-    if lacks_leases {
-        for id in 1..=3 {
-            assert!(replace(&mut cluster, id, Path::new(PROGRAM)).await);
-        }
-        new_commands_close_the_way_back(&mut cluster, &older).await;
-    }
     writer.check(cluster.server(1)).await;
-}
-
-/// Checks that each kind of new command is refused, with the way out.
-async fn refuses_new_commands(server: &Server) {
-    let transaction = TransactionRequest::default().put("new/a", b"1");
-    for kind in 0..4 {
-        // The client repeats the request until its time is up. A busy machine needs longer for one attempt.
-        for timeout_ms in (0..).map(|round| 200 << round) {
-            let client = server.client().with_timeout(Duration::from_millis(timeout_ms));
-            let error = match kind {
-                0 => client.transaction(&transaction).await.unwrap_err(),
-                1 => client.delete_prefix("w/").await.unwrap_err(),
-                2 => client.grant_lease(HOUR).await.unwrap_err(),
-                _ => client.put_expiring("new/a", "1".into(), Expiry::AfterMs(1)).await.unwrap_err(),
-            };
-            if error.to_string().contains("with the new program, or remove the member") {
-                break;
-            }
-            assert!(timeout_ms < 60_000, "{error}");
-        }
-    }
-}
-
-/// Uses the new commands once all members are upgraded. Then the older build must refuse the data, and leave it as it is.
-async fn new_commands_close_the_way_back(cluster: &mut Cluster, older: &Path) {
-    let client = cluster.client.clone();
-    let lease = client.grant_lease(HOUR).await.unwrap();
-    let transaction = TransactionRequest::default()
-        .expect("new/a", &Expect::Absent)
-        .put("new/a", b"1")
-        .put_expiring("held", b"2", Expiry::Lease(lease))
-        .put_expiring("brief", b"3", Expiry::AfterMs(1));
-    client.transaction(&transaction).await.unwrap();
-    assert_eq!(client.delete_prefix("new/").await.unwrap().deleted, 1);
-    until("the key expires", async || cluster.get("brief").await.is_none()).await;
-    let server = cluster.server(1);
-    server.caught_up().await;
-    let applied = server.status().await.node.applied;
-    until("a snapshot with the lease", async || server.status().await.node.snapshot >= applied).await;
-    assert!(!replace(cluster, 1, older).await, "the older build accepts leases");
-    let server = cluster.server(1);
-    let refused = stderr(&server.run().await);
-    assert!(refused.contains("run the version that wrote it"), "{refused}");
-    server.program = PROGRAM.into();
-    server.start();
-    server.caught_up().await;
-    assert_eq!(server.client().lease(lease).await.unwrap().unwrap().keys, ["held"]);
 }
 
 /// Waits until a node raises the alarm about members with different versions, or ends it.
@@ -136,9 +82,8 @@ async fn shows_mixed_versions(server: &Server, is_expected: bool) {
     until("the alarm about versions", async || is_raised().await == is_expected).await;
 }
 
-/// Stops a node until the others have purged what it lacks, and starts it with another program. Returns whether that
-/// program accepts the data.
-async fn replace(cluster: &mut Cluster, id: u64, program: &Path) -> bool {
+/// Stops a node until the others have purged what it lacks, and starts it with another program.
+async fn replace(cluster: &mut Cluster, id: u64, program: &Path) {
     assert_eq!(cluster.server(id).terminate().await, Some(0));
     let others = [id % 3 + 1, (id + 1) % 3 + 1];
     for other in others {
@@ -154,12 +99,8 @@ async fn replace(cluster: &mut Cluster, id: u64, program: &Path) -> bool {
         status = client.status(false) => {
             status.unwrap();
             server.caught_up().await;
-            true
         }
-        code = server.ended() => {
-            assert_eq!(code, Some(1));
-            false
-        }
+        code = server.ended() => panic!("{} refuses the data: exit code {code:?}", program.display()),
     }
 }
 
@@ -249,22 +190,22 @@ async fn the_data_of_the_first_version_is_read() {
     }
 }
 
-/// What commit 2526ff8 wrote: the directories of a cluster that was killed, a backup, and a dump of the same state.
-fn of_2526ff8(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data-2526ff8").join(name)
+/// What release 0.1.1 wrote: the directories of a cluster that was killed, a backup, and a dump of the same state.
+fn of_0_1_1(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data-0.1.1").join(name)
 }
 
 /// Writes the access token of the golden clusters to a file, and returns its name.
 fn golden_token(dir: &Path) -> String {
     let file = dir.join("token");
-    fs::write(&file, "the-admin-token-of-the-golden-files").unwrap();
+    fs::write(&file, TOKEN).unwrap();
     file.to_str().unwrap().to_owned()
 }
 
 /// Node 1 has its state on disk, with large values, and later writes only in its log. Node 2 has a snapshot, and after it an entry
 /// that all members skip. Node 3 is log-only. Each has a zone, the rule counts zones, and node 4 was removed.
 #[tokio::test]
-async fn the_data_of_2526ff8_is_read() {
+async fn the_data_of_0_1_1_is_read() {
     let dir = tempfile::tempdir().unwrap();
     let token = golden_token(dir.path());
     let ask =
@@ -272,7 +213,7 @@ async fn the_data_of_2526ff8_is_read() {
     let mut servers = [1, 2, 3].map(|id| Server::new(id, dir.path().join(id.to_string())));
     let members = servers.each_ref().map(|server| server.peer_addr.clone()).join(",");
     for server in &mut servers {
-        copy_golden(&of_2526ff8(&format!("node-{}", server.id)), &server.data);
+        copy_golden(&of_0_1_1(&format!("node-{}", server.id)), &server.data);
         server.flags = vec!["--join".to_owned(), members.clone()];
     }
     // The second start reads what the first one has changed.
@@ -281,7 +222,7 @@ async fn the_data_of_2526ff8_is_read() {
         for server in &servers[..2] {
             // A dump comes from this member, but only a read waits until it has a leader.
             assert_eq!(ask(server, &["get", "replaced"]).await, "2");
-            assert_eq!(ask(server, &["dump"]).await, fs::read_to_string(of_2526ff8("dump")).unwrap());
+            assert_eq!(ask(server, &["dump"]).await, fs::read_to_string(of_0_1_1("dump")).unwrap());
             assert!(server.fails(1, &["get", "replaced"]).await.contains("needs a token"));
         }
         let quorum: QuorumStatus =
@@ -305,10 +246,10 @@ async fn the_data_of_2526ff8_is_read() {
 }
 
 #[tokio::test]
-async fn the_backup_and_the_dump_of_2526ff8_are_read() {
+async fn the_backup_and_the_dump_of_0_1_1_are_read() {
     let dir = tempfile::tempdir().unwrap();
     let token = golden_token(dir.path());
-    let [backup, dump] = ["backup", "dump"].map(|name| of_2526ff8(name).to_str().unwrap().to_owned());
+    let [backup, dump] = ["backup", "dump"].map(|name| of_0_1_1(name).to_str().unwrap().to_owned());
     let expected = fs::read_to_string(&dump).unwrap();
     assert_eq!(quorate(&["dump", "--from", &backup]).await.stdout, expected.as_bytes());
     for state in ["memory", "disk"] {
@@ -329,21 +270,49 @@ async fn the_backup_and_the_dump_of_2526ff8_are_read() {
     assert_eq!(pairs(&cluster.servers[0].ok(&["dump"]).await), pairs(&expected));
 }
 
-/// What commit acaaaa0 wrote: the directories of a cluster that was killed, and a backup of the same state. Its wall clocks were 100
-/// years ahead, so that its leases never expire in a test.
-fn of_acaaaa0(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data-acaaaa0").join(name)
+/// What releases with leases wrote: the directories of a cluster that was killed, and a backup of the same state. The wall clocks were
+/// 100 years ahead and the boot id was random, so that leases and idempotency keys never expire in a test.
+struct Golden {
+    release: &'static str,
+    /// Whether the deletions by prefix had idempotency keys, and the leases count for the share of the token.
+    has_keys_and_shares: bool,
 }
 
-/// Checks the state of that cluster. The same commands ran twice: for `early/` before the snapshots, and for `late/` after them.
+const GOLDEN: [Golden; 2] = [
+    Golden { release: "0.1.2", has_keys_and_shares: false },
+    Golden { release: "0.1.3", has_keys_and_shares: true },
+];
+
+/// The two prefixes of their keys, each with the id of its lease.
+const PARTS: [(&str, u64); 2] = [("early", 6), ("late", 17)];
+
+impl Golden {
+    fn path(&self, name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/data-{}/{name}", self.release))
+    }
+}
+
+/// Repeats a request with the golden token until the cluster has a leader. Returns the body of the response.
+async fn send(server: &Server, request: &str, (name, value): (&str, &str), body: &str) -> String {
+    let (method, path) = request.split_once(' ').unwrap();
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let request = client.request(method.parse().unwrap(), format!("http://{}{path}", server.client_addr));
+    let request = request.bearer_auth(TOKEN).header("content-type", "application/json");
+    let request = request.header(name, value).body(body.to_owned());
+    let send = async || request.try_clone().unwrap().send().await.unwrap();
+    let served = async || Some(send().await).filter(|response| !response.status().is_server_error());
+    found("a leader", served).await.text().await.unwrap()
+}
+
+/// Checks the state of a golden cluster. The same commands ran twice: for `early/` before the snapshots, and for `late/` after them.
 /// They also wrote keys that must be gone: deleted by a transaction or by prefix, expired, or revoked with their lease.
-async fn has_the_state_of_acaaaa0(server: &Server, token: &str) {
+async fn has_the_state_of(golden: &Golden, server: &Server, token: &str) {
     const YEAR_MS: u64 = 365 * 24 * 3_600_000;
     let client = server.client().with_token(&Secret::read(Path::new(token)).unwrap());
     let page = client.range(&RangeQuery::default(), Consistency::Linearizable).await.unwrap();
     let found = page.entries.into_iter().map(|pair| (pair.key, pair.value.text.unwrap(), pair.revision));
     let mut expected = Vec::new();
-    for (part, lease) in [("early", 6), ("late", 17)] {
+    for (part, lease) in PARTS {
         let pairs =
             [("b", "4", 6), ("leased", "2", 4), ("lock", "holder", 2), ("once", "5", 10), ("timed", "3", 4)];
         expected.extend(
@@ -358,6 +327,12 @@ async fn has_the_state_of_acaaaa0(server: &Server, token: &str) {
         assert!(held.remaining_ms <= YEAR_MS, "{}", held.remaining_ms);
         assert!(client.lease(lease + 1).await.unwrap().is_none());
         assert!(client.try_lock(&format!("{part}/lock"), b"other", HOUR).await.unwrap().is_none());
+        if golden.has_keys_and_shares {
+            let body = format!(r#"{{"prefix":"{part}/gone/"}}"#);
+            let repeated = send(server, "POST /v1/delete-prefix", ("idempotency-key", part), &body).await;
+            assert!(repeated.contains(r#""deleted":1"#), "{repeated}");
+            assert!(client.leases(lease, None).await.unwrap().leases[0].token.is_some());
+        }
     }
     assert_eq!(found.collect::<Vec<_>>(), expected);
     // A dump leaves out the keys that expire.
@@ -367,38 +342,42 @@ async fn has_the_state_of_acaaaa0(server: &Server, token: &str) {
     assert_eq!(permanent, ["early/b", "early/once", "late/b", "late/once"]);
 }
 
-/// Node 1 has its state on disk, and node 2 in memory.
 #[tokio::test]
-async fn the_data_of_acaaaa0_is_read() {
+async fn the_data_and_the_backups_of_0_1_2_and_later_are_read() {
+    for golden in &GOLDEN {
+        println!("release {}", golden.release);
+        read_cluster(golden).await;
+        read_backup(golden).await;
+    }
+}
+
+/// Node 1 has its state on disk, and node 2 in memory.
+async fn read_cluster(golden: &Golden) {
     let dir = tempfile::tempdir().unwrap();
     let token = golden_token(dir.path());
     let secret = Secret::read(Path::new(&token)).unwrap();
     let mut servers = [1, 2].map(|id| Server::new(id, dir.path().join(id.to_string())));
     let members = servers.each_ref().map(|server| server.peer_addr.clone()).join(",");
     for server in &mut servers {
-        copy_golden(&of_acaaaa0(&format!("node-{}", server.id)), &server.data);
+        copy_golden(&golden.path(&format!("node-{}", server.id)), &server.data);
         server.flags = vec!["--join".to_owned(), members.clone()];
     }
     // The second start reads what the first one has changed.
     for is_last in [false, true] {
         servers.iter_mut().for_each(Server::start);
         for server in &servers {
-            has_the_state_of_acaaaa0(server, &token).await;
+            has_the_state_of(golden, server, &token).await;
             server.ok(&["snapshot", "--token-file", &token]).await;
         }
         // The sessions still have the responses to these requests.
-        for (part, id, revision) in [("early", "0-1-6", 16), ("late", "1-1-17", 27)] {
-            let url = format!("http://{}/v1/kv/{part}/once", servers[0].client_addr);
-            let request = reqwest::Client::builder().no_proxy().build().unwrap().put(url).body("5");
-            let request = request
-                .bearer_auth(secret.reveal())
-                .header("quorate-request", format!("9f3a01bc22de8d01-{id}"));
-            let send = async || request.try_clone().unwrap().send().await.unwrap();
-            let served = async || Some(send().await).filter(|response| !response.status().is_server_error());
-            let response = found("a leader", served).await.text().await.unwrap();
+        for (slot, (part, lease)) in PARTS.into_iter().enumerate() {
+            let (id, revision) = (format!("9f3a01bc22de8d01-{slot}-1-{lease}"), lease + 10);
+            let request = format!("PUT /v1/kv/{part}/once");
+            let response = send(&servers[0], &request, ("quorate-request", &id), "5").await;
             assert!(response.contains(&format!("\"revision\":{revision},")), "{response}");
         }
         if is_last {
+            servers[0].ok(&["verify", "--token-file", &token]).await;
             assert!(servers[0].client().with_token(&secret).revoke_lease(6).await.unwrap());
             for server in &servers {
                 server.fails(4, &["get", "early/lock", "--token-file", &token]).await;
@@ -410,16 +389,15 @@ async fn the_data_of_acaaaa0_is_read() {
     }
 }
 
-#[tokio::test]
-async fn the_backup_of_acaaaa0_is_read() {
+async fn read_backup(golden: &Golden) {
     let dir = tempfile::tempdir().unwrap();
-    let (token, backup) = (golden_token(dir.path()), of_acaaaa0("backup"));
+    let (token, backup) = (golden_token(dir.path()), golden.path("backup"));
     for state in ["memory", "disk"] {
         let mut server = Server::new(1, dir.path().join(state));
         let data = server.data.to_str().unwrap();
         server.ok(&["restore", "--from", backup.to_str().unwrap(), "--data", data, "--state", state]).await;
         server.start();
-        has_the_state_of_acaaaa0(&server, &token).await;
+        has_the_state_of(golden, &server, &token).await;
     }
 }
 
