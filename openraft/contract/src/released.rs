@@ -3,6 +3,8 @@
 //!
 //! A line is the key of an item, two spaces, and its normal form with the attributes of serde. Cargo features are items too.
 
+use std::collections::BTreeSet;
+
 use crate::Build;
 use crate::cargo::{Package, Workspace};
 use crate::compare::Comparison;
@@ -29,7 +31,6 @@ pub(crate) fn compare(workspace: &Workspace, records: bool) -> Result<bool, Stri
     let v09 = Family::of(workspace, Build::V09)?;
     let v09_aliases = crate::aliases([v09.own_surface("quorate_v09")?].iter());
     let crates = Build::All.packages().iter().map(|name| (*name, &family, &aliases));
-    let provided = crate::provided()?;
     let mut total = Comparison::default();
     let (mut renames, mut lists) = (Renames::default(), Vec::new());
     for (name, family, aliases) in crates.chain([("quorate-v09", &v09, &v09_aliases)]) {
@@ -45,6 +46,8 @@ pub(crate) fn compare(workspace: &Workspace, records: bool) -> Result<bool, Stri
         for (key, form) in moved.into_iter().filter(|(key, _)| released.contains_key(key)) {
             today.entry(key).or_insert(form);
         }
+        // The traits of openraft 0.9 have the same names but other defaults, which `v09.rs` checks.
+        let provided = if name == "quorate-v09" { BTreeSet::new() } else { crate::provided()? };
         let mut comparison = Comparison::of(&released, &today, &provided, &mut Deliberate::default());
         comparison.lines = released.len();
         let new = today.keys().filter(|key| !released.contains_key(*key)).count();
