@@ -9,10 +9,10 @@ use quorate_log::Directory as _;
 use quorate_node::fleet::{Fleet, GroupId, HealthProblem, Limits, Placement};
 use quorate_node::{NodeId, Snapshot, StateMachine};
 
+use super::snapshots::{DISK_BYTES, Generated, MIB, disk, large_file};
 use crate::common::fleet::{eventually, replica};
 use crate::common::recovery::pass;
 use crate::common::{DEADLINE, Place, until, within, world};
-use crate::fleet_snapshots::{DISK_BYTES, Generated, MIB, disk, large_file};
 
 fn limits(snapshots: usize) -> Limits {
     let mut limits = Limits::default();

@@ -444,7 +444,7 @@ async fn a_failed_read_fails_a_recovery_instead_of_giving_the_survivor_up() {
     c.abort().await;
     remove_lost(&a, &[3]).await;
     let disk = world::machine().disk(place.dir(1));
-    let (name, _) = crate::fleet_disks::find(&place, 1, ".snap", "in the snapshot");
+    let (name, _) = super::disks::find(&place, 1, ".snap", "in the snapshot");
     disk.fail_reads(&name, 0..1, u64::MAX);
     assert!(cause_of(a.recover(place.path("survivors")).await).contains("group 7"));
     disk.heal();
