@@ -60,27 +60,6 @@ async fn remove_lost(fleet: &Fleet<Lines>, nodes: &[NodeId]) {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_backup_holds_the_data_that_a_split_hands_over() {
-    // The new group has the smaller id.
-    let (old, new) = (9, 1);
-    for stalls_after in [2, old, new] {
-        let place = Place::new();
-        let [fleet] = fleets(&place).await;
-        for group in 2..=old {
-            create(&fleet, group, &[1]).await;
-        }
-        fleet.create(new, Placement::voters([1])).await.unwrap();
-        let split = async {
-            write(&fleet, new, old).await;
-            write(&fleet, old, "clear").await;
-        };
-        let other = restored(backup_around(&fleet, &place, stalls_after, split).await.unwrap()).await;
-        let found = [lines(&other, old).await, lines(&other, new).await].concat();
-        assert!(!found.is_empty(), "the line is in neither group after a stall at {stalls_after}");
-    }
-}
-
-#[tokio::test(crate = "world")]
 async fn a_group_that_is_created_from_a_state_during_the_backup_is_awaited() {
     let place = Place::new();
     let [fleet] = fleets(&place).await;

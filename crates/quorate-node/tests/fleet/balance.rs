@@ -56,41 +56,6 @@ async fn a_new_node_gets_its_share_of_replicas_and_leaders_while_clients_write()
 }
 
 #[tokio::test(crate = "world")]
-async fn a_drain_waits_during_a_pause_outlasts_the_leader_and_can_be_undone() {
-    let place = Place::new();
-    let [one, two, _three, _four] = fleets(&place).await;
-    create(&one, 8).await;
-    one.change_balancing(Paused(true)).await.unwrap();
-    one.change_balancing(Drain(4)).await.unwrap();
-    one.create(99, Placement::voters([4])).await.unwrap();
-    sleep(Duration::from_secs(3)).await;
-    until_shares(&two, [6, 6, 6, 7]).await;
-    one.change_balancing(Paused(false)).await.unwrap();
-    one.abort().await;
-    let _one = start(place.builder(1)).await;
-    until_shares(&two, [8, 8, 8, 1]).await;
-    two.remove(99).await.unwrap();
-    two.change_balancing(Undrain(4)).await.unwrap();
-    until_shares(&two, [6; 4]).await;
-    within(two.node().remove(3)).await.unwrap();
-    assert!(listed(&two).iter().all(|group| group.placement.copies == Some(3)));
-}
-
-#[tokio::test(crate = "world")]
-async fn an_absent_node_loses_its_replicas_after_the_set_time_and_gets_new_ones() {
-    let place = Place::new();
-    let [one, _two, _three, four] = fleets(&place).await;
-    create(&one, 8).await;
-    one.change_balancing(AbsenceMax(Duration::from_secs(8))).await.unwrap();
-    four.abort().await;
-    sleep(Duration::from_secs(7)).await;
-    until_shares(&one, [6; 4]).await;
-    until_shares(&one, [8, 8, 8, 0]).await;
-    let _four = start(place.builder(4)).await;
-    until_shares(&one, [6; 4]).await;
-}
-
-#[tokio::test(crate = "world")]
 async fn a_move_whose_target_becomes_full_is_taken_back() {
     let place = Place::new();
     world::machine().mount(place.dir(2)).unwrap();

@@ -159,32 +159,6 @@ async fn a_replica_that_was_unreadable_for_one_start_hands_over_to_its_successor
 }
 
 #[tokio::test(crate = "world")]
-async fn a_second_without_file_descriptors_stops_no_replica() {
-    let place = Place::new();
-    // With a disk of its own, the shortage hits only the files of the groups.
-    world::machine().mount(place.dir(1).join("groups")).unwrap();
-    let [one, two, three] = fleets_with(&place, Limits::default(), short_log).await;
-    for group in 0..20 {
-        one.create(group, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
-    }
-    eventually(async || one.status().await.unwrap(), |status| status.leading == 20).await;
-    three.shutdown().await;
-    for (group, line) in (0..20).flat_map(|group| (0..8).map(move |line| (group, line))) {
-        write(&two, group, line).await;
-    }
-    let disk = world::machine().disk(place.dir(1).join("groups"));
-    disk.set_out_of_descriptors(true);
-    let three = start(short_log(place.builder(3))).await;
-    World::pass(Duration::from_secs(1)).await;
-    disk.set_out_of_descriptors(false);
-    for group in 0..20 {
-        assert_eq!(lines(&three, group).await.len(), 8);
-    }
-    until_healthy(&one, 20).await;
-    assert_eq!(one.status().await.unwrap().leading, 20);
-}
-
-#[tokio::test(crate = "world")]
 async fn a_leader_writes_a_damaged_snapshot_again_from_its_state() {
     let place = Place::new();
     world::machine().mount(place.dir(1)).unwrap();

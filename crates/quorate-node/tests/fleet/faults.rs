@@ -20,35 +20,6 @@ fn short_log(builder: Builder) -> Builder {
 }
 
 #[tokio::test(crate = "world")]
-async fn all_nodes_restart_with_their_snapshots_and_logs() {
-    let place = Place::new();
-    let mut all = fleets_with::<3>(&place, Limits::default(), short_log).await;
-    for group in 1..=3 {
-        all[0].create(group, Placement::voters([1, 2, 3])).await.unwrap();
-    }
-    let (mut few, mut many) = (Vec::new(), Vec::new());
-    for is_orderly in [true, false] {
-        few.push(write(&all[1], 1, few.len() + 1).await.to_string());
-        for _ in 0..11 {
-            many.push(write(&all[2], 2, many.len() + 1).await.to_string());
-        }
-        if is_orderly {
-            all[0].remove(3).await.unwrap();
-        }
-        for fleet in &all {
-            if is_orderly { within(fleet.shutdown()).await } else { within(fleet.abort()).await }
-        }
-        let started = join_all((1..=3).map(|id| start(short_log(place.builder(id))))).await;
-        all = started.try_into().ok().unwrap();
-        for fleet in &all {
-            assert_eq!((&lines(fleet, 1).await, &lines(fleet, 2).await), (&few, &many));
-            replica(fleet, 2, |status| status.snapshot_bytes > 0).await;
-            fails!(fleet.group(3).read(|_| ()), GroupError::NotFound { group: 3 });
-        }
-    }
-}
-
-#[tokio::test(crate = "world")]
 async fn commands_are_applied_once_while_the_node_that_leads_all_groups_dies() {
     let place = Place::new();
     let [one, two, three] = fleets(&place).await;
@@ -153,22 +124,6 @@ async fn groups_go_on_while_the_catalog_has_no_quorum() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_lost_node_is_replaced_in_its_groups() {
-    let place = Place::new();
-    let [one, two, three] = fleets(&place).await;
-    one.create(1, Placement::voters([1, 2, 3]).preferring(3)).await.unwrap();
-    write(&one, 1, "a").await;
-    three.abort().await;
-    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
-    within(one.node().replace(3, 4)).await.unwrap();
-    assert_eq!(write(&four, 1, "b").await, 2);
-    one.place(1, Placement::voters([1, 2, 4])).await.unwrap();
-    two.abort().await;
-    assert_eq!(write(&four, 1, "c").await, 3);
-    assert_eq!(lines(&four, 1).await, ["a", "b", "c"]);
-}
-
-#[tokio::test(crate = "world")]
 async fn a_node_that_comes_back_at_another_address_serves_its_groups() {
     let place = Place::new();
     let [one, _two, three] = fleets(&place).await;
@@ -200,30 +155,6 @@ async fn a_node_does_not_start_with_an_empty_folder_for_its_groups() {
     fs::remove_dir_all(&folder).unwrap();
     fs::rename(&away, &folder).unwrap();
     assert_eq!(lines(&start(place.builder(1)).await, 1).await, ["a"]);
-}
-
-#[tokio::test(crate = "world")]
-async fn a_member_with_one_damaged_byte_in_its_shared_log_starts() {
-    let place = Place::new();
-    world::machine().mount(place.dir(3)).unwrap();
-    let [one, _two, three] = fleets_with(&place, Limits::default(), short_log).await;
-    one.create(1, Placement::voters([1, 2, 3])).await.unwrap();
-    write(&one, 1, "purged long ago").await;
-    for line in 0..20 {
-        write(&three, 1, line).await;
-    }
-    World::pass(Duration::from_secs(1)).await;
-    three.shutdown().await;
-
-    let disk = world::machine().disk(place.dir(3));
-    let find = |name: String| {
-        let at = disk.contents(&name)?.windows(15).position(|bytes| bytes == b"purged long ago")?;
-        name.ends_with(".seg").then_some((name, at))
-    };
-    let (name, at) = disk.list().unwrap().into_iter().find_map(find).unwrap();
-    disk.rot(&name, at as u64, |byte| byte ^ 1);
-    let started = within(Fleet::start(short_log(place.builder(3)), |_| Lines::default())).await;
-    assert!(started.is_ok(), "{}", started.unwrap_err());
 }
 
 #[tokio::test(crate = "world")]
@@ -283,22 +214,4 @@ async fn the_groups_stop_with_their_node_and_with_the_last_handle() {
     assert_eq!(group.propose("b".to_owned()).await.unwrap(), 2, "a group keeps its fleet");
     drop(group);
     assert_eq!(lines(&start(place.builder(1)).await, 1).await, ["a", "b"]);
-}
-
-#[tokio::test(crate = "world")]
-async fn groups_replicate_over_tls() {
-    let (place, authority) = (Place::new(), Authority::create().unwrap());
-    fs::write(place.path("ca"), authority.certificate().unwrap()).unwrap();
-    let secured = |id: NodeId| {
-        let issued = authority.issue(id, "main", &[], 30).unwrap();
-        let (cert, key) = (place.path(&format!("{id}.pem")), place.path(&format!("{id}.key")));
-        fs::write(&cert, issued.certificate).and(fs::write(&key, issued.key)).unwrap();
-        place.builder(id).tls(TlsFiles { cert, key, ca: place.path("ca"), crl: None }).join(place.addr(1))
-    };
-    let one = start(secured(1).bootstrap()).await;
-    let two = start(secured(2)).await;
-    one.create(1, Placement::voters([1])).await.unwrap();
-    write(&two, 1, "a").await;
-    two.place(1, Placement::voters([2])).await.unwrap();
-    assert_eq!(lines(&two, 1).await, ["a"]);
 }

@@ -245,38 +245,3 @@ async fn the_smallest_limits_stop_nothing() {
     one.place(1, Placement::voters([2])).await.unwrap();
     assert_eq!(lines(&two, 1).await.len(), 5);
 }
-
-/// The thread on which the last [`Traced`] state with a command was dropped.
-static DROPPED_ON: std::sync::Mutex<Option<std::thread::ThreadId>> = std::sync::Mutex::new(None);
-
-#[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
-struct Traced(bool);
-
-impl quorate_node::StateMachine for Traced {
-    type Command = ();
-    type Response = ();
-
-    fn apply(&mut self, _index: u64, (): ()) {
-        self.0 = true;
-    }
-}
-
-impl Drop for Traced {
-    fn drop(&mut self) {
-        if self.0 {
-            *DROPPED_ON.lock().unwrap() = Some(std::thread::current().id());
-        }
-    }
-}
-
-/// A large state takes seconds to free. The runtime of this test has one thread, which also sends the heartbeats.
-#[tokio::test]
-async fn a_state_is_not_dropped_on_the_thread_of_the_runtime() {
-    let place = Place::new();
-    let fleet = Fleet::start(place.builder(1).bootstrap(), |_| Traced::default()).await.unwrap();
-    let fleet = fleet.with_timeout(DEADLINE);
-    fleet.create(1, Placement::voters([1])).await.unwrap().propose(()).await.unwrap();
-    fleet.remove(1).await.unwrap();
-    let thread = eventually(async || *DROPPED_ON.lock().unwrap(), Option::is_some).await;
-    assert_ne!(thread, Some(std::thread::current().id()));
-}

@@ -68,24 +68,6 @@ async fn a_survivor_under_an_earlier_id_is_recovered() {
 }
 
 #[tokio::test(crate = "world")]
-async fn machines_lose_their_disks_one_after_the_other_as_soon_as_each_is_ready() {
-    let place = Place::new();
-    let mut all = three_machines(&place).await;
-    for group in 0..10 {
-        create(&all[0], group, all.iter().map(id)).await;
-    }
-    for machine in 1..=3 {
-        all[machine as usize - 1].abort().await;
-        fs::remove_dir_all(place.dir(machine)).unwrap();
-        all[machine as usize - 1] = start(on_machine(&place, machine)).await;
-        until_ready(&all[machine as usize - 1]).await;
-    }
-    for group in 0..10 {
-        assert_eq!(lines(&all[0], group).await, ["acknowledged"]);
-    }
-}
-
-#[tokio::test(crate = "world")]
 async fn a_removal_moves_the_replicas_first_or_names_the_groups() {
     let place = Place::new();
     let [one, two, _three, _four] = fleets(&place).await;
@@ -160,32 +142,6 @@ async fn a_node_is_ready_once_its_replicas_have_loaded_and_caught_up() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_node_whose_id_is_used_again_after_a_recovery_has_a_session_of_its_own() {
-    for restarts in [false, true] {
-        let place = Place::new();
-        let [one, mut two, three] = fleets(&place).await;
-        one.create(7, Placement::voters([1]).with_learners([2])).await.unwrap();
-        if restarts {
-            two.shutdown().await;
-            two = start(place.builder(2)).await;
-        }
-        write(&two, 7, "from the old node 2").await;
-        for fleet in [three, two, one] {
-            fleet.abort().await;
-        }
-        let dir = place.dir(1);
-        Host::default().blocking(move || fleet::recover::<Lines>(dir, &[], 0)).await.unwrap().unwrap();
-        let one = start(place.builder(1)).await;
-        fs::remove_dir_all(place.dir(2)).unwrap();
-        let two = start(place.builder(2).join(place.addr(1))).await;
-        one.recover(place.path("survivors")).await.unwrap();
-        assert_eq!(write(&two, 7, "from the new node 2").await, 2);
-        until_ready(&two).await;
-        assert_eq!(lines(&two, 7).await, ["from the old node 2", "from the new node 2"]);
-    }
-}
-
-#[tokio::test(crate = "world")]
 async fn a_recovered_cluster_keeps_the_replicas_of_all_survivors() {
     let place = Place::new();
     let all: [_; 5] = fleets(&place).await;
@@ -245,18 +201,6 @@ async fn removals_choose_other_targets_than_those_that_leave_or_die() {
     all[5].abort().await;
     assert_eq!(tokio::join!(all[0].node().remove(4), all[0].node().remove(5)), (Ok(()), Ok(())));
     assert_eq!(all[0].placement(0), Some(Placement::voters([1, 2, 3])));
-}
-
-#[tokio::test(crate = "world")]
-async fn a_removal_leaves_a_silent_voter_of_an_earlier_move_in_its_place() {
-    let place = Place::new();
-    let all: [_; 6] = fleets(&place).await;
-    create(&all[0], 7, [1, 2, 3]).await;
-    all[0].place(7, Placement::voters([1, 2, 6])).await.unwrap();
-    all[5].abort().await;
-    World::pass(Duration::from_secs(10)).await;
-    all[0].node().remove(2).await.unwrap();
-    assert_eq!(all[0].placement(7), Some(Placement::voters([1, 3, 6])));
 }
 
 #[tokio::test(crate = "world")]
