@@ -179,7 +179,7 @@ async fn damaged_survivors_larger_than_memory_are_merged() {
     group.propose(8).await.unwrap();
     three.abort().await;
     one.shutdown().await;
-    common::recovery::rot_snapshots(&place, 1);
+    common::damage::rot_snapshots(&place, 1);
     let (one, _two) = tokio::join!(start_fleet(builder(&place, 1)), start_fleet(builder(&place, 2)));
     common::fleet::replica(&one, 1, |it| matches!(it.illness, Some(HealthProblem::Damaged { .. }))).await;
     one.node().force_remove(3).await.unwrap();

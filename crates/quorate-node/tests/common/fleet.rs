@@ -70,6 +70,11 @@ pub async fn fleets_with<const N: usize>(
     fleets.try_into().ok().unwrap()
 }
 
+/// Starts a node that joins node 1 as a learner of the catalog.
+pub async fn learner(place: &Place, id: NodeId) -> Fleet<Lines> {
+    start(place.builder(id).join_as_learner(place.addr(1))).await
+}
+
 /// For calls that must run into their timeout.
 pub fn hasty<S: StateMachine>(fleet: &Fleet<S>) -> Fleet<S> {
     fleet.with_timeout(Duration::from_secs(1))
@@ -77,6 +82,12 @@ pub fn hasty<S: StateMachine>(fleet: &Fleet<S>) -> Fleet<S> {
 
 pub async fn write(fleet: &Fleet<Lines>, group: GroupId, line: impl ToString) -> usize {
     within(fleet.group(group).propose(line.to_string())).await.unwrap()
+}
+
+pub async fn write_all(fleet: &Fleet<Lines>, group: GroupId, lines: impl IntoIterator<Item: ToString>) {
+    for line in lines {
+        write(fleet, group, line).await;
+    }
 }
 
 /// A linearizable read.

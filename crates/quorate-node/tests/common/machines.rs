@@ -6,7 +6,8 @@ use quorate_host::fs;
 use quorate_node::fleet::Fleet;
 use quorate_node::{Builder, MemberKind, Node, NodeId, StopReason, id_on_machine};
 
-use crate::common::fleet::{Lines, eventually, start};
+use crate::common::fleet::{Lines, eventually, learner, start};
+use crate::common::recovery::create;
 use crate::common::{Place, within};
 
 /// What `serve --machine N --join ALL` does.
@@ -45,11 +46,22 @@ pub async fn until_three_voters(fleet: &Fleet<Lines>) {
 
 /// Boots once without the disk, and then again with it. No byte of the disk is lost.
 pub async fn rejoin_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Fleet<Lines> {
+    rejoin_after(place, machine, running, async |_| ()).await
+}
+
+/// As [`rejoin_late`]. `without_disk` gets the node that runs in between.
+pub async fn rejoin_after(
+    place: &Place,
+    machine: u64,
+    running: &Fleet<Lines>,
+    without_disk: impl AsyncFnOnce(&Fleet<Lines>),
+) -> Fleet<Lines> {
     running.shutdown().await;
     let (dir, disk) = (place.dir(machine), place.path("unmounted"));
     fs::rename(&dir, &disk).unwrap();
     let stand_in = start(on_machine(place, machine)).await;
     until_three_voters(&stand_in).await;
+    without_disk(&stand_in).await;
     stand_in.shutdown().await;
     fs::remove_dir_all(&dir).unwrap();
     fs::rename(&disk, &dir).unwrap();
@@ -57,4 +69,15 @@ pub async fn rejoin_late(place: &Place, machine: u64, running: &Fleet<Lines>) ->
         assert!(matches!(within(old.stopped()).await, StopReason::Replaced { .. }));
     }
     start(on_machine(place, machine)).await
+}
+
+/// Three machines. Group 7 has lost its quorum, and machine 3 holds its only replica, under an earlier node id.
+pub async fn survivor_under_an_earlier_id(place: &Place) -> Vec<Fleet<Lines>> {
+    let mut all = three_machines(place).await;
+    let lost = learner(place, 4).await;
+    create(&all[0], 7, [id(&all[2]), 4]).await;
+    lost.abort().await;
+    all[0].node().force_remove(4).await.unwrap();
+    all[2] = rejoin_late(place, 3, &all[2]).await;
+    all
 }

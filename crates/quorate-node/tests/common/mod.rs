@@ -5,6 +5,7 @@
 #![allow(dead_code, missing_docs, unreachable_pub, unused_imports, unused_macros)]
 
 pub mod book;
+pub mod damage;
 pub mod fleet;
 pub mod machines;
 pub mod recovery;

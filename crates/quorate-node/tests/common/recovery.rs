@@ -4,13 +4,13 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use quorate_host::{Host, fs};
+use quorate_host::Host;
 use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Placement};
-use quorate_node::testing::World;
-use quorate_node::{BackupFile, NodeId, Recovered};
+use quorate_node::testing::{Process, World};
+use quorate_node::{BackupFile, NodeId, RecoverError, Recovered};
 
-use crate::common::fleet::{Lines, fleets, hasty, start, write};
-use crate::common::{Place, repeat};
+use crate::common::fleet::{Lines, fleets, hasty, learner, start, write, write_all};
+use crate::common::{DEADLINE, Place, repeat, world};
 
 pub async fn pass(seconds: u64) {
     World::pass(Duration::from_secs(seconds)).await;
@@ -25,37 +25,97 @@ pub async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: impl IntoItera
     write(fleet, group, "first").await;
 }
 
-pub async fn try_lines(fleet: &Fleet<Lines>, group: GroupId) -> Result<Vec<String>, GroupError> {
-    fleet.with_timeout(Duration::from_secs(20)).group(group).read(|lines| lines.0.clone()).await
+/// Creates a group that prefers the first of its voters, and writes these lines.
+pub async fn create_led(fleet: &Fleet<Lines>, group: GroupId, voters: &[NodeId], lines: &[&str]) {
+    fleet.create(group, Placement::voters(voters.to_vec()).preferring(voters[0])).await.unwrap();
+    write_all(fleet, group, lines).await;
 }
 
-/// Flips a bit of `text` in the first segment of a folder that has it.
-pub fn rot(place: &Place, node: NodeId, folder: &str, text: &str) {
-    for file in fs::list(place.dir(node).join(folder)).unwrap() {
-        if !file.name().ends_with(".seg") {
-            continue;
-        }
-        let mut bytes = fs::read(&file.path).unwrap();
-        if let Some(at) = bytes.windows(text.len()).position(|part| part == text.as_bytes()) {
-            bytes[at] ^= 1;
-            return fs::write(&file.path, &bytes).unwrap();
-        }
-    }
-    panic!("{text} is in no segment");
+pub async fn try_lines(fleet: &Fleet<Lines>, group: GroupId) -> Result<Vec<String>, GroupError> {
+    fleet.with_timeout(Duration::from_secs(20)).group(group).read(|lines| lines.0.clone()).await
 }
 
 pub async fn tick() {
     World::pass(Duration::from_millis(1)).await;
 }
 
+/// A node dies, and `fleet` removes it by force.
+pub async fn lose(fleet: &Fleet<Lines>, lost: &Fleet<Lines>) {
+    lost.abort().await;
+    remove_lost(fleet, lost.node().status().id).await;
+}
+
 pub async fn remove_lost(fleet: &Fleet<Lines>, node: NodeId) {
     repeat(async || fleet.node().force_remove(node).await, Result::is_ok).await.unwrap();
 }
 
+pub async fn recover_offline(
+    place: &Place,
+    node: NodeId,
+    lose_entries: u64,
+) -> Result<Recovered, RecoverError> {
+    let dir = place.dir(node);
+    blocking(move || fleet::recover::<Lines>(dir, &[], lose_entries)).await
+}
+
+pub async fn rejoin_offline(
+    place: &Place,
+    node: NodeId,
+    recovered: &Recovered,
+    lose_entries: u64,
+) -> Result<(), RecoverError> {
+    let (dir, id, last) = (place.dir(node), recovered.cluster_id, recovered.last_log);
+    blocking(move || fleet::rejoin(dir, id, last, lose_entries)).await
+}
+
+/// Three nodes have crashed, with group 7 on these voters.
+pub async fn crashed_with(voters: &[NodeId]) -> Place {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    create(&one, 7, voters.to_vec()).await;
+    pass(1).await;
+    tokio::join!(one.abort(), two.abort(), three.abort());
+    place
+}
+
+/// Three nodes. Node 3 has a process of its own, so that a test can kill it between a write and its sync.
+pub async fn with_killable_third(place: &Place) -> ([Fleet<Lines>; 3], Process) {
+    let [one, two] = fleets(place).await;
+    let (process, builder) = (world::machine().start(), place.builder(3).join(place.addr(1)));
+    let three = process.run(start(builder)).await.unwrap();
+    one.node().promote_within(3, DEADLINE).await.unwrap();
+    ([one, two, three], process)
+}
+
+/// Node 3 applies the creation of group 7 before its own catalog log has it. The group acknowledges a line, and all nodes crash.
+/// Node 4, if the placement names it, has been down since before the creation.
+pub async fn crashed_before_a_creation_was_durable(placement: Placement) -> Place {
+    let place = Place::new();
+    let log = place.dir(3).join("log");
+    world::machine().mount(&log).unwrap();
+    let ([one, two, three], process) = with_killable_third(&place).await;
+    if placement.voters.contains(&4) {
+        let four = learner(&place, 4).await;
+        pass(2).await;
+        four.abort().await;
+    } else {
+        pass(2).await;
+    }
+    world::machine().set_sync_time(&log, Duration::from_secs(2));
+    one.create(6, Placement::voters([1])).await.unwrap();
+    World::pass(Duration::from_millis(50)).await;
+    one.create(7, placement).await.unwrap();
+    write(&one, 7, "acknowledged").await;
+    process.kill();
+    drop(three);
+    world::machine().set_sync_time(&log, Duration::from_millis(1));
+    tokio::join!(one.abort(), two.abort());
+    place
+}
+
 /// Recovers the catalog on a stopped node, and starts it.
 pub async fn recover_node(place: &Place, node: NodeId) -> (Fleet<Lines>, Recovered) {
-    let dir = place.dir(node);
-    let recovered = blocking(move || fleet::recover::<Lines>(dir, &[], 0)).await.unwrap();
+    let recovered = recover_offline(place, node, 0).await.unwrap();
     let fleet = start(place.builder(node)).await;
     pass(3).await;
     (fleet, recovered)
@@ -63,37 +123,21 @@ pub async fn recover_node(place: &Place, node: NodeId) -> (Fleet<Lines>, Recover
 
 /// Lets the stopped node 2 join the recovered node 1.
 pub async fn rejoin(place: &Place, recovered: &Recovered, lose_entries: u64) -> Fleet<Lines> {
-    let (dir, id, last) = (place.dir(2), recovered.cluster_id, recovered.last_log);
-    blocking(move || fleet::rejoin(dir, id, last, lose_entries)).await.unwrap();
-    start(place.builder(2).join_as_learner(place.addr(1))).await
-}
-
-pub fn rot_snapshots(place: &Place, node: NodeId) {
-    for file in
-        fs::list(place.dir(node).join("groups")).unwrap().iter().filter(|it| it.name().ends_with(".snap"))
-    {
-        let mut bytes = fs::read(&file.path).unwrap();
-        *bytes.last_mut().unwrap() ^= 1;
-        fs::write(&file.path, &bytes).unwrap();
-    }
+    rejoin_offline(place, 2, recovered, lose_entries).await.unwrap();
+    learner(place, 2).await
 }
 
 /// In group 7, node 1 has "first", and node 2 also the acknowledged lines `later`. Node 3 is lost, and node 1 is recovered.
 pub async fn node_2_is_ahead(place: &Place, later: &[&str]) -> (Fleet<Lines>, Recovered) {
     let [one, two, three] = fleets(place).await;
-    one.create(7, Placement::voters([1, 2, 3]).preferring(3)).await.unwrap();
-    write(&one, 7, "first").await;
+    create_led(&one, 7, &[3, 1, 2], &["first"]).await;
     create(&one, 8, [2]).await;
     pass(2).await;
     one.abort().await;
-    for line in later {
-        write(&two, 7, line).await;
-    }
+    write_all(&two, 7, later).await;
     pass(1).await;
     // Damage to the last record would look like a write that a crash has interrupted.
-    for line in 0..3 {
-        write(&two, 8, line).await;
-    }
+    write_all(&two, 8, 0..3).await;
     three.abort().await;
     two.shutdown().await;
     recover_node(place, 1).await

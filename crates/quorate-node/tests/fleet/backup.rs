@@ -2,18 +2,11 @@
 
 use std::io::Write as _;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::future::join_all;
-use quorate_host::fs;
-use quorate_node::fleet::{Fleet, GroupId, GroupSnapshot, HealthProblem, Limits, Placement};
-use quorate_node::testing::World;
-use quorate_node::{BackupError, BackupFile, BackupInfo, NodeId};
+use quorate_node::{BackupError, BackupFile, BackupInfo};
 use tokio::time::Instant;
 
-use crate::common::fleet::{Lines, fleets, fleets_with, hasty, lines, replica, start, unhealthy, write};
-use crate::common::{Place, repeat, world};
+use super::*;
 
 async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: &[NodeId]) {
     fleet.create(group, Placement::voters(voters.iter().copied())).await.unwrap();
@@ -50,12 +43,6 @@ fn cause_of<T: std::fmt::Debug>(result: Result<T, BackupError>) -> String {
     match result {
         Err(BackupError::Incomplete { cause }) => cause,
         other => panic!("{other:?}"),
-    }
-}
-
-async fn remove_lost(fleet: &Fleet<Lines>, nodes: &[NodeId]) {
-    for node in nodes {
-        repeat(async || fleet.node().force_remove(*node).await, Result::is_ok).await.unwrap();
     }
 }
 
@@ -172,37 +159,30 @@ async fn all_unreadable_groups_are_named_after_one_timeout_and_the_others_are_sa
 /// Group 7 has the voters 1, 4 and 5. Node 1 leads, and has stored `last` when the others are lost.
 async fn lose_quorum_before(place: &Place, last: impl AsyncFnOnce(&Fleet<Lines>)) -> [Fleet<Lines>; 3] {
     let [a, b, c, d, e] = fleets(place).await;
-    a.create(7, Placement::voters([1, 4, 5]).preferring(1)).await.unwrap();
-    write(&a, 7, "applied").await;
+    create_led(&a, 7, &[1, 4, 5], &["applied"]).await;
     replica(&a, 7, |status| status.leader == Some(1)).await;
     tokio::join!(d.abort(), e.abort());
     last(&hasty(&a)).await;
-    remove_lost(&a, &[4, 5]).await;
+    remove_lost(&a, 4).await;
+    remove_lost(&a, 5).await;
     [a, b, c]
 }
 
-async fn propose_all(fleet: &Fleet<Lines>, commands: &[&str]) {
-    let group = fleet.group(7);
-    let proposed = join_all(commands.iter().map(|line| group.propose((*line).to_owned()))).await;
-    assert!(proposed.iter().all(Result::is_err));
-}
-
 #[tokio::test(crate = "world")]
-async fn a_recovery_keeps_the_entries_that_the_survivor_has_not_applied() {
-    let place = Place::new();
-    let [_a, b, _c] = lose_quorum_before(&place, async |a| propose_all(a, &["stored"]).await).await;
-    let recovered = b.recover(place.path("survivors")).await.unwrap();
-    assert_eq!((recovered.created, recovered.truncated), (1, vec![]));
-    assert_eq!(lines(&b, 7).await, ["applied", "stored"]);
-}
-
-#[tokio::test(crate = "world")]
-async fn a_recovery_stops_before_an_entry_that_cannot_be_applied() {
-    let place = Place::new();
-    let last = async |a: &Fleet<Lines>| propose_all(a, &["stored", "panic", "later"]).await;
-    let [a, _b, _c] = lose_quorum_before(&place, last).await;
-    assert_eq!(a.recover(place.path("survivors")).await.unwrap().truncated, [7]);
-    assert_eq!(lines(&a, 7).await, ["applied", "stored"]);
+async fn a_recovery_keeps_unapplied_entries_up_to_one_that_cannot_be_applied() {
+    for (stored, through, truncated) in
+        [(&["stored"][..], 1, vec![]), (&["stored", "panic", "later"], 0, vec![7])]
+    {
+        let place = Place::new();
+        let store = async |a: &Fleet<Lines>| {
+            let proposed = stored.iter().map(async |line| a.group(7).propose(line.to_string()).await);
+            assert!(join_all(proposed).await.iter().all(Result::is_err));
+        };
+        let all = lose_quorum_before(&place, store).await;
+        let recovered = all[through].recover(place.path("survivors")).await.unwrap();
+        assert_eq!((recovered.created, recovered.truncated), (1, truncated));
+        assert_eq!(lines(&all[through], 7).await, ["applied", "stored"]);
+    }
 }
 
 #[tokio::test(crate = "world")]
@@ -228,22 +208,10 @@ async fn a_failed_replica_is_recovered_only_without_a_quorum_that_could_restart(
     unhealthy(&b, 2, |problem| matches!(problem, HealthProblem::Failed { .. })).await;
     c.abort().await;
     assert_eq!(a.recover(place.path("early")).await.unwrap(), Default::default());
-    remove_lost(&a, &[3]).await;
+    remove_lost(&a, 3).await;
     let recovered = a.recover(place.path("survivors")).await.unwrap();
     assert_eq!((recovered.created, recovered.truncated), (1, vec![2]));
     assert_eq!(lines(&a, 2).await, ["2"]);
-}
-
-/// Flips a bit in each snapshot of a group on a node.
-fn damage_snapshots(place: &Place, node: NodeId) {
-    let files = fs::list(place.dir(node).join("groups")).unwrap();
-    let snapshots: Vec<_> = files.iter().filter(|file| file.name().ends_with(".snap")).collect();
-    assert!(!snapshots.is_empty());
-    for file in snapshots {
-        let mut bytes = fs::read(&file.path).unwrap();
-        *bytes.last_mut().unwrap() ^= 1;
-        fs::write(&file.path, &bytes).unwrap();
-    }
 }
 
 /// Three nodes with the group 7, whose log is purged, and its lines.
@@ -251,10 +219,8 @@ async fn with_snapshots(place: &Place, voters: &[NodeId]) -> ([Fleet<Lines>; 3],
     let all =
         fleets_with(place, Limits::default(), |builder| builder.snapshot_every(10).snapshot_keep(0)).await;
     create(&all[0], 7, voters).await;
-    for line in 0..14 {
-        write(&all[0], 7, line).await;
-    }
-    World::pass(Duration::from_secs(1)).await;
+    write_all(&all[0], 7, 0..14).await;
+    pass(1).await;
     let written = lines(&all[0], 7).await;
     (all, written)
 }
@@ -263,9 +229,8 @@ async fn with_snapshots(place: &Place, voters: &[NodeId]) -> ([Fleet<Lines>; 3],
 async fn the_state_of_a_running_survivor_replaces_its_damaged_snapshot() {
     let place = Place::new();
     let ([a, _b, c], written) = with_snapshots(&place, &[1, 3]).await;
-    c.abort().await;
-    remove_lost(&a, &[3]).await;
-    damage_snapshots(&place, 1);
+    lose(&a, &c).await;
+    assert!(rot_snapshots(&place, 1) > 0);
     assert_eq!(a.recover(place.path("survivors")).await.unwrap().truncated, [0; 0]);
     assert_eq!(lines(&a, 7).await, written);
 }
@@ -275,9 +240,9 @@ async fn a_group_whose_majority_is_damaged_is_recovered_without_a_removal() {
     let place = Place::new();
     let ([a, b, c], written) = with_snapshots(&place, &[1, 2, 3]).await;
     tokio::join!(b.abort(), c.abort());
-    [2, 3].into_iter().for_each(|node| damage_snapshots(&place, node));
+    [2, 3].into_iter().for_each(|node| assert!(rot_snapshots(&place, node) > 0));
     let (b, _c) = tokio::join!(start(place.builder(2)), start(place.builder(3)));
-    World::pass(Duration::from_secs(10)).await;
+    pass(10).await;
     assert_eq!(b.recover(place.path("survivors")).await.unwrap().created, 1);
     assert_eq!(lines(&a, 7).await, written);
 }
@@ -288,26 +253,14 @@ async fn a_survivor_with_a_damaged_log_is_recovered_up_to_the_damage() {
     for has_log in [true, false] {
         let place = Place::new();
         let ([a, b, c], written) = with_snapshots(&place, &[1, 3]).await;
-        for line in ["unreadable", "after it"] {
-            write(&a, 7, line).await;
-        }
-        c.abort().await;
-        remove_lost(&a, &[3]).await;
+        write_all(&a, 7, ["unreadable", "after it"]).await;
+        lose(&a, &c).await;
         a.shutdown().await;
-        for file in fs::list(place.dir(1).join("groups")).unwrap() {
-            if !file.name().ends_with(".seg") {
-                continue;
-            }
-            let mut bytes = fs::read(&file.path).unwrap();
-            match bytes.windows(10).position(|part| part == b"unreadable") {
-                Some(at) if has_log => bytes[at] ^= 1,
-                Some(at) => bytes[..at].fill(0xff),
-                None => continue,
-            }
-            fs::write(&file.path, &bytes).unwrap();
-        }
+        change_segments(&place, 1, "groups", b"unreadable", |bytes, at| {
+            if has_log { bytes[at] ^= 1 } else { bytes[..at].fill(0xff) }
+        });
         let _a = start(place.builder(1)).await;
-        World::pass(Duration::from_secs(10)).await;
+        pass(10).await;
         let recovered = b.recover(place.path("survivors")).await.unwrap();
         assert_eq!((recovered.created, recovered.truncated), (1, vec![7]), "{has_log}");
         let kept = lines(&b, 7).await;
@@ -326,8 +279,7 @@ async fn a_recovery_that_cannot_create_a_group_keeps_its_survivor() {
     let [one, two, _three, four] = fleets(&place).await;
     let large = GroupSnapshot::at(&Lines(vec!["x".repeat(256 << 10); 14]), 0).unwrap();
     two.create_from(7, Placement::voters([2, 4]), large).await.unwrap();
-    four.abort().await;
-    remove_lost(&one, &[4]).await;
+    lose(&one, &four).await;
     let error = one.recover(place.path("survivors")).await.unwrap_err().to_string();
     assert!(error.contains("disk space"), "{error}");
     assert_eq!(two.group(7).read_stale(|lines| lines.0.len()).await, Ok(14));
@@ -339,13 +291,12 @@ async fn lost_groups_are_restored_alone_and_not_on_members_that_are_down() {
     let place = Place::new();
     let [one, _two, _three, four, five] = fleets(&place).await;
     for (group, node) in [(1, 1), (6, 4), (7, 4), (8, 4), (9, 4)] {
-        one.create(group, Placement::voters([node])).await.unwrap();
-        write(&one, group, group).await;
+        create(&one, group, &[node]).await;
     }
     one.backup_to(place.path("backup")).await.unwrap();
     one.remove(1).await.unwrap();
     tokio::join!(four.abort(), five.abort());
-    World::pass(Duration::from_secs(3)).await;
+    pass(3).await;
     one.node().force_remove(4).await.unwrap();
     let lost = one.recover(place.path("survivors")).await.unwrap().lost;
     for group in &lost {
@@ -371,9 +322,7 @@ async fn a_backup_fails_if_two_merges_in_a_row_may_have_taken_data_past_it() {
             bytes.extend(stream.next().await.unwrap());
         }
         World::pass(Duration::from_millis(100)).await;
-        for line in lines(&fleet, source).await {
-            write(&fleet, target, line).await;
-        }
+        write_all(&fleet, target, lines(&fleet, source).await).await;
         fleet.remove(source).await.unwrap();
     }
     bytes.extend(stream.collect::<Vec<_>>().await.concat());
@@ -391,10 +340,9 @@ async fn a_restore_is_completed_after_its_node_was_lost_and_replaced() {
     let [a, _b, c, _d] = fleets(&place).await;
     tokio::select! {
         result = c.restore(first.path("backup")) => panic!("{result:?}"),
-        () = crate::common::until(|| a.placement(7).is_some()) => {}
+        () = until(|| a.placement(7).is_some()) => {}
     }
-    c.abort().await;
-    remove_lost(&a, &[3]).await;
+    lose(&a, &c).await;
     repeat(async || a.node().replace(3, 4).await, Result::is_ok).await.unwrap();
     // The cluster cannot know that node 3 had stored nothing, and accepted no command.
     let refusal = a.restore(first.path("backup")).await.unwrap_err().to_string();
@@ -414,16 +362,13 @@ async fn a_failed_read_fails_a_recovery_instead_of_giving_the_survivor_up() {
     // The leader applies the command that panics first, and then tells no follower of its commit.
     a.place(7, Placement::voters([1, 3]).preferring(1)).await.unwrap();
     replica(&a, 7, |status| status.leader == Some(1)).await;
-    for _ in 0..6 {
-        write(&a, 7, "in the snapshot").await;
-    }
-    World::pass(Duration::from_secs(1)).await;
+    write_all(&a, 7, ["in the snapshot"; 6]).await;
+    pass(1).await;
     hasty(&a).group(7).propose("panic".to_owned()).await.unwrap_err();
     unhealthy(&a, 7, |problem| matches!(problem, HealthProblem::Failed { .. })).await;
-    c.abort().await;
-    remove_lost(&a, &[3]).await;
+    lose(&a, &c).await;
     let disk = world::machine().disk(place.dir(1));
-    let (name, _) = super::disks::find(&place, 1, ".snap", "in the snapshot");
+    let (name, _) = find(&place, 1, ".snap", "in the snapshot").unwrap();
     disk.fail_reads(&name, 0..1, u64::MAX);
     assert!(cause_of(a.recover(place.path("survivors")).await).contains("group 7"));
     disk.heal();

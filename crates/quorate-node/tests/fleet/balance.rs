@@ -1,16 +1,11 @@
 //! A fleet places the groups that have a number of copies, and moves them as its members change.
 
-use std::time::Duration;
-
-use futures_util::StreamExt as _;
-use futures_util::future::join_all;
-use quorate_node::fleet::BalancingChange::{AbsenceMax, Drain, MovesMax, Paused, Undrain};
-use quorate_node::fleet::{Fleet, GroupError, ListedGroup, Placement};
-use quorate_node::{Node, NodeId, ProposeError, StateMachine};
+use quorate_node::ProposeError;
+use quorate_node::fleet::BalancingChange::{Drain, MovesMax, Paused, Undrain};
+use quorate_node::fleet::ListedGroup;
 use tokio::time::sleep;
 
-use crate::common::fleet::{Lines, eventually, fails, fleets, hasty, start, write};
-use crate::common::{Place, within, world};
+use super::*;
 
 fn listed(fleet: &Fleet<Lines>) -> Vec<ListedGroup> {
     fleet.list_groups(0.., usize::MAX)
@@ -40,7 +35,7 @@ async fn a_new_node_gets_its_share_of_replicas_and_leaders_while_clients_write()
     create(&two, 24).await;
     two.create_many(0..24, Placement::voters([1])).await.unwrap();
     one.change_balancing(MovesMax(2)).await.unwrap();
-    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
+    let four = learner(&place, 4).await;
     let clients = async {
         for turn in 0.. {
             assert_eq!(write(&two, turn % 24, turn).await as u64, 2 + turn / 24);
@@ -64,7 +59,7 @@ async fn a_move_whose_target_becomes_full_is_taken_back() {
     for turn in 0..8 {
         write(&one, turn % 2, "x".repeat(1 << 20)).await;
     }
-    let _two = start(place.builder(2).join_as_learner(place.addr(1))).await;
+    let _two = learner(&place, 2).await;
     while !listed(&one).iter().any(|group| group.is_moving) {
         sleep(Duration::from_millis(1)).await;
     }
@@ -126,10 +121,6 @@ async fn an_application_may_have_placements_in_its_commands() {
         fails!(node.propose(Placement::copies(3)), ProposeError::NotAccepted(_));
         node.shutdown().await;
     }
-}
-
-async fn learner(place: &Place, id: NodeId) -> Fleet<Lines> {
-    start(place.builder(id).join_as_learner(place.addr(1))).await
 }
 
 #[tokio::test(crate = "world")]

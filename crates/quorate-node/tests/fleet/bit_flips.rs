@@ -1,14 +1,6 @@
 //! One flipped bit in a chosen record of the shared log costs no intact entry, and stops no other group.
 
-use std::time::Duration;
-
-use quorate_log::Directory as _;
-use quorate_node::Builder;
-use quorate_node::fleet::{Limits, Placement};
-use quorate_node::testing::World;
-
-use crate::common::fleet::{fleets, fleets_with, hasty, lines, start, write};
-use crate::common::{Place, world};
+use super::*;
 
 const GROUP: u8 = 1;
 const ENTRY: u8 = 3;
@@ -46,7 +38,7 @@ fn flip(place: &Place, record: &Record, within: u64) {
 }
 
 fn holds(record: &Record, text: &str) -> bool {
-    record.kind == ENTRY && record.payload.windows(text.len()).any(|bytes| bytes == text.as_bytes())
+    record.kind == ENTRY && position(&record.payload, text.as_bytes()).is_some()
 }
 
 fn new_place() -> Place {
@@ -66,10 +58,10 @@ async fn stopped(written: &[String], with: impl Fn(Builder) -> Builder) -> Place
     }
     write(&one, 2, "other").await;
     for line in written {
-        World::pass(Duration::from_secs(1)).await;
+        pass(1).await;
         write(&one, 1, line).await;
     }
-    World::pass(Duration::from_secs(1)).await;
+    pass(1).await;
     one.shutdown().await;
     place
 }
@@ -80,7 +72,7 @@ fn six_lines() -> Vec<String> {
 
 async fn recovered_lines(place: &Place) -> Result<Vec<String>, String> {
     let one = start(place.builder(1)).await;
-    World::pass(Duration::from_secs(3)).await;
+    pass(3).await;
     one.recover(place.path("survivors")).await.unwrap();
     hasty(&one).group(1).read(|lines| lines.0.clone()).await.map_err(|error| error.to_string())
 }
@@ -103,7 +95,6 @@ async fn one_bit_in_the_description_of_a_group_loses_no_intact_entry() {
 
 #[tokio::test(crate = "world")]
 async fn a_lost_entry_of_any_size_that_the_snapshot_covers_stops_no_group() {
-    let mut stopping = Vec::new();
     for padding in [16, 24, 32] {
         let mut written = six_lines();
         written[0].push_str(&".".repeat(padding));
@@ -111,23 +102,20 @@ async fn a_lost_entry_of_any_size_that_the_snapshot_covers_stops_no_group() {
         let place = stopped(&written, with).await;
         flip(&place, records(&place).iter().find(|record| holds(record, "line 0")).unwrap(), IN_HEADER);
         let one = start(with(place.builder(1))).await;
-        World::pass(Duration::from_secs(3)).await;
-        let unhealthy = one.status().await.unwrap().ill_count;
-        stopping.extend((unhealthy > 0).then_some((written[0].len(), unhealthy)));
+        pass(3).await;
+        assert_eq!(one.status().await.unwrap().ill_count, 0, "a padding of {padding}");
         one.shutdown().await;
     }
-    assert_eq!(stopping, [], "length of the command, and stopped groups");
 }
 
 #[tokio::test(crate = "world")]
 async fn a_group_that_is_created_after_a_salvage_runs() {
-    let mut failed = Vec::new();
     for wait_ms in [0, 1200, 1500] {
         let place = new_place();
         let [one, two, three] = fleets(&place).await;
         one.create(1, Placement::voters([1, 2, 3])).await.unwrap();
         write(&one, 1, "a").await;
-        World::pass(Duration::from_secs(1)).await;
+        pass(1).await;
         write(&one, 1, "b").await;
         for fleet in [one, two, three] {
             fleet.shutdown().await;
@@ -139,15 +127,12 @@ async fn a_group_that_is_created_after_a_salvage_runs() {
         };
         let (one, two, three) = tokio::join!(start(place.builder(1)), later(2), later(3));
         let created = one.create(2, Placement::voters([1])).await.map(drop);
-        World::pass(Duration::from_secs(10)).await;
+        pass(10).await;
         assert_eq!(lines(&one, 1).await, ["a", "b"]);
-        if hasty(&one).group(2).propose("c".to_owned()).await.is_err() {
-            let problem = one.group(2).status().await.map(|status| status.illness);
-            failed.push(format!("{wait_ms} ms: create gives {created:?}, then {problem:?}"));
-        }
+        let written = hasty(&one).group(2).propose("c".to_owned()).await;
+        assert!(written.is_ok(), "{wait_ms} ms: {created:?}, then {:?}", one.group(2).status().await);
         for fleet in [one, two, three] {
             fleet.shutdown().await;
         }
     }
-    assert!(failed.is_empty(), "{failed:#?}");
 }

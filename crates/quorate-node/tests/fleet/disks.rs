@@ -1,16 +1,6 @@
 //! Full disks, transient errors and damage harm no more of a fleet than they must, and leave a way out.
 
-use std::time::Duration;
-
-use quorate_log::Directory as _;
-use quorate_node::fleet::{Fleet, GroupError, GroupSnapshot, HealthProblem, Limits, Placement};
-use quorate_node::testing::World;
-use quorate_node::{Builder, NodeId};
-
-use crate::common::fleet::{
-    Lines, eventually, fails, fleets, fleets_with, hasty, lines, no_replica, replica, start, unhealthy, write,
-};
-use crate::common::{Place, world};
+use super::*;
 
 fn short_log(builder: Builder) -> Builder {
     builder.snapshot_every(4).snapshot_keep(0)
@@ -20,18 +10,8 @@ fn large(megabytes: usize) -> GroupSnapshot {
     GroupSnapshot::at(&Lines(vec!["x".repeat(1 << 20); megabytes]), 0).unwrap()
 }
 
-/// The file of a node with this extension that holds `text`, and its position. The node's directory must be a disk of its own.
-pub(crate) fn find(place: &Place, node: NodeId, extension: &str, text: &str) -> (String, u64) {
-    let disk = world::machine().disk(place.dir(node));
-    let find = |name: String| {
-        let at = disk.contents(&name)?.windows(text.len()).position(|bytes| bytes == text.as_bytes())?;
-        Some((name, at as u64))
-    };
-    disk.list().unwrap().into_iter().filter(|name| name.ends_with(extension)).find_map(find).unwrap()
-}
-
 fn damage(place: &Place, node: NodeId, extension: &str, text: &str) {
-    let (name, at) = find(place, node, extension, text);
+    let (name, at) = find(place, node, extension, text).unwrap();
     world::machine().disk(place.dir(node)).rot(&name, at, |byte| byte ^ 1);
 }
 
@@ -50,8 +30,7 @@ async fn a_group_whose_followers_are_full_can_still_be_emptied_moved_and_removed
     }
     let [one, _two, _three] = &fleets(&place).await;
     for group in [1, 4] {
-        one.create(group, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
-        write(one, group, "a").await;
+        create_led(one, group, &[1, 2, 3], &["a"]).await;
         replica(one, group, |status| status.leader == Some(1)).await;
     }
     for id in [2, 3] {
@@ -136,10 +115,7 @@ async fn a_replica_that_was_unreadable_for_one_start_hands_over_to_its_successor
     let place = Place::new();
     world::machine().mount(place.dir(2)).unwrap();
     let [one, two, _three] = fleets_with(&place, Limits::default(), short_log).await;
-    one.create(1, Placement::voters([1, 2]).preferring(2)).await.unwrap();
-    for line in ["in the snapshot", "b", "c", "d", "e"] {
-        write(&one, 1, line).await;
-    }
+    create_led(&one, 1, &[2, 1], &["in the snapshot", "b", "c", "d", "e"]).await;
     replica(&two, 1, |status| status.snapshot_bytes > 0 && status.applied == status.last_index).await;
     // The other voter lacks the last entry, so only the old replica can lead.
     one.abort().await;
@@ -147,7 +123,7 @@ async fn a_replica_that_was_unreadable_for_one_start_hands_over_to_its_successor
     two.abort().await;
     let one = start(short_log(place.builder(1))).await;
     let (disk, (name, _)) =
-        (world::machine().disk(place.dir(2)), find(&place, 2, ".snap", "in the snapshot"));
+        (world::machine().disk(place.dir(2)), find(&place, 2, ".snap", "in the snapshot").unwrap());
     disk.fail_reads(&name, 0..1, u64::MAX);
     let two = start(short_log(place.builder(2))).await;
     replica(&one, 1, |status| status.is_moving).await;
@@ -164,9 +140,7 @@ async fn a_leader_writes_a_damaged_snapshot_again_from_its_state() {
     world::machine().mount(place.dir(1)).unwrap();
     let [one, two] = fleets_with(&place, Limits::default(), short_log).await;
     one.create(1, Placement::voters([1])).await.unwrap();
-    for line in ["in the snapshot", "b", "c", "d"] {
-        write(&one, 1, line).await;
-    }
+    write_all(&one, 1, ["in the snapshot", "b", "c", "d"]).await;
     replica(&one, 1, |status| status.snapshot_bytes > 0).await;
     damage(&place, 1, ".snap", "in the snapshot");
     one.place(1, Placement::voters([2])).await.unwrap();
@@ -184,9 +158,7 @@ async fn a_damaged_replica_is_rebuilt_from_the_other_copies() {
         one.create(1, Placement::voters([1, 2, 3])).await.unwrap();
         one.create(2, Placement::voters([3])).await.unwrap();
         write(&one, 2, "the only copy").await;
-        for line in ["in the snapshot", "b", "c", "d", "in the log"] {
-            write(&three, 1, line).await;
-        }
+        write_all(&three, 1, ["in the snapshot", "b", "c", "d", "in the log"]).await;
         replica(&three, 1, |status| status.snapshot_bytes > 0).await;
         assert_eq!(lines(&three, 1).await.len(), 5);
         three.shutdown().await;
@@ -225,7 +197,7 @@ async fn a_damaged_entry_never_stops_the_collection_of_the_log() {
         if is_damaged {
             damage(&place, 1, ".seg", "rarely read");
         } else {
-            let (name, at) = find(&place, 1, ".seg", "rarely read");
+            let (name, at) = find(&place, 1, ".seg", "rarely read").unwrap();
             world::machine().disk(place.dir(1)).fail_reads(&name, at..at + 1, 3);
         }
         for _ in 0..100 {
@@ -255,11 +227,8 @@ async fn a_replica_that_waits_for_its_repair_gives_no_empty_snapshot_and_is_reco
     let place = Place::new();
     world::machine().mount(place.dir(1)).unwrap();
     let [one, _two, _three] = fleets_with(&place, Limits::default(), short_log).await;
-    one.create(1, Placement::voters([1, 2]).preferring(1)).await.unwrap();
-    for line in ["in the snapshot", "b", "c", "d", "in the log"] {
-        write(&one, 1, line).await;
-    }
-    World::pass(Duration::from_secs(1)).await;
+    create_led(&one, 1, &[1, 2], &["in the snapshot", "b", "c", "d", "in the log"]).await;
+    pass(1).await;
     one.abort().await;
     damage(&place, 1, ".snap", "in the snapshot");
     let one = start(short_log(place.builder(1))).await;
@@ -274,16 +243,15 @@ async fn a_full_follower_that_lags_catches_up_when_its_group_needs_it() {
     let place = Place::new();
     world::machine().mount(place.dir(2).join("groups")).unwrap();
     let [one, two, three] = fleets(&place).await;
-    one.create(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
-    write(&one, 1, "a").await;
+    create_led(&one, 1, &[1, 2, 3], &["a"]).await;
     // The rest of the current segment is the reserve.
     world::machine().disk(place.dir(2).join("groups")).set_capacity(Some(0));
     write(&one, 1, "clear").await;
-    World::pass(Duration::from_secs(3)).await;
+    pass(3).await;
     for _ in 0..8 {
         write(&one, 1, "x".repeat(300 << 10)).await;
     }
-    World::pass(Duration::from_secs(10)).await;
+    pass(10).await;
     assert!(two.group(1).status().await.unwrap().log_bytes < 300 << 10, "the reserve is not needed yet");
     three.abort().await;
     assert_eq!(write(&one, 1, "clear").await, 0);

@@ -1,16 +1,11 @@
 //! The state machine of a single node runs in a fleet: with time, timers, a feed, request ids and keys, and with its data.
 
-use std::time::Duration;
-
-use futures_util::future::join_all;
-use quorate_node::fleet::{Fleet, Group, GroupError, GroupSnapshot, HealthProblem, Limits, Placement};
+use quorate_node::fleet::Group;
 use quorate_node::sessions::Client;
-use quorate_node::testing::World;
-use quorate_node::{BackupError, FeedError, IdempotencyKey, Member, Node, NodeId, NotAccepted, ProposeError};
+use quorate_node::{BackupError, FeedError, IdempotencyKey, Member, NotAccepted, ProposeError};
 
-use crate::common::fleet::{eventually, fails, fleets_with, hasty, replica};
+use super::*;
 use crate::common::timers::Timers;
-use crate::common::{DEADLINE, Place, within, world};
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: u64 = 86_400;

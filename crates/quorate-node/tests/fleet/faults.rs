@@ -1,19 +1,9 @@
 //! Fleets whose nodes stop, restart, lag, or lose data.
 
-use std::time::Duration;
+use quorate_node::StartError;
 
-use futures_util::future::join_all;
-use quorate_host::fs;
-use quorate_log::Directory as _;
-use quorate_node::fleet::{Fleet, GroupError, HealthProblem, Limits, Placement};
-use quorate_node::testing::World;
-use quorate_node::tls::{Authority, TlsFiles};
-use quorate_node::{Builder, Node, NodeId, StartError};
-
-use crate::common::fleet::{
-    Lines, eventually, fails, fleets, fleets_with, hasty, lines, no_replica, replica, start, unhealthy, write,
-};
-use crate::common::{Place, Words, numbered, within, world};
+use super::*;
+use crate::common::Words;
 
 fn short_log(builder: Builder) -> Builder {
     builder.snapshot_every(8).snapshot_keep(0)

@@ -1,16 +1,8 @@
 //! The groups of a fleet: how they are created, used, moved and removed.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use futures_util::future::join_all;
-use quorate_node::fleet::{Fleet, GroupError, GroupSnapshot, HealthProblem, Limits, Placement};
-use quorate_node::testing::World;
-
-use crate::common::fleet::{
-    Lines, eventually, fails, fleets, fleets_with, hasty, lines, no_replica, replica, start, unhealthy, write,
-};
-use crate::common::{Place, numbered, until, within, world};
+use super::*;
 
 #[tokio::test(crate = "world")]
 async fn groups_have_their_own_states_and_members() {
@@ -120,7 +112,7 @@ async fn each_read_sees_the_write_before_it_on_every_replica() {
     world::slow_down();
     for (round, reader) in (0..).zip(all.iter().map(|fleet| fleet.group(1))) {
         // Also after the group has been idle for longer than a lease.
-        World::pass(Duration::from_secs(1)).await;
+        pass(1).await;
         let count = write(&all[(round + 1) % 3], 1, "a").await;
         assert_eq!(reader.read_by_lease(|lines| lines.0.len()).await.unwrap(), count);
         let count = write(&all[(round + 2) % 3], 1, "b").await;
@@ -208,7 +200,7 @@ async fn the_preferred_voter_leads_whenever_it_runs() {
     let leader = if leader == Some(1) { &one } else { &three };
     unhealthy(leader, 1, |problem| *problem == HealthProblem::MemberAway { node: 2 }).await;
     let term = one.group(1).status().await.unwrap().term;
-    World::pass(Duration::from_secs(2)).await;
+    pass(2).await;
     assert_eq!(one.group(1).status().await.unwrap().term, term, "no hand-over to a node that is down");
 
     let two = start(place.builder(2)).await;
@@ -309,11 +301,11 @@ async fn idle_groups_rest_and_share_their_heartbeats() {
         let status = async || fleet.status().await.unwrap();
         eventually(status, |status| (status.leading, status.resting) == (leading, 20)).await;
     }
-    World::pass(Duration::from_secs(1)).await;
+    pass(1).await;
     for fleet in &all {
         before.push(fleet.status().await.unwrap());
     }
-    World::pass(Duration::from_secs(2)).await;
+    pass(2).await;
     for (fleet, before) in all.iter().zip(before) {
         let after = fleet.status().await.unwrap();
         assert_eq!((after.groups, after.replicas, after.resting), (20, 20, 20));

@@ -2,16 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use futures_util::future::join_all;
-use quorate_node::fleet::{Fleet, GroupError, HealthProblem, Limits, Placement};
-use quorate_node::{StartError, StateMachine, Time};
+use quorate_node::{StartError, Time};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::common::fleet::{
-    BLOCKED, GATE, Lines, eventually, fails, fleets, fleets_with, hasty, lines, replica, start, unhealthy,
-    write,
-};
-use crate::common::{DEADLINE, Place, within, world};
+use super::*;
 
 /// On real threads, because a simulated machine runs blocking work in place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -55,8 +49,7 @@ async fn a_panic_in_apply_ends_one_group() {
     let place = Place::new();
     let [one, two] = fleets(&place).await;
     for group in [1, 2] {
-        one.create(group, Placement::voters([1, 2]).preferring(1)).await.unwrap();
-        write(&one, group, "a").await;
+        create_led(&one, group, &[1, 2], &["a"]).await;
     }
     let error = fails!(hasty(&one).group(1).propose("panic".to_owned()), _);
     assert!(error.may_have_effect(), "the command is in the log: {error:?}");

@@ -1,15 +1,8 @@
 //! The groups of a fleet keep their copies while members leave, are replaced, lose their disks, or get them back.
 
-use std::time::Duration;
+use quorate_node::{MembershipError, NotReady, id_on_machine};
 
-use quorate_host::{Host, fs};
-use quorate_node::fleet::{self, Fleet, GroupId, Placement};
-use quorate_node::testing::World;
-use quorate_node::{MembershipError, Node, NodeId, NotReady, StateMachine, id_on_machine};
-
-use crate::common::fleet::{Lines, eventually, fails, fleets, hasty, lines, replica, start, write};
-use crate::common::machines::{id, on_machine, rejoin_late, three_machines, until_three_voters};
-use crate::common::{DEADLINE, Place, within, world};
+use super::*;
 
 async fn until_ready<S: StateMachine>(fleet: &Fleet<S>) {
     _ = eventually(async || fleet.node().ready(Duration::from_secs(1)).await, Result::is_ok).await;
@@ -28,11 +21,6 @@ async fn mount_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Flee
     back
 }
 
-async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: impl IntoIterator<Item = NodeId>) {
-    fleet.create(group, Placement::voters(voters)).await.unwrap();
-    write(fleet, group, "acknowledged").await;
-}
-
 #[tokio::test(crate = "world")]
 async fn a_disk_that_was_mounted_late_keeps_its_groups_even_their_only_copies() {
     let place = Place::new();
@@ -46,7 +34,7 @@ async fn a_disk_that_was_mounted_late_keeps_its_groups_even_their_only_copies() 
     for voters in 1..=3 {
         let (group, placement) = (voters as u64, Placement::voters(all.iter().map(id).take(voters)));
         replica(&all[0], group, |status| !status.is_moving && status.voters == placement.voters).await;
-        assert_eq!(lines(&all[0], group).await, ["acknowledged"]);
+        assert_eq!(lines(&all[0], group).await, ["first"]);
     }
     eventually(async || all[0].status().await.unwrap(), |status| (status.replicas, status.resting) == (3, 3))
         .await;
@@ -56,15 +44,10 @@ async fn a_disk_that_was_mounted_late_keeps_its_groups_even_their_only_copies() 
 #[tokio::test(crate = "world")]
 async fn a_survivor_under_an_earlier_id_is_recovered() {
     let place = Place::new();
-    let all = three_machines(&place).await;
-    let lost = start(place.builder(4).join_as_learner(place.addr(1))).await;
-    create(&all[0], 7, [id(&all[2]), 4]).await;
-    lost.abort().await;
-    all[0].node().force_remove(4).await.unwrap();
-    let back = rejoin_late(&place, 3, &all[2]).await;
-    until_three_voters(&back).await;
+    let all = survivor_under_an_earlier_id(&place).await;
+    until_three_voters(&all[2]).await;
     assert_eq!(all[0].recover(place.path("survivors")).await.unwrap().created, 1);
-    assert_eq!(write(&back, 7, "later").await, 2);
+    assert_eq!(write(&all[2], 7, "later").await, 2);
 }
 
 #[tokio::test(crate = "world")]
@@ -74,7 +57,7 @@ async fn a_removal_moves_the_replicas_first_or_names_the_groups() {
     create(&one, 1, [4]).await;
     create(&one, 2, [1, 2, 4]).await;
     within(one.node().remove(4)).await.unwrap();
-    assert_eq!(lines(&one, 2).await, ["acknowledged"]);
+    assert_eq!(lines(&one, 2).await, ["first"]);
     assert_eq!(write(&one, 1, "later").await, 2);
     assert_eq!(one.placement(2), Some(Placement::voters([1, 2, 3])));
 
@@ -105,14 +88,13 @@ async fn a_node_that_is_down_with_the_only_copy_of_a_group_stays_a_member() {
 async fn a_successor_gets_the_replicas_also_after_a_forced_removal() {
     let place = Place::new();
     let [one, _two, three] = fleets(&place).await;
-    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
-    one.create(7, Placement::voters([1, 2, 3]).preferring(3)).await.unwrap();
-    write(&one, 7, "acknowledged").await;
+    let four = learner(&place, 4).await;
+    create_led(&one, 7, &[3, 1, 2], &["first"]).await;
     three.abort().await;
     within(one.node().force_remove(3)).await.unwrap();
     within(one.node().replace(3, 4)).await.unwrap();
     replica(&four, 7, |status| status.leader == Some(4) && !status.is_moving).await;
-    assert_eq!(lines(&four, 7).await, ["acknowledged"]);
+    assert_eq!(lines(&four, 7).await, ["first"]);
 }
 
 #[tokio::test(crate = "world")]
@@ -137,7 +119,7 @@ async fn a_node_is_ready_once_its_replicas_have_loaded_and_caught_up() {
 
     // A group that fails later does not take the node from the clients of the others.
     assert!(hasty(&one).group(1).propose("panic".to_owned()).await.is_err());
-    World::pass(Duration::from_secs(5)).await;
+    pass(5).await;
     assert_eq!(ready().await, Ok(()));
 }
 
@@ -152,12 +134,8 @@ async fn a_recovered_cluster_keeps_the_replicas_of_all_survivors() {
         World::pass(Duration::from_millis(100)).await;
         fleet.abort().await;
     }
-    let (first, second) = (place.dir(1), place.dir(2));
-    let recovery = move || {
-        let recovered = fleet::recover::<Lines>(first, &[], 0)?;
-        fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)
-    };
-    Host::default().blocking(recovery).await.unwrap().unwrap();
+    let recovered = recover_offline(&place, 1, 0).await.unwrap();
+    rejoin_offline(&place, 2, &recovered, 0).await.unwrap();
     let one = start(place.builder(1)).await;
     let refusal = Fleet::start(place.builder(2), |_| Lines::default()).await.err().unwrap();
     assert!(refusal.to_string().contains("(--join)"), "{refusal}");
@@ -167,7 +145,7 @@ async fn a_recovered_cluster_keeps_the_replicas_of_all_survivors() {
     assert_eq!(write(&two, 1, "both survivors are a quorum").await, 2);
     let recovered = one.recover(place.path("survivors")).await.unwrap();
     assert_eq!((recovered.created, recovered.lost), (1, vec![3]));
-    assert_eq!(lines(&two, 2).await, ["acknowledged"]);
+    assert_eq!(lines(&two, 2).await, ["first"]);
     until_ready(&two).await;
 }
 
@@ -223,11 +201,11 @@ async fn a_new_node_at_the_address_of_a_silent_one_takes_its_place_only_with_its
     three.shutdown().await;
     let builder = Node::builder(4, place.dir(4), place.addr(3)).join(place.addr(1));
     let four = start(builder.join_timeout(Duration::from_secs(10))).await;
-    assert_eq!(lines(&four, 8).await, ["acknowledged"]);
+    assert_eq!(lines(&four, 8).await, ["first"]);
     assert!(one.node().fetch_members().await.unwrap().members.iter().any(|member| member.id == 3));
     let three = start(Node::builder(3, place.dir(3), place.addr(5))).await;
     within(one.node().replace(3, 4)).await.unwrap();
-    assert_eq!(lines(&four, 7).await, ["acknowledged"]);
+    assert_eq!(lines(&four, 7).await, ["first"]);
     drop(three);
 }
 
@@ -282,7 +260,7 @@ async fn a_leader_without_a_successor_keeps_its_replicas() {
     one.node().set_quorum_rule(quorate_node::QuorumRule::Copies(2)).await.unwrap();
     // Node 3 is the only spare member, and the group keeps a quorum.
     one.create(1, Placement::voters([1, 2]).with_learners([4, 5])).await.unwrap();
-    write(&one, 1, "acknowledged").await;
+    write(&one, 1, "first").await;
     assert!(one.node().leader().is_some_and(|leader| leader.here));
     let placed = one.fetch_groups().await.unwrap();
     four.abort().await;

@@ -1,4 +1,7 @@
 //! Nodes with many groups. The filter `fleet::` selects these tests.
+//!
+//! They assert results and errors of the API, and states that need exact timing or damage. A scenario that only has to keep the promises
+//! of `proof/quorate-cluster/fleet.md` is a line in the cases of that checker.
 
 mod backup;
 mod balance;
@@ -18,3 +21,21 @@ mod skip;
 mod snapshot_sharing;
 mod snapshots;
 mod superseded;
+
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use quorate_host::fs;
+use quorate_log::Directory as _;
+use quorate_node::fleet::{
+    self, Fleet, GroupError, GroupId, GroupSnapshot, HealthProblem, Limits, Placement,
+};
+use quorate_node::testing::World;
+use quorate_node::{Builder, Node, NodeId, StateMachine};
+
+use crate::common::damage::*;
+use crate::common::fleet::*;
+use crate::common::machines::*;
+use crate::common::recovery::*;
+use crate::common::{DEADLINE, Place, numbered, repeat, until, within, world};

@@ -1,15 +1,9 @@
 //! Groups elect leaders while their nodes are short of CPU time, and have more clients than they can serve.
 
-use std::time::Duration;
-
-use futures_util::future::join_all;
-use quorate_node::Node;
-use quorate_node::fleet::{Fleet, Placement};
-use quorate_node::testing::{Process, World};
+use quorate_node::testing::Process;
 use tokio::time::Instant;
 
-use crate::common::fleet::Lines;
-use crate::common::{DEADLINE, world};
+use super::*;
 
 const GROUPS: u64 = 900;
 
@@ -41,7 +35,7 @@ async fn a_failover_ends_although_clients_keep_the_survivors_busy() {
         }
     };
     nodes[0].0.run(create).await.unwrap();
-    World::pass(Duration::from_secs(3)).await;
+    pass(3).await;
     (1..=3).for_each(|id| world::current().machine([10, 0, 0, id]).set_step_time(Duration::from_micros(600)));
     // Each group of a survivor has one client.
     for (first, (process, fleet)) in (0..).zip(&nodes[..2]) {
@@ -54,12 +48,12 @@ async fn a_failover_ends_although_clients_keep_the_survivors_busy() {
             }));
         }
     }
-    World::pass(Duration::from_secs(2)).await;
+    pass(2).await;
     nodes[2].0.kill();
     let (begun, mut leading) = (Instant::now(), 0);
     while leading < GROUPS {
         assert!(begun.elapsed() < Duration::from_secs(40), "{leading} of {GROUPS} groups lead");
-        World::pass(Duration::from_secs(1)).await;
+        pass(1).await;
         leading = 0;
         for (process, fleet) in &nodes[..2] {
             let fleet = fleet.clone();

@@ -1,65 +1,62 @@
 //! No recovery or restore of a fleet gives up the newest copy of a group in silence.
 
-use std::path::Path;
-use std::time::Duration;
+use super::*;
 
-use quorate_host::fs;
-use quorate_node::fleet::{self, Fleet, GroupError, HealthProblem, Placement};
-use quorate_node::testing::World;
-
-use crate::common::fleet::{Lines, fleets, hasty, lines, replica, start, unhealthy, write};
-use crate::common::machines::{id, on_machine, rejoin_late, three_machines, until_three_voters};
-use crate::common::recovery::{
-    blocking, crash_with_uncommitted_entries, create, node_2_is_ahead, pass, recover_node, rejoin,
-    remove_lost, rot, tick, try_lines, write_survivors,
-};
-use crate::common::{DEADLINE, Place, within, world};
-
-/// Drops a restore when the first state appears in the `folder` of the groups, which is a disk of its own.
-async fn cancel_restore(one: &Fleet<Lines>, old: &Place, folder: &Path) {
+/// `N` nodes, and the file `backup` with group 7 on `COPIES` nodes. Its restore was dropped when the state appeared on the disk.
+async fn after_a_cancelled_restore<const COPIES: usize, const N: usize>(place: &Place) -> [Fleet<Lines>; N] {
+    let old = fleets::<COPIES>(&Place::new()).await;
+    create(&old[0], 7, 1..=COPIES as NodeId).await;
+    old[0].backup_to(place.path("backup")).await.unwrap();
+    let folder = place.dir(1).join("groups");
+    world::machine().mount(&folder).unwrap();
+    let all: [_; N] = fleets(place).await;
     world::machine().set_sync_time(folder, Duration::from_millis(20));
     let stored = async {
-        while !fs::list(folder).unwrap().iter().any(|file| file.name().ends_with(".snap")) {
+        while snapshot_files(place, 1).is_empty() {
             tick().await;
         }
     };
     tokio::select! {
         biased;
         () = stored => {}
-        done = one.restore(old.path("backup")) => panic!("not reached: {done:?}"),
+        done = all[0].restore(place.path("backup")) => panic!("not reached: {done:?}"),
     }
     pass(2).await;
+    all
 }
 
-#[tokio::test(crate = "world")]
-async fn a_survivor_under_an_earlier_id_is_found_after_a_recovery_of_the_catalog() {
-    let place = Place::new();
-    let all = three_machines(&place).await;
-    let lost = start(place.builder(4).join_as_learner(place.addr(1))).await;
-    create(&all[0], 7, [id(&all[2]), 4]).await;
-    lost.abort().await;
-    all[0].node().force_remove(4).await.unwrap();
-    let back = rejoin_late(&place, 3, &all[2]).await;
-    pass(2).await;
-    tokio::join!(all[0].abort(), all[1].abort(), back.abort());
-    let dir = place.dir(3);
-    blocking(move || fleet::recover::<Lines>(dir, &[], 0)).await.unwrap();
-    let back = start(on_machine(&place, 3)).await;
-    pass(5).await;
-    let recovered = back.recover(place.path("survivors")).await.unwrap();
-    let held: Vec<_> = back.status().await.unwrap().ill.iter().map(|it| (it.id, it.last_index)).collect();
-    assert_eq!((recovered.created, recovered.lost), (1, vec![]), "the node holds {held:?}");
+/// Creates group 7 from a state, writes the file `backup`, and adds a line.
+async fn create_and_back_up(fleet: &Fleet<Lines>, place: &Place, voters: &[NodeId]) {
+    let state = GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();
+    fleet.create_from(7, Placement::voters(voters.to_vec()), state).await.unwrap();
+    fleet.backup_to(place.path("backup")).await.unwrap();
+    write(fleet, 7, "after the backup").await;
+}
+
+/// Recovers node 1 of a crashed cluster. With node 2, group 7 gets the last of the `expected` lines, and loses its quorum again. The
+/// file from before must not take the group back.
+async fn assert_outdated_file_keeps(place: &Place, expected: &[&str]) {
+    let (one, recovered) = recover_node(place, 1).await;
+    // `group recover --to FILE` is interrupted after its download: the operator remembers node 2.
+    write_survivors(&one, place).await;
+    let two = rejoin(place, &recovered, 0).await;
+    assert_eq!(write(&one, 7, expected.last().unwrap()).await, expected.len());
+    pass(1).await;
+    lose(&one, &two).await;
+    pass(3).await;
+    let advice = one.recover(place.path("survivors")).await.unwrap_err().to_string();
+    assert!(advice.contains("restore it to finish an earlier recovery"), "{advice}");
+    let restored = one.restore(place.path("survivors")).await;
+    one.recover(place.path("second")).await.unwrap();
+    assert_eq!(lines(&one, 7).await, expected, "{restored:?}");
 }
 
 #[tokio::test(crate = "world")]
 async fn a_restore_does_not_overwrite_a_survivor_under_an_earlier_id() {
     let place = Place::new();
     let all = three_machines(&place).await;
-    let lost = start(place.builder(4).join_as_learner(place.addr(1))).await;
-    let state = fleet::GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();
-    all[2].create_from(7, Placement::voters([id(&all[2]), 4]), state).await.unwrap();
-    all[0].backup_to(place.path("backup")).await.unwrap();
-    write(&all[0], 7, "after the backup").await;
+    let lost = learner(&place, 4).await;
+    create_and_back_up(&all[2], &place, &[id(&all[2]), 4]).await;
     lost.abort().await;
     all[0].node().force_remove(4).await.unwrap();
     let back = rejoin_late(&place, 3, &all[2]).await;
@@ -73,14 +70,9 @@ async fn a_restore_does_not_overwrite_a_survivor_under_an_earlier_id() {
 async fn a_restore_does_not_overwrite_a_damaged_survivor() {
     let place = Place::new();
     let [one, two, _three] = fleets(&place).await;
-    let state = fleet::GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();
-    one.create_from(7, Placement::voters([1, 2]), state).await.unwrap();
-    one.backup_to(place.path("backup")).await.unwrap();
-    for line in ["after the backup", "unreadable", "last", "very last"] {
-        write(&one, 7, line).await;
-    }
-    two.abort().await;
-    remove_lost(&one, 2).await;
+    create_and_back_up(&one, &place, &[1, 2]).await;
+    write_all(&one, 7, ["unreadable", "last", "very last"]).await;
+    lose(&one, &two).await;
     one.shutdown().await;
     rot(&place, 1, "groups", "unreadable");
     let one = start(place.builder(1)).await;
@@ -95,23 +87,11 @@ async fn a_restore_does_not_overwrite_a_damaged_survivor() {
 async fn a_restore_does_not_give_up_the_only_copy_on_a_disk_that_is_not_mounted_yet() {
     let place = Place::new();
     let all = three_machines(&place).await;
-    let state = fleet::GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();
-    all[2].create_from(7, Placement::voters([id(&all[2])]), state).await.unwrap();
-    all[0].backup_to(place.path("backup")).await.unwrap();
-    write(&all[0], 7, "after the backup").await;
-    all[2].shutdown().await;
-    let (dir, disk) = (place.dir(3), place.path("unmounted"));
-    fs::rename(&dir, &disk).unwrap();
-    let stand_in = start(on_machine(&place, 3)).await;
-    until_three_voters(&stand_in).await;
-    let restored = stand_in.restore(place.path("backup")).await;
-    stand_in.shutdown().await;
-    fs::remove_dir_all(&dir).unwrap();
-    fs::rename(&disk, &dir).unwrap();
-    if let Ok(old) = Fleet::start(on_machine(&place, 3), |_| Lines::default()).await {
-        within(old.stopped()).await;
-    }
-    let back = start(on_machine(&place, 3)).await;
+    create_and_back_up(&all[2], &place, &[id(&all[2])]).await;
+    let mut restored = None;
+    let restore =
+        async |stand_in: &Fleet<Lines>| restored = Some(stand_in.restore(place.path("backup")).await);
+    let back = rejoin_after(&place, 3, &all[2], restore).await;
     pass(20).await;
     let expected = vec!["first".to_owned(), "after the backup".to_owned()];
     let host = back.placement(7).unwrap().voters.first().copied();
@@ -121,28 +101,7 @@ async fn a_restore_does_not_give_up_the_only_copy_on_a_disk_that_is_not_mounted_
 
 #[tokio::test(crate = "world")]
 async fn the_file_of_an_interrupted_recovery_does_not_replace_a_newer_survivor() {
-    let place = Place::new();
-    let all: [_; 3] = fleets(&place).await;
-    create(&all[0], 7, [1, 2, 3]).await;
-    pass(1).await;
-    tokio::join!(all[0].abort(), all[1].abort(), all[2].abort());
-    let (first, second) = (place.dir(1), place.dir(2));
-    let recovered = blocking(move || fleet::recover::<Lines>(first, &[], 0)).await.unwrap();
-    let one = start(place.builder(1)).await;
-    pass(3).await;
-    // `group recover --to FILE` is interrupted after its download: the operator remembers node 2.
-    write_survivors(&one, &place).await;
-    blocking(move || fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)).await.unwrap();
-    let two = start(place.builder(2).join_as_learner(place.addr(1))).await;
-    assert_eq!(write(&one, 7, "acknowledged later").await, 2);
-    two.abort().await;
-    remove_lost(&one, 2).await;
-    pass(3).await;
-    let advice = one.recover(place.path("survivors")).await.unwrap_err().to_string();
-    assert!(advice.contains("restore it to finish an earlier recovery"), "{advice}");
-    let restored = one.restore(place.path("survivors")).await;
-    one.recover(place.path("second")).await.unwrap();
-    assert_eq!(lines(&one, 7).await, ["first", "acknowledged later"], "{restored:?}");
+    assert_outdated_file_keeps(&crashed_with(&[1, 2, 3]).await, &["first", "acknowledged later"]).await;
 }
 
 #[tokio::test(crate = "world")]
@@ -185,10 +144,9 @@ async fn a_recovery_that_the_catalog_refuses_keeps_the_group_and_no_backup_omits
         world::machine().mount(place.dir(node)).unwrap();
     }
     let [one, _two, _three] = fleets(&place).await;
-    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
+    let four = learner(&place, 4).await;
     create(&one, 7, [1, 4]).await;
-    four.abort().await;
-    remove_lost(&one, 4).await;
+    lose(&one, &four).await;
     for node in [2, 3] {
         world::machine().disk(place.dir(node)).set_capacity(Some(0));
     }
@@ -205,18 +163,10 @@ async fn a_recovery_that_the_catalog_refuses_keeps_the_group_and_no_backup_omits
 
 #[tokio::test(crate = "world")]
 async fn a_restore_that_was_cancelled_while_it_stored_a_state_can_be_repeated() {
-    let old = Place::new();
-    let [source] = fleets(&old).await;
-    source.create(7, Placement::voters([1])).await.unwrap();
-    write(&source, 7, "first").await;
-    source.backup_to(old.path("backup")).await.unwrap();
     let place = Place::new();
-    let folder = place.dir(1).join("groups");
-    world::machine().mount(&folder).unwrap();
-    let [one] = fleets(&place).await;
-    cancel_restore(&one, &old, &folder).await;
+    let [one] = after_a_cancelled_restore::<1, 1>(&place).await;
     assert_eq!(one.recover(place.path("too early")).await.unwrap().stateless, [7]);
-    let again = one.with_timeout(Duration::from_secs(10)).restore(old.path("backup")).await;
+    let again = one.with_timeout(Duration::from_secs(10)).restore(place.path("backup")).await;
     let recovered = one.recover(place.path("survivors")).await;
     assert_eq!(try_lines(&one, 7).await, Ok(vec!["first".to_owned()]), "{again:?}, {recovered:?}");
 }
@@ -225,63 +175,26 @@ async fn a_restore_that_was_cancelled_while_it_stored_a_state_can_be_repeated() 
 async fn the_file_of_a_recovery_does_not_replace_a_survivor_with_a_later_term_and_a_shorter_log() {
     let place = Place::new();
     let [one, two, three] = fleets(&place).await;
-    one.create(7, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
-    write(&one, 7, "first").await;
+    create_led(&one, 7, &[1, 2, 3], &["first"]).await;
     pass(2).await;
     crash_with_uncommitted_entries(&one, [&two, &three]).await;
     let (two, three) = tokio::join!(start(place.builder(2)), start(place.builder(3)));
     write(&two, 7, "acknowledged").await;
     pass(1).await;
     tokio::join!(two.abort(), three.abort());
-    let (first, second) = (place.dir(1), place.dir(2));
-    let recovered = blocking(move || fleet::recover::<Lines>(first, &[], 0)).await.unwrap();
-    let one = start(place.builder(1)).await;
-    pass(3).await;
-    write_survivors(&one, &place).await;
-    blocking(move || fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)).await.unwrap();
-    let two = start(place.builder(2).join_as_learner(place.addr(1))).await;
-    assert_eq!(write(&one, 7, "acknowledged later").await, 3);
-    pass(1).await;
-    two.abort().await;
-    remove_lost(&one, 2).await;
-    pass(3).await;
-    let restored = one.restore(place.path("survivors")).await;
-    one.recover(place.path("second")).await.unwrap();
-    assert_eq!(lines(&one, 7).await, ["first", "acknowledged", "acknowledged later"], "{restored:?}");
+    assert_outdated_file_keeps(&place, &["first", "acknowledged", "acknowledged later"]).await;
 }
 
-/// Node 3 applies a `Create` before its own catalog log has it. Returns what the group shows without node 1.
-async fn lost_replica() -> Result<Vec<String>, GroupError> {
-    let place = Place::new();
-    world::machine().mount(place.dir(3).join("log")).unwrap();
-    let [one, two] = fleets(&place).await;
-    let (process, builder) = (world::machine().start(), place.builder(3).join(place.addr(1)));
-    let three = process.run(async move { start(builder).await }).await.unwrap();
-    one.node().promote_within(3, DEADLINE).await.unwrap();
-    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
-    pass(2).await;
-    four.abort().await;
-    world::machine().set_sync_time(place.dir(3).join("log"), Duration::from_secs(2));
-    one.create(6, Placement::voters([1])).await.unwrap();
-    World::pass(Duration::from_millis(50)).await;
-    one.create(7, Placement::voters([1, 3, 4]).preferring(1)).await.unwrap();
-    write(&one, 7, "acknowledged").await;
-    process.kill();
-    drop(three);
-    world::machine().set_sync_time(place.dir(3).join("log"), Duration::from_millis(1));
-    tokio::join!(one.abort(), two.abort());
+#[tokio::test(crate = "world")]
+async fn a_lost_replica_does_not_return_empty_if_the_catalog_was_applied_before_it_was_durable() {
+    let place = crashed_before_a_creation_was_durable(Placement::voters([1, 3, 4]).preferring(1)).await;
     // As the guide says, to declare the replicas lost.
     fs::remove_dir_all(place.dir(3).join("groups")).unwrap();
     fs::remove_file(place.dir(3).join("fleet")).unwrap();
     let _three = start(place.builder(3)).await;
     let (_two, four) = tokio::join!(start(place.builder(2)), start(place.builder(4)));
     pass(15).await;
-    try_lines(&four, 7).await
-}
-
-#[tokio::test(crate = "world")]
-async fn a_lost_replica_does_not_return_empty_if_the_catalog_was_applied_before_it_was_durable() {
-    assert_ne!(lost_replica().await, Ok(vec![]), "the acknowledged line is gone");
+    assert_ne!(try_lines(&four, 7).await, Ok(vec![]), "the acknowledged line is gone");
 }
 
 #[tokio::test(crate = "world")]
@@ -305,15 +218,8 @@ async fn a_recovery_does_not_replace_the_replica_of_a_survivor_that_joins_during
 
 #[tokio::test(crate = "world")]
 async fn an_interrupted_restore_is_completed_after_an_empty_learner_has_lost_its_replica() {
-    let old = Place::new();
-    let [source, _other] = fleets(&old).await;
-    create(&source, 7, [1, 2]).await;
-    source.backup_to(old.path("backup")).await.unwrap();
     let place = Place::new();
-    let folder = place.dir(1).join("groups");
-    world::machine().mount(&folder).unwrap();
-    let [one, two, _three] = fleets(&place).await;
-    cancel_restore(&one, &old, &folder).await;
+    let [one, two, _three] = after_a_cancelled_restore::<2, 3>(&place).await;
     pass(2).await;
     two.shutdown().await;
     fs::remove_dir_all(place.dir(2).join("groups")).unwrap();
@@ -321,23 +227,15 @@ async fn an_interrupted_restore_is_completed_after_an_empty_learner_has_lost_its
     let two: Fleet<Lines> = start(place.builder(2)).await;
     pass(20).await;
     assert_eq!(one.recover(place.path("survivors")).await.unwrap().stateless, [7]);
-    one.restore(old.path("backup")).await.unwrap();
-    assert_eq!(lines(&two, 7).await, lines(&source, 7).await);
+    one.restore(place.path("backup")).await.unwrap();
+    assert_eq!(lines(&two, 7).await, ["first"]);
 }
 
 #[tokio::test(crate = "world")]
 async fn a_recovery_names_a_stateless_group_that_is_placed_on_a_removed_node() {
-    let old = Place::new();
-    let [source, _other] = fleets(&old).await;
-    create(&source, 7, [1, 2]).await;
-    source.backup_to(old.path("backup")).await.unwrap();
     let place = Place::new();
-    let folder = place.dir(1).join("groups");
-    world::machine().mount(&folder).unwrap();
-    let [one, two, _three] = fleets(&place).await;
-    cancel_restore(&one, &old, &folder).await;
-    two.abort().await;
-    remove_lost(&one, 2).await;
+    let [one, two, _three] = after_a_cancelled_restore::<2, 3>(&place).await;
+    lose(&one, &two).await;
     assert_eq!(one.recover(place.path("survivors")).await.unwrap().stateless, [7]);
 }
 
@@ -347,14 +245,13 @@ async fn a_join_that_is_in_the_log_and_not_applied_stops_the_replacement() {
         let place = Place::new();
         world::machine().mount(place.dir(1).join("log")).unwrap();
         let (one, recovered) = node_2_is_ahead(&place, &["last copy"]).await;
-        let (dir, id, last) = (place.dir(2), recovered.cluster_id, recovered.last_log);
-        blocking(move || fleet::rejoin(dir, id, last, 0)).await.unwrap();
+        rejoin_offline(&place, 2, &recovered, 0).await.unwrap();
         world::machine().set_sync_time(place.dir(1).join("log"), Duration::from_millis(sync));
         let recover = async {
             World::pass(Duration::from_millis(offset)).await;
             one.recover(place.path("survivors")).await
         };
-        let (result, two) = tokio::join!(recover, start(place.builder(2).join_as_learner(place.addr(1))));
+        let (result, two) = tokio::join!(recover, learner(&place, 2));
         world::machine().set_sync_time(place.dir(1).join("log"), Duration::from_millis(1));
         assert!(result.unwrap_err().to_string().contains("node 2 has joined"), "{sync} {offset}");
         pass(5).await;
@@ -367,8 +264,8 @@ async fn a_join_that_is_in_the_log_and_not_applied_stops_the_replacement() {
 async fn a_group_that_serves_is_not_named_stateless() {
     let place = Place::new();
     let [one, two, three] = fleets(&place).await;
-    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
-    let state = fleet::GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();
+    let four = learner(&place, 4).await;
+    let state = GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();
     three.create_from(7, Placement::voters([1, 2, 3]), state).await.unwrap();
     write(&one, 7, "second").await;
     four.abort().await;
@@ -378,7 +275,7 @@ async fn a_group_that_serves_is_not_named_stateless() {
     let (one, recovered) = recover_node(&place, 1).await;
     let _two = rejoin(&place, &recovered, 0).await;
     fs::remove_dir_all(place.dir(3)).unwrap();
-    let _three = start(place.builder(3).join_as_learner(place.addr(1))).await;
+    let _three = learner(&place, 3).await;
     pass(10).await;
     assert_eq!(lines(&one, 7).await, ["first", "second"], "not reached");
     let restored = one.recover(place.path("survivors")).await.unwrap();

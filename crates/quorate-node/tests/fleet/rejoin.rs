@@ -1,19 +1,23 @@
 //! A further survivor joins a recovered cluster with its replicas, or is refused. It can still be recovered itself.
 
-use std::time::Duration;
+use quorate_node::{RecoverError, inspect};
 
-use quorate_host::fs;
-use quorate_node::fleet::{self, Fleet, GroupError, Limits, Placement};
-use quorate_node::{NodeId, RecoverError, inspect};
-
-use crate::common::fleet::{Lines, fleets, fleets_with, hasty, lines, replica, start, write};
-use crate::common::machines::{id, on_machine, rejoin_late, three_machines};
-use crate::common::recovery::{blocking, create, pass, rot, tick, try_lines};
-use crate::common::{DEADLINE, Place, world};
+use super::*;
 
 async fn look(place: &Place, node: NodeId) -> quorate_node::Survivor {
     let dir = place.dir(node);
     blocking(move || inspect(dir)).await.unwrap()
+}
+
+/// Recovers the stopped node `first`, and prepares `second` to join it.
+async fn recover_and_rejoin(place: &Place, first: NodeId, second: NodeId) -> Result<(), RecoverError> {
+    rejoin_offline(place, second, &recover_offline(place, first, 0).await.unwrap(), 0).await
+}
+
+/// Prepares a node to join the recovered node 1, which then loses its disk.
+async fn rejoin_in_vain(place: &Place, node: NodeId) {
+    recover_and_rejoin(place, 1, node).await.unwrap();
+    fs::remove_dir_all(place.dir(1)).unwrap();
 }
 
 #[tokio::test(crate = "world")]
@@ -39,42 +43,22 @@ async fn a_survivor_with_a_damaged_catalog_does_not_lose_its_groups_in_a_rejoin(
         let recovered = fleet::recover::<Lines>(first, &[other], 0)?;
         fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)
     });
-    let refusal = rejoined.await;
-    assert!(matches!(refusal, Err(RecoverError::Newer { .. })), "{refusal:?}");
+    fails!(rejoined, RecoverError::Newer { .. });
 }
 
 #[tokio::test(crate = "world")]
 async fn a_rejoined_survivor_can_be_recovered_if_the_first_one_dies_before_it_has_joined() {
-    let place = Place::new();
-    let all: [_; 3] = fleets(&place).await;
-    create(&all[0], 7, [2]).await;
-    pass(1).await;
-    tokio::join!(all[0].abort(), all[1].abort(), all[2].abort());
-    let (first, second) = (place.dir(1), place.dir(2));
-    let again = blocking(move || {
-        let recovered = fleet::recover::<Lines>(&first, &[], 0).unwrap();
-        fleet::rejoin(&second, recovered.cluster_id, recovered.last_log, 0).unwrap();
-        fs::remove_dir_all(&first).unwrap();
-        fleet::recover::<Lines>(&second, &[], u64::MAX)
-    });
-    again.await.unwrap();
+    let place = crashed_with(&[2]).await;
+    rejoin_in_vain(&place, 2).await;
+    recover_offline(&place, 2, u64::MAX).await.unwrap();
     assert_eq!(lines(&start(place.builder(2)).await, 7).await, ["first"]);
 }
 
 #[tokio::test(crate = "world")]
 async fn a_survivor_can_rejoin_after_the_recovery_was_repeated() {
-    let place = Place::new();
-    let all: [_; 3] = fleets(&place).await;
-    create(&all[0], 7, [2]).await;
-    pass(1).await;
-    tokio::join!(all[0].abort(), all[1].abort(), all[2].abort());
-    let (first, again, second) = (place.dir(1), place.dir(1), place.dir(2));
-    blocking(move || fleet::recover::<Lines>(first, &[], 0)).await.unwrap();
-    let one = start(place.builder(1)).await;
-    pass(3).await;
-    one.shutdown().await;
-    let recovered = blocking(move || fleet::recover::<Lines>(again, &[], 0)).await.unwrap();
-    blocking(move || fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)).await.unwrap();
+    let place = crashed_with(&[2]).await;
+    recover_node(&place, 1).await.0.shutdown().await;
+    recover_and_rejoin(&place, 1, 2).await.unwrap();
 }
 
 /// Figure 8 of the Raft paper: an entry of an earlier term is committed by the blank entry of a later one.
@@ -116,24 +100,16 @@ async fn a_rejoin_counts_a_committed_entry_of_an_earlier_term() {
         write(&one, 7, "acknowledged").await;
         pass(1).await;
         tokio::join!(one.abort(), lost.abort());
-        let (first, second) = (place.dir(stale), place.dir(1));
-        let rejoined = blocking(move || {
-            let recovered = fleet::recover::<Lines>(first, &[], 0).unwrap();
-            fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)
-        });
-        let refusal = rejoined.await;
-        assert!(matches!(refusal, Err(RecoverError::Newer { .. })), "{refusal:?}");
+        fails!(recover_and_rejoin(&place, stale, 1), RecoverError::Newer { .. });
         return;
     }
     panic!("the state was not reached");
 }
 
-async fn recovered_after_kill() -> Result<Vec<String>, GroupError> {
+#[tokio::test(crate = "world")]
+async fn a_rejoined_survivor_that_is_recovered_keeps_a_group_beyond_its_stored_committed_index() {
     let place = Place::new();
-    let [one, two] = fleets(&place).await;
-    let (process, builder) = (world::machine().start(), place.builder(3).join(place.addr(1)));
-    let three = process.run(async move { start(builder).await }).await.unwrap();
-    one.node().promote_within(3, DEADLINE).await.unwrap();
+    let ([one, two, three], process) = with_killable_third(&place).await;
     pass(2).await;
     one.create(7, Placement::voters([3])).await.unwrap();
     write(&one, 7, "acknowledged").await;
@@ -142,22 +118,8 @@ async fn recovered_after_kill() -> Result<Vec<String>, GroupError> {
     one.node().transfer_leader(2).await.unwrap();
     pass(1).await;
     tokio::join!(one.abort(), two.abort());
-    let (first, third) = (place.dir(1), place.dir(3));
-    let again = blocking(move || {
-        let recovered = fleet::recover::<Lines>(&first, &[], 0).unwrap();
-        fleet::rejoin(&third, recovered.cluster_id, recovered.last_log, 0).unwrap();
-        fs::remove_dir_all(&first).unwrap();
-        fleet::recover::<Lines>(&third, &[], 0)
-    });
-    again.await.unwrap();
-    let three = start(place.builder(3)).await;
-    pass(3).await;
-    try_lines(&three, 7).await
-}
-
-#[tokio::test(crate = "world")]
-async fn a_rejoined_survivor_that_is_recovered_keeps_a_group_beyond_its_stored_committed_index() {
-    assert_eq!(recovered_after_kill().await, Ok(vec!["acknowledged".to_owned()]));
+    rejoin_in_vain(&place, 3).await;
+    assert_eq!(lines(&recover_node(&place, 3).await.0, 7).await, ["acknowledged"]);
 }
 
 #[tokio::test(crate = "world")]
@@ -175,72 +137,39 @@ async fn a_rejoin_does_not_make_a_damaged_catalog_look_intact_to_a_recovery() {
     }
     pass(1).await;
     tokio::join!(one.abort(), two.abort(), three.abort());
-    let text = b"\"group\":98";
-    for file in
-        fs::list(place.dir(2).join("log")).unwrap().iter().filter(|file| file.name().ends_with(".seg"))
-    {
-        let mut bytes = fs::read(&file.path).unwrap();
-        if let Some(at) = bytes.windows(text.len()).position(|part| part == text) {
-            bytes[at] ^= 1;
-            fs::write(&file.path, &bytes).unwrap();
-        }
-    }
+    rot(&place, 2, "log", "\"group\":98");
     let two = start(place.builder(2)).await;
     pass(3).await;
     two.abort().await;
     assert!(look(&place, 2).await.is_damaged, "not reached");
-    let (first, second) = (place.dir(1), place.dir(2));
-    let again = blocking(move || {
-        assert!(fleet::recover::<Lines>(&second, &[], 0).is_err());
-        let recovered = fleet::recover::<Lines>(&first, &[], 0).unwrap();
-        fleet::rejoin(&second, recovered.cluster_id, recovered.last_log, 0).unwrap();
-        fs::remove_dir_all(&first).unwrap();
-        fleet::recover::<Lines>(&second, &[], 0)
-    });
-    let refusal = again.await;
-    assert!(matches!(refusal, Err(RecoverError::NoLog { .. })), "{refusal:?}");
+    assert!(recover_offline(&place, 2, 0).await.is_err());
+    rejoin_in_vain(&place, 2).await;
+    fails!(recover_offline(&place, 2, 0), RecoverError::NoLog { .. });
 }
 
 #[tokio::test(crate = "world")]
-async fn a_rejoined_survivor_that_is_recovered_finds_its_replicas_under_an_earlier_id() {
-    let place = Place::new();
-    let all = three_machines(&place).await;
-    let lost = start(place.builder(4).join_as_learner(place.addr(1))).await;
-    all[0].create(7, Placement::voters([id(&all[2]), 4])).await.unwrap();
-    write(&all[0], 7, "first").await;
-    lost.abort().await;
-    all[0].node().force_remove(4).await.unwrap();
-    let back = rejoin_late(&place, 3, &all[2]).await;
-    pass(2).await;
-    tokio::join!(all[0].abort(), all[1].abort(), back.abort());
-    let (first, third) = (place.dir(1), place.dir(3));
-    let again = blocking(move || {
-        let recovered = fleet::recover::<Lines>(&first, &[], 0).unwrap();
-        fleet::rejoin(&third, recovered.cluster_id, recovered.last_log, 0).unwrap();
-        fleet::recover::<Lines>(&third, &[], 0)
-    });
-    again.await.unwrap();
-    let back = start(on_machine(&place, 3)).await;
-    pass(5).await;
-    let recovered = back.recover(place.path("survivors")).await.unwrap();
-    assert_eq!((recovered.created, recovered.lost), (1, vec![]));
+async fn a_recovered_node_finds_its_replicas_under_an_earlier_id_also_after_a_rejoin() {
+    for has_rejoined in [false, true] {
+        let place = Place::new();
+        let all = survivor_under_an_earlier_id(&place).await;
+        pass(2).await;
+        join_all(all.iter().map(Fleet::abort)).await;
+        if has_rejoined {
+            rejoin_in_vain(&place, 3).await;
+        }
+        recover_offline(&place, 3, 0).await.unwrap();
+        let back = start(on_machine(&place, 3)).await;
+        pass(5).await;
+        let recovered = back.recover(place.path("survivors")).await.unwrap();
+        assert_eq!((recovered.created, recovered.lost), (1, vec![]), "{:?}", back.status().await);
+    }
 }
 
 /// The former leader of the catalog rejoins, is restarted before it has joined, and then joins.
 #[tokio::test(crate = "world")]
 async fn the_former_leader_rejoins() {
-    let place = Place::new();
-    let all: [_; 3] = fleets(&place).await;
-    all[0].create(7, Placement::voters([1])).await.unwrap();
-    write(&all[0], 7, "first").await;
-    pass(1).await;
-    tokio::join!(all[0].abort(), all[1].abort(), all[2].abort());
-    let (first, second) = (place.dir(2), place.dir(1));
-    let rejoined = blocking(move || {
-        let recovered = fleet::recover::<Lines>(first, &[], 0).unwrap();
-        fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)
-    });
-    rejoined.await.unwrap();
+    let place = crashed_with(&[1]).await;
+    recover_and_rejoin(&place, 2, 1).await.unwrap();
     assert!(Fleet::start(place.builder(1).bootstrap(), |_| Lines::default()).await.is_err());
     let one = start(place.builder(1).bootstrap().join(place.addr(2))).await;
     pass(5).await;

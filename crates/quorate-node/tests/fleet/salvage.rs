@@ -1,15 +1,6 @@
 //! A start with a damaged, unreadable or missing shared log destroys nothing that is intact.
 
-use std::time::Duration;
-
-use quorate_host::fs;
-use quorate_log::Directory as _;
-use quorate_node::Builder;
-use quorate_node::fleet::{Fleet, HealthProblem, Limits, Placement};
-use quorate_node::testing::World;
-
-use crate::common::fleet::{Lines, fleets_with, lines, replica, start, unhealthy, write};
-use crate::common::{Place, world};
+use super::*;
 
 const LINES: [&str; 6] = ["line 0", "line 1", "line 2", "line 3", "line 4", "line 5"];
 /// Distance from a command back into the header of its record, in bytes.
@@ -30,27 +21,18 @@ async fn stopped_node(snapshot_keep: u64) -> Place {
     }
     for line in LINES {
         write(&one, 1, line).await;
-        World::pass(Duration::from_secs(1)).await;
+        pass(1).await;
     }
     write(&one, 2, "other").await;
     replica(&one, 1, |status| status.snapshot_bytes > 0).await;
     one.shutdown().await;
-    assert!(find(&place, ".snap", LINES[1]).is_some() && find(&place, ".snap", LINES[4]).is_none());
+    assert!(find(&place, 1, ".snap", LINES[1]).is_some() && find(&place, 1, ".snap", LINES[4]).is_none());
     place
-}
-
-/// Name and position of `text` in a file with this extension.
-fn find(place: &Place, extension: &str, text: &str) -> Option<(String, u64)> {
-    let disk = world::machine().disk(place.dir(1));
-    disk.list().unwrap().into_iter().filter(|name| name.ends_with(extension)).find_map(|name| {
-        let at = disk.contents(&name)?.windows(text.len()).position(|bytes| bytes == text.as_bytes())?;
-        Some((name, at as u64))
-    })
 }
 
 /// Flips a bit of the log, this many bytes before `text`.
 fn damage(place: &Place, text: &str, before: u64) {
-    let (name, at) = find(place, ".seg", text).unwrap();
+    let (name, at) = find(place, 1, ".seg", text).unwrap();
     world::machine().disk(place.dir(1)).rot(&name, at - before, |byte| byte ^ 1);
 }
 
@@ -61,7 +43,8 @@ async fn refusal(place: &Place) -> String {
 #[tokio::test(crate = "world")]
 async fn a_failed_read_is_repeated_and_then_refuses_the_start() {
     let place = stopped_node(100).await;
-    let (disk, (name, at)) = (world::machine().disk(place.dir(1)), find(&place, ".seg", LINES[5]).unwrap());
+    let (disk, (name, at)) =
+        (world::machine().disk(place.dir(1)), find(&place, 1, ".seg", LINES[5]).unwrap());
     disk.fail_reads(&name, at..at + 1, u64::MAX);
     let refusal = refusal(&place).await;
     assert!(refusal.contains(".seg") && refusal.contains("Repair the disk"), "{refusal}");
@@ -87,7 +70,7 @@ async fn a_lost_entry_that_the_snapshot_covers_stops_no_group() {
 #[tokio::test(crate = "world")]
 async fn the_last_entry_of_the_snapshot_may_be_lost_too() {
     let place = stopped_node(100).await;
-    damage(&place, LINES.into_iter().rfind(|line| find(&place, ".snap", line).is_some()).unwrap(), 0);
+    damage(&place, LINES.into_iter().rfind(|line| find(&place, 1, ".snap", line).is_some()).unwrap(), 0);
     assert_eq!(lines(&start(builder(&place)).await, 1).await, LINES);
 }
 
@@ -99,7 +82,7 @@ async fn a_recovery_gets_the_snapshot_and_the_entries_up_to_the_next_hole() {
         lost.iter().for_each(|line| damage(&place, line, 0));
         let one = start(builder(&place)).await;
         unhealthy(&one, 1, |problem| matches!(problem, HealthProblem::Damaged { .. })).await;
-        assert!(find(&place, ".seg", LINES[5]).is_some());
+        assert!(find(&place, 1, ".seg", LINES[5]).is_some());
         assert_eq!(one.recover(place.path("survivors")).await.unwrap().created, 1);
         assert_eq!(lines(&one, 1).await, kept);
     }

@@ -1,12 +1,6 @@
 //! An operator skips a command that stops the replicas of a group.
 
-use std::time::Duration;
-
-use quorate_node::fleet::{Fleet, GroupError, GroupId, HealthProblem, Placement};
-
-use crate::common::fleet::{Lines, fails, fleets, lines, replica, start, write};
-use crate::common::recovery::pass;
-use crate::common::{Place, world};
+use super::*;
 
 /// Creates a group that node 1 leads, stops it, and returns the entry that its failure names.
 async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> u64 {
@@ -19,7 +13,7 @@ async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> u64
     named(one, group).await
 }
 
-async fn named(fleet: &Fleet<Lines>, group: GroupId) -> u64 {
+async fn named<S: StateMachine>(fleet: &Fleet<S>, group: GroupId) -> u64 {
     let status =
         replica(fleet, group, |status| matches!(status.illness, Some(HealthProblem::Failed { .. }))).await;
     let text = status.illness.unwrap().to_string();
@@ -84,7 +78,6 @@ async fn an_entry_that_a_replica_has_applied_is_not_skipped() {
     let two = Fleet::start(place.builder(2).join(place.addr(1)), |_| Fragile(true)).await.unwrap();
     one.create(7, Placement::voters([1]).with_learners([2])).await.unwrap().propose(()).await.unwrap();
     pass(3).await;
-    let text = two.group(7).status().await.unwrap().illness.unwrap().to_string();
-    let entry = text.split_once("group skip 7 ").unwrap().1.split_once(')').unwrap().0.parse().unwrap();
+    let entry = named(&two, 7).await;
     fails!(two.skip_entry(7, entry), GroupError::Invalid { cause } if cause.contains("node 1 has applied"));
 }

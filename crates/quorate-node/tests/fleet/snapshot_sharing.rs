@@ -3,16 +3,12 @@
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use quorate_log::Directory as _;
-use quorate_node::fleet::{Fleet, GroupId, HealthProblem, Limits, Placement};
-use quorate_node::{NodeId, Snapshot, StateMachine};
+use quorate_node::Snapshot;
 
 use super::snapshots::{DISK_BYTES, Generated, MIB, disk, large_file};
-use crate::common::fleet::{eventually, replica};
-use crate::common::recovery::pass;
-use crate::common::{DEADLINE, Place, until, within, world};
+use super::*;
 
 fn limits(snapshots: usize) -> Limits {
     let mut limits = Limits::default();

@@ -5,15 +5,11 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use futures_util::future::try_join_all;
-use quorate_log::Directory as _;
 use quorate_log::sim_disk::SimDisk;
-use quorate_node::fleet::{Fleet, GroupError, HealthProblem, Placement};
-use quorate_node::{Builder, NodeId, Snapshot, StateMachine};
+use quorate_node::Snapshot;
 use serde::{Deserialize, Serialize};
 
-use crate::common::fleet::{eventually, fails, replica};
-use crate::common::recovery::pass;
-use crate::common::{Place, until, within, world};
+use super::*;
 
 pub(crate) const MIB: u64 = 1 << 20;
 pub(crate) const DISK_BYTES: u64 = 32 * MIB;
@@ -461,7 +457,7 @@ async fn a_backup_waits_for_a_sender_that_restarts_within_the_timeout() {
         pass(7).await;
         start(place.builder(1)).await
     };
-    let two = two.with_timeout(std::time::Duration::from_secs(40));
+    let two = two.with_timeout(Duration::from_secs(40));
     let (backup, _one) = tokio::join!(two.backup_to(place.path("backup")), restart);
     assert!(backup.unwrap().bytes > 20 * MIB);
 }
@@ -479,27 +475,25 @@ async fn a_backup_measures_its_link_only_once() {
     let begun = world::current().elapsed();
     two.backup_to(place.path("backup")).await.unwrap();
     let time = world::current().elapsed() - begun;
-    assert!(time < std::time::Duration::from_secs(5), "{time:?}");
+    assert!(time < Duration::from_secs(5), "{time:?}");
 }
 
 #[tokio::test(crate = "world")]
 async fn a_recovery_survives_one_reset_at_any_time() {
-    use crate::common::recovery::{create, remove_lost};
     let place = Place::new();
-    let [one, _two, three] = crate::common::fleet::fleets(&place).await;
+    let [one, _two, three] = fleets(&place).await;
     create(&one, 7, [2, 3]).await;
-    three.abort().await;
-    remove_lost(&one, 3).await;
+    lose(&one, &three).await;
     world::slow_down();
     let mut failures = Vec::new();
     for millis in (0..400).step_by(20) {
         pass(2).await;
         let bytes = one.untyped().salvage().await.unwrap();
         let reset = async {
-            quorate_node::testing::World::pass(std::time::Duration::from_millis(millis)).await;
+            World::pass(Duration::from_millis(millis)).await;
             reset_connections();
         };
-        let (file, ()) = tokio::join!(futures_util::StreamExt::collect::<Vec<_>>(bytes), reset);
+        let (file, ()) = tokio::join!(bytes.collect::<Vec<_>>(), reset);
         let text = String::from_utf8_lossy(&file.concat()).into_owned();
         failures.extend(text.split_once("cannot be read").map(|(_, cause)| (millis, cause.to_owned())));
     }

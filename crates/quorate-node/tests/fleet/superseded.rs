@@ -1,20 +1,10 @@
 //! A node that joins with replicas of groups that were recovered or removed without it saves them before it deletes them.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use quorate_host::fs;
-use quorate_node::StateMachine;
-use quorate_node::fleet::{self, Fleet, GroupId, HealthProblem, Limits, Placement};
-use quorate_node::testing::World;
 use serde::{Deserialize, Serialize};
 
-use crate::common::fleet::{Lines, eventually, fleets, fleets_with, hasty, lines, replica, start, write};
-use crate::common::machines::{id, on_machine, three_machines, until_three_voters};
-use crate::common::recovery::{
-    blocking, create, node_2_is_ahead, pass, recover_node, rejoin, rot, rot_snapshots, tick,
-};
-use crate::common::{DEADLINE, Place, within, world};
+use super::*;
 
 fn files(place: &Place, node: u64) -> Vec<PathBuf> {
     let entries = fs::list(place.dir(node)).unwrap().into_iter();
@@ -35,10 +25,10 @@ async fn recovered_without_node_2(place: &Place) -> Fleet<Lines> {
     one.abort().await;
     write(&two, 7, "not on node 1").await;
     tokio::join!(two.abort(), three.abort());
-    let ((one, recovered), second) = (recover_node(place, 1).await, place.dir(2));
+    let (one, recovered) = recover_node(place, 1).await;
     assert_eq!(one.recover(place.path("survivors")).await.unwrap().lost, [8]);
     one.abandon(8).await.unwrap();
-    blocking(move || fleet::rejoin(second, recovered.cluster_id, recovered.last_log, 0)).await.unwrap();
+    rejoin_offline(place, 2, &recovered, 0).await.unwrap();
     one
 }
 
@@ -59,7 +49,7 @@ async fn go_back(place: &Place, one: &Fleet<Lines>, two: &Fleet<Lines>) {
 async fn a_late_survivor_saves_its_replicas_and_raises_an_alarm_until_the_file_is_gone() {
     let place = Place::new();
     let one = recovered_without_node_2(&place).await;
-    let two = start(place.builder(2).join_as_learner(place.addr(1))).await;
+    let two = learner(&place, 2).await;
     go_back(&place, &one, &two).await;
     two.shutdown().await;
     let two = start(place.builder(2)).await;
@@ -100,20 +90,11 @@ async fn a_disk_that_returns_under_a_new_id_saves_the_group_that_was_abandoned_w
     let all = three_machines(&place).await;
     create(&all[0], 7, [id(&all[2])]).await;
     create(&all[0], 8, all.iter().map(id)).await;
-    all[2].shutdown().await;
-    let (dir, disk) = (place.dir(3), place.path("unmounted"));
-    fs::rename(&dir, &disk).unwrap();
-    let stand_in = start(on_machine(&place, 3)).await;
-    until_three_voters(&stand_in).await;
-    stand_in.abandon(7).await.unwrap();
-    pass(5).await;
-    stand_in.shutdown().await;
-    fs::remove_dir_all(&dir).unwrap();
-    fs::rename(&disk, &dir).unwrap();
-    if let Ok(old) = Fleet::start(on_machine(&place, 3), |_| Lines::default()).await {
-        within(old.stopped()).await;
-    }
-    let back = start(on_machine(&place, 3)).await;
+    let abandon = async |stand_in: &Fleet<Lines>| {
+        stand_in.abandon(7).await.unwrap();
+        pass(5).await;
+    };
+    let back = rejoin_after(&place, 3, &all[2], abandon).await;
     until_alarm(&back, "Its copies are in", true).await;
     let restored = back.restore(files(&place, 3).pop().unwrap()).await.unwrap();
     assert_eq!((restored.created, restored.existing), (1, 0), "group 8 has only moved");
@@ -127,22 +108,7 @@ fn assert_saved(place: &Place, node: u64, text: &str) {
 
 #[tokio::test(crate = "world")]
 async fn the_recovered_node_saves_a_group_whose_creation_it_had_applied_and_not_stored() {
-    let place = Place::new();
-    world::machine().mount(place.dir(3).join("log")).unwrap();
-    let [one, two] = fleets(&place).await;
-    let (process, builder) = (world::machine().start(), place.builder(3).join(place.addr(1)));
-    let three = process.run(async move { start(builder).await }).await.unwrap();
-    one.node().promote_within(3, DEADLINE).await.unwrap();
-    pass(2).await;
-    world::machine().set_sync_time(place.dir(3).join("log"), Duration::from_secs(2));
-    one.create(6, Placement::voters([1])).await.unwrap();
-    World::pass(Duration::from_millis(50)).await;
-    one.create(7, Placement::voters([3])).await.unwrap();
-    write(&one, 7, "acknowledged").await;
-    process.kill();
-    drop(three);
-    world::machine().set_sync_time(place.dir(3).join("log"), Duration::from_millis(1));
-    tokio::join!(one.abort(), two.abort());
+    let place = crashed_before_a_creation_was_durable(Placement::voters([3])).await;
     let (three, _) = recover_node(&place, 3).await;
     assert!(!three.groups().contains(&7), "not reached");
     assert_saved(&place, 3, "acknowledged");
@@ -198,27 +164,18 @@ fn rot_label(place: &Place, node: u64) {
         varint.push(rest as u8 | 0x80);
         rest >>= 7;
     }
-    let mut count = 0;
-    for file in
-        fs::list(place.dir(node).join("groups")).unwrap().iter().filter(|it| it.name().ends_with(".seg"))
-    {
-        let mut bytes = fs::read(&file.path).unwrap();
-        while let Some(at) = bytes.windows(varint.len()).position(|part| part == varint) {
+    change_segments(place, node, "groups", &varint, |bytes, _| {
+        while let Some(at) = position(bytes, &varint) {
             bytes[at] ^= 1;
-            count += 1;
         }
-        fs::write(&file.path, &bytes).unwrap();
-    }
-    assert!(count > 0, "not reached: no label");
+    });
 }
 
 async fn without_label(is_late: bool) {
     let place = Place::new();
     let [one, two, three] = fleets_with(&place, Limits::default(), |it| it.snapshot_every(5)).await;
     create(&one, MARKED, [2]).await;
-    for _ in 0..8 {
-        write(&one, MARKED, "only copy").await;
-    }
+    write_all(&one, MARKED, ["only copy"; 8]).await;
     replica(&two, MARKED, |status| status.snapshot_bytes > 0).await;
     pass(1).await;
     two.shutdown().await;
@@ -233,9 +190,7 @@ async fn without_label(is_late: bool) {
     pass(20).await;
     if is_late {
         until_alarm(&two, "has lost the record that names its group", true).await;
-        return assert!(
-            fs::list(place.dir(2).join("groups")).unwrap().iter().any(|it| it.name().ends_with(".snap"))
-        );
+        return assert!(!snapshot_files(&place, 2).is_empty());
     }
     one.recover(place.path("survivors")).await.unwrap();
     assert_eq!(lines(&two, MARKED).await.len(), 9);
@@ -257,9 +212,7 @@ async fn a_late_survivor_keeps_a_replica_with_a_damaged_snapshot_until_it_is_giv
     let [one, two, three] =
         fleets_with(&place, Limits::default(), |builder| builder.snapshot_every(10).snapshot_keep(0)).await;
     create(&one, 7, [1, 2, 3]).await;
-    for line in 0..11 {
-        write(&one, 7, line).await;
-    }
+    write_all(&one, 7, 0..11).await;
     pass(1).await;
     one.abort().await;
     write(&two, 7, "not on node 1").await;
@@ -282,10 +235,7 @@ async fn a_late_survivor_keeps_a_replica_with_a_damaged_snapshot_until_it_is_giv
 async fn the_file_of_a_node_with_two_replicas_of_a_group_restores_the_newer_one() {
     let place = Place::new();
     let [one, two, three] = fleets(&place).await;
-    one.create(7, Placement::voters([1, 2, 3]).preferring(3)).await.unwrap();
-    for line in ["first", "rotten", "third", "fourth"] {
-        write(&one, 7, line).await;
-    }
+    create_led(&one, 7, &[3, 1, 2], &["first", "rotten", "third", "fourth"]).await;
     pass(1).await;
     two.shutdown().await;
     rot(&place, 2, "groups", "rotten");
@@ -345,8 +295,7 @@ async fn a_late_survivor_keeps_a_replica_with_an_entry_that_its_program_cannot_a
     let place = Place::new();
     let (one, recovered) = node_2_is_ahead(&place, &["new kind", "last copy"]).await;
     one.recover(place.path("survivors")).await.unwrap();
-    let (dir, id, last) = (place.dir(2), recovered.cluster_id, recovered.last_log);
-    blocking(move || fleet::rejoin(dir, id, last, 0)).await.unwrap();
+    rejoin_offline(&place, 2, &recovered, 0).await.unwrap();
     let builder = || place.builder(2).join_as_learner(place.addr(1));
     let two = within(Fleet::start(builder(), |_| Picky::default())).await.unwrap();
     pass(5).await;
