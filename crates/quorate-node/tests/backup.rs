@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use quorate_host::fs;
 use quorate_node::{
-    BackupError, BackupFile, BackupInfo, Node, NodeId, ProposeError, RecoverError, StateMachine, inspect,
-    recover, restore,
+    BackupError, BackupFile, BackupInfo, Node, NodeId, ProposeError, RecoverError, inspect, recover, restore,
 };
-use serde::{Deserialize, Serialize};
 
+use crate::common::sums::Sum;
 use crate::common::{Place, Words, add, copy, numbered, within, words, world};
 
 fn file(place: &Place) -> PathBuf {
@@ -61,22 +60,6 @@ async fn a_backup_of_any_member_begins_a_new_cluster() {
     assert_eq!(words(&other).await, acknowledged);
 }
 
-/// Another application.
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct Counter {
-    total: u64,
-}
-
-impl StateMachine for Counter {
-    type Command = u64;
-    type Response = u64;
-
-    fn apply(&mut self, _index: u64, add: u64) -> u64 {
-        self.total += add;
-        self.total
-    }
-}
-
 #[tokio::test(crate = "world")]
 async fn a_damaged_or_foreign_file_is_named_and_leaves_nothing_behind() {
     let place = Place::new();
@@ -100,7 +83,7 @@ async fn a_damaged_or_foreign_file_is_named_and_leaves_nothing_behind() {
         assert!(!fs::exists(&dir));
     }
     fs::write(&file, &whole).unwrap();
-    let foreign = restore(&file, &dir, 1, Counter::default()).unwrap_err();
+    let foreign = restore(&file, &dir, 1, <Sum>::default()).unwrap_err();
     assert!(matches!(foreign, BackupError::Damaged { .. }), "{foreign}");
     let missing = restore(file.with_extension("missing"), &dir, 1, Words::default()).unwrap_err();
     assert!(missing.to_string().contains("missing"), "{missing}");

@@ -89,6 +89,17 @@ fn an_upgrade_with_a_moved_variant_fails() {
 }
 
 #[tokio::test(crate = "world")]
+async fn a_program_that_would_not_start_fails_its_replay() {
+    let place = Place::new();
+    let node = first(place.builder(1).bootstrap()).await;
+    node.propose(First::Sub(1)).await.unwrap();
+    node.snapshot().await.unwrap();
+    node.propose(First::Add(1)).await.unwrap();
+    node.shutdown().await;
+    assert_refused(quorate_node::replay(place.dir(1), Count::<Moved>::new()), "moved");
+}
+
+#[tokio::test(crate = "world")]
 async fn a_refusal_changes_nothing_and_its_code_accepts_one_type() {
     let place = Place::new();
     let _one = first(place.builder(1).bootstrap()).await;

@@ -2,10 +2,9 @@
 
 mod ways_out;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use quorate_host::fs;
 use quorate_node::fleet::{Fleet, GroupError, Placement};
@@ -16,86 +15,13 @@ use quorate_node::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::common::account::{Account, Order};
 use crate::common::fleet::{eventually, fails};
+use crate::common::sums::{HookedSum, Step};
 use crate::common::timers::FiledTimers;
 use crate::common::{Place, book, world};
 
 const MINUTE: Duration = Duration::from_secs(60);
-
-/// A balance. `FEE` changes what a payment does.
-#[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
-struct Account<const FEE: u64 = 0, const VERSION: u32 = 0> {
-    balance: u64,
-    tags: HashSet<u64>,
-    payments: HashMap<u64, u64>,
-    queue: Vec<u64>,
-    memory: Flippable,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Flippable(AtomicU64);
-
-impl Flippable {
-    fn flip(&self) {
-        self.0.fetch_xor(4, Ordering::Relaxed);
-    }
-
-    fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-impl Clone for Flippable {
-    fn clone(&self) -> Self {
-        Self(self.get().into())
-    }
-}
-
-impl PartialEq for Flippable {
-    fn eq(&self, other: &Self) -> bool {
-        self.get() == other.get()
-    }
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-enum Order {
-    Pay(u64),
-    PayQuietly(u64),
-    Tag,
-    QueueTags,
-    ReadClock,
-}
-
-impl<const FEE: u64, const VERSION: u32> StateMachine for Account<FEE, VERSION> {
-    type Command = Order;
-    type Response = u64;
-    const COMMAND_VERSION: u32 = VERSION;
-
-    fn command_version(_: &Order) -> u32 {
-        0
-    }
-
-    fn apply(&mut self, index: u64, order: Order) -> u64 {
-        match order {
-            Order::Pay(amount) => {
-                self.payments.insert(index % 20, amount);
-                self.balance += amount - FEE;
-                return self.balance;
-            }
-            Order::PayQuietly(amount) => self.balance += amount - FEE,
-            Order::Tag => self.tags.extend(0..30),
-            Order::QueueTags => self.queue.extend(&self.tags),
-            Order::ReadClock => {
-                static LAST: AtomicU64 = AtomicU64::new(0);
-                // A coarse clock must not make two members agree.
-                self.balance = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() << 16
-                    | LAST.fetch_add(1, Ordering::Relaxed);
-                return self.balance;
-            }
-        }
-        0
-    }
-}
 
 fn cluster_after(size: u64, orders: impl IntoIterator<Item = Order>) -> (TestCluster<Account>, u64) {
     let mut cluster = TestCluster::start(1, size, <Account>::default);
@@ -364,30 +290,12 @@ async fn groups_are_compared_while_they_rest_and_refilled_one_by_one() {
     assert!(found.iter().all(|it| it.kind == DivergenceKind::Response), "{found:?}");
 }
 
-/// `luck` stands for a random number, or for the order of a small hash map.
-#[derive(Debug, Default, Clone, Serialize, Deserialize)]
-struct Lottery {
-    drawn: Vec<u64>,
-    #[serde(skip)]
-    luck: Flippable,
-}
-
-impl StateMachine for Lottery {
-    type Command = u8;
-    type Response = u64;
-
-    fn apply(&mut self, _: u64, _: u8) -> u64 {
-        self.drawn.push(self.luck.get());
-        self.luck.get()
-    }
-}
-
 #[test]
 fn there_is_a_way_out_after_each_member_was_outvoted_once() {
-    let mut cluster = TestCluster::start(1, 3, Lottery::default);
+    let mut cluster = TestCluster::start(1, 3, <Account>::default);
     for id in 1..=3 {
         cluster.read_stale(id, |it| it.luck.flip());
-        cluster.propose(0).unwrap();
+        cluster.propose(Order::Draw).unwrap();
         cluster.pass(Duration::from_secs(5));
         verify(&mut cluster, id);
         if id < 3 {
@@ -432,50 +340,30 @@ fn a_snapshot_and_a_restart_do_not_end_the_alarm_of_a_replay() {
 }
 
 /// Reads snapshots up to its own format.
-struct Formatted<const F: u8>(u8);
-
-impl<const F: u8> StateMachine for Formatted<F> {
-    type Command = u8;
-    type Response = ();
-
-    fn apply(&mut self, _: u64, value: u8) {
-        self.0 = value;
-    }
-}
-
-impl<const F: u8> quorate_node::Snapshot for Formatted<F> {
-    type Frozen = u8;
-
-    fn freeze(&self) -> u8 {
-        self.0
-    }
-
-    fn write_snapshot(value: u8, out: &mut dyn std::io::Write) -> std::io::Result<()> {
-        out.write_all(&[F, value])
-    }
-
-    fn read_snapshot(&self, input: &mut dyn std::io::Read) -> std::io::Result<Self> {
-        let mut bytes = [0; 2];
-        input.read_exact(&mut bytes)?;
-        if bytes[0] > F { Err(std::io::ErrorKind::InvalidData.into()) } else { Ok(Self(bytes[1])) }
-    }
+fn formatted(format: u64) -> HookedSum {
+    HookedSum::new(move |step, number| match step {
+        Step::Apply => Ok(number),
+        Step::WriteSnapshot => Ok(number * 10 + format),
+        Step::ReadSnapshot if number % 10 > format => Err(std::io::ErrorKind::InvalidData.into()),
+        Step::ReadSnapshot => Ok(number / 10),
+    })
 }
 
 #[test]
 fn a_member_starts_after_a_refill_that_it_could_not_read() {
-    let mut cluster = TestCluster::start(1, 3, || Formatted::<0>(0));
+    let mut cluster = TestCluster::start(1, 3, || formatted(0));
     cluster.propose(9).unwrap();
-    let mut cluster = cluster.deploy(|| Formatted::<1>(0));
+    let mut cluster = cluster.deploy(|| formatted(1));
     for id in [1, 2] {
         cluster.kill(id);
         cluster.restart(id);
         cluster.run(id, async |node| node.ready(MINUTE).await.unwrap());
     }
     assert_contains(cluster.run(1, async |node| node.refill(3, None).await).unwrap_err(), "cannot be used");
-    let mut cluster = cluster.deploy(|| Formatted::<0>(0));
+    let mut cluster = cluster.deploy(|| formatted(0));
     cluster.shutdown(3);
     cluster.try_restart(3).unwrap();
-    assert_eq!(cluster.run(3, async |node| node.read(|it| it.0).await), Ok(9));
+    assert_eq!(cluster.run(3, async |node| node.read(|it| it.sum).await), Ok(9));
 }
 
 #[derive(Default, Clone, Serialize, Deserialize)]
@@ -650,34 +538,13 @@ async fn a_mismatch_is_stored_after_a_passing_error() {
 
 #[test]
 fn a_misread_snapshot_is_found_also_if_no_entry_follows_it() {
-    /// Its total, and whether its program drops that from a snapshot.
-    struct Total(u8, bool);
-    impl StateMachine for Total {
-        type Command = u8;
-        type Response = ();
-        fn apply(&mut self, _: u64, add: u8) {
-            self.0 += add;
-        }
-    }
-    impl quorate_node::Snapshot for Total {
-        type Frozen = u8;
-        fn freeze(&self) -> u8 {
-            self.0
-        }
-        fn write_snapshot(total: u8, out: &mut dyn std::io::Write) -> std::io::Result<()> {
-            out.write_all(&[total])
-        }
-        fn read_snapshot(&self, input: &mut dyn std::io::Read) -> std::io::Result<Self> {
-            let mut total = [0];
-            input.read_exact(&mut total).map(|()| Self(if self.1 { 0 } else { total[0] }, self.1))
-        }
-    }
-    let mut cluster = TestCluster::start(1, 1, || Total(0, false));
+    let mut cluster = TestCluster::start(1, 1, HookedSum::plain);
     cluster.propose(7).unwrap();
     cluster.run(1, async |node| drop(node.snapshot().await));
     for forgets in [true, false] {
         cluster.shutdown(1);
-        cluster = cluster.deploy(move || Total(0, forgets));
+        let hook = move |step, sum| Ok(if forgets && step == Step::ReadSnapshot { 0 } else { sum });
+        cluster = cluster.deploy(move || HookedSum::new(hook));
         cluster.restart(1);
         let alarms = cluster.run(1, async |node| node.status().alarms);
         assert_eq!(alarms.iter().any(|alarm| alarm.kind == AlarmKind::Diverged), forgets);

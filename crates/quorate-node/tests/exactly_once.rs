@@ -5,33 +5,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_node::sessions::Client;
-use quorate_node::{Node, NotAccepted, ProposeError, StateMachine};
-use serde::{Deserialize, Serialize};
+use quorate_node::{Node, NotAccepted, ProposeError};
 use tokio::task::JoinSet;
 
+use crate::common::sums::Sum;
 use crate::common::{DEADLINE, Place, leader_of, repeat, until, within, world};
 
-/// Adds each command to a sum, so that every repetition shows.
-#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Counter(u64);
-
-impl StateMachine for Counter {
-    type Command = u64;
-    type Response = u64;
-
-    fn apply(&mut self, _index: u64, add: u64) -> u64 {
-        self.0 += add;
-        self.0
-    }
-}
-
-async fn start(place: &Place, id: u64) -> Node<Counter> {
+async fn start(place: &Place, id: u64) -> Node<Sum> {
     let builder = place.builder(id).request_timeout(DEADLINE).snapshot_every(500).snapshot_keep(10);
     let builder = if id == 1 { builder.bootstrap() } else { builder.join(place.addr(1)) };
-    within(builder.start(Counter::default())).await.unwrap()
+    within(builder.start(Sum::default())).await.unwrap()
 }
 
-async fn cluster(place: &Place) -> Vec<Node<Counter>> {
+async fn cluster(place: &Place) -> Vec<Node<Sum>> {
     let mut nodes = Vec::new();
     for id in 1..=3 {
         nodes.push(start(place, id).await);
@@ -40,7 +26,7 @@ async fn cluster(place: &Place) -> Vec<Node<Counter>> {
     nodes
 }
 
-async fn total(node: &Node<Counter>) -> u64 {
+async fn total(node: &Node<Sum>) -> u64 {
     within(node.read_within(|counter| counter.0, DEADLINE)).await.unwrap()
 }
 
@@ -117,29 +103,16 @@ async fn a_command_for_one_leader_is_never_applied_for_its_successor() {
     assert_eq!(total(next).await, 1);
 }
 
-/// Returns the index of each command.
-#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Indexes;
-
-impl StateMachine for Indexes {
-    type Command = Vec<u8>;
-    type Response = u64;
-
-    fn apply(&mut self, index: u64, _command: Vec<u8>) -> u64 {
-        index
-    }
-}
-
 /// A client that waits too long for a large value sends it to another node. Over a slow link, each copy in the log would
 /// delay all others.
 #[tokio::test(crate = "world")]
 async fn a_command_that_is_sent_again_is_written_once() {
     let place = Place::new();
     let builder = place.builder(1).request_timeout(DEADLINE).bootstrap();
-    let node = within(builder.start(Indexes)).await.unwrap();
+    let node = place.start(builder).await;
     let (client, before) = (Client::new(7), node.status().last_log);
     let request = client.begin(before.unwrap());
-    let (id, large) = (Some(request.id()), vec![0; 100_000]);
+    let (id, large) = (Some(request.id()), "x".repeat(100_000));
     world::machine().set_sync_time(place.dir(1), Duration::MAX);
     let first = tokio::spawn({
         let (node, large) = (node.clone(), large.clone());
@@ -153,7 +126,7 @@ async fn a_command_that_is_sent_again_is_written_once() {
     world::pause().await;
     assert!(!first.is_finished() && !again.is_finished());
     world::machine().set_sync_time(place.dir(1), Duration::ZERO);
-    let index = within(first).await.unwrap();
-    assert_eq!(within(again).await.unwrap(), index);
-    assert_eq!(within(node.propose(Vec::new())).await, Ok(index + 1));
+    assert_eq!((within(first).await.unwrap(), within(again).await.unwrap()), (1, 1));
+    assert_eq!(within(node.propose(String::new())).await, Ok(2));
+    assert_eq!(node.applied(), before.map(|index| index + 2), "one entry for each command");
 }

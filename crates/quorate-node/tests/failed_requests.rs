@@ -1,16 +1,16 @@
 //! Requests that cannot succeed: to a node before it belongs to a cluster and after it has stopped, a transfer to a node that cannot lead,
 //! and snapshots that cannot be written.
 
-use std::io::{self, Read, Write};
-use std::sync::Arc;
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_node::{
     AlarmKind, BootstrapError, JoinError, Member, MembershipError, Node, NotAccepted, ProposeError,
-    ReadError, Role, Snapshot, StateMachine, StopReason, Uid,
+    ReadError, Role, StopReason, Uid,
 };
 
+use crate::common::sums::{HookedSum, Step};
 use crate::common::{Place, repeat, until, within, world};
 
 fn member(place: &Place, id: u64) -> Member {
@@ -81,56 +81,23 @@ fn roles_and_members_are_printed_for_people() {
     assert_eq!(member.to_string(), "00000000000000000000000000000007@a:1");
 }
 
-/// A number. While its flag is set, snapshots fail.
-#[derive(Debug, Clone, Default)]
-struct Stubborn {
-    sum: u64,
-    refuses: Arc<AtomicBool>,
-}
-
-impl StateMachine for Stubborn {
-    type Command = u64;
-    type Response = u64;
-
-    fn apply(&mut self, _index: u64, more: u64) -> u64 {
-        self.sum += more;
-        self.sum
-    }
-}
-
-impl Snapshot for Stubborn {
-    type Frozen = Self;
-
-    fn freeze(&self) -> Self {
-        self.clone()
-    }
-
-    fn write_snapshot(frozen: Self, out: &mut dyn Write) -> io::Result<()> {
-        if frozen.refuses.load(Ordering::SeqCst) {
-            return Err(io::Error::other("the state cannot be written"));
-        }
-        out.write_all(&frozen.sum.to_le_bytes())
-    }
-
-    fn read_snapshot(&self, input: &mut dyn Read) -> io::Result<Self> {
-        let mut bytes = [0; 8];
-        input.read_exact(&mut bytes)?;
-        Ok(Self { sum: u64::from_le_bytes(bytes), refuses: self.refuses.clone() })
-    }
-}
-
 #[tokio::test(crate = "world")]
 async fn a_snapshot_that_cannot_be_written_leaves_the_one_before_and_the_node_running() {
+    static REFUSES: AtomicBool = AtomicBool::new(false);
     let place = Place::new();
-    let machine = Stubborn::default();
-    let start = |machine: Stubborn| {
+    let machine =
+        HookedSum::new(|step, number| match step == Step::WriteSnapshot && REFUSES.load(Ordering::SeqCst) {
+            true => Err(io::Error::other("the state cannot be written")),
+            false => Ok(number),
+        });
+    let start = |machine: HookedSum| {
         let builder = Node::builder(1, place.dir(1), place.addr(1));
         within(builder.request_timeout(Duration::from_secs(3)).bootstrap().start(machine))
     };
-    let node = start(machine.clone()).await.unwrap();
+    let node = start(machine).await.unwrap();
     within(node.propose(5)).await.unwrap();
     let covered = within(node.snapshot()).await.unwrap();
-    machine.refuses.store(true, Ordering::SeqCst);
+    REFUSES.store(true, Ordering::SeqCst);
     assert_eq!(within(node.propose(2)).await, Ok(7));
     let error = within(node.snapshot()).await.unwrap_err();
     assert!(
@@ -141,11 +108,11 @@ async fn a_snapshot_that_cannot_be_written_leaves_the_one_before_and_the_node_ru
     assert_eq!(alarms[0].kind, AlarmKind::SnapshotFailed);
     assert!(alarms[0].text.contains("the state cannot be written"), "{alarms:?}");
     assert_eq!(within(node.propose(1)).await, Ok(8), "it goes on");
-    machine.refuses.store(false, Ordering::SeqCst);
+    REFUSES.store(false, Ordering::SeqCst);
     assert!(within(node.snapshot()).await.unwrap() > covered);
     assert_eq!(node.status().alarms, []);
     within(node.shutdown()).await;
-    let again = start(Stubborn::default()).await.unwrap();
+    let again = start(HookedSum::plain()).await.unwrap();
     assert_eq!(within(again.read(|machine| machine.sum)).await, Ok(8));
 }
 

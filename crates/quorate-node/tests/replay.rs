@@ -5,64 +5,54 @@ use std::sync::Arc;
 
 use quorate_host::fs;
 use quorate_node::fleet::{self, Fleet, Placement};
-use quorate_node::{DivergenceKind, ReplayVerdict, StateMachine, inspect, replay, replay_on_disk};
-use serde::{Deserialize, Serialize};
+use quorate_node::{DivergenceKind, ReplayVerdict, inspect, replay, replay_on_disk};
 
+use crate::common::account::{Account, Order};
 use crate::common::book::{self, Book};
 use crate::common::{Place, numbered, world};
-
-/// Responds whether the balance has reached 20.
-#[derive(Default, Clone, Serialize, Deserialize)]
-struct Account<const FEE: u64, const VERSION: u32 = 0>(u64);
-
-impl<const FEE: u64, const VERSION: u32> StateMachine for Account<FEE, VERSION> {
-    type Command = u64;
-    type Response = bool;
-    const COMMAND_VERSION: u32 = VERSION;
-
-    fn apply(&mut self, _: u64, amount: u64) -> bool {
-        self.0 += amount - FEE;
-        self.0 >= 20
-    }
-}
 
 #[tokio::test(crate = "world")]
 async fn only_what_was_compared_is_the_same() {
     let place = Place::new();
-    let (dir, node) = (place.dir(1), place.builder(1).bootstrap().start(Account::<0>(0)).await.unwrap());
-    node.propose(10).await.unwrap();
+    let (dir, node) =
+        (place.dir(1), place.builder(1).bootstrap().start(Account::<0>::default()).await.unwrap());
+    node.propose(Order::Pay(10)).await.unwrap();
     node.snapshot().await.unwrap();
-    node.propose(12).await.unwrap();
-    let at = node.applied().unwrap();
+    node.propose(Order::PayQuietly(12)).await.unwrap();
     node.shutdown().await;
     let before = inspect(&dir).unwrap();
 
-    assert_eq!(
-        replay(&dir, Account::<5>(0)).unwrap().verdict,
-        ReplayVerdict::Differs { kind: DivergenceKind::Response, at }
-    );
     assert!(matches!(
-        replay(&dir, Account::<1>(0)).unwrap().verdict,
+        replay(&dir, Account::<1>::default()).unwrap().verdict,
         ReplayVerdict::Differs { kind: DivergenceKind::State, .. }
     ));
-    let same = replay(&dir, Account::<0>(0)).unwrap();
+    let same = replay(&dir, Account::<0>::default()).unwrap();
     assert_eq!((same.verdict, same.commands, same.responses_compared), (ReplayVerdict::Same, 1, 1));
-    let newer = replay(&dir, Account::<1, 1>(0)).unwrap();
+    let newer = replay(&dir, Account::<1, 1>::default()).unwrap();
     assert!(matches!(newer.verdict, ReplayVerdict::Differs { .. }) && newer.digest != same.digest, "{newer}");
-    assert_eq!(replay(&dir, Account::<0, 1>(0)).unwrap().verdict, ReplayVerdict::Same);
+    assert_eq!(replay(&dir, Account::<0, 1>::default()).unwrap().verdict, ReplayVerdict::Same);
     fs::remove_file(dir.join("checksums")).unwrap();
-    let alone = replay(&dir, Account::<0>(0)).unwrap();
+    let alone = replay(&dir, Account::<0>::default()).unwrap();
     assert!(
         alone.to_string().starts_with("nothing to compare with") && alone.digest == same.digest,
         "{alone}"
     );
     assert_eq!(inspect(&dir).unwrap(), before);
 
-    let node = place.builder(1).start(Account::<0>(0)).await.unwrap();
-    node.propose(10).await.unwrap();
+    let node = place.builder(1).start(Account::<0>::default()).await.unwrap();
+    node.propose(Order::Pay(10)).await.unwrap();
+    let at = node.applied().unwrap();
+    node.shutdown().await;
+    assert_eq!(
+        replay(&dir, Account::<1>::default()).unwrap().verdict,
+        ReplayVerdict::Differs { kind: DivergenceKind::Response, at }
+    );
+
+    let node = place.builder(1).start(Account::<0>::default()).await.unwrap();
+    node.propose(Order::Pay(10)).await.unwrap();
     node.snapshot().await.unwrap();
     node.shutdown().await;
-    assert_eq!(replay(&dir, Account::<5>(0)).unwrap().verdict, ReplayVerdict::NoCommands);
+    assert_eq!(replay(&dir, Account::<1>::default()).unwrap().verdict, ReplayVerdict::NoCommands);
 }
 
 #[tokio::test(crate = "world")]
@@ -96,99 +86,69 @@ async fn a_state_on_disk_is_built_again_from_its_log_or_a_backup() {
 #[tokio::test(crate = "world")]
 async fn each_group_has_its_own_result() {
     let place = Place::new();
-    let node = Fleet::start(place.builder(1).bootstrap(), |_| Account::<0>(0)).await.unwrap();
-    node.create(7, Placement::voters([1])).await.unwrap().propose(20).await.unwrap();
+    let node = Fleet::start(place.builder(1).bootstrap(), |_| Account::<0>::default()).await.unwrap();
+    node.create(7, Placement::voters([1])).await.unwrap().propose(Order::Pay(20)).await.unwrap();
     node.create(8, Placement::voters([1])).await.unwrap();
     node.shutdown().await;
-    let same = fleet::replay(place.dir(1), |_| Account::<0>(0)).unwrap();
+    let same = fleet::replay(place.dir(1), |_| Account::<0>::default()).unwrap();
     let verdicts: Vec<_> = same.into_iter().map(|replay| (replay.group, replay.verdict)).collect();
     assert_eq!(
         verdicts,
         [(None, ReplayVerdict::Same), (Some(7), ReplayVerdict::Same), (Some(8), ReplayVerdict::NoCommands)]
     );
-    let changed = fleet::replay(place.dir(1), |_| Account::<1>(0)).unwrap();
+    let changed = fleet::replay(place.dir(1), |_| Account::<1>::default()).unwrap();
     assert!(changed[1].to_string().starts_with("group 7: the response to log entry"), "{changed:?}");
-    let node = Fleet::start(place.builder(1), |_| Account::<0>(0)).await.unwrap();
-    assert_eq!(node.group(7).read(|account| account.0).await, Ok(20));
-}
-
-#[tokio::test(crate = "world")]
-async fn a_program_that_would_not_start_fails_its_replay() {
-    macro_rules! program {
-        ($name:ident: $($variant:ident),*) => {
-            mod $name {
-                #[derive(serde::Serialize, serde::Deserialize)]
-                pub(super) enum Command { $($variant),* }
-                #[derive(Clone, serde::Serialize, serde::Deserialize)]
-                pub(super) struct Count(pub(super) u64);
-                impl quorate_node::StateMachine for Count {
-                    type Command = Command;
-                    type Response = ();
-                    fn apply(&mut self, _: u64, command: Command) {
-                        self.0 += u64::from(matches!(command, Command::Add));
-                    }
-                }
-            }
-        };
-    }
-    program!(old: Add, Sub);
-    program!(new: Add, Mul, Sub);
-    let place = Place::new();
-    let node = place.builder(1).bootstrap().start(old::Count(0)).await.unwrap();
-    node.propose(old::Command::Sub).await.unwrap();
-    node.snapshot().await.unwrap();
-    node.propose(old::Command::Add).await.unwrap();
-    node.shutdown().await;
-    assert!(replay(place.dir(1), new::Count(0)).unwrap_err().to_string().contains("moved"));
+    let node = Fleet::start(place.builder(1), |_| Account::<0>::default()).await.unwrap();
+    assert_eq!(node.group(7).read(|account| account.balance).await, Ok(20));
 }
 
 #[tokio::test(crate = "world")]
 async fn the_mismatch_of_another_program_is_not_blamed_on_this_one() {
     let place = Place::new();
-    let node = place.builder(1).bootstrap().start(Account::<0>(0)).await.unwrap();
-    node.propose(20).await.unwrap();
+    let node = place.builder(1).bootstrap().start(Account::<0>::default()).await.unwrap();
+    node.propose(Order::Pay(20)).await.unwrap();
     node.shutdown().await;
-    let node = place.builder(1).start(Account::<1>(0)).await.unwrap();
-    node.propose(5).await.unwrap();
+    let node = place.builder(1).start(Account::<1>::default()).await.unwrap();
+    node.propose(Order::Pay(5)).await.unwrap();
     node.snapshot().await.unwrap();
-    node.propose(5).await.unwrap();
+    node.propose(Order::Pay(5)).await.unwrap();
     node.shutdown().await;
-    let found = replay(place.dir(1), Account::<0>(0)).unwrap();
+    let found = replay(place.dir(1), Account::<0>::default()).unwrap();
     assert!(matches!(found.verdict, ReplayVerdict::NotCompared { .. }), "{found}");
 }
 
 #[tokio::test(crate = "world")]
 async fn a_node_that_stopped_under_load_is_compared_up_to_its_checkpoint() {
     let place = Place::new();
-    let node = place.builder(1).bootstrap().start(Account::<0>(0)).await.unwrap();
-    node.propose(1).await.unwrap();
-    tokio::join!(node.shutdown(), async { while node.propose(1).await.is_ok() {} });
-    let same = replay(place.dir(1), Account::<0>(0)).unwrap();
+    let node = place.builder(1).bootstrap().start(Account::<0>::default()).await.unwrap();
+    node.propose(Order::Pay(1)).await.unwrap();
+    tokio::join!(node.shutdown(), async { while node.propose(Order::Pay(1)).await.is_ok() {} });
+    let same = replay(place.dir(1), Account::<0>::default()).unwrap();
     assert!(same.verdict == ReplayVerdict::Same && same.index < node.applied(), "{same}");
 
-    let node = place.builder(1).start(Account::<0>(0)).await.unwrap();
+    let node = place.builder(1).start(Account::<0>::default()).await.unwrap();
     quorate_node::testing::World::pass(std::time::Duration::from_secs(11)).await;
     for _ in 0..5 {
-        node.propose(1).await.unwrap();
+        node.propose(Order::Pay(1)).await.unwrap();
     }
     node.abort().await;
-    let killed = replay(place.dir(1), Account::<0>(0)).unwrap();
+    let killed = replay(place.dir(1), Account::<0>::default()).unwrap();
     assert!(matches!(killed.verdict, ReplayVerdict::NotCompared { .. }), "{killed}");
 }
 
 #[tokio::test(crate = "world")]
 async fn the_entries_after_the_checkpoint_of_an_earlier_stop_are_counted() {
     let place = Place::new();
-    let node = place.builder(1).bootstrap().start(Account::<0>(0)).await.unwrap();
-    node.propose(1).await.unwrap();
+    let node = place.builder(1).bootstrap().start(Account::<0>::default()).await.unwrap();
+    node.propose(Order::Pay(1)).await.unwrap();
     node.shutdown().await;
-    assert_eq!(replay(place.dir(1), Account::<0>(0)).unwrap().entries_left, 0);
+    assert_eq!(replay(place.dir(1), Account::<0>::default()).unwrap().entries_left, 0);
 
-    let node = place.builder(1).start(Account::<0>(0)).await.unwrap();
+    let node = place.builder(1).start(Account::<0>::default()).await.unwrap();
     for _ in 0..5 {
-        node.propose(1).await.unwrap();
+        node.propose(Order::Pay(1)).await.unwrap();
     }
     node.abort().await;
-    let killed = replay(place.dir(1), Account::<0>(0)).unwrap();
+    let killed = replay(place.dir(1), Account::<0>::default()).unwrap();
     assert!(killed.entries_left >= 4 && killed.to_string().contains("not tried"), "{killed}");
 }

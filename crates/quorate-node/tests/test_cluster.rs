@@ -15,6 +15,8 @@ use quorate_node::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::common::sums::Sum;
+
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Accounts, with mistakes that commands switch on.
@@ -292,25 +294,6 @@ fn a_search_passes_a_correct_application() -> Result<(), TestFailure> {
         acknowledged > 0 && (acknowledged..=outcomes.len()).contains(&(bank.total() as usize))
     });
     search.seeds(0..setting("SEEDS", 2)).run()
-}
-
-/// A sum. From version 1 on, it reads amounts above 100.
-#[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
-struct Sum<const VERSION: u32>(u64);
-
-impl<const VERSION: u32> StateMachine for Sum<VERSION> {
-    type Command = u64;
-    type Response = u64;
-    const COMMAND_VERSION: u32 = VERSION;
-
-    fn command_version(add: &u64) -> u32 {
-        u32::from(*add > 100)
-    }
-
-    fn apply(&mut self, _index: u64, add: u64) -> u64 {
-        self.0 += add;
-        self.0
-    }
 }
 
 #[test]

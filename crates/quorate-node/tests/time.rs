@@ -7,7 +7,7 @@ use quorate_host::Host;
 use quorate_node::testing::{Program, TestCluster};
 use quorate_node::{AlarmKind, Disk, NodeId, ProposeError, ReplicatedMetadata, StateMachine, Time};
 
-use crate::common::timers::{FiledTimers, Timers, WithTimers};
+use crate::common::timers::{FiledTimers, Renewals, Timers, WithTimers};
 use crate::common::{Place, world};
 
 const YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
@@ -312,28 +312,9 @@ async fn a_state_on_disk_takes_its_snapshot_later_if_there_are_no_file_descripto
     node.shutdown().await;
 }
 
-/// A command with a time, which may be large.
-#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-struct Renewals(Time);
-
-impl StateMachine for Renewals {
-    type Command = String;
-    type Response = ();
-
-    fn apply(&mut self, _index: u64, _text: String) {}
-
-    fn clock(&mut self) -> Option<&mut Time> {
-        Some(&mut self.0)
-    }
-
-    fn needs_time(text: &String) -> bool {
-        text.is_empty()
-    }
-}
-
 #[test]
 fn a_small_command_with_a_time_passes_large_ones_that_wait() {
-    let mut cluster = TestCluster::start(1, 3, Program::new(Renewals::default));
+    let mut cluster = TestCluster::start(1, 3, Program::new(|| Renewals(Some(Time::default()))));
     cluster.propose(String::new()).unwrap();
     for through in [1, 2] {
         let done = cluster.run(through, async |node| {

@@ -1,5 +1,6 @@
 //! Fleets whose groups keep a list of lines.
 
+use std::cell::Cell;
 use std::fmt::Debug;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,6 +19,11 @@ pub static GATE: Mutex<()> = Mutex::new(());
 /// Number of times that `apply` has begun the command `block`.
 pub static BLOCKED: AtomicUsize = AtomicUsize::new(0);
 
+thread_local! {
+    /// While this is set, the simulated nodes of a test run a program that cannot apply the command `new kind`.
+    pub static IS_OUTDATED: Cell<bool> = const { Cell::new(false) };
+}
+
 /// Responds with the number of its lines, so a command that is applied twice shows.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lines(pub Vec<String>);
@@ -29,6 +35,7 @@ impl StateMachine for Lines {
     fn apply(&mut self, _index: u64, line: String) -> usize {
         match &*line {
             "panic" => panic!("asked to panic"),
+            "new kind" if IS_OUTDATED.get() => panic!("an unknown command"),
             "clear" => self.0.clear(),
             "block" => {
                 BLOCKED.fetch_add(1, Ordering::Relaxed);

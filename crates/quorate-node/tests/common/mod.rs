@@ -2,13 +2,17 @@
 //!
 //! A test whose subject is the real machine gets a temporary directory and the loopback interface. There, an election or an alarm can
 //! come at any moment: assert only what calls return, and what holds with any leader.
+//!
+//! Each state type compiles the node's generic code again. Use one of this module, unless the type is the subject of the test.
 #![allow(dead_code, missing_docs, unreachable_pub, unused_imports, unused_macros)]
 
+pub mod account;
 pub mod book;
 pub mod damage;
 pub mod fleet;
 pub mod machines;
 pub mod recovery;
+pub mod sums;
 pub mod timers;
 pub mod world;
 

@@ -181,3 +181,22 @@ impl WithTimers for Disk<FiledTimers> {
         &self.events
     }
 }
+
+/// A state that may have a clock. Its commands may be large, and only the empty one needs the time.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Renewals(pub Option<Time>);
+
+impl StateMachine for Renewals {
+    type Command = String;
+    type Response = ();
+
+    fn apply(&mut self, _index: u64, _text: String) {}
+
+    fn clock(&mut self) -> Option<&mut Time> {
+        self.0.as_mut()
+    }
+
+    fn needs_time(text: &String) -> bool {
+        text.is_empty()
+    }
+}

@@ -6,6 +6,7 @@ use quorate_node::{StartError, Time};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::*;
+use crate::common::timers::Renewals;
 
 /// On real threads, because a simulated machine runs blocking work in place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -201,27 +202,13 @@ async fn commands_and_responses_must_be_readable_by_all_members() {
     assert_eq!(upgraded.group(1).read(|halves| halves.0).await.unwrap(), 52);
 }
 
-#[derive(Default, Clone, Serialize, Deserialize)]
-struct Timed(Option<Time>);
-
-impl StateMachine for Timed {
-    type Command = ();
-    type Response = ();
-
-    fn apply(&mut self, _index: u64, (): ()) {}
-
-    fn clock(&mut self) -> Option<&mut Time> {
-        self.0.as_mut()
-    }
-}
-
 #[tokio::test(crate = "world")]
 async fn what_a_fleet_cannot_run_is_refused() {
     let place = Place::new();
     let builder = || place.builder(1).bootstrap();
 
     fails!(Fleet::start(builder().log_only(), |_| Lines::default()), StartError::Config(_));
-    let fleet = Fleet::start(builder(), |group| Timed((group > 0).then(Time::default))).await.unwrap();
+    let fleet = Fleet::start(builder(), |group| Renewals((group > 0).then(Time::default))).await.unwrap();
     let group = fleet.create(1, Placement::voters([1])).await.unwrap();
     fails!(group.read_stale(|_| ()), GroupError::Failed { cause, .. } if cause.contains("give all states a clock"));
 }

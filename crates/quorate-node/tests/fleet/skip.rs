@@ -1,6 +1,7 @@
 //! An operator skips a command that stops the replicas of a group.
 
 use super::*;
+use crate::common::sums::{HookedSum, Step};
 
 /// Creates a group that node 1 leads, stops it, and returns the entry that its failure names.
 async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> u64 {
@@ -58,25 +59,13 @@ async fn a_skip_is_refused_with_a_wrong_index_or_a_silent_replica() {
     fails!(one.skip_entry(7, entry), GroupError::Invalid { cause } if cause.contains("node 2 does not respond"));
 }
 
-/// Panics at each command, if it is told to.
-#[derive(Clone, serde::Serialize, serde::Deserialize)]
-struct Fragile(bool);
-
-impl quorate_node::StateMachine for Fragile {
-    type Command = ();
-    type Response = ();
-
-    fn apply(&mut self, _: u64, (): ()) {
-        assert!(!self.0);
-    }
-}
-
 #[tokio::test(crate = "world")]
 async fn an_entry_that_a_replica_has_applied_is_not_skipped() {
     let place = Place::new();
-    let one = Fleet::start(place.builder(1).bootstrap(), |_| Fragile(false)).await.unwrap();
-    let two = Fleet::start(place.builder(2).join(place.addr(1)), |_| Fragile(true)).await.unwrap();
-    one.create(7, Placement::voters([1]).with_learners([2])).await.unwrap().propose(()).await.unwrap();
+    let one = Fleet::start(place.builder(1).bootstrap(), |_| HookedSum::plain()).await.unwrap();
+    let fragile = |_| HookedSum::new(|step, sum| if step == Step::Apply { panic!("a bug") } else { Ok(sum) });
+    let two = Fleet::start(place.builder(2).join(place.addr(1)), fragile).await.unwrap();
+    one.create(7, Placement::voters([1]).with_learners([2])).await.unwrap().propose(1).await.unwrap();
     pass(3).await;
     let entry = named(&two, 7).await;
     fails!(two.skip_entry(7, entry), GroupError::Invalid { cause } if cause.contains("node 1 has applied"));

@@ -1,14 +1,12 @@
 //! Groups and links share the permits and the disk space for snapshots.
 
-use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use quorate_node::Snapshot;
-
 use super::snapshots::{DISK_BYTES, Generated, MIB, disk, large_file};
 use super::*;
+use crate::common::sums::{HookedSum, Step};
 
 fn limits(snapshots: usize) -> Limits {
     let mut limits = Limits::default();
@@ -307,42 +305,17 @@ impl Drop for OpenOnDrop {
     }
 }
 
-/// The command 3 blocks, and so does the snapshot of the value 1.
-#[derive(Clone)]
-struct Stepped(u8, Arc<Gates>);
-
-impl StateMachine for Stepped {
-    type Command = u8;
-    type Response = ();
-
-    fn apply(&mut self, _index: u64, value: u8) {
-        if value == 3 {
-            self.1.apply.enter();
+/// The command 3 blocks, and so does each snapshot of group 1 after its first command.
+fn gated(group: GroupId, gates: Arc<Gates>) -> HookedSum {
+    HookedSum::new(move |step, number| {
+        match (step, number) {
+            (Step::Apply, 3) => gates.apply.enter(),
+            (Step::WriteSnapshot, 1..) if group == 1 => gates.write.enter(),
+            (Step::WriteSnapshot, 1..) => _ = gates.other_snapshots.fetch_add(1, Ordering::SeqCst),
+            _ => {}
         }
-        self.0 = value;
-    }
-}
-
-impl Snapshot for Stepped {
-    type Frozen = Self;
-
-    fn freeze(&self) -> Self {
-        self.clone()
-    }
-
-    fn write_snapshot(state: Self, out: &mut dyn Write) -> io::Result<()> {
-        match state.0 {
-            0 => {}
-            1 => state.1.write.enter(),
-            _ => _ = state.1.other_snapshots.fetch_add(1, Ordering::SeqCst),
-        }
-        out.write_all(&[state.0])
-    }
-
-    fn read_snapshot(&self, input: &mut dyn Read) -> io::Result<Self> {
-        let mut value = [0];
-        input.read_exact(&mut value).map(|()| Self(value[0], self.1.clone()))
-    }
+        Ok(number)
+    })
 }
 
 /// Group 1 always has a snapshot due. Group 2 is always applying, in jobs that outlast its first grant. On real threads, because jobs block.
@@ -350,16 +323,17 @@ impl Snapshot for Stepped {
 async fn busy_groups_share_the_permit_to_write_a_snapshot() {
     let (place, gates) = (Place::new(), Arc::<Gates>::default());
     let builder = place.builder(1).bootstrap().snapshot_every(8).verify_every(None);
-    let state = Stepped(0, gates.clone());
-    let fleet = within(Fleet::start_with(builder, limits(1), move |_| state.clone())).await.unwrap();
+    let shared = gates.clone();
+    let fleet =
+        within(Fleet::start_with(builder, limits(1), move |id| gated(id, shared.clone()))).await.unwrap();
     let _open = OpenOnDrop(gates.clone());
-    let write = async |group: u8| {
+    let write = async |group: GroupId| {
         for _ in 0..8 {
-            fleet.group(GroupId::from(group)).propose(group).await.unwrap();
+            fleet.group(group).propose(group).await.unwrap();
         }
     };
-    for group in [1_u8, 2] {
-        fleet.create(GroupId::from(group), Placement::voters([1])).await.unwrap();
+    for group in [1, 2] {
+        fleet.create(group, Placement::voters([1])).await.unwrap();
         write(group).await;
         gates.write.reached(1).await;
     }

@@ -361,26 +361,14 @@ async fn a_backup_returns_to_the_disk_after_a_lack_of_descriptors() {
     assert_eq!(has_file.try_iter().last(), Some(true));
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-struct Text(String);
-
-impl StateMachine for Text {
-    type Command = usize;
-    type Response = ();
-
-    fn apply(&mut self, _index: u64, bytes: usize) {
-        self.0 = "x".repeat(bytes);
-    }
-}
-
 #[tokio::test(crate = "world")]
 async fn a_serde_snapshot_for_the_application_needs_no_disk() {
     let place = Place::new();
     world::machine().mount(place.dir(1).join("groups")).unwrap();
     let builder = place.builder(1).bootstrap().verify_every(None);
-    let fleet = within(Fleet::start(builder, |_| Text(String::new()))).await.unwrap();
+    let fleet = within(Fleet::start(builder, |_| Lines::default())).await.unwrap();
     let group = fleet.create(1, Placement::voters([1])).await.unwrap();
-    group.propose(2 << 20).await.unwrap();
+    write_all(&fleet, 1, vec!["x".repeat(1 << 20); 2]).await;
     pass(3).await;
     let changes = disk(&place, 1).changes();
     group.snapshot().await.unwrap();

@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
-
 use super::*;
 
 fn files(place: &Place, node: u64) -> Vec<PathBuf> {
@@ -275,32 +273,17 @@ async fn a_late_survivor_keeps_the_entries_behind_a_damaged_one() {
     assert_eq!(files(&place, 2).len(), 1, "no further attempt writes the same again");
 }
 
-/// A program with a bug, or an older one.
-#[derive(Debug, Default, Clone, Serialize, Deserialize)]
-struct Picky(Vec<String>);
-
-impl StateMachine for Picky {
-    type Command = String;
-    type Response = usize;
-
-    fn apply(&mut self, _index: u64, line: String) -> usize {
-        assert_ne!(line, "new kind");
-        self.0.push(line);
-        self.0.len()
-    }
-}
-
 #[tokio::test(crate = "world")]
 async fn a_late_survivor_keeps_a_replica_with_an_entry_that_its_program_cannot_apply() {
     let place = Place::new();
     let (one, recovered) = node_2_is_ahead(&place, &["new kind", "last copy"]).await;
     one.recover(place.path("survivors")).await.unwrap();
-    rejoin_offline(&place, 2, &recovered, 0).await.unwrap();
-    let builder = || place.builder(2).join_as_learner(place.addr(1));
-    let two = within(Fleet::start(builder(), |_| Picky::default())).await.unwrap();
+    IS_OUTDATED.set(true);
+    let two = rejoin(&place, &recovered, 0).await;
     pass(5).await;
     two.shutdown().await;
-    let _two = start(builder()).await;
+    IS_OUTDATED.set(false);
+    let _two = learner(&place, 2).await;
     pass(5).await;
     assert_saved(&place, 2, "last copy");
 }
