@@ -82,6 +82,8 @@ use std::marker::PhantomData;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+
 #[doc(hidden)]
 pub use self::backup::SavedGroup;
 #[doc(hidden)]
@@ -171,39 +173,12 @@ impl<S: StateMachine> Fleet<S> {
             (state.clone(), state)
         });
         let machine = CatalogMachine::<S>::default();
-        let (catalog, timeout) = (machine.catalog.clone(), builder.timeouts.request);
+        let catalog = machine.catalog.clone();
         let node =
             Builder { has_groups: true, ..builder.clone() }.start_for::<_, S>(machine).await?.untyped();
-        if builder.members.is_empty() && node.inner().is_rejoining() {
-            node.shutdown().await;
-            return Err(ConfigError::RejoinsWithoutAddress.into());
-        }
-        let (started, starting) = quorate::watch::channel(None);
-        let placements = CatalogPlacements { node: builder.id, catalog: catalog.clone(), starting };
-        node.inner().local.fleet().set_placements(Box::new(placements));
-        node.inner().backups.leave_to_fleet();
-        let dir = builder.data_dir.clone();
-        match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state, wake_version)).await {
-            Ok(client) => {
-                let fleet = Self { client: Arc::new(client), timeout, state: PhantomData };
-                fleet.untyped().serve_queries();
-                node.inner().verifier.set_groups(Box::new(fleet.downgrade()));
-                fleet.untyped().run_timers();
-                fleet.untyped().watch_health();
-                fleet.untyped().watch_start(started);
-                fleet.untyped().repair_replicas();
-                fleet.untyped().balance_groups();
-                fleet.untyped().save_superseded(dir);
-                if let Some(within) = node.inner().joining.deferred_promotion() {
-                    node.inner().vote_when_ready(within).await;
-                }
-                Ok(fleet)
-            }
-            Err(error) => {
-                node.abort().await;
-                Err(error)
-            }
-        }
+        let Fleet { client, timeout, .. } =
+            start_groups(builder, limits, node, catalog, new_state, wake_version).await?;
+        Ok(Self { client, timeout, state: PhantomData })
     }
 
     /// The node: its members, status and alarms. [`Node::remove`] and [`Node::replace`] move the replicas of a node first.
@@ -527,6 +502,51 @@ impl WeakFleet {
     fn upgrade(&self) -> Option<Fleet<()>> {
         Some(Fleet { client: self.client.upgrade()?, timeout: self.timeout, state: PhantomData })
     }
+}
+
+/// Starts the groups and their background work on a node whose main group runs. Stops the node if that fails.
+///
+/// The future is boxed, because the body of an `async fn` would be compiled in the crate of each application.
+fn start_groups(
+    builder: Builder,
+    limits: Limits,
+    node: Node<()>,
+    catalog: Arc<Catalog>,
+    new_state: NewState,
+    wake_version: Option<u32>,
+) -> BoxFuture<'static, Result<Fleet<()>, StartError>> {
+    Box::pin(async move {
+        if builder.members.is_empty() && node.inner().is_rejoining() {
+            node.shutdown().await;
+            return Err(ConfigError::RejoinsWithoutAddress.into());
+        }
+        let (started, starting) = quorate::watch::channel(None);
+        let placements = CatalogPlacements { node: builder.id, catalog: catalog.clone(), starting };
+        node.inner().local.fleet().set_placements(Box::new(placements));
+        node.inner().backups.leave_to_fleet();
+        let (dir, timeout) = (builder.data_dir.clone(), builder.timeouts.request);
+        match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state, wake_version)).await {
+            Ok(client) => {
+                let fleet = Fleet::<()> { client: Arc::new(client), timeout, state: PhantomData };
+                fleet.serve_queries();
+                node.inner().verifier.set_groups(Box::new(fleet.downgrade()));
+                fleet.run_timers();
+                fleet.watch_health();
+                fleet.watch_start(started);
+                fleet.repair_replicas();
+                fleet.balance_groups();
+                fleet.save_superseded(dir);
+                if let Some(within) = node.inner().joining.deferred_promotion() {
+                    node.inner().vote_when_ready(within).await;
+                }
+                Ok(fleet)
+            }
+            Err(error) => {
+                node.abort().await;
+                Err(error)
+            }
+        }
+    })
 }
 
 impl<S> Clone for Fleet<S> {
