@@ -65,12 +65,20 @@ pub async fn fleets_with<const N: usize>(
     limits: Limits,
     with: impl Fn(Builder) -> Builder,
 ) -> [Fleet<Lines>; N] {
+    fleets_of(place, limits, &with).await
+}
+
+pub async fn fleets_of<S: StateMachine + Default, const N: usize>(
+    place: &Place,
+    limits: Limits,
+    with: &dyn Fn(Builder) -> Builder,
+) -> [Fleet<S>; N] {
     let mut fleets = Vec::new();
     for id in 1..=N as NodeId {
         let builder = with(place.builder(id));
         // With its own address, the first node does not wait for members of an older cluster.
         let builder = if id == 1 { builder.bootstrap() } else { builder }.join(place.addr(1));
-        let fleet = within(Fleet::start_with(builder, limits, |_| Lines::default())).await.unwrap();
+        let fleet = within(Fleet::start_with(builder, limits, |_| S::default())).await.unwrap();
         within(fleet.node().promote_within(id, DEADLINE)).await.unwrap();
         fleets.push(fleet);
     }
@@ -127,13 +135,17 @@ pub async fn replica<S: StateMachine>(
 }
 
 /// Waits until this node has no replica of a group that exists.
-pub async fn no_replica(fleet: &Fleet<Lines>, group: GroupId) {
+pub async fn no_replica<S: StateMachine>(fleet: &Fleet<S>, group: GroupId) {
     let read = async || fleet.group(group).read_stale(|_| ()).await;
     _ = eventually(read, |read| matches!(read, Err(GroupError::NotHere { .. }))).await;
 }
 
 /// Waits until the status of this node names a group with a health problem.
-pub async fn unhealthy(fleet: &Fleet<Lines>, group: GroupId, accept: impl Fn(&HealthProblem) -> bool) {
+pub async fn unhealthy<S: StateMachine>(
+    fleet: &Fleet<S>,
+    group: GroupId,
+    accept: impl Fn(&HealthProblem) -> bool,
+) {
     let is_it = |status: &GroupStatus| status.id == group && status.illness.as_ref().is_some_and(&accept);
     eventually(async || fleet.status().await.unwrap(), |status| status.ill.iter().any(is_it)).await;
 }

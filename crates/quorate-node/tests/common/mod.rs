@@ -52,12 +52,22 @@ impl StateMachine for Words {
 pub struct Place {
     dir: PathBuf,
     ports: Vec<u16>,
+    heartbeat: Duration,
     /// What is held on the real machine.
     _real: Option<(TempDir, Vec<TcpSocket>)>,
 }
 
 impl Place {
     pub fn new() -> Self {
+        Self::with_heartbeat(Duration::from_millis(60))
+    }
+
+    /// For a test that lets many seconds pass. Heartbeats take most of its CPU time, so they are as rare as the election timeout allows.
+    pub fn for_long_waits() -> Self {
+        Self::with_heartbeat(Duration::from_millis(100))
+    }
+
+    fn with_heartbeat(heartbeat: Duration) -> Self {
         // Prints the log of the nodes if a test fails, at the level in RUST_LOG.
         let _ = tracing_subscriber::fmt()
             .with_max_level(
@@ -71,11 +81,11 @@ impl Place {
             let first = NEXT_PORT.fetch_add(8, Ordering::Relaxed);
             let dir = PathBuf::from(format!("/place{first}"));
             fs::create_dir(&dir).unwrap();
-            return Self { dir, ports: (first..first + 8).collect(), _real: None };
+            return Self { dir, ports: (first..first + 8).collect(), heartbeat, _real: None };
         }
         let (dir, sockets): (_, Vec<_>) = (TempDir::new().unwrap(), (0..8).map(|_| hold_port()).collect());
         let ports = sockets.iter().map(|socket| socket.local_addr().unwrap().port()).collect();
-        Self { dir: dir.path().to_owned(), ports, _real: Some((dir, sockets)) }
+        Self { dir: dir.path().to_owned(), ports, heartbeat, _real: Some((dir, sockets)) }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -92,7 +102,7 @@ impl Place {
 
     pub fn builder(&self, id: NodeId) -> Builder {
         Node::builder(id, self.dir(id), self.addr(id))
-            .heartbeat(Duration::from_millis(60))
+            .heartbeat(self.heartbeat)
             .election_timeout(Duration::from_millis(500), Duration::from_millis(900))
             .request_timeout(DEADLINE / 2)
     }

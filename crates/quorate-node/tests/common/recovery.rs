@@ -7,7 +7,7 @@ use futures_util::StreamExt as _;
 use quorate_host::Host;
 use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Placement};
 use quorate_node::testing::{Process, World};
-use quorate_node::{BackupFile, NodeId, RecoverError, Recovered};
+use quorate_node::{BackupFile, NodeId, RecoverError, Recovered, StateMachine};
 
 use crate::common::fleet::{Lines, fleets, hasty, learner, start, write, write_all};
 use crate::common::{DEADLINE, Place, repeat, world};
@@ -40,12 +40,12 @@ pub async fn tick() {
 }
 
 /// A node dies, and `fleet` removes it by force.
-pub async fn lose(fleet: &Fleet<Lines>, lost: &Fleet<Lines>) {
+pub async fn lose<S: StateMachine>(fleet: &Fleet<S>, lost: &Fleet<S>) {
     lost.abort().await;
     remove_lost(fleet, lost.node().status().id).await;
 }
 
-pub async fn remove_lost(fleet: &Fleet<Lines>, node: NodeId) {
+pub async fn remove_lost<S: StateMachine>(fleet: &Fleet<S>, node: NodeId) {
     repeat(async || fleet.node().force_remove(node).await, Result::is_ok).await.unwrap();
 }
 

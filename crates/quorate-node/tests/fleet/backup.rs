@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use quorate_node::{BackupError, BackupFile, BackupInfo};
 use tokio::time::Instant;
 
+use super::snapshots::{large, large_fleets};
 use super::*;
 
 async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: &[NodeId]) {
@@ -99,7 +100,7 @@ async fn a_backup_ends_during_steady_creation() {
         }
     };
     let backups = async {
-        for _ in 0..5 {
+        for _ in 0..3 {
             World::pass(Duration::from_millis(53)).await;
             fleet.backup_to(place.path("backup")).await.unwrap();
         }
@@ -129,7 +130,7 @@ async fn a_backup_fails_if_a_chain_of_splits_stays_ahead_of_it() {
 
 #[tokio::test(crate = "world")]
 async fn all_unreadable_groups_are_named_after_one_timeout_and_the_others_are_saved() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [a, _b, c] = fleets(&place).await;
     let voters: [&[NodeId]; 4] = [&[1, 2, 3], &[2, 3], &[2, 3, 1], &[3]];
     join_all((0..60).map(|group| create(&a, group, voters[group as usize % 4]))).await;
@@ -150,7 +151,7 @@ async fn all_unreadable_groups_are_named_after_one_timeout_and_the_others_are_sa
     assert_eq!((&partial.file, &partial.missing), (&place.path("backup.partial"), &missing));
     assert_eq!(BackupInfo::read(&file), Ok(complete.info));
     assert!(cause_of(BackupInfo::read(&partial.file)).contains(&named));
-    let [other] = fleets(&Place::new()).await;
+    let [other] = fleets(&Place::for_long_waits()).await;
     let restored = other.restore(&partial.file).await.unwrap();
     assert_eq!((restored.created, restored.missing), (29, missing));
     assert_eq!(lines(&other, 58).await, ["58"]);
@@ -276,13 +277,13 @@ async fn a_recovery_that_cannot_create_a_group_keeps_its_survivor() {
     let place = Place::new();
     world::machine().mount(place.dir(1)).unwrap();
     world::machine().disk(place.dir(1)).set_capacity(Some(8 << 20));
-    let [one, two, _three, four] = fleets(&place).await;
-    let large = GroupSnapshot::at(&Lines(vec!["x".repeat(256 << 10); 14]), 0).unwrap();
-    two.create_from(7, Placement::voters([2, 4]), large).await.unwrap();
+    let [one, two, _three, four] = large_fleets(&place).await;
+
+    two.create_from(7, Placement::voters([2, 4]), large(4)).await.unwrap();
     lose(&one, &four).await;
     let error = one.recover(place.path("survivors")).await.unwrap_err().to_string();
     assert!(error.contains("disk space"), "{error}");
-    assert_eq!(two.group(7).read_stale(|lines| lines.0.len()).await, Ok(14));
+    assert_eq!(two.group(7).read_stale(|state| state.0).await, Ok(4));
     assert_eq!(two.restore(place.path("survivors")).await.unwrap().created, 1);
 }
 

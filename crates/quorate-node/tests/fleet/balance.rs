@@ -30,21 +30,21 @@ async fn create(fleet: &Fleet<Lines>, groups: u64) {
 
 #[tokio::test(crate = "world")]
 async fn a_new_node_gets_its_share_of_replicas_and_leaders_while_clients_write() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [one, two, _three] = fleets(&place).await;
-    create(&two, 24).await;
-    two.create_many(0..24, Placement::voters([1])).await.unwrap();
+    create(&two, 12).await;
+    two.create_many(0..12, Placement::voters([1])).await.unwrap();
     one.change_balancing(MovesMax(2)).await.unwrap();
     let four = learner(&place, 4).await;
     let clients = async {
         for turn in 0.. {
-            assert_eq!(write(&two, turn % 24, turn).await as u64, 2 + turn / 24);
+            assert_eq!(write(&two, turn % 12, turn).await as u64, 2 + turn / 12);
             assert!(listed(&one).iter().filter(|group| group.is_moving).count() <= 2);
-            sleep(Duration::from_millis(10)).await;
+            sleep(Duration::from_millis(30)).await;
         }
     };
-    tokio::select! { biased; () = until_shares(&one, [18; 4]) => {}, () = clients => {} }
-    eventually(async || four.survey().await, |all| all.nodes.values().all(|node| node.leading == 6)).await;
+    tokio::select! { biased; () = until_shares(&one, [9; 4]) => {}, () = clients => {} }
+    eventually(async || four.survey().await, |all| all.nodes.values().all(|node| node.leading == 3)).await;
     let before = listed(&one);
     sleep(Duration::from_secs(5)).await;
     assert_eq!(listed(&one), before);

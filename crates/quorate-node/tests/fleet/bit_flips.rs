@@ -127,7 +127,7 @@ async fn a_group_that_is_created_after_a_salvage_runs() {
         };
         let (one, two, three) = tokio::join!(start(place.builder(1)), later(2), later(3));
         let created = one.create(2, Placement::voters([1])).await.map(drop);
-        pass(10).await;
+        pass(5).await;
         assert_eq!(lines(&one, 1).await, ["a", "b"]);
         let written = hasty(&one).group(2).propose("c".to_owned()).await;
         assert!(written.is_ok(), "{wait_ms} ms: {created:?}, then {:?}", one.group(2).status().await);

@@ -147,7 +147,7 @@ async fn a_gap_at_the_end_of_a_term_is_filled_from_another_survivor() {
 #[tokio::test(crate = "world")]
 async fn a_recovery_names_a_group_whose_survivor_of_a_later_term_has_only_a_damaged_snapshot() {
     for count in 1..=3 {
-        let place = Place::new();
+        let place = Place::for_long_waits();
         let [one, two, three] =
             fleets_with(&place, Limits::default(), |it| it.snapshot_every(5).snapshot_keep(0)).await;
         create_led(&one, 7, &[1, 2, 3], &["first"]).await;

@@ -1,13 +1,10 @@
 //! Full disks, transient errors and damage harm no more of a fleet than they must, and leave a way out.
 
+use super::snapshots::{Generated, large, large_fleets, size_on};
 use super::*;
 
 fn short_log(builder: Builder) -> Builder {
     builder.snapshot_every(4).snapshot_keep(0)
-}
-
-fn large(megabytes: usize) -> GroupSnapshot {
-    GroupSnapshot::at(&Lines(vec!["x".repeat(1 << 20); megabytes]), 0).unwrap()
 }
 
 fn damage(place: &Place, node: NodeId, extension: &str, text: &str) {
@@ -16,7 +13,7 @@ fn damage(place: &Place, node: NodeId, extension: &str, text: &str) {
 }
 
 /// Waits until a node has this many replicas, and all are healthy and idle.
-async fn until_healthy(fleet: &Fleet<Lines>, replicas: usize) {
+async fn until_healthy<S: StateMachine>(fleet: &Fleet<S>, replicas: usize) {
     let status = async || fleet.status().await.unwrap();
     eventually(status, |it| (it.replicas, it.resting, it.ill_count + it.moving) == (replicas, replicas, 0))
         .await;
@@ -56,17 +53,19 @@ async fn a_snapshot_that_does_not_fit_harms_only_its_group() {
         let place = Place::new();
         world::machine().mount(place.dir(2)).unwrap();
         world::machine().disk(place.dir(2)).set_capacity(Some(32 << 20));
-        let [one, two] = fleets(&place).await;
+        let [one, two] = large_fleets(&place).await;
         one.create(1, Placement::voters([2])).await.unwrap();
         one.create_from(2, Placement::voters([1]), large(megabytes)).await.unwrap();
 
         fails!(hasty(&one).place(2, Placement::voters([1, 2])), GroupError::Timeout { .. });
         unhealthy(&one, 2, |problem| *problem == HealthProblem::NoSpace { node: 2 }).await;
-        assert_eq!(write(&two, 1, "a").await, 1);
-        assert_eq!(write(&one, 2, "a").await, megabytes + 1);
+        two.group(1).propose(1).await.unwrap();
+        assert_eq!(one.group(2).read(|state| state.0).await, Ok(megabytes));
+        one.group(2).propose(megabytes).await.unwrap();
         one.place(2, Placement::voters([1])).await.unwrap();
         no_replica(&two, 2).await;
-        assert_eq!(write(&two, 1, "b").await, 2);
+        assert_eq!(size_on(&two).await, 1);
+        two.group(1).propose(2).await.unwrap();
     }
 }
 
@@ -77,19 +76,19 @@ async fn the_space_for_a_large_snapshot_is_free_again_when_its_group_is_emptied_
         world::machine().mount(place.dir(1)).unwrap();
         let disk = world::machine().disk(place.dir(1));
         disk.set_capacity(Some(32 << 20));
-        let [one] = fleets(&place).await;
+        let [one] = large_fleets(&place).await;
         one.create(1, Placement::voters([1])).await.unwrap();
         fails!(one.create_from(2, Placement::voters([1]), large(14)), GroupError::NoSpace { group: 2 });
         one.create_from(2, Placement::voters([1]), large(6)).await.unwrap();
-        write(&one, 1, "a").await;
+        one.group(1).propose(0).await.unwrap();
         // Other files take a part of the disk.
         disk.set_capacity(Some((32 << 20) - disk.free().unwrap() + (7 << 20)));
-        let propose = async || one.group(1).propose("b".to_owned()).await;
+        let propose = async || one.group(1).propose(1).await;
         _ = eventually(propose, Result::is_err).await;
         if is_removed {
             one.remove(2).await.unwrap();
         } else {
-            write(&one, 2, "clear").await;
+            one.group(2).propose(0).await.unwrap();
         }
         _ = eventually(propose, Result::is_ok).await;
     }
@@ -100,14 +99,14 @@ async fn a_damaged_replica_is_rebuilt_on_a_disk_that_has_space_for_one_more_copy
     let place = Place::new();
     world::machine().mount(place.dir(3)).unwrap();
     world::machine().disk(place.dir(3)).set_capacity(Some(32 << 20));
-    let [one, _two, three] = fleets(&place).await;
+    let [one, _two, three] = large_fleets(&place).await;
     one.create_from(1, Placement::voters([1, 2, 3]), large(9)).await.unwrap();
-    assert_eq!(lines(&three, 1).await.len(), 9);
+    assert_eq!(size_on(&three).await, 9);
     three.shutdown().await;
-    damage(&place, 3, ".snap", "xxxxxxxx");
-    let three = start(place.builder(3)).await;
+    damage(&place, 3, ".snap", &"\u{1}".repeat(64));
+    let three = Fleet::start(place.builder(3), |_| Generated::default()).await.unwrap();
     until_healthy(&three, 1).await;
-    assert_eq!(lines(&three, 1).await.len(), 9);
+    assert_eq!(size_on(&three).await, 9);
 }
 
 #[tokio::test(crate = "world")]
@@ -240,7 +239,7 @@ async fn a_replica_that_waits_for_its_repair_gives_no_empty_snapshot_and_is_reco
 
 #[tokio::test(crate = "world")]
 async fn a_full_follower_that_lags_catches_up_when_its_group_needs_it() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     world::machine().mount(place.dir(2).join("groups")).unwrap();
     let [one, two, three] = fleets(&place).await;
     create_led(&one, 1, &[1, 2, 3], &["a"]).await;

@@ -37,7 +37,7 @@ fn key(text: &str) -> IdempotencyKey {
 
 #[tokio::test(crate = "world")]
 async fn timers_ring_on_time_also_after_a_move_a_failover_and_a_restart() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [one, two, three] = three(&place).await;
     one.create(1, Placement::voters([2])).await.unwrap();
     let begun = tokio::time::Instant::now();
@@ -171,7 +171,7 @@ async fn a_group_from_a_state_repeats_neither_its_indexes_nor_its_time() {
 
 #[tokio::test(crate = "world")]
 async fn an_import_can_be_repeated_after_a_crash_but_only_with_its_backup() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let single = place.builder(4).bootstrap().start(Timers::default()).await.unwrap();
     single.set_metadata(0, "tokens").await.unwrap();
     let last = single.propose_many(vec![5; 40]).await.pop().unwrap().unwrap();
@@ -276,7 +276,7 @@ async fn a_key_is_kept_in_a_restored_cluster_with_another_time() {
 #[tokio::test(crate = "world")]
 async fn a_new_cluster_continues_a_time_that_is_not_the_date() {
     for (offset_ms, imports) in [(-7_200_000, false), (7_200_000, false), (-7_200_000, true)] {
-        let (old, new) = (Place::new(), Place::new());
+        let (old, new) = (Place::for_long_waits(), Place::for_long_waits());
         world::machine().set_wall_clock_offset(offset_ms);
         let single = old.builder(4).bootstrap().start(Timers::default()).await.unwrap();
         let (fleet, begun) = (start(&old, 1).await, tokio::time::Instant::now());

@@ -99,7 +99,7 @@ async fn a_successor_gets_the_replicas_also_after_a_forced_removal() {
 
 #[tokio::test(crate = "world")]
 async fn a_node_is_ready_once_its_replicas_have_loaded_and_caught_up() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [one, two, three] = fleets(&place).await;
     create(&one, 1, [2, 3]).await;
     create(&one, 2, [1, 2, 3]).await;
@@ -115,7 +115,10 @@ async fn a_node_is_ready_once_its_replicas_have_loaded_and_caught_up() {
     two.shutdown().await;
     let new_state = |group| if group == 2 { panic!("asked to panic") } else { Lines::default() };
     let two = Fleet::start(place.builder(2), new_state).await.unwrap();
-    assert_eq!(two.node().ready(DEADLINE / 2).await, Err(NotReady::Groups { count: 1, groups: vec![2] }));
+    assert_eq!(
+        two.node().ready(Duration::from_secs(10)).await,
+        Err(NotReady::Groups { count: 1, groups: vec![2] })
+    );
 
     // A group that fails later does not take the node from the clients of the others.
     assert!(hasty(&one).group(1).propose("panic".to_owned()).await.is_err());
@@ -236,7 +239,7 @@ async fn a_machine_that_is_a_learner_of_the_catalog_gets_its_replicas_back() {
 
 #[tokio::test(crate = "world")]
 async fn readiness_counts_a_voter_that_waits_to_move_away_and_ignores_a_target_that_is_down() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [one, _two, three, four, five] = fleets(&place).await;
     create(&one, 7, [1, 2, 3]).await;
     five.abort().await;

@@ -139,7 +139,7 @@ async fn a_learner_that_is_ahead_does_not_hide_a_lost_quorum() {
 
 #[tokio::test(crate = "world")]
 async fn a_recovery_that_the_catalog_refuses_keeps_the_group_and_no_backup_omits_it() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     for node in [2, 3] {
         world::machine().mount(place.dir(node)).unwrap();
     }
@@ -218,7 +218,7 @@ async fn a_recovery_does_not_replace_the_replica_of_a_survivor_that_joins_during
 
 #[tokio::test(crate = "world")]
 async fn an_interrupted_restore_is_completed_after_an_empty_learner_has_lost_its_replica() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [one, two, _three] = after_a_cancelled_restore::<2, 3>(&place).await;
     pass(2).await;
     two.shutdown().await;
@@ -262,7 +262,7 @@ async fn a_join_that_is_in_the_log_and_not_applied_stops_the_replacement() {
 
 #[tokio::test(crate = "world")]
 async fn a_group_that_serves_is_not_named_stateless() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [one, two, three] = fleets(&place).await;
     let four = learner(&place, 4).await;
     let state = GroupSnapshot::at(&Lines(vec!["first".to_owned()]), 0).unwrap();

@@ -23,7 +23,7 @@ async fn named<S: StateMachine>(fleet: &Fleet<S>, group: GroupId) -> u64 {
 
 #[tokio::test(crate = "world")]
 async fn a_skipped_entry_stays_blank_after_restarts_and_on_new_replicas() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let mut all = fleets::<3>(&place).await;
     all[0].create(8, Placement::voters([1, 2, 3])).await.unwrap();
     let entry = poison(&all[0], 7, Placement::voters([1, 2])).await;

@@ -21,7 +21,7 @@ thread_local! {
 
 /// A state whose snapshot has this many MiB. It ignores the errors of its writes, as a dropped `BufWriter` does.
 #[derive(Default)]
-pub(crate) struct Generated(u8);
+pub(crate) struct Generated(pub(super) u8);
 
 impl StateMachine for Generated {
     type Command = u8;
@@ -68,6 +68,15 @@ impl Snapshot for Generated {
     }
 }
 
+pub(super) fn large(mib: u8) -> GroupSnapshot {
+    GroupSnapshot::at(&Generated(mib), 0).unwrap()
+}
+
+/// As [`fleets`], for large states. Without optimization, JSON takes too long for megabytes.
+pub(super) async fn large_fleets<const N: usize>(place: &Place) -> [Fleet<Generated>; N] {
+    fleets_of(place, Limits::default(), &|builder| builder).await
+}
+
 async fn start(builder: Builder) -> Fleet<Generated> {
     let builder = builder.snapshot_every(8).snapshot_keep(0).verify_every(None);
     within(Fleet::start(builder, |_| Generated::default())).await.unwrap()
@@ -85,7 +94,7 @@ pub(crate) fn large_file(disk: &SimDisk, ending: &str) -> Option<String> {
     disk.list().unwrap().into_iter().find(is_it)
 }
 
-async fn size_on(fleet: &Fleet<Generated>) -> u8 {
+pub(super) async fn size_on(fleet: &Fleet<Generated>) -> u8 {
     eventually(async || fleet.group(1).read(|state| state.0).await, Result::is_ok).await.unwrap()
 }
 
