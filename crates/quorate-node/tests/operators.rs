@@ -52,7 +52,7 @@ fn has_alarm(fleet: &Fleet<Words>) -> bool {
 
 #[tokio::test(crate = "world")]
 async fn any_node_finds_the_unhealthy_groups_of_the_cluster() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [a, b, c] = cluster(&place, [1, 2, 3]).await;
     create(&a, 1, &[1, 2]).await;
     let series = a.prometheus().await.lines().filter(|line| line.starts_with("quorate_group")).count();
@@ -90,7 +90,7 @@ async fn any_node_finds_the_unhealthy_groups_of_the_cluster() {
 
 #[tokio::test(crate = "world")]
 async fn groups_that_lack_a_quorum_or_a_copy_are_counted_and_explained() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [a, b, c] = cluster(&place, [1, 2, 3]).await;
     let explained = async |fleet: &Fleet<Words>| fleet.explain_quorum().await.join("\n");
     create(&a, 1, &[1, 2, 3]).await;

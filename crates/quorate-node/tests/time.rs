@@ -162,11 +162,11 @@ fn a_new_member_knows_the_time_when_it_is_ready() {
 #[test]
 fn timers_ring_while_the_disks_are_full() {
     let mut cluster = start::<Timers>();
-    cluster.propose(600).unwrap();
+    cluster.propose(200).unwrap();
     cluster.ids().into_iter().for_each(|id| cluster.fill_disk(id));
     cluster.pass(100 * SECOND);
     assert!(cluster.propose(1).is_err());
-    cluster.pass_until(510 * SECOND, |timers| timers.rung.len() == 1).unwrap();
+    cluster.pass_until(110 * SECOND, |timers| timers.rung.len() == 1).unwrap();
 }
 
 #[test]
