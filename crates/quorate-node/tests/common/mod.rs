@@ -2,12 +2,17 @@
 //!
 //! A test whose subject is the real machine gets a temporary directory and the loopback interface. There, an election or an alarm can
 //! come at any moment: assert only what calls return, and what holds with any leader.
+//!
+//! Each state type compiles the node's generic code again. Use one of this module, unless the type is the subject of the test.
 #![allow(dead_code, missing_docs, unreachable_pub, unused_imports, unused_macros)]
 
+pub mod account;
 pub mod book;
+pub mod damage;
 pub mod fleet;
 pub mod machines;
 pub mod recovery;
+pub mod sums;
 pub mod timers;
 pub mod world;
 
@@ -47,12 +52,22 @@ impl StateMachine for Words {
 pub struct Place {
     dir: PathBuf,
     ports: Vec<u16>,
+    heartbeat: Duration,
     /// What is held on the real machine.
     _real: Option<(TempDir, Vec<TcpSocket>)>,
 }
 
 impl Place {
     pub fn new() -> Self {
+        Self::with_heartbeat(Duration::from_millis(60))
+    }
+
+    /// For a test that lets many seconds pass. Heartbeats take most of its CPU time, so they are as rare as the election timeout allows.
+    pub fn for_long_waits() -> Self {
+        Self::with_heartbeat(Duration::from_millis(100))
+    }
+
+    fn with_heartbeat(heartbeat: Duration) -> Self {
         // Prints the log of the nodes if a test fails, at the level in RUST_LOG.
         let _ = tracing_subscriber::fmt()
             .with_max_level(
@@ -66,11 +81,11 @@ impl Place {
             let first = NEXT_PORT.fetch_add(8, Ordering::Relaxed);
             let dir = PathBuf::from(format!("/place{first}"));
             fs::create_dir(&dir).unwrap();
-            return Self { dir, ports: (first..first + 8).collect(), _real: None };
+            return Self { dir, ports: (first..first + 8).collect(), heartbeat, _real: None };
         }
         let (dir, sockets): (_, Vec<_>) = (TempDir::new().unwrap(), (0..8).map(|_| hold_port()).collect());
         let ports = sockets.iter().map(|socket| socket.local_addr().unwrap().port()).collect();
-        Self { dir: dir.path().to_owned(), ports, _real: Some((dir, sockets)) }
+        Self { dir: dir.path().to_owned(), ports, heartbeat, _real: Some((dir, sockets)) }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -87,7 +102,7 @@ impl Place {
 
     pub fn builder(&self, id: NodeId) -> Builder {
         Node::builder(id, self.dir(id), self.addr(id))
-            .heartbeat(Duration::from_millis(60))
+            .heartbeat(self.heartbeat)
             .election_timeout(Duration::from_millis(500), Duration::from_millis(900))
             .request_timeout(DEADLINE / 2)
     }

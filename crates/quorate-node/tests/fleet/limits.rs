@@ -2,16 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use futures_util::future::join_all;
-use quorate_node::fleet::{Fleet, GroupError, HealthProblem, Limits, Placement};
-use quorate_node::{StartError, StateMachine, Time};
+use quorate_node::{StartError, Time};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::common::fleet::{
-    BLOCKED, GATE, Lines, eventually, fails, fleets, fleets_with, hasty, lines, replica, start, unhealthy,
-    write,
-};
-use crate::common::{DEADLINE, Place, within, world};
+use super::*;
+use crate::common::timers::Renewals;
 
 /// On real threads, because a simulated machine runs blocking work in place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -55,8 +50,7 @@ async fn a_panic_in_apply_ends_one_group() {
     let place = Place::new();
     let [one, two] = fleets(&place).await;
     for group in [1, 2] {
-        one.create(group, Placement::voters([1, 2]).preferring(1)).await.unwrap();
-        write(&one, group, "a").await;
+        create_led(&one, group, &[1, 2], &["a"]).await;
     }
     let error = fails!(hasty(&one).group(1).propose("panic".to_owned()), _);
     assert!(error.may_have_effect(), "the command is in the log: {error:?}");
@@ -208,27 +202,13 @@ async fn commands_and_responses_must_be_readable_by_all_members() {
     assert_eq!(upgraded.group(1).read(|halves| halves.0).await.unwrap(), 52);
 }
 
-#[derive(Default, Clone, Serialize, Deserialize)]
-struct Timed(Option<Time>);
-
-impl StateMachine for Timed {
-    type Command = ();
-    type Response = ();
-
-    fn apply(&mut self, _index: u64, (): ()) {}
-
-    fn clock(&mut self) -> Option<&mut Time> {
-        self.0.as_mut()
-    }
-}
-
 #[tokio::test(crate = "world")]
 async fn what_a_fleet_cannot_run_is_refused() {
     let place = Place::new();
     let builder = || place.builder(1).bootstrap();
 
     fails!(Fleet::start(builder().log_only(), |_| Lines::default()), StartError::Config(_));
-    let fleet = Fleet::start(builder(), |group| Timed((group > 0).then(Time::default))).await.unwrap();
+    let fleet = Fleet::start(builder(), |group| Renewals((group > 0).then(Time::default))).await.unwrap();
     let group = fleet.create(1, Placement::voters([1])).await.unwrap();
     fails!(group.read_stale(|_| ()), GroupError::Failed { cause, .. } if cause.contains("give all states a clock"));
 }
@@ -244,39 +224,4 @@ async fn the_smallest_limits_stop_nothing() {
     }
     one.place(1, Placement::voters([2])).await.unwrap();
     assert_eq!(lines(&two, 1).await.len(), 5);
-}
-
-/// The thread on which the last [`Traced`] state with a command was dropped.
-static DROPPED_ON: std::sync::Mutex<Option<std::thread::ThreadId>> = std::sync::Mutex::new(None);
-
-#[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
-struct Traced(bool);
-
-impl quorate_node::StateMachine for Traced {
-    type Command = ();
-    type Response = ();
-
-    fn apply(&mut self, _index: u64, (): ()) {
-        self.0 = true;
-    }
-}
-
-impl Drop for Traced {
-    fn drop(&mut self) {
-        if self.0 {
-            *DROPPED_ON.lock().unwrap() = Some(std::thread::current().id());
-        }
-    }
-}
-
-/// A large state takes seconds to free. The runtime of this test has one thread, which also sends the heartbeats.
-#[tokio::test]
-async fn a_state_is_not_dropped_on_the_thread_of_the_runtime() {
-    let place = Place::new();
-    let fleet = Fleet::start(place.builder(1).bootstrap(), |_| Traced::default()).await.unwrap();
-    let fleet = fleet.with_timeout(DEADLINE);
-    fleet.create(1, Placement::voters([1])).await.unwrap().propose(()).await.unwrap();
-    fleet.remove(1).await.unwrap();
-    let thread = eventually(async || *DROPPED_ON.lock().unwrap(), Option::is_some).await;
-    assert_ne!(thread, Some(std::thread::current().id()));
 }

@@ -5,15 +5,11 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use futures_util::future::try_join_all;
-use quorate_log::Directory as _;
 use quorate_log::sim_disk::SimDisk;
-use quorate_node::fleet::{Fleet, GroupError, HealthProblem, Placement};
-use quorate_node::{Builder, NodeId, Snapshot, StateMachine};
+use quorate_node::Snapshot;
 use serde::{Deserialize, Serialize};
 
-use crate::common::fleet::{eventually, fails, replica};
-use crate::common::recovery::pass;
-use crate::common::{Place, until, within, world};
+use super::*;
 
 pub(crate) const MIB: u64 = 1 << 20;
 pub(crate) const DISK_BYTES: u64 = 32 * MIB;
@@ -25,7 +21,7 @@ thread_local! {
 
 /// A state whose snapshot has this many MiB. It ignores the errors of its writes, as a dropped `BufWriter` does.
 #[derive(Default)]
-pub(crate) struct Generated(u8);
+pub(crate) struct Generated(pub(super) u8);
 
 impl StateMachine for Generated {
     type Command = u8;
@@ -72,6 +68,15 @@ impl Snapshot for Generated {
     }
 }
 
+pub(super) fn large(mib: u8) -> GroupSnapshot {
+    GroupSnapshot::at(&Generated(mib), 0).unwrap()
+}
+
+/// As [`fleets`], for large states. Without optimization, JSON takes too long for megabytes.
+pub(super) async fn large_fleets<const N: usize>(place: &Place) -> [Fleet<Generated>; N] {
+    fleets_of(place, Limits::default(), &|builder| builder).await
+}
+
 async fn start(builder: Builder) -> Fleet<Generated> {
     let builder = builder.snapshot_every(8).snapshot_keep(0).verify_every(None);
     within(Fleet::start(builder, |_| Generated::default())).await.unwrap()
@@ -89,7 +94,7 @@ pub(crate) fn large_file(disk: &SimDisk, ending: &str) -> Option<String> {
     disk.list().unwrap().into_iter().find(is_it)
 }
 
-async fn size_on(fleet: &Fleet<Generated>) -> u8 {
+pub(super) async fn size_on(fleet: &Fleet<Generated>) -> u8 {
     eventually(async || fleet.group(1).read(|state| state.0).await, Result::is_ok).await.unwrap()
 }
 
@@ -365,26 +370,14 @@ async fn a_backup_returns_to_the_disk_after_a_lack_of_descriptors() {
     assert_eq!(has_file.try_iter().last(), Some(true));
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-struct Text(String);
-
-impl StateMachine for Text {
-    type Command = usize;
-    type Response = ();
-
-    fn apply(&mut self, _index: u64, bytes: usize) {
-        self.0 = "x".repeat(bytes);
-    }
-}
-
 #[tokio::test(crate = "world")]
 async fn a_serde_snapshot_for_the_application_needs_no_disk() {
     let place = Place::new();
     world::machine().mount(place.dir(1).join("groups")).unwrap();
     let builder = place.builder(1).bootstrap().verify_every(None);
-    let fleet = within(Fleet::start(builder, |_| Text(String::new()))).await.unwrap();
+    let fleet = within(Fleet::start(builder, |_| Lines::default())).await.unwrap();
     let group = fleet.create(1, Placement::voters([1])).await.unwrap();
-    group.propose(2 << 20).await.unwrap();
+    write_all(&fleet, 1, vec!["x".repeat(1 << 20); 2]).await;
     pass(3).await;
     let changes = disk(&place, 1).changes();
     group.snapshot().await.unwrap();
@@ -461,7 +454,7 @@ async fn a_backup_waits_for_a_sender_that_restarts_within_the_timeout() {
         pass(7).await;
         start(place.builder(1)).await
     };
-    let two = two.with_timeout(std::time::Duration::from_secs(40));
+    let two = two.with_timeout(Duration::from_secs(40));
     let (backup, _one) = tokio::join!(two.backup_to(place.path("backup")), restart);
     assert!(backup.unwrap().bytes > 20 * MIB);
 }
@@ -479,27 +472,25 @@ async fn a_backup_measures_its_link_only_once() {
     let begun = world::current().elapsed();
     two.backup_to(place.path("backup")).await.unwrap();
     let time = world::current().elapsed() - begun;
-    assert!(time < std::time::Duration::from_secs(5), "{time:?}");
+    assert!(time < Duration::from_secs(5), "{time:?}");
 }
 
 #[tokio::test(crate = "world")]
 async fn a_recovery_survives_one_reset_at_any_time() {
-    use crate::common::recovery::{create, remove_lost};
     let place = Place::new();
-    let [one, _two, three] = crate::common::fleet::fleets(&place).await;
+    let [one, _two, three] = fleets(&place).await;
     create(&one, 7, [2, 3]).await;
-    three.abort().await;
-    remove_lost(&one, 3).await;
+    lose(&one, &three).await;
     world::slow_down();
     let mut failures = Vec::new();
     for millis in (0..400).step_by(20) {
         pass(2).await;
         let bytes = one.untyped().salvage().await.unwrap();
         let reset = async {
-            quorate_node::testing::World::pass(std::time::Duration::from_millis(millis)).await;
+            World::pass(Duration::from_millis(millis)).await;
             reset_connections();
         };
-        let (file, ()) = tokio::join!(futures_util::StreamExt::collect::<Vec<_>>(bytes), reset);
+        let (file, ()) = tokio::join!(bytes.collect::<Vec<_>>(), reset);
         let text = String::from_utf8_lossy(&file.concat()).into_owned();
         failures.extend(text.split_once("cannot be read").map(|(_, cause)| (millis, cause.to_owned())));
     }

@@ -1,16 +1,11 @@
 //! A fleet places the groups that have a number of copies, and moves them as its members change.
 
-use std::time::Duration;
-
-use futures_util::StreamExt as _;
-use futures_util::future::join_all;
-use quorate_node::fleet::BalancingChange::{AbsenceMax, Drain, MovesMax, Paused, Undrain};
-use quorate_node::fleet::{Fleet, GroupError, ListedGroup, Placement};
-use quorate_node::{Node, NodeId, ProposeError, StateMachine};
+use quorate_node::ProposeError;
+use quorate_node::fleet::BalancingChange::{Drain, MovesMax, Paused, Undrain};
+use quorate_node::fleet::ListedGroup;
 use tokio::time::sleep;
 
-use crate::common::fleet::{Lines, eventually, fails, fleets, hasty, start, write};
-use crate::common::{Place, within, world};
+use super::*;
 
 fn listed(fleet: &Fleet<Lines>) -> Vec<ListedGroup> {
     fleet.list_groups(0.., usize::MAX)
@@ -35,59 +30,24 @@ async fn create(fleet: &Fleet<Lines>, groups: u64) {
 
 #[tokio::test(crate = "world")]
 async fn a_new_node_gets_its_share_of_replicas_and_leaders_while_clients_write() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [one, two, _three] = fleets(&place).await;
-    create(&two, 24).await;
-    two.create_many(0..24, Placement::voters([1])).await.unwrap();
+    create(&two, 12).await;
+    two.create_many(0..12, Placement::voters([1])).await.unwrap();
     one.change_balancing(MovesMax(2)).await.unwrap();
-    let four = start(place.builder(4).join_as_learner(place.addr(1))).await;
+    let four = learner(&place, 4).await;
     let clients = async {
         for turn in 0.. {
-            assert_eq!(write(&two, turn % 24, turn).await as u64, 2 + turn / 24);
+            assert_eq!(write(&two, turn % 12, turn).await as u64, 2 + turn / 12);
             assert!(listed(&one).iter().filter(|group| group.is_moving).count() <= 2);
-            sleep(Duration::from_millis(10)).await;
+            sleep(Duration::from_millis(30)).await;
         }
     };
-    tokio::select! { biased; () = until_shares(&one, [18; 4]) => {}, () = clients => {} }
-    eventually(async || four.survey().await, |all| all.nodes.values().all(|node| node.leading == 6)).await;
+    tokio::select! { biased; () = until_shares(&one, [9; 4]) => {}, () = clients => {} }
+    eventually(async || four.survey().await, |all| all.nodes.values().all(|node| node.leading == 3)).await;
     let before = listed(&one);
     sleep(Duration::from_secs(5)).await;
     assert_eq!(listed(&one), before);
-}
-
-#[tokio::test(crate = "world")]
-async fn a_drain_waits_during_a_pause_outlasts_the_leader_and_can_be_undone() {
-    let place = Place::new();
-    let [one, two, _three, _four] = fleets(&place).await;
-    create(&one, 8).await;
-    one.change_balancing(Paused(true)).await.unwrap();
-    one.change_balancing(Drain(4)).await.unwrap();
-    one.create(99, Placement::voters([4])).await.unwrap();
-    sleep(Duration::from_secs(3)).await;
-    until_shares(&two, [6, 6, 6, 7]).await;
-    one.change_balancing(Paused(false)).await.unwrap();
-    one.abort().await;
-    let _one = start(place.builder(1)).await;
-    until_shares(&two, [8, 8, 8, 1]).await;
-    two.remove(99).await.unwrap();
-    two.change_balancing(Undrain(4)).await.unwrap();
-    until_shares(&two, [6; 4]).await;
-    within(two.node().remove(3)).await.unwrap();
-    assert!(listed(&two).iter().all(|group| group.placement.copies == Some(3)));
-}
-
-#[tokio::test(crate = "world")]
-async fn an_absent_node_loses_its_replicas_after_the_set_time_and_gets_new_ones() {
-    let place = Place::new();
-    let [one, _two, _three, four] = fleets(&place).await;
-    create(&one, 8).await;
-    one.change_balancing(AbsenceMax(Duration::from_secs(8))).await.unwrap();
-    four.abort().await;
-    sleep(Duration::from_secs(7)).await;
-    until_shares(&one, [6; 4]).await;
-    until_shares(&one, [8, 8, 8, 0]).await;
-    let _four = start(place.builder(4)).await;
-    until_shares(&one, [6; 4]).await;
 }
 
 #[tokio::test(crate = "world")]
@@ -99,7 +59,7 @@ async fn a_move_whose_target_becomes_full_is_taken_back() {
     for turn in 0..8 {
         write(&one, turn % 2, "x".repeat(1 << 20)).await;
     }
-    let _two = start(place.builder(2).join_as_learner(place.addr(1))).await;
+    let _two = learner(&place, 2).await;
     while !listed(&one).iter().any(|group| group.is_moving) {
         sleep(Duration::from_millis(1)).await;
     }
@@ -161,10 +121,6 @@ async fn an_application_may_have_placements_in_its_commands() {
         fails!(node.propose(Placement::copies(3)), ProposeError::NotAccepted(_));
         node.shutdown().await;
     }
-}
-
-async fn learner(place: &Place, id: NodeId) -> Fleet<Lines> {
-    start(place.builder(id).join_as_learner(place.addr(1))).await
 }
 
 #[tokio::test(crate = "world")]

@@ -1,16 +1,11 @@
 //! The state machine of a single node runs in a fleet: with time, timers, a feed, request ids and keys, and with its data.
 
-use std::time::Duration;
-
-use futures_util::future::join_all;
-use quorate_node::fleet::{Fleet, Group, GroupError, GroupSnapshot, HealthProblem, Limits, Placement};
+use quorate_node::fleet::Group;
 use quorate_node::sessions::Client;
-use quorate_node::testing::World;
-use quorate_node::{BackupError, FeedError, IdempotencyKey, Member, Node, NodeId, NotAccepted, ProposeError};
+use quorate_node::{BackupError, FeedError, IdempotencyKey, Member, NotAccepted, ProposeError};
 
-use crate::common::fleet::{eventually, fails, fleets_with, hasty, replica};
+use super::*;
 use crate::common::timers::Timers;
-use crate::common::{DEADLINE, Place, within, world};
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: u64 = 86_400;
@@ -42,7 +37,7 @@ fn key(text: &str) -> IdempotencyKey {
 
 #[tokio::test(crate = "world")]
 async fn timers_ring_on_time_also_after_a_move_a_failover_and_a_restart() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let [one, two, three] = three(&place).await;
     one.create(1, Placement::voters([2])).await.unwrap();
     let begun = tokio::time::Instant::now();
@@ -176,7 +171,7 @@ async fn a_group_from_a_state_repeats_neither_its_indexes_nor_its_time() {
 
 #[tokio::test(crate = "world")]
 async fn an_import_can_be_repeated_after_a_crash_but_only_with_its_backup() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let single = place.builder(4).bootstrap().start(Timers::default()).await.unwrap();
     single.set_metadata(0, "tokens").await.unwrap();
     let last = single.propose_many(vec![5; 40]).await.pop().unwrap().unwrap();
@@ -281,7 +276,7 @@ async fn a_key_is_kept_in_a_restored_cluster_with_another_time() {
 #[tokio::test(crate = "world")]
 async fn a_new_cluster_continues_a_time_that_is_not_the_date() {
     for (offset_ms, imports) in [(-7_200_000, false), (7_200_000, false), (-7_200_000, true)] {
-        let (old, new) = (Place::new(), Place::new());
+        let (old, new) = (Place::for_long_waits(), Place::for_long_waits());
         world::machine().set_wall_clock_offset(offset_ms);
         let single = old.builder(4).bootstrap().start(Timers::default()).await.unwrap();
         let (fleet, begun) = (start(&old, 1).await, tokio::time::Instant::now());

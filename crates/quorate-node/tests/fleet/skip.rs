@@ -1,12 +1,7 @@
 //! An operator skips a command that stops the replicas of a group.
 
-use std::time::Duration;
-
-use quorate_node::fleet::{Fleet, GroupError, GroupId, HealthProblem, Placement};
-
-use crate::common::fleet::{Lines, fails, fleets, lines, replica, start, write};
-use crate::common::recovery::pass;
-use crate::common::{Place, world};
+use super::*;
+use crate::common::sums::{HookedSum, Step};
 
 /// Creates a group that node 1 leads, stops it, and returns the entry that its failure names.
 async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> u64 {
@@ -19,7 +14,7 @@ async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> u64
     named(one, group).await
 }
 
-async fn named(fleet: &Fleet<Lines>, group: GroupId) -> u64 {
+async fn named<S: StateMachine>(fleet: &Fleet<S>, group: GroupId) -> u64 {
     let status =
         replica(fleet, group, |status| matches!(status.illness, Some(HealthProblem::Failed { .. }))).await;
     let text = status.illness.unwrap().to_string();
@@ -28,7 +23,7 @@ async fn named(fleet: &Fleet<Lines>, group: GroupId) -> u64 {
 
 #[tokio::test(crate = "world")]
 async fn a_skipped_entry_stays_blank_after_restarts_and_on_new_replicas() {
-    let place = Place::new();
+    let place = Place::for_long_waits();
     let mut all = fleets::<3>(&place).await;
     all[0].create(8, Placement::voters([1, 2, 3])).await.unwrap();
     let entry = poison(&all[0], 7, Placement::voters([1, 2])).await;
@@ -64,27 +59,14 @@ async fn a_skip_is_refused_with_a_wrong_index_or_a_silent_replica() {
     fails!(one.skip_entry(7, entry), GroupError::Invalid { cause } if cause.contains("node 2 does not respond"));
 }
 
-/// Panics at each command, if it is told to.
-#[derive(Clone, serde::Serialize, serde::Deserialize)]
-struct Fragile(bool);
-
-impl quorate_node::StateMachine for Fragile {
-    type Command = ();
-    type Response = ();
-
-    fn apply(&mut self, _: u64, (): ()) {
-        assert!(!self.0);
-    }
-}
-
 #[tokio::test(crate = "world")]
 async fn an_entry_that_a_replica_has_applied_is_not_skipped() {
     let place = Place::new();
-    let one = Fleet::start(place.builder(1).bootstrap(), |_| Fragile(false)).await.unwrap();
-    let two = Fleet::start(place.builder(2).join(place.addr(1)), |_| Fragile(true)).await.unwrap();
-    one.create(7, Placement::voters([1]).with_learners([2])).await.unwrap().propose(()).await.unwrap();
+    let one = Fleet::start(place.builder(1).bootstrap(), |_| HookedSum::plain()).await.unwrap();
+    let fragile = |_| HookedSum::new(|step, sum| if step == Step::Apply { panic!("a bug") } else { Ok(sum) });
+    let two = Fleet::start(place.builder(2).join(place.addr(1)), fragile).await.unwrap();
+    one.create(7, Placement::voters([1]).with_learners([2])).await.unwrap().propose(1).await.unwrap();
     pass(3).await;
-    let text = two.group(7).status().await.unwrap().illness.unwrap().to_string();
-    let entry = text.split_once("group skip 7 ").unwrap().1.split_once(')').unwrap().0.parse().unwrap();
+    let entry = named(&two, 7).await;
     fails!(two.skip_entry(7, entry), GroupError::Invalid { cause } if cause.contains("node 1 has applied"));
 }
