@@ -1,16 +1,16 @@
-//! Locks and expiry, with servers and clients on simulated machines. Node 1 has its state in memory, the others on disk.
+//! Locks, expiry and failover, with servers and clients on simulated machines. Node 1 has its state in memory, the others on disk.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
 use quorate_node::testing::{Process, World};
-use quorate_node::{MemberKind, MemberStatus};
 use quorate_server::access::TokenRole;
 use quorate_server::api::{EventId, TransactionRequest, WatchEvent};
-use quorate_server::cli::simulated::{self, Console};
 use quorate_server::client::{Client, ClientError, Consistency, Lock, RangeQuery};
 use quorate_server::machine::{Expect, Expiry};
-use tokio::sync::{mpsc, oneshot};
+
+use crate::simulated::{Cluster, client, quorate};
 
 const TTL: Duration = Duration::from_secs(6);
 
@@ -20,52 +20,25 @@ const SOON: Duration = Duration::from_millis(500);
 /// The machine of the client that holds a lock first.
 const HOLDER: [u8; 4] = [127, 0, 1, 9];
 
-struct Cluster {
-    nodes: Vec<Process>,
-    client: Client,
-    world: World,
-}
+const ON_DISK: &str = "--state disk";
 
-fn client() -> Client {
-    Client::new((1..=3).map(|id| format!("127.0.1.{id}:7400")), Duration::from_secs(30))
+fn start(seed: u64) -> Cluster {
+    Cluster::in_world(World::new(seed), &["", ON_DISK, ON_DISK])
 }
 
 impl Cluster {
-    fn start(seed: u64) -> Self {
-        let mut cluster = Self { nodes: Vec::new(), client: client(), world: World::new(seed) };
-        cluster.nodes = (1..=3)
-            .map(|id| cluster.serve(id, if id == 1 { "--init" } else { "--join 127.0.1.1:7500" }))
-            .collect();
-        let voters = |members: Vec<MemberStatus>| {
-            members.iter().filter(|member| member.kind == MemberKind::Voter).count()
-        };
-        while voters(cluster.world.block_on(cluster.client.status(true)).unwrap().members.members) < 3 {
-            cluster.pass(SOON);
-        }
-        cluster
-    }
-
-    fn serve(&self, id: u8, flags: &str) -> Process {
-        let state = if id == 1 { "memory" } else { "disk" };
-        let addresses =
-            format!("--listen 127.0.1.{id}:7400 --peer-listen 127.0.1.{id}:7500 --insecure-peers");
-        let process = self.world.machine([127, 0, 1, id]).start();
-        drop(
-            process
-                .run(command(&format!("serve --id {id} --data /data --state {state} {addresses} {flags}"))),
-        );
-        process
-    }
-
-    fn pass(&self, time: Duration) {
-        self.world.block_on(World::pass(time));
-    }
-
     /// Takes the lock in a process of its own.
     fn hold(&self) -> (Process, Arc<Lock>) {
         let process = self.world.machine(HOLDER).start();
         let lock = process.run(async { Arc::new(client().lock("lock", b"first", TTL).await.unwrap()) });
         (process, self.world.block_on(lock).unwrap())
+    }
+
+    /// Starts node 4 on restored data, and directs the client to it.
+    fn continue_on_fourth(mut self) -> Self {
+        self.serve(4, ON_DISK);
+        self.client = self.client.pinned("127.0.1.4:7400");
+        self
     }
 
     fn has(&self, key: &str) -> bool {
@@ -75,16 +48,9 @@ impl Cluster {
 
 /// Runs `quorate`, which must succeed. Returns what it has printed.
 fn command(line: &str) -> impl Future<Output = String> + Send + use<> {
-    let ((stop, terminate), (hang_up, hangups)) = (oneshot::channel(), mpsc::unbounded_channel());
-    let printed = Arc::new(Mutex::new(String::new()));
-    let shared = printed.clone();
-    let print =
-        Box::new(move |_, bytes: &[u8]| shared.lock().unwrap().push_str(&String::from_utf8_lossy(bytes)));
-    let arguments: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
-    let main = simulated::main(&arguments, Console { print, terminate, hangups });
+    let main = quorate(line);
     async move {
-        let (code, _signals) = (main.await, (stop, hang_up));
-        let printed = printed.lock().unwrap().clone();
+        let (code, printed) = main.await;
         assert_eq!(code, 0, "{printed}");
         printed
     }
@@ -92,11 +58,11 @@ fn command(line: &str) -> impl Future<Output = String> + Send + use<> {
 
 #[test]
 fn a_lock_outlasts_the_leader_and_is_free_when_its_holder_has_died() {
-    let cluster = Cluster::start(1);
+    let cluster = start(1);
     let (Cluster { world, client, .. }, (holder, first)) = (&cluster, cluster.hold());
-    cluster.nodes[0].halt();
+    cluster.process(1).halt();
     cluster.pass(2 * TTL);
-    cluster.nodes[0].resume();
+    cluster.process(1).resume();
     assert!(world.block_on(client.try_lock("lock", b"second", TTL)).unwrap().is_none());
 
     holder.kill();
@@ -118,7 +84,7 @@ fn a_lock_outlasts_the_leader_and_is_free_when_its_holder_has_died() {
 
 #[test]
 fn a_holder_learns_of_its_loss_before_another_client_gets_the_lock() {
-    let cluster = Cluster::start(2);
+    let cluster = start(2);
     let (Cluster { world, client, .. }, (holder, first)) = (&cluster, cluster.hold());
     cluster.pass(TTL / 2);
     (1..=3).for_each(|id| world.cut(HOLDER, [127, 0, 1, id]));
@@ -141,7 +107,7 @@ fn a_holder_learns_of_its_loss_before_another_client_gets_the_lock() {
 
 #[test]
 fn keys_expire_on_time_after_a_power_failure_of_all_nodes() {
-    let mut cluster = Cluster::start(3);
+    let cluster = start(3);
     let run = |line: &str| cluster.world.block_on(command(&format!("-s 127.0.1.2:7400 {line}")));
     let begun = cluster.world.elapsed();
     let lease = run("lease grant 12");
@@ -152,7 +118,7 @@ fn keys_expire_on_time_after_a_power_failure_of_all_nodes() {
     (1..=2).for_each(|id| drop(cluster.world.block_on(command(&format!("-s 127.0.1.{id}:7400 snapshot")))));
     (1..=3).for_each(|id| cluster.world.machine([127, 0, 1, id]).fail_power());
     cluster.pass(Duration::from_secs(3));
-    cluster.nodes = (1..=3).map(|id| cluster.serve(id, "")).collect();
+    cluster.start(&[1, 2, 3]);
     assert!(cluster.has("a"));
     cluster.pass(2 * SOON);
     assert!(!cluster.has("short"));
@@ -170,7 +136,7 @@ fn keys_expire_on_time_after_a_power_failure_of_all_nodes() {
 
 #[test]
 fn a_key_of_a_backup_still_expires() {
-    let cluster = Cluster::start(4);
+    let cluster = start(4);
     let expiry = Expiry::AfterMs(TTL.as_millis() as u64);
     cluster.world.block_on(cluster.client.put_expiring("a", "1".into(), expiry)).unwrap();
     let operator = cluster.world.machine([127, 0, 1, 4]).start();
@@ -179,9 +145,8 @@ fn a_key_of_a_backup_still_expires() {
     {
         cluster.world.block_on(operator.run(command(line))).unwrap();
     }
-    cluster.nodes.iter().for_each(Process::kill);
-    let nodes = vec![cluster.serve(4, "")];
-    let restored = Cluster { nodes, client: cluster.client.pinned("127.0.1.4:7400"), world: cluster.world };
+    cluster.kill(&[1, 2, 3]);
+    let restored = cluster.continue_on_fourth();
     assert!(restored.has("a"));
     restored.pass(TTL + SOON);
     assert!(!restored.has("a"));
@@ -189,7 +154,7 @@ fn a_key_of_a_backup_still_expires() {
 
 #[test]
 fn keys_expire_and_are_deleted_while_the_disks_are_full() {
-    let cluster = Cluster::start(5);
+    let cluster = start(5);
     let Cluster { world, client, .. } = &cluster;
     let [short, long] = [TTL, 9 * TTL].map(|ttl| world.block_on(client.grant_lease(ttl)).unwrap());
     let puts =
@@ -211,7 +176,7 @@ fn keys_expire_and_are_deleted_while_the_disks_are_full() {
 #[test]
 fn waiters_get_the_lock_in_order_at_a_constant_cost_and_wait_through_an_outage() {
     const WAITERS: u64 = 12;
-    let mut cluster = Cluster::start(6);
+    let cluster = start(6);
     let (order, ttl) = (Arc::new(Mutex::new(Vec::new())), 100 * TTL);
     let first = cluster.world.block_on(cluster.client.lock("lock", b"first", ttl)).unwrap();
     let process = cluster.world.machine(HOLDER).start();
@@ -234,9 +199,9 @@ fn waiters_get_the_lock_in_order_at_a_constant_cost_and_wait_through_an_outage()
         })
         .collect();
     cluster.pass(TTL);
-    cluster.nodes.iter().for_each(Process::kill);
+    cluster.kill(&[1, 2, 3]);
     cluster.pass(TTL);
-    cluster.nodes = (1..=3).map(|id| cluster.serve(id, "")).collect();
+    cluster.start(&[1, 2, 3]);
     let revision = first.revision();
     cluster.world.block_on(first.release()).unwrap();
     waiters.into_iter().for_each(|waiter| cluster.world.block_on(waiter).unwrap());
@@ -249,8 +214,8 @@ fn waiters_get_the_lock_in_order_at_a_constant_cost_and_wait_through_an_outage()
 
 #[test]
 fn a_lock_that_took_long_is_renewed_before_it_is_returned() {
-    let cluster = Cluster::start(7);
-    cluster.nodes[0].halt();
+    let cluster = start(7);
+    cluster.process(1).halt();
     let lock = cluster.world.block_on(client().try_lock("lock", b"slow", TTL / 2)).unwrap().unwrap();
     cluster.pass(TTL);
     assert!(!cluster.world.block_on(async { lock.lease().is_lost() }) && cluster.has("lock"));
@@ -258,13 +223,13 @@ fn a_lock_that_took_long_is_renewed_before_it_is_returned() {
 
 #[test]
 fn requests_leave_a_frozen_leader_when_it_is_replaced_and_are_applied_once() {
-    let cluster = Cluster::start(21);
+    let cluster = start(21);
     let Cluster { world, client, .. } = &cluster;
     let before = world.block_on(client.put("a", "0".into())).unwrap();
     let pinned = client.pinned("127.0.1.1:7400");
     world.block_on(pinned.get("a", Consistency::Linearizable)).unwrap();
     cluster.pass(SOON);
-    cluster.nodes[0].halt();
+    cluster.process(1).halt();
     let frozen = world.elapsed();
     world.block_on(async {
         // The first write is sent alone, and the others in a batch.
@@ -282,7 +247,7 @@ fn requests_leave_a_frozen_leader_when_it_is_replaced_and_are_applied_once() {
     let error = world.block_on(pinned.with_timeout(2 * SOON).put("e", "5".into())).unwrap_err();
     assert!(error.to_string().contains("did not respond in time"), "{error}");
     let last = world.block_on(client.put("a", "last".into())).unwrap();
-    cluster.nodes[0].resume();
+    cluster.process(1).resume();
     cluster.pass(TTL);
     let pair = world.block_on(client.get("a", Consistency::Linearizable)).unwrap().unwrap();
     assert!(before.revision < last.revision && pair.revision == last.revision);
@@ -290,11 +255,11 @@ fn requests_leave_a_frozen_leader_when_it_is_replaced_and_are_applied_once() {
 
 #[test]
 fn an_idle_watch_leaves_a_frozen_leader_when_it_is_replaced() {
-    let cluster = Cluster::start(22);
+    let cluster = start(22);
     let (mut watch, follower) = (client().watch("a", None), client().pinned("127.0.1.2:7400"));
     let write = async {
         World::pass(TTL).await;
-        cluster.nodes[0].halt();
+        cluster.process(1).halt();
         follower.put("a", "1".into()).await.unwrap();
         tokio::time::Instant::now()
     };
@@ -304,13 +269,58 @@ fn an_idle_watch_leaves_a_frozen_leader_when_it_is_replaced() {
     });
 }
 
+/// A process that hangs keeps its connections open, so the watch must notice that progress events are missing.
+#[test]
+fn a_watch_leaves_a_follower_that_hangs() {
+    let cluster = start(23);
+    let mut watch = Client::new([2, 1].map(|id| format!("127.0.1.{id}:7400")), 10 * TTL).watch("k", None);
+    cluster.world.block_on(watch.started()).unwrap();
+    cluster.process(2).halt();
+    cluster.ok(1, "put k v", "");
+    let event = cluster.world.block_on(async { tokio::time::timeout(10 * TTL, watch.next()).await });
+    assert!(matches!(event, Ok(Ok(WatchEvent::Put(pair))) if pair.key == "k"));
+}
+
+/// Concurrent writes are sent in batches, to the leader and to a follower. Each still has its own result: what was
+/// acknowledged is there with the revision that its caller received, and what was not accepted is never applied.
+#[test]
+fn a_leader_that_dies_during_batches() {
+    let cluster = Cluster::of(&[""; 3]);
+    let clients = [client(), client().pinned("127.0.1.2:7400")].map(|client| client.with_timeout(4 * SOON));
+    let writes = stream::iter(0..400).map(async |number: usize| {
+        if number == 200 {
+            cluster.kill(&[1]);
+        }
+        let key = number.to_string();
+        (clients[number % 2].put(&key, key.clone().into()).await, key)
+    });
+    let results: Vec<_> = cluster.world.block_on(writes.buffer_unordered(64).collect());
+    assert!(results.iter().filter(|(result, _)| result.is_ok()).count() > 200);
+    cluster.start(&[1]);
+    let all = RangeQuery { limit: Some(400), ..RangeQuery::default() };
+    let page = cluster.world.block_on(client().range(&all, Consistency::Linearizable)).unwrap();
+    for (result, key) in results {
+        let found = page
+            .entries
+            .iter()
+            .find(|pair| pair.key == key)
+            .map(|pair| (pair.value.text.clone(), pair.revision));
+        match result {
+            Ok(written) => assert_eq!(found, Some((Some(key), written.revision))),
+            Err(ClientError::OutcomeUnknown { .. }) => {}
+            Err(ClientError::NotAccepted { .. } | ClientError::Unavailable { .. }) => assert_eq!(found, None),
+            Err(error) => panic!("{key}: {error}"),
+        }
+    }
+}
+
 #[test]
 fn a_client_tries_each_address_that_it_was_given() {
-    let cluster = Cluster::start(8);
+    let cluster = start(8);
     // Machines that are off, and then nodes that hang.
     let off = (20..25).map(|host| format!("127.0.1.{host}:7400"));
     let servers: Vec<_> = off.chain(["127.0.1.3:7400", "127.0.1.2:7400"].map(str::to_owned)).collect();
-    cluster.nodes[2].halt();
+    cluster.process(3).halt();
     for line in ["put a 1", "get a --timeout 2", "transfer-leader 2"] {
         cluster.world.block_on(command(&format!("-s {} {line}", servers.join(","))));
     }
@@ -318,14 +328,14 @@ fn a_client_tries_each_address_that_it_was_given() {
 
 #[test]
 fn a_watch_asks_every_member_and_continues_within_a_revision() {
-    let mut cluster = Cluster::start(9);
+    let cluster = start(9);
     let both = TransactionRequest::default().put("a", b"1").put("b", b"2");
     let revision = cluster.world.block_on(cluster.client.transaction(&both)).unwrap().revision.unwrap();
     for id in [1, 2] {
         cluster.pass(SOON);
         cluster.world.block_on(command(&format!("-s 127.0.1.{id}:7400 snapshot")));
-        cluster.nodes[usize::from(id) - 1].kill();
-        cluster.nodes[usize::from(id) - 1] = cluster.serve(id, "");
+        cluster.kill(&[id]);
+        cluster.start(&[id]);
     }
     cluster.world.block_on(command("-s 127.0.1.3:7400 transfer-leader 1"));
     let (client, id) =
@@ -336,7 +346,7 @@ fn a_watch_asks_every_member_and_continues_within_a_revision() {
 
 #[test]
 fn an_operator_finds_and_revokes_the_leases_of_a_revoked_token() {
-    let cluster = Cluster::start(10);
+    let cluster = start(10);
     let Cluster { world, client, .. } = &cluster;
     let admin = client.with_token(&world.block_on(client.create_token(TokenRole::Admin, "")).unwrap());
     let secrets =
@@ -368,7 +378,7 @@ fn an_operator_finds_and_revokes_the_leases_of_a_revoked_token() {
 
 #[test]
 fn a_restored_cluster_knows_that_its_time_is_not_the_date() {
-    let cluster = Cluster::start(11);
+    let cluster = start(11);
     let set_clocks =
         |offset| (1..=4).for_each(|id| cluster.world.machine([127, 0, 1, id]).set_wall_clock_offset(offset));
     set_clocks(-7_200_000);
@@ -382,10 +392,9 @@ fn a_restored_cluster_knows_that_its_time_is_not_the_date() {
     {
         cluster.world.block_on(operator.run(command(line))).unwrap();
     }
-    cluster.nodes.iter().for_each(Process::kill);
+    cluster.kill(&[1, 2, 3]);
     cluster.pass(Duration::from_secs(20));
-    let nodes = vec![cluster.serve(4, "")];
-    let restored = Cluster { nodes, client: cluster.client.pinned("127.0.1.4:7400"), world: cluster.world };
+    let restored = cluster.continue_on_fourth();
     restored.pass(TTL);
     assert!(restored.has("a"));
     restored.pass(TTL);
@@ -394,7 +403,7 @@ fn a_restored_cluster_knows_that_its_time_is_not_the_date() {
 
 #[test]
 fn a_holder_does_not_continue_in_a_restored_cluster_but_a_waiter_does() {
-    let cluster = Cluster::start(12);
+    let cluster = start(12);
     let (holder, first) = cluster.hold();
     let waiter = cluster.world.machine([127, 0, 1, 8]).start();
     let second = waiter.run(async { client().lock("lock", b"second", TTL).await.unwrap().revision() });
@@ -403,7 +412,7 @@ fn a_holder_does_not_continue_in_a_restored_cluster_but_a_waiter_does() {
     for line in ["-s 127.0.1.1:7400 backup --to /backup", "restore --from /backup --id 1 --data /new"] {
         cluster.world.block_on(operator.run(command(line))).unwrap();
     }
-    cluster.nodes.iter().for_each(Process::kill);
+    cluster.kill(&[1, 2, 3]);
     drop(operator.run(command(
         "serve --id 1 --data /new --listen 127.0.1.1:7400 --peer-listen 127.0.1.1:7500 --insecure-peers",
     )));
@@ -414,16 +423,16 @@ fn a_holder_does_not_continue_in_a_restored_cluster_but_a_waiter_does() {
 
 #[test]
 fn a_holder_and_a_watch_outlast_all_members_that_they_were_given() {
-    let cluster = Cluster::start(13);
+    let cluster = start(13);
     let (holder, lock) = cluster.hold();
     let watcher = cluster.world.machine([127, 0, 1, 8]).start();
     let event = watcher.run(async { client().watch("last", None).next().await });
-    let _new = [4, 5, 6].map(|id| cluster.serve(id, "--join 127.0.1.1:7500"));
+    (4..=6).for_each(|id| cluster.serve(id, "--state disk --join 127.0.1.1:7500"));
     cluster.pass(2 * TTL);
     // The old members never name a new one as their leader.
-    cluster.nodes[2].kill();
+    cluster.process(3).kill();
     cluster.world.block_on(command("-s 127.0.1.1:7400 member remove 3"));
-    cluster.nodes[..2].iter().for_each(Process::kill);
+    cluster.kill(&[1, 2]);
     cluster.pass(2 * TTL);
     assert_eq!(cluster.world.block_in(&holder, async { lock.lease().is_lost() }), Some(false));
     cluster.world.block_on(command("-s 127.0.1.4:7400 put last 1"));
@@ -432,7 +441,7 @@ fn a_holder_and_a_watch_outlast_all_members_that_they_were_given() {
 
 #[test]
 fn a_foreign_key_does_not_block_the_queue_and_a_refused_renewal_leaves_the_holder_its_time() {
-    let cluster = Cluster::start(14);
+    let cluster = start(14);
     let Cluster { world, client, .. } = &cluster;
     let admin = client.with_token(&world.block_on(client.create_token(TokenRole::Admin, "")).unwrap());
     let secret = world.block_on(admin.create_token(TokenRole::Write, "lock")).unwrap();

@@ -9,5 +9,9 @@ mod http;
 mod leases;
 #[cfg(all(feature = "disk", feature = "testing"))]
 mod locks;
-#[cfg(feature = "testing")]
+#[cfg(all(feature = "disk", feature = "testing"))]
+mod operators;
+#[cfg(all(feature = "disk", feature = "testing"))]
+mod simulated;
+#[cfg(all(feature = "disk", feature = "testing"))]
 mod verify_groups;

@@ -8,9 +8,10 @@ use quorate_node::fleet::{Limits, Placement};
 use quorate_node::testing::World;
 use quorate_service::Service;
 use quorate_service::axum::Router;
-use quorate_service::extension::cli::simulated::Console;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
+
+use crate::simulated::program;
 
 /// More than a page.
 const GROUPS: u64 = 130;
@@ -27,14 +28,7 @@ impl StateMachine for Flag {
 
 /// The exit code of a command, and what it has printed.
 async fn command(service: Service<()>, line: String) -> (u8, String) {
-    let ((_stop, terminate), (_hang_up, hangups)) = (oneshot::channel(), mpsc::unbounded_channel());
-    let printed = Arc::new(Mutex::new(String::new()));
-    let shared = printed.clone();
-    let print =
-        Box::new(move |_, bytes: &[u8]| shared.lock().unwrap().push_str(&String::from_utf8_lossy(bytes)));
-    let arguments = line.split(' ').map(str::to_owned).collect();
-    let exit = Box::pin(service.main_on(arguments, Console { print, terminate, hangups })).await;
-    (exit, printed.lock().unwrap().clone())
+    program(line, |arguments, console| service.main_on(arguments, console)).await
 }
 
 #[test]

@@ -1,11 +1,14 @@
 //! The commands of operators.
 
-use quorate_node::Disk;
-use quorate_service::ClientError;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_node::{Disk, StateMachine};
 use quorate_service::access::TokenRole;
 use quorate_service::secret::Secret;
+use quorate_service::{ClientError, Service};
+use serde::{Deserialize, Serialize};
 
-use crate::common::{ANY_PORTS, Member, Process, Sum, SumFile, Summing, cluster, curl};
+use crate::common::{ANY_PORTS, Member, Process, Sum, SumFile, Summing, cluster, curl, within};
 
 async fn backup_and_restore<S: Summing>(other_place: &str) {
     let folder = tempfile::tempdir().unwrap();
@@ -140,4 +143,45 @@ async fn the_help_names_the_program_and_no_keys() {
             "{help}"
         );
     }
+}
+
+/// A change of the fee stands for a new version of the program.
+static FEE: AtomicU64 = AtomicU64::new(0);
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Account(u64);
+
+impl StateMachine for Account {
+    type Command = u64;
+    type Response = u64;
+
+    fn apply(&mut self, _: u64, amount: u64) -> u64 {
+        self.0 += amount - FEE.load(Ordering::SeqCst);
+        self.0
+    }
+}
+
+impl Summing for Account {
+    fn service() -> Service<Self> {
+        Service::new("account", Self::default)
+    }
+}
+
+#[tokio::test]
+async fn a_changed_apply_is_found_before_and_after_its_deployment() {
+    let folder = tempfile::tempdir().unwrap();
+    let (dir, old) = (folder.path().display(), cluster::<Account>(folder.path(), 1).await.remove(0));
+    assert_eq!(old.client().propose(&10).await, Ok(10));
+    old.process.terminate().await;
+    for (fee, says) in [(0, "the state is the same"), (1, "the response to log entry")] {
+        FEE.store(fee, Ordering::SeqCst);
+        let (exit, text) =
+            Process::start(Account::service(), &format!("replay --data {dir}/1")).ended().await;
+        assert!((exit == 0) == (fee == 0) && text.contains(says), "{text}");
+    }
+    let new = Member::<Account>::serve(folder.path(), 1, "").await;
+    within(async { while !new.run("status").await.1.contains("than before its restart") {} }).await;
+    let (exit, text) = new.run("status --check").await;
+    assert!(exit == 1 && text.contains("alarm"), "{text}");
+    assert!(new.ok(&format!("backup --to {dir}/backup")).await.contains("may hold a wrong state"));
 }

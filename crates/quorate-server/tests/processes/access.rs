@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 
 use quorate_server::access::TokenRole;
-use quorate_server::client::{Client, ClientError, Consistency};
+use quorate_server::client::{Client, ClientError};
 use quorate_server::secret::Secret;
 use serde_json::Value;
 use tokio::process::Command;
@@ -107,15 +107,13 @@ async fn no_secret_reaches_a_log() {
 }
 
 /// Servers that are to form a cluster, with the same `--admin-token`.
-fn guarded(dir: &Path, count: u64, file: &Path) -> Vec<Server> {
+fn guarded(dir: &Path, file: &Path) -> Vec<Server> {
     let mut servers: Vec<Server> =
-        (1..=count).map(|id| Server::new(id, dir.join(format!("data-{id}")))).collect();
+        (1..=3).map(|id| Server::new(id, dir.join(format!("data-{id}")))).collect();
     let members = servers.iter().map(|server| server.peer_addr.clone()).collect::<Vec<_>>().join(",");
     for server in &mut servers {
         server.flags = vec!["--admin-token".to_owned(), file.to_str().unwrap().to_owned()];
-        if count > 1 {
-            server.flags.extend(["--join".to_owned(), members.clone()]);
-        }
+        server.flags.extend(["--join".to_owned(), members.clone()]);
         server.start();
     }
     servers
@@ -135,7 +133,7 @@ async fn the_token_of_a_file_from_before_protects_a_new_cluster_on_every_node() 
     let file = dir.path().join("admin.token");
     let secret = Secret::random();
     fs::write(&file, format!("{}\n", secret.reveal())).unwrap();
-    let mut servers = guarded(dir.path(), 3, &file);
+    let mut servers = guarded(dir.path(), &file);
     servers[0].ok(&["init"]).await;
     for server in &servers {
         assert_eq!(code_without_token(&server.client()).await, "unauthorized");
@@ -160,37 +158,12 @@ async fn nodes_that_share_a_missing_file_write_a_token_that_works() {
     // A node was killed after it had written the secret.
     let secret = Secret::random();
     fs::write(dir.path().join("admin.token.pending"), secret.reveal()).unwrap();
-    let servers = guarded(dir.path(), 3, &file);
+    let servers = guarded(dir.path(), &file);
     servers[0].ok(&["init"]).await;
     until("the token", async || file.exists()).await;
     assert_eq!(Secret::read(&file).unwrap(), secret);
     assert_eq!(code_without_token(&servers[0].client()).await, "unauthorized");
     servers[0].client().with_token(&secret).put("k", "1".into()).await.unwrap();
-}
-
-#[tokio::test]
-async fn a_node_serves_no_anonymous_client_until_its_token_file_is_usable() {
-    for content in [Some(""), Some("quorate_old"), None] {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("admin.token");
-        match content {
-            Some(text) => fs::write(&file, text).unwrap(),
-            None => fs::create_dir(&file).unwrap(),
-        }
-        let server = guarded(dir.path(), 1, &file).remove(0);
-        server.ok(&["init"]).await;
-        for command in [&["put", "k", "1"][..], &["get", "k", "--stale"], &["token", "list"], &["dump"]] {
-            let refused = server.gives_up(command).await;
-            assert!(refused.contains("--admin-token"), "{refused}");
-        }
-        // The operator removes it, and need not restart the node.
-        let removed = if content.is_some() { fs::remove_file(&file) } else { fs::remove_dir(&file) };
-        removed.unwrap();
-        assert_eq!(code_without_token(&server.client()).await, "unauthorized");
-        until("the token", async || file.exists()).await;
-        let admin = server.client().with_token(&Secret::read(&file).unwrap());
-        assert_eq!(admin.get("k", Consistency::Linearizable).await.unwrap(), None);
-    }
 }
 
 #[tokio::test]

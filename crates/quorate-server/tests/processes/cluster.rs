@@ -26,6 +26,9 @@ pub(crate) const STEADY: [&str; 6] =
 /// Interval at which a condition is checked. Without it, the checks take the processor from the nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Pause between continuous writes. Without it, the nodes take all processors for as long as the test waits.
+pub(crate) const WRITE_PAUSE: Duration = Duration::from_millis(20);
+
 /// Ports for the nodes. Linux gives none of them to a connection, or to a program that asks for any port, as the demo does.
 const PORTS: RangeInclusive<u16> = 61_000..=65_535;
 
@@ -35,8 +38,6 @@ pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 /// A node: its addresses and data, and its process if it runs.
 pub(crate) struct Server {
     pub(crate) id: u64,
-    /// Whether `id` is the number of a machine, for `--machine`.
-    pub(crate) is_machine: bool,
     pub(crate) program: PathBuf,
     pub(crate) client_addr: String,
     pub(crate) peer_addr: String,
@@ -132,11 +133,7 @@ impl Cluster {
 
     /// Waits for a leader, and returns its id.
     pub(crate) async fn leader(&self) -> u64 {
-        loop {
-            if let Some(leader) = self.client.status(true).await.unwrap().node.leader {
-                break leader;
-            }
-        }
+        found("a leader", async || self.client.status(true).await.unwrap().node.leader).await
     }
 
     /// Waits for another leader than `old`. The node that is asked may hear of it later than others.
@@ -145,13 +142,10 @@ impl Cluster {
         found("another leader", other).await
     }
 
-    /// Waits until the last contact of the leader with a member is older than the election timeouts of [`STEADY`].
-    pub(crate) async fn silent(&self, id: u64) {
-        until("a silent member", async || {
-            let members = self.client.status(true).await.unwrap().members.members;
-            members.iter().any(|member| member.id == id && member.last_contact_ms > Some(4500))
-        })
-        .await;
+    pub(crate) async fn kill_all(&mut self) {
+        for server in &mut self.servers {
+            server.kill().await;
+        }
     }
 
     pub(crate) async fn put(&self, key: &str, value: &str) {
@@ -178,18 +172,7 @@ impl Server {
     pub(crate) fn new(id: u64, data: PathBuf) -> Self {
         let [client_addr, peer_addr] = [free_address(), free_address()];
         let (program, flags) = (PROGRAM.into(), Vec::new());
-        Self {
-            id,
-            is_machine: false,
-            program,
-            client_addr,
-            peer_addr,
-            data,
-            flags,
-            log: "warn",
-            descriptors: None,
-            child: None,
-        }
+        Self { id, program, client_addr, peer_addr, data, flags, log: "warn", descriptors: None, child: None }
     }
 
     /// Copies the data to a node on other ports, as after a copy of the disk.
@@ -204,7 +187,7 @@ impl Server {
         command
             .args(["-c", &format!("{limit}exec \"$0\" \"$@\"")])
             .arg(&self.program)
-            .args(["serve", if self.is_machine { "--machine" } else { "--id" }, &self.id.to_string()])
+            .args(["serve", "--id", &self.id.to_string()])
             .args(["--data", self.data.to_str().unwrap()])
             .args(["--listen", &self.client_addr, "--peer-listen", &self.peer_addr])
             .args(&self.flags)
@@ -318,12 +301,6 @@ impl Server {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Transfers the leadership to `target`. Repeats it, because another voter wins if the target stalls.
-    pub(crate) async fn transfer_to(&self, target: u64) {
-        let args = ["transfer-leader", &target.to_string()];
-        until("the target leads", async || self.quorate(&args).await.status.success()).await;
-    }
-
     /// Runs a command that must fail with this exit code, and returns its error output.
     pub(crate) async fn fails(&self, code: i32, args: &[&str]) -> String {
         let output = self.quorate(args).await;
@@ -347,6 +324,7 @@ impl Writer {
                         assert_eq!(read.map(|read| read.bytes), Some(value.into()), "{key} was acknowledged");
                     }
                 }
+                tokio::time::sleep(WRITE_PAUSE).await;
             }
         });
         Self { stop, acknowledged, task }
@@ -420,14 +398,6 @@ pub(crate) async fn found<T>(what: &str, find: impl AsyncFn() -> Option<T>) -> T
         }
     };
     tokio::time::timeout(LONG * 2, search).await.expect(what)
-}
-
-/// Writes a script through another process. If this one had it open, a child of another test could inherit it, and the script
-/// could not be run ("Text file busy").
-pub(crate) async fn write_script(file: &Path, text: &str) {
-    let mut shell = Command::new("sh");
-    shell.args(["-c", r#"printf %s "$1" >"$0" && chmod 0700 "$0""#]).arg(file).arg(text);
-    assert!(output(&mut shell).await.status.success());
 }
 
 /// The status code and the text at a path of a server. Waits until the server listens.

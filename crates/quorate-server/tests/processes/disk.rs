@@ -8,7 +8,7 @@ use quorate_node::AlarmKind;
 use crate::cluster::{Cluster, PROGRAM, Server, Writer, free_address, output, quorate, stderr, until};
 
 /// A short log, so that members that lag receive the whole state.
-const SHORT_LOG: [&str; 4] = ["--snapshot-every", "50", "--snapshot-keep", "0"];
+const SHORT_LOG: [&str; 4] = ["--snapshot-every", "5", "--snapshot-keep", "0"];
 
 fn flags(flags: &[&str]) -> Vec<String> {
     flags.iter().map(|flag| (*flag).to_owned()).collect()
@@ -23,31 +23,6 @@ async fn offline(args: &[&str]) -> String {
     let output = quorate(args).await;
     assert!(output.status.success(), "{args:?}: {}", stderr(&output));
     String::from_utf8(output.stdout).unwrap()
-}
-
-#[tokio::test]
-async fn no_acknowledged_write_is_lost_when_nodes_are_killed() {
-    let mut cluster = Cluster::with(3, PROGRAM.into(), &["--state", "disk"]).await;
-    let writer = Writer::start(&cluster);
-    for id in [1, 2, 3, 1] {
-        cluster.server(id).kill().await;
-        cluster.server(id).start();
-        cluster.server(id).caught_up().await;
-        writer.compare(cluster.server(id)).await;
-    }
-    // All at once. Each has what it had synced, and its log.
-    for id in 1..=3 {
-        cluster.server(id).kill().await;
-    }
-    for id in 1..=3 {
-        assert!(is_on_disk(cluster.server(id)));
-        cluster.server(id).start();
-    }
-    for id in 1..=3 {
-        cluster.server(id).caught_up().await;
-        writer.compare(cluster.server(id)).await;
-    }
-    writer.check(cluster.server(2)).await;
 }
 
 #[tokio::test]
@@ -69,6 +44,9 @@ async fn a_node_without_a_working_directory_says_so() {
 async fn members_move_from_memory_to_disk_one_by_one_and_back() {
     let mut cluster = Cluster::with(3, PROGRAM.into(), &SHORT_LOG).await;
     let writer = Writer::start(&cluster);
+    for server in &cluster.servers {
+        until("a purged log", async || server.status().await.node.purged.is_some()).await;
+    }
     for id in 1..=3 {
         assert_eq!(cluster.server(id).terminate().await, Some(0));
         cluster.server(id).flags = flags(&[&SHORT_LOG[..], &["--state", "disk"]].concat());
@@ -76,15 +54,17 @@ async fn members_move_from_memory_to_disk_one_by_one_and_back() {
         cluster.server(id).caught_up().await;
         writer.compare(cluster.server(id)).await;
     }
-    // The directory remembers it.
-    assert_eq!(cluster.server(3).terminate().await, Some(0));
+    // Each has what it had synced, and its log. The directory remembers where the state is.
+    cluster.kill_all().await;
     cluster.server(3).flags = flags(&["--state", "memory"]);
     let refused = cluster.server(3).run().await;
     assert!(stderr(&refused).contains("member replace"), "{}", stderr(&refused));
     cluster.server(3).flags = flags(&SHORT_LOG);
-    cluster.server(3).start();
-    cluster.server(3).caught_up().await;
-    assert!(is_on_disk(cluster.server(3)));
+    cluster.servers.iter_mut().for_each(Server::start);
+    for server in &cluster.servers {
+        writer.compare(server).await;
+        assert!(is_on_disk(server));
+    }
 
     // A new member receives the whole state from one on disk.
     let new = cluster.fresh(4).await.client_addr.clone();
@@ -155,33 +135,6 @@ async fn access_tokens_outlast_a_restart() {
     }
 }
 
-/// A member whose state is damaged fetches it from the others.
-#[tokio::test]
-async fn a_damaged_state_is_fetched_again() {
-    let mut cluster = Cluster::with(3, PROGRAM.into(), &["--state", "disk"]).await;
-    let writer = Writer::start(&cluster);
-    cluster.server(2).kill().await;
-    fs::write(cluster.server(2).data.join("state/1/current"), "no database").unwrap();
-    cluster.server(2).start();
-    cluster.server(2).caught_up().await;
-    writer.compare(cluster.server(2)).await;
-    // The repair of the service's `trouble.md`, and what people do instead. The node stays on disk without the option.
-    cluster.server(2).flags = Vec::new();
-    for is_folder_kept in [true, false] {
-        cluster.server(2).kill().await;
-        let state = cluster.server(2).data.join("state");
-        fs::remove_dir_all(&state).unwrap();
-        if is_folder_kept {
-            fs::create_dir(&state).unwrap();
-        }
-        cluster.server(2).start();
-        cluster.server(2).caught_up().await;
-        writer.compare(cluster.server(2)).await;
-        assert!(state.join("1").is_dir());
-    }
-    writer.check(cluster.server(2)).await;
-}
-
 /// Writes the keys `a` and `b`, and restarts node 1 with a wrong byte in the value of `a`. Returns that value.
 async fn with_damaged_value(cluster: &mut Cluster, has_quorum: bool) -> String {
     // Large values are in files of their own.
@@ -213,7 +166,7 @@ async fn is_damaged(server: &Server) -> bool {
 }
 
 #[tokio::test]
-async fn a_damaged_value_is_fetched_again_without_a_restart() {
+async fn a_damaged_value_is_fetched_again_without_a_restart_and_a_damaged_state_at_the_start() {
     let mut cluster = Cluster::with(3, PROGRAM.into(), &["--state", "disk"]).await;
     let value = with_damaged_value(&mut cluster, true).await;
     let server = cluster.server(1);
@@ -223,6 +176,13 @@ async fn a_damaged_value_is_fetched_again_without_a_restart() {
     }
     assert_eq!(server.ok(&["get", "a", "--stale"]).await, value);
     assert_eq!(server.ok(&["get", "b"]).await, "intact");
+
+    until("the repair ends", async || server.status().await.node.alarms.is_empty()).await;
+    server.kill().await;
+    fs::write(server.data.join("state/2/current"), "no database").unwrap();
+    server.start();
+    server.caught_up().await;
+    assert_eq!(server.ok(&["get", "a", "--stale"]).await, value);
 }
 
 #[tokio::test]

@@ -13,22 +13,17 @@ mod deployment;
 mod disasters;
 mod disk;
 mod divergence;
-#[cfg(target_os = "linux")]
-mod eligibility;
 mod full_disk;
 mod guide;
 mod life;
 #[cfg(target_os = "linux")]
 mod lock;
-mod machines;
 mod migrate;
 mod page;
 #[cfg(feature = "disk")]
 mod power;
 mod prerequisites;
-mod quorums;
 mod secrets;
-mod small_third;
 #[cfg(target_os = "linux")]
 mod terminal;
 mod tls;

@@ -52,9 +52,7 @@ async fn the_page_shows_how_another_node_takes_over() {
     browser.until_shown("#events li", "Node 4 was added").await;
     the_past_is_shown(&mut browser, cluster.server(4), leader).await;
 
-    for id in 1..=4 {
-        cluster.server(id).kill().await;
-    }
+    cluster.kill_all().await;
     browser.until_shown("#source", "Everything below is from").await;
 }
 
@@ -186,10 +184,10 @@ async fn a_token_that_cannot_be_sent_is_rejected_at_its_field() {
 }
 
 #[tokio::test]
-async fn the_demo_can_be_watched() {
+async fn the_demo_can_be_watched_and_loses_nothing() {
     let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/data/sample.csv");
     let mut demo = program(&["demo", "--keep", "--load", sample, "--clients", "8"])
-        .stdout(Stdio::null())
+        .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
@@ -207,8 +205,13 @@ async fn the_demo_can_be_watched() {
         take_picture(page).await;
     }
     signal(&demo, "INT").await;
-    let ended = tokio::time::timeout(LONG, demo.wait()).await.expect("the demo does not end");
-    assert!(ended.unwrap().success());
+    let ended =
+        tokio::time::timeout(LONG, demo.wait_with_output()).await.expect("the demo does not end").unwrap();
+    let printed = String::from_utf8_lossy(&ended.stdout);
+    assert!(
+        ended.status.success() && printed.lines().any(|line| line.split_whitespace().eq(["lost", "0"])),
+        "{printed}"
+    );
 }
 
 /// Waits until the charts are full and a killed leader has been replaced, and writes the pictures for the README.
