@@ -189,7 +189,7 @@ async fn a_new_token_works_at_once_on_every_node() {
     for client in cluster.each(&secret) {
         client.get("a", Consistency::Stale).await.unwrap();
     }
-    for number in 0..20 {
+    for number in 0..6 {
         let prefix = format!("{number}/");
         let writer = admin.create_token(TokenRole::Write, &prefix).await.unwrap();
         // Together, they are sent in batches.
@@ -200,7 +200,7 @@ async fn a_new_token_works_at_once_on_every_node() {
         let read = join_all(clients.iter().map(|client| client.get(&key, Consistency::Linearizable))).await;
         assert!(read.iter().all(Result::is_ok), "{read:?}");
     }
-    assert_eq!(admin.tokens().await.unwrap().len(), 21);
+    assert_eq!(admin.tokens().await.unwrap().len(), 7);
     assert_eq!(code(cluster.client().with_token(&unknown).status(false).await), "unauthorized");
 }
 

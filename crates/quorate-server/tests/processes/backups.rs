@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_node::BackupInfo;
 
-use crate::cluster::{Cluster, PROGRAM, Server, fetch, free_address, quorate, stderr, until};
+use crate::cluster::{Cluster, PROGRAM, Server, WRITE_PAUSE, fetch, free_address, quorate, stderr, until};
 
 fn backups(dir: &Path) -> BTreeSet<PathBuf> {
     let Ok(entries) = fs::read_dir(dir) else { return BTreeSet::new() };
@@ -31,6 +31,7 @@ async fn scheduled_backups_replace_older_ones_and_report_failures() {
     while seen.len() < 4 {
         cluster.put("k", &number.to_string()).await;
         number += 1;
+        tokio::time::sleep(WRITE_PAUSE).await;
         let present = backups(&dir);
         assert!(present.len() <= 3, "the new one, and those to keep: {present:?}");
         seen.extend(present);

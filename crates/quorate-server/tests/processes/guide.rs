@@ -1,5 +1,6 @@
 //! The manual's page on disasters, `docs/trouble.md` of `quorate-service`, followed as written.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
@@ -119,7 +120,7 @@ impl Session {
 }
 
 /// Writes numbered keys. Returns the last revision.
-async fn write(client: &Client, numbers: std::ops::Range<u64>) -> u64 {
+async fn write(client: &Client, numbers: impl Iterator<Item = u64>) -> u64 {
     let mut revision = 0;
     for number in numbers {
         let value = number.to_string();
@@ -154,12 +155,13 @@ async fn a_cluster_that_is_destroyed_is_restored_from_a_backup_that_was_taken_un
     session.begin().await;
     let client = session.client("127.0.0.1:7401");
     write(&client, 0..50).await;
-    let load = tokio::spawn({
-        let client = client.clone();
-        async move { write(&client, 50..1000).await }
-    });
-    session.follow("Take backups").await;
-    let last_seen = load.await.unwrap();
+    let is_taken = Cell::new(false);
+    let backup = async {
+        session.follow("Take backups").await;
+        is_taken.set(true);
+    };
+    tokio::join!(backup, write(&client, (50..10_000).take_while(|_| !is_taken.get())));
+    let last_seen = client.put("after the backup", "lost".into()).await.unwrap().revision;
     for data in ["data-1", "data-2", "data-3"] {
         session.kill(data, true).await;
     }
