@@ -229,7 +229,7 @@ impl<S: StateMachine> Fleet<S> {
         Fleet { client: self.client.clone(), timeout: self.timeout, state: PhantomData }
     }
 
-    /// Makes this node receive snapshots in parts, as release acaaaa0 does. Not a stable API.
+    /// Makes this node receive snapshots in parts, as it does those from itself. Not a stable API.
     #[doc(hidden)]
     #[cfg(feature = "testing")]
     pub fn refuse_snapshot_streams(&self) {
@@ -460,8 +460,10 @@ impl<S: StateMachine> Fleet<S> {
         // A node that lags could otherwise place a group on a member that is removed already.
         self.client.refresh(budget).await?;
         self.untyped().confirm_catalog().await;
-        if placement.copies.is_some() {
-            self.check_readers().await?;
+        if placement.copies.is_some() && !self.catalog().lock().plans.is_version_2 {
+            // A forgotten member of 0.1.2 would drop the number of copies, and keep a different catalog after its upgrade. It stops at
+            // this command instead.
+            self.client.change(&CatalogCommand::CreateMany { groups: Vec::new() }, budget).await?;
         }
         let members = self.inner().local.state().members();
         let Some(node) = placement.nodes().find(|node| members.membership.get_node(node).is_none()) else {

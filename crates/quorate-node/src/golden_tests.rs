@@ -23,11 +23,14 @@ use crate::api::status::{MemberKind, MemberStatus, Members, Tombstone};
 use crate::api::time::Time;
 use crate::cluster::peers::{BootstrapObjection, TimeBroadcast, TimeReply};
 use crate::cluster::wire::{CALL_KIND, CommandOutcome, PeerCall, PeerRequest, PeerResponse};
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{CallerRequest as Once, ENVELOPE, Format, LogCommand, decode, encode};
+use crate::state::header::{FrozenState, read_header};
 use crate::state::old_formats::StoredEntry;
-use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
+use crate::state::raft_metadata::{decode_row, encode_row};
+use crate::state::raft_types::{AppliedPosition, EntryPayload, LogId, NodeConfig};
 use crate::state::replicated_metadata::{ReplicatedMetadata, TimeAndMetadata};
-use crate::state::settings::ClusterSettings;
+use crate::state::settings::{ClusterCommand, ClusterSettings};
 
 /// The folder of the golden files of a version, such as `identity-1`.
 pub(crate) fn folder(version: &str) -> PathBuf {
@@ -257,7 +260,7 @@ fn settings() -> Vec<Value> {
     let attributes = Attributes { zone: "b".to_owned(), priority: 2, log_only: true };
     let settings =
         ClusterSettings { rule: QuorumRule::Copies(2), ..ClusterSettings::default() }.with(2, attributes);
-    let payload = EntryPayload::Normal(settings.to_command().unwrap());
+    let payload = EntryPayload::Normal(ClusterCommand::Settings(settings).encode().unwrap());
     let change = AttributesChange { zone: Some("b".to_owned()), priority: Some(2), log_only: Some(true) };
     let call = |request| PeerCall { within: Duration::from_millis(2500), request };
     let change = MembershipChange::SetAttributes(4, change);
@@ -304,6 +307,31 @@ fn extras() -> Vec<Value> {
 fn stamps_and_metadata_are_written_and_read_as_their_golden_files() {
     check_written("entry-4-to-6", extras());
     check_read("entry-4-to-6", extras());
+}
+
+#[test]
+fn cluster_version_4_is_written_and_read_as_its_golden_files() {
+    let raise = |version| ClusterCommand::RaiseVersion(version).encode().unwrap();
+    let entry = |version| StoredEntry::new(log_id(7), EntryPayload::Normal(raise(version)));
+    let mut position = AppliedPosition::<NodeConfig>::default().with_extras(used_extras());
+    position.advance(&entry(ClusterVersion::V4));
+    position.advance(&entry(ClusterVersion::V3));
+    assert_eq!(position.extras.version, ClusterVersion::V4, "it never falls");
+    let mut snapshot = Vec::new();
+    FrozenState::new(position.clone(), Box::new(|_| Ok(()))).write(&mut snapshot).unwrap();
+    let row = encode_row(Uid(1), &position, &Default::default()).unwrap();
+    assert_eq!(read_header(&mut snapshot.as_slice()).unwrap(), position);
+    assert_eq!(decode_row(&row).unwrap().1, position);
+    let written = [
+        ("entry", encode(&entry(ClusterVersion::V4)).unwrap().to_vec()),
+        ("request", encode(&PeerRequest::Change(MembershipChange::RaiseVersion(4))).unwrap().to_vec()),
+        ("snapshot", snapshot),
+        ("row", row),
+    ];
+    golden::check(&folder("cluster-4"), &written.map(|(name, bytes)| (name.to_owned(), bytes)).into())
+        .unwrap();
+    let newer = ClusterCommand::of(&raise(ClusterVersion(99))).unwrap().unwrap_err();
+    assert!(newer.contains("cluster version 99, this program reads up to 4"), "{newer}");
 }
 
 #[test]

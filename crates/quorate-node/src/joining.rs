@@ -36,6 +36,7 @@ use crate::cluster::type_exchange;
 use crate::leadership::Leadership;
 use crate::members::MembershipChanger;
 use crate::secret::HIDDEN;
+use crate::state::cluster_version::unsupported;
 use crate::storage::join_file;
 use quorate_host::Host;
 
@@ -201,9 +202,12 @@ impl Joining {
         self.peers.join_at(addr, (self.local.id(), self.local.member()), within.min(ATTEMPT_MAX)).await
     }
 
-    /// The error if the connection was refused and waiting does not help.
+    /// The error if the connection or the request was refused, and waiting does not help.
     fn final_refusal(&self, addr: &str, failure: &PeerCallError, waited: Duration) -> Option<JoinError> {
         let addr = addr.to_owned();
+        if let PeerCallError::Unsupported(_) = failure {
+            return Some(JoinError::Unreachable { addr, waited, cause: unsupported("that node") });
+        }
         let PeerCallError::Refused(refusal, _) = failure else { return None };
         match HandshakeError::clone(refusal) {
             HandshakeError::SelfConnection { .. } => Some(JoinError::SelfConnection { addr }),

@@ -28,6 +28,7 @@ use crate::leadership::eligibility::Eligibility;
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::leadership::{Leadership, RequestAttempts, RequestEffect};
 use crate::reads::Reads;
+use crate::state::cluster_version::ClusterVersion;
 
 /// Interval at which to check whether a learner has caught up.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -92,21 +93,27 @@ impl MembershipChanger {
 
     /// Lets the leader make a change.
     pub(crate) async fn change(&self, change: MembershipChange, within: Duration) -> Changed {
-        // The leader may be of an earlier version, which does not check.
         change.check()?;
         let change = &change;
         let here = |within| self.change_here(change.clone(), within);
-        let there = |id, member, within| async move {
-            if let Err(error) = self.check_leader_drains((id, &member), change, within).await? {
-                return Ok(Err(error));
-            }
-            match (self.peers.change((id, &member), change.clone(), within).await, change) {
-                // A leader of an earlier version cannot read a forced removal. It ignores the groups in an ordinary one.
-                (Err(PeerCallError::Unsupported(_)), &MembershipChange::ForceRemove { id: removed }) => {
-                    self.peers.change((id, &member), MembershipChange::Remove { id: removed }, within).await
+        let needed = match change {
+            MembershipChange::RaiseVersion(version) => Some(ClusterVersion(*version)),
+            // Voters of 0.1.3 may elect a leader of 0.1.2, which would remove a member without moving its replicas first.
+            _ => self.local.fleet().has_groups().then_some(ClusterVersion::V3),
+        };
+        let there = |id, member, within: Duration| async move {
+            if let Some(needed) = needed {
+                let reads = self
+                    .peers
+                    .version_of((id, &member), within.min(self.local.timeouts().election_max))
+                    .await;
+                // The change itself was not sent.
+                let reads = reads.map_err(|failure| PeerCallError::Undelivered(failure.to_string()))?;
+                if let Err(cause) = needed.check_reader(id, reads) {
+                    return Ok(Err(MembershipError::Invalid { cause }));
                 }
-                (changed, _) => changed,
             }
+            self.peers.change((id, &member), change.clone(), within).await
         };
         self.ask_until_decided(within, here, there).await
     }
@@ -342,6 +349,18 @@ mod tests {
             );
             assert_eq!(outcome(vec![lost(), Ok(busy()), Ok(busy()), Ok(Ok(()))]).await, Ok(()));
             assert_eq!(outcome(vec![lost(), Err(PeerCallError::Unexpected), Ok(Ok(()))]).await, Ok(()));
+        });
+    }
+
+    #[test]
+    fn a_fleet_asks_no_unsupported_leader_to_remove_a_member() {
+        run(async |_| {
+            let first = TestGroup::open(builder(1).report_cluster_version(2)).await;
+            first.joining.bootstrap(LONG).await.unwrap();
+            let second =
+                TestGroup::open(crate::Builder { has_groups: true, ..builder(2) }).await.joined().await;
+            let error = second.members.change(MembershipChange::Remove { id: 2 }, LONG).await.unwrap_err();
+            assert!(error.to_string().contains("node 1 runs Quorate 0.1.2"), "{error}");
         });
     }
 

@@ -39,6 +39,7 @@ use crate::observe::ready::NotReady;
 use crate::observe::survey::{ClusterStatus, survey};
 use crate::observe::{node_status, prometheus, quorum};
 use crate::state::application::ApplicationState;
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command_types::ProgramCommands;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::divergences::MAIN;
@@ -303,8 +304,6 @@ impl<S: StateMachine> Node<S> {
 
     /// Replaces the [`metadata`](Self::metadata) if it still has this revision. Returns whether it has this content then.
     ///
-    /// The first change fails unless all members respond and support replicated metadata: earlier versions do not.
-    ///
     /// # Errors
     ///
     /// As [`propose`](Self::propose).
@@ -510,6 +509,7 @@ impl<S: StateMachine> Node<S> {
             &self.metrics(),
             &self.peer_counters(),
             &limits(&self.inner),
+            self.cluster_version(),
         ) + &prometheus::render_divergences(&self.divergences(), self.inner.verifier.undecided())
     }
 
@@ -683,8 +683,6 @@ impl<S: StateMachine> Node<S> {
 
     /// Changes attributes of a member, such as its zone. Works on any node; the leader decides. Idempotent.
     ///
-    /// The first change fails unless all members respond and understand attributes: earlier versions do not.
-    ///
     /// # Errors
     ///
     /// [`MembershipError::UnknownNode`], [`Invalid`](MembershipError::Invalid).
@@ -702,8 +700,7 @@ impl<S: StateMachine> Node<S> {
 
     /// Sets which voters must agree. Works on any node; the leader decides. Idempotent.
     ///
-    /// The cluster keeps the kind of rule when its voters change. The first change from a majority fails unless all members
-    /// respond and understand quorum rules: earlier versions do not.
+    /// The cluster keeps the kind of rule when its voters change.
     ///
     /// # Errors
     ///
@@ -711,6 +708,18 @@ impl<S: StateMachine> Node<S> {
     /// [`ChangeInProgress`](MembershipError::ChangeInProgress), [`Invalid`](MembershipError::Invalid).
     pub async fn set_quorum_rule(&self, rule: QuorumRule) -> Result<(), MembershipError> {
         self.inner.change(MembershipChange::SetRule(rule), self.request_timeout()).await
+    }
+
+    /// The [cluster version](quorate::docs::upgrading#the-cluster-version), as far as this node has applied the log.
+    pub fn cluster_version(&self) -> u32 {
+        self.inner.local.state().cluster_version().0
+    }
+
+    /// Raises the cluster version to the newest one of this release, as the first use of a new format would. Not a stable API.
+    #[doc(hidden)]
+    pub async fn raise_cluster_version(&self) -> Result<(), MembershipError> {
+        let raise = MembershipChange::RaiseVersion(ClusterVersion::NEWEST.0);
+        self.inner.change(raise, self.request_timeout()).await
     }
 
     /// Transfers leadership to a voter, and returns when that voter leads. Works on any node.

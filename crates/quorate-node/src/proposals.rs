@@ -175,10 +175,6 @@ impl Proposals {
         if bytes.len() > ReplicatedMetadata::BYTES_MAX {
             return Err(ProposeError::TooLarge { size: bytes.len(), max: ReplicatedMetadata::BYTES_MAX });
         }
-        // Earlier versions cannot read this entry, so check all members before the first change.
-        if self.local.state().metadata().revision == 0 {
-            self.time.check_readers(within).await?;
-        }
         // The response is a boolean in one byte; see `TimeAndMetadata::reply_to`.
         Ok(*self.propose(LogCommand::set_metadata(replaced, &bytes), None, within).await? == [1])
     }

@@ -8,7 +8,7 @@
 //! | the traits that applications implement, and a check for them | `state_machine`, `disk_state_machine`, `check` |
 //! | log entries and their encoding | `raft_types`, `entry`, `command`, `old_formats` |
 //! | the command types of programs, and their comparison | `schema`, `command_types` |
-//! | what the node replicates for itself | `settings`, `quorums`, `replicated_metadata`, `idempotency` |
+//! | what the node replicates for itself | `settings`, `cluster_version`, `quorums`, `replicated_metadata`, `idempotency` |
 //! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead`, `damage` |
 //! | limits for proposals that are not applied yet | `admission`, `window` |
 //! | snapshots | `snapshots`, `header`, `serde_snapshot`, `transfers`, `stream` (sent without a file) |
@@ -22,6 +22,7 @@ pub(crate) mod apply;
 pub(crate) mod audit;
 pub(crate) mod check;
 pub(crate) mod client_sessions;
+pub(crate) mod cluster_version;
 pub(crate) mod command;
 pub(crate) mod command_types;
 pub(crate) mod damage;

@@ -33,34 +33,30 @@ pub(crate) use self::rounds::INTERVAL;
 use self::rounds::TimeRounds;
 pub(crate) use self::stopwatch::CORRECTION_PARTS;
 use self::stopwatch::{Readings, SLIP_STEP};
-use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::leadership_watch::Leader;
 use crate::api::member::NodeId;
 use crate::api::time::Time;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{ClockReport, PeerCallError, Peers, Redirect, TimeBroadcast, TimeReply};
+use crate::cluster::peers::{ClockReport, Peers, Redirect, TimeBroadcast, TimeReply};
 use crate::leadership::Leadership;
 use crate::reads::Reads;
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::StoredMembership;
-use crate::storage::time_file::{Anchor, TimeRecord, WALL_STEP_MIN};
+use crate::storage::time_file::{TimeRecord, WALL_STEP_MIN};
 use quorate_host::Host;
 
 /// Interval at which a member stores its record. After a stop of all members, the time may lose a fifth of this interval: the
 /// stopwatch deducts that share for clock drift between a stored anchor and the newest stamp.
 const STORE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Maximum time for which a missing anchor delays readiness. A leader of release acaaaa0 sends the time every two seconds.
+/// Maximum time for which a missing anchor delays readiness.
 const ANCHOR_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Difference between a wall clock and the others from which there is an alarm.
 const DIFFERENCE_MAX: Duration = Duration::from_secs(5);
 
-/// The time of a leader, or why it stamps no command. The inner error fails the proposal; the outer one asks for another attempt.
-pub(crate) type Stamp = Result<Result<Time, ProposeError>, Redirect>;
-
 /// A command that waits for its stamp. Each has been admitted, so their number is limited.
-type StampRequest = oneshot::Sender<Result<Time, ProposeError>>;
+type StampRequest = oneshot::Sender<Time>;
 
 /// The cluster's time, as this member knows it.
 pub(crate) struct ClusterTime {
@@ -149,7 +145,7 @@ impl ClusterTime {
     }
 
     /// The time for a command that has arrived at this leader.
-    pub(crate) async fn stamp(&self, within: Duration) -> Stamp {
+    pub(crate) async fn stamp(&self, within: Duration) -> Result<Time, Redirect> {
         let not_leader = || self.leadership.redirect("this node does not lead");
         let (term, (request, stamp)) = (self.term().ok_or_else(not_leader)?, oneshot::channel());
         self.requests.lock().push(request);
@@ -223,7 +219,7 @@ impl ClusterTime {
 
     /// Waits until this member has stored an anchor of this boot, if the cluster uses time. Call it after catching up with a leader.
     ///
-    /// A new member has none, and one that ran release acaaaa0 until now has none or an old one. If a rolling restart went on without it,
+    /// A new member has none, and one whose machine has rebooted has an old one. If a rolling restart went on without it,
     /// too few voters would know the time. It would then continue from the last stamp, or from the wall clocks.
     pub(crate) async fn until_anchored(&self) {
         let is_anchored = |record: &Option<TimeRecord>| {
@@ -249,7 +245,7 @@ impl ClusterTime {
         let Some((id, member)) = membership.nodes().find(|(id, _)| Some(**id) == leader) else {
             return false;
         };
-        self.peers.time((*id, member), None, within).await.is_ok_and(|reading| reading.running.is_some())
+        self.peers.uses_time((*id, member), within).await
     }
 
     /// Keeps the record that a leader has sent, and reads the clocks of this member.
@@ -265,34 +261,13 @@ impl ClusterTime {
         ClockReport { clocks: Host::default().clocks(), record: *self.record.borrow() }
     }
 
-    /// As [`receive`](Self::receive), from a leader of release acaaaa0.
-    pub(crate) fn receive_broadcast(&self, broadcast: Option<TimeBroadcast>) -> TimeReply {
+    /// The response to [`leader_uses_time`](Self::leader_uses_time).
+    pub(crate) fn reply(&self) -> TimeReply {
         let (clocks, record) = (Host::default().clocks(), *self.record.borrow());
-        if let Some(TimeBroadcast { term, time }) = broadcast {
-            let (confirmed, slip) = (since_1970(time), record.unwrap_or_default().slip);
-            let anchor = Some(Anchor::new(clocks, confirmed, slip));
-            self.keep(TimeRecord { term, confirmed, date: clocks.wall, slip, anchor });
-        }
         let running = record.and_then(|record| {
             Some(TimeBroadcast { term: record.term, time: Time::default() + record.anchor?.time_at(&clocks) })
         });
         TimeReply { wall_clock: Time::default() + clocks.wall, running }
-    }
-
-    /// Checks that every member can read entries with stamps or replicated metadata. A version that answers the time broadcast reads both.
-    pub(crate) async fn check_readers(&self, within: Duration) -> Result<(), ProposeError> {
-        let membership = self.membership();
-        let others = membership.nodes().filter(|(id, _)| **id != self.local.id());
-        let within = within.min(self.local.timeouts().election_max);
-        let ask =
-            async |(id, member): (&NodeId, _)| (*id, self.peers.time((*id, member), None, within).await);
-        match join_all(others.map(ask)).await.into_iter().find_map(|(id, answer)| Some((id, answer.err()?))) {
-            None => Ok(()),
-            Some((id, PeerCallError::Unsupported(_))) => Err(too_old(id)),
-            Some((id, failure)) => Err(unreadable(format!(
-                "node {id} does not respond ({failure}), and may run a version that cannot read it; start or remove that member"
-            ))),
-        }
     }
 
     /// On a leader: the wall clocks that differ from those of the other voters. A difference from the cluster's time is harmless.
@@ -400,14 +375,4 @@ fn is_outdated(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
 
 fn since_1970(time: Time) -> Duration {
     Duration::from_millis(time.as_millis())
-}
-
-fn too_old(id: NodeId) -> ProposeError {
-    unreadable(format!(
-        "node {id} runs an earlier version of quorate-node, which cannot read it; upgrade that member"
-    ))
-}
-
-fn unreadable(cause: String) -> ProposeError {
-    NotAccepted::Invalid { cause }.into()
 }

@@ -308,16 +308,15 @@ async fn a_group_stays_in_the_catalog_while_it_is_recovered() {
 async fn a_recovery_does_not_replace_the_replica_of_a_survivor_that_joins_during_it() {
     let place = Place::new();
     let (one, recovered) = node_2_is_ahead(&place, &["last copy"]).await;
-    // A member that does not respond delays the replacement by a second.
-    let (process, builder) = (world::machine().start(), place.builder(4).join_as_learner(place.addr(1)));
-    let _four = process.run(async move { start(builder).await }).await.unwrap();
-    process.halt();
     pass(3).await;
-    let join = async {
-        World::pass(Duration::from_millis(300)).await;
-        rejoin(&place, &recovered, 0).await
-    };
-    let (refusal, _two) = tokio::join!(one.recover(place.path("survivors")), join);
+    // The recovery stands still at its first proposal. It has examined the survivors by then, and has not replaced the group.
+    let mut recovery = Box::pin(one.recover(place.path("survivors")));
+    while one.node().status().in_flight == 0 {
+        tick().await;
+        assert!(futures_util::FutureExt::now_or_never(&mut recovery).is_none());
+    }
+    let _two = rejoin(&place, &recovered, 0).await;
+    let refusal = recovery.await;
     assert!(refusal.unwrap_err().to_string().contains("node 2 has joined during the recovery"));
     pass(5).await;
     assert_eq!(lines(&one, 7).await, ["first", "last copy"]);

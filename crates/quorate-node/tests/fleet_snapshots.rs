@@ -125,7 +125,7 @@ async fn begin_transfer(place: &Place, one: &Fleet<Generated>) {
     }
 }
 
-/// As [`pair`]. With `in_parts`, node 2 receives snapshots as release acaaaa0 does.
+/// As [`pair`]. With `in_parts`, node 2 receives snapshots in parts, and not as streams.
 async fn pair_with_route(place: &Place, size: u8, in_parts: bool) -> [Fleet<Generated>; 2] {
     let nodes = pair(place, size).await;
     if in_parts {

@@ -6,6 +6,7 @@ mod backup;
 mod bad_input;
 mod batch_proposals;
 mod cluster;
+mod cluster_version;
 mod command_types;
 mod commands;
 mod common;

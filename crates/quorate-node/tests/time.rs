@@ -241,7 +241,7 @@ fn the_metadata_changes_only_at_its_revision_and_reaches_all_members() {
         cluster.run(2, async |node| node.set_metadata(revision, bytes).await)
     };
     cluster.kill(3);
-    assert!(set(&mut cluster, 0, vec![1]).unwrap_err().to_string().contains("node 3 does not respond"));
+    assert_eq!(set(&mut cluster, 0, vec![1]), Ok(true), "a quorum is enough");
     cluster.restart(3);
     cluster.pass(20 * SECOND);
     assert_eq!((set(&mut cluster, 0, vec![1]), set(&mut cluster, 0, vec![2])), (Ok(true), Ok(false)));

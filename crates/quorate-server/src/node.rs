@@ -194,7 +194,7 @@ impl KeyValueNode {
         };
         if let Some(owned) = as_owner(&command) {
             match either!(&self.typed, node => node.propose_for_client(id, owned).await) {
-                // Until an upgrade from acaaaa0 is complete, leases count for no share.
+                // A member that last ran 0.1.2 may still be down. Until it is upgraded or removed, leases count for no share.
                 Err(ProposeError::TooNew { .. }) => {}
                 result => return result,
             }

@@ -39,7 +39,7 @@ pub enum AlarmKind {
     Certificate,
     /// The clock of a member runs faster or slower than the leader's, or its date differs from that of the other voters.
     ClockDrift,
-    /// The members run different versions of the application.
+    /// The members run different versions of the application, or one runs a release of Quorate that is no longer supported.
     MixedVersions,
     /// A membership change is in progress, a new quorum rule is not in force yet, or the promotion of this node is refused.
     MembershipChange,

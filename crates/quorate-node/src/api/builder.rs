@@ -57,6 +57,8 @@ pub struct Builder {
     pub(crate) stops_serving_if_diverged: bool,
     /// Whether the state is the catalog of a fleet.
     pub(crate) has_groups: bool,
+    /// Set by tests that imitate an older release.
+    pub(crate) reported_version: Option<u32>,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::TlsFiles>,
     #[cfg(feature = "tls")]
@@ -119,6 +121,7 @@ impl Builder {
             verify_every: Some(Duration::from_secs(3600)),
             stops_serving_if_diverged: false,
             has_groups: false,
+            reported_version: None,
             #[cfg(feature = "tls")]
             tls: None,
             #[cfg(feature = "tls")]
@@ -178,6 +181,13 @@ impl Builder {
     /// [`StartError::NoData`](crate::StartError::NoData), because an empty disk may be a lost one.
     pub fn uninitialized(mut self) -> Self {
         self.fresh = Fresh::Uninitialized;
+        self
+    }
+
+    /// Responds to questions about its version like a release that reads only this cluster version. For tests; not a stable API.
+    #[doc(hidden)]
+    pub fn report_cluster_version(mut self, version: u32) -> Self {
+        self.reported_version = Some(version);
         self
     }
 

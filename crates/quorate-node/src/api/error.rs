@@ -84,7 +84,7 @@ pub enum NotAccepted {
         KEPT_BYTES_MAX >> 20
     )]
     TooManyKeyBytes,
-    /// The cluster has used no idempotency key yet, and a member may be unable to read one.
+    /// The cluster has used no idempotency key yet, and a member may be unable to read one. Only release 0.1.3 returns this.
     #[error(
         "every member must confirm that it reads idempotency keys before the first is used, and node {member} {cause}"
     )]
@@ -369,7 +369,7 @@ pub enum StopReason {
         /// The newest version that this program reads.
         reads: u32,
     },
-    /// A disk failed, or data is damaged. The node has answered no request since.
+    /// A disk failed, data is damaged, or the release of this node does not fit its cluster. The node has answered no request since.
     #[error("the node stopped after a failure: {cause}")]
     Fatal {
         /// What failed.

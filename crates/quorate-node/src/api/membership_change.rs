@@ -35,6 +35,8 @@ pub(crate) enum MembershipChange {
     ForceRemove {
         id: NodeId,
     },
+    /// Raises the cluster version to at least this one.
+    RaiseVersion(u32),
 }
 
 impl MembershipChange {
@@ -48,6 +50,7 @@ impl MembershipChange {
             Self::Promote { .. }
             | Self::Remove { .. }
             | Self::ForceRemove { .. }
+            | Self::RaiseVersion(_)
             | Self::Swap { .. }
             | Self::SetVoters { .. } => Ok(()),
         };

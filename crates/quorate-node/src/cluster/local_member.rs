@@ -1,10 +1,12 @@
 //! This node as a member of the main group: its identity, its `Raft` handle, its replicated state and its timeouts. The other
 //! components of the [main group](crate::main_group) share it.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
 use quorate::async_runtime::WatchReceiver as _;
+use quorate::rt::nonpoison::Mutex;
 use quorate::{RaftMetrics, ServerState};
 use tokio::time::Instant;
 
@@ -30,6 +32,8 @@ pub(crate) struct LocalMember {
     fleet: FleetRole,
     /// When the wait for the command types of the other members ends. The first waiter sets it.
     pub(super) type_check_deadline: OnceLock<Instant>,
+    /// The members whose last response showed an unsupported release.
+    pub(super) unsupported: Mutex<BTreeSet<NodeId>>,
 }
 
 impl LocalMember {
@@ -51,6 +55,7 @@ impl LocalMember {
             lifecycle,
             fleet,
             type_check_deadline: OnceLock::new(),
+            unsupported: Mutex::default(),
         }
     }
 
@@ -94,6 +99,11 @@ impl LocalMember {
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.identity.cluster_id()
+    }
+
+    /// Whether a member is known to run a release that is no longer supported.
+    pub(crate) fn is_unsupported(&self, id: NodeId) -> bool {
+        self.unsupported.lock().contains(&id)
     }
 
     /// Whether this node holds no state.

@@ -9,6 +9,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use quorate::rt::nonpoison::Mutex;
 use quorate::type_config::alias::LeaderIdOf;
 use quorate_grpc::{
@@ -25,10 +26,11 @@ use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
 use crate::api::time::Time;
 use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse};
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{LogCommand, decode, encode};
 use crate::state::command_types::record::TypeRecord;
 use crate::state::raft_types::{LogId, NodeConfig};
-use crate::storage::time_file::{Anchor, TimeRecord};
+use crate::storage::time_file::TimeRecord;
 use quorate_host::clock::ClockReading;
 
 /// The error for a response that does not match its request.
@@ -75,10 +77,12 @@ pub(crate) enum Topic {
     CommandTypes = 105,
     /// What a replica has computed.
     Verify = 106,
-    /// Whether it reads commands with an idempotency key. Any response confirms that.
+    /// Whether it reads commands with an idempotency key. Only 0.1.3 asks, and any response confirms it.
     IdempotencyKeys = 109,
     /// Its history of load and events.
     History = 110,
+    /// The newest cluster version that it reads.
+    Version = 111,
 }
 
 /// The kind of a frame stream.
@@ -130,19 +134,19 @@ pub(crate) struct ClockReport {
     pub(crate) record: Option<TimeRecord>,
 }
 
-/// The cluster's time, as a leader of release acaaaa0 broadcasts it.
+/// The cluster's time, in the form in which a leader of 0.1.2 broadcast it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TimeBroadcast {
     pub(crate) term: u64,
     pub(crate) time: Time,
 }
 
-/// The response to that broadcast.
+/// The response to `PeerRequest::Time`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TimeReply {
     /// Its system clock.
     pub(crate) wall_clock: Time,
-    /// The last time broadcast that it has received, advanced by its monotonic clock.
+    /// Its estimate of the cluster time, if it has one.
     pub(crate) running: Option<TimeBroadcast>,
 }
 
@@ -168,8 +172,8 @@ pub(crate) struct Peers {
     /// Maximum time for which a leader may be silent. It may have been replaced.
     silence_max: Duration,
     listening_since: Instant,
-    /// The members whose last response showed that they do not read idempotency keys.
-    pub(crate) without_keys: Mutex<Vec<NodeId>>,
+    /// The newest cluster version that this node says it reads.
+    pub(crate) own_version: ClusterVersion,
     /// The receivers of incoming frame streams, by [`StreamPurpose`].
     streams: Mutex<BTreeMap<u32, mpsc::Sender<AcceptedStream>>>,
     /// The receiver of the snapshots of groups.
@@ -178,13 +182,13 @@ pub(crate) struct Peers {
 
 impl Peers {
     /// For a node that begins to accept connections now.
-    pub(crate) fn new(transport: Transport, election_max: Duration) -> Self {
+    pub(crate) fn new(transport: Transport, election_max: Duration, reported_version: Option<u32>) -> Self {
         let silence_max = election_max.saturating_mul(2);
         Self {
             transport,
             silence_max,
             listening_since: Instant::now(),
-            without_keys: Mutex::default(),
+            own_version: reported_version.map_or(ClusterVersion::NEWEST, ClusterVersion),
             streams: Mutex::default(),
             snapshots: Mutex::default(),
         }
@@ -364,6 +368,25 @@ impl Peers {
         Ok(serde_json::from_slice(&answer).ok())
     }
 
+    /// The newest cluster version that a member reads.
+    pub(crate) async fn version_of(
+        &self,
+        to: Recipient<'_>,
+        within: Duration,
+    ) -> Result<ClusterVersion, PeerCallError> {
+        version(|topic| self.call(to, topic as u32, Bytes::new(), within)).await
+    }
+
+    /// The same for a node that is no member yet.
+    pub(crate) async fn version_at(
+        &self,
+        addr: &str,
+        within: Duration,
+    ) -> Result<ClusterVersion, PeerCallError> {
+        version(|topic| self.transport.call_address(addr, topic as u32, Bytes::new(), within).err_into())
+            .await
+    }
+
     /// Asks whether this node, which has no cluster, may bootstrap one.
     pub(crate) async fn may_bootstrap(
         &self,
@@ -429,41 +452,17 @@ impl Peers {
             body.into(),
             within,
         );
-        match call.await.map_err(PeerCallError::from) {
-            Ok(report) => {
-                return serde_json::from_slice(&report)
-                    .map_err(|error| PeerCallError::Unanswered(error.to_string()));
-            }
-            Err(PeerCallError::Unsupported(_)) => {}
-            Err(failure) => return Err(failure),
-        }
-        // A member of release acaaaa0 reports its wall clock, and the time by its monotonic one.
-        let broadcast = record
-            .map(|record| TimeBroadcast { term: record.term, time: Time::default() + record.confirmed });
-        let TimeReply { wall_clock, running } = self.time((id, member), broadcast, within).await?;
-        let clocks = ClockReading::of_wall(Duration::from_millis(wall_clock.as_millis()));
-        let anchor = |time: Time| Anchor::new(clocks, Duration::from_millis(time.as_millis()), Duration::MAX);
-        let record = running
-            .map(|broadcast| TimeRecord { anchor: Some(anchor(broadcast.time)), ..TimeRecord::default() });
-        Ok(ClockReport { clocks, record })
+        from_json(&call.await?)
     }
 
-    /// The time broadcast of release acaaaa0. All members that can read timestamped entries understand it, so it also probes their
-    /// version.
-    pub(crate) async fn time(
-        &self,
-        to: Recipient<'_>,
-        broadcast: Option<TimeBroadcast>,
-        within: Duration,
-    ) -> Result<TimeReply, PeerCallError> {
-        match self.ask(to, PeerRequest::Time(broadcast), within).await? {
-            PeerResponse::Time(reading) => Ok(reading),
-            _ => Err(PeerCallError::Unexpected),
-        }
+    /// Whether a member says that it knows a cluster time.
+    pub(crate) async fn uses_time(&self, to: Recipient<'_>, within: Duration) -> bool {
+        let response = self.ask(to, PeerRequest::Time(None), within).await;
+        matches!(response, Ok(PeerResponse::Time(TimeReply { running: Some(_), .. })))
     }
 
-    /// Asks whether a member can read the cluster settings. A log-only member returns an error until the settings name it as such.
-    pub(crate) async fn reads_settings(
+    /// A log-only member returns an error until the settings name it as such.
+    pub(crate) async fn check_log_only(
         &self,
         to: Recipient<'_>,
         within: Duration,
@@ -524,8 +523,7 @@ impl Peers {
         body: Bytes,
         within: Duration,
     ) -> Result<T, PeerCallError> {
-        let answer = self.call(to, topic as u32, body, within).await?;
-        serde_json::from_slice(&answer).map_err(|error| PeerCallError::Unanswered(error.to_string()))
+        from_json(&self.call(to, topic as u32, body, within).await?)
     }
 
     pub(crate) async fn ask_application(
@@ -577,6 +575,24 @@ impl Peers {
     ) -> Result<Bytes, PeerCallError> {
         Ok(self.transport.call::<NodeConfig>(&id, member, kind, body, within).await?)
     }
+}
+
+/// Asks a node for its version. 0.1.3 does not know that topic, and is the first release that knows the command types.
+async fn version<F>(ask: impl Fn(Topic) -> F) -> Result<ClusterVersion, PeerCallError>
+where
+    F: Future<Output = Result<Bytes, PeerCallError>>,
+{
+    match ask(Topic::Version).await {
+        Err(PeerCallError::Unsupported(_)) => match ask(Topic::CommandTypes).await {
+            Err(PeerCallError::Unsupported(_)) => Ok(ClusterVersion::UNSUPPORTED),
+            answer => answer.map(|_| ClusterVersion::V3),
+        },
+        answer => from_json(&answer?),
+    }
+}
+
+fn from_json<T: DeserializeOwned>(answer: &[u8]) -> Result<T, PeerCallError> {
+    serde_json::from_slice(answer).map_err(|error| PeerCallError::Unanswered(error.to_string()))
 }
 
 fn body(request: PeerRequest, within: Duration) -> Result<Bytes, PeerCallError> {

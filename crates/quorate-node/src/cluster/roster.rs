@@ -162,6 +162,9 @@ impl Roster for NodeRoster {
         if !self.starts.is_newer(uid, start, is_established) {
             return Box::pin(std::future::ready(Ok(())));
         }
+        if let (Some(types), Ok(id)) = (self.shared.command_types(), member.node_id.parse()) {
+            types.note_start(id);
+        }
         // The directory of a machine's removed node may join again under a new id. An older copy of it must not.
         let known = self.shared.members();
         let returning = known.tombstones.values().filter(|gone| is_same_machine(gone.id, gone.id));

@@ -3,6 +3,8 @@
 //! A node sends its record to each member after a start and after each change, and gets that member's in return. After a start, it accepts
 //! no entry or snapshot until it has compared those that arrive in time. Its own record is not enough: the others may have used a new field
 //! while it was cut off and went back to an older program.
+//!
+//! Releases before 0.1.3 do not know the request. So the exchange also finds the members that run an unsupported release.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,12 +13,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::async_runtime::WatchReceiver as _;
+use quorate_core::quorum::majority;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::api::builder::Builder;
 use crate::api::error::{StartError, StopReason};
+use crate::api::member::NodeId;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
+use crate::state::cluster_version::unsupported;
 use crate::state::command_types::record::TypeRecord;
 use crate::state::command_types::{CommandTypes, ProgramCommands};
 use crate::storage::folders::GROUPS;
@@ -67,7 +72,7 @@ pub(crate) async fn checked(local: &LocalMember) -> Result<(), StopReason> {
     if local.metrics().membership_config.nodes().all(|(id, _)| *id == local.id()) {
         types.note_contact();
     }
-    // All calls share one deadline: a leader of an earlier release sends no record.
+    // All calls share one deadline: the record of the leader may never arrive.
     let deadline = *local.type_check_deadline.get_or_init(|| deadline(local));
     Box::pin(unless_stopped(local, async {
         wait_for_comparison(types, deadline).await;
@@ -122,14 +127,11 @@ pub(crate) async fn check_before_join(
     let Some(types) = types.filter(|types| !types.is_checked() && local.cluster_id().is_none()) else {
         return Ok(());
     };
-    match peers.command_types_at(addr, within).await {
-        // The leader has its own refusal for a lower command version. If it accepts the node, it sends its record.
-        Ok(Some(theirs)) if Some(theirs.version()) <= local.member().command_version => {
-            hear(local, types, &theirs)
-        }
-        Ok(_) => {}
-        Err(PeerCallError::Unsupported(_)) => types.finish_check(),
-        Err(failure) => return Err(failure),
+    // The leader has its own refusal for a lower command version. If it accepts the node, it sends its record.
+    if let Some(theirs) = peers.command_types_at(addr, within).await?
+        && Some(theirs.version()) <= local.member().command_version
+    {
+        hear(local, types, &theirs);
     }
     local
         .lifecycle()
@@ -138,12 +140,10 @@ pub(crate) async fn check_before_join(
 }
 
 /// Takes in the record in a request, if there is one, and returns that of this node.
-pub(crate) fn answer(local: &LocalMember, peers: &Peers, request: &[u8]) -> Option<TypeRecord> {
+pub(crate) fn answer(local: &LocalMember, request: &[u8]) -> Option<TypeRecord> {
     let types = local.state().command_types()?;
     if let Ok(theirs) = serde_json::from_slice(request) {
         hear(local, types, &theirs);
-        // It is upgraded. If it went down before the next request with an idempotency key, keys would still be ignored for its sake.
-        peers.without_keys.lock().retain(|id| *id != theirs.node);
     }
     types.report()
 }
@@ -156,13 +156,19 @@ pub(crate) async fn keep_exchanged(local: &LocalMember, peers: &Peers) {
     loop {
         let membership = server.borrow_and_update().membership_config.clone();
         let revision = *revisions.borrow_and_update();
-        delivered.retain(|id, known| *known == revision && membership.get_node(id).is_some());
+        let started = types.take_started();
+        delivered.retain(|id, known| {
+            *known == revision && !started.contains(id) && membership.get_node(id).is_some()
+        });
         let due = membership.nodes().filter(|(id, _)| **id != local.id() && !delivered.contains_key(*id));
         let answers = join_all(
             due.map(async |(id, member)| exchange(local, peers, types, (*id, member)).await.then_some(*id)),
         )
         .await;
         delivered.extend(answers.iter().flatten().map(|id| (*id, revision)));
+        if let Err(reason) = check_releases(local, membership.voter_ids().collect()) {
+            return local.lifecycle().stop(reason);
+        }
         if membership.nodes().next().is_some() {
             types.finish_check();
         }
@@ -173,6 +179,16 @@ pub(crate) async fn keep_exchanged(local: &LocalMember, peers: &Peers) {
             () = sleep(pause), if answers.contains(&None) => pause = pause.saturating_mul(2).min(local.timeouts().election_max),
         }
     }
+}
+
+/// Fails if most voters run an unsupported release: an upgrade has skipped one. The first upgraded node then does not start, has accepted
+/// no entry, and can go back. A minority must not stop the others, so it only gets no votes, and raises an alarm.
+fn check_releases(local: &LocalMember, voters: Vec<NodeId>) -> Result<(), StopReason> {
+    let old = Vec::from_iter(voters.iter().filter(|id| local.is_unsupported(**id)));
+    if old.len() < majority(voters.len()) {
+        return Ok(());
+    }
+    Err(StopReason::Fatal { cause: unsupported(format_args!("a majority of the voters, {old:?},")) })
 }
 
 /// Stores each change of the record, from the time when the node knows members. A node whose join has failed stays free of a record.
@@ -204,11 +220,13 @@ async fn exchange(local: &LocalMember, peers: &Peers, types: &CommandTypes, to: 
     if let Ok(Some(theirs)) = &answer {
         hear(local, types, theirs);
     }
-    let is_answered = matches!(answer, Ok(_) | Err(PeerCallError::Unsupported(_)));
-    if is_answered {
-        types.note_contact();
-    }
-    is_answered
+    match answer {
+        Ok(_) => local.unsupported.lock().remove(&to.0),
+        Err(PeerCallError::Unsupported(_)) => local.unsupported.lock().insert(to.0),
+        Err(_) => return false,
+    };
+    types.note_contact();
+    true
 }
 
 fn hear(local: &LocalMember, types: &CommandTypes, theirs: &TypeRecord) {

@@ -91,7 +91,6 @@ impl<S: StateMachine> Fleet<S> {
             return Err(too_many_groups());
         }
         self.read_catalog().await?;
-        self.check_readers().await?;
         ids.retain(|id| self.catalog().plan(*id).is_none());
         for ids in ids.chunks(self.batch_size()) {
             let mut budget = self.client.retry_budget(self.timeout);
@@ -129,7 +128,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// # Errors
     ///
-    /// [`GroupError::Invalid`] for a limit of 0, the drain of a node that is no member, or if a member may run release acaaaa0.
+    /// [`GroupError::Invalid`] for a limit of 0, or the drain of a node that is no member.
     pub async fn change_balancing(&self, change: BalancingChange) -> Result<(), GroupError> {
         let budget = self.client.retry_budget(self.timeout);
         match change {
@@ -140,7 +139,6 @@ impl<S: StateMachine> Fleet<S> {
             BalancingChange::Drain(node) => self.check(&Placement::voters([node]), &budget).await?,
             _ => self.client.refresh(&budget).await?,
         }
-        self.check_readers().await?;
         self.client.change(&CatalogCommand::Configure(change), &budget).await.map(drop)
     }
 
@@ -152,15 +150,6 @@ impl<S: StateMachine> Fleet<S> {
         budget: &RetryBudget,
     ) -> Result<Placement, GroupError> {
         Ok(self.resolve_all(&[id], &placement, budget).await?.pop().map_or(placement, |(_, chosen)| chosen))
-    }
-
-    /// Fails unless all members read version 2 of the catalog. An earlier one would stop at its commands, or drop a number of copies.
-    pub(super) async fn check_readers(&self) -> Result<(), GroupError> {
-        let Some(node) = self.untyped().unconfirmed_readers().await.into_keys().next() else { return Ok(()) };
-        let cause = format!(
-            "node {node} has not confirmed that it reads version 2 of the catalog; start it with this version, or remove it"
-        );
-        Err(GroupError::Invalid { cause })
     }
 
     pub(super) async fn resolve_all(

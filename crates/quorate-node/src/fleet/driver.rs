@@ -54,7 +54,7 @@ use crate::api::error::StopReason;
 use crate::node::untyped::UntypedNode;
 use crate::state::raft_types::KnownMembers;
 
-/// Maximum messages in the backlog, above which no stream is read. Only nodes of earlier versions send that many on their control streams.
+/// Maximum messages in the backlog, above which no stream is read. It guards against a peer that floods its control stream.
 const BACKLOG_MAX: usize = 1 << 16;
 
 /// Maximum groups that begin to evict sessions in one election timeout.

@@ -72,7 +72,7 @@ pub enum GroupError {
     /// The request id or the idempotency key of the command was rejected, as a [`Node`](crate::Node) would reject it.
     #[error(transparent)]
     Request(ProposeError),
-    /// A member may run release acaaaa0, which would stop its replica at the command.
+    /// A member may run release 0.1.2, which would stop its replica at the command. Only release 0.1.3 returns this.
     #[error(
         "not accepted: every member must confirm that its groups have time, request ids and idempotency keys, and node {member} {cause}"
     )]

@@ -183,7 +183,7 @@ fn extras_are_written_as_in_version_2() {
     for (index, mut command) in (0..).zip(commands) {
         command.set_stamp(Time::from_millis(1000 + index));
         let proposal = GroupProposal { node: 1, start: 1, number: index, floor: 0, command }.encode();
-        assert!(decode::<GroupProposal>(&proposal).is_err(), "release acaaaa0 must not apply it");
+        assert!(decode::<GroupProposal>(&proposal).is_err(), "release 0.1.2 must not apply it");
         let entry =
             EntryHeader { id: id(index), kind: EntryKind::Command { frees_space: false } }.entry(&proposal);
         files.insert(format!("entry-{index}"), entry.to_vec());

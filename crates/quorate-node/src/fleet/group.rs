@@ -189,17 +189,11 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read`](Self::read).
     pub async fn snapshot(&self) -> Result<GroupSnapshot, GroupError> {
-        self.in_memory(self.save_without_extras(Spool::default(), Duration::ZERO).await?)
-    }
-
-    pub(crate) async fn save_without_extras(
-        &self,
-        spool: Spool,
-        extra_time: Duration,
-    ) -> Result<SavedState, GroupError> {
         let mut budget = self.retry_budget();
         let machine = self.client.read(self.id, false, &mut budget).await?;
-        self.export(machine, &budget, extra_time, spool, FrozenReplica::without_extras).await
+        let export =
+            self.export(machine, &budget, Duration::ZERO, Spool::default(), FrozenReplica::without_extras);
+        self.in_memory(export.await?)
     }
 
     pub(crate) async fn save(&self) -> Result<SavedState, GroupError> {
@@ -215,27 +209,19 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read_stale`](Self::read_stale). [`GroupError::Failed`] if the replica has joined the group later, and is still empty.
     pub async fn snapshot_stale(&self) -> Result<GroupSnapshot, GroupError> {
-        self.in_memory(self.save_stale(Spool::default(), Duration::ZERO).await?)
-    }
-
-    /// The state as it is, without its extras.
-    pub(crate) async fn save_stale(
-        &self,
-        spool: Spool,
-        extra_time: Duration,
-    ) -> Result<SavedState, GroupError> {
         let mut budget = self.retry_budget();
         let (plan, key) = self.client.local_replica(self.id, &budget).await?;
         let (_, machine) = self.client.read_stale(self.id, &mut budget).await?;
-        let snapshot =
-            self.export(machine, &budget, extra_time, spool, FrozenReplica::without_extras).await?;
+        let snapshot = self
+            .export(machine, &budget, Duration::ZERO, Spool::default(), FrozenReplica::without_extras)
+            .await?;
         // The key of an initial replica equals the generation. Any other replica is empty until it receives the group's state. A caller
         // would take that empty state for the group's, and abandon the replicas that have the data.
         if snapshot.index == 0 && key != plan.generation {
             let cause = "it is new, and has not received the state of its group".to_owned();
             return Err(GroupError::Failed { group: self.id, cause });
         }
-        Ok(snapshot)
+        self.in_memory(snapshot)
     }
 
     /// A recent log index of the group, from its leader, with which a client [begins](crate::sessions::Client::begin) its requests. This

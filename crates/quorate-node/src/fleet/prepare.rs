@@ -3,14 +3,11 @@
 use std::sync::Once;
 use std::time::Duration;
 
-use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
-use super::catalog::{CatalogCommand, CatalogMachine};
 use super::error::GroupError;
 use super::replica_state::ReplicaState;
 use crate::api::error::{NotAccepted, ProposeError};
-use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::time::Time;
 use crate::node::untyped::UntypedNode;
 use crate::reads::shared_rounds::SharedRounds;
@@ -23,13 +20,12 @@ const TIME_DIFFERENCE_MAX_MS: i128 = 1000;
 pub(crate) struct CommandPreparer {
     pub(crate) node: UntypedNode,
     stamps: SharedRounds<Result<Time, ProposeError>>,
-    extras_enabled: OnceCell<()>,
     time_warning: Once,
 }
 
 impl CommandPreparer {
     pub(crate) fn new(node: UntypedNode) -> Self {
-        Self { node, stamps: SharedRounds::new(), extras_enabled: OnceCell::new(), time_warning: Once::new() }
+        Self { node, stamps: SharedRounds::new(), time_warning: Once::new() }
     }
 
     /// Rejects a command that a node of the cluster cannot read.
@@ -54,17 +50,15 @@ impl CommandPreparer {
         }
     }
 
-    /// Prepares a command with [extras](super::extras): enables these, and sets its timestamp if it has space for one.
+    /// Sets the timestamp of a command, if it has space for one.
     pub(crate) async fn prepare(&self, command: &mut LogCommand, within: Duration) -> Result<(), GroupError> {
-        let begun = Instant::now();
-        self.enable_extras(within).await?;
         if command.stamp().is_some() {
-            command.set_stamp(self.stamp(within.saturating_sub(begun.elapsed())).await?);
+            command.set_stamp(self.stamp(within).await?);
         }
         Ok(())
     }
 
-    /// The same for the first state of a group. Returns the time if it has extras.
+    /// The time for the first state of a group, if that has [extras](super::extras).
     pub(crate) async fn prepare_seed(
         &self,
         state: &ReplicaState,
@@ -73,8 +67,7 @@ impl CommandPreparer {
         if state.header().extras.is_none() {
             return Ok(None);
         }
-        let mut wake = LogCommand::wake(0);
-        self.prepare(&mut wake, within).await.map(|()| wake.stamp())
+        self.stamp(within).await.map(Some)
     }
 
     /// Lets the cluster's time continue from that of a backup, unless it has begun. This node's catalog must be up to date.
@@ -98,41 +91,6 @@ impl CommandPreparer {
             });
         }
         Ok(())
-    }
-
-    /// Makes sure that all present and future members read extras.
-    ///
-    /// Extras came in the same release as idempotency keys. So the first use commits a change of the catalog that has a key, and no effect.
-    /// That asks all members, and from then on an earlier version can neither start nor join. If each node asked the members by itself, a
-    /// learner that never started would stop all timers at the next restart.
-    async fn enable_extras(&self, within: Duration) -> Result<(), GroupError> {
-        let enabled = self.extras_enabled.get_or_try_init(|| async {
-            if self.node.local.state().position().extras.keys.is_used() {
-                return Ok(());
-            }
-            let invalid = |cause| GroupError::Invalid { cause };
-            let key = IdempotencyKey::new(None, "extras").map_err(|error| invalid(error.to_string()))?;
-            let nothing = CatalogCommand::Remove { group: 0, generation: u64::MAX };
-            let nothing = LogCommand::of::<CatalogMachine<()>>(&nothing, false).map_err(invalid)?;
-            match Box::pin(self.node.proposals.propose_with_key(
-                &self.node.peers,
-                key,
-                0,
-                vec![nothing],
-                within,
-            ))
-            .await
-            {
-                Ok(_) => Ok(()),
-                Err(ProposeError::NotAccepted(NotAccepted::KeysTooNew { member, cause })) => {
-                    Err(GroupError::NotUpgraded { member, cause })
-                }
-                Err(error) if error.is_refusal() => Err(GroupError::of_catalog(error)),
-                // The caller's own command has not been sent.
-                Err(_) => Err(GroupError::no_catalog(within)),
-            }
-        });
-        timeout(within, enabled).await.map_err(|_| GroupError::no_catalog(within))?.copied()
     }
 
     /// The cluster time, as measured after this call has begun.

@@ -88,7 +88,7 @@ pub(crate) struct ReplicaHeader {
     pub(crate) members: GroupMembership,
     sessions: BTreeMap<u64, NodeSession>,
     is_sealed: bool,
-    /// Encoded separately, because release acaaaa0 does not know them.
+    /// Encoded separately, because version 1 of a snapshot lacks them.
     #[serde(skip)]
     pub(crate) extras: Option<Box<GroupExtras>>,
 }
@@ -510,7 +510,7 @@ impl FrozenReplica {
         Ok(SavedState { index, extras_bytes: extras.len(), bytes })
     }
 
-    /// The state for applications, and for nodes of release acaaaa0.
+    /// The state for applications.
     pub(crate) fn without_extras(mut self, spool: Spool) -> Result<SavedState, String> {
         self.header.extras = None;
         self.export(spool)

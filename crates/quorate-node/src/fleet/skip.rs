@@ -48,7 +48,6 @@ impl<S: StateMachine> Fleet<S> {
         if plan.skipped.len() >= SKIPPED_MAX {
             return refused(format!("group {group} has skipped {SKIPPED_MAX} entries; correct the program"));
         }
-        self.check_readers().await?;
         let (mut replicas, members) = (self.survey_group(group).await?.replicas, self.untyped().hosts(&plan));
         replicas.retain(|node, _| members.contains(node));
         let command = remedy(group, entry);

@@ -1,6 +1,6 @@
 //! Sends the snapshots of groups over one [link](super::links), as the transport sends that of a single node.
 //!
-//! The transport has no stream to this node itself, and a node of release acaaaa0 refuses one for a group. Those two get the same file in
+//! The transport has no stream to this node itself, and a node refuses one until its groups have started. Those two get the same file in
 //! *parts*, which are requests on the link. `driver/receptions.rs` is the receiving end.
 
 use std::io;

@@ -216,7 +216,7 @@ pub struct FleetStatus {
     pub log_bytes: u64,
     /// What this node has done for all groups.
     pub counters: Counters,
-    /// The newest version of the catalog that the node reads. It is 0 for a node that reads only version 1.
+    /// The newest version of the catalog that the node reads.
     pub catalog_version: u32,
     /// Whether the disk of the shared log has no space for commands.
     pub is_full: bool,
@@ -227,9 +227,9 @@ pub struct FleetStatus {
     /// Estimated memory for the sessions of clients; see [`Limits::session_bytes`].
     pub session_bytes: u64,
     /// Snapshots that wait for their turn to be written or sent; see [`Limits::snapshots`]. One that is no longer needed counts until
-    /// its turn. A node of release acaaaa0 reports 0.
+    /// its turn.
     pub snapshots_waiting: usize,
-    /// Snapshots above 512 KiB that are arriving. A node of release acaaaa0 reports 0.
+    /// Snapshots above 512 KiB that are arriving.
     pub snapshots_arriving: usize,
 }
 

@@ -113,11 +113,6 @@ impl Fleet<()> {
     async fn refill_here(&self, group: GroupId, key: Key, file: PathBuf) -> Result<(), RefillError> {
         let (client, node) = (&self.client, self.client.setup.node);
         let refused = |cause| RefillError::Refused { node, cause };
-        if let Some(other) = self.unconfirmed_readers().await.into_keys().next() {
-            return Err(refused(format!(
-                "node {other} has not confirmed that it can replace replicas; start it with this version, or remove it"
-            )));
-        }
         self.save_replica(group, key, file)
             .await
             .map_err(|cause| refused(format!("its state cannot be saved first: {cause}")))?;

@@ -125,6 +125,7 @@ impl Eligibility {
     fn of(&self, id: NodeId, settings: &ClusterSettings) -> HealthConditions {
         let mut conditions = self.others.lock().get(&id).cloned().unwrap_or_default();
         conditions.set(HealthCondition::LogOnly, settings.of(id).log_only);
+        conditions.set(HealthCondition::UnsupportedRelease, self.local.is_unsupported(id));
         conditions
     }
 
@@ -226,15 +227,7 @@ impl Eligibility {
         to: Recipient<'_>,
         within: Duration,
     ) -> Result<HealthConditions, PeerCallError> {
-        let conditions = match self.peers.ask_with(to, Topic::Health, self.history_store.news(), within).await
-        {
-            // An earlier version tells at most whether its disk is full.
-            Err(PeerCallError::Unsupported(_)) => {
-                let is_full = self.peers.has_space(to, within).await == Some(false);
-                is_full.then_some(HealthCondition::DiskFull).into_iter().collect()
-            }
-            answer => answer?,
-        };
+        let conditions = self.peers.ask_with(to, Topic::Health, self.history_store.news(), within).await?;
         self.others.lock().insert(to.0, conditions);
         Ok(self.conditions_of(to.0))
     }

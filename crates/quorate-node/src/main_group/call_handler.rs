@@ -1,5 +1,5 @@
 //! The server side of the [RPCs between nodes](crate::cluster::peers): decodes a request, passes it to its component, and encodes the
-//! result. A node that is not a member may only ask to join, to bootstrap, or for the command types.
+//! result. A node that is not a member may only ask to join, to bootstrap, or for the version and the command types.
 //!
 //! The handshake decides `Caller::is_member`: the node has this cluster id, and is not known to be removed. Calls do not check that again,
 //! so a node that is removed later can still make them on its open connections.
@@ -15,6 +15,7 @@ use crate::cluster::peers::{PurgeWatermark, Redirect, Topic};
 use crate::cluster::type_exchange;
 use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse};
 use crate::main_group::MainGroup;
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{decode, encode};
 
 /// Returns the status of a node as JSON. It is passed in, because `observe` is a higher layer.
@@ -52,13 +53,11 @@ impl PeerCallHandler {
                 Ok(record) => serde_json::to_vec(&group.time.receive(record).await),
                 Err(error) => Err(error),
             },
-            Topic::CommandTypes => {
-                serde_json::to_vec(&type_exchange::answer(&group.local, &group.peers, body))
-            }
+            Topic::CommandTypes => serde_json::to_vec(&type_exchange::answer(&group.local, body)),
             Topic::History => group.history_store.answer(body),
             Topic::Verify => group.verifier.respond(body).await,
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),
-            // A version probe: earlier versions do not know this topic.
+            Topic::Version => serde_json::to_vec(&group.peers.own_version),
             Topic::IdempotencyKeys => serde_json::to_vec(&true),
             Topic::Application => {
                 return group.queries.answer(body).ok_or(CallRefusal::UnknownKind { kind: topic as u32 });
@@ -84,10 +83,13 @@ impl CallHandler for PeerCallHandler {
             if let Some(topic) = topics.into_iter().find(|topic| *topic as u32 == kind && caller.is_member) {
                 return self.respond_to_topic(&*self.group()?, topic, &body).await;
             }
-            if kind == Topic::CommandTypes as u32 {
+            let public = [(Topic::CommandTypes, ClusterVersion::V3), (Topic::Version, ClusterVersion::V4)];
+            if let Some((topic, since)) = public.into_iter().find(|(topic, _)| *topic as u32 == kind)
+                && self.group()?.peers.own_version >= since
+            {
                 // A node asks before it joins, but only the records of members count.
                 let body = if caller.is_member { body } else { Bytes::new() };
-                return self.respond_to_topic(&*self.group()?, Topic::CommandTypes, &body).await;
+                return self.respond_to_topic(&*self.group()?, topic, &body).await;
             }
             // A request that cannot be decoded comes from a newer version.
             let asked = (kind == CALL_KIND).then(|| decode::<PeerCall>(&body).ok());
@@ -155,10 +157,9 @@ async fn respond(
         },
         PeerRequest::Bootstrap { id } => PeerResponse::MayBootstrap(group.joining.agree_to_bootstrap(id)),
         PeerRequest::HasSpace => PeerResponse::HasSpace(group.space.disk().has_free_space()),
-        // `Clock` returns the uptime. `Topic::Clocks` exchanges the cluster time, and `Time` does so with earlier versions.
+        // `Clock` returns the uptime. `Topic::Clocks` exchanges the cluster time.
         PeerRequest::Clock => PeerResponse::Clock(group.peers.listening_since().elapsed()),
-        PeerRequest::Time(broadcast) => PeerResponse::Time(group.time.receive_broadcast(broadcast)),
-        // A version probe. A log-only node also returns an error until the settings say that it is log-only.
+        PeerRequest::Time(_) => PeerResponse::Time(group.time.reply()),
         PeerRequest::ReadsSettings => PeerResponse::Changed(group.members.check_log_only_is_recorded()),
         PeerRequest::PurgeWatermark => watermark(group.watermarks.purge_watermark()?),
         PeerRequest::QuorumWatermark => watermark(group.watermarks.quorum_watermark()?),

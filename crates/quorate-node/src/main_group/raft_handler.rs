@@ -53,6 +53,11 @@ impl RaftRequests {
         Self { local, leadership, connection, eligibility, log_repair, state_repair, space }
     }
 
+    /// Whether the candidate runs an unsupported release. As the leader, it would reject all requests that it does not know.
+    fn is_unsupported(&self, rpc: &VoteRequest<NodeConfig>) -> bool {
+        self.local.is_unsupported(rpc.vote.leader_id.node_id)
+    }
+
     /// The response of a node that must not vote.
     fn abstain(&self) -> VoteResponse<NodeConfig> {
         let vote = self.local.raft().server_metrics().borrow_watched().vote;
@@ -120,7 +125,7 @@ impl PeerService<NodeConfig> for RaftRequests {
         &self,
         rpc: VoteRequest<NodeConfig>,
     ) -> Result<VoteResponse<NodeConfig>, Fatal<NodeConfig>> {
-        if self.log_repair.is_running() {
+        if self.log_repair.is_running() || self.is_unsupported(&rpc) {
             return Ok(self.abstain());
         }
         self.local.raft().vote(rpc).await.map_err(RaftError::unwrap_fatal)
@@ -130,7 +135,7 @@ impl PeerService<NodeConfig> for RaftRequests {
         &self,
         rpc: VoteRequest<NodeConfig>,
     ) -> Result<VoteResponse<NodeConfig>, Fatal<NodeConfig>> {
-        if self.log_repair.is_running() {
+        if self.log_repair.is_running() || self.is_unsupported(&rpc) {
             return Ok(self.abstain());
         }
         self.connection.check().await;

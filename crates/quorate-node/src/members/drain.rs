@@ -5,15 +5,14 @@
 //! exceptions: a forced removal moves nothing, and a promotion does not wait for the replicas of an earlier node of its machine.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
 use crate::api::error::{GROUPS_NAMED_MAX, MembershipError};
-use crate::api::member::{Member, NodeId};
+use crate::api::member::NodeId;
 use crate::api::membership_change::MembershipChange;
 use crate::cluster::fleet_hooks::Drain;
-use crate::cluster::peers::{Changed, PeerCallError};
+use crate::cluster::peers::Changed;
 use crate::members::MembershipChanger;
 use crate::members::leader::RaftWriteError;
 use crate::members::plan::{MembershipStep, MembershipView};
@@ -105,37 +104,6 @@ impl MembershipChanger {
         }
         self.write_moves(placements.drain(&Drain { from, successor: Some(id), ..Drain::default() }).moves)
             .await
-    }
-
-    /// Refuses to ask a leader of an earlier version for a change that removes replicas. It would not move them first.
-    pub(super) async fn check_leader_drains(
-        &self,
-        leader: (NodeId, &Member),
-        change: &MembershipChange,
-        within: Duration,
-    ) -> Result<Changed, PeerCallError> {
-        let leaving = match change {
-            MembershipChange::Remove { id } | MembershipChange::Swap { old: id, .. } => [*id].into(),
-            MembershipChange::SetVoters { voters } => {
-                &self.local.state().members().membership.voter_ids().collect::<BTreeSet<_>>() - voters
-            }
-            _ => return Ok(Ok(())),
-        };
-        if self.local.placements().is_none_or(|placements| placements.groups_on(&leaving).is_empty()) {
-            return Ok(Ok(()));
-        }
-        // No node has the id 0, so this changes nothing. An earlier version cannot read the request.
-        match self.peers.change(leader, MembershipChange::ForceRemove { id: 0 }, within).await {
-            Err(PeerCallError::Unsupported(_)) => Ok(Err(MembershipError::Invalid {
-                cause: format!(
-                    "the node holds replicas, and the leader, node {}, runs an earlier version that would not move them; complete the upgrade first",
-                    leader.0
-                ),
-            })),
-            // The change itself was not sent.
-            Err(PeerCallError::Unanswered(cause)) => Err(PeerCallError::Undelivered(cause)),
-            answer => answer.map(|_| Ok(())),
-        }
     }
 
     async fn write_moves(&self, moves: Vec<LogCommand>) -> Result<(), RaftWriteError> {

@@ -18,14 +18,15 @@ use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
-use crate::cluster::peers::{Changed, Joined, PeerCallError, Redirect};
+use crate::cluster::peers::{Changed, Joined, Redirect};
 use crate::leadership::eligibility::HealthGrade;
 use crate::leadership::{MemberProgress, UNCONFIRMED, forward_to};
 use crate::members::MembershipChanger;
 use crate::members::plan::{MembershipStep, MembershipView, must_catch_up};
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::quorums::{Quorums, Rule};
 use crate::state::raft_types::NodeConfig;
-use crate::state::settings::ClusterSettings;
+use crate::state::settings::ClusterCommand;
 
 /// The step for a change, if it needs one, or why it is refused.
 type Planned = Result<Option<MembershipStep>, MembershipError>;
@@ -141,13 +142,7 @@ impl MembershipChanger {
     async fn leaves_to_successor(&self, step: &MembershipStep) -> bool {
         let MembershipStep::Voters(rule) = step else { return false };
         let staying = rule.voters();
-        let has_left =
-            !staying.contains(&self.local.id()) && self.transfer.transfer_to_one_of(&staying).await;
-        if has_left {
-            // A successor of an earlier version refuses the change until it has heard from the voters.
-            sleep(self.local.timeouts().heartbeat).await;
-        }
-        has_left
+        !staying.contains(&self.local.id()) && self.transfer.transfer_to_one_of(&staying).await
     }
 
     /// Refuses a step that removes this leader if the next voters could not elect another one that can serve.
@@ -211,18 +206,40 @@ impl MembershipChanger {
             MembershipStep::UpdateNode { id, member } => ChangeMembers::SetNodes([(id, member)].into()),
             MembershipStep::RemoveLearner { id } => ChangeMembers::RemoveNodes([id].into()),
             MembershipStep::Voters(rule) => return self.set_voters(rule).await,
-            MembershipStep::Settings(settings) => return self.set(&settings).await,
+            MembershipStep::Settings(settings) => {
+                return self.write(ClusterCommand::Settings(settings)).await;
+            }
+            MembershipStep::RaiseVersion(version) => return self.raise_version(version).await,
         };
         self.local.raft().change_membership(members, false).await.map(|_| Ok(()))
     }
 
-    /// Replaces the settings of the cluster, if all members understand them.
-    async fn set(&self, settings: &ClusterSettings) -> Result<Changed, RaftWriteError> {
-        let is_first = self.local.state().members().settings.is_default();
-        if let Err(error) = self.check_settings_readers(|_| is_first).await {
-            return Ok(Err(error));
+    /// Raises the cluster version if each member reads it. They are asked now, because one that is down may return with an older program.
+    async fn raise_version(&self, version: ClusterVersion) -> Result<Changed, RaftWriteError> {
+        if self.local.state().cluster_version() >= version {
+            return Ok(Ok(()));
         }
-        match settings.to_command() {
+        let (members, within) = (self.local.state().members(), self.local.timeouts().election_max);
+        let checks = members.membership.nodes().map(async |(id, member)| {
+            let reads = match *id == self.local.id() {
+                true => Ok(self.peers.own_version),
+                false => self.peers.version_of((*id, member), within).await,
+            };
+            match reads {
+                Ok(reads) => version.check_reader(*id, reads),
+                Err(failure) => {
+                    Err(format!("node {id} does not report its version ({failure}); start or remove it"))
+                }
+            }
+        });
+        match join_all(checks).await.into_iter().collect() {
+            Ok(()) => self.write(ClusterCommand::RaiseVersion(version)).await,
+            Err(cause) => Ok(Err(MembershipError::Invalid { cause })),
+        }
+    }
+
+    async fn write(&self, command: ClusterCommand) -> Result<Changed, RaftWriteError> {
+        match command.encode() {
             Ok(command) => self.local.raft().client_write(command).await.map(|_| Ok(())),
             Err(cause) => Ok(Err(MembershipError::Invalid { cause })),
         }
@@ -245,45 +262,18 @@ impl MembershipChanger {
         changed.map(|_| Ok(()))
     }
 
-    /// Checks that new voters understand the settings, if there are any, and that these say which of them are log-only: the
-    /// leader would otherwise count on a state that a voter does not have.
+    /// Checks that the settings say which new voters are log-only: the leader would otherwise count on a state that a voter does not have.
     async fn check_new_voters(&self, rule: &Rule) -> Changed {
         let members = self.local.state().members();
-        let has_settings = !members.settings.is_default();
         let is_new = |id: &NodeId| {
             rule.voters().contains(id) && !members.membership.voter_ids().any(|voter| voter == *id)
         };
-        for (id, answer) in self.ask_settings_readers(is_new).await {
-            match answer {
-                Ok(known) => known?,
-                // A node of an earlier version cannot read the question, and has a state.
-                Err(PeerCallError::Unsupported(_)) if !has_settings => {}
-                Err(failure) if has_settings => return Err(no_settings_reader(id, &failure)),
-                Err(_) => return Err(self.not_ready(id)),
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that these members understand settings of the cluster.
-    async fn check_settings_readers(&self, is_asked: impl Fn(&NodeId) -> bool) -> Changed {
-        let answers = self.ask_settings_readers(is_asked).await;
-        let failed = answers.into_iter().find_map(|(id, answer)| Some((id, answer.err()?)));
-        failed.map_or(Ok(()), |(id, failure)| Err(no_settings_reader(id, &failure)))
-    }
-
-    /// Asks other members whether they understand settings of the cluster.
-    async fn ask_settings_readers(
-        &self,
-        is_asked: impl Fn(&NodeId) -> bool,
-    ) -> Vec<(NodeId, Result<Changed, PeerCallError>)> {
-        let members = self.local.state().members();
-        let asked = members.membership.nodes().filter(|(id, _)| **id != self.local.id() && is_asked(id));
-        let within = self.local.timeouts().election_max;
-        join_all(
-            asked.map(async |(id, member)| (*id, self.peers.reads_settings((*id, member), within).await)),
-        )
-        .await
+        let asked = members.membership.nodes().filter(|(id, _)| **id != self.local.id() && is_new(id));
+        let checks = asked.map(async |(id, member)| {
+            let answer = self.peers.check_log_only((*id, member), self.local.timeouts().election_max).await;
+            answer.map_err(|_| self.not_ready(*id))?
+        });
+        join_all(checks).await.into_iter().collect()
     }
 
     /// Fails if this node is log-only, and the replicated settings do not say so yet. It reports that a moment after it became a
@@ -386,16 +376,13 @@ impl MembershipChanger {
         };
         let deadline = Instant::now() + within.min(self.local.timeouts().request);
         let is_new = self.local.state().members().membership.get_node(&id).is_none();
-        if is_new && self.local.state().position().extras.keys.is_used() {
-            // A node answers this before it is a member, since the same release that reads keys.
-            let within = (within / 2).min(self.local.timeouts().election_min);
-            if let Err(PeerCallError::Unsupported(_)) =
-                self.peers.command_types_at(&member.peer_addr, within).await
-            {
-                let cause =
-                    format!("the cluster uses idempotency keys, which node {id} cannot read; upgrade it");
-                return Ok(Err(MembershipError::Invalid { cause }));
-            }
+        // A node that cannot be reached now may join. If it is too old, it stops at the first format that it does not know.
+        let probe_timeout = (within / 2).min(self.local.timeouts().election_min);
+        if is_new
+            && let Ok(reads) = self.peers.version_at(&member.peer_addr, probe_timeout).await
+            && let Err(cause) = self.local.state().cluster_version().check_reader(id, reads)
+        {
+            return Ok(Err(MembershipError::Invalid { cause }));
         }
         let added = self.change_here(MembershipChange::AddLearner { id, member }, within).await?;
         if added.is_ok() && self.local.fleet().has_groups() {
@@ -404,14 +391,6 @@ impl MembershipChanger {
         }
         Ok(added.map(|()| cluster_id))
     }
-}
-
-fn no_settings_reader(id: NodeId, cause: &PeerCallError) -> MembershipError {
-    let cause = format!(
-        "node {id} must first confirm that it understands zones and quorum rules, and did not ({cause}); run this version on \
-         all members, or remove that node"
-    );
-    MembershipError::Invalid { cause }
 }
 
 /// The error for settings that are stored, although the voters cannot have the rule yet that follows from them.

@@ -17,6 +17,7 @@ use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId, Uid};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::{MemberKind, Members, Tombstone};
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::quorums::{Quorums, Rule};
 use crate::state::settings::ClusterSettings;
 
@@ -31,6 +32,7 @@ pub(super) enum MembershipStep {
     RemoveLearner { id: NodeId },
     Voters(Rule),
     Settings(ClusterSettings),
+    RaiseVersion(ClusterVersion),
 }
 
 /// The membership as known to the leader.
@@ -106,6 +108,11 @@ impl MembershipView {
             MembershipChange::Swap { old, new } => self.swap(*old, *new),
             MembershipChange::SetVoters { voters } => self.set_voters(voters.clone()),
             MembershipChange::SetAttributes(id, attributes) => self.set_attributes(*id, attributes),
+            MembershipChange::RaiseVersion(version) => {
+                // Otherwise a member that is being added would not be asked.
+                self.check_no_change_in_progress()?;
+                Ok(Some(MembershipStep::RaiseVersion(ClusterVersion(*version))))
+            }
             MembershipChange::SetRule(rule) => {
                 self.set(ClusterSettings { rule: rule.clone(), ..self.settings.clone() })
             }

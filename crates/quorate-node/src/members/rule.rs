@@ -84,14 +84,19 @@ mod tests {
     use crate::observe::node_status::status;
     use crate::observe::quorum::explained;
     use crate::state::quorums::Rule;
-    use crate::state::settings::ClusterSettings;
+    use crate::state::settings::{ClusterCommand, ClusterSettings};
     use crate::test_group::{LONG, TestGroup, assert_causes, builder, run};
     use crate::{AlarmKind, AttributesChange};
 
     /// Sets a rule as a leader does that dies before the voters have it.
     async fn set(test_group: &TestGroup, rule: &str) {
         let settings = ClusterSettings { rule: rule.parse().unwrap(), ..ClusterSettings::default() };
-        test_group.local.raft().client_write(settings.to_command().unwrap()).await.unwrap();
+        test_group
+            .local
+            .raft()
+            .client_write(ClusterCommand::Settings(settings).encode().unwrap())
+            .await
+            .unwrap();
     }
 
     fn rule(test_group: &TestGroup) -> Option<Rule> {

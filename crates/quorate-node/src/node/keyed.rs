@@ -15,14 +15,13 @@ use crate::state::idempotency::{decode_keyed, digest_of};
 use crate::state::state_machine::StateMachine;
 
 impl<S: StateMachine> Node<S> {
-    /// Whether the cluster accepts [idempotency keys](Self::propose_with_key): `false` while a member is known to run a version without
-    /// them.
+    /// Whether the cluster accepts [idempotency keys](Self::propose_with_key): always, because all supported releases read them.
     ///
     /// # Errors
     ///
-    /// Only before the first key: if no leader responds, or [`NotAccepted::KeysTooNew`] if a member of an unknown version is down.
+    /// None.
     pub async fn accepts_idempotency_keys(&self) -> Result<bool, ProposeError> {
-        self.inner.accepts_idempotency_keys(self.request_timeout()).await
+        Ok(true)
     }
 
     /// As [`propose`](Self::propose), for a remote client that sends the same key with each copy of its request, to any node.
@@ -36,13 +35,10 @@ impl<S: StateMachine> Node<S> {
     /// something or changes a type, or if `transparent` or custom serde code writes a hash table as a list: prefer a `BTreeSet`. It was
     /// applied once then.
     ///
-    /// After the first key, no member can run a version that does not know keys.
-    ///
     /// # Errors
     ///
     /// As [`propose`](Self::propose); an error says nothing about other copies. [`NotAccepted::KeyReused`] if the key came with
-    /// [another command](StateMachine::requested) before, [`NotAccepted::TooManyKeys`], [`NotAccepted::TooManyKeyBytes`]
-    /// and [`NotAccepted::KeysTooNew`].
+    /// [another command](StateMachine::requested) before, [`NotAccepted::TooManyKeys`] and [`NotAccepted::TooManyKeyBytes`].
     pub async fn propose_with_key(
         &self,
         key: IdempotencyKey,
@@ -77,12 +73,6 @@ impl<S: StateMachine> Node<S> {
 }
 
 impl UntypedNode {
-    fn accepts_idempotency_keys(&self, within: Duration) -> BoxFuture<'_, Result<bool, ProposeError>> {
-        Box::pin(async move {
-            self.proposals.member_without_keys(&self.peers, within).await.map(|member| member.is_none())
-        })
-    }
-
     fn propose_with_key(
         &self,
         key: IdempotencyKey,
@@ -90,6 +80,6 @@ impl UntypedNode {
         commands: Vec<LogCommand>,
         within: Duration,
     ) -> BoxFuture<'_, Result<Vec<Proposed>, ProposeError>> {
-        Box::pin(self.proposals.propose_with_key(&self.peers, key, digest, commands, within))
+        Box::pin(self.proposals.propose_with_key(key, digest, commands, within))
     }
 }

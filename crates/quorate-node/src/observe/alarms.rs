@@ -11,6 +11,7 @@ use crate::leadership::eligibility::{HealthCondition, HealthConditions};
 use crate::main_group::MainGroup;
 use crate::members::MEMBERS_MAX;
 use crate::observe::quorum::{can_commit, has_successor};
+use crate::state::cluster_version::unsupported;
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
 
@@ -119,6 +120,9 @@ fn membership_alarms(
     if versions.len() > 1 {
         let text = "the members run different versions; complete the upgrade".to_owned();
         raise(AlarmKind::MixedVersions, text);
+    }
+    for (id, _) in membership.nodes().filter(|(id, _)| group.local.is_unsupported(**id)) {
+        raise(AlarmKind::MixedVersions, unsupported(format_args!("node {id}")));
     }
     if membership.get_joint_config().len() > 1 {
         let text = "a membership change is in progress; it needs quorums of the old and of the new voters";

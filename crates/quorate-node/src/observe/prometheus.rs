@@ -19,9 +19,12 @@ pub(crate) fn render(
     metrics: &Metrics,
     connections: &PeerCounters,
     limits: &[LimitUsage],
+    cluster_version: u32,
 ) -> String {
     let mut text = MetricsText::default();
     render_status(&mut text, status);
+    let help = "The cluster version. A release that does not read it cannot be a member.";
+    text.single("cluster_version", "gauge", help, Some(cluster_version));
     let help = "On the leader: 1 while the cluster can commit.";
     text.single("can_commit", "gauge", help, quorum.can_commit.map(u64::from));
     let help = "On the leader: 1 while the other voters could elect a leader if this one failed.";

@@ -8,11 +8,10 @@ use futures_util::future::join_all;
 use quorate::metrics::Latencies;
 use serde::{Deserialize, Serialize};
 
-use crate::api::alarm::AlarmKind;
 use crate::api::member::NodeId;
 use crate::api::status::{Members, QuorumStatus, Role, Status};
 use crate::cluster::peers::Topic;
-use crate::leadership::eligibility::{HealthCondition, HealthConditions};
+use crate::leadership::eligibility::HealthConditions;
 use crate::main_group::MainGroup;
 use crate::observe::node_status::{operations, status};
 use crate::observe::quorum::{self, could_elect};
@@ -50,20 +49,9 @@ pub type Buckets = BTreeMap<u64, u64>;
 struct SurveyReply {
     node: NodeReport,
     members: Members,
-    /// Members of earlier versions do not report it.
-    #[serde(default)]
     quorum: QuorumStatus,
-    /// Members of earlier versions do not report them.
-    #[serde(default)]
     #[serde(rename = "flaws")]
-    conditions: Option<HealthConditions>,
-}
-
-impl SurveyReply {
-    fn conditions(&self) -> HealthConditions {
-        let repairs = self.node.status.alarms.iter().filter(|alarm| alarm.kind == AlarmKind::Repairing);
-        self.conditions.clone().unwrap_or_else(|| repairs.map(|_| HealthCondition::Repairing).collect())
-    }
+    conditions: HealthConditions,
 }
 
 /// The status of all members, and of their quorums.
@@ -77,7 +65,7 @@ pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     let reports: Vec<SurveyReply> = reports.into_iter().flatten().collect();
     let followers = reports.iter().chain([&own]).filter(|report| report.node.status.role != Role::Leader);
     let conditions: BTreeMap<NodeId, HealthConditions> =
-        followers.map(|report| (report.node.status.id, report.conditions())).collect();
+        followers.map(|report| (report.node.status.id, report.conditions.clone())).collect();
     let (status, mut quorum) = gather(own, reports.into_iter());
     // Only a leader sets `can_commit`. This node may lead without a responding quorum, and then reports the role `Candidate`.
     let has_leader =
@@ -85,7 +73,7 @@ pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     if !has_leader {
         quorum.can_commit = Some(false);
     }
-    // The leader may not know of these health conditions yet, or run an earlier version.
+    // The leader may not know of these health conditions yet.
     if !has_leader || quorum.could_elect == Some(true) && !conditions.values().all(HealthConditions::votes) {
         let quorums = Quorums::of(group.local.metrics().membership_config.membership());
         quorum.could_elect = Some(could_elect(&quorums, |id| conditions.get(&id).cloned()));
@@ -103,12 +91,7 @@ fn report(group: &MainGroup) -> SurveyReply {
     let (writes, reads) = (buckets(&metrics.writes), buckets(&metrics.reads));
     let quorum = quorum::status(group, &group.local.metrics());
     let node = NodeReport { status: status(group), writes, reads };
-    SurveyReply {
-        node,
-        members: group.leadership.members(),
-        quorum,
-        conditions: Some(group.eligibility.own()),
-    }
+    SurveyReply { node, members: group.leadership.members(), quorum, conditions: group.eligibility.own() }
 }
 
 pub(super) fn buckets(latencies: &Latencies) -> Buckets {

@@ -93,10 +93,7 @@ impl Proposals {
             return Ok(Err(full.into()));
         }
         if command.stamp().is_some() {
-            match Box::pin(self.time.stamp(within.saturating_sub(started.elapsed()))).await? {
-                Ok(time) => command.set_stamp(time),
-                Err(error) => return Ok(Err(error)),
-            }
+            command.set_stamp(Box::pin(self.time.stamp(within.saturating_sub(started.elapsed()))).await?);
             if let Err(error) = self.check_key_bytes(&command) {
                 return Ok(Err(error));
             }

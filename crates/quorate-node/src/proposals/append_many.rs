@@ -109,7 +109,7 @@ impl Proposals {
         Ok(join_all(outcomes).await)
     }
 
-    /// Stamps the commands that need the time, or rejects them. Then checks the capacity for idempotency keys, which depends on the stamp.
+    /// Stamps the commands that need the time. Then checks the capacity for idempotency keys, which depends on the stamp.
     async fn stamp_all(&self, entering: &mut [Entering], within: Duration) -> Result<(), Redirect> {
         let needs_time =
             |entry: &Entering| entry.as_ref().is_ok_and(|(command, _)| command.stamp().is_some());
@@ -117,13 +117,7 @@ impl Proposals {
             return Ok(());
         }
         let time = Box::pin(self.time.stamp(within)).await?;
-        for entry in entering.iter_mut().filter(|entry| needs_time(entry)) {
-            match (&time, entry) {
-                (Ok(time), Ok((command, _))) => command.set_stamp(*time),
-                (Err(error), entry) => *entry = Err(error.clone()),
-                (Ok(_), Err(_)) => {}
-            }
-        }
+        entering.iter_mut().flatten().for_each(|(command, _)| command.set_stamp(time));
         for entry in entering {
             let refusal = entry.as_ref().ok().and_then(|(command, _)| self.check_key_bytes(command).err());
             if let Some(refusal) = refusal {

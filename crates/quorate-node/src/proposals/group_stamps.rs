@@ -10,11 +10,10 @@ use tokio::time::sleep;
 
 use crate::api::error::ProposeError;
 use crate::api::time::Time;
-use crate::cluster::peers::Peers;
+use crate::cluster::peers::{Peers, Redirect};
 use crate::leadership::{RequestAttempts, RequestEffect};
 use crate::proposals::Proposals;
 use crate::state::command::LogCommand;
-use crate::time::Stamp;
 
 /// Maximum distance of a group's stamp from the newest one in the log of the main group.
 ///
@@ -62,13 +61,16 @@ impl Proposals {
     }
 
     /// The leader's side of [`group_stamp`](Self::group_stamp).
-    pub(crate) async fn group_stamp_here(&self, within: Duration) -> Stamp {
+    pub(crate) async fn group_stamp_here(
+        &self,
+        within: Duration,
+    ) -> Result<Result<Time, ProposeError>, Redirect> {
         let stamp = self.time.stamp(within).await?;
         let logged = self.local.state().time().unwrap_or_default();
-        if stamp.as_ref().is_ok_and(|stamp| *stamp > logged + UNLOGGED_MAX) {
+        if stamp > logged + UNLOGGED_MAX {
             let written = Box::pin(self.propose_here(LogCommand::wake(0), None, within)).await?;
             written.map_err(|error| self.leadership.redirect(error.to_string()))?;
         }
-        Ok(stamp)
+        Ok(Ok(stamp))
     }
 }

@@ -72,7 +72,7 @@ impl Timers {
         }
         // The clock here may be ahead. No entry is written before a majority agrees.
         let now = self.time.stamp(within).await.map_err(|redirect| redirect.cause)?;
-        if now.map_err(|error| error.to_string())? < due { Ok(()) } else { self.proposals.wake(within).await }
+        if now < due { Ok(()) } else { self.proposals.wake(within).await }
     }
 
     async fn due(&self) -> Result<Option<Time>, String> {

@@ -7,6 +7,7 @@
 
 pub(crate) mod record;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -51,6 +52,7 @@ pub(crate) struct CommandTypes {
     is_refused: AtomicBool,
     /// Whether the usage has grown since the last attempt to store it.
     has_new_usage: AtomicBool,
+    started: Mutex<BTreeSet<NodeId>>,
     stored: Mutex<Option<TypeRecord>>,
     write: Box<dyn Fn(&TypeRecord) -> io::Result<()> + Send + Sync>,
 }
@@ -184,6 +186,7 @@ impl CommandTypes {
             awaits_first_peer: AtomicBool::new(!is_known),
             is_refused: false.into(),
             has_new_usage: false.into(),
+            started: Mutex::default(),
             stored: Mutex::new(stored),
             write: Box::new(write),
         })
@@ -193,9 +196,15 @@ impl CommandTypes {
         self.program.description.has_groups
     }
 
-    /// Whether a member has ever reported its command type. Releases up to acaaaa0 do not.
-    pub(crate) fn has_record_of(&self, member: NodeId) -> bool {
-        self.current.lock().0.members.contains_key(&member)
+    /// Notes that a member has started, perhaps with another program, so that it is asked for its record again.
+    pub(crate) fn note_start(&self, member: NodeId) {
+        self.started.lock().insert(member);
+        self.revision.send_modify(|_| ());
+    }
+
+    /// The members that have started since the last call.
+    pub(crate) fn take_started(&self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.started.lock())
     }
 
     /// Notes what a committed command uses.

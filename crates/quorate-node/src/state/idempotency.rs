@@ -36,7 +36,7 @@ const REMOVALS_MAX: usize = 256;
 const SHARE_FACTOR: usize = 3;
 
 /// The first byte of the table's rows in the Raft metadata. An earlier version would take their keys for damage. They sort last, so it
-/// first reads an ordinary row, and reports its newer `ROW_FORMAT`. The row with only this byte holds the number of the others.
+/// first reads an ordinary row, and reports its newer format. The row with only this byte holds the number of the others.
 pub(crate) const ROW_PREFIX: u8 = 0xff;
 
 /// The keys that are kept. `None` until the first is used.
@@ -80,7 +80,7 @@ struct KeyUsage {
 }
 
 impl IdempotencyTable {
-    /// Whether a command with a key was ever applied. All members could read it then.
+    /// Whether a command with a key was ever applied.
     pub(crate) fn is_used(&self) -> bool {
         self.0.is_some()
     }
@@ -458,5 +458,10 @@ mod tests {
         assert_eq!(decode::<LogCommand>(&golden["command"]).unwrap().decode(), Ok(5_u64));
         assert_eq!(read_header(&mut golden["snapshot"].as_slice()).unwrap(), position);
         assert_eq!(MetadataRows::read(decode(&golden["rows"]).unwrap(), Uid(1)).unwrap().position, position);
+
+        position.extras.version = crate::state::cluster_version::ClusterVersion::V4;
+        let mut raised = Vec::new();
+        FrozenState::new(position.clone(), Box::new(|_| Ok(()))).write(&mut raised).unwrap();
+        assert_eq!(read_header(&mut raised.as_slice()).unwrap(), position);
     }
 }

@@ -11,6 +11,7 @@ use std::io;
 use quorate::sessions::Sessions;
 
 use crate::api::member::Uid;
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{SessionReply, decode, encode, invalid};
 use crate::state::disk_state_machine::{Failed, RaftMetadataChanges};
 use crate::state::idempotency::{IdempotencyTable, ROW_PREFIX};
@@ -18,8 +19,11 @@ use crate::state::raft_types::{AppliedPosition, NodeTypes};
 use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::settings::ClusterSettings;
 
-/// The newest format version of a row. It has the content of version 3, and says that there are rows of idempotency keys.
-pub(crate) const ROW_FORMAT: u32 = 4;
+/// The newest format version of a row. It has the content of version 3, and means cluster version 4.
+pub(crate) const ROW_FORMAT: u32 = 5;
+
+/// This format version has the content of version 3, and says that there are rows of idempotency keys.
+const ROW_FORMAT_KEYS: u32 = 4;
 
 /// The format version of a row with *extras*: the cluster time and the replicated metadata.
 const ROW_FORMAT_EXTRAS: u32 = 3;
@@ -163,7 +167,11 @@ pub(crate) fn encode_row<C: NodeTypes>(
 ) -> Result<Vec<u8>, String> {
     let (settings, extras) = (&position.members.settings, &position.extras);
     let (format, row) = if *extras != TimeAndMetadata::default() {
-        let format = if extras.keys.is_used() { ROW_FORMAT } else { ROW_FORMAT_EXTRAS };
+        let format = match extras.version {
+            ClusterVersion::V4 => ROW_FORMAT,
+            _ if extras.keys.is_used() => ROW_FORMAT_KEYS,
+            _ => ROW_FORMAT_EXTRAS,
+        };
         (format, encode(&(owner, position, settings, extras, sessions))?)
     } else if settings.is_default() {
         (ROW_FORMAT_PLAIN, encode(&(owner, position, sessions))?)
@@ -181,10 +189,15 @@ pub(crate) fn decode_row<C: NodeTypes>(
     let format = u32::from_le_bytes(*format);
     let decoded = match format {
         ROW_FORMAT_PLAIN => decode(row),
-        ROW_FORMAT_EXTRAS | ROW_FORMAT => {
+        ROW_FORMAT_EXTRAS..=ROW_FORMAT => {
+            let version = if format == ROW_FORMAT { ClusterVersion::V4 } else { ClusterVersion::V3 };
             decode::<(Uid, AppliedPosition<C>, ClusterSettings, TimeAndMetadata, Sessions<SessionReply>)>(row)
                 .map(|(owner, position, settings, extras, sessions)| {
-                    (owner, position.with_settings(settings).with_extras(extras), sessions)
+                    (
+                        owner,
+                        position.with_settings(settings).with_extras(TimeAndMetadata { version, ..extras }),
+                        sessions,
+                    )
                 })
         }
         ROW_FORMAT_SETTINGS => decode::<(Uid, AppliedPosition<C>, ClusterSettings, Sessions<SessionReply>)>(

@@ -16,7 +16,7 @@ use crate::state::admission::ProposalResponder;
 use crate::state::command::{ApplyReply, LogCommand, SessionReply};
 use crate::state::entry::NodeEntry;
 use crate::state::replicated_metadata::TimeAndMetadata;
-use crate::state::settings::ClusterSettings;
+use crate::state::settings::{ClusterCommand, ClusterSettings};
 
 /// Encoded commands, members with a uid and addresses, and leaders ordered by term and node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,8 +122,14 @@ impl<C: NodeTypes> AppliedPosition<C> {
         }
         if let EntryPayload::Normal(command) = &entry.payload {
             self.extras.advance(entry.log_id.index, command);
-            if let Some(Ok(settings)) = ClusterSettings::of_command(command) {
-                Arc::make_mut(&mut self.members).settings = settings;
+            match ClusterCommand::of(command) {
+                Some(Ok(ClusterCommand::Settings(settings))) => {
+                    Arc::make_mut(&mut self.members).settings = settings
+                }
+                Some(Ok(ClusterCommand::RaiseVersion(to))) => {
+                    self.extras.version = self.extras.version.max(to)
+                }
+                Some(Err(_)) | None => {}
             }
         }
         self.applied = Some(entry.log_id.clone());

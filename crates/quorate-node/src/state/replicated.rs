@@ -26,6 +26,7 @@ use crate::state::application::UntypedStateMachine;
 use crate::state::application::WriteSnapshot;
 use crate::state::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
 use crate::state::client_sessions::{known_reply, record_reply, reply_to_duplicate};
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
 use crate::state::command_types::CommandTypes;
 use crate::state::damage::{StateDamage, is_damage};
@@ -40,7 +41,7 @@ use crate::state::on_disk::{DiskState, Prepared, StoreLocation};
 use crate::state::on_disk::{StoreFolders, StoreOpener};
 use crate::state::raft_types::{AppliedPosition, EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes};
 use crate::state::replicated_metadata::{ApplyPoint, ReplicatedMetadata, TimeAndMetadata};
-use crate::state::settings::ClusterSettings;
+use crate::state::settings::ClusterCommand;
 use quorate_host::hand_tasks_over;
 
 /// Sees each command right after it was applied. For the test cluster.
@@ -229,6 +230,11 @@ impl<C: NodeTypes> ReplicatedState<C> {
         position.extras.time.max(position.extras.keys.time())
     }
 
+    /// The cluster version, as of the last applied entry.
+    pub(crate) fn cluster_version(&self) -> ClusterVersion {
+        self.position.read().extras.version
+    }
+
     /// The replicated metadata, as of the last applied entry.
     pub(crate) fn metadata(&self) -> ReplicatedMetadata {
         self.position.read().extras.metadata.clone()
@@ -400,14 +406,14 @@ impl<C: NodeTypes> ReplicatedState<C> {
         is_awaited: bool,
         apply: ApplyCommand<'_>,
     ) -> io::Result<ApplyReply> {
-        // Settings carry the greatest version, which says nothing about the commands of the application.
+        // Cluster commands carry the greatest command version, which says nothing about the commands of the application.
         if let (EntryPayload::Normal(command), Some(types)) = (&entry.payload, self.own_command_types())
-            && ClusterSettings::of_command(command).is_none()
+            && ClusterCommand::of(command).is_none()
         {
             types.note(command);
         }
         match &entry.payload {
-            EntryPayload::Normal(command) => match ClusterSettings::of_command(command) {
+            EntryPayload::Normal(command) => match ClusterCommand::of(command) {
                 None => match extras.reply_to(command) {
                     Some(reply) => Ok(reply),
                     None if !self.application.holds_state() => {
@@ -425,7 +431,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
                         apply,
                     ),
                 },
-                // The settings take effect when the position moves to this entry.
+                // It takes effect when the position moves to this entry.
                 Some(Ok(_)) => Ok(ApplyReply::EMPTY),
                 Some(Err(cause)) => {
                     let cause = format!("log entry {} cannot be read: {cause}", entry.log_id.index);
@@ -622,6 +628,7 @@ mod tests {
         SNAPSHOT_FORMAT_EXTRAS, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS,
         read_header,
     };
+    use crate::state::settings::ClusterSettings;
     use crate::state::state_machine::StateMachine;
 
     type Entry = EntryOf<NodeConfig>;
@@ -708,7 +715,11 @@ mod tests {
     }
 
     fn set(replicated: &ReplicatedState, index: u64, settings: &ClusterSettings) {
-        apply(replicated, entry(index, EntryPayload::Normal(settings.to_command().unwrap()))).unwrap();
+        apply(
+            replicated,
+            entry(index, EntryPayload::Normal(ClusterCommand::Settings(settings.clone()).encode().unwrap())),
+        )
+        .unwrap();
     }
 
     #[test]
@@ -757,10 +768,10 @@ mod tests {
     #[test]
     fn settings_of_a_later_version_stop_the_node() {
         let replicated = used();
-        let command = settings().to_command().unwrap();
-        let later = LogCommand { envelope: command.envelope + 1, ..command };
+        let command = ClusterCommand::Settings(settings()).encode().unwrap();
+        let later = LogCommand { envelope: 130, ..command };
         let error = apply(&replicated, entry(6, EntryPayload::Normal(later))).unwrap_err().to_string();
-        assert!(error.contains("log entry 6") && error.contains("format 129"), "{error}");
+        assert!(error.contains("log entry 6") && error.contains("format 130"), "{error}");
         assert!(apply(&replicated, add(7, 1)).is_err());
     }
 

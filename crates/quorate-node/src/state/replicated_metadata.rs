@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::api::time::Time;
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{ApplyReply, ENVELOPE_KEYED, ENVELOPE_STAMPED, LogCommand, STAMP_BYTES};
 use crate::state::idempotency::IdempotencyTable;
 
@@ -32,6 +33,10 @@ pub(crate) struct TimeAndMetadata {
     /// Encoded separately, because earlier versions do not know them.
     #[serde(skip)]
     pub(crate) keys: IdempotencyTable,
+    /// Stored as the format number of a snapshot or a row. It is not among the settings, because a restore or a recovery drops those,
+    /// and keeps the data that needs this version.
+    #[serde(skip)]
+    pub(crate) version: ClusterVersion,
 }
 
 /// A few bytes that are replicated beside a state which knows nothing of them; see [`Node::metadata`](crate::Node::metadata).

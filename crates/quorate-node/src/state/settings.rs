@@ -1,12 +1,8 @@
 //! Settings of the cluster: the attributes of its members, and the kind of its quorum rule.
 //!
-//! They are neither in the membership nor in [`Member`](crate::Member), whose bytes earlier versions read. A command of the node
+//! They are neither in the membership nor in [`Member`](crate::Member), whose encoding is fixed. A command of the node
 //! itself replaces them as a whole. Only the leader writes one, after it has seen all earlier ones, so members need not agree on
 //! how to combine two. Snapshots and Raft metadata hold the settings only if they are not the default.
-//!
-//! Members of earlier versions cannot read any of that. So the first settings are written only once all members have confirmed that
-//! they understand them. A member of an earlier version that joins later stops at the command with
-//! [`StopReason::TooOld`](crate::StopReason::TooOld).
 //!
 //! To give an attribute a meaning, read it with [`ClusterSettings::of`] from `ReplicatedState::members().settings`.
 
@@ -16,11 +12,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::attributes::{Attributes, QuorumRule};
 use crate::api::member::NodeId;
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{LogCommand, decode, encode};
 
 /// The envelope of a command that holds settings. Commands of the application have lower numbers. If the bytes of the settings
 /// change, they get the next number, and a member that does not know it stops.
 const ENVELOPE: u8 = 128;
+/// The envelope of a command that raises the cluster version.
+const ENVELOPE_VERSION: u8 = 129;
 
 /// What operators have set for the whole cluster. It is replicated through the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,27 +54,40 @@ impl ClusterSettings {
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::default()
     }
+}
 
-    /// The command that replaces the settings of the cluster with these.
-    ///
-    /// # Errors
-    ///
-    /// The error of the encoding.
-    pub(crate) fn to_command(&self) -> Result<LogCommand, String> {
-        let command = LogCommand::new(encode(self)?);
-        // No member of an earlier version reads this version of commands.
-        Ok(LogCommand { envelope: ENVELOPE, version: u32::MAX, ..command })
+/// A command that only the leader writes, and that each member must understand, also a log-only one.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ClusterCommand {
+    Settings(ClusterSettings),
+    RaiseVersion(ClusterVersion),
+}
+
+impl ClusterCommand {
+    pub(crate) fn encode(&self) -> Result<LogCommand, String> {
+        let (envelope, payload) = match self {
+            Self::Settings(settings) => (ENVELOPE, encode(settings)?),
+            Self::RaiseVersion(version) => (ENVELOPE_VERSION, encode(version)?),
+        };
+        // With this command version, a release that knows neither envelope stops too.
+        Ok(LogCommand { envelope, version: u32::MAX, ..LogCommand::new(payload) })
     }
 
-    /// The settings in a command. `None` if it is one of the application.
-    pub(crate) fn of_command(command: &LogCommand) -> Option<Result<Self, String>> {
+    /// `None` for any other command. After an error, the node must stop.
+    pub(crate) fn of(command: &LogCommand) -> Option<Result<Self, String>> {
         let LogCommand { envelope, payload, .. } = command;
+        let too_new = |what, found: u32, reads: u32| {
+            Err(format!(
+                "it has {what} {found}, this program reads up to {reads}; start the node with the program of the other members"
+            ))
+        };
         (*envelope >= ENVELOPE).then(|| match *envelope {
-            ENVELOPE => decode::<Self>(payload),
-            _ => Err(format!(
-                "the settings of the cluster have format {envelope}, this program reads {ENVELOPE}; start the node with the \
-                 program of the other members"
-            )),
+            ENVELOPE => decode(payload).map(Self::Settings),
+            ENVELOPE_VERSION => match decode::<ClusterVersion>(payload)? {
+                version if version <= ClusterVersion::NEWEST => Ok(Self::RaiseVersion(version)),
+                version => too_new("cluster version", version.0, ClusterVersion::NEWEST.0),
+            },
+            other => too_new("format", other.into(), ENVELOPE_VERSION.into()),
         })
     }
 }

@@ -119,7 +119,7 @@ use crate::state::serde_snapshot::{self, Scratch};
 /// - another default value of a JSON field. Like a changed `apply`, it raises the [alarm](crate::docs::divergence).
 /// - the first use of a JSON field without a new `COMMAND_VERSION`, if the old program returns before the node has learned of it: after a
 ///   crash of all nodes at that moment, or in a fleet after a partition.
-/// - the type of a program that was built with release acaaaa0 or earlier, or the command version of a snapshot that it wrote.
+/// - the type of a program that was built with release 0.1.2 or earlier, or the command version of a snapshot that it wrote.
 /// - which program wrote a backup or an exported state of a fleet's groups.
 ///
 /// # Example

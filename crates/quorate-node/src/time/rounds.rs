@@ -19,7 +19,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::stopwatch::{Readings, Stopwatch};
-use super::{ClusterTime, StampRequest, since_1970, too_old};
+use super::{ClusterTime, StampRequest, since_1970};
 use crate::api::member::{Member, NodeId};
 use crate::api::time::Time;
 use crate::cluster::peers::{ClockReport, PeerCallError};
@@ -54,8 +54,6 @@ struct Round {
     readings: Readings,
     records: BTreeMap<NodeId, TimeRecord>,
     has_quorum: bool,
-    /// A member that cannot read stamps.
-    too_old: Option<NodeId>,
 }
 
 impl<'a> TimeRounds<'a> {
@@ -102,10 +100,6 @@ impl<'a> TimeRounds<'a> {
     /// Advances the time, and gives it to the waiting commands if it may. Returns `false` if the round has failed.
     async fn run_round(&mut self, is_full: bool, waiting: &mut Vec<StampRequest>) -> bool {
         let (round, stamped) = (self.ask(is_full).await, self.time.local.state().time());
-        if let Some(id) = round.too_old.filter(|_| stamped.is_none()) {
-            waiting.drain(..).for_each(|request| drop(request.send(Err(too_old(id)))));
-            return false;
-        }
         if !round.has_quorum {
             return false;
         }
@@ -119,7 +113,7 @@ impl<'a> TimeRounds<'a> {
         let Some(stopwatch) = &mut self.stopwatch else { return false };
         if stopwatch.advance(&round.readings) && has_sent_records && !waiting.is_empty() {
             let stamp = Time::default() + stopwatch.stamp();
-            waiting.drain(..).for_each(|request| drop(request.send(Ok(stamp))));
+            waiting.drain(..).for_each(|request| _ = request.send(stamp));
         }
         if is_full {
             self.time.compare_dates(&round.readings, stopwatch.date());
@@ -151,7 +145,7 @@ impl<'a> TimeRounds<'a> {
             .map(|(id, member)| (*id, member))
             .filter(|(id, _)| is_full || readings.voters.contains(id))
             .collect();
-        let mut round = Round { readings, records: BTreeMap::new(), has_quorum: false, too_old: None };
+        let mut round = Round { readings, records: BTreeMap::new(), has_quorum: false };
         self.number += 1;
         members.iter().for_each(|(id, member)| self.send(*id, member));
         if is_full {
@@ -182,7 +176,6 @@ impl<'a> TimeRounds<'a> {
                     }
                     round.records.extend(record.map(|record| (id, record)));
                 }
-                Err(PeerCallError::Unsupported(_)) => round.too_old = Some(id),
                 Err(_) => {}
             }
             // The leader reads its own clocks first, so that reading is older than the others by the network delay. A slow response

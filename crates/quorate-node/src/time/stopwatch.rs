@@ -40,8 +40,8 @@ pub(super) const SLIP_STEP: Duration = Duration::from_millis(25);
 /// The slip of a round in which too few voters have an anchor: ten years. The anchors of the absent members then count for nothing.
 const SLIP_UNKNOWN: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// By how much a member of release acaaaa0 may be behind: it ignores a time that is older.
-const BROADCAST_DELAY_MAX: Duration = Duration::from_secs(1);
+/// By how much the estimate of a member without a boot id may be behind before that counts as a step of its wall clock.
+const MARGIN_WITHOUT_BOOT_ID: Duration = Duration::from_secs(1);
 
 /// One right clock gains at most `1 / DRIFT_PARTS` of the elapsed time on another: each may be slewed by 8.3 %, and the time by 1 %.
 const DRIFT_PARTS: u32 = 5;
@@ -108,10 +108,10 @@ impl Stopwatch {
     /// Takes over the anchor of a member if that shows a step of its wall clock, which this leader would count as elapsed time.
     ///
     /// The leader measures with a member's wall clock in two cases. A member that has rebooted has [followed](Anchor::follow_wall_clock)
-    /// the steps since its first start. One of release acaaaa0 reports the time that it was last sent, advanced by its monotonic clock.
+    /// the steps since its first start. A member whose host has no boot id may have rebooted at any time.
     pub(super) fn discount_step(&mut self, id: NodeId, record: &TimeRecord, clocks: &ClockReading) {
         let Some((known, own)) = self.anchors.get(&id).zip(record.anchor) else { return };
-        let margin = if clocks.boot.is_some() { 4 * TOLERANCE } else { BROADCAST_DELAY_MAX };
+        let margin = if clocks.boot.is_some() { 4 * TOLERANCE } else { MARGIN_WITHOUT_BOOT_ID };
         let uses_wall = clocks.boot.is_none() || clocks.boot != known.clocks.boot;
         if uses_wall && known.time_at(clocks) > own.time_at(clocks).saturating_add(margin) {
             self.anchors.remove(&id);
@@ -294,7 +294,7 @@ mod tests {
         }
     }
 
-    /// Two of three voters have rebooted, or run release acaaaa0. Their dates step by two hours while one second passes.
+    /// Two of three voters have rebooted, or have no boot id. Their dates step by two hours while one second passes.
     #[test]
     fn a_leader_does_not_count_a_step_that_the_members_have_seen() {
         const SECOND: Duration = Duration::from_secs(1);

@@ -120,12 +120,7 @@ impl Verifier {
             tokio::time::sleep(self.local.timeouts().election_min).await;
             response = ask().await;
         }
-        response.map_err(|error| match error {
-            PeerCallError::Unsupported(_) => {
-                "it runs a version of Quorate without verification; upgrade it".to_owned()
-            }
-            error => format!("it does not respond ({error})"),
-        })?
+        response.map_err(|error| format!("it does not respond ({error})"))?
     }
 
     /// Serves a query. The response is a `Result` whose error is a text.

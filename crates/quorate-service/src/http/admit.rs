@@ -15,7 +15,6 @@ use super::authorize::Grant;
 use super::body::{Counted, ReservedBody};
 use super::error::ApiError;
 use super::headers::check_whole;
-use super::idempotency::KeyContext;
 use super::json::BodyLimit;
 use super::memory::ClientId;
 use super::routes::MiddlewareState;
@@ -55,11 +54,7 @@ pub(super) async fn admit(State(gate): State<MiddlewareState>, mut request: Requ
         http.route = area(request.uri().path()),
         http.response.status_code = tracing::field::Empty
     );
-    let key = KeyContext::attach(&mut request, app);
     let mut response = next.run(request).instrument(span.clone()).await;
-    if let Some(key) = key {
-        key.report(&mut response);
-    }
     // Handlers do not wait between a read and its response, so few responses exist that are not counted yet.
     if memory.has_failed() || (terms.is_read && !memory.cover(ReservedBody::size(response.body()))) {
         response = memory.refusal().into_response();

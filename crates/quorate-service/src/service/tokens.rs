@@ -14,7 +14,7 @@ use crate::http::error::ApiError;
 /// The first bytes of the replicated metadata, with the version of its format.
 const MARK: &[u8] = b"tokens\x01";
 
-/// The same while a token has a prefix. Release acaaaa0 would ignore that, and let the token do everything. It admits no client instead.
+/// The same while a token has a prefix. Release 0.1.2 would ignore that, and let the token do everything. It admits no client instead.
 const MARK_WITH_PREFIXES: &[u8] = b"tokens\x02";
 
 /// Maximum number of tokens. They fit into the replicated metadata.
@@ -73,13 +73,6 @@ impl MetadataTokens {
     /// Changes the newest tokens, by compare-and-set. So the token of the client is valid at the log index of the change.
     pub async fn change(&self, request: TokenRequest) -> Result<Result<(), AccessError>, ApiError> {
         let node = self.node.with_timeout(request.within);
-        // Prefixes came in the same release as idempotency keys.
-        if matches!(&request.change, TokenChange::Create(token) if !token.prefix.is_empty())
-            && !node.accepts_idempotency_keys().await?
-        {
-            let error = "a member may run release acaaaa0, which cannot limit a token: start all members with this version";
-            return Err(ApiError::conflict("too_old", error));
-        }
         for _ in 0..ATTEMPTS {
             node.read(|()| ()).await?;
             let metadata = node.metadata();

@@ -248,7 +248,6 @@ impl Fleet<()> {
                 RestoreVerdict::Replace => {}
                 RestoreVerdict::Truncate => truncated.push(id),
             }
-            self.check_upgraded(origin).await?;
             // This node may have been recovered a moment ago. It has examined its own replicas, and need not save them.
             if self.client.setup.is_returning {
                 self.pass_barrier().await?;
@@ -268,19 +267,6 @@ impl Fleet<()> {
             SavedState { index, extras_bytes: saved.extras_bytes.map_or(0, usize::from), bytes: state };
         self.create_in_place_of(old, id, placement, state).await?;
         Ok(Restored { created: 1, shrunk, truncated, ..Restored::default() })
-    }
-
-    /// Fails if a member would stop at the replacement of a group. Only a recovery does not wait for one that is down.
-    async fn check_upgraded(&self, origin: Origin) -> Result<(), GroupError> {
-        let mut readers = self.unconfirmed_readers().await.into_iter();
-        let cause = match readers.find(|(_, version)| version.is_some() || !origin.is_stale) {
-            None => return Ok(()),
-            Some((node, Some(_))) => format!("node {node} runs an earlier version; upgrade it"),
-            Some((node, None)) => {
-                format!("node {node} does not respond; start it with this version, or remove it")
-            }
-        };
-        Err(GroupError::Invalid { cause })
     }
 
     async fn candidates(&self) -> Candidates {

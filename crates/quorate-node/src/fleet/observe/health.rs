@@ -63,7 +63,7 @@ impl<S: StateMachine> Fleet<S> {
             if !problems.is_empty() {
                 lines.insert(0, format!("At present, there are {}.", problems.join("; ")));
             } else if survey.nodes.values().any(|node| node.ill_count > 0) {
-                // Leaders of release acaaaa0 do not count the groups that lack a copy.
+                // The leader of a group may not have noticed yet that it lacks a copy.
                 lines.insert(
                     0,
                     "At present, some replicas are unhealthy, and may not count; see `status`.".to_owned(),

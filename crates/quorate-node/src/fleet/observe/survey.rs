@@ -29,7 +29,7 @@ use crate::fleet::error::GroupError;
 use crate::fleet::extras::SavedState;
 use crate::fleet::recovery::rebuild::Rebuilt;
 use crate::fleet::recovery::survivors::ReplicaReport;
-use crate::fleet::spool::{SPOOL_TIME, Spool};
+use crate::fleet::spool::Spool;
 use crate::fleet::types::{FleetStatus, GroupId, GroupStatus, Placement};
 use crate::fleet::{Fleet, WeakFleet};
 use crate::state::state_machine::StateMachine;
@@ -90,11 +90,12 @@ enum FleetQuery {
     Status,
     Stopped,
     Replica(GroupId),
-    /// Only earlier versions ask for a stale state, and name no generation.
+    /// `is_stale` is always false, but 0.1.3 requires the field. 0.1.2 names no generation, and gets no response: it would take the
+    /// extras for a part of the state.
     State {
         group: GroupId,
         is_stale: bool,
-        generation: Option<u64>,
+        generation: u64,
     },
     #[serde(rename = "seat")]
     Report {
@@ -270,11 +271,10 @@ impl Fleet<()> {
         group: GroupId,
         generation: u64,
     ) -> Result<SavedState, QueryError> {
-        let (is_stale, generation) = (false, Some(generation));
         let (AppliedSample { index, extras_bytes }, bytes) = if node == self.inner().local.id() {
-            self.state_here(group, is_stale, generation).await?
+            self.state_here(group, generation).await?
         } else {
-            self.fetch(node, FleetQuery::State { group, is_stale, generation }).await?
+            self.fetch(node, FleetQuery::State { group, is_stale: false, generation }).await?
         };
         Ok(SavedState { index, extras_bytes, bytes })
     }
@@ -282,18 +282,11 @@ impl Fleet<()> {
     async fn state_here(
         &self,
         id: GroupId,
-        is_stale: bool,
-        generation: Option<u64>,
+        generation: u64,
     ) -> Result<(AppliedSample, StateBytes), GroupError> {
-        let group = self.group(id);
-        let SavedState { index, extras_bytes, bytes } = match generation {
-            Some(_) => group.save().await?,
-            // An earlier version would take the extras for a part of the state.
-            None if is_stale => group.save_stale(Spool::of(self), SPOOL_TIME).await?,
-            None => group.save_without_extras(Spool::of(self), SPOOL_TIME).await?,
-        };
+        let SavedState { index, extras_bytes, bytes } = self.group(id).save().await?;
         // A read of a sealed group continues with the next group of that id.
-        if generation.is_some_and(|generation| self.plan_of(id, generation).is_none()) {
+        if self.plan_of(id, generation).is_none() {
             return Err(GroupError::NotFound { group: id });
         }
         Ok((AppliedSample { index, extras_bytes }, bytes))
@@ -457,8 +450,8 @@ async fn serve_query(
         FleetQuery::Remains { group, replica_id } => {
             send_state(stream, fleet.remains_here(group, replica_id).await.map(|bytes| ((), bytes))).await
         }
-        FleetQuery::State { group, is_stale, generation } => {
-            send_state(stream, fleet.state_here(group, is_stale, generation).await).await
+        FleetQuery::State { group, generation, .. } => {
+            send_state(stream, fleet.state_here(group, generation).await).await
         }
     }
 }

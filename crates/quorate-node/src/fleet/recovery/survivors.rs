@@ -250,7 +250,7 @@ impl Fleet<()> {
                 continue;
             };
             let report = self.report_on(host, group, replica_id).await.map_err(|error| {
-                format!("node {host}: {error}; start it with this version, or remove it with `member remove --force`")
+                format!("node {host}: {error}; start it, or remove it with `member remove --force`")
             })?;
             if report.log.last.is_some() && !report.is_empty {
                 return Ok(false);
@@ -295,7 +295,7 @@ impl Fleet<()> {
         plan: &Arc<GroupPlan>,
         backoff: &SilentNodes,
     ) -> Result<Option<Vec<SurvivingReplica>>, String> {
-        // This is cheap, settles almost all groups, and is understood by nodes of earlier versions.
+        // This is cheap, and settles almost all groups.
         let (mut responding, mut has_leader) = (BTreeSet::new(), false);
         for host in self.hosts(plan) {
             if let Ok(status) = backoff.query(host, self.replica_on(host, group)).await {
@@ -321,9 +321,7 @@ impl Fleet<()> {
                 }
                 Err(QueryError::Refused(error)) => return Err(format!("node {host}: {error}")),
                 Err(error) if responding.contains(&host) => {
-                    return Err(format!(
-                        "node {host} does not report its log ({error}); if it runs an earlier version, upgrade it"
-                    ));
+                    return Err(format!("node {host} does not report its log ({error})"));
                 }
                 Err(error) => drop(silent.insert(replica_id, (host, error))),
             }

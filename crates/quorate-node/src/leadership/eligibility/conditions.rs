@@ -26,6 +26,8 @@ pub(crate) enum HealthCondition {
     DiskFull,
     /// A majority has computed something else. As the leader, it would respond to writes and send snapshots.
     Diverged,
+    /// It gets no votes. Only other members set this.
+    UnsupportedRelease,
     /// A reason of a later version.
     #[serde(other)]
     Other,
@@ -64,6 +66,7 @@ impl HealthConditions {
             | HealthCondition::StateHangs
             | HealthCondition::StateHalted
             | HealthCondition::Repairing
+            | HealthCondition::UnsupportedRelease
             | HealthCondition::LogOnly => HealthGrade::Unable,
             HealthCondition::CertificateExpired
             | HealthCondition::StateDamaged
@@ -107,6 +110,7 @@ impl fmt::Display for HealthConditions {
             HealthCondition::StateHalted => "it applies no commands",
             HealthCondition::DiskFull => "its disk is full",
             HealthCondition::Diverged => "its state differs from that of the majority",
+            HealthCondition::UnsupportedRelease => "it runs a release that is no longer supported",
             HealthCondition::Other => "see its alarms",
         };
         f.write_str(&self.0.iter().map(text).collect::<Vec<_>>().join(", "))

@@ -137,7 +137,7 @@ function show({ members, nodes: reports, quorum = { rule: "majority", attributes
   if (cluster !== null && newest.cluster_id !== cluster) [runs, seen].forEach((map) => map.clear());
   cluster = newest.cluster_id;
   for (const run of history?.runs ?? []) remember(run, at - history.now_ms + run.start_ms);
-  for (const report of reports) observe(report, known, at);
+  for (const report of reports) seen.set(report.status.id, { at, ...report });
   forget(at);
   slots = timeline(at, nodes, known);
   happened = story();
@@ -153,9 +153,9 @@ function show({ members, nodes: reports, quorum = { rule: "majority", attributes
 }
 
 /** Adds a piece of a run. */
-function remember({ node, incarnation, samples, events, isObserved = false }, start) {
-  const key = `${node} ${incarnation} ${isObserved}`;
-  const run = runs.get(key) ?? { node, incarnation, isObserved, start, samples: new Map(), events: new Map() };
+function remember({ node, incarnation, samples, events }, start) {
+  const key = `${node} ${incarnation}`;
+  const run = runs.get(key) ?? { node, incarnation, start, samples: new Map(), events: new Map() };
   runs.set(key, run);
   // Each event is delayed a little differently, which should not move the charts.
   if (Math.abs(start - run.start) > NOTICE_MAX) run.start = start;
@@ -164,25 +164,6 @@ function remember({ node, incarnation, samples, events, isObserved = false }, st
   }
   for (const event of events) run.events.set(event.number, event);
   run.end = Math.max(run.end ?? 0, samples.at(-1)?.until_ms ?? 0, events.at(-1)?.at_ms ?? 0);
-}
-
-/** Records a report. Members of earlier versions record nothing, so the page makes their samples while it is open. */
-function observe(report, known, at) {
-  const { id, incarnation, role, leader, committed } = report.status;
-  const before = seen.get(id);
-  if (at - before?.at < 900) return;
-  seen.set(id, { at, ...report });
-  if (known.some((member) => member.id === id && member.resources)) return;
-  if (before?.status.incarnation !== incarnation || at - before.at > SILENCE_MAX) return;
-  const since = (kind) =>
-    Object.fromEntries(Object.entries(report[kind]).map(([bound, count]) => [bound, count - (before[kind][bound] ?? 0)]));
-  const led = role === "leader" ? known : [];
-  const lag = led.filter((member) => member.role !== "silent" && member.lag !== null).map(({ id, lag }) => [id, lag]);
-  const silent = led.filter((member) => member.role === "silent").map(({ id }) => id);
-  const commits = Math.max(0, committed - (before.status.committed ?? committed));
-  const load = { commits, writes: since("writes"), reads: since("reads"), failures: 0 };
-  const sample = { from_ms: before.at, until_ms: at, role, leader, ...load, lag: Object.fromEntries(lag), silent };
-  remember({ node: id, incarnation, samples: [sample], events: [], isObserved: true }, 0);
 }
 
 function forget(at) {
@@ -202,11 +183,11 @@ function timeline(at, nodes, known) {
   const end = Math.floor(Math.max(at - NOTICE_MAX, Math.min(at, ...ends)) / 1000) * 1000;
   const begin = end - SPANS.at(-1) * 1000;
   const seconds = Array.from({ length: SPANS.at(-1) + 1 }, () => new Map());
-  for (const { node, start, samples, isObserved } of runs.values()) {
+  for (const { node, start, samples } of runs.values()) {
     const index = (ms) => Math.floor((start + ms - begin) / 1000);
     for (const sample of samples.values()) {
       for (const second of seconds.slice(Math.max(0, index(sample.from_ms) + 1), Math.max(0, index(sample.until_ms) + 1))) {
-        if (!isObserved || !second.has(node)) second.set(node, sample);
+        second.set(node, sample);
       }
     }
   }
@@ -355,7 +336,6 @@ function verdict({ at, leader, term, quorum }, known, isJoint) {
   const count = `${live} of ${voters.length} voters respond`;
   if (leader === null) {
     const since = `There has been no leader since ${clock(leaderless)}.`;
-    // Members of earlier versions do not say whether they could elect one.
     if (quorum.could_elect ?? live >= needed) {
       return [at - leaderless < ELECTION_MAX ? "Writes wait" : "Writes fail", `${since} ${count}. They can elect one.`];
     }
@@ -392,7 +372,7 @@ function withGroups([headline, summary], groups) {
   return [headline, [...counts, `Catalog of the groups: ${summary}`].join(" ")];
 }
 
-/** Sentences for the counts that are not zero. Members of earlier versions send none. */
+/** Sentences for the counts that are not zero. */
 function groupCounts({ groups, without_quorum, under_replicated }) {
   const counts = [["without a quorum", without_quorum], ["that lack a copy", under_replicated]];
   return counts.filter(([, count]) => count > 0).map(([what, count]) => `Groups ${what}: ${number(count)} of ${number(groups)}.`);

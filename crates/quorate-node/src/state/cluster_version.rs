@@ -1,0 +1,57 @@
+//! The cluster version: one replicated number that says which formats all members read.
+//!
+//! | version | read since | adds |
+//! |---|---|---|
+//! | 3 | 0.1.3 | all formats up to that release. A cluster has this version until it is raised |
+//! | 4 | 0.1.4 | the entry that raises the version; snapshot 6; Raft metadata 5 |
+//!
+//! Code that writes a new format checks `ReplicatedState::cluster_version` first, or requests `MembershipChange::RaiseVersion`. The leader
+//! commits that change only after each member has reported that it reads the version. The version never falls.
+//!
+//! A member can still go back to an older program after its report. So safety does not rest on the reports: that program stops at the
+//! entry, and each version has its own format of snapshots and of Raft metadata, which that program refuses.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::member::NodeId;
+
+/// The version of a cluster, or the newest one that a program reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ClusterVersion(pub(crate) u32);
+
+impl ClusterVersion {
+    /// Stands for releases 0.1.0 to 0.1.2, which are no longer supported as members.
+    pub(crate) const UNSUPPORTED: Self = Self(2);
+    pub(crate) const V3: Self = Self(3);
+    pub(crate) const V4: Self = Self(4);
+    /// The newest version that this program reads.
+    pub(crate) const NEWEST: Self = Self::V4;
+
+    /// Fails with the remedy if node `id`, which reads up to `reads`, cannot be a member at this version.
+    pub(crate) fn check_reader(self, id: NodeId, reads: Self) -> Result<(), String> {
+        match reads {
+            _ if reads >= self => Ok(()),
+            Self::UNSUPPORTED => Err(unsupported(format_args!("node {id}"))),
+            _ => Err(format!(
+                "node {id} reads cluster version {}, and {} is needed; upgrade that node",
+                reads.0, self.0
+            )),
+        }
+    }
+}
+
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::V3
+    }
+}
+
+/// The cause and the remedy if `who` runs an unsupported release.
+pub(crate) fn unsupported(who: impl fmt::Display) -> String {
+    format!(
+        "{who} runs Quorate 0.1.2 or older, which cannot share a cluster with this release; upgrade each such node to 0.1.3 first, or \
+         stop them all and start them with this release"
+    )
+}

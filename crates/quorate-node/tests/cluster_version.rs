@@ -1,0 +1,114 @@
+//! The cluster version, and members of unsupported releases. Nodes only imitate older releases here; `cargo xtask upgrade` runs a real one.
+
+use std::time::Duration;
+
+use quorate_node::fleet::Placement;
+use quorate_node::testing::World;
+use quorate_node::{AlarmKind, Node, NodeId, recover, restore};
+
+use crate::common::{Place, Words, fleet, refused, until, words, world};
+
+#[track_caller]
+fn assert_says(error: impl ToString, text: &str) {
+    assert!(error.to_string().contains(text), "{}", error.to_string());
+}
+
+async fn restart_as(place: &Place, nodes: &mut [Node<Words>], id: NodeId, version: u32) {
+    let node = &mut nodes[id as usize - 1];
+    node.shutdown().await;
+    *node = place.start(place.builder(id).report_cluster_version(version)).await;
+    words(node).await;
+}
+
+fn has_alarm(node: &Node<Words>) -> bool {
+    let mut alarms = node.status().alarms.into_iter();
+    alarms.any(|alarm| {
+        alarm.kind == AlarmKind::MixedVersions && alarm.text.contains("node 3 runs Quorate 0.1.2")
+    })
+}
+
+#[tokio::test(crate = "world")]
+async fn a_raise_needs_every_member_and_then_keeps_older_nodes_out() {
+    let place = Place::new();
+    let mut nodes = place.cluster(2).await;
+    let joining = |id| place.builder(id).report_cluster_version(3).join_as_learner(place.addr(1));
+    let third = place.start(joining(3).log_only()).await;
+    assert_says(nodes[1].raise_cluster_version().await.unwrap_err(), "node 3 reads cluster version 3");
+    third.shutdown().await;
+    assert_says(nodes[1].raise_cluster_version().await.unwrap_err(), "node 3 does not report");
+    let third = place.restart(3).await;
+    restart_as(&place, &mut nodes, 1, 3).await;
+    nodes[0].transfer_leader(1).await.unwrap();
+    for node in &nodes {
+        assert_says(node.raise_cluster_version().await.unwrap_err(), "node 1 reads cluster version 3");
+        assert_eq!(node.cluster_version(), 3);
+    }
+    restart_as(&place, &mut nodes, 1, 4).await;
+    nodes[1].raise_cluster_version().await.unwrap();
+    until(|| nodes.iter().chain([&third]).all(|node| node.cluster_version() == 4)).await;
+    assert_says(third.prometheus(), "quorate_cluster_version 4");
+    third.shutdown().await;
+    nodes[1].raise_cluster_version().await.expect("a repetition asks no member");
+    assert_says(refused(joining(4)).await, "node 4 reads cluster version 3, and 4 is needed");
+}
+
+#[tokio::test(crate = "world")]
+async fn the_version_survives_a_restore_and_a_recovery() {
+    let place = Place::new();
+    let node = place.cluster(1).await.remove(0);
+    node.raise_cluster_version().await.unwrap();
+    node.backup_to(place.path("backup")).await.unwrap();
+    node.shutdown().await;
+    recover(place.dir(1), &[], 0, Words::default()).unwrap();
+    restore(place.path("backup"), place.dir(2), 2, Words::default()).unwrap();
+    for id in [1, 2] {
+        assert_eq!(place.restart(id).await.cluster_version(), 4);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn an_unsupported_release_neither_joins_nor_is_joined() {
+    for (first, second, text) in [(4, 2, "node 2 runs Quorate 0.1.2"), (2, 4, "that node runs Quorate 0.1.2")]
+    {
+        let place = Place::new();
+        let node = place.start(place.builder(1).report_cluster_version(first).bootstrap()).await;
+        assert_says(refused(place.builder(2).report_cluster_version(second).join(place.addr(1))).await, text);
+        assert_eq!(node.members().members.len(), 1);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn an_unsupported_minority_raises_an_alarm_and_does_not_lead_and_a_majority_stops_the_node() {
+    let place = Place::new();
+    let mut nodes = place.cluster(3).await;
+    World::pass(Duration::from_secs(2)).await;
+    restart_as(&place, &mut nodes, 3, 2).await;
+    until(|| nodes[..2].iter().all(has_alarm)).await;
+    assert_says(nodes[0].transfer_leader(3).await.unwrap_err(), "no longer supported");
+
+    // Only node 3 has the last entry, so only node 3 could win an election.
+    nodes[1].abort().await;
+    nodes[0].propose("last".into()).await.unwrap();
+    nodes[0].abort().await;
+    nodes[1] = place.restart(2).await;
+    World::pass(Duration::from_secs(5)).await;
+    assert_eq!((nodes[2].status().leader, has_alarm(&nodes[1])), (None, true));
+    restart_as(&place, &mut nodes, 3, 3).await;
+    assert!(!has_alarm(&nodes[1]));
+
+    nodes[0] = place.start(place.builder(1).report_cluster_version(2)).await;
+    nodes[2].abort().await;
+    nodes[2] = place.start(place.builder(3).report_cluster_version(2)).await;
+    assert_says(nodes[1].stopped().await, "a majority of the voters, [1, 3], runs Quorate 0.1.2");
+}
+
+#[tokio::test(crate = "world")]
+async fn the_first_number_of_copies_follows_a_command_that_stops_an_unsupported_release() {
+    let place = Place::new();
+    let [one] = fleet::fleets(&place).await;
+    for (group, entries) in [(1, 2), (2, 1)] {
+        let before = one.node().status().applied.unwrap();
+        one.create(group, Placement::copies(1)).await.unwrap();
+        assert_eq!(one.node().status().applied, Some(before + entries));
+    }
+}
