@@ -4,21 +4,17 @@ use std::time::Duration;
 
 use crate::acts::{Act, Acts, Verb};
 use crate::divergence::{self, end_defect, keeps_defect};
-use crate::promise::{Promise, Trouble, broken};
+use crate::promise::{Trouble, fail};
 use crate::server::backend::Signal;
 use crate::server::damage::Part;
 use crate::server::features::pairs;
-use crate::server::http::{Request, Response};
+use crate::server::http::Request;
 use crate::server::machine::FreeSpace;
 use crate::server::replicas::at_once;
 use crate::server::world::{ANSWER_MAX, Haste, World};
 
 /// Acts in which a leader hands over.
 pub(crate) const HANDOVERS: [Verb; 4] = [Verb::Stop, Verb::StopTwo, Verb::Transfer, Verb::Remove];
-
-/// Acts that hit the present leader if their machine is 0, as most [faults](Verb::is_fault) do.
-pub(crate) const HITS_LEADER: [Verb; 5] =
-    [Verb::Stop, Verb::Kill, Verb::Halt, Verb::PowerFail, Verb::DelayResponses];
 
 /// Acts that may begin another cluster, or change the token of clients.
 pub(crate) const ENDS_CLIENTS: [Verb; 8] = [
@@ -104,15 +100,10 @@ impl World {
         self.elections.violation.take().map_or(Ok(()), |violation| Err(violation.into()))
     }
 
-    /// Replaces the machine 0 by that of the leader, or by the first one if none leads.
+    /// Replaces the machine 0 by that of the leader, or by the first one if none leads. `diverge` finds the leader itself, after it has healed.
     fn aim(&mut self, mut act: Act) -> Result<Act, Trouble> {
-        let has_victim = act.verb.is_fault()
-            && !matches!(
-                act.verb,
-                Verb::Fix | Verb::ClockRight | Verb::Chain | Verb::Lag | Verb::Mend | Verb::RestartProxies
-            );
         let [first, ..] = &mut act.numbers;
-        if first.is_multiple_of(10) && (has_victim || HITS_LEADER.contains(&act.verb)) {
+        if first.is_multiple_of(10) && act.verb.has_target() && act.verb != Verb::Diverge {
             *first += u64::from(self.leader(0)?.unwrap_or(1));
         }
         Ok(act)
@@ -140,7 +131,7 @@ impl World {
         if hands_over {
             self.check()?;
         }
-        let uid = self.disk(through).uid.clone().unwrap_or_default();
+        let uid = self.uid(through);
         let is_calm = hands_over && self.is_calm(&uid) && self.haste.is_none() && !self.is_at_once();
         let is_calm = is_calm && self.machines.iter().all(|machine| !machine.loses_power);
         let is_calm = is_calm && !self.faults.borrow().is_slow() && !self.has_clients();
@@ -149,10 +140,7 @@ impl World {
         self.observe()?;
         if is_calm && is_done && self.serving().contains(&uid) {
             if wait.as_millis() >= self.election_ms().into() {
-                return broken(
-                    Promise::HandsOver,
-                    format!("`{act}` stopped writes for {} ms", wait.as_millis()),
-                );
+                fail!(HandsOver, "`{act}` stopped writes for {} ms", wait.as_millis());
             }
             let has_changed = leader != self.leader(0)?;
             self.tally.add("handovers while a client wrote", has_changed.into());
@@ -275,7 +263,7 @@ impl World {
             }
             Verb::Expire => self.expire(number),
             Verb::Renew => self.renew_certificate(number),
-            Verb::Failover => self.fail_over(number == 2, act.numbers[1], act.numbers[2] > 0),
+            Verb::Failover => self.fail_over(act.has("freeze"), act.numbers[1], act.has("idempotency-keys")),
             Verb::Heal => self.heal().map(|()| true),
             verb if divergence::VERBS.contains(&verb) => {
                 Ok(self.backend.is_virtual() && at_once(divergence::perform(self, act))?)
@@ -348,7 +336,7 @@ impl World {
 
     fn await_end(&mut self, number: u8) -> Result<(), Trouble> {
         if !self.machine(number).await_end() {
-            return broken(Promise::Runs, format!("machine {number} cannot be stopped"));
+            fail!(Runs, "machine {number} cannot be stopped");
         }
         // A signal ends a process whose disk hangs, and one that has only just started.
         let code = self.machine(number).ended().and_then(|outcome| outcome.code);
@@ -411,7 +399,7 @@ impl World {
         let request =
             Request::new(self.machine(number).addresses[0], ("GET", "/v1/status", ""), "", ANSWER_MAX);
         let done = self.command(&["init"], &[number])?;
-        let status = Response::of(self.backend.network().exchange(&request)).ok();
+        let status = self.backend.network().exchange(&request).ok();
         let text = |name: &str| Some(status.as_ref()?.body.pointer(name)?.as_str()?.to_owned());
         if let (Some(uid), Some(cluster)) = (text("/node/uid"), text("/node/cluster_id"))
             && done.is_ok()
