@@ -20,6 +20,7 @@ mod recovery;
 mod replicas;
 mod skip;
 mod tickets;
+mod version;
 
 pub(crate) use self::draw::draw;
 pub(crate) use self::play::simulate;
@@ -58,6 +59,8 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("nodes that became ready", 1),
     ("panics of state machines", 1),
     ("programs refused", 2),
+    ("raises acknowledged", 1),
+    ("raises refused", 1),
     ("reads by a lease", 1),
     ("reads by a quorum", 1),
     ("removals refused", 1),

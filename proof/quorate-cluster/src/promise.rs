@@ -40,6 +40,7 @@ pub(crate) enum Promise {
     Space,
     Truth,
     Unique,
+    Version,
     Watches,
     WayOut,
 }

@@ -194,6 +194,7 @@ impl Play<'_> {
             .map(|(view, placement)| self.placed(view.group, placement, Some(*view)));
         join_all(placed).await.into_iter().collect::<Verdict>()?;
         self.tickets_end(&catalog).await?;
+        self.check_version().await?;
         self.verified(&catalog).await?;
         self.freed(&catalog).await?;
         self.rested().await?;

@@ -63,6 +63,7 @@ pub(crate) fn draw(seed: u64) -> Acts {
         }
         draw.acts.extend(later);
     }
+    draw.upgrade(&mut SeededRng::of(seed, 0, 5), size);
     draw.connections(&mut SeededRng::of(seed, 0, 3));
     // Last, because each later check would have to visit the crowd.
     if draw.chance(16) {
@@ -109,6 +110,27 @@ impl Draw {
             }
         }
         self.add(Verb::Heal, &[]);
+    }
+
+    /// Sometimes, an upgrade and raises of the cluster version among the acts so far, each just before or after faults end.
+    fn upgrade(&mut self, rng: &mut SeededRng, size: u64) {
+        if !rng.chance(1, 4) {
+            return;
+        }
+        let [old, first, second] = [(); 3].map(|()| 1 + rng.below(size));
+        let end = self.acts.len();
+        self.script(&format!("run-release {old} previous, raise-version {first}"));
+        self.script(&format!("run-release {old} current, raise-version {second}"));
+        let mut from = 0;
+        for act in self.acts.split_off(end).into_iter().skip(2 * rng.below(2) as usize) {
+            // A restart during the faults would be one more than their episode expects.
+            let after = usize::from(act.verb == Verb::RunRelease || rng.chance(1, 2));
+            let heals = (0..self.acts.len()).filter(|at| self.acts[*at].verb == Verb::Heal);
+            let mut places = heals.map(|at| at + after).filter(|at| *at >= from);
+            let at = places.next().unwrap_or(self.acts.len());
+            self.acts.insert(at, act);
+            from = at + 1;
+        }
     }
 
     /// Sometimes, a fault of connections in a calm cluster, whose leaders should survive it.

@@ -200,6 +200,8 @@ impl Play<'_> {
             Verb::AwaitMove => self.await_move().await?,
             Verb::Balanced => self.balanced().await?,
             Verb::Serve => self.serve(first).await?,
+            Verb::RunRelease => self.run_release(first, act.has("previous")),
+            Verb::RaiseVersion => self.raise_version(first).await?,
             Verb::Prompt => self.prompt().await?,
             Verb::Check => self.check().await?,
             _ if verb.is_interruption() => self.interrupt(act).await?,

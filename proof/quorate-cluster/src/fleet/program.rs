@@ -16,6 +16,7 @@ use crate::divergence::VERIFY_EVERY;
 use crate::fleet::clients::Job;
 use crate::fleet::ledger::Ledger;
 use crate::fleet::record::{self, count};
+use crate::fleet::version::{PREVIOUS, versions};
 use crate::simulation::{MACHINE_IDS, address};
 
 pub(crate) const DATA: &str = "/data";
@@ -47,7 +48,7 @@ impl Program {
             let reason =
                 match Fleet::start_with(self.builder(machine, &members), self.limits, Ledger::new).await {
                     Ok(fleet) => {
-                        // One machine receives snapshots in parts, as release acaaaa0 does.
+                        // One machine receives snapshots in parts, and not as streams.
                         if machine == 4 {
                             fleet.refuse_snapshot_streams();
                         }
@@ -77,6 +78,8 @@ impl Program {
             .snapshot_every(self.snapshot_every)
             .snapshot_keep(self.snapshot_keep);
         let builder = if self.verifies_often { builder.verify_every(Some(VERIFY_EVERY)) } else { builder };
+        let is_older = versions(|versions| versions.older.contains(&machine));
+        let builder = if is_older { builder.report_cluster_version(PREVIOUS) } else { builder };
         let builder = if self.has_tls { builder.tls(tls_files()) } else { builder.insecure_peers() };
         let builder = if members.is_empty() { builder.bootstrap() } else { builder };
         members.iter().copied().map(listen_addr).fold(builder, Builder::join)

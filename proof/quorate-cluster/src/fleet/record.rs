@@ -14,6 +14,7 @@ use crate::faults::Faults;
 use crate::fleet::model::Model;
 use crate::fleet::program::Machine;
 use crate::fleet::skip::Skips;
+use crate::fleet::version::Versions;
 use crate::promise::{Verdict, Violation};
 use crate::simulation::events::note;
 use crate::simulation::here;
@@ -30,6 +31,7 @@ pub(crate) struct Record {
     pub(crate) ids: BTreeMap<Machine, NodeId>,
     pub(crate) faults: Faults,
     pub(crate) skips: Skips,
+    pub(crate) versions: Versions,
     /// The group of each ticket that was requested. Their numbers begin at 1.
     pub(crate) tickets: Vec<GroupId>,
     /// The virtual time of the first request for each ticket whose lifetime is checked.
