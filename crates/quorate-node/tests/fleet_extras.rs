@@ -353,17 +353,20 @@ async fn a_node_limits_the_keys_and_sessions_of_all_groups_and_spares_the_small_
     assert_eq!([keyed(0, 0).await, keyed(2, 0).await, keyed(2, 1).await], [Ok(1), Ok(1), Ok(2)]);
     assert!(one.prometheus().await.contains(r#"quorate_limit_max{limit="group_key_bytes"} 4000"#));
 
-    let request = async |group, client| {
-        two.group(group).propose_for_client(Some(Client::new(client).begin(0).id()), String::new()).await
-    };
-    request(2, 0).await.unwrap();
+    let request = async |group, id| two.group(group).propose_for_client(Some(id), String::new()).await;
+    let small = Client::new(0).begin(0).id();
+    request(2, small).await.unwrap();
+    let mut ids = Vec::new();
     for client in 0..9 {
-        request(client % 2, client).await.unwrap();
+        // An eviction may come between two requests, and expires all that name an earlier index.
+        let id = Client::new(client).begin(two.group(client % 2).fetch_index().await.unwrap()).id();
+        request(client % 2, id).await.unwrap();
+        ids.push(id);
     }
     World::pass(2 * SECOND).await;
     assert!((1..2000).contains(&two.status().await.unwrap().session_bytes));
-    fails!(request(0, 0), GroupError::Request(ProposeError::Expired { .. }));
-    assert_eq!([request(0, 8).await, request(2, 0).await], [Ok(10), Ok(3)]);
+    fails!(request(0, ids[0]), GroupError::Request(ProposeError::Expired { .. }));
+    assert_eq!([request(0, ids[8]).await, request(2, small).await], [Ok(10), Ok(3)]);
 
     for group in 0..3 {
         one.remove(group).await.unwrap();

@@ -308,12 +308,23 @@ async fn a_group_stays_in_the_catalog_while_it_is_recovered() {
 async fn a_recovery_does_not_replace_the_replica_of_a_survivor_that_joins_during_it() {
     let place = Place::new();
     let (one, recovered) = node_2_is_ahead(&place, &["last copy"]).await;
+    one.shutdown().await;
+    let (loading, mut loaded) = tokio::sync::mpsc::unbounded_channel();
+    let file = place.path("survivors");
+    let empty = move |_| {
+        if fs::exists(&file) {
+            _ = loading.send(());
+        }
+        Lines::default()
+    };
+    let one = fleet::Fleet::start(place.builder(1), empty).await.unwrap();
     pass(3).await;
-    // The recovery stands still at its first proposal. It has examined the survivors by then, and has not replaced the group.
+    // The recovery stands still when it loads the state from its file: after it has examined the survivors, and before the replacement.
     let mut recovery = Box::pin(one.recover(place.path("survivors")));
-    while one.node().status().in_flight == 0 {
-        tick().await;
-        assert!(futures_util::FutureExt::now_or_never(&mut recovery).is_none());
+    tokio::select! {
+        biased;
+        _ = loaded.recv() => {}
+        ended = &mut recovery => panic!("{ended:?}"),
     }
     let _two = rejoin(&place, &recovered, 0).await;
     let refusal = recovery.await;

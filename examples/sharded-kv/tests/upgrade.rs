@@ -23,6 +23,34 @@ const SEGMENT_SIZE_AT: usize = 64;
 /// The first letter of the keys of each range that commit acaaaa0 wrote, with its group. Group 13, from `z` on, was removed.
 const RANGES: [(char, u64); 3] = [('a', 0), ('h', 21), ('p', 17)];
 
+/// Node 4 runs in this process, because the example never raises the version.
+#[tokio::test]
+async fn a_cluster_is_upgraded_before_its_version_rises() {
+    let older = std::env::var(OLDER).ok();
+    let run = Run::start(Path::new(older.as_deref().unwrap_or(PROGRAM))).await;
+    let cluster = &run.cluster;
+    let builder = Node::builder(4, cluster.data(4), cluster.peer_address(4)).request_timeout(DEADLINE);
+    let fleet = Fleet::start(builder.join_as_learner(cluster.peer_address(1)), Range::new).await.unwrap();
+    let raise = async || fleet.node().raise_cluster_version().await.map_err(|error| error.to_string());
+    let says = |text: String, part| if text.contains(part) { Ok(()) } else { Err(text) };
+    cluster.program.replace(PROGRAM.into());
+    for id in (1..=3).filter(|_| older.is_some()) {
+        until(async |_| says(raise().await.unwrap_err(), "reads cluster version 3")).await;
+        cluster.terminate(id).await;
+        cluster.start(id);
+        until(async |_| cluster.ask(id, "GET /readyz", "", DEADLINE).await).await;
+    }
+    until(async |_| raise().await).await;
+    if let Some(older) = older {
+        cluster.terminate(3).await;
+        cluster.program.replace(older.into());
+        cluster.start(3);
+        let log = || fs::read_to_string(cluster.data(3).with_extension("log")).unwrap();
+        until(async |_| says(log(), "start the node with the program of the other members")).await;
+    }
+    fleet.abort().await;
+}
+
 /// After each restart, a range splits and another one moves, so both builds exchange changes of the catalog, entries and snapshots.
 #[tokio::test]
 async fn a_cluster_is_upgraded_node_by_node_and_back() {
