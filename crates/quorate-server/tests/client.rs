@@ -254,7 +254,7 @@ async fn only_a_node_can_confirm_a_renewal() {
     let failed = client(&[&other.address]).renew_lease(7).await.unwrap_err();
     assert!(matches!(failed, ClientError::Protocol { .. }), "{failed:?}");
 
-    // One request is enough, so neither a slow link nor a balancer matters. `cargo xtask upgrade` renews at real nodes of acaaaa0.
+    // One request is enough, so neither a slow link nor a balancer matters.
     let node = Fake::new(|_, _| ([("quorate-batch", "1")], r#"{"ok":true}"#).into_response()).await;
     assert_eq!(client(&[&other.address, &node.address]).renew_lease(7).await, Ok(true));
     assert_eq!(node.requests(), 1);
