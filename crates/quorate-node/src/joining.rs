@@ -206,7 +206,8 @@ impl Joining {
     fn final_refusal(&self, addr: &str, failure: &PeerCallError, waited: Duration) -> Option<JoinError> {
         let addr = addr.to_owned();
         if let PeerCallError::Unsupported(_) = failure {
-            return Some(JoinError::Unreachable { addr, waited, cause: unsupported("that node") });
+            let cause = unsupported(format_args!("the node at {addr}"));
+            return Some(JoinError::Refused(MembershipError::Invalid { cause }));
         }
         let PeerCallError::Refused(refusal, _) = failure else { return None };
         match HandshakeError::clone(refusal) {
@@ -329,7 +330,10 @@ impl FailedSeeds<'_> {
     fn add(&mut self, addr: &str, error: JoinError) -> Result<String, JoinError> {
         if !matches!(
             error,
-            JoinError::SelfConnection { .. } | JoinError::WrongCluster { .. } | JoinError::Unreachable { .. }
+            JoinError::SelfConnection { .. }
+                | JoinError::WrongCluster { .. }
+                | JoinError::Unreachable { .. }
+                | JoinError::Refused(MembershipError::Invalid { .. })
         ) {
             return Err(error);
         }

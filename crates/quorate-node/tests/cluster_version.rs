@@ -68,8 +68,7 @@ async fn the_version_survives_a_restore_and_a_recovery() {
 
 #[tokio::test(crate = "world")]
 async fn an_unsupported_release_neither_joins_nor_is_joined() {
-    for (first, second, text) in [(4, 2, "node 2 runs Quorate 0.1.2"), (2, 4, "that node runs Quorate 0.1.2")]
-    {
+    for (first, second, text) in [(4, 2, "node 2 runs Quorate 0.1.2"), (2, 4, "runs Quorate 0.1.2")] {
         let place = Place::new();
         let node = place.start(place.builder(1).report_cluster_version(first).bootstrap()).await;
         assert_says(refused(place.builder(2).report_cluster_version(second).join(place.addr(1))).await, text);

@@ -327,6 +327,7 @@ async fn a_recovery_does_not_replace_the_replica_of_a_survivor_that_joins_during
         ended = &mut recovery => panic!("{ended:?}"),
     }
     let _two = rejoin(&place, &recovered, 0).await;
+    crate::common::until(|| one.node().members().members.len() == 2).await;
     let refusal = recovery.await;
     assert!(refusal.unwrap_err().to_string().contains("node 2 has joined during the recovery"));
     pass(5).await;
