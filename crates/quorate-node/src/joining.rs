@@ -37,6 +37,7 @@ use crate::cluster::type_exchange;
 use crate::leadership::Leadership;
 use crate::members::MembershipChanger;
 use crate::secret::HIDDEN;
+use crate::state::cluster_version::unsupported;
 use crate::storage::join_file;
 use quorate_host::Host;
 
@@ -201,9 +202,13 @@ impl Joining {
         self.peers.join_at(addr, (self.local.id(), self.local.member()), within.min(ATTEMPT_MAX)).await
     }
 
-    /// The error if the connection was refused and waiting does not help.
+    /// The error if the connection or the request was refused, and waiting does not help.
     fn final_refusal(&self, addr: &str, failure: &PeerCallError, waited: Duration) -> Option<JoinError> {
         let addr = addr.to_owned();
+        if let PeerCallError::Unsupported(_) = failure {
+            let cause = unsupported(format_args!("the node at {addr}"));
+            return Some(JoinError::Refused(MembershipError::Invalid { cause }));
+        }
         let PeerCallError::Refused(refusal, _) = failure else { return None };
         match HandshakeError::clone(refusal) {
             HandshakeError::SelfConnection { .. } => Some(JoinError::SelfConnection { addr }),
@@ -327,7 +332,10 @@ impl FailedSeeds<'_> {
     fn add(&mut self, addr: &str, error: JoinError) -> Result<String, JoinError> {
         if !matches!(
             error,
-            JoinError::SelfConnection { .. } | JoinError::WrongCluster { .. } | JoinError::Unreachable { .. }
+            JoinError::SelfConnection { .. }
+                | JoinError::WrongCluster { .. }
+                | JoinError::Unreachable { .. }
+                | JoinError::Refused(MembershipError::Invalid { .. })
         ) {
             return Err(error);
         }

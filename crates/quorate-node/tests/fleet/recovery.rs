@@ -201,16 +201,27 @@ async fn a_lost_replica_does_not_return_empty_if_the_catalog_was_applied_before_
 async fn a_recovery_does_not_replace_the_replica_of_a_survivor_that_joins_during_it() {
     let place = Place::new();
     let (one, recovered) = node_2_is_ahead(&place, &["last copy"]).await;
-    // A member that does not respond delays the replacement by a second.
-    let (process, builder) = (world::machine().start(), place.builder(4).join_as_learner(place.addr(1)));
-    let _four = process.run(async move { start(builder).await }).await.unwrap();
-    process.halt();
-    pass(3).await;
-    let join = async {
-        World::pass(Duration::from_millis(300)).await;
-        rejoin(&place, &recovered, 0).await
+    one.shutdown().await;
+    let (loading, mut loaded) = tokio::sync::mpsc::unbounded_channel();
+    let file = place.path("survivors");
+    let empty = move |_| {
+        if fs::exists(&file) {
+            _ = loading.send(());
+        }
+        Lines::default()
     };
-    let (refusal, _two) = tokio::join!(one.recover(place.path("survivors")), join);
+    let one = fleet::Fleet::start(place.builder(1), empty).await.unwrap();
+    pass(3).await;
+    // The recovery stands still when it loads the state from its file: after it has examined the survivors, and before the replacement.
+    let mut recovery = Box::pin(one.recover(place.path("survivors")));
+    tokio::select! {
+        biased;
+        _ = loaded.recv() => {}
+        ended = &mut recovery => panic!("{ended:?}"),
+    }
+    let _two = rejoin(&place, &recovered, 0).await;
+    crate::common::until(|| one.node().members().members.len() == 2).await;
+    let refusal = recovery.await;
     assert!(refusal.unwrap_err().to_string().contains("node 2 has joined during the recovery"));
     pass(5).await;
     assert_eq!(lines(&one, 7).await, ["first", "last copy"]);
