@@ -125,8 +125,8 @@ impl Draw {
         for act in self.acts.split_off(end).into_iter().skip(2 * rng.below(2) as usize) {
             // A restart during the faults would be one more than their episode expects.
             let after = usize::from(act.verb == Verb::RunRelease || rng.chance(1, 2));
-            let heals = (0..self.acts.len()).filter(|at| self.acts[*at].verb == Verb::Heal);
-            let mut places = heals.map(|at| at + after).filter(|at| *at >= from);
+            let heals = self.acts.iter().enumerate().filter(|(_, act)| act.verb == Verb::Heal);
+            let mut places = heals.map(|(at, _)| at + after).filter(|at| *at >= from);
             let at = places.next().unwrap_or(self.acts.len());
             self.acts.insert(at, act);
             from = at + 1;

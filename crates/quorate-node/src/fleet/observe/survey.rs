@@ -32,7 +32,6 @@ use crate::fleet::recovery::survivors::ReplicaReport;
 use crate::fleet::types::{FleetStatus, GroupId, GroupStatus, Placement};
 use crate::fleet::{Fleet, WeakFleet};
 use crate::state::state_machine::StateMachine;
-use crate::storage::spool::SPOOL_TIME;
 use crate::storage::state_bytes::{PIECE_BYTES, StateBytes};
 
 /// Maximum time that a member has to tell its status.
