@@ -281,11 +281,14 @@ impl Workload {
     /// Each parameter takes the first word that fits it, so named arguments may come in any order.
     pub(crate) fn parse_act(self, text: &str) -> Result<Act, String> {
         let mut words = text.split_whitespace();
-        let name = words.next().ok_or("an act is missing between two commas")?;
+        let name = words.next().ok_or("an act is missing; write a sequence such as `form 3, stop 2`")?;
         let verb = self.verb(name).ok_or_else(|| format!("this workload has no act `{name}`"))?;
         let machines = if self == Fleet { fleet::MACHINES } else { server::MACHINES.into() };
-        let error =
-            |why: &str| format!("`{text}`: {why}; write `{}`. The nodes are 1 to {machines}", verb.usage());
+        let error = |why: &str| {
+            let leader = if self == Fleet { "" } else { ", and a target may be `leader`" };
+            let usage = verb.usage();
+            format!("`{text}`: {why}; write `{usage}`. The nodes are 1 to {machines}, a set is `1+2`{leader}")
+        };
         let (mut words, mut act) = (Vec::from_iter(words), Act::new(verb, &[]));
         if self == Fleet && verb != Verb::Diverge && words.iter().any(|word| word.ends_with("leader")) {
             return Err(error("a fleet has many leaders, so name a node"));
@@ -402,14 +405,18 @@ impl Parameter {
                 value.strip_suffix(unit)?.parse().ok().filter(|it| (min..=max).contains(it)).map(u64::from)
             }
             Kind::Machines { is_set: false, .. } if value.contains('+') => None,
-            Kind::Machines { allows_leader, .. } => value.split('+').try_fold(0_u64, |set, name| {
-                let machine = match name {
-                    // Only the last digit can be 0.
-                    "leader" if allows_leader && !value.contains("leader+") => 0,
-                    _ => name.parse().ok().filter(|it| (1..=machines).contains(it))?,
-                };
-                set.checked_mul(10)?.checked_add(machine)
-            }),
+            Kind::Machines { allows_leader, .. } => {
+                let mut names = Vec::from_iter(value.split('+'));
+                // The leader comes last, because a number cannot begin with the digit 0.
+                names.sort_by_key(|name| *name == "leader");
+                names.into_iter().try_fold(0_u64, |set, name| {
+                    let machine = match name {
+                        "leader" if allows_leader => 0,
+                        _ => name.parse().ok().filter(|it| (1..=machines).contains(it))?,
+                    };
+                    set.checked_mul(10)?.checked_add(machine)
+                })
+            }
             Kind::Choice(words) => words.split('|').position(|it| it == value).map(|at| at as u64 + 1),
         }
     }
@@ -465,6 +472,7 @@ mod tests {
             assert_eq!((act.numbers, &*act.to_string()), (numbers, text));
         }
         assert_eq!(Fleet.parse_act("write group=2 node=1"), Ok(Act::new(Verb::FleetWrite, &[1, 2])));
+        assert_eq!(Server.parse_act("isolate leader+2"), Ok(Act::new(Verb::Isolate, &[20])));
         assert_eq!(Vec::from_iter(digits(124)), [4, 2, 1]);
     }
 
@@ -478,7 +486,7 @@ mod tests {
             (Server, "form 3, stop 7", "1 to 6"),
             (Server, "form 3, stop 1+2", "`<target>`"),
             (Server, "form 3, start leader", "`<node>`"),
-            (Server, "form 3, isolate leader+2", "`<targets>`"),
+            (Server, "form 3, isolate 12", "a set is `1+2`, and a target may be `leader`"),
             (Server, "form 3, pass 100", ">ms`"),
             (Server, "form 3, lock 1 lease=256s", "`lease=<1..255>s`"),
             (Server, "form 3,, stop 1", "missing"),
