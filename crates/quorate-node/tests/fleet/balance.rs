@@ -1,7 +1,7 @@
 //! A fleet places the groups that have a number of copies, and moves them as its members change.
 
 use quorate_node::ProposeError;
-use quorate_node::fleet::BalancingChange::{Drain, MovesMax, Paused, Undrain};
+use quorate_node::fleet::BalancingChange::{AbsenceMax, Drain, MovesMax, Paused, Undrain};
 use quorate_node::fleet::ListedGroup;
 use tokio::time::sleep;
 
@@ -48,6 +48,18 @@ async fn a_new_node_gets_its_share_of_replicas_and_leaders_while_clients_write()
     let before = listed(&one);
     sleep(Duration::from_secs(5)).await;
     assert_eq!(listed(&one), before);
+}
+
+#[tokio::test(crate = "world")]
+async fn an_absent_node_loses_its_replicas_only_after_the_set_time() {
+    let place = Place::for_long_waits();
+    let [one, _two, _three, four] = fleets(&place).await;
+    create(&one, 8).await;
+    one.change_balancing(AbsenceMax(Duration::from_secs(8))).await.unwrap();
+    four.abort().await;
+    sleep(Duration::from_secs(7)).await;
+    until_shares(&one, [6; 4]).await;
+    until_shares(&one, [8, 8, 8, 0]).await;
 }
 
 #[tokio::test(crate = "world")]

@@ -56,6 +56,7 @@ async fn a_replica_that_lags_gets_a_snapshot() {
         let three = start(short_log(place.builder(3))).await;
         for group in 1..=3 {
             assert_eq!(lines(&three, group).await, expected);
+            replica(&three, group, |status| status.snapshot_bytes > 0).await;
         }
         assert_eq!(three.status().await.unwrap().counters.snapshots_installed, installed);
         three.shutdown().await;

@@ -122,6 +122,45 @@ async fn each_read_sees_the_write_before_it_on_every_replica() {
 }
 
 #[tokio::test(crate = "world")]
+async fn a_group_moves_to_other_nodes_and_no_command_fails() {
+    let place = Place::new();
+    let all =
+        fleets_with::<4>(&place, Limits::default(), |node| node.snapshot_every(8).snapshot_keep(0)).await;
+    all[0].create(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+    let is_done = std::cell::Cell::new(false);
+    let writers = join_all(all.iter().map(async |fleet| {
+        let mut counts = Vec::new();
+        while !is_done.get() {
+            counts.push(write(fleet, 1, "a").await);
+            World::pass(Duration::from_millis(20)).await;
+        }
+        counts
+    }));
+    let moves = async {
+        // Without the leader; to one node; to a node that had a replica before; to all.
+        for voters in [&[2, 3, 4][..], &[4], &[1], &[1, 2, 3, 4]] {
+            let placement = Placement::voters(voters.iter().copied());
+            all[1].place(1, placement.clone()).await.unwrap();
+            assert_eq!(all[1].placement(1), Some(placement.clone()));
+            for (id, fleet) in (1..).zip(&all) {
+                if voters.contains(&id) {
+                    replica(fleet, 1, |status| status.voters == placement.voters && !status.is_moving).await;
+                } else {
+                    no_replica(fleet, 1).await;
+                }
+            }
+        }
+        is_done.set(true);
+    };
+    let mut counts = within(async { tokio::join!(biased; writers, moves) }).await.0.concat();
+    counts.sort_unstable();
+    assert_eq!(counts, (1..=counts.len()).collect::<Vec<_>>(), "each command is applied once");
+    for fleet in &all {
+        assert_eq!(lines(fleet, 1).await.len(), counts.len());
+    }
+}
+
+#[tokio::test(crate = "world")]
 async fn a_move_to_a_node_that_is_down_goes_on_or_is_taken_back() {
     let place = Place::new();
     let [one, two, three] = fleets(&place).await;

@@ -198,6 +198,25 @@ async fn a_lost_replica_does_not_return_empty_if_the_catalog_was_applied_before_
 }
 
 #[tokio::test(crate = "world")]
+async fn a_group_stays_in_the_catalog_while_it_is_recovered() {
+    let place = Place::new();
+    let [one, two, three] = fleets(&place).await;
+    create(&one, 7, [1, 3]).await;
+    lose(&one, &three).await;
+    world::slow_down();
+    let removed = async {
+        while two.groups() == [7] {
+            tick().await;
+        }
+    };
+    tokio::select! {
+        () = removed => panic!("a crash now would leave a cluster that does not miss the group"),
+        recovered = one.recover(place.path("survivors")) => assert_eq!(recovered.unwrap().created, 1),
+    }
+    assert_eq!(lines(&one, 7).await, ["first"]);
+}
+
+#[tokio::test(crate = "world")]
 async fn a_recovery_does_not_replace_the_replica_of_a_survivor_that_joins_during_it() {
     let place = Place::new();
     let (one, recovered) = node_2_is_ahead(&place, &["last copy"]).await;
