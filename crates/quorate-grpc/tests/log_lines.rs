@@ -1,23 +1,31 @@
-//! Log lines about peers.
+//! Log lines about peers. This test has its own process, because it captures everything that is logged there.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
-use std::cell::RefCell;
+mod common;
+
 use std::io;
+use std::sync::{Arc, Mutex};
 
-use quorate::RaftNetworkV2;
+use common::*;
+use quorate::network::RPCOption;
+use quorate::raft::VoteRequest;
+use quorate::{RaftNetworkV2, Vote};
 
-use crate::common::*;
-use crate::requests::{ask, ttl};
-
-thread_local! {
-    static LOGGED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+fn ttl() -> RPCOption {
+    RPCOption::new(WAIT_MAX)
 }
 
-/// Captures log lines by thread: the subscriber is global, so it also gets the lines of other tests.
-struct Lines;
+fn ask() -> VoteRequest<Types> {
+    VoteRequest::new(Vote::new(2, 1), None)
+}
+
+/// The captured log lines.
+#[derive(Clone, Default)]
+struct Lines(Arc<Mutex<Vec<u8>>>);
 
 impl io::Write for Lines {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        LOGGED.with_borrow_mut(|logged| logged.extend_from_slice(bytes));
+        self.0.lock().unwrap().extend_from_slice(bytes);
         Ok(bytes.len())
     }
 
@@ -27,17 +35,20 @@ impl io::Write for Lines {
 }
 
 impl Lines {
-    fn take() -> Vec<String> {
-        String::from_utf8(LOGGED.take()).unwrap().lines().map(str::to_string).collect()
+    fn take(&self) -> Vec<String> {
+        let bytes = std::mem::take(&mut *self.0.lock().unwrap());
+        String::from_utf8(bytes).unwrap().lines().map(str::to_string).collect()
     }
 }
 
 #[tokio::test]
 async fn a_peer_that_goes_and_comes_is_one_line_each() {
+    let lines = Lines::default();
+    let writer = lines.clone();
     let subscriber = tracing_subscriber::fmt()
         .with_ansi(false)
         .with_max_level(tracing::Level::INFO)
-        .with_writer(|| Lines)
+        .with_writer(move || writer.clone())
         .finish();
     tracing::subscriber::set_global_default(subscriber).unwrap();
     let a = Node::start(1, options()).await;
@@ -51,7 +62,7 @@ async fn a_peer_that_goes_and_comes_is_one_line_each() {
         tokio::task::yield_now().await;
         dials = a.transport.metrics().dials.get();
     }
-    let down = Lines::take();
+    let down = lines.take();
     assert_eq!(down.len(), 1, "{down:?}");
     assert!(down[0].contains(&format!("peer 2 at {address} is down: cannot connect to ")), "{down:?}");
     let b = Node::start_in(2, Some(CLUSTER), options(), &address).await;
@@ -59,7 +70,7 @@ async fn a_peer_that_goes_and_comes_is_one_line_each() {
         tokio::task::yield_now().await;
     }
     network.append_entries(append(1, 1, 10), ttl()).await.unwrap();
-    let up = Lines::take();
+    let up = lines.take();
     assert_eq!(up.len(), 1, "{up:?}");
     assert!(up[0].contains(&format!("peer 2 at {address} is up")), "{up:?}");
     b.shutdown().await;
@@ -68,7 +79,7 @@ async fn a_peer_that_goes_and_comes_is_one_line_each() {
         let _ = network.vote(ask(), ttl()).await;
         tokio::task::yield_now().await;
     }
-    let down = Lines::take();
+    let down = lines.take();
     assert_eq!(down.len(), 1, "{down:?}");
     assert!(down[0].contains(&format!("peer 2 at {address} is down: ")), "{down:?}");
 }

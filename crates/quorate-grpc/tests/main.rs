@@ -5,7 +5,6 @@ mod common;
 mod conformance;
 mod frame_streams;
 mod golden;
-mod log_lines;
 mod raw_connections;
 mod requests;
 mod slow;

@@ -15,11 +15,11 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::common::*;
 
-pub(crate) fn ttl() -> RPCOption {
+fn ttl() -> RPCOption {
     RPCOption::new(WAIT_MAX)
 }
 
-pub(crate) fn ask() -> VoteRequest<Types> {
+fn ask() -> VoteRequest<Types> {
     VoteRequest::new(Vote::new(2, 1), Some(log_id(7)))
 }
 
