@@ -73,10 +73,10 @@ fn add_body(text: &str, facts: &mut Facts) {
 }
 
 /// Sends all requests. Returns each with its status, and the facts of its response.
-async fn responses(server: &str, requests: &[(&str, &str, &str)]) -> Vec<(String, Facts)> {
+async fn responses(server: &str) -> Vec<(String, Facts)> {
     let client = Client::builder().no_proxy().build().unwrap();
     let (mut found, mut lease) = (Vec::new(), String::new());
-    for (line, header, body) in requests {
+    for (line, header, body) in REQUESTS {
         let (method, path) = line.split_once(' ').unwrap();
         let path = path.replace("LEASE", &lease);
         let mut request = client.request(method.parse().unwrap(), format!("http://{server}{path}"));
@@ -86,7 +86,7 @@ async fn responses(server: &str, requests: &[(&str, &str, &str)]) -> Vec<(String
         if body.starts_with('{') {
             request = request.header("content-type", "application/json");
         }
-        let response = request.body(body.to_string()).send().await.unwrap();
+        let response = request.body(*body).send().await.unwrap();
         let title = format!("{} {line} {header}", response.status().as_u16());
         let names = response.headers().keys().map(|name| name.as_str());
         let promised = names.filter(|name| *name == "etag" || name.starts_with("quorate-"));
@@ -102,26 +102,21 @@ async fn responses(server: &str, requests: &[(&str, &str, &str)]) -> Vec<(String
 }
 
 /// Writes what a released server answers.
-pub(crate) async fn record(server: &str, requests: &[(&str, &str, &str)], folder: &str) {
+async fn record(server: &str) {
     let mut text = String::new();
-    for (title, facts) in responses(server, requests).await {
+    for (title, facts) in responses(server).await {
         text += &format!("{title}\n");
         let has_type = |fact: &String| facts.iter().any(|other| other.starts_with(&format!("{fact} ")));
         facts.iter().filter(|fact| !has_type(fact)).for_each(|fact| text += &format!("  {fact}\n"));
     }
-    std::fs::write(format!("{}/tests/{folder}/interface.txt", env!("CARGO_MANIFEST_DIR")), text).unwrap();
+    std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/v0_1_2/interface.txt"), text).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_keep_their_status_headers_and_fields() {
     if let Ok(server) = std::env::var("QUORATE_0_1_2") {
-        return record(&server, REQUESTS, "v0_1_2").await;
+        return record(&server).await;
     }
-    compare(REQUESTS, RELEASED).await;
-}
-
-/// Compares the responses of the current server with the recorded ones.
-pub(crate) async fn compare(requests: &[(&str, &str, &str)], released: &str) {
     for place in [StatePlace::Memory, StatePlace::Disk] {
         let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -131,10 +126,10 @@ pub(crate) async fn compare(requests: &[(&str, &str, &str)], released: &str) {
         let server = Server::start(listener);
         server.open_any(node.clone());
 
-        let mut current = responses(&address, requests).await.into_iter();
+        let mut current = responses(&address).await.into_iter();
         let (mut title, mut facts) = Default::default();
         let mut changes = Vec::new();
-        for line in released.lines() {
+        for line in RELEASED.lines() {
             match line.strip_prefix("  ") {
                 Some(fact) if Facts::contains(&facts, fact) => {}
                 Some(fact) => changes.push(format!("{title}: {fact} is missing")),

@@ -4,5 +4,5 @@
 #![allow(warnings)]
 
 mod fleet;
-pub(crate) mod interface;
+mod interface;
 mod service;

@@ -4,4 +4,4 @@
 #![allow(warnings)]
 
 mod application;
-mod interface;
+pub(crate) mod interface;
