@@ -10,11 +10,19 @@ use std::{fs, io};
 use example_mem_store::{Request, Response};
 use openraft::compat::testing::{StoreBuilder, StoreBuilder07, Suite07};
 use openraft::entry::{RaftEntry, RaftPayload};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::RPCOption;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log_id;
-use openraft::type_config::alias::{EntryOf, VoteOf};
+use openraft::type_config::alias::{EntryOf, SnapshotOf, VoteOf};
 use openraft::vote::{RaftLeaderId, RaftVote, leader_id_std};
-use openraft::{Config, EmptyNode, EntryPayload, Membership, Raft, RaftLogReader, RaftTypeConfig};
+use openraft::{
+    Config, EmptyNode, EntryPayload, Membership, Raft, RaftLogReader, RaftNetworkFactory, RaftNetworkV2,
+    RaftTypeConfig,
+};
 use openraft07::types::v070 as old;
 use openraft07::types::v070::RaftStorage;
 use quorate_rocksstore::layout::{DATA, FAMILIES, LOGS, SNAPSHOT};
@@ -364,14 +372,58 @@ async fn new_and_foreign_directories_are_left_to_the_store() {
     drop(rocksstore_compat07::open::<Adv, _>(dir.path().join("old"), apply).unwrap());
 }
 
+/// The network of a node without peers.
+struct Alone;
+
+impl RaftNetworkFactory<Adv> for Alone {
+    type Network = Self;
+
+    async fn new_client(&mut self, _target: u64, _node: &EmptyNode) -> Self {
+        Self
+    }
+}
+
+fn unreachable() -> Unreachable<Adv> {
+    Unreachable::from_string("there are no peers")
+}
+
+impl RaftNetworkV2<Adv> for Alone {
+    type SnapshotData = io::Cursor<Vec<u8>>;
+
+    async fn append_entries(
+        &mut self,
+        _rpc: AppendEntriesRequest<Adv>,
+        _option: RPCOption,
+    ) -> Result<AppendEntriesResponse<Adv>, RPCError<Adv>> {
+        Err(unreachable().into())
+    }
+
+    async fn vote(
+        &mut self,
+        _rpc: VoteRequest<Adv>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<Adv>, RPCError<Adv>> {
+        Err(unreachable().into())
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        _vote: VoteOf<Adv>,
+        _snapshot: SnapshotOf<Adv, io::Cursor<Vec<u8>>>,
+        _cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<Adv>, StreamingError<Adv>> {
+        Err(unreachable().into())
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_continues_with_old_data() {
     let dir = tempfile::tempdir().unwrap();
     write_old(dir.path(), &old_entries(Some(1))).await;
     let (log, machine) = rocksstore_compat07::open::<Adv, _>(dir.path(), apply).unwrap();
     let config = Arc::new(Config::default().validate().unwrap());
-    let network = quorate_kit::Router::<Adv, StateMachine<Adv>>::default();
-    let raft = Raft::new(1, config, network, log, machine.clone()).await.unwrap();
+    let raft = Raft::new(1, config, Alone, log, machine.clone()).await.unwrap();
     raft.wait(Some(Duration::from_secs(20))).current_leader(1, "it leads").await.unwrap();
     let written = raft.client_write(Request::set("new", "value")).await.unwrap();
     assert!(written.log_id.index > ENTRIES, "{}", written.log_id);
