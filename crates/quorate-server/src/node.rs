@@ -187,7 +187,6 @@ impl KeyValueNode {
         let id = match id {
             WriteId::Request(id) => id,
             WriteId::Key(key) => {
-                // Members that read keys also know shares.
                 let command = as_owner(&command).unwrap_or(command);
                 return either!(&self.typed, node => Box::pin(node.propose_with_key(*key, command)).await);
             }

@@ -128,8 +128,7 @@ impl LinkRequest {
 }
 
 impl LinkResponse {
-    /// Precedes each [`CoalescedHeartbeat`](Self::CoalescedHeartbeat) of a node whose disk is full. No request has the number 0, so nodes
-    /// of earlier versions ignore it.
+    /// Precedes each [`CoalescedHeartbeat`](Self::CoalescedHeartbeat) of a node whose disk is full. No request has the number 0.
     pub(crate) const DISK_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::NO_SPACE };
 
     /// As [`LinkRequest::is_heartbeat`].
@@ -164,7 +163,7 @@ impl From<AppendReply<LeaderId>> for ReplicaResponse {
 }
 
 impl ReplicaResponse {
-    /// Entries or a snapshot do not fit on the disk. To nodes of earlier versions, this is like [`Refused`](Self::Refused).
+    /// Entries or a snapshot do not fit on the disk.
     pub(crate) const NO_SPACE: Self = Self::Call(CallOutcome::NoSpace);
 
     /// The response to entries or a heartbeat, if this is one.

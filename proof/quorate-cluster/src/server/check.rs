@@ -194,9 +194,7 @@ impl World {
             if let Some(report) = report.as_ref().filter(|_| is_ready && self.disk(number).is_log_only) {
                 self.note_caught_up(report);
             }
-            let lie = if self.is_mixed {
-                None
-            } else if must_answer && !(is_ready && self.has_metrics(number)?) {
+            let lie = if must_answer && !(is_ready && self.has_metrics(number)?) {
                 Some("is healthy, but /readyz or /metrics fails".to_owned())
             } else if must_answer && self.disk(number).is_log_only && !self.names_leader(number) {
                 Some("is log-only, and does not send clients to the leader".to_owned())
@@ -294,7 +292,7 @@ impl World {
     /// Whether there is only one cluster, and all nodes that it has ever had run, are healthy and vote. `uid` is one of them.
     pub(crate) fn is_calm(&self, uid: &Uid) -> bool {
         let serving = self.serving();
-        self.model.clusters() == 1 && serving.contains(uid) && serving == self.model.nodes() && !self.is_mixed
+        self.model.clusters() == 1 && serving.contains(uid) && serving == self.model.nodes()
     }
 
     /// A machine that cannot read a value that was damaged, although the others could give it.

@@ -57,8 +57,8 @@ struct SharedHistory {
     /// The beginning of all keys.
     prefix: String,
     begun: Instant,
-    /// The nodes and the headers for writes with an idempotency key. `None` if a node may run a build that ignores the key.
-    keyed: Option<(Vec<SocketAddr>, String)>,
+    /// The nodes and the headers for writes with an idempotency key.
+    keyed: (Vec<SocketAddr>, String),
     history: Mutex<History>,
 }
 
@@ -108,7 +108,7 @@ impl World {
         let (budget, mut rng, mut tasks) = (watch::Sender::new(0), self.rng(&cluster), Vec::new());
         let servers =
             Vec::from_iter(self.awake().into_iter().map(|number| self.machine(number).addresses[0]));
-        let keyed = (!self.terms.has_older).then(|| (servers.clone(), self.token_header(number)));
+        let keyed = (servers.clone(), self.token_header(number));
         let history = Arc::new(SharedHistory { prefix, begun, keyed, history: Mutex::default() });
         for place in 0..ROAMING + TRANSACTORS + 1 + servers.len() {
             // Timeouts differ, so that some clients continue soon while a node is halted.
@@ -338,7 +338,7 @@ mod tests {
         let broken = |values: &[(&[u8], u64)]| {
             let shared = SharedHistory {
                 prefix: String::new(),
-                keyed: None,
+                keyed: Default::default(),
                 begun: Instant::now(),
                 history: Mutex::default(),
             };

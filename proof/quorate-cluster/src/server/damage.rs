@@ -135,11 +135,7 @@ impl World {
         // A log-only voter has no state to give.
         let has_others =
             self.other_voters(number).iter().any(|voter| part == Part::Log || !voter.contains("log-only"));
-        // Older builds do not keep the vote.
-        !self.is_mixed
-            && has_others
-            && self.backend.exists(&data.join("vote"))
-            && (before.damage.is_none() || before.heals)
+        has_others && self.backend.exists(&data.join("vote")) && (before.damage.is_none() || before.heals)
     }
 
     /// The other voters that a directory lists.

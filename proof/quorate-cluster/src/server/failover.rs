@@ -121,7 +121,7 @@ impl World {
         Ok((can_elect && self.is_calm(&uid)).then_some(leader))
     }
 
-    /// The first idempotency key of a cluster waits for all members, so it comes before the fault. Returns whether it was accepted.
+    /// The first idempotency key starts the cluster's time, so it comes before the fault. Returns whether it was accepted.
     fn use_first_key(&mut self, number: u8) -> Result<bool, Trouble> {
         let key = format!("k{}", self.next());
         let request = self.probing_write(number, &key, true);

@@ -122,7 +122,7 @@ impl World {
         let is_calm = self.is_among(number, &serving) && serving == self.awake_uids() && !self.is_at_once();
         let is_done = self.change(&["member", "remove", &id], uid, number)?;
         // The voters that commit under this leader may be unable to elect a successor. Then the removal must be refused.
-        if is_done && (is_serving_leader && !self.is_mixed || is_calm && self.setup.has_rules) {
+        if is_done && (is_serving_leader || is_calm && self.setup.has_rules) {
             self.check_any_serves()?;
         }
         Ok(is_done)
@@ -144,8 +144,6 @@ impl World {
         let has_changed = before.is_some() && after.is_some() && before != after;
         // A command of several steps may say that the new node is a learner now.
         let is_explained = done.error.contains("learner");
-        // Older builds add the new node before they look for the old one.
-        let is_alone = is_alone && !self.is_mixed;
         if matches!(done.code, Some(1 | 5)) && is_alone && has_changed && !is_explained {
             fail!(
                 Rejected,

@@ -351,8 +351,7 @@ impl World {
 
     /// Starts a node with a typing error in `--skip-entry`, and then without it.
     fn skip_wrong(&mut self, number: u8) -> Result<bool, Trouble> {
-        // Older builds cannot take the mistake back.
-        if self.machine(number).is_older || !self.stop(number)? {
+        if !self.stop(number)? {
             return Ok(false);
         }
         let mut flags = self.join_flag(number);
@@ -421,7 +420,6 @@ impl World {
         }
         let machine = self.machine(number);
         machine.is_older = !machine.is_older;
-        self.is_mixed = true;
         self.start_as_usual(number)?;
         Ok(true)
     }

@@ -116,8 +116,6 @@ pub(crate) struct World {
     pub(crate) together: BTreeMap<(Uid, Uid), Duration>,
     /// An index that was applied when each cluster began.
     pub(crate) first_indexes: BTreeMap<ClusterId, u64>,
-    /// Whether a node has run another build.
-    pub(crate) is_mixed: bool,
     /// The version of each directory after its last run.
     pub(crate) latest: BTreeMap<Uid, u64>,
     counter: u64,
@@ -170,7 +168,6 @@ impl World {
             backup: None,
             model: Model::default(),
             first_indexes: BTreeMap::new(),
-            is_mixed: false,
             latest: BTreeMap::new(),
             together: BTreeMap::new(),
             counter: 0,
@@ -418,8 +415,7 @@ impl World {
     pub(crate) fn excuse(&mut self, number: u8) -> Option<String> {
         let disk = self.disk(number).clone();
         let known = disk.uid.as_ref().and_then(|uid| self.model.may_stop(uid));
-        // Some older builds believe the members of other clusters.
-        let is_foreign = (disk.joins || self.machine(number).is_older) && self.model.clusters() > 1;
+        let is_foreign = disk.joins && self.model.clusters() > 1;
         let has_expired = self.machine(number).has_expired && disk.unproven.is_some();
         let known = known.or_else(|| has_expired.then(|| "its certificate has expired".to_owned()));
         disk.excuse.or(known).or_else(|| is_foreign.then(|| "it may meet two clusters".to_owned()))

@@ -65,9 +65,7 @@ async fn perform(
             let found = client.get(&key).await.ok()?;
             Ok(What::Get(found.map(|value| shared.number(&key, &value))))
         }
-        What::Put(value)
-            if value % 4 == 0 && shared.keyed.is_some() && matches!(client, AnyClient::Server(_)) =>
-        {
+        What::Put(value) if value % 4 == 0 && matches!(client, AnyClient::Server(_)) => {
             put_with_key(shared, &key, value).await.map(|()| What::Put(value))
         }
         What::Put(value) => edit(Some(value), None).await.map(|_| What::Put(value)),
@@ -89,7 +87,7 @@ async fn perform(
 
 /// Sends a write with an idempotency key to one node after the other. All must respond with the same revision.
 async fn put_with_key(shared: &SharedHistory, key: &str, value: u64) -> Result<(), Failure> {
-    let (servers, token) = shared.keyed.as_ref().ok_or(Failure::NoEffect)?;
+    let (servers, token) = &shared.keyed;
     let (path, text) = (format!("/v1/kv/{key}"), String::from_utf8_lossy(&body(value)).into_owned());
     let (headers, mut result) =
         (format!("{token}idempotency-key: {key}-{value}\r\n"), Err(Failure::NoEffect));
