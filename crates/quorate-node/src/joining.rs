@@ -63,6 +63,8 @@ pub(crate) struct Joining {
     seed_addrs: Vec<String>,
     /// Why the leader does not promote this node.
     promotion_refusal: Mutex<Option<MembershipError>>,
+    /// Has a clone for each call or task that works towards the promotion of this node.
+    promoters: Arc<()>,
     /// How long the start of a fleet waits for this node's promotion, if one is due.
     deferred_promotion: OnceLock<Duration>,
     bootstrapping: Mutex<Bootstrapping>,
@@ -89,6 +91,7 @@ impl Joining {
             data_dir,
             seed_addrs,
             promotion_refusal: Mutex::default(),
+            promoters: Arc::new(()),
             deferred_promotion: OnceLock::new(),
             bootstrapping: Mutex::default(),
             agreed_to_bootstrap: Notify::new(),
@@ -98,6 +101,17 @@ impl Joining {
     /// Why the leader does not promote this node, if it has joined to vote.
     pub(crate) fn promotion_refusal(&self) -> Option<MembershipError> {
         self.promotion_refusal.lock().clone()
+    }
+
+    /// Marks the promotion of this node as [pending](Self::is_promotion_pending), until the result is dropped.
+    pub(crate) fn begin_promotion(&self) -> Arc<()> {
+        self.promoters.clone()
+    }
+
+    /// Whether this node will become a voter without an operator. [`is_joining`](Self::is_joining) does not tell: it also holds after a
+    /// failed join, and after a restart that does not resume one.
+    pub(crate) fn is_promotion_pending(&self) -> bool {
+        Arc::strong_count(&self.promoters) > 1 && self.promotion_refusal().is_none()
     }
 
     /// Asks the members at these addresses to add this node to their cluster, and stores the cluster's id.
@@ -227,8 +241,11 @@ impl Joining {
 
     /// Requests promotion until this node is a voter or stops. Returns after `within`, and continues in the background.
     pub(crate) async fn vote_when_ready(self: &Arc<Self>, within: Duration) {
-        let joining = self.clone();
-        let voting = self.local.lifecycle().spawn(async move { joining.become_voter().await });
+        let (joining, pending) = (self.clone(), self.begin_promotion());
+        let voting = self.local.lifecycle().spawn(async move {
+            joining.become_voter().await;
+            drop(pending);
+        });
         // The task continues when its handle is dropped.
         let _ = timeout(within, voting).await;
     }

@@ -326,6 +326,7 @@ impl<S: StateMachine> Node<S> {
     /// checks, also of [log-only](Builder::log_only) nodes. Cancellation safe.
     ///
     /// A node that is new, upgraded or rebooted also waits up to five seconds until it has stored the cluster's [time](crate::Time).
+    /// One that joins to replace the voter of its [machine](crate::id_on_machine) waits until its promotion is granted or refused.
     /// The node of a [fleet](crate::fleet) is ready only after each replica that it had at its start has loaded and caught up.
     ///
     /// # Errors
@@ -558,6 +559,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`JoinError`].
     pub async fn join(&self, members: &[String]) -> Result<(), JoinError> {
+        let _pending = self.inner.joining.begin_promotion();
         self.inner.joining.set_joining(true).await.map_err(|error| {
             match self.inner.local.lifecycle().stop_reason() {
                 Some(reason) => JoinError::Stopped(reason),

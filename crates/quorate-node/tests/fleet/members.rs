@@ -213,6 +213,26 @@ async fn a_new_node_at_the_address_of_a_silent_one_takes_its_place_only_with_its
 }
 
 #[tokio::test(crate = "world")]
+async fn readiness_waits_only_for_a_promotion_that_the_node_requests() {
+    let place = Place::new();
+    let all = three_machines(&place).await;
+    all[2].shutdown().await;
+    fs::remove_dir_all(place.dir(3)).unwrap();
+    let builder = Node::builder(id_on_machine(3, place.dir(3)), place.dir(3), place.addr(3));
+    let new = start(builder.join_as_learner(place.addr(1))).await;
+    // This stores the intent to vote, as an interrupted join does.
+    new.node().join(&[]).await.unwrap_err();
+    until_ready(&new).await;
+
+    let nobody = [place.addr(4)];
+    tokio::select! {
+        biased;
+        joined = new.node().join(&nobody) => panic!("{joined:?}"),
+        ready = new.node().ready(Duration::from_secs(1)) => assert_eq!(ready, Err(NotReady::Promotion)),
+    }
+}
+
+#[tokio::test(crate = "world")]
 async fn a_machine_that_is_a_learner_of_the_catalog_gets_its_replicas_back() {
     let place = Place::new();
     let all = three_machines(&place).await;
