@@ -13,7 +13,7 @@ use std::io::{self, Read, Write};
 
 use cap::Cap;
 use common::{DEADLINE, Place, within};
-use quorate_node::fleet::{Fleet, HealthProblem, Placement};
+use quorate_node::fleet::{Fleet, Placement};
 use quorate_node::{Builder, Node, Snapshot, StateMachine};
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -181,7 +181,8 @@ async fn damaged_survivors_larger_than_memory_are_merged() {
     one.shutdown().await;
     common::damage::rot_snapshots(&place, 1);
     let (one, _two) = tokio::join!(start_fleet(builder(&place, 1)), start_fleet(builder(&place, 2)));
-    common::fleet::replica(&one, 1, |it| matches!(it.illness, Some(HealthProblem::Damaged { .. }))).await;
+    // The node has noticed the damage, and has begun a repair that lacks a quorum.
+    common::fleet::replica(&one, 1, |it| it.is_moving && it.last_index.is_none()).await;
     one.node().force_remove(3).await.unwrap();
     let survey = async || one.survey().await;
     common::fleet::eventually(survey, |survey| survey.nodes.len() == 2).await;

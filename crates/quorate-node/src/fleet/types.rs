@@ -356,7 +356,7 @@ impl fmt::Display for HealthProblem {
             }
             Self::Damaged { cause } => write!(
                 f,
-                "the replica is damaged: {cause}; it is rebuilt from the other voters once all members are upgraded and have responded. If those voters are no quorum, recover the group"
+                "the replica is damaged: {cause}; it is rebuilt from the other voters. If those voters are no quorum, recover the group"
             ),
             Self::NoSpace { node } => {
                 write!(

@@ -95,7 +95,7 @@ async fn groups_that_are_restored_on_too_few_nodes_get_their_copies_back() {
 }
 
 #[tokio::test(crate = "world")]
-async fn bad_requests_are_refused_and_the_first_use_needs_all_members() {
+async fn bad_requests_are_refused_and_the_first_use_needs_only_a_quorum() {
     let place = Place::new();
     let [one, _two, three] = fleets(&place).await;
     for placement in
@@ -107,9 +107,9 @@ async fn bad_requests_are_refused_and_the_first_use_needs_all_members() {
     fails!(one.create_many(0.., Placement::copies(1)), GroupError::Invalid { .. });
     fails!(one.change_balancing(MovesMax(0)), GroupError::Invalid { .. });
     three.abort().await;
-    fails!(one.create(1, Placement::copies(1)), GroupError::Invalid { cause } if cause.contains("node 3"));
-    fails!(one.create_many([1], Placement::voters([1])), GroupError::Invalid { .. });
-    fails!(one.change_balancing(Paused(true)), GroupError::Invalid { .. });
+    one.create(1, Placement::copies(1)).await.unwrap();
+    one.create_many([2], Placement::voters([1])).await.unwrap();
+    one.change_balancing(Paused(true)).await.unwrap();
 }
 
 #[tokio::test(crate = "world")]
