@@ -84,6 +84,8 @@ async fn an_unsupported_minority_raises_an_alarm_and_does_not_lead_and_a_majorit
     restart_as(&place, &mut nodes, 3, 2).await;
     until(|| nodes[..2].iter().all(has_alarm)).await;
     assert_says(nodes[0].transfer_leader(3).await.unwrap_err(), "no longer supported");
+    assert_says(nodes[2].propose("old".into()).await.unwrap_err(), "node 3 runs Quorate 0.1.2");
+    assert_says(nodes[2].read(|_| ()).await.unwrap_err(), "node 3 runs Quorate 0.1.2");
 
     // Only node 3 has the last entry, so only node 3 could win an election.
     nodes[1].abort().await;

@@ -183,7 +183,7 @@ pub(crate) async fn keep_exchanged(local: &LocalMember, peers: &Peers) {
 }
 
 /// Fails if each majority needs a voter of an unsupported release: an upgrade has skipped one. The first upgraded node then does not start,
-/// has accepted no entry, and can go back. A minority must not stop the others, so it only gets no votes, and raises an alarm.
+/// has accepted no entry, and can go back. A minority must not stop the others, so they only refuse its requests, and raise an alarm.
 fn check_releases(local: &LocalMember, voters: Vec<NodeId>) -> Result<(), StopReason> {
     let old = Vec::from_iter(voters.iter().filter(|id| local.is_unsupported(**id)));
     if old.is_empty() || 2 * old.len() < voters.len() {

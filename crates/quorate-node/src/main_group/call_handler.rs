@@ -15,7 +15,7 @@ use crate::cluster::peers::{PurgeWatermark, Redirect, Topic};
 use crate::cluster::type_exchange;
 use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse};
 use crate::main_group::MainGroup;
-use crate::state::cluster_version::ClusterVersion;
+use crate::state::cluster_version::{ClusterVersion, unsupported};
 use crate::state::command::{decode, encode};
 
 /// Returns the status of a node as JSON. It is passed in, because `observe` is a higher layer.
@@ -104,7 +104,12 @@ impl CallHandler for PeerCallHandler {
                 _ if caller.is_member => {}
                 _ => return Err(refusal("only members may ask this")),
             }
-            let response = respond(&*self.group()?, asked).await.unwrap_or_else(PeerResponse::from);
+            let group = self.group()?;
+            // Such a member would ignore the idempotency keys of its clients, so that a retry through it would be applied twice.
+            if caller.peer.node_id.parse().is_ok_and(|id| group.local.is_unsupported(id)) {
+                return Err(refusal(&unsupported(format_args!("node {}", caller.peer.node_id))));
+            }
+            let response = respond(&group, asked).await.unwrap_or_else(PeerResponse::from);
             encode(&response).map_err(|message| refusal(&message))
         })
     }
