@@ -156,7 +156,10 @@ async fn a_full_node_gets_no_new_group() {
     world::machine().mount(place.dir(2)).unwrap();
     let ([one], two) = (fleets(&place).await, learner(&place, 2).await);
     one.create_many(0..4, Placement::voters([1])).await.unwrap();
+    // A new member gets no group before the leader has heard from it.
+    eventually(async || one.node().members(), |list| list.members[1].last_contact_ms.is_some()).await;
     let group = one.create(4, Placement::copies(1)).await.unwrap();
+    assert_eq!(one.placement(4).unwrap().voters, [2].into());
     write(&one, 4, "first").await;
     world::machine().disk(place.dir(2)).set_capacity(Some(0));
     while group.propose("x".repeat(1 << 19)).await.is_ok() {}
