@@ -221,6 +221,8 @@ mod tests {
             let (path, argument) = line.split_once(": ").unwrap();
             released.entry(path).or_default().push(argument);
         }
+        // The service adds this command while it parses. `tests/processes/terminal.rs` runs it.
+        released.remove("quorate completions");
         for (path, arguments) in released {
             let found = path.split(' ').skip(1).try_fold(&all, |command, name| command.find_subcommand(name));
             let command = found.unwrap_or_else(|| panic!("`{path}` is missing"));
