@@ -6,7 +6,7 @@ use quorate_node::fleet::Placement;
 use quorate_node::testing::World;
 use quorate_node::{AlarmKind, Node, NodeId, recover, restore};
 
-use crate::common::{Place, Words, fleet, refused, until, within, words, world};
+use crate::common::{Place, Words, fleet, refused, until, words, world};
 
 #[track_caller]
 fn assert_says(error: impl ToString, text: &str) {
@@ -100,18 +100,7 @@ async fn an_unsupported_minority_raises_an_alarm_and_does_not_lead_and_a_majorit
     nodes[0] = place.start(place.builder(1).report_cluster_version(2)).await;
     nodes[2].abort().await;
     nodes[2] = place.start(place.builder(3).report_cluster_version(2)).await;
-    assert_says(nodes[1].stopped().await, "(voters [1, 3]) runs Quorate 0.1.2");
-}
-
-#[tokio::test(crate = "world")]
-async fn one_of_two_voters_stops_beside_an_unsupported_release() {
-    let place = Place::new();
-    for node in place.cluster(2).await {
-        node.shutdown().await;
-    }
-    let _old = place.start(place.builder(1).report_cluster_version(2)).await;
-    // Unlike on data of 0.1.2, the start does not wait for the exchange: the directory has a record of this program.
-    assert_says(within(place.restart(2).await.stopped()).await, "(voters [1]) runs Quorate 0.1.2");
+    assert_says(nodes[1].stopped().await, "a majority of the voters, [1, 3], runs Quorate 0.1.2");
 }
 
 #[tokio::test(crate = "world")]

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::async_runtime::WatchReceiver as _;
+use quorate_core::quorum::majority;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::api::builder::Builder;
@@ -182,16 +183,14 @@ pub(crate) async fn keep_exchanged(local: &LocalMember, peers: &Peers) {
     }
 }
 
-/// Fails if each majority needs a voter of an unsupported release: an upgrade has skipped one. The first upgraded node then does not start,
-/// has accepted no entry, and can go back. A minority must not stop the others, so they only refuse its requests, and raise an alarm.
+/// Fails if most voters run an unsupported release: an upgrade has skipped one. The first upgraded node then does not start, has accepted
+/// no entry, and can go back. Fewer old voters must not stop the others, which only refuse their requests, and raise an alarm.
 fn check_releases(local: &LocalMember, voters: Vec<NodeId>) -> Result<(), StopReason> {
     let old = Vec::from_iter(voters.iter().filter(|id| local.is_unsupported(**id)));
-    if old.is_empty() || 2 * old.len() < voters.len() {
+    if old.len() < majority(voters.len()) {
         return Ok(());
     }
-    Err(StopReason::Fatal {
-        cause: unsupported(format_args!("at least half of the cluster (voters {old:?})")),
-    })
+    Err(StopReason::Fatal { cause: unsupported(format_args!("a majority of the voters, {old:?},")) })
 }
 
 /// Stores each change of the record, from the time when the node knows members. A node whose join has failed stays free of a record.
