@@ -106,7 +106,8 @@ impl CallHandler for PeerCallHandler {
             }
             let group = self.group()?;
             // Such a member would ignore the idempotency keys of its clients, so that a retry through it would be applied twice.
-            if caller.peer.node_id.parse().is_ok_and(|id| group.local.is_unsupported(id)) {
+            if caller.is_member && caller.peer.node_id.parse().is_ok_and(|id| group.local.is_unsupported(id))
+            {
                 return Err(refusal(&unsupported(format_args!("node {}", caller.peer.node_id))));
             }
             let response = respond(&group, asked).await.unwrap_or_else(PeerResponse::from);
