@@ -51,7 +51,7 @@ impl StateUpload {
         }
         let spool = match received.take_if(|it| it.id == id && it.count == number) {
             Some(ReceivedPieces { content: UploadContent::Partial(spool), .. }) => spool,
-            None if number == 0 => fleet.spool(),
+            None if number == 0 => Spool::of(fleet),
             _ => return Err(upload_gone()),
         };
         let content = UploadContent::Partial(spool.push(data.into()).await.map_err(not_stored)?);

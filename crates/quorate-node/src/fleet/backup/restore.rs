@@ -217,13 +217,14 @@ pub fn rejoin(
     )
 }
 
-impl Fleet<()> {
+impl Spool {
     /// An empty spool on the disk of this node, for a state that arrives in pieces.
-    #[doc(hidden)]
-    pub fn spool(&self) -> Spool {
-        self.client.setup.spool()
+    pub fn of(fleet: &Fleet<()>) -> Self {
+        fleet.client.setup.spool()
     }
+}
 
+impl Fleet<()> {
     /// Restores one group of a file. Not a stable API.
     #[doc(hidden)]
     pub async fn restore_group(
