@@ -203,10 +203,10 @@ impl<L: RaftLeaderId> Replica<L> {
         }
     }
 
-    /// The place of a voter in the order of succession. `None` for the leader, and for a node that does not vote.
+    /// The place of a node in the order of succession. `None` for the leader, and for a node that cannot succeed it.
     fn place_of(&self, id: &L::NodeId) -> Option<usize> {
         // The greatest id first, because it also wins where a term may have several leaders.
-        let mut voters: Vec<_> = self.effective().voters().into_iter().rev().collect();
+        let mut voters: Vec<_> = self.effective().successors().rev().collect();
         voters.retain(|voter| Some(voter) != self.leader());
         let rotation = self.succession.rotation.checked_rem(u64::try_from(voters.len()).ok()?)?;
         voters.rotate_left(usize::try_from(rotation).ok()?);

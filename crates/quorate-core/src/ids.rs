@@ -64,6 +64,10 @@ pub trait RaftLeaderId:
     /// The part that log entries carry. It is enough to identify an elected leader.
     type Committed: RaftCommittedLeaderId;
 
+    /// Whether any two leader ids are comparable, so that a term can have several leaders. Elections do not depend on it: a
+    /// candidate always needs a read quorum and a write quorum.
+    const TOTALLY_ORDERED: bool = false;
+
     /// The leader id of `node_id` in `term`.
     fn new(term: Self::Term, node_id: Self::NodeId) -> Self;
     /// The term.

@@ -72,7 +72,7 @@ pub struct Options {
     pub elect: bool,
     /// Send heartbeats every `heartbeat_interval`.
     pub heartbeat: bool,
-    /// Campaign at once after a restart, if this node led before.
+    /// Campaign at once after a restart, if this node led before. It does so [even if `elect` is off](crate::Replica::is_restoring).
     pub restore_leader: bool,
     /// Whether a new leader ends a joint configuration that it inherits, by proposing the uniform one.
     pub finish_joint: bool,

@@ -2,7 +2,7 @@
 //!
 //! A membership has one configuration normally, two during joint consensus (thesis §4.3), and any number works. A quorum
 //! of the membership contains a quorum of *every* configuration. In a plain configuration, that is a majority of its
-//! voters. Others have a [rule](crate::rule) of their own, with different quorums for different purposes: [`Quorum`].
+//! voters. Others have a [rule](crate::rule) or [tables](Membership::tabulate), with different quorums for different purposes: [`Quorum`].
 //!
 //! Example: the last index of each of five voters, and the index that a majority has reached:
 //!
@@ -16,12 +16,17 @@
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
+use core::fmt::{Display, Formatter, Result as FmtResult};
 
 use crate::ids::NodeId;
-use crate::membership::Membership;
+use crate::membership::{Counting, Membership};
 use crate::rule::{GROUPS_MAX, Thresholds};
+use crate::table::Table;
 
-/// Maximum voters that two memberships may have in common to be compared: all sets of these are tried.
+/// Maximum voters of a [tabulated](Membership::tabulate) membership. Its tables then take 256 KiB.
+pub const TABLE_VOTERS_MAX: usize = 20;
+
+/// Maximum voters that two memberships with rules may have in common to be compared: all sets of these are tried.
 const COMMON_VOTERS_MAX: usize = 16;
 
 /// What a quorum is for.
@@ -48,7 +53,7 @@ impl<N: NodeId> Membership<N> {
     /// Returns false without a voter set, or if one is empty.
     pub fn is_quorum(&self, quorum: Quorum, has: impl Fn(&N) -> bool) -> bool {
         !self.configs().is_empty()
-            && self.parts().all(|(voters, thresholds)| agrees(voters, thresholds, quorum, &has))
+            && self.parts().all(|(voters, counting)| agrees(voters, counting, quorum, &has))
     }
 
     /// The greatest value that a write quorum has reached; `at` returns the value of each node.
@@ -56,10 +61,14 @@ impl<N: NodeId> Membership<N> {
     /// `None` without a voter set, or if one is empty.
     pub fn reached<T: PartialOrd + Clone>(&self, at: impl Fn(&N) -> T) -> Option<T> {
         let mut least: Option<T> = None;
-        for (voters, thresholds) in self.parts() {
-            let value = match thresholds {
-                None => greatest(voters, &at, |least| is_majority(voters, |id| at(id) >= *least)),
-                Some(rule) => greatest(voters, &at, |least| is_reached(rule, false, &|id| at(id) >= *least)),
+        for (voters, counting) in self.parts() {
+            let value = match counting {
+                Counting::Majority => {
+                    greatest(voters, &at, |least| is_majority(voters, |id| at(id) >= *least))
+                }
+                _ => greatest(voters, &at, |least| {
+                    agrees(voters, counting, Quorum::Write, &|id| at(id) >= *least)
+                }),
             }?;
             least = match least {
                 Some(other) if other <= value => Some(other),
@@ -76,21 +85,58 @@ impl<N: NodeId> Membership<N> {
         if let (Some(ours), Some(theirs)) = (self.plain_voters(), other.plain_voters()) {
             return majorities_intersect(ours, theirs);
         }
-        let (ours, theirs) = (self.voters(), other.voters());
-        let common: Vec<&N> = ours.intersection(&theirs).collect();
-        if common.len() > COMMON_VOTERS_MAX {
-            return false;
-        }
-        // Each common voter is on one side. The others cannot be shared, so they help the only side that they vote in.
-        (0_u32..1 << common.len()).all(|set| {
-            let is_in =
-                |id: &N, side: u32| common.binary_search(&id).map_or(true, |at| set >> at & 1 == side);
-            let apart = |quorum, of_other| {
-                self.is_quorum(quorum, |id| is_in(id, 1)) && other.is_quorum(of_other, |id| is_in(id, 0))
-            };
-            !apart(Quorum::Read, Quorum::Write) && !apart(Quorum::Write, Quorum::Read)
+        self.common_voters(other).is_some() && self.disjoint_quorums(other).is_none()
+    }
+
+    /// A read quorum of one membership and a write quorum of the other that share no voter.
+    ///
+    /// Also `None` if the two share more than 16 voters, unless both are [tabulated](Self::tabulate). Use
+    /// [`may_be_followed_by`](Self::may_be_followed_by) to decide whether a change is safe.
+    pub fn disjoint_quorums(&self, next: &Self) -> Option<DisjointQuorums<N>> {
+        let common = self.common_voters(next)?;
+        [(self, next), (next, self)].into_iter().find_map(|(reader, writer)| {
+            let (reads, writes) =
+                (reader.table_of(Quorum::Read, &common), writer.table_of(Quorum::Write, &common));
+            let set = reads.disjoint_from(&writes)?;
+            Some(DisjointQuorums {
+                read: reader.minimal(Quorum::Read, &common, set),
+                write: writer.minimal(Quorum::Write, &common, !set),
+            })
         })
     }
+
+    /// The voters of both memberships, in order. `None` if they are too many to try all their sets.
+    fn common_voters(&self, other: &Self) -> Option<Vec<N>> {
+        let common: Vec<N> = self.voters().into_iter().filter(|id| other.is_voter(id)).collect();
+        (common.len() <= COMMON_VOTERS_MAX || self.is_tabulated() && other.is_tabulated()).then_some(common)
+    }
+
+    /// The sets of `common` that are a read or a write quorum together with all other voters.
+    fn table_of(&self, quorum: Quorum, common: &[N]) -> Table {
+        let Some((voters, Counting::Tables { reads, writes, .. })) = self.parts().next() else {
+            return Table::new(common.len(), |set| self.is_quorum(quorum, |id| is_on_side(common, set, id)));
+        };
+        let table = if quorum == Quorum::Read { reads } else { writes };
+        let others = voters.iter().enumerate().rev().filter(|(_, id)| !common.contains(id));
+        others.fold(table.clone(), |table, (at, _)| table.given(at, true))
+    }
+
+    /// A quorum on the side of `set` that needs each of its voters.
+    fn minimal(&self, quorum: Quorum, common: &[N], set: usize) -> BTreeSet<N> {
+        let mut kept = self.voters();
+        kept.retain(|id| is_on_side(common, set, id));
+        for spare in self.voters().iter().rev() {
+            if self.is_quorum(quorum, |id| id != spare && kept.contains(id)) {
+                kept.remove(spare);
+            }
+        }
+        kept
+    }
+}
+
+/// Each common voter of two memberships is on one side. The others cannot be shared, so they help the only side that they vote in.
+fn is_on_side<N: NodeId>(common: &[N], set: usize, id: &N) -> bool {
+    common.binary_search(id).map_or(true, |at| set >> at & 1 == 1)
 }
 
 fn is_majority<N: NodeId>(voters: &BTreeSet<N>, has: impl Fn(&N) -> bool) -> bool {
@@ -100,13 +146,18 @@ fn is_majority<N: NodeId>(voters: &BTreeSet<N>, has: impl Fn(&N) -> bool) -> boo
 /// Whether the voters of one configuration that `has` returns true for are a quorum of it.
 fn agrees<N: NodeId>(
     voters: &BTreeSet<N>,
-    thresholds: Option<&Thresholds<N>>,
+    counting: &Counting<N>,
     quorum: Quorum,
     has: &impl Fn(&N) -> bool,
 ) -> bool {
-    match thresholds {
-        None => is_majority(voters, has),
-        Some(thresholds) => {
+    match counting {
+        Counting::Majority => is_majority(voters, has),
+        Counting::Tables { reads, writes, .. } => {
+            let set = voters.iter().enumerate().fold(0, |set, (at, id)| set | usize::from(has(id)) << at);
+            (quorum == Quorum::Read || writes.contains(set))
+                && (quorum == Quorum::Write || reads.contains(set))
+        }
+        Counting::Thresholds(thresholds) => {
             (quorum == Quorum::Read || is_reached(thresholds, false, has))
                 && (quorum == Quorum::Write || is_reached(thresholds, true, has))
         }
@@ -159,6 +210,67 @@ fn majorities_intersect<N: NodeId>(ours: &BTreeSet<N>, theirs: &BTreeSet<N>) -> 
         |voters: &BTreeSet<N>| majority(voters.len()).saturating_sub(voters.len().saturating_sub(common));
     needs(ours).saturating_add(needs(theirs)) > common
 }
+
+/// A read quorum and a write quorum that share no voter. Neither has a voter to spare.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DisjointQuorums<N: NodeId> {
+    /// The read quorum.
+    pub read: BTreeSet<N>,
+    /// The write quorum.
+    pub write: BTreeSet<N>,
+}
+
+impl<N: NodeId> Display for DisjointQuorums<N> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        write!(f, "the read quorum {:?} and the write quorum {:?} share no voter", self.read, self.write)
+    }
+}
+
+/// Why a membership cannot be [tabulated](Membership::tabulate).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum InvalidQuorums<N: NodeId> {
+    /// For reads or for writes, there is no quorum, or the empty set is one.
+    Empty,
+    /// There are more than [`TABLE_VOTERS_MAX`] voters.
+    TooManyVoters {
+        /// The number of voters.
+        voters: usize,
+    },
+    /// This voter is not among the nodes.
+    UnknownVoter(N),
+    /// A write quorum needs this voter, which does not receive the log.
+    WriteVoterWithoutLog(N),
+    /// A leader could be elected without a committed entry.
+    Disjoint(DisjointQuorums<N>),
+    /// No node both campaigns and receives the log.
+    NoCampaigner,
+}
+
+impl<N: NodeId> Display for InvalidQuorums<N> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        match self {
+            Self::Empty => f.write_str(
+                "there is no quorum, or an empty one; let reads and writes need at least one voter, and at most all",
+            ),
+            Self::TooManyVoters { voters } => write!(
+                f,
+                "the quorums of {voters} voters cannot be verified; use at most {TABLE_VOTERS_MAX}, also during a change"
+            ),
+            Self::UnknownVoter(id) => write!(f, "voter {id} is not a node of the membership; add it as a node"),
+            Self::WriteVoterWithoutLog(id) => write!(
+                f,
+                "a write quorum needs node {id}, which does not receive the log; change its role or the write quorums"
+            ),
+            Self::Disjoint(quorums) => write!(f, "{quorums}, so committed entries could be lost; enlarge one of them"),
+            Self::NoCampaigner => {
+                f.write_str("no node both campaigns and receives the log, so none could lead; give a node both roles")
+            }
+        }
+    }
+}
+
+impl<N: NodeId> core::error::Error for InvalidQuorums<N> {}
 
 /// Whether the nodes for which `has` returns true are a majority of every voter set.
 #[deprecated(note = "use `Membership::is_quorum`, which knows the rules of a membership")]

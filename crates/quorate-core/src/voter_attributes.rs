@@ -95,6 +95,10 @@ impl<L: RaftLeaderId> Replica<L> {
     /// Extra wait before a campaign, so that a preferred voter campaigns first.
     pub(crate) fn campaign_delay(&self) -> Duration {
         let effective = self.effective();
+        // A campaigner with the whole log goes first. Later attempts do not wait, or the candidate that asked would outrun their terms.
+        if effective.is_last_resort(&self.id) && self.vote.committed {
+            return self.options.election_timeout_max.saturating_mul(LOG_ONLY_DELAY_TIMEOUTS);
+        }
         // A candidate with a smaller log has asked this node, so perhaps no other node can win.
         if self.voter_attributes.is_empty() || self.campaigns_needed > 0 {
             return Duration::ZERO;
@@ -121,10 +125,11 @@ impl<L: RaftLeaderId> Replica<L> {
         let due = leader.transfer_due.take().filter(|due| now < due.since + self.options.lease);
         let Some(leader) = self.leading() else { return };
         let is_leaving = leader.transfer.is_some() || leader.stepping_down_at.is_some();
-        // The next leader would not know whether removed voters stay as learners. A log-only leader has begun no change, and may be
+        // The next leader would not know the goal of a joint configuration. A log-only leader has begun no change, and may be
         // unable to finish one.
-        let is_changing = self.is_changing() || self.effective().is_joint() && leader.finish.is_some();
-        if self.voter_attributes.is_empty() || is_leaving || is_changing && !self.is_log_only() {
+        let is_changing = self.is_changing() || self.goal.is_some();
+        let are_equal = self.voter_attributes.is_empty() && !self.effective().is_last_resort(&self.id);
+        if are_equal || is_leaving || is_changing && !self.is_log_only() {
             return;
         }
         let period = self.options.election_timeout_max.saturating_mul(LEADS_MIN);
@@ -173,10 +178,10 @@ impl<L: RaftLeaderId> Replica<L> {
         };
         let fails = self.is_log_only() && leader.peers.iter().any(lacks);
         let voters =
-            leader.peers.iter().filter(|(id, progress)| effective.is_voter(id) && is_ready(progress));
+            leader.peers.iter().filter(|(id, progress)| effective.is_successor(id) && is_ready(progress));
         let ranked = voters.map(|(id, _)| (self.attributes_of(id).rank(), id));
         let turn = |id| tried.map(|tried| (id > tried, Reverse(id)));
-        let better = ranked.filter(|(rank, _)| *rank > own || fails);
+        let better = ranked.filter(|(rank, _)| *rank > own || fails || effective.is_last_resort(&self.id));
         let best = better.max_by_key(|((has_state, priority), id)| (*has_state, turn(*id), *priority));
         best.filter(|_| !self.may_be_last(now)).map(|(_, id)| id.clone())
     }
@@ -195,7 +200,11 @@ impl<L: RaftLeaderId> Replica<L> {
         // The watermark is a bare index that its receiver never lowers. So it covers only committed entries, which no leader replaces.
         let voters = memberships.iter().flat_map(|placed| {
             let membership = &placed.membership;
-            membership.configs().iter().flatten().filter(|id| !self.attributes_of(id).log_only)
+            membership
+                .configs()
+                .iter()
+                .flatten()
+                .filter(|id| !self.attributes_of(id).log_only && membership.receives_log(id))
         });
         let end =
             voters.map(|id| self.durable_end_of(id)).min()?.min(next_index(self.cluster_committed.as_ref()));
@@ -209,7 +218,7 @@ impl<L: RaftLeaderId> Replica<L> {
     }
 
     /// On a leader: the end of the entries that a node is known to hold durably.
-    fn durable_end_of(&self, id: &L::NodeId) -> u64 {
+    pub(crate) fn durable_end_of(&self, id: &L::NodeId) -> u64 {
         if *id == self.id {
             return self.durable_end;
         }
@@ -305,11 +314,11 @@ impl<L: RaftLeaderId> Replica<L> {
         &self,
         next: &Membership<L::NodeId>,
     ) -> impl Iterator<Item = Membership<L::NodeId>> {
-        let rules = next.rules().filter(|rule| {
+        let parts = next.parts().filter(|part| {
             self.leading().is_some()
-                && rule.voters().iter().any(|id| self.attributes_of(id).log_only)
-                && self.effective().rules().all(|known| known != *rule)
+                && part.0.iter().any(|id| self.attributes_of(id).log_only)
+                && self.effective().parts().all(|known| known != *part)
         });
-        rules.map(|rule| Membership::with_rules([rule], []))
+        parts.map(Membership::of_part)
     }
 }

@@ -124,7 +124,7 @@ pub struct Apply<C: crate::ids::RaftCommittedLeaderId> {
 pub enum InternalEntry<L: RaftLeaderId> {
     /// The blank first entry of a new leader.
     Blank(LogId<L::Committed>),
-    /// The uniform configuration that ends a joint one.
+    /// The membership that ends a joint configuration.
     Membership(LogId<L::Committed>, Arc<Membership<L::NodeId>>),
 }
 

@@ -22,6 +22,8 @@ impl<Term: RaftTerm, NID: NodeId> RaftLeaderId for LeaderId<Term, NID> {
     type NodeId = NID;
     type Committed = Self;
 
+    const TOTALLY_ORDERED: bool = true;
+
     fn new(term: Term, node_id: NID) -> Self {
         Self { term, node_id }
     }

@@ -137,7 +137,11 @@ pub(crate) async fn open(
     let reader = log.get_log_reader().await;
     let raft = Raft::build(
         options.id,
-        Arc::new(Config { enable_elect: !repair.is_running(), ..library_config(options, &machines) }),
+        Arc::new(Config {
+            enable_elect: !repair.is_running(),
+            enable_leader_restore: Some(!repair.is_running()),
+            ..library_config(options, &machines)
+        }),
         transport.network::<NodeConfig, _>(options.id, snapshots.clone()).with_entry_bytes(NodeEntry::bytes),
         log,
         NodeApplier::new(replicated.clone(), snapshots.clone()),
