@@ -17,6 +17,7 @@ pub(crate) mod driver;
 pub(crate) mod heartbeat;
 pub(crate) mod log;
 pub(crate) mod loops;
+pub(crate) mod members;
 pub(crate) mod peer;
 pub(crate) mod publish;
 pub(crate) mod snapshot;

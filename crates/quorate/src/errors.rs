@@ -12,11 +12,13 @@ use thiserror::Error as ThisError;
 
 use crate::base::TryAsRef;
 use crate::type_config::RaftTypeConfig;
-use crate::type_config::alias::{CommittedLeaderIdOf, LeaderIdOf, LogIdOf, VoteOf};
+use crate::type_config::alias::{ChangeMembershipErrorOf, CommittedLeaderIdOf, LeaderIdOf, LogIdOf, VoteOf};
 use crate::types::display::Opt;
 
 pub mod decompose;
 mod membership;
+#[cfg(v010)]
+mod own_membership;
 mod rpc;
 mod source;
 mod storage;
@@ -25,11 +27,14 @@ mod storage;
 pub use crate::deprecated::InstallSnapshotError;
 #[expect(deprecated, reason = "kept for those who still use it")]
 pub use crate::deprecated::SnapshotMismatch;
+#[cfg(not(v010))]
+pub use membership::UnsupportedMembershipTransition;
 pub use membership::{
     ChangeMembershipError, EmptyMembership, InProgress, InitializeError, LearnerNotFound, MembershipError,
     NodeMetadataChanged, NodeNotFound, NotAllowed, NotInMembers, Operation, UncommittedLeaderLog,
-    UnsupportedMembershipTransition,
 };
+#[cfg(v010)]
+pub use own_membership::*;
 pub use rpc::{
     ConflictingLogId, NetworkError, RPCError, RejectVote, RemoteError, ReplicationClosed, StreamingError,
     Timeout, Unreachable,
@@ -208,7 +213,7 @@ pub enum ClientWriteError<C: RaftTypeConfig> {
     LogEntryDiscarded(ForwardToLeader<C>),
     /// The membership change is not possible. Nothing was written.
     #[error(transparent)]
-    ChangeMembershipError(#[from] ChangeMembershipError<CommittedLeaderIdOf<C>, C::NodeId>),
+    ChangeMembershipError(#[from] ChangeMembershipErrorOf<C>),
     /// A precondition of the caller does not hold. Nothing was written.
     #[error(transparent)]
     PreconditionFailed(#[from] PreconditionFailed<C>),
@@ -270,9 +275,7 @@ try_into_variant!(LinearizableReadError, QuorumNotEnough, QuorumNotEnough<C>);
 try_into_variant!(InitializeError, NotAllowed, NotAllowed<C>);
 try_into_variant!(InitializeError, NotInMembers, NotInMembers<C>);
 
-impl<C: RaftTypeConfig> TryFrom<ClientWriteError<C>>
-    for ChangeMembershipError<CommittedLeaderIdOf<C>, C::NodeId>
-{
+impl<C: RaftTypeConfig> TryFrom<ClientWriteError<C>> for ChangeMembershipErrorOf<C> {
     type Error = ClientWriteError<C>;
 
     fn try_from(error: ClientWriteError<C>) -> Result<Self, ClientWriteError<C>> {
@@ -286,7 +289,8 @@ impl<C: RaftTypeConfig> TryFrom<ClientWriteError<C>>
 /// Fewer nodes responded than a quorum needs.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
-#[error("not enough for a quorum, cluster: {cluster}, got: {got:?}")]
+#[cfg_attr(not(v010), error("not enough for a quorum, cluster: {cluster}, got: {got:?}"))]
+#[cfg_attr(v010, error("not enough for a quorum, write quorum set: {cluster}, got: {got:?}"))]
 pub struct QuorumNotEnough<C: RaftTypeConfig> {
     /// The membership as text.
     pub cluster: String,

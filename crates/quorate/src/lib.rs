@@ -20,6 +20,7 @@ pub mod docs;
 mod engine;
 pub mod errors;
 mod initial_state;
+mod interface;
 pub mod metrics;
 pub mod network;
 pub mod raft;

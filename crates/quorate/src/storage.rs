@@ -14,10 +14,10 @@ pub use crate::deprecated::LogApplied;
 use crate::entry::RaftEntry;
 use crate::errors::{ErrorSubject, ErrorVerb, LeaderChanged, StorageError, ToStorageResult};
 pub use crate::initial_state::StorageHelper;
-use crate::membership::Membership;
 use crate::runtime::OneshotSender;
 use crate::type_config::alias::{
-    EntryOf, LeaderIdOf, LogIdOf, OneshotSenderOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
+    EntryOf, LeaderIdOf, LogIdOf, MembershipOf, OneshotSenderOf, SnapshotMetaOf, SnapshotOf,
+    StoredMembershipOf, VoteOf,
 };
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::requests::ClientWriteResponse;
@@ -452,7 +452,7 @@ pub type EntryResponder<C> = (EntryOf<C>, Option<ApplyResponder<C>>);
 pub struct ApplyResponder<C: RaftTypeConfig> {
     log_id: LogIdOf<C>,
     /// Boxed, because it is rare and large, and responders are moved often.
-    membership: Option<Box<Membership<C::NodeId, C::Node>>>,
+    membership: Option<Box<MembershipOf<C>>>,
     inner: CoreResponder<C>,
 }
 
@@ -460,7 +460,7 @@ impl<C: RaftTypeConfig> ApplyResponder<C> {
     /// A responder for the entry `log_id`, which carries `membership`.
     pub(crate) fn new(
         log_id: LogIdOf<C>,
-        membership: Option<Membership<C::NodeId, C::Node>>,
+        membership: Option<MembershipOf<C>>,
         inner: CoreResponder<C>,
     ) -> Self {
         Self { log_id, membership: membership.map(Box::new), inner }

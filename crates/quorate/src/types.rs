@@ -12,8 +12,6 @@ pub(crate) mod display;
 pub mod entry;
 pub(crate) mod extensions;
 pub mod membership;
-#[cfg(feature = "serde")]
-mod membership_format;
 pub(crate) mod messages;
 pub(crate) mod node;
 pub(crate) mod raft_state;

@@ -20,6 +20,7 @@ use crate::engine::sync::yield_now;
 use crate::entry::RaftEntry;
 use crate::errors::{ErrorSubject, ErrorVerb, Fatal, StorageError};
 use crate::log_id::LogIdOptionExt;
+use crate::membership::resolved::Resolved;
 use crate::runtime::{AsyncRuntime, MpscReceiver, OneshotSender, Select2};
 use crate::stats::counting::{BatchOf, CommandName, NotificationName, SMCommandName};
 use crate::storage::{ApplyResponder, EntryResponder, RaftLogReader, RaftSnapshotBuilder, RaftStateMachine};
@@ -49,6 +50,7 @@ where
     SM: RaftStateMachine<C>,
 {
     pub(crate) snapshot: SmSnapshotOf<C, SM>,
+    pub(crate) membership: Resolved<C>,
     /// Receives the response for the sender.
     pub(crate) done: OneshotSenderOf<C, Option<Reply<Vote<C::LeaderId>>>>,
 }
@@ -208,7 +210,7 @@ where
 
     async fn install(&mut self) -> Result<(), StorageError<C>> {
         let offer = self.incoming.lock().take();
-        let Some(AcceptedSnapshot { snapshot, done }) = offer else {
+        let Some(AcceptedSnapshot { snapshot, membership, done }) = offer else {
             self.engine.step(|state, _| state.replica.install_failed());
             return Ok(());
         };
@@ -226,7 +228,7 @@ where
         let reply = self.engine.step(|state, _| {
             let reply = state.replica.installed();
             if reply.is_some() {
-                state.reset_membership(meta.last_membership.clone());
+                state.members.install(meta.last_membership.log_id().clone(), membership);
                 state.snapshot_meta = meta;
             }
             reply

@@ -19,8 +19,10 @@ use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::messages::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use crate::vote::RaftVote;
 
-/// Runs until the peer is removed or the node stops. Each request has its own client and times out after
-/// `election_timeout_min`. In a quick failover, a vote is awaited for as long as its election lasts.
+/// Runs until the peer is removed or the node stops. Each request has its own client.
+///
+/// The network is given `election_timeout_min` for a call, or the rest of the election in a quick failover. A later response still
+/// counts: an overdue call is dropped only for the next request.
 pub(crate) async fn run<C, NF>(engine: Arc<Engine<C>>, peer: Arc<PeerHandle<C>>, factory: Arc<MutexOf<C, NF>>)
 where
     C: RaftTypeConfig,
@@ -41,8 +43,13 @@ where
         // Boxed, so that the idle loop is small.
         Box::pin(async {
             let client = factory.lock().await.new_client(peer.id.clone(), &peer.node).await;
-            // A late response counts as none.
-            let _ = C::timeout(ttl, put(&engine, &peer, client, ask, ttl)).await;
+            let superseded = async {
+                C::sleep(ttl).await;
+                while !peer.is_closed() && !engine.look(|state| state.replica.peer_ready(&peer.id).ask) {
+                    peer.ask.wait().await;
+                }
+            };
+            C::select2(put(&engine, &peer, client, ask, ttl), superseded).await;
         })
         .await;
     }
@@ -63,12 +70,12 @@ async fn put<C, N>(
         Ask::PreVote(request) => {
             engine.counting.command(CommandName::SendPreVote);
             let asked = request.vote.clone();
-            (asked, true, client.pre_vote(request_of(request), option).await)
+            (asked, true, client.pre_vote(request_of(engine, request), option).await)
         }
         Ask::Vote(request) => {
             engine.counting.command(CommandName::SendVote);
             let asked = request.vote.clone();
-            (asked, false, client.vote(request_of(request), option).await)
+            (asked, false, client.vote(request_of(engine, request), option).await)
         }
         Ask::Transfer(transfer) => {
             engine.counting.command(CommandName::BroadcastTransferLeader);
@@ -101,9 +108,14 @@ fn unanswered<C: RaftTypeConfig>(engine: &Engine<C>, peer: &PeerHandle<C>, error
     tracing::debug!(id = %engine.id, peer = %peer.id, %error, "vote request failed");
 }
 
-fn request_of<C: RaftTypeConfig>(request: quorate_core::message::VoteRequest<C::LeaderId>) -> VoteRequest<C> {
+fn request_of<C: RaftTypeConfig>(
+    engine: &Engine<C>,
+    request: quorate_core::message::VoteRequest<C::LeaderId>,
+) -> VoteRequest<C> {
+    let from = engine.look(|state| state.transfer_from.clone()).filter(|_| request.transfer);
+    let from = from.map(|from| VoteOf::<C>::from_leader_id(from.leader_id, from.committed));
     let vote = VoteOf::<C>::from_leader_id(request.vote.leader_id, request.vote.committed);
-    VoteRequest { vote, last_log_id: request.last, leadership_transfer: request.transfer }
+    VoteRequest::with_transfer(vote, request.last, from)
 }
 
 fn reply_of<C: RaftTypeConfig>(response: VoteResponse<C>) -> VoteReply<C::LeaderId> {

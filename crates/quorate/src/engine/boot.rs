@@ -5,8 +5,13 @@ use std::time::Duration;
 use quorate_core::{Options, Stored};
 
 use crate::config::{Config, SnapshotPolicy, StepDownPolicy};
-use crate::engine::state::placed_of;
-use crate::type_config::RaftTypeConfig;
+use crate::engine::clock::Timers;
+use crate::engine::members::Members;
+use crate::errors::StorageError;
+use crate::interface;
+use crate::type_config::alias::StoredMembershipOf;
+use crate::type_config::{RaftTypeConfig, TypeConfigExt};
+use crate::types::display::Opt;
 use crate::types::raft_state::RaftState;
 use crate::vote::RaftVote;
 
@@ -16,17 +21,33 @@ const APPEND_ENTRIES_MAX: u64 = 4096;
 /// Maximum time between commits that counts as quick: a fraction of the millisecond for which a peer is then deferred.
 pub(crate) const QUICK_COMMIT_MAX: Duration = Duration::from_micros(200);
 
-/// The stored state from which the replica starts.
-pub(crate) fn stored_of<C: RaftTypeConfig>(state: &RaftState<C>) -> Stored<C::LeaderId> {
+/// The stored state from which the replica starts, and its memberships for the engine.
+pub(crate) fn stored_of<C: RaftTypeConfig>(
+    state: &RaftState<C>,
+) -> Result<(Stored<C::LeaderId>, Members<C>), StorageError<C>> {
+    let resolve = |stored: &StoredMembershipOf<C>| {
+        interface::resolve::<C>(stored.membership().clone()).map_err(|error| {
+            let text = format!("the membership of entry {} is invalid: {error}", Opt(stored.log_id()));
+            StorageError::read_logs(C::err_from_string(text))
+        })
+    };
     let (committed, effective) = (state.membership_state.committed(), state.membership_state.effective());
-    Stored {
+    let resolved = resolve(committed)?;
+    let mut stored = Stored {
         vote: Some(state.vote.to_owned_vote()),
         log: state.log_ids.log.clone(),
         applied: state.applied.clone(),
-        committed: placed_of::<C>(committed),
-        effective: (effective != committed).then(|| placed_of::<C>(effective)),
+        committed: resolved.placed(committed.log_id().clone()),
+        effective: None,
         snapshot: state.snapshot_meta.last_log_id.clone(),
+    };
+    let mut members = Members::new(committed.log_id().clone(), resolved);
+    if let Some(log_id) = effective.log_id().clone().filter(|_| effective != committed) {
+        let resolved = resolve(effective)?;
+        stored.effective = Some(resolved.placed(Some(log_id.clone())));
+        members.push(log_id, resolved);
     }
+    Ok((stored, members))
 }
 
 /// Converts the node's config to the replica's settings.
@@ -41,7 +62,7 @@ pub(crate) fn options_of(config: &Config) -> Options {
         quorum_loss_probe_interval: config.quorum_loss_probe_interval.map(millis),
         pre_vote: config.enable_pre_vote.unwrap_or(false),
         elect: config.enable_elect,
-        heartbeat: config.enable_heartbeat,
+        heartbeat: Timers::new(config).sends_heartbeats(),
         restore_leader: config.enable_leader_restore.unwrap_or(true),
         allow_log_reversion: config.allow_log_reversion.unwrap_or(false),
         removed_leader_step_down: match config.removed_leader_step_down {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_core::{Failover, Time};
 
+use crate::config::Config;
 use crate::engine::state::Engine;
 use crate::runtime::AsyncRuntime;
 use crate::stats::counting::NotificationName;
@@ -14,6 +15,42 @@ use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 
 /// Minimum time between two timeouts. A zero timeout, which the config allows, would otherwise starve the other loops.
 const TIMEOUT_SPACING_MIN: Duration = Duration::from_millis(1);
+
+/// The application's switches for the timers. `tick` switches all timers in `quorate`, and only that of heartbeats in `quorate-v010`.
+pub(crate) struct Timers {
+    pub(crate) tick: bool,
+    pub(crate) heartbeat: bool,
+    next_manual_heartbeat: Time,
+}
+
+impl Timers {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            tick: config.enable_tick,
+            heartbeat: config.enable_heartbeat,
+            next_manual_heartbeat: Time::ZERO,
+        }
+    }
+
+    /// Whether the clock loop steps timeouts.
+    pub(crate) fn run(&self) -> bool {
+        self.tick || cfg!(v010)
+    }
+
+    /// Whether the timeouts of a leader send heartbeats.
+    pub(crate) fn sends_heartbeats(&self) -> bool {
+        self.heartbeat && (self.tick || cfg!(not(v010)))
+    }
+
+    /// Whether a tick of the application must send a heartbeat now, because timeouts send none.
+    pub(crate) fn take_manual_heartbeat(&mut self, now: Time, interval: Duration) -> bool {
+        let is_due = self.heartbeat && !self.sends_heartbeats() && now >= self.next_manual_heartbeat;
+        if is_due {
+            self.next_manual_heartbeat = now + interval;
+        }
+        is_due
+    }
+}
 
 /// Runs until the node stops.
 pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
@@ -38,7 +75,7 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
                 (earliest, is_delayed) = (engine.now() + delay, true);
             }
         }
-        if engine.look(|state| state.tick_enabled) && engine.now() >= earliest {
+        if engine.look(|state| state.timers.run()) && engine.now() >= earliest {
             engine.counting.notification(NotificationName::Tick);
             let random = random::<C>();
             let (now, rounds) = engine.step(|state, now| {

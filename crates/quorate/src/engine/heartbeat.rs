@@ -17,6 +17,7 @@ use quorate_core::message::{AppendReply, Ticket};
 use quorate_core::work::SendHeartbeat;
 use quorate_rt::nonpoison::Mutex;
 
+use crate::engine::append::reply_of;
 use crate::engine::peer::{Outlet, PeerHandle};
 use crate::engine::state::Engine;
 use crate::network::{NetStreamAppend, RPCOption, RaftNetworkFactory};
@@ -24,7 +25,7 @@ use crate::runtime::{Instant as _, Mutex as _};
 use crate::stats::counting::{CommandName, NotificationName};
 use crate::type_config::alias::{InstantOf, MutexOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
-use crate::types::messages::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use crate::types::messages::AppendEntriesRequest;
 use crate::vote::RaftVote;
 
 /// Maximum heartbeats in flight.
@@ -151,7 +152,7 @@ where
         let Some((ticket, sent)) = heartbeats.lock().pop_front() else { return false };
         let time = C::now().saturating_duration_since(sent);
         *timeout = (engine.config.append_timeout() + time).min(timeout_max(engine));
-        let reply = reply_of::<C>(answer);
+        let (reply, _) = reply_of::<C>(answer);
         engine.counting.notification(match &reply {
             AppendReply::HigherVote(_) => NotificationName::HigherVote,
             _ => NotificationName::HeartbeatProgress,
@@ -206,13 +207,5 @@ fn request_of<C: RaftTypeConfig>(
         prev_log_id: heartbeat.prev,
         entries: Vec::new(),
         leader_commit: heartbeat.commit,
-    }
-}
-
-fn reply_of<C: RaftTypeConfig>(result: StreamAppendResult<C>) -> AppendReply<C::LeaderId> {
-    match result {
-        Ok(matched) => AppendReply::Success(matched),
-        Err(StreamAppendError::Conflict(_)) => AppendReply::Conflict,
-        Err(StreamAppendError::HigherVote(vote)) => AppendReply::HigherVote(vote.to_owned_vote()),
     }
 }

@@ -12,10 +12,12 @@ use std::time::Duration;
 
 use quorate_core::message::WriteSeq;
 use quorate_core::work::{Event, InternalEntry};
-use quorate_core::{Broken, Placed, Refusal, Replica, ServerState, Time};
+use quorate_core::{Broken, Refusal, Replica, ServerState, Time};
 
 use crate::config::Config;
 use crate::engine::clients::Clients;
+use crate::engine::clock::Timers;
+use crate::engine::members::Members;
 use crate::engine::peer::PeerHandle;
 use crate::engine::sync::{EngineMutex, LockGuard, MarkWaiters, Signal, take_front};
 use crate::engine::waiting_reads::WaitingReads;
@@ -24,14 +26,11 @@ use crate::errors::{
     ClientWriteError, ErrorSubject, ErrorVerb, Fatal, ForwardReason, ForwardToLeader, RaftError, StorageError,
 };
 use crate::log_id::LogIdOptionExt;
-use crate::membership::{Membership, StoredMembership};
+use crate::membership::resolved::Resolved;
 use crate::metrics::recorder::Recording;
 use crate::runtime::{Instant, OneshotSender};
 use crate::stats::counting::{CommandName, Counting, NotificationName};
-use crate::type_config::alias::{
-    CommittedLeaderIdOf, InstantOf, LogIdOf, MembershipStateOf, OneshotSenderOf, SnapshotMetaOf,
-    StoredMembershipOf,
-};
+use crate::type_config::alias::{InstantOf, LogIdOf, MembershipOf, OneshotSenderOf, SnapshotMetaOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::display::Opt;
 use crate::types::responder::{CoreResponder, UserResponder};
@@ -52,7 +51,7 @@ pub(crate) enum Pending<C: RaftTypeConfig> {
     /// The first entry of this leader.
     Blank(LogIdOf<C>),
     /// A membership, and an optional payload for the same entry. Boxed, because all entries are moved at the size of the largest.
-    Membership(LogIdOf<C>, Box<(Membership<C::NodeId, C::Node>, Option<C::Payload>)>),
+    Membership(LogIdOf<C>, Box<(MembershipOf<C>, Option<C::Payload>)>),
 }
 
 /// The state behind the lock.
@@ -65,8 +64,9 @@ pub(crate) struct EngineState<C: RaftTypeConfig> {
     pub(crate) finish_client: Option<CoreResponder<C>>,
     /// Payload for the entry with that uniform membership.
     pub(crate) finish_payload: Option<C::Payload>,
-    /// The replica's memberships, with the nodes' data. The first one is committed.
-    memberships: VecDeque<Arc<StoredMembershipOf<C>>>,
+    pub(crate) members: Members<C>,
+    /// The vote of the last leader that asked this node to take over.
+    pub(crate) transfer_from: Option<Vote<C::LeaderId>>,
     /// Metadata of the current snapshot.
     pub(crate) snapshot_meta: SnapshotMetaOf<C>,
     /// Metadata of a new snapshot that covers entries not yet reported as applied.
@@ -82,8 +82,8 @@ pub(crate) struct EngineState<C: RaftTypeConfig> {
     /// Empty. Its memory is exchanged with that of the inbox.
     pub(crate) entering: Vec<Write<C>>,
     flush_waiters: MarkWaiters,
-    /// Reads that wait for an index to be applied.
-    apply_waiters: MarkWaiters,
+    /// Reads that wait for an entry to be applied.
+    apply_waiters: MarkWaiters<Option<LogIdOf<C>>>,
     /// Calls that wait for the election of a sole voter.
     election_waiters: MarkWaiters,
     stop_waiters: MarkWaiters,
@@ -95,8 +95,7 @@ pub(crate) struct EngineState<C: RaftTypeConfig> {
     pub(crate) has_compacted: bool,
     /// Whether there was a commit to pass on, as of the last step.
     had_commit: bool,
-    /// Whether the clock loop steps timeouts.
-    pub(crate) tick_enabled: bool,
+    pub(crate) timers: Timers,
     /// When the clock loop will wake up.
     pub(crate) clock_armed: Option<Time>,
     pub(crate) stopped: Option<Fatal<C>>,
@@ -173,20 +172,17 @@ impl<C: RaftTypeConfig> Engine<C> {
         config: Arc<Config>,
         origin: InstantOf<C>,
         replica: Replica<C::LeaderId>,
-        memberships: &MembershipStateOf<C>,
+        members: Members<C>,
         snapshot_meta: SnapshotMetaOf<C>,
     ) -> Self {
-        let mut stack = VecDeque::from([memberships.committed().clone()]);
-        if memberships.effective() != memberships.committed() {
-            stack.push_back(memberships.effective().clone());
-        }
         let state: EngineState<C> = EngineState {
             replica,
             pending: VecDeque::new(),
             clients: Clients::new(),
             finish_client: None,
             finish_payload: None,
-            memberships: stack,
+            members,
+            transfer_from: None,
             snapshot_meta,
             snapshot_meta_ahead: None,
             peers: Vec::new(),
@@ -203,7 +199,7 @@ impl<C: RaftTypeConfig> Engine<C> {
             known: None,
             has_compacted: false,
             had_commit: false,
-            tick_enabled: config.enable_tick,
+            timers: Timers::new(&config),
             clock_armed: None,
             stopped: None,
         };
@@ -266,7 +262,7 @@ impl<C: RaftTypeConfig> Engine<C> {
         if state.stopped.is_some() {
             return None;
         }
-        state.clock_armed = state.replica.deadline().filter(|_| state.tick_enabled);
+        state.clock_armed = state.replica.deadline().filter(|_| state.timers.run());
         Some(state.clock_armed)
     }
 
@@ -320,13 +316,13 @@ impl<C: RaftTypeConfig> Engine<C> {
         .await
     }
 
-    /// Waits until the entry at `index` is applied, or the node stops.
-    pub(crate) async fn applied(&self, index: u64) {
+    /// Waits until the entry `log_id` or a greater one is applied, or the node stops.
+    pub(crate) async fn applied(&self, log_id: &LogIdOf<C>) {
         self.step(|state, _| state.apply_at_once());
         self.park(
-            index,
+            Some(log_id.clone()),
             |state| &mut state.apply_waiters,
-            |state| (state.stopped.is_some() || state.replica.applied().index() >= Some(index)).then_some(()),
+            |state| (state.stopped.is_some() || state.replica.applied() >= Some(log_id)).then_some(()),
         )
         .await;
     }
@@ -349,10 +345,10 @@ impl<C: RaftTypeConfig> Engine<C> {
     }
 
     /// Waits among `waiters` until `ready` returns a value. Cancel safe: a dropped future is removed from the waiters.
-    pub(crate) async fn park<T>(
+    pub(crate) async fn park<M: Ord + Clone, T>(
         &self,
-        mark: u64,
-        waiters: fn(&mut EngineState<C>) -> &mut MarkWaiters,
+        mark: M,
+        waiters: fn(&mut EngineState<C>) -> &mut MarkWaiters<M>,
         mut ready: impl FnMut(&mut EngineState<C>) -> Option<T>,
     ) -> T {
         let mut place = WaiterGuard { engine: self, waiters, key: None };
@@ -365,7 +361,7 @@ impl<C: RaftTypeConfig> Engine<C> {
                 drop(left);
                 return Poll::Ready(out);
             }
-            let replaced = waiters(&mut state).wait(&mut place.key, mark, waker);
+            let replaced = waiters(&mut state).wait(&mut place.key, &mark, waker);
             drop(state);
             drop(replaced);
             Poll::Pending
@@ -392,10 +388,10 @@ impl<C: RaftTypeConfig> Engine<C> {
             for peer in &state.peers {
                 peer.drain();
             }
-            let mut wakers = state.flush_waiters.reached(u64::MAX);
-            wakers.append(&mut state.apply_waiters.reached(u64::MAX));
-            wakers.append(&mut state.election_waiters.reached(u64::MAX));
-            wakers.append(&mut state.stop_waiters.reached(u64::MAX));
+            let mut wakers = state.flush_waiters.take_all();
+            wakers.append(&mut state.apply_waiters.take_all());
+            wakers.append(&mut state.election_waiters.take_all());
+            wakers.append(&mut state.stop_waiters.take_all());
             let finish = state.finish_client.take();
             let mut queued = Vec::new();
             self.inbox.take(0, &mut queued);
@@ -550,15 +546,15 @@ impl<C: RaftTypeConfig> Engine<C> {
 }
 
 /// A place among waiters. Dropping it removes the waiter.
-struct WaiterGuard<'a, C: RaftTypeConfig> {
+struct WaiterGuard<'a, C: RaftTypeConfig, M: Ord + Clone> {
     engine: &'a Engine<C>,
-    waiters: fn(&mut EngineState<C>) -> &mut MarkWaiters,
-    key: Option<(u64, u64)>,
+    waiters: fn(&mut EngineState<C>) -> &mut MarkWaiters<M>,
+    key: Option<(M, u64)>,
 }
 
-impl<C: RaftTypeConfig> Drop for WaiterGuard<'_, C> {
+impl<C: RaftTypeConfig, M: Ord + Clone> Drop for WaiterGuard<'_, C, M> {
     fn drop(&mut self) {
-        if let Some(key) = self.key {
+        if let Some(key) = self.key.take() {
             let waker = (self.waiters)(&mut self.engine.lock()).forget(key);
             drop(waker);
         }
@@ -566,41 +562,16 @@ impl<C: RaftTypeConfig> Drop for WaiterGuard<'_, C> {
 }
 
 impl<C: RaftTypeConfig> EngineState<C> {
-    /// The effective membership, with the nodes' data.
-    pub(crate) fn effective_membership(&self) -> Arc<StoredMembershipOf<C>> {
-        self.memberships.back().cloned().unwrap_or_default()
-    }
-
-    /// The last committed membership, with the nodes' data.
-    pub(crate) fn committed_membership(&self) -> Arc<StoredMembershipOf<C>> {
-        self.memberships.front().cloned().unwrap_or_default()
-    }
-
-    /// Adds the membership of the entry at `log_id`.
-    pub(crate) fn push_membership(&mut self, log_id: LogIdOf<C>, membership: Membership<C::NodeId, C::Node>) {
-        while self.memberships.len() > 1
-            && self.memberships.back().is_some_and(|last| last.log_id().as_ref() >= Some(&log_id))
-        {
-            self.memberships.pop_back();
-        }
-        self.memberships.push_back(Arc::new(StoredMembership::new(Some(log_id), membership)));
-    }
-
-    /// Replaces the committed membership with that of an installed snapshot. Keeps later ones that the replica keeps.
-    pub(crate) fn reset_membership(&mut self, membership: StoredMembershipOf<C>) {
-        let effective = self.replica.effective_membership().log_id.clone();
-        self.memberships.retain(|kept| kept.log_id() > membership.log_id() && *kept.log_id() <= effective);
-        self.memberships.push_front(Arc::new(membership));
-        // The snapshot may have been overtaken by entries that arrived during its installation.
-        self.forget_old_memberships();
-    }
-
-    /// Removes the memberships before the committed one.
-    fn forget_old_memberships(&mut self) {
-        let committed = &self.replica.committed_membership().log_id;
-        while self.memberships.get(1).is_some_and(|second| second.log_id() <= committed) {
-            self.memberships.pop_front();
-        }
+    /// Queues the entry of a membership that the replica has just added to its log.
+    pub(crate) fn queue_membership(
+        &mut self,
+        log_id: LogIdOf<C>,
+        resolved: Resolved<C>,
+        payload: Option<C::Payload>,
+    ) {
+        let entry = Pending::Membership(log_id.clone(), Box::new((resolved.membership.clone(), payload)));
+        self.pending.push_back(entry);
+        self.members.push(log_id, resolved);
     }
 
     /// The leader id of this node, if it leads.
@@ -613,7 +584,7 @@ impl<C: RaftTypeConfig> EngineState<C> {
     /// no other node that their clients could turn to.
     pub(crate) fn is_about_to_lead(&self) -> bool {
         self.replica.is_unopposed()
-            && (self.tick_enabled || self.replica.server_state() == ServerState::Candidate)
+            && (self.timers.run() || self.replica.server_state() == ServerState::Candidate)
             && self.stopped.is_none()
     }
 
@@ -636,7 +607,7 @@ impl<C: RaftTypeConfig> EngineState<C> {
     /// The leader for clients, if it is known and still a member.
     pub(crate) fn forward_to_leader(&self) -> ForwardToLeader<C> {
         let Some(leader) = self.replica.leader() else { return ForwardToLeader::empty() };
-        match self.effective_membership().get_node(leader) {
+        match self.members.nodes().get(leader) {
             Some(node) => ForwardToLeader::new(leader.clone(), node.clone()),
             None => ForwardToLeader::empty(),
         }
@@ -701,10 +672,10 @@ impl<C: RaftTypeConfig> EngineState<C> {
         left.admitted = self.admit_writes(now);
         left.wakers = self.flush_waiters.reached(self.replica.flushed_seq());
         if let Some(applied) = self.replica.applied() {
-            left.wakers.append(&mut self.apply_waiters.reached(applied.index));
+            left.wakers.append(&mut self.apply_waiters.reached(Some(applied.clone())));
         }
         if !self.is_about_to_lead() {
-            left.wakers.append(&mut self.election_waiters.reached(u64::MAX));
+            left.wakers.append(&mut self.election_waiters.take_all());
         }
         left.reads = self.reads.take_confirmed(&self.replica, now);
     }
@@ -742,22 +713,16 @@ impl<C: RaftTypeConfig> EngineState<C> {
             match internal {
                 InternalEntry::Blank(log_id) => self.pending.push_back(Pending::Blank(log_id)),
                 InternalEntry::Membership(log_id, ids) => {
-                    let membership = self.with_nodes(&ids);
                     self.clients.push(log_id.index, self.finish_client.take());
-                    self.push_membership(log_id.clone(), membership.clone());
                     let payload = self.finish_payload.take();
-                    self.pending.push_back(Pending::Membership(log_id, Box::new((membership, payload))));
+                    self.queue_membership(
+                        log_id,
+                        self.members.goal_with(quorate_core::Membership::clone(&ids)),
+                        payload,
+                    );
                 }
             }
         }
-    }
-
-    /// The membership with these ids and the nodes' current data.
-    fn with_nodes(&self, ids: &quorate_core::Membership<C::NodeId>) -> Membership<C::NodeId, C::Node> {
-        let effective = self.effective_membership();
-        let nodes = effective.nodes().filter(|(id, _)| ids.contains(id));
-        let nodes = nodes.map(|(id, node)| (id.clone(), node.clone())).collect();
-        Membership::from_rules(ids.rules(), nodes)
     }
 
     /// Updates the memberships and the peers. Returns whether a vote, the role or a membership changed since the last call.
@@ -781,30 +746,26 @@ impl<C: RaftTypeConfig> EngineState<C> {
             effective_membership: effective.clone(),
             is_candidate: replica.server_state() == ServerState::Candidate,
         };
-        self.forget_old_memberships();
-        while self.memberships.len() > 1
-            && self.memberships.back().is_some_and(|last| *last.log_id() > known.effective_membership)
-        {
-            self.memberships.pop_back();
-        }
+        self.members.follow(&self.replica);
         if self.known.as_ref().is_none_or(|before| before.effective_membership != known.effective_membership)
         {
-            self.update_peers(&self.effective_membership());
+            self.update_peers();
         }
         self.known = Some(known);
         true
     }
 
-    fn update_peers(&mut self, membership: &StoredMembershipOf<C>) {
+    fn update_peers(&mut self) {
+        let nodes = self.members.nodes();
         self.peers.retain(|peer| {
-            let stays = membership.get_node(&peer.id) == Some(&peer.node);
+            let stays = nodes.get(&peer.id) == Some(&peer.node);
             if !stays {
                 peer.close();
             }
             stays
         });
         let own = self.replica.id().clone();
-        for (id, node) in membership.nodes().filter(|(id, _)| **id != own) {
+        for (id, node) in nodes.iter().filter(|(id, _)| **id != own) {
             if !self.peers.iter().any(|peer| peer.id == *id) {
                 let peer = Arc::new(PeerHandle::new(id.clone(), node.clone()));
                 self.peers.push(peer.clone());
@@ -812,20 +773,6 @@ impl<C: RaftTypeConfig> EngineState<C> {
             }
         }
     }
-}
-
-/// Converts a membership for the replica, which only knows ids.
-pub(crate) fn ids_of<C: RaftTypeConfig>(
-    membership: &Membership<C::NodeId, C::Node>,
-) -> quorate_core::Membership<C::NodeId> {
-    quorate_core::Membership::with_rules(membership.rules(), membership.learner_ids())
-}
-
-/// Converts a stored membership for the replica.
-pub(crate) fn placed_of<C: RaftTypeConfig>(
-    stored: &StoredMembershipOf<C>,
-) -> Placed<CommittedLeaderIdOf<C>, C::NodeId> {
-    Placed::new(stored.log_id().clone(), ids_of::<C>(stored.membership()))
 }
 
 /// Where a client should retry, and why.
@@ -837,8 +784,7 @@ pub(crate) fn forward_of<C: RaftTypeConfig>(
         Refusal::NotLeader(None) => ForwardToLeader::empty(),
         Refusal::NotLeader(Some(_)) => state.forward_to_leader(),
         Refusal::Transferring(to) => {
-            let membership = state.effective_membership();
-            let node = membership.get_node(to);
+            let node = state.members.nodes().get(to);
             let forward = node.map(|node| ForwardToLeader::new(to.clone(), node.clone()));
             forward.unwrap_or_else(ForwardToLeader::empty).with_reason(ForwardReason::LeadershipTransfer)
         }

@@ -123,28 +123,28 @@ impl<T> Drop for LockGuard<'_, T> {
 
 /// Futures that each wait for a mark, such as the number of a write. Those with the same mark wake in order of arrival.
 #[derive(Default)]
-pub(crate) struct MarkWaiters {
+pub(crate) struct MarkWaiters<M = u64> {
     next: u64,
-    waiting: BTreeMap<Key, Waker>,
+    waiting: BTreeMap<Key<M>, Waker>,
 }
 
 /// A place among waiters: the mark and a unique number.
-type Key = (u64, u64);
+type Key<M> = (M, u64);
 
-impl MarkWaiters {
+impl<M: Ord + Clone> MarkWaiters<M> {
     /// Wakes `waker` when the mark is reached. A future that waits again keeps its place.
     ///
     /// Returns the replaced waker. Dropping a waker may drop a task, so the caller must do that outside its lock.
-    pub(crate) fn wait(&mut self, place: &mut Option<Key>, mark: u64, waker: Waker) -> Option<Waker> {
-        let key = *place.get_or_insert_with(|| {
+    pub(crate) fn wait(&mut self, place: &mut Option<Key<M>>, mark: &M, waker: Waker) -> Option<Waker> {
+        let key = place.get_or_insert_with(|| {
             self.next = self.next.wrapping_add(1);
-            (mark, self.next)
+            (mark.clone(), self.next)
         });
-        self.waiting.insert(key, waker)
+        self.waiting.insert(key.clone(), waker)
     }
 
     /// Removes a waiter. Drop the returned waker outside the lock.
-    pub(crate) fn forget(&mut self, place: Key) -> Option<Waker> {
+    pub(crate) fn forget(&mut self, place: Key<M>) -> Option<Waker> {
         self.waiting.remove(&place)
     }
 
@@ -152,8 +152,13 @@ impl MarkWaiters {
         self.waiting.is_empty()
     }
 
+    /// Removes and returns all wakers.
+    pub(crate) fn take_all(&mut self) -> Vec<Waker> {
+        std::mem::take(&mut self.waiting).into_values().collect()
+    }
+
     /// Removes and returns every waker whose mark is at most `upto`.
-    pub(crate) fn reached(&mut self, upto: u64) -> Vec<Waker> {
+    pub(crate) fn reached(&mut self, upto: M) -> Vec<Waker> {
         let mut reached = Vec::new();
         while let Some(first) = self.waiting.first_entry()
             && first.key().0 <= upto

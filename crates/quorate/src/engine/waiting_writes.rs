@@ -200,6 +200,9 @@ pub(crate) async fn propose<C: RaftTypeConfig>(
     engine: &Engine<C>,
     offer: Submission<C>,
 ) -> Result<(), Fatal<C>> {
+    if offer.writes.is_empty() {
+        return Ok(());
+    }
     engine.counting.message(RaftMsgName::ClientWrite);
     let Err(mut offer) = engine.inbox.push(offer) else {
         engine.log_work.raise();

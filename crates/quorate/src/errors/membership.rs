@@ -1,5 +1,6 @@
 //! Errors of membership changes and of bootstrapping a cluster.
 
+#[cfg(not(v010))]
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fmt::{Display, Formatter};
@@ -7,17 +8,26 @@ use std::fmt::{Display, Formatter};
 use thiserror::Error as ThisError;
 
 use crate::log_id::LogId;
-use crate::membership::Membership;
 use crate::type_config::RaftTypeConfig;
-use crate::type_config::alias::{LogIdOf, VoteOf};
+use crate::type_config::alias::{LogIdOf, MembershipOf, VoteOf};
 use crate::types::display::Opt;
 use crate::types::node::NodeId;
 use crate::vote::RaftCommittedLeaderId;
+#[cfg(v010)]
+use {
+    super::own_membership::*,
+    crate::{AnyError, errors::ErrorSource},
+    std::error::Error,
+};
 
 /// Why a membership change failed.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
-pub enum ChangeMembershipError<CLID: RaftCommittedLeaderId, NID: NodeId> {
+pub enum ChangeMembershipError<
+    CLID: RaftCommittedLeaderId,
+    NID: NodeId,
+    #[cfg(v010)] E: ErrorSource = AnyError,
+> {
     /// The previous change is not committed yet.
     #[error(transparent)]
     InProgress(#[from] InProgress<CLID>),
@@ -29,15 +39,35 @@ pub enum ChangeMembershipError<CLID: RaftCommittedLeaderId, NID: NodeId> {
     LearnerNotFound(#[from] LearnerNotFound<NID>),
     /// The membership cannot change to the new one safely in one step.
     #[error(transparent)]
-    UnsupportedMembershipTransition(#[from] UnsupportedMembershipTransition<NID>),
+    UnsupportedMembershipTransition(
+        #[cfg(not(v010))]
+        #[from]
+        UnsupportedMembershipTransition<NID>,
+        #[cfg(v010)]
+        #[from]
+        UnsupportedMembershipTransition,
+    ),
     /// The leader has not committed an entry of its own yet.
     #[error(transparent)]
     UncommittedLeaderLog(#[from] UncommittedLeaderLog<CLID>),
     /// The data of a known node would change.
     #[error(transparent)]
     NodeMetadataChanged(#[from] NodeMetadataChanged<NID>),
+    /// A read quorum and a write quorum may have no node in common.
+    #[cfg(v010)]
+    #[error(transparent)]
+    UnprovenReadWriteIntersection(#[from] UnprovenReadWriteIntersection),
+    /// A node would count for commits without receiving entries.
+    #[cfg(v010)]
+    #[error(transparent)]
+    WriteVoterWithoutReceiveLogs(#[from] WriteVoterWithoutReceiveLogs<NID>),
+    /// The application's edit has refused the change, or its membership lets no node lead.
+    #[cfg(v010)]
+    #[error("user-defined membership error: {0}")]
+    UserDefined(#[source] E),
 }
 
+#[cfg(not(v010))]
 impl<CLID: RaftCommittedLeaderId, NID: NodeId> From<MembershipError<NID>>
     for ChangeMembershipError<CLID, NID>
 {
@@ -59,18 +89,38 @@ pub enum InitializeError<C: RaftTypeConfig> {
     /// This node is not among the voters.
     #[error(transparent)]
     NotInMembers(#[from] NotInMembers<C>),
+    /// The membership is invalid.
+    #[cfg(v010)]
+    #[error(transparent)]
+    InvalidMembership(#[from] MembershipError<C::NodeId, C::ErrorSource>),
 }
 
 /// Why a membership is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
-pub enum MembershipError<NID: NodeId> {
+pub enum MembershipError<NID: NodeId, #[cfg(v010)] E: Error + 'static = AnyError> {
     /// A voter configuration is empty.
     #[error(transparent)]
     EmptyMembership(#[from] EmptyMembership),
     /// A voter is not a node.
     #[error(transparent)]
     NodeNotFound(#[from] NodeNotFound<NID>),
+    /// A read quorum and a write quorum may have no node in common.
+    #[cfg(v010)]
+    #[error(transparent)]
+    UnprovenReadWriteIntersection(#[from] UnprovenReadWriteIntersection),
+    /// A node would count for commits without receiving entries.
+    #[cfg(v010)]
+    #[error(transparent)]
+    WriteVoterWithoutReceiveLogs(#[from] WriteVoterWithoutReceiveLogs<NID>),
+    /// The application's edit has refused the change, or its membership lets no node lead.
+    #[cfg(v010)]
+    #[error("user-defined membership error: {0}")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(bound(serialize = "E: serde::Serialize", deserialize = "E: serde::Deserialize<'de>"))
+    )]
+    UserDefined(#[source] E),
 }
 
 /// The previous membership change is not committed yet. Retry when it is.
@@ -89,7 +139,13 @@ pub struct InProgress<CLID: RaftCommittedLeaderId> {
 /// A new voter is not a known node.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
-#[error("Learner {node_id} not found: add it as learner before adding it as a voter")]
+#[cfg_attr(not(v010), error("Learner {node_id} not found: add it as learner before adding it as a voter"))]
+#[cfg_attr(
+    v010,
+    error(
+        "node {node_id} not found in the target membership, which needs it as a voter or for a role: add a new voter as a learner first, and set roles only for nodes of the target"
+    )
+)]
 pub struct LearnerNotFound<NID: NodeId> {
     /// The node.
     pub node_id: NID,
@@ -102,6 +158,7 @@ pub struct LearnerNotFound<NID: NodeId> {
 pub struct EmptyMembership {}
 
 /// A quorum of the old membership and one of the new might not share a voter.
+#[cfg(not(v010))]
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
 #[error("unsupported membership transition: from voters {previous:?} to voters {proposed:?}")]
@@ -115,9 +172,19 @@ pub struct UnsupportedMembershipTransition<NID: NodeId> {
 /// A single-step change must wait until the leader has committed an entry of its own.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
-#[error(
-    "single-step membership change is blocked: the leader must first commit a new log of its current term, but its blank log {leader_log_id} is not committed; cluster committed: {}",
-    Opt(committed)
+#[cfg_attr(
+    not(v010),
+    error(
+        "single-step membership change is blocked: the leader must first commit a new log of its current term, but its blank log {leader_log_id} is not committed; cluster committed: {}",
+        Opt(committed)
+    )
+)]
+#[cfg_attr(
+    v010,
+    error(
+        "membership change is blocked: the cluster must first commit the leader's own blank log {leader_log_id}; cluster committed: {}",
+        Opt(committed)
+    )
 )]
 pub struct UncommittedLeaderLog<CLID: RaftCommittedLeaderId> {
     /// The last committed entry.
@@ -207,10 +274,16 @@ pub struct NotAllowed<C: RaftTypeConfig> {
 /// This node is not among the voters of the new cluster.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
-#[error("node {node_id} has to be a member. membership:{membership:?}")]
+#[cfg_attr(not(v010), error("node {node_id} has to be a member. membership:{membership:?}"))]
+#[cfg_attr(
+    v010,
+    error(
+        "node {node_id} has to be able to campaign in the initial membership, as a voter does: {membership:?}"
+    )
+)]
 pub struct NotInMembers<C: RaftTypeConfig> {
     /// This node.
     pub node_id: C::NodeId,
     /// The requested membership.
-    pub membership: Membership<C::NodeId, C::Node>,
+    pub membership: MembershipOf<C>,
 }

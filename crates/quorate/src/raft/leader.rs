@@ -139,6 +139,7 @@ where
     /// The value at the time of the subscription, so that no change before the first poll is lost.
     first: Option<T>,
     closed: OneshotReceiverOf<C, ()>,
+    has_node_stopped: bool,
 }
 
 impl<C, T> WatchValues<C, T>
@@ -153,7 +154,10 @@ where
         }
         match C::AsyncRuntime::select2(&mut self.closed, self.watch.changed()).await {
             Select2::Second(Ok(())) => Some(self.watch.borrow_and_update().clone()),
-            Select2::First(_) | Select2::Second(Err(_)) => None,
+            end => {
+                self.has_node_stopped = matches!(end, Select2::Second(_));
+                None
+            }
         }
     }
 }
@@ -194,7 +198,7 @@ where
     /// The calls alternate, beginning with `start`, which is called at once if the node already leads. Each future is
     /// awaited before the next call. `stop` receives the same leader id as the preceding `start`. A partitioned leader
     /// learns late that another node leads, so two nodes of a cluster can be started at a time, in different terms.
-    /// When the node stops, no further call is made, not even `stop`.
+    /// A leadership also ends when the node stops. After the handle is closed, no call is made, not even `stop`.
     ///
     /// Runs in its own task until the handle is closed or dropped, or the node stops.
     pub fn on_leader_change<F1, F2, Fut1, Fut2>(&self, start: F1, stop: F2) -> WatchChangeHandle<C>
@@ -220,6 +224,9 @@ where
                     leading = Some(leader_id);
                 }
             }
+            if let Some(ended) = leading.filter(|_| leaders.has_node_stopped) {
+                stop(ended).await;
+            }
         })
     }
 
@@ -235,7 +242,7 @@ where
     {
         let first = Some(watch.borrow_and_update().clone());
         let (close, closed) = C::oneshot();
-        let task = C::spawn(follower(WatchValues { watch, first, closed }));
+        let task = C::spawn(follower(WatchValues { watch, first, closed, has_node_stopped: false }));
         WatchChangeHandle { running: Some((close, task)) }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_core::{Failover, Options, VoterAttributes};
 
-use crate::engine::clock::random;
+use crate::engine::clock::{Timers, random};
 use crate::engine::state::{Engine, EngineState, forward_of};
 use crate::errors::{AllowNextRevertError, Fatal, NodeNotFound, Operation};
 use crate::stats::counting::{ExternalCommandName, RaftMsgName};
@@ -38,7 +38,12 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
             return Err(fatal);
         }
         let random = random::<C>();
-        self.engine.step(|state, now| state.replica.timeout(now, random));
+        self.engine.step(|state, now| {
+            state.replica.timeout(now, random);
+            if state.timers.take_manual_heartbeat(now, self.engine.config.heartbeat_interval()) {
+                state.replica.heartbeat_now();
+            }
+        });
         Ok(())
     }
 
@@ -167,17 +172,17 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
         Self { engine }
     }
 
-    /// Turns the node's timers on or off. Without them there are no elections, heartbeats or other timeouts. See
+    /// Turns the node's timers on or off. Without them there are no elections, heartbeats or other timeouts. In
+    /// `quorate-v010`, only heartbeats stop. See
     /// [`Config::enable_tick`](crate::Config::enable_tick).
     pub fn tick(&self, enabled: bool) {
-        self.engine.step(|state, _| state.tick_enabled = enabled);
-        self.engine.clock_work.raise();
+        self.switch(|timers| timers.tick = enabled);
     }
 
     /// Turns a leader's automatic heartbeats on or off. See
     /// [`Config::enable_heartbeat`](crate::Config::enable_heartbeat).
     pub fn heartbeat(&self, enabled: bool) {
-        self.set(|options| options.heartbeat = enabled);
+        self.switch(|timers| timers.heartbeat = enabled);
     }
 
     /// Turns elections after an election timeout on or off. See [`Config::enable_elect`](crate::Config::enable_elect).
@@ -231,12 +236,12 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
 
     /// Whether the node's timers are on.
     pub fn is_tick_enabled(&self) -> bool {
-        self.engine.look(|state| state.tick_enabled)
+        self.engine.look(|state| state.timers.tick)
     }
 
     /// Whether a leader sends heartbeats automatically.
     pub fn is_heartbeat_enabled(&self) -> bool {
-        self.engine.look(|state| state.replica.options().heartbeat)
+        self.engine.look(|state| state.timers.heartbeat)
     }
 
     /// Whether the node starts elections after an election timeout.
@@ -247,6 +252,14 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
     /// Whether the node requests pre-votes before an election.
     pub fn is_pre_vote_enabled(&self) -> bool {
         self.engine.look(|state| state.replica.options().pre_vote)
+    }
+
+    fn switch(&self, change: impl FnOnce(&mut Timers)) {
+        self.engine.step(|state, _| {
+            change(&mut state.timers);
+            state.replica.options_mut().heartbeat = state.timers.sends_heartbeats();
+        });
+        self.engine.clock_work.raise();
     }
 
     /// Changes a setting. The step also wakes the clock loop if the next deadline is now earlier.

@@ -10,7 +10,7 @@ use futures_util::{Stream, StreamExt, stream};
 use quorate_core::message::{
     Append, AppendReply, EntryIds, PurgeWatermark, Reply, Transfer, TransferRefusal, VoteReply,
 };
-use quorate_core::{Install, Placed, Time};
+use quorate_core::{Install, Time};
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,20 +19,21 @@ use crate::base::OptionalSend;
 use crate::engine::apply::{AcceptedSnapshot, Incoming};
 use crate::engine::clock::random;
 use crate::engine::publish::fatal_of;
-use crate::engine::state::{Engine, EngineState, Pending, ids_of, placed_of};
+use crate::engine::state::{Engine, EngineState, Pending};
 use crate::entry::RaftEntry;
 use crate::errors::{Fatal, RaftError, StorageError};
+use crate::interface::{self, AppendResponse, StreamError, StreamResult};
 use crate::log_id::LogIdOptionExt;
-use crate::membership::Membership;
+use crate::membership::resolved::Resolved;
 use crate::raft::Raft;
 use crate::runtime::{AsyncRuntime, Mutex, Select2};
 use crate::stats::counting::RaftMsgName;
 use crate::storage::RaftStateMachine;
-use crate::type_config::alias::{LeaderIdOf, LogIdOf, MutexOf, SmSnapshotOf, VoteOf};
+use crate::type_config::alias::{LeaderIdOf, LogIdOf, MembershipOf, MutexOf, SmSnapshotOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::messages::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use crate::vote::{RaftVote, Vote};
 
@@ -50,15 +51,21 @@ where
     pub async fn append_entries(
         &self,
         rpc: AppendEntriesRequest<C>,
-    ) -> Result<AppendEntriesResponse<C>, RaftError<C>> {
+    ) -> Result<AppendResponse<C>, RaftError<C>> {
         let engine = &self.inner.engine;
-        let Reply { message, after } = accept(engine, rpc).map_err(RaftError::Fatal)?;
-        engine.flushed(after).await.map_err(RaftError::Fatal)?;
-        Ok(match message {
-            AppendReply::Success(_) => AppendEntriesResponse::Success,
-            AppendReply::Conflict => AppendEntriesResponse::Conflict,
-            AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote_of::<C>(vote)),
-        })
+        #[cfg(v010)]
+        let response = answer_when_durable(engine, (rpc.prev_log_id.clone(), accept(engine, rpc))).await?;
+        #[cfg(not(v010))]
+        let response = {
+            let Reply { message, after } = accept(engine, rpc)?;
+            engine.flushed(after).await.map_err(RaftError::Fatal)?;
+            match message {
+                AppendReply::Success(_) => AppendResponse::Success,
+                AppendReply::Conflict => AppendResponse::Conflict,
+                AppendReply::HigherVote(vote) => AppendResponse::HigherVote(vote_of::<C>(vote)),
+            }
+        };
+        Ok(response)
     }
 
     /// On a leader: the entries that all voters with a state hold. Log-only voters ask for this now and then, and pass the
@@ -92,7 +99,7 @@ where
     pub fn stream_append<S>(
         &self,
         stream: S,
-    ) -> impl Stream<Item = Result<StreamAppendResult<C>, Fatal<C>>> + OptionalSend + 'static
+    ) -> impl Stream<Item = Result<StreamResult<C>, Fatal<C>>> + OptionalSend + 'static
     where
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + 'static,
     {
@@ -114,7 +121,7 @@ where
         let engine = &self.inner.engine;
         engine.recording.tell(|recorder| recorder.increment_vote());
         engine.counting.message(RaftMsgName::RequestVote);
-        let request = vote_request_of(rpc);
+        let request = self.vote_request_of(rpc);
         let Reply { message, after } = step(engine, |state, now| state.replica.vote_request(now, &request))?;
         engine.flushed(after).await.map_err(RaftError::Fatal)?;
         Ok(vote_response_of(message))
@@ -123,9 +130,20 @@ where
     /// Handles a pre-vote request: returns whether this node would grant its vote (thesis §9.6). Its vote stays.
     pub async fn pre_vote(&self, rpc: VoteRequest<C>) -> Result<VoteResponse<C>, RaftError<C>> {
         self.inner.engine.counting.message(RaftMsgName::RequestPreVote);
-        let request = vote_request_of(rpc);
+        let request = self.vote_request_of(rpc);
         let reply = step(&self.inner.engine, |state, now| state.replica.pre_vote(now, &request))?;
         Ok(vote_response_of(reply))
+    }
+
+    fn vote_request_of(&self, rpc: VoteRequest<C>) -> quorate_core::message::VoteRequest<C::LeaderId> {
+        #[cfg(not(v010))]
+        let transfer = rpc.leadership_transfer;
+        // Only the leader that this node follows can give its lease back.
+        #[cfg(v010)]
+        let transfer = rpc.leadership_transfer_from.is_some_and(|from| {
+            from.to_owned_vote() == self.inner.engine.look(|state| state.replica.vote().clone())
+        });
+        quorate_core::message::VoteRequest { vote: rpc.vote.to_owned_vote(), last: rpc.last_log_id, transfer }
     }
 
     /// Handles a leader's snapshot (thesis §5). Returns this node's vote when the snapshot is installed or not needed.
@@ -175,6 +193,7 @@ where
             let (outcome, flushed) = step(engine, |state, now| {
                 let outcome = state.replica.transfer_outcome(&request);
                 if outcome == Some(Ok(())) {
+                    state.transfer_from = Some(request.from.clone());
                     state.replica.take_over(now, random);
                 }
                 (outcome, state.replica.flushed_seq())
@@ -215,12 +234,14 @@ where
     SM: RaftStateMachine<C>,
 {
     let _turn = installing.lock().await;
-    let placed = placed_of::<C>(&snapshot.meta.last_membership);
     let Some(last) = snapshot.meta.last_log_id.clone() else {
         return Ok(SnapshotResponse::new(engine.look(|state| vote_of::<C>(state.replica.vote().clone()))));
     };
+    let stored = &snapshot.meta.last_membership;
+    let membership = resolve(&engine, stored.membership().clone())?;
+    let placed = membership.placed(stored.log_id().clone());
     let (tx, rx) = C::oneshot();
-    let mut offer = Some(AcceptedSnapshot { snapshot, done: tx });
+    let mut offer = Some(AcceptedSnapshot { snapshot, membership, done: tx });
     let outcome = step(&engine, |state, now| {
         let outcome = state.replica.install(now, &vote, &last, placed);
         if outcome == Install::Accepted {
@@ -261,11 +282,11 @@ fn accept<C: RaftTypeConfig>(
     let vote = vote.to_owned_vote();
     let first = prev_log_id.next_index();
     let mut ids = EntryIds::empty(first);
-    let mut memberships: Vec<(LogIdOf<C>, Membership<C::NodeId, C::Node>)> = Vec::new();
+    let mut memberships = Vec::new();
     for entry in &entries {
         let log_id = entry.log_id();
         if let Some(membership) = entry.get_membership() {
-            memberships.push((log_id.clone(), membership));
+            memberships.push((log_id.clone(), resolve(engine, membership)?));
         }
         if ids.push(log_id).is_err() {
             // No correct leader sends this. Nothing is accepted, and the sender receives a conflict.
@@ -273,8 +294,7 @@ fn accept<C: RaftTypeConfig>(
             return Ok(Reply { message: AppendReply::Conflict, after: 0 });
         }
     }
-    let placed =
-        memberships.iter().map(|(log_id, m)| Placed::new(Some(log_id.clone()), ids_of::<C>(m))).collect();
+    let placed = memberships.iter().map(|(log_id, m)| m.placed(Some(log_id.clone()))).collect();
     let append = Append { vote, prev: prev_log_id, entries: ids, memberships: placed, commit: leader_commit };
     // Entries that this node already has stay in `entries` and are dropped outside the lock.
     engine.step(|state, now| {
@@ -288,12 +308,24 @@ fn accept<C: RaftTypeConfig>(
             state.queues().1.extend(entries.drain(known..).map(Pending::Entry));
             for (log_id, membership) in memberships {
                 if log_id.index >= new_from {
-                    state.push_membership(log_id, membership);
+                    state.members.push(log_id, membership);
                 }
             }
         }
         Ok(appended.reply)
     })
+}
+
+/// Resolves a leader's membership. A leader that runs openraft does not check the quorums of the application, so they may be unsafe.
+/// The request then fails, and this node keeps running without the entry.
+fn resolve<C: RaftTypeConfig>(
+    engine: &Engine<C>,
+    membership: MembershipOf<C>,
+) -> Result<Resolved<C>, Fatal<C>> {
+    interface::resolve(membership).map_err(|error| {
+tracing::error!(id = %engine.id, %error, "refused the leader's membership; this node cannot follow the log");
+StorageError::write_logs(C::err_from_string(format!("the leader's membership is refused: {error}"))).into()
+})
 }
 
 /// A request of a stream that waits for its response: the entry before its entries, and the result of [`accept`].
@@ -306,7 +338,7 @@ async fn next_answer<C: RaftTypeConfig>(
     engine: &Engine<C>,
     requests: &mut (impl Stream<Item = AppendEntriesRequest<C>> + Unpin),
     later: &mut VecDeque<Accepted<C>>,
-) -> Option<Result<StreamAppendResult<C>, Fatal<C>>> {
+) -> Option<Result<StreamResult<C>, Fatal<C>>> {
     let take = |rpc: AppendEntriesRequest<C>| (rpc.prev_log_id.clone(), accept(engine, rpc));
     let oldest = match later.pop_front() {
         Some(oldest) => oldest,
@@ -327,14 +359,16 @@ async fn next_answer<C: RaftTypeConfig>(
 async fn answer_when_durable<C: RaftTypeConfig>(
     engine: &Engine<C>,
     (prev, accepted): Accepted<C>,
-) -> Result<StreamAppendResult<C>, Fatal<C>> {
+) -> Result<StreamResult<C>, Fatal<C>> {
     let Reply { message, after } = accepted?;
     engine.flushed(after).await?;
     Ok(match message {
         AppendReply::Success(matched) => Ok(matched),
-        AppendReply::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote_of::<C>(vote))),
+        AppendReply::HigherVote(vote) => Err(StreamError::HigherVote(vote_of::<C>(vote))),
         AppendReply::Conflict => match prev {
-            Some(prev) => Err(StreamAppendError::Conflict(prev)),
+            Some(prev) => {
+                Err(interface::conflict(prev, || engine.look(|state| state.replica.conflict_hint())))
+            }
             // Nothing can conflict with the start of the log; the request was malformed.
             None => return Err(Fatal::StorageError(malformed())),
         },
@@ -369,16 +403,6 @@ fn transfer_error<C: RaftTypeConfig>(
 
 pub(crate) fn vote_of<C: RaftTypeConfig>(vote: Vote<C::LeaderId>) -> VoteOf<C> {
     VoteOf::<C>::from_leader_id(vote.leader_id, vote.committed)
-}
-
-fn vote_request_of<C: RaftTypeConfig>(
-    rpc: VoteRequest<C>,
-) -> quorate_core::message::VoteRequest<C::LeaderId> {
-    quorate_core::message::VoteRequest {
-        vote: rpc.vote.to_owned_vote(),
-        last: rpc.last_log_id,
-        transfer: rpc.leadership_transfer,
-    }
 }
 
 fn vote_response_of<C: RaftTypeConfig>(reply: VoteReply<C::LeaderId>) -> VoteResponse<C> {

@@ -28,14 +28,18 @@ where
 }
 
 /// An entry with a membership of these voter configurations. The nodes have default data.
-pub fn membership_ent<C>(
+pub fn membership_ent<
+    #[cfg(not(v010))] C: RaftTypeConfig,
+    #[cfg(v010)] C: RaftTypeConfig<
+        Membership = Membership<crate::type_config::alias::NodeIdOf<C>, crate::type_config::alias::NodeOf<C>>,
+    >,
+>(
     term: u64,
     node_id: C::NodeId,
     index: u64,
     config: Vec<BTreeSet<C::NodeId>>,
 ) -> EntryOf<C>
 where
-    C: RaftTypeConfig,
     C::Term: From<u64>,
     C::Node: Default,
 {

@@ -72,10 +72,10 @@ pub use disk::{Disk, Loss};
 use crate::base::{OptionalSend, OptionalSync};
 use crate::entry::RaftEntry;
 use crate::errors::StorageError;
-use crate::membership::Membership;
 use crate::storage::RaftLogStorage;
 use crate::testing::crash::script::{CallHistory, Clock, SCRIPTS, StoreCall, StoreContent};
 use crate::type_config::alias::LogIdOf;
+use crate::type_config::alias::MembershipOf;
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 
 /// Opens the store to test. Implement it with `async fn open`.
@@ -92,9 +92,10 @@ where
     where
         C::NodeId: From<u64>,
         C::Node: Default,
+        MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
     {
-        let nodes = (0..=bytes.div_ceil(16) as u64).map(C::NodeId::from).collect();
-        C::Entry::new_membership(log_id, Membership::new_with_defaults(vec![nodes], []))
+        let nodes = (0..=bytes.div_ceil(16) as u64).map(|id| (C::NodeId::from(id), C::Node::default()));
+        C::Entry::new_membership(log_id, BTreeMap::from_iter(nodes).into())
     }
 }
 
@@ -125,6 +126,7 @@ where
     C::Term: From<u64>,
     C::NodeId: From<u64>,
     C::Node: Default,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
     LS: RaftLogStorage<C>,
     O: StoreOpener<C, LS>,
 {

@@ -30,7 +30,7 @@ use crate::runtime::WatchReceiver;
 use crate::storage::RaftStateMachine;
 use crate::testing::log_id;
 use crate::testing::proxy::{Fault, Proxy};
-use crate::type_config::alias::{LeaderIdOf, LogIdOf, SmSnapshotOf, VoteOf};
+use crate::type_config::alias::{LeaderIdOf, LogIdOf, MembershipOf, SmSnapshotOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::snapshot::ServerState;
 use crate::vote::{RaftLeaderId, RaftVote};
@@ -111,6 +111,7 @@ where
     C::Term: From<u64>,
     SM: RaftStateMachine<C>,
     B: NetworkBuilder<C, SM>,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
 {
     /// Runs all cases, each with new nodes.
     pub async fn test_all(builder: &B) {
@@ -470,6 +471,7 @@ where
     C::NodeId: From<u64>,
     SM: RaftStateMachine<C>,
     B: NetworkBuilder<C, SM>,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
 {
     let raft = builder.raft(C::NodeId::from(1)).await;
     let unreachable = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
@@ -590,8 +592,14 @@ where
     N: NetStreamAppend<C>,
     S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
 {
+    #[cfg_attr(not(v010), expect(clippy::useless_conversion))]
     match client.stream_append(input, option()).await {
-        Ok(answers) => answers.map(|answer| answer.map_err(|error| error.to_string())).collect().await,
+        Ok(answers) => {
+            answers
+                .map(|answer| Ok(answer.map_err(|error| error.to_string())?.map_err(StreamAppendError::from)))
+                .collect()
+                .await
+        }
         Err(error) => vec![Err(error.to_string())],
     }
 }

@@ -12,6 +12,7 @@
 /// | `Node` | [`impls::BasicNode`](crate::impls::BasicNode) |
 /// | `LeaderId` | [`impls::leader_id_adv::LeaderId`](crate::impls::leader_id_adv::LeaderId) |
 /// | `Vote` | [`impls::Vote`](crate::impls::Vote) |
+/// | `Membership`, `MembershipEdit` (only in `quorate-v010`) | [`Membership`](crate::Membership), [`ChangeMembers`](crate::ChangeMembers) |
 /// | `Payload` | [`impls::EntryPayload`](crate::impls::EntryPayload) |
 /// | `Entry` | [`impls::Entry`](crate::impls::Entry) |
 /// | `AsyncRuntime` | `impls::TokioRuntime` (feature `tokio-rt`) |
@@ -43,7 +44,7 @@ macro_rules! declare_raft_types {
 
         impl $crate::RaftTypeConfig for $config {
             // The first type for a name counts, so the given types come before the defaults.
-            $crate::macros::expand!(
+            $crate::__expand_raft_types!(
                 KEYED,
                 (NAME, ATTRIBUTES, PARAMETER, BOUND, TYPE) => { ATTRIBUTES type NAME PARAMETER = TYPE BOUND; },
                 $($((
@@ -60,7 +61,6 @@ macro_rules! declare_raft_types {
                 (Term, , , , u64),
                 (LeaderId, , , , $crate::impls::leader_id_adv::LeaderId<Self::Term, Self::NodeId>),
                 (Vote, , , , $crate::impls::Vote<Self::LeaderId>),
-                (Payload, , , , $crate::impls::EntryPayload<Self::D, Self::NodeId, Self::Node>),
                 (Entry, , , , $crate::impls::Entry<
                     <Self::LeaderId as $crate::vote::RaftLeaderId>::Committed,
                     Self::Payload,

@@ -7,9 +7,8 @@ pub use payload::EntryPayload;
 
 use crate::base::finalized::Final;
 use crate::base::{AppData, OptionalFeatures};
+use crate::interface::PayloadMembership;
 use crate::log_id::LogId;
-use crate::membership::Membership;
-use crate::types::node::{Node, NodeId};
 use crate::vote::RaftCommittedLeaderId;
 
 /// Payload of an entry: nothing, application data, a membership, or both data and a membership.
@@ -17,9 +16,14 @@ pub trait RaftPayload: OptionalFeatures + Debug + Display + Sized + 'static {
     /// Application data.
     type D: AppData;
     /// Ids of nodes.
-    type NodeId: NodeId;
+    #[cfg(not(v010))]
+    type NodeId: crate::NodeId;
     /// Data of a node, such as its address.
-    type Node: Node;
+    #[cfg(not(v010))]
+    type Node: crate::Node;
+    /// The membership.
+    #[cfg(v010)]
+    type Membership: crate::membership::RaftMembership;
 
     /// An empty payload, which is the first that a new leader writes.
     fn blank() -> Self;
@@ -28,10 +32,10 @@ pub trait RaftPayload: OptionalFeatures + Debug + Display + Sized + 'static {
     fn with_normal(self, data: Self::D) -> Self;
 
     /// This payload with `membership`.
-    fn with_membership(self, membership: Membership<Self::NodeId, Self::Node>) -> Self;
+    fn with_membership(self, membership: PayloadMembership<Self>) -> Self;
 
     /// The membership in this payload, if any.
-    fn get_membership(&self) -> Option<Membership<Self::NodeId, Self::Node>>;
+    fn get_membership(&self) -> Option<PayloadMembership<Self>>;
 
     /// A payload with `data` alone.
     fn normal(data: Self::D) -> Self {
@@ -39,7 +43,7 @@ pub trait RaftPayload: OptionalFeatures + Debug + Display + Sized + 'static {
     }
 
     /// A payload with `membership` alone.
-    fn membership(membership: Membership<Self::NodeId, Self::Node>) -> Self {
+    fn membership(membership: PayloadMembership<Self>) -> Self {
         Self::blank().with_membership(membership)
     }
 }
@@ -58,12 +62,11 @@ pub trait RaftEntry: OptionalFeatures + Debug + Display {
     fn log_id_parts(&self) -> (&Self::CommittedLeaderId, u64);
 
     /// Replaces the id.
+    #[cfg(not(v010))]
     fn set_log_id(&mut self, log_id: LogId<Self::CommittedLeaderId>);
 
     /// The membership in the payload, if any.
-    fn get_membership(
-        &self,
-    ) -> Option<Membership<<Self::Payload as RaftPayload>::NodeId, <Self::Payload as RaftPayload>::Node>>;
+    fn get_membership(&self) -> Option<PayloadMembership<Self::Payload>>;
 
     /// Creates an entry without a payload.
     fn new_blank(log_id: LogId<Self::CommittedLeaderId>) -> Self
@@ -84,7 +87,7 @@ pub trait RaftEntry: OptionalFeatures + Debug + Display {
     /// Creates an entry with `membership`.
     fn new_membership(
         log_id: LogId<Self::CommittedLeaderId>,
-        membership: Membership<<Self::Payload as RaftPayload>::NodeId, <Self::Payload as RaftPayload>::Node>,
+        membership: PayloadMembership<Self::Payload>,
     ) -> Self
     where
         Self: Final + Sized,
@@ -132,11 +135,12 @@ impl<CLID: RaftCommittedLeaderId, P: RaftPayload> RaftEntry for Entry<CLID, P> {
         (&self.log_id.leader_id, self.log_id.index)
     }
 
+    #[cfg(not(v010))]
     fn set_log_id(&mut self, log_id: LogId<CLID>) {
         self.log_id = log_id;
     }
 
-    fn get_membership(&self) -> Option<Membership<P::NodeId, P::Node>> {
+    fn get_membership(&self) -> Option<PayloadMembership<P>> {
         self.payload.get_membership()
     }
 }
@@ -155,73 +159,5 @@ impl<CLID: RaftCommittedLeaderId, P: RaftPayload> Display for Entry<CLID, P> {
 
 /// The default payload.
 pub mod payload {
-    use super::*;
-
-    /// Nothing, application data, or a membership.
-    #[derive(Clone, PartialEq)]
-    #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
-    pub enum EntryPayload<D: AppData, NID: NodeId, N: Node> {
-        /// Nothing. A new leader writes such an entry first.
-        Blank,
-        /// Application data.
-        Normal(D),
-        /// A membership. It takes effect as soon as the entry is in the log.
-        Membership(Membership<NID, N>),
-    }
-
-    impl<D: AppData, NID: NodeId, N: Node> EntryPayload<D, NID, N> {
-        /// The variant's name.
-        pub fn type_str(&self) -> &'static str {
-            match self {
-                Self::Blank => "Blank",
-                Self::Normal(_) => "Normal",
-                Self::Membership(_) => "Membership",
-            }
-        }
-    }
-
-    impl<D: AppData, NID: NodeId, N: Node> RaftPayload for EntryPayload<D, NID, N> {
-        type D = D;
-        type NodeId = NID;
-        type Node = N;
-
-        fn blank() -> Self {
-            Self::Blank
-        }
-
-        fn with_normal(self, data: D) -> Self {
-            Self::Normal(data)
-        }
-
-        fn with_membership(self, membership: Membership<NID, N>) -> Self {
-            Self::Membership(membership)
-        }
-
-        fn get_membership(&self) -> Option<Membership<NID, N>> {
-            match self {
-                Self::Membership(membership) => Some(membership.clone()),
-                _ => None,
-            }
-        }
-    }
-
-    impl<D: AppData, NID: NodeId, N: Node> Debug for EntryPayload<D, NID, N> {
-        fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-            match self {
-                Self::Blank => f.write_str("blank"),
-                Self::Normal(data) => write!(f, "normal:{data:?}"),
-                Self::Membership(membership) => write!(f, "membership:{membership:?}"),
-            }
-        }
-    }
-
-    impl<D: AppData, NID: NodeId, N: Node> Display for EntryPayload<D, NID, N> {
-        fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-            match self {
-                Self::Blank => f.write_str("blank"),
-                Self::Normal(data) => write!(f, "normal:{data}"),
-                Self::Membership(membership) => write!(f, "membership:{membership}"),
-            }
-        }
-    }
+    pub use crate::membership::containers::EntryPayload;
 }

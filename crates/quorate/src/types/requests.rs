@@ -5,9 +5,8 @@ use std::fmt::{Debug, Display, Formatter};
 use std::time::Duration;
 
 use crate::errors::{ClientWriteError, PreconditionFailed};
-use crate::membership::{ChangeMembers, Membership};
 use crate::type_config::RaftTypeConfig;
-use crate::type_config::alias::{CommittedLeaderIdOf, LogIdOf};
+use crate::type_config::alias::{CommittedLeaderIdOf, LogIdOf, MembershipEditOf, MembershipOf};
 use crate::types::display::Opt;
 use crate::types::raft_state::RaftState;
 use crate::types::rule::Rule;
@@ -22,7 +21,7 @@ pub struct ClientWriteResponse<C: RaftTypeConfig> {
     /// The state machine's response.
     pub data: C::R,
     /// The membership in the entry, if any.
-    pub membership: Option<Membership<C::NodeId, C::Node>>,
+    pub membership: Option<MembershipOf<C>>,
 }
 
 impl<C: RaftTypeConfig> ClientWriteResponse<C> {
@@ -37,7 +36,7 @@ impl<C: RaftTypeConfig> ClientWriteResponse<C> {
     }
 
     /// The membership in the entry, if any.
-    pub fn membership(&self) -> &Option<Membership<C::NodeId, C::Node>> {
+    pub fn membership(&self) -> &Option<MembershipOf<C>> {
         &self.membership
     }
 }
@@ -115,7 +114,7 @@ impl<C: RaftTypeConfig> WriteOption<C> {
 
 /// A membership change, with payloads for its entries and preconditions.
 pub struct ChangeMembershipRequest<C: RaftTypeConfig> {
-    pub(crate) members: ChangeMembers<C::NodeId, C::Node>,
+    pub(crate) members: MembershipEditOf<C>,
     pub(crate) retain: bool,
     pub(crate) rule: Option<Rule<C::NodeId>>,
     /// Payloads of the joint entry and the uniform one, besides the membership.
@@ -125,13 +124,14 @@ pub struct ChangeMembershipRequest<C: RaftTypeConfig> {
 
 impl<C: RaftTypeConfig> ChangeMembershipRequest<C> {
     /// Requests the change `members`. With `retain`, removed voters become learners.
-    pub fn new(members: impl Into<ChangeMembers<C::NodeId, C::Node>>, retain: bool) -> Self {
+    pub fn new(members: impl Into<MembershipEditOf<C>>, retain: bool) -> Self {
         Self { members: members.into(), retain, rule: None, payloads: None, preconditions: Vec::new() }
     }
 
     /// Sets the voters and which of them are a quorum. The voters of the change itself do not count then.
     ///
     /// From then on, the voters change only together with their rule, until that is a majority again.
+    #[cfg(not(v010))]
     pub fn with_rule(mut self, rule: Rule<C::NodeId>) -> Self {
         self.rule = Some(rule);
         self
@@ -295,6 +295,8 @@ pub struct LinearizerOption {
     pub(crate) heartbeat_if_quorum_ack_stale: bool,
     /// How long to wait for a newer response; `None` for the duration of the lease.
     pub(crate) wait_timeout: Option<Duration>,
+    #[cfg(v010)]
+    pub(crate) relaxed: bool,
 }
 
 impl LinearizerOption {
@@ -302,7 +304,20 @@ impl LinearizerOption {
     /// the last response is older, `heartbeat_if_quorum_ack_stale` asks a quorum at once. Otherwise the read waits for
     /// the next response.
     pub fn new(max_quorum_ack_age: Option<Duration>, heartbeat_if_quorum_ack_stale: bool) -> Self {
-        Self { max_quorum_ack_age, heartbeat_if_quorum_ack_stale, wait_timeout: None }
+        Self {
+            max_quorum_ack_age,
+            heartbeat_if_quorum_ack_stale,
+            wait_timeout: None,
+            #[cfg(v010)]
+            relaxed: false,
+        }
+    }
+
+    /// Lets a read on the leader skip the wait for committed entries that no client can have seen yet. It has an effect only with
+    /// [`Config::enable_relaxed_read`](crate::Config::enable_relaxed_read).
+    #[cfg(v010)]
+    pub fn with_relaxed(self, relaxed: bool) -> Self {
+        Self { relaxed, ..self }
     }
 
     /// Sets how long to wait for the response of a quorum.

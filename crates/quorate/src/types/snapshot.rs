@@ -1,87 +1,16 @@
 //! Snapshots, the state of a log, and the role of a node.
 
-use std::fmt;
-use std::fmt::{Debug, Display, Formatter};
+use std::fmt::Debug;
 
-use crate::base::OptionalSend;
 use crate::log_id::LogId;
-use crate::membership::StoredMembership;
 use crate::type_config::RaftTypeConfig;
 use crate::type_config::alias::LogIdOf;
-use crate::types::display::Opt;
-use crate::types::node::{Node, NodeId};
 use crate::vote::RaftCommittedLeaderId;
+
+pub use crate::membership::containers::{Snapshot, SnapshotMeta};
 
 /// Name of a snapshot.
 pub type SnapshotId = String;
-
-/// A snapshot: metadata and content.
-#[derive(Debug, Clone)]
-pub struct Snapshot<CLID, NID, N, SD>
-where
-    CLID: RaftCommittedLeaderId,
-    NID: NodeId,
-    N: Node,
-    SD: OptionalSend + 'static,
-{
-    /// The metadata.
-    pub meta: SnapshotMeta<CLID, NID, N>,
-    /// The content.
-    pub snapshot: SD,
-}
-
-impl<CLID, NID, N, SD> Display for Snapshot<CLID, NID, N, SD>
-where
-    CLID: RaftCommittedLeaderId,
-    NID: NodeId,
-    N: Node,
-    SD: OptionalSend + 'static,
-{
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        write!(f, "Snapshot{{meta: {}}}", self.meta)
-    }
-}
-
-/// Metadata of a snapshot: the last entry and the last membership that it covers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Deserialize),
-    serde(bound = "", from = "wire::SnapshotMeta<CLID, NID, N>")
-)]
-pub struct SnapshotMeta<CLID: RaftCommittedLeaderId, NID: NodeId, N: Node> {
-    /// The last entry in the snapshot.
-    pub last_log_id: Option<LogId<CLID>>,
-    /// The last membership in the snapshot.
-    pub last_membership: StoredMembership<CLID, NID, N>,
-}
-
-impl<CLID: RaftCommittedLeaderId, NID: NodeId, N: Node> SnapshotMeta<CLID, NID, N> {
-    /// Identifies the snapshot in errors.
-    pub fn signature(&self) -> SnapshotSignature<CLID> {
-        SnapshotSignature {
-            last_log_id: self.last_log_id.clone(),
-            last_membership_log_id: self.last_membership.log_id().clone().map(Box::new),
-        }
-    }
-
-    /// The last entry in the snapshot.
-    pub fn last_log_id(&self) -> Option<&LogId<CLID>> {
-        self.last_log_id.as_ref()
-    }
-}
-
-impl<CLID: RaftCommittedLeaderId, NID: NodeId, N: Node> Default for SnapshotMeta<CLID, NID, N> {
-    fn default() -> Self {
-        Self { last_log_id: None, last_membership: StoredMembership::default() }
-    }
-}
-
-impl<CLID: RaftCommittedLeaderId, NID: NodeId, N: Node> Display for SnapshotMeta<CLID, NID, N> {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        write!(f, "{{last_log:{}, last_membership: {}}}", Opt(&self.last_log_id), self.last_membership)
-    }
-}
 
 /// Identifies a snapshot in errors.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,41 +29,22 @@ pub struct SnapshotSignature<CLID: RaftCommittedLeaderId> {
 /// The serialized format of older versions, in which snapshots had a name. Old and new versions can read each other's
 /// data, even in formats without field names.
 #[cfg(feature = "serde")]
-mod wire {
+pub(crate) mod wire {
     use serde::Deserialize;
     use serde::ser::SerializeStruct;
     use serde::{Serialize, Serializer};
 
-    use super::{LogId, Node, NodeId, RaftCommittedLeaderId, SnapshotId, StoredMembership};
+    use super::{LogId, RaftCommittedLeaderId, SnapshotId};
 
     /// The name that is written.
     const NO_NAME: &str = "";
 
-    #[derive(Deserialize)]
-    #[serde(bound = "")]
-    pub(super) struct SnapshotMeta<CLID: RaftCommittedLeaderId, NID: NodeId, N: Node> {
-        last_log_id: Option<LogId<CLID>>,
-        last_membership: StoredMembership<CLID, NID, N>,
-        #[serde(default, rename = "snapshot_id")]
-        _snapshot_id: SnapshotId,
-    }
-
-    impl<CLID: RaftCommittedLeaderId, NID: NodeId, N: Node> From<SnapshotMeta<CLID, NID, N>>
-        for super::SnapshotMeta<CLID, NID, N>
-    {
-        fn from(meta: SnapshotMeta<CLID, NID, N>) -> Self {
-            Self { last_log_id: meta.last_log_id, last_membership: meta.last_membership }
-        }
-    }
-
-    impl<CLID: RaftCommittedLeaderId, NID: NodeId, N: Node> Serialize for super::SnapshotMeta<CLID, NID, N> {
-        fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-            let mut fields = to.serialize_struct("SnapshotMeta", 3)?;
-            fields.serialize_field("last_log_id", &self.last_log_id)?;
-            fields.serialize_field("last_membership", &self.last_membership)?;
-            fields.serialize_field("snapshot_id", NO_NAME)?;
-            fields.end()
-        }
+    #[derive(Serialize, Deserialize)]
+    pub(crate) struct SnapshotMeta<L, M> {
+        pub(crate) last_log_id: L,
+        pub(crate) last_membership: M,
+        #[serde(default)]
+        pub(crate) snapshot_id: SnapshotId,
     }
 
     #[derive(Deserialize)]

@@ -1,5 +1,6 @@
 //! Scripts of calls for crash tests, and the content that a store may have after a crash at any moment.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use crate::runtime::OneshotSender;
 use crate::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use crate::testing::crash::StoreOpener;
 use crate::testing::log_id;
+use crate::type_config::alias::MembershipOf;
 use crate::type_config::alias::{LogIdOf, OneshotReceiverOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::vote::{RaftLeaderId, RaftVote};
@@ -269,6 +271,7 @@ where
     C::Term: From<u64>,
     C::NodeId: From<u64>,
     C::Node: Default,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
 {
     /// The history of an empty store, without calls.
     pub(super) fn new() -> Self {

@@ -1,5 +1,6 @@
 //! Cases for the vote, and for appending, reading, purging and truncating entries.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 
@@ -14,6 +15,7 @@ use crate::testing::log::probe::{
 };
 use crate::testing::log::{StoreBuilder, Suite};
 use crate::type_config::RaftTypeConfig;
+use crate::type_config::alias::MembershipOf;
 
 impl<C, LS, SM, B, G> Suite<C, LS, SM, B, G>
 where
@@ -23,6 +25,7 @@ where
     C::Term: From<u64>,
     C::NodeId: From<u64>,
     C::Node: Default,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
     LS: RaftLogStorage<C>,
     SM: RaftStateMachine<C>,
     B: StoreBuilder<C, LS, SM, G>,

@@ -1,5 +1,6 @@
 //! Cases for the state in which a node starts.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::{io, iter};
 
@@ -10,6 +11,7 @@ use crate::testing::log::probe::{
 };
 use crate::testing::log::{StoreBuilder, Suite};
 use crate::type_config::RaftTypeConfig;
+use crate::type_config::alias::MembershipOf;
 use crate::types::raft_state::RaftState;
 
 impl<C, LS, SM, B, G> Suite<C, LS, SM, B, G>
@@ -20,6 +22,7 @@ where
     C::Term: From<u64>,
     C::NodeId: From<u64>,
     C::Node: Default,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
     LS: RaftLogStorage<C>,
     SM: RaftStateMachine<C>,
     B: StoreBuilder<C, LS, SM, G>,

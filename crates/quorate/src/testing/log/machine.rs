@@ -1,5 +1,6 @@
 //! Cases for applying entries and for snapshots.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 
@@ -7,6 +8,7 @@ use crate::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use crate::testing::log::probe::{apply, blanks, change, changed, id, same_ids};
 use crate::testing::log::{StoreBuilder, Suite};
 use crate::type_config::RaftTypeConfig;
+use crate::type_config::alias::MembershipOf;
 use crate::type_config::alias::{LogIdOf, SnapshotMetaOf, StoredMembershipOf};
 
 impl<C, LS, SM, B, G> Suite<C, LS, SM, B, G>
@@ -17,6 +19,7 @@ where
     C::Term: From<u64>,
     C::NodeId: From<u64>,
     C::Node: Default,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
     LS: RaftLogStorage<C>,
     SM: RaftStateMachine<C>,
     B: StoreBuilder<C, LS, SM, G>,

@@ -1,5 +1,6 @@
 //! Cases for finding memberships in the log and the state machine.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 
@@ -8,6 +9,7 @@ use crate::storage::{RaftLogStorage, RaftStateMachine};
 use crate::testing::log::probe::{append, apply, blanks, change, changed, same_ids};
 use crate::testing::log::{StoreBuilder, Suite};
 use crate::type_config::RaftTypeConfig;
+use crate::type_config::alias::MembershipOf;
 use crate::type_config::alias::StoredMembershipOf;
 
 impl<C, LS, SM, B, G> Suite<C, LS, SM, B, G>
@@ -18,6 +20,7 @@ where
     C::Term: From<u64>,
     C::NodeId: From<u64>,
     C::Node: Default,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
     LS: RaftLogStorage<C>,
     SM: RaftStateMachine<C>,
     B: StoreBuilder<C, LS, SM, G>,

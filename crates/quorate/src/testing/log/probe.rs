@@ -1,6 +1,6 @@
 //! Helpers that call the stores and compare the results.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
 use std::io;
 use std::ops::RangeBounds;
@@ -10,9 +10,10 @@ use futures_util::stream;
 
 use crate::base::OptionalSend;
 use crate::entry::RaftEntry;
-use crate::membership::{Membership, StoredMembership};
+use crate::membership::StoredMembership;
 use crate::storage::{ApplyResponder, RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use crate::testing::{blank_ent, log_id, membership_ent};
+use crate::testing::{blank_ent, log_id};
+use crate::type_config::alias::MembershipOf;
 use crate::type_config::alias::{EntryOf, LogIdOf, StoredMembershipOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::requests::ClientWriteResponse;
@@ -51,8 +52,9 @@ where
     C::Term: From<u64>,
     C::NodeId: From<u64>,
     C::Node: Default,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
 {
-    membership_ent::<C>(term, NODE.into(), index, vec![node_ids::<C>(voters)])
+    C::Entry::new_membership(id::<C>(term, index), changed::<C>(term, index, voters).membership().clone())
 }
 
 /// The membership in the entry from [`change`].
@@ -62,17 +64,11 @@ where
     C::Term: From<u64>,
     C::NodeId: From<u64>,
     C::Node: Default,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
 {
-    let membership = Membership::new_with_defaults(vec![node_ids::<C>(voters)], []);
+    let membership =
+        BTreeMap::from_iter(voters.iter().map(|id| (C::NodeId::from(*id), C::Node::default()))).into();
     StoredMembership::new(Some(id::<C>(term, index)), membership)
-}
-
-fn node_ids<C>(ids: &[u64]) -> BTreeSet<C::NodeId>
-where
-    C: RaftTypeConfig,
-    C::NodeId: From<u64>,
-{
-    ids.iter().map(|id| (*id).into()).collect()
 }
 
 pub(super) fn leader<C>(term: u64, node: u64) -> C::LeaderId

@@ -18,11 +18,11 @@ use crate::types::node::{Node, NodeId};
 use crate::types::rule::Thresholds;
 
 const NAME: &str = "Membership";
-const FIELDS: &[&str] = &["configs", "nodes", "rules"];
+const FIELDS: &[&str] = if cfg!(v010) { &["configs", "nodes"] } else { &["configs", "nodes", "rules"] };
 
 /// Whether rules follow the nodes. Formats without field names cannot tell otherwise.
 fn has_rules<NID>(configs: &[BTreeSet<NID>]) -> bool {
-    configs.iter().any(BTreeSet::is_empty)
+    cfg!(not(v010)) && configs.iter().any(BTreeSet::is_empty)
 }
 
 impl<NID: NodeId, N: Node> Serialize for Membership<NID, N> {
@@ -40,7 +40,17 @@ impl<NID: NodeId, N: Node> Serialize for Membership<NID, N> {
 
 impl<'de, NID: NodeId, N: Node> Deserialize<'de> for Membership<NID, N> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_struct(NAME, FIELDS, MembershipVisitor(PhantomData))
+        let membership: Self =
+            deserializer.deserialize_struct(NAME, FIELDS, MembershipVisitor(PhantomData))?;
+        if cfg!(v010) {
+            if !membership.rules.is_empty() {
+                return Err(D::Error::custom(
+                    "the membership has a quorum rule, which only the package `quorate` reads",
+                ));
+            }
+            membership.ensure_voters_are_nodes().map_err(D::Error::custom)?;
+        }
+        Ok(membership)
     }
 }
 

@@ -1,0 +1,329 @@
+//! Changes of the default membership.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::fmt::{Display, Formatter};
+
+#[cfg(not(v010))]
+use crate::errors::UnsupportedMembershipTransition;
+use crate::membership::Membership;
+use crate::types::display::{DisplayList, comma_separated};
+use crate::types::node::{Node, NodeId};
+use crate::types::rule::Rule;
+
+/// A change of a membership.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
+pub enum ChangeMembers<NID: NodeId, N: Node> {
+    /// Makes learners voters.
+    AddVoterIds(BTreeSet<NID>),
+    /// Adds nodes as voters. A known node keeps its data.
+    AddVoters(BTreeMap<NID, N>),
+    /// Removes voters.
+    RemoveVoters(BTreeSet<NID>),
+    /// Replaces all voters. The new voters must be known nodes.
+    ReplaceAllVoters(BTreeSet<NID>),
+    /// Adds nodes as learners. A known node keeps its data.
+    AddNodes(BTreeMap<NID, N>),
+    /// Adds nodes, or replaces the data of known ones. Never give two nodes the same address: that splits the cluster.
+    SetNodes(BTreeMap<NID, N>),
+    /// Removes learners.
+    RemoveNodes(BTreeSet<NID>),
+    /// Replaces all nodes. The new nodes must include all voters.
+    ReplaceAllNodes(BTreeMap<NID, N>),
+    /// Several changes, applied in order.
+    Batch(Vec<ChangeMembers<NID, N>>),
+}
+
+impl<NID: NodeId, N: Node> ChangeMembers<NID, N> {
+    /// The joint membership, if the voters or their rule change, and the goal.
+    ///
+    /// A `rule` names the new voters and their quorums. Without one, other voters need a majority, and the same voters keep
+    /// their rule. A configuration with another rule than a majority only changes its voters together with its rule.
+    #[cfg(not(v010))]
+    pub(crate) fn steps(
+        self,
+        current: &Membership<NID, N>,
+        rule: Option<Rule<NID>>,
+        retain: bool,
+    ) -> Result<(Option<Membership<NID, N>>, Membership<NID, N>), UnsupportedMembershipTransition<NID>> {
+        let rules: Vec<Rule<NID>> = current.rules().collect();
+        let (voters, nodes) = self.applied_to(current);
+        let target = match (rule, rules.last()) {
+            (Some(rule), _) => rule,
+            (None, Some(last)) if voters == last.voters() => last.clone(),
+            (None, Some(Rule::Thresholds(_))) => {
+                let previous = rules.iter().map(Rule::voters).collect();
+                return Err(UnsupportedMembershipTransition { previous, proposed: vec![voters] });
+            }
+            _ => Rule::Majority(voters),
+        };
+        // One step leads from a joint membership to any of its configurations, because each quorum of the joint one
+        // contains a quorum of that configuration.
+        let last = rules.last().filter(|_| !rules.contains(&target));
+        let goal = current.goal(target, nodes, retain);
+        Ok((last.map(|last| current.joint([last.clone()], &goal)), goal))
+    }
+
+    /// The voters of the last configuration, and all nodes, after this change.
+    pub(super) fn applied_to(self, current: &Membership<NID, N>) -> (BTreeSet<NID>, BTreeMap<NID, N>) {
+        let mut voters = current.rules().last().map(|rule| rule.voters()).unwrap_or_default();
+        let mut nodes = current.nodes.clone();
+        self.edit(&mut voters, &mut nodes);
+        (voters, nodes)
+    }
+
+    fn edit(self, voters: &mut BTreeSet<NID>, nodes: &mut BTreeMap<NID, N>) {
+        match self {
+            Self::AddVoterIds(ids) => voters.extend(ids),
+            Self::AddVoters(added) => {
+                voters.extend(added.keys().cloned());
+                add_missing(nodes, added);
+            }
+            Self::RemoveVoters(ids) => voters.retain(|id| !ids.contains(id)),
+            Self::ReplaceAllVoters(ids) => *voters = ids,
+            Self::AddNodes(added) => add_missing(nodes, added),
+            Self::SetNodes(set) => nodes.extend(set),
+            Self::RemoveNodes(ids) => nodes.retain(|id, _| !ids.contains(id)),
+            Self::ReplaceAllNodes(all) => *nodes = all,
+            Self::Batch(changes) => {
+                for change in changes {
+                    change.edit(voters, nodes);
+                }
+            }
+        }
+    }
+}
+
+impl<NID: NodeId, N: Node> Membership<NID, N> {
+    /// The uniform membership that follows this one. With `retain`, removed voters become learners.
+    pub(super) fn goal(&self, rule: Rule<NID>, mut nodes: BTreeMap<NID, N>, retain: bool) -> Self {
+        let voters = rule.voters();
+        nodes.retain(|id, _| retain || voters.contains(id) || !self.is_voter(id));
+        Self::from_rules([rule], nodes)
+    }
+
+    /// The joint membership of `rules`, which are configurations of this one, and `goal`. Their voters stay nodes until it ends.
+    pub(super) fn joint(&self, rules: impl IntoIterator<Item = Rule<NID>>, goal: &Self) -> Self {
+        let mut joint = Self::from_rules(rules.into_iter().chain(goal.rules()), goal.nodes.clone());
+        let mut voters = self.nodes.clone();
+        voters.retain(|id, _| joint.is_voter(id));
+        add_missing(&mut joint.nodes, voters);
+        joint
+    }
+}
+
+fn add_missing<NID: NodeId, N: Node>(nodes: &mut BTreeMap<NID, N>, added: BTreeMap<NID, N>) {
+    for (id, node) in added {
+        nodes.entry(id).or_insert(node);
+    }
+}
+
+impl<NID: NodeId, N: Node, I: IntoIterator<Item = NID>> From<I> for ChangeMembers<NID, N> {
+    /// Replaces all voters with these.
+    fn from(ids: I) -> Self {
+        Self::ReplaceAllVoters(ids.into_iter().collect())
+    }
+}
+
+/// Maximum number of changes of a batch that are printed.
+const BATCH_ITEMS: usize = 1024;
+
+impl<NID: NodeId, N: Node> Display for ChangeMembers<NID, N> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let (name, nodes) = match self {
+            Self::AddVoterIds(ids) => return write!(f, "AddVoterIds({})", DisplayList::short(ids.iter())),
+            Self::RemoveVoters(ids) => return write!(f, "RemoveVoters({})", DisplayList::short(ids.iter())),
+            Self::ReplaceAllVoters(ids) => {
+                return write!(f, "ReplaceAllVoters({})", DisplayList::short(ids.iter()));
+            }
+            Self::RemoveNodes(ids) => return write!(f, "RemoveNodes({})", DisplayList::short(ids.iter())),
+            Self::Batch(changes) => {
+                return write!(f, "Batch({})", DisplayList::up_to(BATCH_ITEMS, changes.iter()));
+            }
+            Self::AddVoters(nodes) => ("AddVoters", nodes),
+            Self::AddNodes(nodes) => ("AddNodes", nodes),
+            Self::SetNodes(nodes) => ("SetNodes", nodes),
+            Self::ReplaceAllNodes(nodes) => ("ReplaceAllNodes", nodes),
+        };
+        write!(f, "{name}(")?;
+        comma_separated(f, nodes, |f, (id, node)| write!(f, "{id}:{node:?}"))?;
+        f.write_str(")")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::errors::{ChangeMembershipError, EmptyMembership, LearnerNotFound};
+
+    type Change = ChangeMembers<u64, char>;
+    type Error = ChangeMembershipError<u64, u64>;
+
+    fn ids(ids: &[u64]) -> BTreeSet<u64> {
+        ids.iter().copied().collect()
+    }
+
+    fn nodes(of: &[u64]) -> BTreeMap<u64, char> {
+        of.iter().map(|id| (*id, 'n')).collect()
+    }
+
+    /// A membership with these voter configurations, and nodes 1 to 4.
+    fn membership(configs: &[&[u64]]) -> Membership<u64, char> {
+        let configs = configs.iter().map(|config| ids(config)).collect();
+        Membership::from_parts(configs, nodes(&[1, 2, 3, 4]))
+    }
+
+    /// The first membership that a change writes.
+    fn next(
+        current: &Membership<u64, char>,
+        change: Change,
+        rule: Option<Rule<u64>>,
+        retain: bool,
+    ) -> Result<Membership<u64, char>, Error> {
+        let (joint, goal) = change.steps(current, rule, retain)?;
+        goal.ensure_valid()?;
+        Ok(joint.unwrap_or(goal))
+    }
+
+    /// The voter configurations and the node ids of the next membership.
+    fn step(configs: &[&[u64]], change: Change, retain: bool) -> Result<(Vec<Vec<u64>>, Vec<u64>), Error> {
+        let next = next(&membership(configs), change, None, retain)?;
+        let configs = next.get_joint_config().iter().map(|config| config.iter().copied().collect()).collect();
+        Ok((configs, next.nodes.keys().copied().collect()))
+    }
+
+    fn voters(configs: &[&[u64]], change: impl Into<Change>) -> Vec<Vec<u64>> {
+        step(configs, change.into(), true).unwrap().0
+    }
+
+    #[test]
+    fn a_change_of_voters_goes_through_a_joint_membership() {
+        assert_eq!(voters(&[&[1, 2]], [3]), [vec![1, 2], vec![3]]);
+        assert_eq!(voters(&[&[1, 2], &[3]], [3]), [vec![3]]);
+        assert_eq!(voters(&[&[1, 2], &[2]], [1, 2]), [vec![1, 2]]);
+        assert_eq!(voters(&[&[1], &[2]], [3]), [vec![2], vec![3]]);
+        assert_eq!(voters(&[&[1, 2], &[3]], Change::AddVoterIds(ids(&[]))), [vec![3]]);
+        assert_eq!(voters(&[&[1, 2]], [2, 1]), [vec![1, 2]]);
+    }
+
+    #[test]
+    fn each_change_does_what_it_says() {
+        let one = |change| step(&[&[1, 2]], change, true).unwrap();
+        assert_eq!(one(Change::AddVoterIds(ids(&[3]))).0, [vec![1, 2], vec![1, 2, 3]]);
+        assert_eq!(
+            one(Change::AddVoters(nodes(&[5]))),
+            (vec![vec![1, 2], vec![1, 2, 5]], vec![1, 2, 3, 4, 5])
+        );
+        assert_eq!(one(Change::RemoveVoters(ids(&[2, 9]))).0, [vec![1, 2], vec![1]]);
+        assert_eq!(one(Change::RemoveVoters(ids(&[9]))).0, [vec![1, 2]]);
+        assert_eq!(one(Change::AddNodes(nodes(&[5]))), (vec![vec![1, 2]], vec![1, 2, 3, 4, 5]));
+        assert_eq!(one(Change::RemoveNodes(ids(&[3, 9]))), (vec![vec![1, 2]], vec![1, 2, 4]));
+        assert_eq!(one(Change::ReplaceAllNodes(nodes(&[1, 2, 7]))), (vec![vec![1, 2]], vec![1, 2, 7]));
+        let batch = vec![Change::AddNodes(nodes(&[5])), Change::AddVoterIds(ids(&[5])), [5].into()];
+        assert_eq!(one(Change::Batch(batch)).0, [vec![1, 2], vec![5]]);
+    }
+
+    #[test]
+    fn nodes_are_set_whether_they_are_known_or_not() {
+        let one = |change| step(&[&[1, 2]], change, true).unwrap();
+        assert_eq!(one(Change::SetNodes(nodes(&[2, 5]))), (vec![vec![1, 2]], vec![1, 2, 3, 4, 5]));
+        // All nodes but the voters can be replaced, and the data of all nodes.
+        let all = Change::ReplaceAllNodes([(1, 'o'), (2, 'o')].into());
+        let next = next(&membership(&[&[1, 2]]), all, None, true).unwrap();
+        assert_eq!(next.nodes, BTreeMap::from([(1, 'o'), (2, 'o')]));
+        let without = Change::ReplaceAllNodes(nodes(&[1, 3]));
+        assert_eq!(step(&[&[1, 2]], without, true), Err(LearnerNotFound { node_id: 2 }.into()));
+    }
+
+    #[test]
+    fn a_batch_is_applied_in_order_and_judged_as_a_whole() {
+        let batch = |changes| step(&[&[1, 2]], Change::Batch(changes), true);
+        let (add, remove) = (|| Change::AddNodes(nodes(&[5])), || Change::RemoveNodes(ids(&[5])));
+        assert_eq!(batch(vec![add(), remove()]).unwrap().1, [1, 2, 3, 4]);
+        assert_eq!(batch(vec![remove(), add()]).unwrap().1, [1, 2, 3, 4, 5]);
+        // Only the result counts: a voter may be added before its node, and the voter set may be empty in between.
+        let early = vec![Change::from([]), Change::AddVoterIds(ids(&[1, 5])), add()];
+        assert_eq!(batch(early).unwrap().0, [vec![1, 2], vec![1, 5]]);
+        let nested = vec![Change::Batch(vec![add()]), Change::Batch(vec![]), Change::RemoveVoters(ids(&[2]))];
+        assert_eq!(batch(nested).unwrap(), (vec![vec![1, 2], vec![1]], vec![1, 2, 3, 4, 5]));
+        assert_eq!(batch(vec![]).unwrap().0, [vec![1, 2]]);
+        assert_eq!(
+            batch(vec![Change::from([9]), Change::from([1])]).unwrap().0,
+            [vec![1, 2], vec![1]],
+            "only where it ends counts"
+        );
+        assert_eq!(batch(vec![Change::RemoveVoters(ids(&[1, 2]))]), Err(EmptyMembership {}.into()));
+    }
+
+    #[test]
+    fn learners_are_never_dropped_by_a_change_of_voters() {
+        assert_eq!(step(&[&[1], &[2]], Change::from([2]), false).unwrap(), (vec![vec![2]], vec![2, 3, 4]));
+        // From one joint membership to another, nodes that are no longer in any configuration are removed.
+        let moved = step(&[&[1], &[2]], Change::from([3]), false).unwrap();
+        assert_eq!(moved, (vec![vec![2], vec![3]], vec![2, 3, 4]));
+    }
+
+    #[test]
+    fn only_set_nodes_changes_a_known_node() {
+        let other = BTreeMap::from([(1, 'o')]);
+        let node = |change| {
+            let next = next(&membership(&[&[1, 2]]), change, None, true).unwrap();
+            *next.get_node(&1).unwrap()
+        };
+        assert_eq!(node(Change::AddNodes(other.clone())), 'n');
+        assert_eq!(node(Change::AddVoters(other.clone())), 'n');
+        assert_eq!(node(Change::SetNodes(other)), 'o');
+    }
+
+    #[test]
+    fn voters_that_go_stay_as_learners_if_retained() {
+        let to_two = || Change::from([2]);
+        // They stay in the joint membership, where they still vote.
+        assert_eq!(step(&[&[1, 2]], to_two(), false).unwrap().1, [1, 2, 3, 4]);
+        assert_eq!(step(&[&[1, 2], &[2]], to_two(), false).unwrap().1, [2, 3, 4]);
+        assert_eq!(step(&[&[1, 2], &[2]], to_two(), true).unwrap().1, [1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn a_rule_stays_with_its_voters_and_changes_through_a_joint_membership() {
+        let copies = |count, of: &[u64]| Rule::copies(count, ids(of)).unwrap();
+        let change = |current: &Membership<u64, char>, change: Change, rule| {
+            let next = next(current, change, rule, true)?;
+            Ok::<_, Error>(next)
+        };
+        let rules = |membership: &Membership<u64, char>| membership.rules().collect::<Vec<_>>();
+        let nothing = || Change::AddNodes(nodes(&[]));
+        let plain = membership(&[&[1, 2, 3]]);
+        let joint = change(&plain, nothing(), Some(copies(3, &[1, 2, 3]))).unwrap();
+        assert_eq!(rules(&joint), [Rule::Majority(ids(&[1, 2, 3])), copies(3, &[1, 2, 3])]);
+        assert_eq!(*joint.get_joint_config(), [ids(&[1, 2, 3]), ids(&[])], "no majority of these is counted");
+        let ruled = change(&joint, nothing(), None).unwrap();
+        assert_eq!(rules(&ruled), [copies(3, &[1, 2, 3])]);
+        assert_eq!((ruled.voter_ids().collect::<Vec<_>>(), ruled.learner_ids().count()), (vec![1, 2, 3], 1));
+        assert_eq!(ruled.to_string(), "{voters:[3 of (1, 2, 3) {1:'n',2:'n',3:'n'}], learners:[4:'n']}");
+
+        let learners = change(&ruled, Change::AddNodes(nodes(&[5])), None).unwrap();
+        assert_eq!(rules(&learners), rules(&ruled));
+        let Err(Error::UnsupportedMembershipTransition(_)) = change(&ruled, [1, 2].into(), None) else {
+            panic!("other voters need another rule")
+        };
+        let back = change(&ruled, nothing(), Some(Rule::Majority(ids(&[1, 2])))).unwrap();
+        assert_eq!(rules(&back), [copies(3, &[1, 2, 3]), Rule::Majority(ids(&[1, 2]))]);
+        let unknown = change(&plain, nothing(), Some(copies(1, &[1, 9])));
+        assert_eq!(unknown, Err(LearnerNotFound { node_id: 9 }.into()));
+    }
+
+    #[test]
+    fn a_membership_without_voters_or_with_unknown_ones_is_refused() {
+        assert_eq!(step(&[&[1, 2]], Change::from([]), true), Err(EmptyMembership {}.into()));
+        assert_eq!(step(&[&[1]], Change::from([1, 9, 8]), true), Err(LearnerNotFound { node_id: 8 }.into()));
+        assert_eq!(
+            step(&[&[1, 2]], Change::RemoveNodes(ids(&[2])), true),
+            Err(LearnerNotFound { node_id: 2 }.into())
+        );
+        let no_members = Membership::<u64, char>::default();
+        let refused = next(&no_members, Change::AddNodes(nodes(&[1])), None, true);
+        assert_eq!(refused, Err(EmptyMembership {}.into()));
+    }
+}
