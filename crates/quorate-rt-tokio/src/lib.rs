@@ -17,7 +17,7 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::fmt::{Debug, Formatter};
-use std::ops::{Add, AddAssign, Sub, SubAssign};
+use std::ops::{Add, AddAssign, RangeInclusive, Sub, SubAssign};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -216,6 +216,14 @@ impl Instant for TokioInstant {
     fn now() -> Self {
         Self(time::Instant::now())
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Self)
+    }
 }
 
 /// Bounded queues of tokio.
@@ -248,8 +256,12 @@ impl Mpsc for TokioMpsc {
     type WeakSender<T: OptionalSend> = TokioMpscWeakSender<T>;
 
     fn channel<T: OptionalSend>(buffer: usize) -> (Self::Sender<T>, Self::Receiver<T>) {
-        let (tx, rx) = sync::mpsc::channel(buffer.max(1));
+        let (tx, rx) = sync::mpsc::channel(buffer.clamp(1, sync::Semaphore::MAX_PERMITS));
         (TokioMpscSender(tx), TokioMpscReceiver(rx))
+    }
+
+    fn buffer_size_range() -> RangeInclusive<usize> {
+        1..=sync::Semaphore::MAX_PERMITS
     }
 }
 

@@ -169,6 +169,35 @@ pub trait AsyncRuntime: Debug + 'static {
         }
     }
 
+    /// The output of `future`, or `None` if `cancel` completes first or both are ready.
+    fn cancellable_by<F, Cancel>(
+        future: F,
+        cancel: Cancel,
+    ) -> impl Future<Output = Option<F::Output>> + OptionalSend
+    where
+        F: Future + OptionalSend,
+        Cancel: Future + OptionalSend,
+    {
+        async move {
+            match Self::select2(cancel, future).await {
+                Select2::First(_) => None,
+                Select2::Second(output) => Some(output),
+            }
+        }
+    }
+
+    /// A handle, and a future with the output of `future`, or with `None` once the handle is cancelled or dropped.
+    fn cancellable<F>(
+        future: F,
+    ) -> (CancelHandle<Self>, impl Future<Output = Option<F::Output>> + OptionalSend)
+    where
+        Self: Sized,
+        F: Future + OptionalSend,
+    {
+        let (sender, dropped) = Self::Oneshot::channel();
+        (CancelHandle { sender: Some(sender) }, Self::cancellable_by(future, dropped))
+    }
+
     /// Runs `future` to completion on a new runtime. Blocks the calling thread.
     fn run<F, T>(future: F) -> T
     where
@@ -204,6 +233,25 @@ pub trait AsyncRuntime: Debug + 'static {
                 Select2::Second(()) => Err(TryRecvError::Empty),
             }
         }
+    }
+}
+
+/// Cancels a future from [`AsyncRuntime::cancellable`].
+#[must_use = "dropping the handle cancels the future"]
+pub struct CancelHandle<R: AsyncRuntime> {
+    sender: Option<<R::Oneshot as Oneshot>::Sender<()>>,
+}
+
+impl<R: AsyncRuntime> CancelHandle<R> {
+    /// Cancels the future, unless it has completed. Later calls do nothing.
+    pub fn cancel(&mut self) {
+        self.sender = None;
+    }
+}
+
+impl<R: AsyncRuntime> Drop for CancelHandle<R> {
+    fn drop(&mut self) {
+        self.cancel();
     }
 }
 

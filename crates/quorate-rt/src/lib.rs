@@ -39,7 +39,7 @@ pub mod watch;
 
 pub use quorate_core::bounds::{OptionalSend, OptionalSync};
 
-pub use async_runtime::{AsyncRuntime, Select2, Select3, Select4};
+pub use async_runtime::{AsyncRuntime, CancelHandle, Select2, Select3, Select4};
 pub use boxes::{BoxAny, BoxAsyncOnceMut, BoxFuture, BoxIterator, BoxMaybeAsyncOnceMut, BoxOnce, BoxStream};
 pub use instant::Instant;
 pub use mpsc::{Mpsc, MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError};

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::fmt;
 use std::fmt::{Debug, Display, Formatter};
+use std::ops::RangeInclusive;
 
 use crate::{OptionalSend, OptionalSync};
 
@@ -17,6 +18,11 @@ pub trait Mpsc: Sized {
 
     /// Creates a queue with capacity for `buffer` items.
     fn channel<T: OptionalSend>(buffer: usize) -> (Self::Sender<T>, Self::Receiver<T>);
+
+    /// The capacities that [`channel`](Self::channel) supports; by default all.
+    fn buffer_size_range() -> RangeInclusive<usize> {
+        0..=usize::MAX
+    }
 }
 
 /// Sends items to a queue.

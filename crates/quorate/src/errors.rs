@@ -46,7 +46,8 @@ pub use storage::{ErrorSubject, ErrorVerb, StorageError, ToStorageResult};
 
 /// A task of the node panicked, or did not end in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ThisError)]
-#[error("a task of the node did not end cleanly")]
+#[cfg_attr(not(v010), error("a task of the node did not end cleanly"))]
+#[cfg_attr(v010, error("Raft core task failed to join"), non_exhaustive)]
 pub struct ShutdownError;
 
 /// An error of the call itself, or the reason why the node has stopped.
@@ -65,7 +66,7 @@ pub enum RaftError<C: RaftTypeConfig, E = Infallible> {
     Fatal(#[from] Fatal<C>),
 }
 
-impl<C: RaftTypeConfig, E: Debug> RaftError<C, E> {
+impl<C: RaftTypeConfig, #[cfg(not(v010))] E: Debug, #[cfg(v010)] E> RaftError<C, E> {
     /// The error of the call, if any.
     pub fn api_error(&self) -> Option<&E> {
         match self {
@@ -125,8 +126,11 @@ impl<C: RaftTypeConfig> RaftError<C, Infallible> {
     }
 }
 
-impl<C: RaftTypeConfig, E: Debug + TryAsRef<ForwardToLeader<C>>> TryAsRef<ForwardToLeader<C>>
-    for RaftError<C, E>
+impl<
+    C: RaftTypeConfig,
+    #[cfg(not(v010))] E: Debug + TryAsRef<ForwardToLeader<C>>,
+    #[cfg(v010)] E: TryAsRef<ForwardToLeader<C>>,
+> TryAsRef<ForwardToLeader<C>> for RaftError<C, E>
 {
     fn try_as_ref(&self) -> Option<&ForwardToLeader<C>> {
         self.forward_to_leader()
@@ -274,6 +278,8 @@ try_into_variant!(LinearizableReadError, ForwardToLeader, ForwardToLeader<C>);
 try_into_variant!(LinearizableReadError, QuorumNotEnough, QuorumNotEnough<C>);
 try_into_variant!(InitializeError, NotAllowed, NotAllowed<C>);
 try_into_variant!(InitializeError, NotInMembers, NotInMembers<C>);
+#[cfg(v010)]
+try_into_variant!(InitializeError, InvalidMembership, MembershipError<C::NodeId, C::ErrorSource>);
 
 impl<C: RaftTypeConfig> TryFrom<ClientWriteError<C>> for ChangeMembershipErrorOf<C> {
     type Error = ClientWriteError<C>;

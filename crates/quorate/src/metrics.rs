@@ -74,6 +74,10 @@ pub struct RaftMetrics<C: RaftTypeConfig> {
     /// Send time of the newest request that a quorum has acknowledged. This leader was not replaced before that time.
     /// Leader only.
     pub last_quorum_acked: Option<SerdeInstantOf<C>>,
+    /// When entries, a heartbeat or a snapshot last arrived from the current leader. `None` on a leader, and until the first
+    /// such message after a start or a change of the vote.
+    #[cfg(v010)]
+    pub last_leader_contact: Option<SerdeInstantOf<C>>,
     /// The effective membership: the last one in the log, committed or not (thesis §4.1).
     pub membership_config: Arc<StoredMembershipOf<C>>,
     /// The last committed membership.
@@ -109,6 +113,8 @@ impl<C: RaftTypeConfig> RaftMetrics<C> {
             current_leader: None,
             millis_since_quorum_ack: None,
             last_quorum_acked: None,
+            #[cfg(v010)]
+            last_leader_contact: None,
             membership_config: Arc::default(),
             committed_membership_config: Arc::default(),
             heartbeat: None,
@@ -249,6 +255,10 @@ pub struct RaftServerMetrics<C: RaftTypeConfig> {
     pub state: ServerState,
     /// The leader that this node follows, or itself.
     pub current_leader: Option<C::NodeId>,
+    /// When entries, a heartbeat or a snapshot last arrived from the current leader. `None` on a leader, and until the first
+    /// such message after a start or a change of the vote.
+    #[cfg(v010)]
+    pub last_leader_contact: Option<SerdeInstantOf<C>>,
     /// The effective membership: the last one in the log.
     pub membership_config: Arc<StoredMembershipOf<C>>,
     /// The last committed membership.

@@ -398,6 +398,7 @@ impl Debug for Backoff {
 /// Calls between nodes, as named in errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(v010, non_exhaustive)]
 pub enum RPCTypes {
     /// Vote request.
     Vote,
@@ -407,6 +408,9 @@ pub enum RPCTypes {
     InstallSnapshot,
     /// Leadership transfer.
     TransferLeader,
+    /// Pre-vote request.
+    #[cfg(v010)]
+    PreVote,
 }
 
 impl Display for RPCTypes {

@@ -73,7 +73,7 @@ pub(crate) fn options_of(config: &Config) -> Options {
         disk_stall_max: Some(millis(config.election_timeout_max).saturating_mul(2)),
         payload_entries_max: config.max_payload_entries,
         write_entries_max: config.max_append_entries.unwrap_or(APPEND_ENTRIES_MAX),
-        proposals_together_max: config.api_batch_capacity,
+        proposals_together_max: config.api_batch_capacity(),
         snapshot_after: match config.snapshot_policy {
             SnapshotPolicy::LogsSinceLast(entries) => Some(entries),
             SnapshotPolicy::Never => None,

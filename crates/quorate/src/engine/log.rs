@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::Duration;
 
 use quorate_core::Time;
 use quorate_core::message::WriteSeq;
@@ -64,7 +63,7 @@ where
     LS: RaftLogStorage<C>,
 {
     let mut appended: WriteSeq = 0;
-    let lingers = engine.config.api_batch_linger_ms > 0;
+    let lingers = !engine.config.api_batch_linger().is_zero();
     let mut linger_until = None;
     let mut last_write = None;
     loop {
@@ -203,7 +202,7 @@ fn name_of<C: RaftTypeConfig>(write: &Write<C::LeaderId>) -> CommandName {
 /// Delays an append on a leader, until client writes fill a batch or the oldest one has waited for the configured time.
 /// Other writes are not delayed.
 async fn linger<C: RaftTypeConfig>(engine: &Engine<C>, until: &mut Option<InstantOf<C>>) {
-    let full = engine.config.api_batch_capacity.max(1) as usize;
+    let full = engine.config.api_batch_capacity().max(1) as usize;
     let gathers = || {
         engine.take(|state| {
             state.enter_inbox(engine);
@@ -212,7 +211,7 @@ async fn linger<C: RaftTypeConfig>(engine: &Engine<C>, until: &mut Option<Instan
         })
     };
     while gathers() {
-        let linger = Duration::from_millis(engine.config.api_batch_linger_ms);
+        let linger = engine.config.api_batch_linger();
         let until = *until.get_or_insert_with(|| C::now() + linger);
         if C::timeout_at(until, engine.log_work.wait()).await.is_err() {
             return;

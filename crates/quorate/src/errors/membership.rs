@@ -223,6 +223,7 @@ impl<NID: NodeId> NodeNotFound<NID> {
 /// An operation on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(v010, non_exhaustive)]
 pub enum Operation {
     /// No particular operation.
     None,

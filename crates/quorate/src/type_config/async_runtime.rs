@@ -1,9 +1,9 @@
 //! Traits of the async runtime, from [`crate::rt`].
 
 pub use quorate_rt::{
-    AsyncRuntime, Instant, Mpsc, MpscReceiver, MpscSender, MpscWeakSender, Mutex, Oneshot, OneshotSender,
-    RecvError, Select2, Select3, Select4, SendError, TryRecvError, Watch, WatchReceiver, WatchSender,
-    instant, mpsc, mutex, oneshot, watch,
+    AsyncRuntime, CancelHandle, Instant, Mpsc, MpscReceiver, MpscSender, MpscWeakSender, Mutex, Oneshot,
+    OneshotSender, RecvError, Select2, Select3, Select4, SendError, TryRecvError, Watch, WatchReceiver,
+    WatchSender, instant, mpsc, mutex, oneshot, watch,
 };
 #[cfg(feature = "tokio-rt")]
 #[deprecated(note = "depend on `quorate-rt-tokio`")]

@@ -8,9 +8,9 @@ use futures_util::{Stream, stream};
 
 use super::RaftTypeConfig;
 use super::alias::{
-    AsyncRuntimeOf, ErrorSourceOf, InstantOf, JoinHandleOf, MpscOf, MpscReceiverOf, MpscSenderOf, MutexOf,
-    OneshotOf, OneshotReceiverOf, OneshotSenderOf, SleepOf, TimeoutOf, WatchOf, WatchReceiverOf,
-    WatchSenderOf,
+    AsyncRuntimeOf, CancelHandleOf, ErrorSourceOf, InstantOf, JoinHandleOf, MpscOf, MpscReceiverOf,
+    MpscSenderOf, MutexOf, OneshotOf, OneshotReceiverOf, OneshotSenderOf, SleepOf, TimeoutOf, WatchOf,
+    WatchReceiverOf, WatchSenderOf,
 };
 use crate::base::{OptionalSend, OptionalSync};
 use crate::errors::ErrorSource;
@@ -98,6 +98,25 @@ pub trait TypeConfigExt: RaftTypeConfig {
         D: Future + OptionalSend,
     {
         AsyncRuntimeOf::<Self>::select4(a, b, c, d)
+    }
+
+    /// Like [`AsyncRuntime::cancellable_by`].
+    fn cancellable_by<F, Cancel>(
+        future: F,
+        cancel: Cancel,
+    ) -> impl Future<Output = Option<F::Output>> + OptionalSend
+    where
+        F: Future + OptionalSend,
+        Cancel: Future + OptionalSend,
+    {
+        AsyncRuntimeOf::<Self>::cancellable_by(future, cancel)
+    }
+
+    /// Like [`AsyncRuntime::cancellable`].
+    fn cancellable<F: Future + OptionalSend>(
+        future: F,
+    ) -> (CancelHandleOf<Self>, impl Future<Output = Option<F::Output>> + OptionalSend) {
+        AsyncRuntimeOf::<Self>::cancellable(future)
     }
 
     /// Creates a channel for a single value.

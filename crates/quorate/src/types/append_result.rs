@@ -5,12 +5,14 @@ use std::fmt::{Display, Formatter};
 
 use crate::type_config::RaftTypeConfig;
 use crate::type_config::alias::{LogIdOf, VoteOf};
+use crate::types::display::DisplayList;
 use crate::types::messages::{AppendEntriesResponse, StreamAppendError};
 
 /// Result of an append request: the last entry that is durable on the follower, or why it rejected the request.
 ///
-/// For transports that were written for openraft 0.10.2. The network traits and [`Raft`](crate::Raft) use
-/// [`StreamAppendResult`](crate::raft::StreamAppendResult) and [`AppendEntriesResponse`], so convert at these calls:
+/// In `quorate-v010`, the network traits and [`Raft`](crate::Raft) use this type. In `quorate` they use
+/// [`StreamAppendResult`](crate::raft::StreamAppendResult) and [`AppendEntriesResponse`], so a transport that was written for
+/// openraft 0.10.2 converts at these calls:
 ///
 /// ```
 /// # use quorate::raft::{AppendEntriesResponse, AppendResult, StreamAppendResult};
@@ -33,7 +35,8 @@ pub enum AppendError<C: RaftTypeConfig> {
     Conflict {
         /// The missing entry.
         log_id: LogIdOf<C>,
-        /// Entries that the follower has. This library sends no hint, and ignores those of others.
+        /// Entries that the follower has. In `quorate-v010`, a follower sends them, and its leader chooses the next probe by them.
+        /// `quorate` does neither.
         hint: Option<ConflictHint<C>>,
     },
     /// The follower has seen a greater vote: the sender no longer leads.
@@ -66,6 +69,14 @@ impl<C: RaftTypeConfig> AppendEntriesResponse<C> {
     }
 }
 
+// In `quorate`, a second conversion from a `Result` would break the type inference of released programs.
+#[cfg(v010)]
+impl<C: RaftTypeConfig> From<AppendResult<C>> for AppendEntriesResponse<C> {
+    fn from(result: AppendResult<C>) -> Self {
+        result.map_err(StreamAppendError::from).into()
+    }
+}
+
 impl<C: RaftTypeConfig> From<StreamAppendError<C>> for AppendError<C> {
     fn from(error: StreamAppendError<C>) -> Self {
         match error {
@@ -86,6 +97,12 @@ impl<C: RaftTypeConfig> From<AppendError<C>> for StreamAppendError<C> {
 
 impl<C: RaftTypeConfig> Display for AppendError<C> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        Display::fmt(&StreamAppendError::from(self.clone()), f)
+        Display::fmt(&StreamAppendError::from(self.clone()), f)?;
+        match self {
+            Self::Conflict { hint: Some(hint), .. } if cfg!(v010) => {
+                write!(f, ", hint: {}", DisplayList::short(hint.log_ids.iter()))
+            }
+            _ => Ok(()),
+        }
     }
 }

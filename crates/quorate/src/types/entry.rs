@@ -65,6 +65,15 @@ pub trait RaftEntry: OptionalFeatures + Debug + Display {
     #[cfg(not(v010))]
     fn set_log_id(&mut self, log_id: LogId<Self::CommittedLeaderId>);
 
+    /// Replaces the id. The library never calls this; entries that were written for openraft 0.10.1 implement it.
+    #[cfg(v010)]
+    fn set_log_id(&mut self, log_id: LogId<Self::CommittedLeaderId>)
+    where
+        Self: AsMut<LogId<Self::CommittedLeaderId>>,
+    {
+        *self.as_mut() = log_id;
+    }
+
     /// The membership in the payload, if any.
     fn get_membership(&self) -> Option<PayloadMembership<Self::Payload>>;
 
@@ -148,6 +157,13 @@ impl<CLID: RaftCommittedLeaderId, P: RaftPayload> RaftEntry for Entry<CLID, P> {
 impl<CLID: RaftCommittedLeaderId, P: RaftPayload> AsRef<Entry<CLID, P>> for Entry<CLID, P> {
     fn as_ref(&self) -> &Entry<CLID, P> {
         self
+    }
+}
+
+#[cfg(v010)]
+impl<CLID: RaftCommittedLeaderId, P: RaftPayload> AsMut<LogId<CLID>> for Entry<CLID, P> {
+    fn as_mut(&mut self) -> &mut LogId<CLID> {
+        &mut self.log_id
     }
 }
 
