@@ -179,14 +179,14 @@ mod tests {
         let (mut first, mut second) = (None, None);
         for round in 0..10 {
             let replaced = [(&mut second, 7), (&mut first, 5)]
-                .map(|(place, mark)| waiters.wait(place, mark, waker.clone()).is_some());
+                .map(|(place, mark)| waiters.wait(place, &mark, waker.clone()).is_some());
             assert_eq!(replaced, [round > 0; 2]);
         }
         assert_eq!(waiters.waiting.len(), 2);
         assert_eq!(waiters.reached(6).len(), 1);
         assert!(waiters.forget(second.unwrap()).is_some());
         assert!(waiters.waiting.is_empty());
-        waiters.wait(&mut first, 5, waker.clone());
+        waiters.wait(&mut first, &5, waker.clone());
         assert_eq!((waiters.reached(4).len(), waiters.reached(5).len()), (0, 1));
     }
 }

@@ -10,6 +10,7 @@ use quorate::{BasicNode, ChangeMembers, Config, ServerState};
 use super::cluster::{
     Cluster, LONG, WAIT_MAX, acknowledged, config, configs, elapse, last_log, soon, spawn, term,
 };
+use super::interface::transferred;
 use super::network::{Kind, Node};
 use super::stores::Add;
 
@@ -157,6 +158,7 @@ async fn a_leader_that_removes_itself_leads_until_that_is_committed_and_then_han
 #[tokio::test(start_paused = true)]
 async fn a_leaving_leader_hands_over_to_the_most_up_to_date_voter() {
     let (cluster, leader, [behind, ahead]) = found(config()).await;
+    let from = leader.metrics().borrow_watched().vote;
     soon(leader.change_membership([behind, ahead, 4], false)).await.unwrap();
     cluster.disks[&behind].log.append_gate.close();
     soon(leader.client_write(Add(1))).await.unwrap();
@@ -166,7 +168,10 @@ async fn a_leaving_leader_hands_over_to_the_most_up_to_date_voter() {
         |m: &quorate::RaftMetrics<_>| m.current_leader.is_some_and(|leads| leads == ahead || leads == 4);
     cluster.nodes[&ahead].wait(WAIT_MAX).metrics(led, "who has it all leads").await.unwrap();
     let asks = cluster.router.votes();
-    assert!(asks.iter().any(|asked| asked.leadership_transfer), "by a transfer, not by a timeout");
+    assert!(
+        asks.iter().any(|asked| *asked == transferred(asked.clone(), from)),
+        "by a transfer, not by a timeout"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -193,7 +198,7 @@ async fn entries_of_the_leader_itself_keep_their_place_among_those_of_clients() 
     let (cluster, leader, [one, _]) = Cluster::of_three(config()).await;
     let log = cluster.disks[leader.node_id()].log.clone();
     log.fail(|faults| faults.withhold = true);
-    let (changer, target) = (leader.clone(), [*leader.node_id(), one]);
+    let (changer, target) = (leader.clone(), [*leader.node_id()]);
     let change = spawn(async move { changer.change_membership(target, false).await });
     let joint = last_log(&leader).unwrap() + 1;
     let sent = |m: &quorate::RaftMetrics<_>| {

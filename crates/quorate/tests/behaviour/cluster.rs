@@ -9,9 +9,10 @@ use quorate::async_runtime::{Instant, WatchReceiver};
 use quorate::errors::{ClientWriteError, Fatal, RaftError};
 use quorate::raft::ClientWriteResponse;
 use quorate::type_config::TypeConfigExt;
-use quorate::{BasicNode, Config, SnapshotPolicy};
+use quorate::{BasicNode, Config, ConfigError, SnapshotPolicy};
 use tokio::task::JoinHandle;
 
+use super::interface::convert;
 use super::network::{Network, Node, Router};
 use super::stores::{Add, Id, Machine, MemLog, Types};
 
@@ -85,7 +86,9 @@ impl Cluster {
     pub async fn try_start(&mut self, id: u64) -> Result<Node, Fatal<Types>> {
         let disk = self.disks.entry(id).or_default().clone();
         let network = Network { from: id, router: self.router.clone() };
-        let node = Node::new(id, self.config.clone(), network, disk.log, disk.machine).await?;
+        let started = Node::new(id, self.config.clone(), network, disk.log, disk.machine).await;
+        let node = started
+            .map_err(|error| convert::<_, RaftError<Types, ConfigError>>(error).into_fatal().unwrap())?;
         self.router.add(id, node.clone());
         self.nodes.insert(id, node.clone());
         Ok(node)

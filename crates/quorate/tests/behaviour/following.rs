@@ -8,12 +8,14 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::base::BoxFuture;
 use quorate::impls::leader_id_adv::LeaderId;
 use quorate::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use quorate::type_config::alias::{EntryOf, SnapshotOf};
 use quorate::{
     BasicNode, Config, Entry, EntryPayload, LogId, Membership, ServerState, Snapshot, SnapshotMeta,
     StoredMembership, Vote,
 };
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn};
+use super::interface::Calls;
 use super::network::{Kind, Node};
 use super::stores::{Add, Id, Types};
 
@@ -39,10 +41,7 @@ fn request(
     }
 }
 
-fn membership_entry(
-    log_id: Id,
-    ids: impl IntoIterator<Item = u64>,
-) -> Entry<LeaderId<u64, u64>, EntryPayload<Add, u64, BasicNode>> {
+fn membership_entry(log_id: Id, ids: impl IntoIterator<Item = u64>) -> EntryOf<Types> {
     let nodes: BTreeMap<_, _> = ids.into_iter().map(|id| (id, BasicNode::new(id))).collect();
     Entry { log_id, payload: EntryPayload::Membership(Membership::from(nodes)) }
 }
@@ -57,17 +56,17 @@ async fn follower() -> (Cluster, Node) {
 
 async fn take(node: &Node, request: AppendEntriesRequest<Types>) {
     let what = request.to_string();
-    assert_eq!(soon(node.append_entries(request)).await.unwrap(), AppendEntriesResponse::Success, "{what}");
+    assert_eq!(soon(node.append(request)).await.unwrap(), AppendEntriesResponse::Success, "{what}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_stands_in_the_place_of_a_missing_entry_goes_with_all_behind_it() {
     let (cluster, node) = follower().await;
-    let answer = node.append_entries(request(4, Some(id(4, 6)), [7], None)).await.unwrap();
+    let answer = node.append(request(4, Some(id(4, 6)), [7], None)).await.unwrap();
     assert_eq!(answer, AppendEntriesResponse::Conflict);
     assert_eq!(cluster.disks[&1].log.last(), Some(id(3, 5)));
     // The previous entry of this request is beyond the log, so the log stays as it is.
-    let answer = node.append_entries(request(4, Some(id(4, 20)), [], None)).await.unwrap();
+    let answer = node.append(request(4, Some(id(4, 20)), [], None)).await.unwrap();
     assert_eq!(answer, AppendEntriesResponse::Conflict);
     assert_eq!(cluster.disks[&1].log.last(), Some(id(3, 5)));
 }
@@ -144,7 +143,7 @@ async fn a_membership_is_in_force_from_its_append_and_gone_with_its_entry() {
     assert_eq!(cluster.disks[&1].log.last(), Some(id(4, 11)));
 }
 
-fn snapshot(last: Id) -> Snapshot<LeaderId<u64, u64>, u64, BasicNode, u64> {
+fn snapshot(last: Id) -> SnapshotOf<Types, u64> {
     let nodes = BTreeMap::from([(1, BasicNode::new("one")), (9, BasicNode::new("nine"))]);
     let last_membership = StoredMembership::new(Some(id(2, 1)), Membership::from(nodes));
     Snapshot { meta: SnapshotMeta { last_log_id: Some(last), last_membership }, snapshot: 70 }

@@ -7,7 +7,7 @@ use quorate::errors::{
     ChangeMembershipError, ClientWriteError, ForwardReason, InitializeError, PreconditionFailed, RaftError,
 };
 use quorate::raft::{ChangeMembershipRequest, Precondition};
-use quorate::type_config::alias::CommittedLeaderIdOf;
+use quorate::type_config::alias::ChangeMembershipErrorOf;
 use quorate::{BasicNode, ChangeMembers, Config, ServerState, StepDownPolicy};
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, configs, elapse, last_log, soon, spawn};
@@ -22,9 +22,7 @@ fn ids(ids: &[u64]) -> BTreeSet<u64> {
     ids.iter().copied().collect()
 }
 
-fn change_error(
-    error: RaftError<Types, ClientWriteError<Types>>,
-) -> ChangeMembershipError<CommittedLeaderIdOf<Types>, u64> {
+fn change_error(error: RaftError<Types, ClientWriteError<Types>>) -> ChangeMembershipErrorOf<Types> {
     match error {
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => error,
         other => panic!("not about the membership: {other}"),
@@ -100,7 +98,7 @@ async fn voters_come_and_go_in_every_way() {
     let retained = leader.change_membership(ChangeMembers::RemoveVoters(ids(&[3])), true).await.unwrap();
     let membership = retained.membership.unwrap();
     assert_eq!(membership.get_joint_config().as_slice(), [ids(&[1, 2])]);
-    assert_eq!(membership.learner_ids().collect::<Vec<_>>(), [3, 4]);
+    assert_eq!(membership.nodes().map(|(id, _)| *id).collect::<Vec<_>>(), [1, 2, 3, 4]);
     let replaced = leader.change_membership([1, 3], false).await.unwrap().membership.unwrap();
     assert_eq!(replaced.get_joint_config().as_slice(), [ids(&[1, 3])]);
     assert_eq!(replaced.get_node(&2), None);
@@ -160,7 +158,7 @@ async fn a_change_ends_although_its_caller_gave_up() {
         cluster.router.isolate(*other);
     }
     let changer = leader.clone();
-    let voters = ids(&[*leader.node_id(), others[0]]);
+    let voters = ids(&[*leader.node_id()]);
     let (wanted, end) = (voters.clone(), last_log(&leader).unwrap());
     let change = spawn(async move { changer.change_membership(wanted, false).await });
     leader.wait(WAIT_MAX).log_index(Some(end + 1), "joint").await.unwrap();
@@ -332,7 +330,7 @@ async fn a_change_may_set_conditions() {
 async fn a_change_answers_for_both_of_its_entries() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
-    let target = [*leader.node_id(), cluster.others(&leader)[0]];
+    let target = [*leader.node_id()];
     let blank = quorate::EntryPayload::Blank;
     let request = ChangeMembershipRequest::new(target, false).with_payload(blank.clone(), blank.clone());
     let outcome = leader.change_membership_with_payload(request).await.unwrap();
@@ -403,7 +401,7 @@ async fn a_change_while_leadership_moves_is_sent_to_the_heir() {
 #[tokio::test(start_paused = true)]
 async fn a_change_of_one_leader_is_not_finished_on_the_terms_of_another() {
     let mut cluster = Cluster::new(config());
-    let leader = cluster.found([1, 2, 3, 4]).await;
+    let leader = cluster.found([1, 2, 3, 4, 5]).await;
     let others = cluster.others(&leader);
     // All responses are lost. So the joint membership is in every log, but not committed.
     for id in &others {

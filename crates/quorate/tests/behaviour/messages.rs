@@ -13,6 +13,7 @@ use quorate::{
 };
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn};
+use super::interface::Calls;
 use super::network::Node;
 use super::stores::{Add, Id, Types};
 
@@ -43,7 +44,7 @@ async fn follower() -> (Cluster, Node) {
     let mut cluster = Cluster::new(config());
     let node = cluster.start(1).await;
     let ten = AppendEntriesRequest { leader_commit: Some(id(3, 9, 5)), ..request(None, 0..10) };
-    assert_eq!(node.append_entries(ten).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(node.append(ten).await.unwrap(), AppendEntriesResponse::Success);
     cluster.applied(5).await;
     (cluster, node)
 }
@@ -53,7 +54,7 @@ async fn unharmed(cluster: &Cluster, node: &Node) {
     assert!(node.metrics().borrow_watched().running_state.is_ok());
     assert_eq!(cluster.disks[&1].machine.seen(), [1; 6]);
     let next = AppendEntriesRequest { leader_commit: Some(id(3, 9, 10)), ..request(Some(9), 10..11) };
-    assert_eq!(soon(node.append_entries(next)).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(soon(node.append(next)).await.unwrap(), AppendEntriesResponse::Success);
     cluster.applied(10).await;
     assert_eq!(cluster.disks[&1].machine.seen(), [1; 11]);
 }
@@ -62,10 +63,10 @@ async fn unharmed(cluster: &Cluster, node: &Node) {
 async fn a_commit_beyond_the_log_counts_as_far_as_the_log_is_known_to_agree() {
     let mut cluster = Cluster::new(config());
     let node = cluster.start(1).await;
-    node.append_entries(request(None, 0..10)).await.unwrap();
+    node.append(request(None, 0..10)).await.unwrap();
     // A heartbeat that matches four entries, with a commit index beyond the end of the log.
     let far = AppendEntriesRequest { leader_commit: Some(id(3, 9, u64::MAX)), ..request(Some(3), []) };
-    assert_eq!(node.append_entries(far).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(node.append(far).await.unwrap(), AppendEntriesResponse::Success);
     cluster.applied(9).await;
     assert_eq!(cluster.sum(1), 10, "what this leader has sent before agrees too");
     let newer = AppendEntriesRequest {
@@ -74,7 +75,7 @@ async fn a_commit_beyond_the_log_counts_as_far_as_the_log_is_known_to_agree() {
         entries: vec![entry(id(4, 8, 10))],
         leader_commit: Some(id(7, 7, 70)),
     };
-    assert_eq!(node.append_entries(newer).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(node.append(newer).await.unwrap(), AppendEntriesResponse::Success);
     cluster.applied(10).await;
     assert_eq!(node.metrics().borrow_watched().local_committed, Some(id(4, 8, 10)));
 }
@@ -98,7 +99,7 @@ async fn a_broken_invariant_stops_the_node_and_is_named() {
         entries: (10..15).map(|index| entry(id(4, 8, index))).collect(),
         leader_commit: None,
     };
-    assert_eq!(soon(node.append_entries(other)).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(soon(node.append(other)).await.unwrap(), AppendEntriesResponse::Success);
     machine.install_gate.open();
     let fatal = soon(installing).await.unwrap().unwrap_err();
     assert!(matches!(fatal, Fatal::StorageError(_)) && fatal.to_string().contains("invariant I4"), "{fatal}");
@@ -109,14 +110,14 @@ async fn a_broken_invariant_stops_the_node_and_is_named() {
 async fn a_new_leaders_commit_covers_no_entry_that_it_has_not_confirmed() {
     let mut cluster = Cluster::new(config());
     let node = cluster.start(1).await;
-    node.append_entries(request(None, 0..10)).await.unwrap();
+    node.append(request(None, 0..10)).await.unwrap();
     let newer = AppendEntriesRequest {
         vote: vote(4, 8, true),
         prev_log_id: Some(id(3, 9, 3)),
         entries: Vec::new(),
         leader_commit: Some(id(4, 8, 20)),
     };
-    assert_eq!(node.append_entries(newer).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(node.append(newer).await.unwrap(), AppendEntriesResponse::Success);
     cluster.applied(3).await;
     elapse(LONG).await;
     assert_eq!(cluster.sum(1), 4, "the others may be of a leader that was outvoted");
@@ -139,7 +140,7 @@ async fn entries_with_a_gap_or_out_of_order_or_before_their_place_are_refused() 
     ];
     for bad in bad {
         let what = bad.to_string();
-        assert_eq!(soon(node.append_entries(bad)).await.unwrap(), AppendEntriesResponse::Conflict, "{what}");
+        assert_eq!(soon(node.append(bad)).await.unwrap(), AppendEntriesResponse::Conflict, "{what}");
     }
     unharmed(&cluster, &node).await;
 }
@@ -150,15 +151,15 @@ async fn entries_under_a_lower_leader_than_those_before_them_are_refused() {
     for (leader, index) in [((2, 9), 10), ((3, 8), 10), ((0, 0), 10)] {
         let mut lower = request(Some(9), [10]);
         lower.entries[0].log_id = id(leader.0, leader.1, index);
-        assert_eq!(soon(node.append_entries(lower)).await.unwrap(), AppendEntriesResponse::Conflict);
+        assert_eq!(soon(node.append(lower)).await.unwrap(), AppendEntriesResponse::Conflict);
     }
     let mut falling = request(Some(9), [10, 11]);
     falling.entries[1].log_id = id(2, 9, 11);
-    assert_eq!(soon(node.append_entries(falling)).await.unwrap(), AppendEntriesResponse::Conflict);
+    assert_eq!(soon(node.append(falling)).await.unwrap(), AppendEntriesResponse::Conflict);
     // Nor does a leader send entries of a later term than its own.
     let mut newer = request(Some(9), [10]);
     newer.entries[0].log_id = id(5, 9, 10);
-    assert_eq!(soon(node.append_entries(newer)).await.unwrap(), AppendEntriesResponse::Conflict);
+    assert_eq!(soon(node.append(newer)).await.unwrap(), AppendEntriesResponse::Conflict);
     unharmed(&cluster, &node).await;
 }
 
@@ -177,9 +178,9 @@ async fn a_node_whose_committed_entries_are_contradicted_stops_and_keeps_them() 
     ];
     for contradiction in contradictions {
         let (cluster, node) = follower().await;
-        let answer = soon(node.append_entries(contradiction)).await;
+        let answer = soon(node.append(contradiction)).await;
         assert!(!answer.is_ok_and(|answer| answer.is_success()));
-        let stopped = soon(node.append_entries(request(Some(9), []))).await.unwrap_err();
+        let stopped = soon(node.append(request(Some(9), []))).await.unwrap_err();
         let Some(Fatal::StorageError(error)) = stopped.fatal() else { panic!("{stopped}") };
         assert!(error.to_string().contains("an older copy of a disk was put back"), "{error}");
         assert_eq!(cluster.disks[&1].machine.seen(), [1; 6]);
@@ -205,7 +206,7 @@ async fn invalid_memberships_in_messages_stop_no_node() {
         let mut carrying = request(Some(9), [10]);
         carrying.leader_commit = Some(id(3, 9, 10));
         carrying.entries[0].payload = EntryPayload::Membership(odd);
-        let answer = soon(node.append_entries(carrying)).await.unwrap();
+        let answer = soon(node.append(carrying)).await.unwrap();
         elapse(LONG).await;
         assert!(node.metrics().borrow_watched().running_state.is_ok(), "{what}: {answer}");
         assert!(!node.is_leader(), "{what}");
@@ -216,7 +217,7 @@ async fn invalid_memberships_in_messages_stop_no_node() {
         );
         sane.entries[0].payload = EntryPayload::Membership(Membership::from(everyone.clone()));
         sane.vote = vote(1000, 9, true);
-        assert_eq!(soon(node.append_entries(sane)).await.unwrap(), AppendEntriesResponse::Success, "{what}");
+        assert_eq!(soon(node.append(sane)).await.unwrap(), AppendEntriesResponse::Success, "{what}");
         node.wait(WAIT_MAX).voter_ids([1, 9], "mended").await.unwrap();
         assert_eq!(cluster.sum(1), 10 - if answer.is_success() { 0 } else { 4 }, "{what}");
     }
@@ -257,7 +258,7 @@ async fn a_leaders_own_messages_that_come_back_to_it_change_nothing() {
         entries: vec![entry(id(own.leader_id.term, 1, 5))],
         leader_commit: Some(id(own.leader_id.term, 1, 5)),
     };
-    assert!(!soon(leader.append_entries(back)).await.unwrap().is_success());
+    assert!(!soon(leader.append(back)).await.unwrap().is_success());
     let again = VoteRequest::new(vote(own.leader_id.term + 1, 1, false), None);
     assert!(!soon(leader.vote(again.clone())).await.unwrap().vote_granted);
     assert!(!soon(leader.pre_vote(again)).await.unwrap().vote_granted);

@@ -11,6 +11,7 @@ use quorate::{Config, RaftMetrics, ServerState, Vote};
 use super::cluster::{
     Cluster, LONG, WAIT_MAX, acknowledged, by_hand, config, elapse, soon, spawn, steady, term,
 };
+use super::interface::Calls;
 use super::network::Node;
 use super::stores::{Add, Id, Types};
 
@@ -118,7 +119,7 @@ async fn term_and_leader_show_before_the_vote_is_durable() {
     };
     let node = cluster.nodes[&one].clone();
     let receiver = node.clone();
-    let answer = spawn(async move { receiver.append_entries(heartbeat).await });
+    let answer = spawn(async move { receiver.append(heartbeat).await });
     let metrics = node.wait(WAIT_MAX).metrics(|m| m.current_term == 50, "in memory").await.unwrap();
     assert_eq!((metrics.current_leader, metrics.vote), (Some(77), before));
     assert!(!answer.is_finished());
@@ -153,7 +154,7 @@ async fn the_watched_leader_is_no_mix_of_two() {
     let mut watch = node.watch_leader();
     let first = *watch.borrow_and_update();
     assert_eq!(first.map(|first| (first.term, first.node_id)), Some((term(&leader), *leader.node_id())));
-    let impatient = tokio::time::timeout(Duration::from_millis(1), node.append_entries(greater.clone()));
+    let impatient = tokio::time::timeout(Duration::from_millis(1), node.append(greater.clone()));
     assert!(impatient.await.is_err(), "it waits for the disk");
     soon(watch.changed()).await.unwrap();
     assert_eq!(*watch.borrow_watched(), Some(greater.vote.leader_id));
@@ -222,7 +223,7 @@ async fn server_metrics_alone_show_a_candidate_that_gives_up() {
     let vote = Vote::new_committed(u64::MAX - 1, other);
     let heartbeat =
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-    node.append_entries(heartbeat).await.unwrap();
+    node.append(heartbeat).await.unwrap();
     let mut server = node.server_metrics();
     for state in [ServerState::Candidate, ServerState::Follower] {
         soon(server.wait_until(|server| server.state == state)).await.unwrap();

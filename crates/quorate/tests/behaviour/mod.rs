@@ -12,6 +12,7 @@ mod failures;
 mod following;
 mod hangs;
 mod inspecting;
+mod interface;
 mod leading;
 mod looking;
 mod membership;
@@ -23,6 +24,7 @@ mod recorder;
 mod replication;
 mod restarts;
 mod rpc_handlers;
+#[cfg(not(v010))]
 mod rules;
 mod settings;
 mod single_steps;

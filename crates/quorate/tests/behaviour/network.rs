@@ -11,13 +11,14 @@ use quorate::base::{BoxFuture, BoxStream};
 use quorate::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use quorate::network::{RPCOption, stream_append_sequential};
 use quorate::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use quorate::type_config::alias::{SnapshotOf, VoteOf};
 use quorate::{BasicNode, RPCTypes, Raft, RaftNetworkFactory, RaftNetworkV2};
 
 use super::cluster::{elapse, spawn};
+use super::interface::{self, Response, StreamResult};
 use super::stores::{Machine, Types};
 
 pub type Node = Raft<Types, Machine>;
@@ -343,7 +344,7 @@ async fn append(
     way: (u64, u64),
     mut rpc: AppendEntriesRequest<Types>,
     option: &RPCOption,
-) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+) -> Result<Response<Types>, RPCError<Types>> {
     let most = router.change(|inner| inner.partial).unwrap_or(usize::MAX);
     let partial = (rpc.entries.len() > most).then(|| rpc.entries[most - 1].log_id);
     let kind = kind_of(&rpc);
@@ -359,11 +360,9 @@ async fn append(
         }
         router.tell(way.0, way.1, &rpc);
         let answer = node.append_entries(rpc).await.map_err(failed)?;
-        Ok(match (answer, partial) {
-            (AppendEntriesResponse::Success, Some(taken)) => {
-                AppendEntriesResponse::PartialSuccess(Some(taken))
-            }
-            (answer, _) => answer,
+        Ok(match partial {
+            Some(last) => interface::partial(answer, last),
+            None => answer,
         })
     };
     router.call(way, kind, deliver).await
@@ -418,7 +417,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<Response<Types>, RPCError<Types>> {
         self.note(kind_of(&rpc), &option);
         append(&self.router, self.way, rpc, &option).await
     }
@@ -427,10 +426,7 @@ impl RaftNetworkV2<Types> for Link {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {

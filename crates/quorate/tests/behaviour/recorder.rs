@@ -10,6 +10,7 @@ use quorate::errors::Fatal;
 use quorate::metrics::MetricsRecorder;
 
 use super::cluster::{Cluster, LONG, config, elapse, soon};
+use super::interface::Calls;
 use super::network::Node;
 use super::stores::Add;
 
@@ -107,7 +108,7 @@ async fn a_leaders_recorder_is_notified_of_batches_and_positions() {
         "the current values are reported at once"
     );
     assert_eq!(book.last("snapshot"), None, "what there is not, is not");
-    let results = leader.client_write_many((0..100).map(|_| Add(1))).await.unwrap();
+    let results = leader.write_all((0..100).map(|_| Add(1))).await.unwrap();
     assert_eq!(soon(results.count()).await, 100);
     assert_eq!((book.sum("written"), book.sum("appended"), book.sum("applied")), (100, 100, 100));
     soon(leader.add_learner(9, quorate::BasicNode::new("nowhere"), false)).await.unwrap();

@@ -11,6 +11,7 @@ use quorate::type_config::alias::VoteOf;
 use quorate::{ServerState, SnapshotMeta};
 
 use super::cluster::{Cluster, LONG, config, elapse, last_log, soon, spawn, term};
+use super::interface::{Calls, convert};
 use super::messages::{entry, id, request, vote};
 use super::network::Node;
 use super::stores::{Add, Id, Types};
@@ -26,12 +27,12 @@ async fn alone() -> (Cluster, Node) {
 async fn a_repeated_or_late_request_takes_nothing_away() {
     let (cluster, node) = alone().await;
     for _ in 0..2 {
-        let answer = node.append_entries(request(None, 0..10)).await.unwrap();
+        let answer = node.append(request(None, 0..10)).await.unwrap();
         assert_eq!(answer, AppendEntriesResponse::Success);
     }
-    assert_eq!(node.append_entries(request(None, 0..3)).await.unwrap(), AppendEntriesResponse::Success);
-    assert_eq!(node.append_entries(request(Some(2), 3..5)).await.unwrap(), AppendEntriesResponse::Success);
-    assert_eq!(node.append_entries(request(Some(4), [])).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(node.append(request(None, 0..3)).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(node.append(request(Some(2), 3..5)).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(node.append(request(Some(4), [])).await.unwrap(), AppendEntriesResponse::Success);
     assert_eq!(cluster.disks[&1].log.last(), Some(id(3, 9, 9)));
     assert_eq!(cluster.disks[&1].log.appends(), 1);
 }
@@ -39,18 +40,18 @@ async fn a_repeated_or_late_request_takes_nothing_away() {
 #[tokio::test(start_paused = true)]
 async fn a_request_from_the_future_conflicts() {
     let (cluster, node) = alone().await;
-    node.append_entries(request(None, 0..3)).await.unwrap();
+    node.append(request(None, 0..3)).await.unwrap();
     for early in [request(Some(7), 8..10), request(Some(u64::MAX - 1), []), request(Some(u64::MAX), [])] {
-        assert_eq!(soon(node.append_entries(early)).await.unwrap(), AppendEntriesResponse::Conflict);
+        assert_eq!(soon(node.append(early)).await.unwrap(), AppendEntriesResponse::Conflict);
     }
     assert_eq!(cluster.disks[&1].log.last(), Some(id(3, 9, 2)));
-    assert_eq!(node.append_entries(request(Some(2), 3..4)).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(node.append(request(Some(2), 3..4)).await.unwrap(), AppendEntriesResponse::Success);
 }
 
 #[tokio::test(start_paused = true)]
 async fn entries_that_no_leader_sends_are_refused_whole() {
     let (cluster, node) = alone().await;
-    node.append_entries(request(None, 0..3)).await.unwrap();
+    node.append(request(None, 0..3)).await.unwrap();
     let mut shrinking = request(Some(2), 3..5);
     shrinking.entries[1].log_id = id(1, 9, 4);
     let mut newer = request(Some(2), 3..5);
@@ -66,20 +67,19 @@ async fn entries_that_no_leader_sends_are_refused_whole() {
         newer,
     ];
     for bad in malformed {
-        assert_eq!(soon(node.append_entries(bad)).await.unwrap(), AppendEntriesResponse::Conflict);
+        assert_eq!(soon(node.append(bad)).await.unwrap(), AppendEntriesResponse::Conflict);
     }
     assert_eq!(cluster.disks[&1].log.last(), Some(id(3, 9, 2)));
-    assert_eq!(node.append_entries(request(Some(2), 3..4)).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(node.append(request(Some(2), 3..4)).await.unwrap(), AppendEntriesResponse::Success);
     assert!(node.metrics().borrow_watched().running_state.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_sender_that_does_not_lead_gets_the_higher_vote() {
     let (cluster, node) = alone().await;
-    node.append_entries(request(None, 0..3)).await.unwrap();
+    node.append(request(None, 0..3)).await.unwrap();
     for wrong in [vote(2, 9, true), vote(3, 8, true), vote(3, 9, false), vote(0, 0, false)] {
-        let answer =
-            node.append_entries(AppendEntriesRequest { vote: wrong, ..request(Some(2), 3..9) }).await;
+        let answer = node.append(AppendEntriesRequest { vote: wrong, ..request(Some(2), 3..9) }).await;
         assert_eq!(answer.unwrap(), AppendEntriesResponse::HigherVote(vote(3, 9, true)), "{wrong}");
     }
     assert_eq!(cluster.disks[&1].log.last(), Some(id(3, 9, 2)));
@@ -88,18 +88,18 @@ async fn a_sender_that_does_not_lead_gets_the_higher_vote() {
 #[tokio::test(start_paused = true)]
 async fn a_newer_leader_replaces_what_conflicts() {
     let (cluster, node) = alone().await;
-    node.append_entries(request(None, 0..10)).await.unwrap();
+    node.append(request(None, 0..10)).await.unwrap();
     let newer = AppendEntriesRequest {
         vote: vote(4, 8, true),
         prev_log_id: Some(id(3, 9, 4)),
         entries: vec![entry(id(4, 8, 5))],
         leader_commit: Some(id(4, 8, 5)),
     };
-    assert_eq!(node.append_entries(newer).await.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(node.append(newer).await.unwrap(), AppendEntriesResponse::Success);
     assert_eq!(cluster.disks[&1].log.last(), Some(id(4, 8, 5)));
     cluster.applied(5).await;
     // Late entries of the old leader are rejected.
-    let late = node.append_entries(request(Some(4), 5..9)).await.unwrap();
+    let late = node.append(request(Some(4), 5..9)).await.unwrap();
     assert_eq!(late, AppendEntriesResponse::HigherVote(vote(4, 8, true)));
 }
 
@@ -118,7 +118,7 @@ async fn a_stream_is_answered_in_order_each_when_durable_and_ends_at_the_first_e
     assert_eq!(soon(answers.next()).await.unwrap().unwrap(), Ok(Some(id(3, 9, 2))));
     assert_eq!(soon(answers.next()).await.unwrap().unwrap(), Ok(Some(id(3, 9, 5))));
     let conflict = soon(answers.next()).await.unwrap().unwrap();
-    assert_eq!(conflict, Err(StreamAppendError::Conflict(id(3, 9, 9))));
+    assert_eq!(StreamAppendError::<Types>::Conflict(id(3, 9, 9)), convert(conflict.unwrap_err()));
     assert!(soon(answers.next()).await.is_none());
 }
 
@@ -127,7 +127,7 @@ async fn a_response_waits_for_the_disk_until_the_node_stops() {
     let (mut cluster, node) = alone().await;
     cluster.disks[&1].log.fail(|faults| faults.withhold = true);
     let sender = node.clone();
-    let append = spawn(async move { sender.append_entries(request(None, 0..3)).await });
+    let append = spawn(async move { sender.append(request(None, 0..3)).await });
     elapse(LONG).await;
     assert!(!append.is_finished());
     cluster.stop(1).await;
@@ -137,13 +137,10 @@ async fn a_response_waits_for_the_disk_until_the_node_stops() {
 #[tokio::test(start_paused = true)]
 async fn votes_go_to_whose_log_is_not_behind_and_to_one_a_term() {
     let (_cluster, node) = alone().await;
-    node.append_entries(request(None, 0..3)).await.unwrap();
+    node.append(request(None, 0..3)).await.unwrap();
     elapse(LONG).await;
     let ask = async |vote: VoteOf<Types>, last: Option<Id>| {
-        node.vote(VoteRequest { vote, last_log_id: last, leadership_transfer: false })
-            .await
-            .unwrap()
-            .vote_granted
+        node.vote(VoteRequest::new(vote, last)).await.unwrap().vote_granted
     };
     assert!(!ask(vote(9, 2, false), None).await, "its log is behind");
     assert!(!ask(vote(2, 2, false), Some(id(3, 9, 2))).await, "its term is behind");
@@ -151,8 +148,7 @@ async fn votes_go_to_whose_log_is_not_behind_and_to_one_a_term() {
     assert!(ask(vote(9, 2, false), Some(id(3, 9, 2))).await);
     assert!(ask(vote(9, 2, false), Some(id(3, 9, 2))).await, "asked again");
     assert!(!ask(vote(9, 1, false), Some(id(3, 9, 2))).await, "a smaller id in the same term");
-    let pre =
-        VoteRequest { vote: vote(20, 2, false), last_log_id: Some(id(3, 9, 2)), leadership_transfer: false };
+    let pre = VoteRequest::new(vote(20, 2, false), Some(id(3, 9, 2)));
     assert!(node.pre_vote(pre).await.unwrap().vote_granted);
     assert_eq!(term(&node), 9, "a pre-vote changes nothing");
 }
@@ -212,7 +208,7 @@ async fn a_learner_that_is_to_lead_says_no() {
 async fn snapshots_that_no_leader_sends_are_refused_and_change_nothing() {
     let (cluster, node) = alone().await;
     let append = AppendEntriesRequest { leader_commit: Some(id(3, 9, 5)), ..request(None, 0..10) };
-    node.append_entries(append).await.unwrap();
+    node.append(append).await.unwrap();
     cluster.applied(5).await;
     let offer = |last| quorate::Snapshot {
         meta: SnapshotMeta { last_log_id: Some(last), last_membership: Default::default() },

@@ -9,11 +9,12 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::{Config, ServerState, SnapshotPolicy};
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term};
+use super::interface::{Calls, convert};
 use super::network::{Kind, Node, Router};
 use super::stores::Add;
 
 async fn write(leader: &Node, count: u64) {
-    let results = leader.client_write_many((0..count).map(|_| Add(1))).await.unwrap();
+    let results = leader.write_all((0..count).map(|_| Add(1))).await.unwrap();
     let results: Vec<_> = soon(results.collect()).await;
     assert!(results.iter().all(|result| result.as_ref().is_ok_and(Result::is_ok)), "{results:?}");
 }
@@ -27,7 +28,8 @@ async fn an_append_to_the_log_store_holds_no_more_entries_than_set() {
     write(&leader, 10).await;
     assert_eq!(log.appends(), before + 3);
 
-    let mut cluster = Cluster::new(Config { max_append_entries: None, api_batch_capacity: 5, ..config() });
+    let mut cluster =
+        Cluster::new(Config { max_append_entries: None, api_batch_capacity: convert(5_u64), ..config() });
     let leader = cluster.found([1]).await;
     let log = cluster.disks[&1].log.clone();
     let before = log.appends();
@@ -146,10 +148,10 @@ fn absurd() -> Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(0),
         purge_batch_size: 0,
         api_channel_size: Some(0),
-        api_batch_capacity: 0,
+        api_batch_capacity: convert(0_u64),
         state_machine_channel_size: Some(0),
         install_snapshot_timeout: 0,
-        backoff: "nonsense".to_string(),
+        backoff: convert("nonsense".to_string()),
         ..Config::default()
     }
 }

@@ -7,10 +7,11 @@ use quorate::errors::{
     ChangeMembershipError, ClientWriteError, ForwardReason, PreconditionFailed, RaftError,
 };
 use quorate::raft::{ClientWriteResponse, Precondition};
-use quorate::type_config::alias::CommittedLeaderIdOf;
+use quorate::type_config::alias::ChangeMembershipErrorOf;
 use quorate::{BasicNode, Config, EntryPayload, Membership, ServerState};
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
+use super::interface::in_error;
 use super::network::{Kind, Node};
 use super::stores::{Add, Types};
 
@@ -39,7 +40,7 @@ async fn append_if(
     soon(leader.append_membership(membership, EntryPayload::Blank, preconditions)).await
 }
 
-fn change_error(error: Refused) -> ChangeMembershipError<CommittedLeaderIdOf<Types>, u64> {
+fn change_error(error: Refused) -> ChangeMembershipErrorOf<Types> {
     match error {
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => error,
         other => panic!("not about the membership: {other}"),
@@ -199,15 +200,14 @@ async fn what_is_no_membership_or_does_not_follow_is_refused() {
         let ChangeMembershipError::UnsupportedMembershipTransition(far) = refused(wide.clone()).await else {
             panic!("{wide}")
         };
-        assert_eq!(far.previous, [BTreeSet::from([1, 2, 3])]);
-        assert_eq!(far.proposed, *wide.get_joint_config());
+        assert_eq!((far.previous, far.proposed), (in_error(&members(&[&[1, 2, 3]], 4)), in_error(&wide)));
     }
     assert_eq!(last_log(&leader), end, "nothing was written");
     assert_eq!(reads(&leader), [[1, 2, 3]]);
 }
 
-/// Only a deserialized membership can contain a voter without a node.
-#[cfg(feature = "serde")]
+/// Only a deserialized membership can contain a voter without a node. `quorate-v010` does not decode it.
+#[cfg(all(feature = "serde", not(v010)))]
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_is_no_node_is_refused() {
     let (_cluster, leader) = founded().await;

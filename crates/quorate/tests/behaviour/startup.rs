@@ -222,7 +222,7 @@ async fn a_joint_membership_found_at_a_restart_is_ended_by_the_leader() {
         cluster.router.isolate(*id);
     }
     let changer = leader.clone();
-    let target = [*leader.node_id(), others[0]];
+    let target = [*leader.node_id()];
     let change = spawn(async move { changer.change_membership(target, false).await });
     let end = last_log(&leader).unwrap() + 1;
     leader.wait(WAIT_MAX).log_index(Some(end), "joint").await.unwrap();

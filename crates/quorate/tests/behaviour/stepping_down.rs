@@ -9,6 +9,7 @@ use quorate::raft::{AppendEntriesRequest, WatchChangeHandle};
 use quorate::{BasicNode, ReadPolicy, ServerState, Vote};
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
+use super::interface::Calls;
 use super::network::{Kind, Node};
 use super::stores::{Add, Types};
 
@@ -143,7 +144,7 @@ async fn a_read_that_waits_for_a_first_response_hears_at_once_that_leadership_en
         entries: Vec::new(),
         leader_commit: None,
     };
-    leader.append_entries(greater).await.unwrap();
+    leader.append(greater).await.unwrap();
     let refused = soon(read).await.unwrap().unwrap_err();
     let RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)) = refused else {
         panic!("{refused}")

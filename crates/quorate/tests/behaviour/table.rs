@@ -26,7 +26,7 @@ fn tests_in(path: &Path) -> BTreeSet<String> {
 }
 
 fn exists(name: &str) -> bool {
-    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf();
+    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates");
     let core = crates.join("quorate-core/tests");
     if let Some(script) = name.strip_prefix("script ") {
         return core.join("scripts").join(format!("{script}.txt")).exists();

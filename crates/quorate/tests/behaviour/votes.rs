@@ -7,6 +7,7 @@ use quorate::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use quorate::{Config, ServerState, Vote};
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
+use super::interface::{Calls, transferred};
 use super::network::{Failure, Kind};
 use super::stores::{Add, Types};
 
@@ -33,7 +34,7 @@ async fn a_lease_forbids_a_vote_unless_leadership_is_handed_over() {
     assert!(!leader.vote(asked.clone()).await.unwrap().vote_granted);
     assert!(!leader.pre_vote(asked.clone()).await.unwrap().vote_granted);
     assert!(leader.is_leader());
-    let handed = VoteRequest { leadership_transfer: true, ..asked };
+    let handed = transferred(asked, refused.vote);
     let granted = node.vote(handed).await.unwrap();
     assert!(granted.vote_granted && granted.is_granted_to(&candidate));
     assert_eq!(cluster.disks[&voter].log.vote(), Some(candidate));
@@ -272,7 +273,7 @@ async fn a_message_of_a_greater_leader_ends_a_candidacy_and_a_leadership() {
     let greater = Vote::new_committed(50, 77);
     let heartbeat =
         AppendEntriesRequest { vote: greater, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-    assert!(leader.append_entries(heartbeat.clone()).await.unwrap().is_success());
+    assert!(leader.append(heartbeat.clone()).await.unwrap().is_success());
     let metrics = leader.wait(WAIT_MAX).vote(greater, "follows").await.unwrap();
     assert_eq!((metrics.state, metrics.current_leader), (ServerState::Follower, Some(77)));
     assert_eq!(cluster.disks[leader.node_id()].log.vote(), Some(greater));
@@ -283,9 +284,7 @@ async fn a_message_of_a_greater_leader_ends_a_candidacy_and_a_leadership() {
     }
     node.wait(WAIT_MAX).state(ServerState::Candidate, "campaigns").await.unwrap();
     let greater = Vote::new_committed(500, 77);
-    assert!(
-        node.append_entries(AppendEntriesRequest { vote: greater, ..heartbeat }).await.unwrap().is_success()
-    );
+    assert!(node.append(AppendEntriesRequest { vote: greater, ..heartbeat }).await.unwrap().is_success());
     let metrics = node.wait(WAIT_MAX).vote(greater, "follows").await.unwrap();
     assert_eq!((metrics.state, metrics.current_leader), (ServerState::Follower, Some(77)));
 }

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
-use quorate::base::BoxStream;
 use quorate::errors::{ClientWriteError, Fatal, ForwardReason, RaftError};
 use quorate::impls::ProgressResponder;
 use quorate::raft::WriteResult;
@@ -13,10 +12,9 @@ use quorate::{BasicNode, Config};
 use tokio::task::JoinHandle;
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, Written, config, elapse, last_log, soon, spawn};
+use super::interface::{Calls, Results, convert};
 use super::network::Node;
 use super::stores::{Add, Types};
-
-type Results = BoxStream<'static, Result<WriteResult<Types>, Fatal<Types>>>;
 
 fn adds(count: u64) -> impl Iterator<Item = Add> {
     (0..count).map(|_| Add(1))
@@ -32,10 +30,10 @@ async fn many_writes_stand_side_by_side_and_are_answered_in_order() {
     let leader = cluster.found([1, 2, 3]).await;
     let before = last_log(&leader).unwrap();
     let (one, other) = (leader.clone(), leader.clone());
-    let (one, other) = tokio::join!(
-        async move { collected(one.client_write_many(adds(700)).await.unwrap()).await },
-        async move { collected(other.client_write_many(adds(700)).await.unwrap()).await },
-    );
+    let (one, other) =
+        tokio::join!(async move { collected(one.write_all(adds(700)).await.unwrap()).await }, async move {
+            collected(other.write_all(adds(700)).await.unwrap()).await
+        },);
     let mut firsts = Vec::new();
     for results in [one, other] {
         assert_eq!(results.len(), 700);
@@ -57,7 +55,7 @@ async fn many_writes_of_nothing_are_an_empty_stream() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1]).await;
     let before = last_log(&leader);
-    assert!(collected(leader.client_write_many([]).await.unwrap()).await.is_empty());
+    assert!(collected(leader.write_all([]).await.unwrap()).await.is_empty());
     assert_eq!(last_log(&leader), before);
 }
 
@@ -67,7 +65,7 @@ async fn a_follower_answers_each_of_many_writes_with_the_leader() {
     let leader = cluster.found([1, 2, 3]).await;
     let others = cluster.others(&leader);
     let follower = &cluster.nodes[&others[0]];
-    let refused = collected(follower.client_write_many(adds(3)).await.unwrap()).await;
+    let refused = collected(follower.write_all(adds(3)).await.unwrap()).await;
     assert_eq!(refused.len(), 3);
     for refused in refused {
         let ClientWriteError::ForwardToLeader(forward) = refused.unwrap().unwrap_err() else { panic!() };
@@ -77,7 +75,7 @@ async fn a_follower_answers_each_of_many_writes_with_the_leader() {
     others.iter().for_each(|id| cluster.router.isolate(*id));
     elapse(LONG).await;
     let before = last_log(&leader);
-    let refused = collected(leader.client_write_many(adds(2)).await.unwrap()).await;
+    let refused = collected(leader.write_all(adds(2)).await.unwrap()).await;
     for refused in refused {
         let ClientWriteError::ForwardToLeader(forward) = refused.unwrap().unwrap_err() else { panic!() };
         assert_eq!((forward.leader_id, forward.reason), (None, ForwardReason::LeaseExpired));
@@ -90,11 +88,11 @@ async fn when_the_node_stops_the_stream_says_so_and_ends() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1]).await;
     let machine = cluster.disks[&1].machine.clone();
-    let mut results = leader.client_write_many(adds(2)).await.unwrap();
+    let mut results = leader.write_all(adds(2)).await.unwrap();
     assert!(soon(results.next()).await.unwrap().unwrap().is_ok());
     assert!(soon(results.next()).await.unwrap().unwrap().is_ok());
     machine.apply_gate.close();
-    let results = leader.client_write_many(adds(5)).await.unwrap();
+    let results = leader.write_all(adds(5)).await.unwrap();
     let stopping = leader.clone();
     let stopped = spawn(async move { stopping.shutdown().await });
     let results = collected(results).await;
@@ -102,7 +100,7 @@ async fn when_the_node_stops_the_stream_says_so_and_ends() {
     assert!(matches!(results[0], Err(Fatal::Stopped)));
     machine.apply_gate.open();
     soon(stopped).await.unwrap().unwrap();
-    assert!(matches!(leader.client_write_many(adds(1)).await, Err(Fatal::Stopped)));
+    assert!(matches!(leader.write_all(adds(1)).await, Err(Fatal::Stopped)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,7 +108,7 @@ async fn many_writes_that_another_leader_replaces_are_discarded_each() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
     cluster.router.isolate(*leader.node_id());
-    let results = leader.client_write_many(adds(3)).await.unwrap();
+    let results = leader.write_all(adds(3)).await.unwrap();
     let (old, new) = cluster.depose(*leader.node_id()).await;
     soon(new.client_write(Add(1))).await.unwrap();
     cluster.router.restore(*old.node_id());
@@ -129,9 +127,9 @@ async fn many_writes_wait_for_capacity_and_then_go_as_one() {
     let log = cluster.disks[&1].log.clone();
     log.append_gate.close();
     let before = last_log(&leader).unwrap();
-    let first = soon(leader.client_write_many(adds(25))).await.unwrap();
+    let first = soon(leader.write_all(adds(25))).await.unwrap();
     let writer = leader.clone();
-    let waiting = spawn(async move { writer.client_write_many(adds(25)).await });
+    let waiting = spawn(async move { writer.write_all(adds(25)).await });
     elapse(LONG).await;
     assert!(!waiting.is_finished(), "there is no capacity for any before the first are done");
     leader.wait(WAIT_MAX).log_index(Some(before + 25), "only one call's").await.unwrap();
@@ -223,7 +221,7 @@ async fn writes_that_wait_for_capacity_are_refused_when_the_lease_expires() {
 async fn many_writes_are_applied_although_their_callers_gave_up() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
-    drop(leader.client_write_many(adds(50)).await.unwrap());
+    drop(leader.write_all(adds(50)).await.unwrap());
     assert_eq!(soon(leader.client_write(Add(1))).await.unwrap().data, 51);
 }
 
@@ -294,7 +292,8 @@ async fn a_responder_of_a_node_that_stops_is_dropped_without_a_result() {
 
 #[tokio::test(start_paused = true)]
 async fn writes_may_wait_a_little_for_company() {
-    let linger = Config { api_batch_linger_ms: 20, api_batch_capacity: 8, ..config() };
+    let linger =
+        Config { api_batch_linger_ms: convert(20_u64), api_batch_capacity: convert(8_u64), ..config() };
     let mut cluster = Cluster::new(linger);
     let leader = cluster.found([1]).await;
     let log = cluster.disks[&1].log.clone();
@@ -312,7 +311,7 @@ async fn writes_may_wait_a_little_for_company() {
     assert_eq!(written.0.log_id.index + 2, written.2.log_id.index);
     // A full batch is written at once, and no batch is larger.
     let (appends, began) = (log.appends(), tokio::time::Instant::now());
-    let results = leader.client_write_many(adds(16)).await.unwrap();
+    let results = leader.write_all(adds(16)).await.unwrap();
     assert!(collected(results).await.iter().all(Result::is_ok));
     assert_eq!(log.appends(), appends + 2);
     assert!(began.elapsed() < Duration::from_millis(20));
