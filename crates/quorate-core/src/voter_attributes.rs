@@ -181,7 +181,8 @@ impl<L: RaftLeaderId> Replica<L> {
             leader.peers.iter().filter(|(id, progress)| effective.is_successor(id) && is_ready(progress));
         let ranked = voters.map(|(id, _)| (self.attributes_of(id).rank(), id));
         let turn = |id| tried.map(|tried| (id > tried, Reverse(id)));
-        let better = ranked.filter(|(rank, _)| *rank > own || fails || effective.is_last_resort(&self.id));
+        let better =
+            ranked.filter(|(rank, _)| *rank > own || fails || rank.0 && effective.is_last_resort(&self.id));
         let best = better.max_by_key(|((has_state, priority), id)| (*has_state, turn(*id), *priority));
         best.filter(|_| !self.may_be_last(now)).map(|(_, id)| id.clone())
     }

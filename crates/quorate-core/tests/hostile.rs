@@ -82,6 +82,49 @@ fn a_snapshot_within_the_commit_is_covered_if_it_ends_with_the_same_entry() {
 }
 
 #[test]
+fn the_commit_of_a_later_leader_is_ignored() {
+    let mut replica = follower();
+    replica.append(NOW, &Append { commit: Some(id(2, 9)), ..append(1, Some(id(1, 5)), 5, 0) });
+    assert_eq!(replica.committed(), Some(&id(1, 3)));
+    assert!(replica.deadline().is_some(), "it may still campaign");
+    replica.append(NOW, &append(1, Some(id(1, 5)), 5, 4));
+    assert_eq!(replica.committed(), Some(&id(1, 4)));
+}
+
+#[test]
+fn a_hint_has_the_commit_and_at_most_seven_later_leaders() {
+    let hint = |terms: u64, applied| {
+        let log = Log::new(None, (1..=terms).map(|term| id(term, 10 * term)));
+        Replica::<L>::new(3, Options::default(), Stored { log, applied, ..Stored::default() }, NOW, 7)
+            .conflict_hint()
+    };
+    assert_eq!(hint(0, None), []);
+    assert_eq!(hint(3, Some(id(2, 20))), [id(2, 20), id(3, 30)]);
+    assert_eq!(hint(9, None), Vec::from_iter((3..=9).map(|term| id(term, 10 * term))));
+    assert_eq!(hint(9, Some(id(1, 4))), [vec![id(1, 4)], hint(9, None)].concat());
+}
+
+#[test]
+fn a_wrong_hint_acknowledges_nothing_and_causes_no_snapshot() {
+    for hint in [vec![], vec![id(1, 3)], vec![id(1, 80)], vec![id(1, u64::MAX)], vec![id(9, 70); 1000]] {
+        let purged = Some(id(1, 49));
+        let (vote, log) = (Some(Vote::new(1, 1)), Log::new(purged, [id(1, 99)]));
+        let stored =
+            Stored { vote, log, applied: purged, snapshot: purged, committed: brought(1), effective: None };
+        let mut replica: Replica<L> = Replica::new(1, Options::default(), stored, NOW, 7);
+        replica.elect(NOW, 7, false);
+        write(&mut replica);
+        let vote = *replica.vote();
+        replica.vote_answer(NOW, &2, &vote, &VoteReply { vote, granted: true, last: None });
+        let request = send(&mut replica);
+        replica.append_answer(NOW, &2, &request.ticket, request.prev.as_ref(), &AppendReply::Conflict);
+        replica.follow_hint(&2, &hint);
+        assert!((50..request.first).contains(&send(&mut replica).first), "{hint:?}");
+        assert!(replica.leading().unwrap().peers().all(|(_, progress)| progress.matched().is_none()));
+    }
+}
+
+#[test]
 fn one_snapshot_is_installed_at_a_time() {
     let mut replica = follower();
     let vote = Vote::new_committed(1, 1);

@@ -11,6 +11,7 @@ pub mod failover;
 pub mod node;
 pub mod rules;
 pub mod script;
+pub mod tables;
 pub mod wire;
 
 mod acts;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const TABLE: &str = include_str!("../SCENARIOS.md");
 
 /// The number of scenarios.
-const SCENARIOS: u32 = 43;
+const SCENARIOS: u32 = 45;
 
 /// One row of the table.
 struct Row {

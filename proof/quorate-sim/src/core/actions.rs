@@ -4,7 +4,7 @@ use quorate_core::log::next_index;
 use quorate_core::work::{Ask, Write};
 use quorate_core::{Mode, Replica};
 
-use crate::core::cluster::Cluster;
+use crate::core::cluster::{Announce, Cluster};
 use crate::core::node::Stream;
 use crate::core::wire::{Body, Context, DiskOp, Envelope, Ids, Opt};
 use crate::invariants::i19_resources::within;
@@ -151,6 +151,10 @@ impl<L: Ids> Cluster<L> {
             oracle.acknowledged(&client, |node| nodes[&node].supplies(&client));
             self.tally.writes += 1;
         }
+        if self.announce == Announce::Applied {
+            // A client may read from a follower, and then from the leader.
+            self.oracle.reads.saw(end);
+        }
         self.check_image(&self.node(id).sm);
         self.settle(id);
         true
@@ -254,7 +258,10 @@ impl<L: Ids> Cluster<L> {
                 self.oracle.votes.vote_leaves(id, &request.vote);
                 (Context::Vote(request.vote.clone()), Body::Vote(request))
             }
-            Ask::Transfer(transfer) => (Context::Transfer, Body::Transfer(transfer)),
+            Ask::Transfer(transfer) => {
+                self.check_may_lead(id, transfer.to);
+                (Context::Transfer, Body::Transfer(transfer))
+            }
         };
         self.request(id, peer, context, body);
         self.settle(id);
@@ -282,7 +289,15 @@ impl<L: Ids> Cluster<L> {
     /// Lets a leader tell idle peers what is committed, and any other node apply it.
     pub fn pass_commit_on(&mut self, id: u64) -> bool {
         let due = self.node(id).replica.has_commit_to_pass_on();
-        self.replica(id).pass_commit_on();
+        let is_checked = !due && self.announce == Announce::Applied;
+        let replica = self.replica(id);
+        let appends = |replica: &Replica<L>| {
+            let leader = replica.leading().filter(|_| is_checked)?;
+            Some(leader.peers().filter(|(peer, _)| replica.peer_ready(peer).append).count())
+        };
+        let before = appends(replica);
+        replica.pass_commit_on();
+        check_ready(id, "a commit to pass on", false, appends(replica) != before);
         due
     }
 
@@ -296,6 +311,8 @@ impl<L: Ids> Cluster<L> {
             leader.peers().any(|(id, progress)| *id == peer && progress.mode() == Mode::Snapshot)
         });
         check_ready(id, "an append request", ready, send.is_some() || ready && snapshot);
+        let membership = &self.node(id).replica.effective_membership().membership;
+        assert!(!ready || membership.receives_log(&peer), "I12: {id} replicates to {peer}, against its role");
         if let Some(send) = send {
             let most = self.options.payload_entries_max.max(1);
             within(id, "entries in a request", send.end - send.first, most);

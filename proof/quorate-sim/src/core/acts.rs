@@ -282,7 +282,7 @@ impl<L: Ids> Chaos<L> {
         let now = self.cluster.node(leader).clock.at(self.cluster.now_us);
         let stands = self.cluster.leader() == Some(leader) && leads.read_leased(now, None);
         // A leader that was removed will step down anyway.
-        let stays = leads.effective_membership().membership.is_voter(&leader);
+        let stays = leads.effective_membership().membership.campaigns(&leader);
         if !stands || !stays || greater <= leads.vote() {
             return;
         }

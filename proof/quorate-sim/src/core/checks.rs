@@ -32,12 +32,14 @@ impl<L: Ids> Cluster<L> {
         assert!(!self.node(id).attributes.log_only, "I14: {id} serves others without a state");
     }
 
-    /// I7, I8.
-    pub(crate) fn check_counted(&self, id: u64) {
+    /// I7, I8. `has_ended_joint`: after counting, the leader has put the goal of a joint configuration in force.
+    pub(crate) fn check_counted(&self, id: u64, has_ended_joint: bool) {
         let replica = &self.node(id).replica;
         let Some(commit) = replica.committed() else { return };
         i08_own_entries::check(replica.vote(), commit);
-        let membership = &replica.effective_membership().membership;
+        let placed =
+            if has_ended_joint { replica.committed_membership() } else { replica.effective_membership() };
+        let membership = &placed.membership;
         i07_durable_quorum::check::<L>(membership, commit, |voter| self.node(voter).keeps(commit));
     }
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::{ChangeRefusal, Membership, Refusal, Rule, Time};
+use quorate_core::{ChangeRefusal, Membership, Placed, Read, Refusal, Rule, Time};
 
-use crate::core::cluster::Cluster;
+use crate::core::cluster::{Announce, Cluster};
 use crate::core::node::Reading;
 use crate::core::wire::{Body, Entry, Envelope, Id, Ids, Members, Payload};
+use crate::invariants::quorum::is_tabulated;
 
 impl<L: Ids> Cluster<L> {
     pub fn initialize(&mut self, id: u64, voters: BTreeSet<u64>) -> bool {
@@ -14,8 +15,11 @@ impl<L: Ids> Cluster<L> {
     }
 
     pub fn initialize_with(&mut self, id: u64, rule: Rule<u64>) -> bool {
+        self.initialize_as(id, Membership::with_rules([rule], []))
+    }
+
+    pub fn initialize_as(&mut self, id: u64, membership: Membership<u64>) -> bool {
         let (now, rng) = (self.node(id).clock.at(self.now_us), self.rng.next_u64());
-        let membership = Membership::with_rules([rule], []);
         let Ok(log_id) = self.replica(id).initialize(now, rng, membership.clone()) else { return false };
         self.note_proposal(id, Entry { id: log_id, payload: Payload::Config(membership) });
         self.settle(id);
@@ -46,12 +50,31 @@ impl<L: Ids> Cluster<L> {
     ) -> Result<Id<L>, ChangeRefusal<L>> {
         let now = self.node(id).clock.at(self.now_us);
         let log_id = self.replica(id).propose_membership(now, next.clone(), finish)?;
+        Ok(self.note_change(id, log_id, next))
+    }
+
+    /// Changes the membership to `goal` in two steps.
+    pub fn change_through(
+        &mut self,
+        id: u64,
+        joint: Membership<u64>,
+        goal: Membership<u64>,
+    ) -> Result<Id<L>, ChangeRefusal<L>> {
+        let now = self.node(id).clock.at(self.now_us);
+        let log_id = self.replica(id).propose_joint(now, joint.clone(), goal.clone())?;
+        self.check_has_state(&goal);
+        self.node_mut(id).goal = Some(Placed::new(Some(log_id.clone()), goal));
+        Ok(self.note_change(id, log_id, joint))
+    }
+
+    fn note_change(&mut self, id: u64, log_id: Id<L>, next: Membership<u64>) -> Id<L> {
+        self.tally.tables += u64::from(is_tabulated(&next));
         self.tell(id, || format!("{id} proposes {}", Members(&next)));
         self.check_proposed_membership(id, &log_id);
         self.check_has_state(&next);
         self.note_proposal(id, Entry { id: log_id.clone(), payload: Payload::Config(next) });
         self.settle(id);
-        Ok(log_id)
+        log_id
     }
 
     /// Lets voters catch up for a change that was rejected. Returns whether it is worth another attempt.
@@ -67,7 +90,7 @@ impl<L: Ids> Cluster<L> {
     /// A read confirmed by a quorum.
     pub fn read(&mut self, id: u64) -> Result<(), Refusal<L>> {
         let floor = self.oracle.reads.begins();
-        let read = self.replica(id).read()?;
+        let read = self.begin_read(id)?;
         self.check_serves(id);
         self.replica(id).heartbeat_now();
         self.node_mut(id).reads.push(Reading { read, floor, leased: false });
@@ -82,10 +105,20 @@ impl<L: Ids> Cluster<L> {
         if !self.node(id).replica.read_leased(now, None) {
             return false;
         }
-        let Ok(read) = self.replica(id).read() else { return false };
+        let Ok(read) = self.begin_read(id) else { return false };
         self.node_mut(id).reads.push(Reading { read, floor, leased: true });
         self.settle(id);
         true
+    }
+
+    /// A relaxed read waits only for the first entry of the leader.
+    fn begin_read(&mut self, id: u64) -> Result<Read<L>, Refusal<L>> {
+        let mut read = self.replica(id).read()?;
+        if self.announce == Announce::Applied {
+            read.log_id = self.node(id).replica.leading().expect("only a leader reads").first().clone();
+            self.tally.relaxed += 1;
+        }
+        Ok(read)
     }
 
     pub fn transfer(&mut self, id: u64, to: u64) {
@@ -150,7 +183,7 @@ impl<L: Ids> Cluster<L> {
         }
         let (now, rng, options) = (self.now_us, self.rng.next_u64(), self.options.clone());
         self.node_mut(id).restart(options, now, rng);
-        self.send_attributes();
+        self.configure(id);
         self.check_restarted(id);
         self.settle(id);
     }

@@ -17,6 +17,24 @@ use quorate_check::rng::SeededRng;
 /// Maximum messages that wait for a paused node.
 const WAITING_MAX: usize = 64;
 
+/// What the requests of leaders say is committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Announce {
+    Committed,
+    /// Only what the leader has applied. All reads are then relaxed.
+    Applied,
+    /// Also what openraft's leaders send: nothing after a restart, and once they are deposed, what a later leader has committed.
+    LikeOpenraft,
+}
+
+/// The hints that come with conflicts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hints {
+    None,
+    True,
+    Wrong,
+}
+
 #[derive(Clone)]
 pub struct Cluster<L: Ids> {
     pub nodes: BTreeMap<u64, Node<L>>,
@@ -44,6 +62,9 @@ pub struct Cluster<L: Ids> {
     pub saves_commit: bool,
     /// Whether a leader sends its present state in place of its last snapshot, as with a state on disk.
     pub sends_state: bool,
+    /// Set this before nodes are added.
+    pub announce: Announce,
+    pub hints: Hints,
     /// Counts of what happened so far.
     pub tally: Tally,
     /// A hash over every step: two runs that differ anywhere have different hashes.
@@ -72,6 +93,8 @@ impl<L: Ids> Cluster<L> {
             lease_reads: true,
             saves_commit: true,
             sends_state: false,
+            announce: Announce::Committed,
+            hints: Hints::None,
             tally: Tally::default(),
             hash: 0,
             ops: 0,
@@ -82,8 +105,15 @@ impl<L: Ids> Cluster<L> {
         let id = self.nodes.len() as u64 + 1;
         let rng = self.rng.next_u64();
         self.nodes.insert(id, Node::new(id, self.options.clone(), clock, self.now_us, rng));
-        self.send_attributes();
+        self.configure(id);
         id
+    }
+
+    /// Gives a replica that has just started the settings that are no options.
+    pub(crate) fn configure(&mut self, id: u64) {
+        let is_relaxed = self.announce == Announce::Applied;
+        self.replica(id).set_announce_applied(is_relaxed);
+        self.send_attributes();
     }
 
     /// Adds an event of the whole cluster to the trace.
@@ -171,12 +201,12 @@ impl<L: Ids> Cluster<L> {
         }
         self.tally.events += 1;
         self.mix(id);
-        self.take_internal_entries(id);
+        let has_ended_joint = self.take_internal_entries(id);
         for event in self.replica(id).take_events() {
             self.note_event(id, event);
         }
         self.release_replies(id);
-        self.note_commit(id);
+        self.note_commit(id, has_ended_joint);
         self.check_node(id);
         self.finish_reads(id);
         if let Err(broken) = self.node(id).replica.check() {
@@ -203,18 +233,23 @@ impl<L: Ids> Cluster<L> {
             .fold(self.hash, |hash, word| (hash.rotate_left(5) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15));
     }
 
-    fn take_internal_entries(&mut self, id: u64) {
+    /// Returns whether one of them is a membership.
+    fn take_internal_entries(&mut self, id: u64) -> bool {
+        let mut has_membership = false;
         for internal in self.replica(id).take_internal_entries() {
             let entry = match internal {
                 InternalEntry::Blank(log_id) => Entry { id: log_id, payload: Payload::Blank },
                 InternalEntry::Membership(log_id, membership) => {
                     self.tell(id, || format!("{id} proposes {}", Members(&membership)));
                     self.check_proposed_membership(id, &log_id);
+                    self.check_goal(id, &membership);
                     Entry { id: log_id, payload: Payload::Config((*membership).clone()) }
                 }
             };
+            has_membership |= entry.config().is_some();
             self.note_proposal(id, entry);
         }
+        has_membership
     }
 
     /// Queues an entry that a node proposed, to be written.
@@ -230,6 +265,7 @@ impl<L: Ids> Cluster<L> {
             Event::Campaign { vote, pre } => {
                 let candidates = if pre { &mut self.pre_candidates } else { &mut self.candidates };
                 candidates.insert(id);
+                self.check_campaigns(id);
                 let word = if pre { "asks for pre-votes" } else { "campaigns" };
                 self.tell(id, || format!("{id} {word} {}", vote.leader_id));
             }
@@ -240,7 +276,8 @@ impl<L: Ids> Cluster<L> {
                 oracle.leads(id, &vote, |entry| nodes[&id].replica.log().has(entry));
                 let node = self.node(id);
                 let own = node.durable.vote.as_ref().is_some_and(|own| own.leader_id == vote.leader_id);
-                let membership = &node.replica.effective_membership().membership;
+                let membership = &node.replica.effective_membership().membership.clone();
+                self.tally.last_resorts += u64::from(membership.is_voter(&id) && !membership.campaigns(&id));
                 self.oracle.votes.elected(&vote, own, membership);
             }
             Event::SteppedDown(vote) => self.tell(id, || format!("{id} steps down for {vote}")),
@@ -308,7 +345,7 @@ impl<L: Ids> Cluster<L> {
         self.net.push(lost);
     }
 
-    fn note_commit(&mut self, id: u64) {
+    fn note_commit(&mut self, id: u64, has_ended_joint: bool) {
         let node = self.node(id);
         let (from, end) = (node.seen_committed, next_index(node.replica.committed()));
         if end == from {
@@ -316,7 +353,7 @@ impl<L: Ids> Cluster<L> {
         }
         let leads = node.replica.leading().is_some();
         if leads {
-            self.check_counted(id);
+            self.check_counted(id, has_ended_joint);
         }
         let by = self.node(id).replica.vote().leader_id.to_committed();
         let changes = self.oracle.changes;

@@ -5,7 +5,7 @@ use quorate_core::log::next_index;
 use quorate_core::message::{Append, AppendReply, EntryIds};
 use quorate_core::{Install, Placed};
 
-use crate::core::cluster::Cluster;
+use crate::core::cluster::{Announce, Cluster, Hints};
 use crate::core::wire::{Body, Context, Entry, Envelope, Id, Ids, Image, Payload};
 
 /// How long a peer that did not respond is left alone.
@@ -18,7 +18,7 @@ impl<L: Ids> Cluster<L> {
     /// Takes the message at `at` off the network and delivers it to its node. If that node is paused, the message moves
     /// to the end of the queue.
     pub fn deliver(&mut self, at: usize) -> bool {
-        let envelope = self.net.remove(at);
+        let mut envelope = self.net.remove(at);
         if self.node(envelope.to).up && !self.is_awake(envelope.to) {
             self.net.push(envelope);
             return false;
@@ -34,6 +34,9 @@ impl<L: Ids> Cluster<L> {
         if !self.node(envelope.to).up {
             return true;
         }
+        if self.announce == Announce::LikeOpenraft {
+            self.replace_commit(&mut envelope.body);
+        }
         self.tell(envelope.to, || format!("{}->{} {}", envelope.from, envelope.to, envelope.body));
         let to = envelope.to;
         if envelope.body.is_request() {
@@ -45,11 +48,26 @@ impl<L: Ids> Cluster<L> {
         true
     }
 
+    /// See [`Announce::LikeOpenraft`]. As a follower, the deposed leader may have learned of any part of the committed log.
+    fn replace_commit(&mut self, body: &mut Body<L>) {
+        let (Body::Append { vote, commit, .. } | Body::Heartbeat { vote, commit, .. }) = body else { return };
+        let later = &self.oracle.committed_log.entries()[next_index(commit.as_ref()) as usize..];
+        if later.last().is_some_and(|last| last.id.leader_id > vote.leader_id.to_committed()) {
+            *commit = self.rng.pick(later).map(|entry| entry.id.clone());
+            self.tally.foreign_commits += 1;
+        } else if self.rng.chance(1, 16) {
+            *commit = None;
+        }
+    }
+
     fn requested(&mut self, envelope: Envelope<L>) {
         let Envelope { from, to, req, body } = envelope;
         let now = self.node(to).clock.at(self.now_us);
         let reply = |body| Envelope { from: to, to: from, req, body };
         let node = self.node_mut(to);
+        if let Body::PreVote(request) | Body::Vote(request) = &body {
+            node.was_needed |= request.last.as_ref() < node.replica.log().last();
+        }
         let (after, body) = match body {
             Body::PreVote(request) => {
                 let answer = node.replica.pre_vote(now, &request);
@@ -162,11 +180,28 @@ impl<L: Ids> Cluster<L> {
             (Context::Snapshot { ticket, .. }, _) => replica.peer_lost(&peer, &ticket),
             (context @ Context::Append { .. }, Body::AppendReply(reply)) => {
                 self.node_mut(to).contexts.insert(req, (peer, context));
+                let is_conflict = reply == AppendReply::Conflict;
                 self.append_answered(to, peer, req, reply);
+                if is_conflict {
+                    self.give_hint(to, peer, rng);
+                }
             }
             (Context::Append { session, .. }, _) => replica.stream_lost(&peer, session),
             _ => {}
         }
+    }
+
+    /// Gives a leader the hint of a conflict. A wrong peer always claims the leader's whole log, or a random part of it.
+    fn give_hint(&mut self, to: u64, peer: u64, random: u64) {
+        let log = self.node(to).replica.log();
+        let hint = match self.hints {
+            Hints::None => return,
+            Hints::True => self.node(peer).replica.conflict_hint(),
+            Hints::Wrong if peer.is_multiple_of(2) => log.runs().cloned().collect(),
+            Hints::Wrong => Vec::from_iter(log.before(random % (log.next_index() + 1))),
+        };
+        self.tally.hints += 1;
+        self.replica(to).follow_hint(&peer, &hint);
     }
 
     /// Handles responses in the order of their requests.

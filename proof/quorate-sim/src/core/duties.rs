@@ -8,7 +8,7 @@ use quorate_core::{Membership, Time};
 
 use crate::core::cluster::Cluster;
 use crate::core::wire::Ids;
-use crate::invariants::quorum::commits;
+use crate::invariants::quorum::{commits, is_tabulated, may_lead};
 
 /// Election timeouts between the first two transfers of a node. Each further pause is at least twice as long, up to `DOUBLINGS_MAX`.
 const PAUSE_TIMEOUTS: u32 = 8;
@@ -64,10 +64,32 @@ impl<L: Ids> Cluster<L> {
         );
     }
 
+    /// I12: only a campaigner starts an election, unless a candidate with a smaller log has asked the node.
+    pub(crate) fn check_campaigns(&self, id: u64) {
+        let node = self.node(id);
+        let known = [node.replica.effective_membership(), node.replica.committed_membership()];
+        let may = node.was_needed || known.iter().any(|placed| placed.membership.campaigns(&id));
+        assert!(may, "I12: {id} campaigns against its role");
+    }
+
+    /// I12: leadership is transferred only to a campaigner.
+    pub(crate) fn check_may_lead(&self, id: u64, to: u64) {
+        let may = may_lead(&self.node(id).replica.effective_membership().membership, to);
+        assert!(may, "I12: {id} transfers leadership to {to}, against its role");
+    }
+
+    /// I12: a leader ends its own joint configuration with the goal that it was given, and appends that goal at no other time.
+    pub(crate) fn check_goal(&mut self, id: u64, next: &Membership<u64>) {
+        let node = self.node_mut(id);
+        let goal = node.goal.take().filter(|goal| goal.log_id == node.replica.committed_membership().log_id);
+        let is_right = goal.as_ref().map_or(!is_tabulated(next), |goal| *goal.membership == *next);
+        assert!(is_right, "I12: {id} proposes {next:?}, but its goal is {goal:?}");
+    }
+
     /// I13: each write quorum has a voter with a state.
     pub(crate) fn check_has_state(&self, next: &Membership<u64>) {
-        for rule in next.rules() {
-            let alone = commits(&Membership::with_rules([rule], []), |id| self.oracle.log_only.contains(&id));
+        for part in next.rules().map(|rule| Membership::with_rules([rule], [])).chain([next.clone()]) {
+            let alone = commits(&part, |id| self.oracle.log_only.contains(&id));
             assert!(!alone, "I13: log-only voters alone can commit in {next:?}");
         }
     }
@@ -76,7 +98,8 @@ impl<L: Ids> Cluster<L> {
     pub(crate) fn check_watermark(&self, id: u64, watermark: &PurgeWatermark<L>) {
         let replica = &self.node(id).replica;
         let Some(last) = replica.log().before(watermark.end) else { return };
-        for voter in replica.effective_membership().membership.voters() {
+        let membership = &replica.effective_membership().membership;
+        for voter in membership.voters().into_iter().filter(|voter| membership.receives_log(voter)) {
             let holds = self.node(voter).attributes.log_only || self.node(voter).keeps(&last);
             assert!(holds, "I13: {id} says that all hold {last}, which is not on the disk of {voter}");
         }

@@ -6,7 +6,7 @@ use quorate_core::Membership;
 
 use crate::core::swarm::Chaos;
 use crate::core::wire::{Body, Envelope};
-use crate::core::{Ids, settings};
+use crate::core::{Ids, settings, tables};
 use crate::invariants::quorum::serves;
 
 /// Maximum messages held back at a time.
@@ -184,6 +184,7 @@ impl<L: Ids> Chaos<L> {
             .all(|placed| {
                 placed.log_id.is_none() || serves(&placed.membership, &self.cluster.oracle.log_only, left)
             });
+        let enough = enough && self.memberships().iter().all(|each| self.has_campaigner(each, left));
         let founded = self.cluster.oracle.committed_log.end() > 0;
         if !founded || self.cluster.node(id).gone || !enough || ids.len() >= NODES_MAX {
             return;
@@ -199,7 +200,9 @@ impl<L: Ids> Chaos<L> {
     pub(crate) fn replace_gone(&mut self) {
         let Some(leader) = self.any_leader() else { return };
         let membership = self.cluster.node(leader).replica.effective_membership().membership.clone();
-        let ([voters], Some(rule)) = (membership.configs(), membership.rules().next()) else { return };
+        let ([voters], Some(rule)) = (membership.configs(), tables::rules_like(&membership).pop()) else {
+            return;
+        };
         let (mut next, mut learners) = (voters.clone(), membership.learners().clone());
         next.retain(|id| !self.cluster.node(*id).gone);
         learners.retain(|id| !self.cluster.node(*id).gone);

@@ -83,6 +83,10 @@ pub struct Node<L: Ids> {
     pub takeovers: Vec<Transfer<L>>,
     /// How often one candidate has restarted the election timer, since it first lost with this node's vote.
     pub timer_restarts: u32,
+    /// A candidate with a smaller log has asked this node since its start.
+    pub was_needed: bool,
+    /// The last joint configuration that it proposed with a goal since its start, and that goal until it is proposed.
+    pub goal: Option<Config<L>>,
     /// Clients of this node that wait for their entries.
     pub clients: Vec<Id<L>>,
     /// The observer has checked all entries below this index as committed.
@@ -136,6 +140,8 @@ impl<L: Ids> Node<L> {
             reads: Vec::new(),
             takeovers: Vec::new(),
             timer_restarts: 0,
+            was_needed: false,
+            goal: None,
             clients: Vec::new(),
             seen_committed: 0,
             config_moved: false,
@@ -169,7 +175,7 @@ impl<L: Ids> Node<L> {
         self.reads.clear();
         self.takeovers.clear();
         self.clients.clear();
-        self.last_transfer = None;
+        (self.last_transfer, self.was_needed, self.goal) = (None, false, None);
     }
 
     /// Rebuilds the replica from durable data, as the library does. The state machine starts from its own state or the

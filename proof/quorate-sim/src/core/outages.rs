@@ -295,8 +295,9 @@ impl<L: Ids> Chaos<L> {
             let replica = &cluster.node(leader).replica;
             let follows = |id: u64| {
                 let other = &cluster.node(id).replica;
-                !replica.effective_membership().membership.is_voter(&id)
-                    || other.log().last() == replica.committed() && other.vote() == replica.vote()
+                let membership = &replica.effective_membership().membership;
+                let has_log = other.log().last() == replica.committed() || !membership.receives_log(&id);
+                !membership.is_voter(&id) || has_log && other.vote() == replica.vote()
             };
             replica.leading().is_some_and(|leader| leader.transferring_to().is_none())
                 && cluster.awake().into_iter().all(follows)

@@ -8,7 +8,7 @@ use crate::core::deliver::BACKOFF_US;
 use crate::core::swarm::Chaos;
 use crate::core::{Cluster, Ids};
 use crate::invariants::i18_liveness::{Calm, Recovery, Stage};
-use crate::invariants::quorum::serves;
+use crate::invariants::quorum::{is_tabulated, may_lead, serves};
 
 /// Maximum time step, so that peers that were left alone are contacted again in time.
 const PASS_MAX_US: u64 = 20_000;
@@ -47,6 +47,7 @@ impl<L: Ids> Cluster<L> {
         let mut chaos = Chaos::without_faults(self);
         chaos.faults.attributes =
             chaos.cluster.nodes.values().any(|node| node.attributes != VoterAttributes::default());
+        chaos.faults.tables = chaos.memberships().iter().any(is_tabulated);
         chaos.recover_among(chaos.cluster.awake().into_iter().collect());
         chaos.cluster
     }
@@ -131,6 +132,24 @@ impl<L: Ids> Chaos<L> {
         let purged = logs(true).filter_map(|log| log.purged().map(|last| last.index)).max();
         logs(false).any(|log| log.last().map(|last| last.index) >= purged)
             && memberships.iter().all(|each| serves(each, log_only, |id| core.contains(&id)))
+            && memberships.iter().all(|each| self.has_campaigner(each, |id| core.contains(&id)))
+    }
+
+    /// Where some voters do not campaign, a quorum is not enough: one of these nodes must be a campaigner, and have that on its disk.
+    pub(crate) fn has_campaigner(&self, membership: &Membership<u64>, has: impl Fn(u64) -> bool) -> bool {
+        let knows = |id: u64| {
+            let node = self.cluster.node(id);
+            [node.replica.effective_membership(), node.replica.committed_membership()].iter().any(|placed| {
+                *placed.membership == *membership && placed.log_id.as_ref().is_some_and(|at| node.keeps(at))
+            })
+        };
+        membership.voters().iter().all(|id| membership.campaigns(id) || !membership.receives_log(id))
+            || membership.nodes().into_iter().any(|id| has(id) && may_lead(membership, id) && knows(id))
+    }
+
+    /// Whether some voters may wait longer before they campaign, and hand leadership over.
+    pub(crate) fn has_preferences(&self) -> bool {
+        self.faults.attributes || self.faults.tables
     }
 
     /// The last committed membership, and uncommitted ones in any log.
@@ -190,7 +209,7 @@ impl<L: Ids> Chaos<L> {
         let options = &self.cluster.options;
         let wait = options.lease + options.election_timeout_max + 2 * options.heartbeat_interval;
         let is_long =
-            |silence| options.clock_drift_ppm <= 10_000 && wait <= silence && !self.faults.attributes;
+            |silence| options.clock_drift_ppm <= 10_000 && wait <= silence && !self.has_preferences();
         !self.faults.wild_clocks
             && options.quorum_loss_probe_interval.map_or(options.clock_drift_ppm <= 50_000, is_long)
     }
@@ -201,7 +220,7 @@ impl<L: Ids> Chaos<L> {
         let slowest = self.cluster.nodes.values().map(|node| node.clock.drift_ppm).min().unwrap_or(0);
         let rate = 1_000_000_u64.saturating_add_signed(slowest).max(1);
         // A log-only voter waits for two more timeouts, and may be the only one that can win.
-        let timeouts = if self.faults.attributes { 3 } else { 1 };
+        let timeouts = if self.has_preferences() { 3 } else { 1 };
         let waits = options.lease + options.election_timeout_max * timeouts;
         waits.as_micros() as u64 * 1_000_000 / rate
     }
@@ -250,8 +269,12 @@ impl<L: Ids> Chaos<L> {
             // An operator who changes members in single steps must also end the joint membership.
             let _ = self.cluster.change(leader, membership.to_uniform(true), None);
         }
-        let mut members = core.iter().filter(|id| membership.contains(id)).map(|id| self.cluster.node(*id));
-        !membership.is_joint() && members.all(|node| node.sm.next() > goal)
+        let mut members =
+            core.iter().filter(|id| membership.receives_log(id)).map(|id| self.cluster.node(*id));
+        let node = self.cluster.node(leader);
+        let has_goal =
+            node.goal.as_ref().is_some_and(|it| it.log_id == node.replica.effective_membership().log_id);
+        !membership.is_joint() && !has_goal && members.all(|node| node.sm.next() > goal)
     }
 
     /// Checks that the leader stays for long, and that no more requests are sent than necessary.
@@ -276,7 +299,7 @@ impl<L: Ids> Chaos<L> {
         };
         // A leader hands over to a preferred voter, and again each time when that one comes back.
         let hand_overs_max =
-            if self.faults.attributes { 1 + TRANSFERS_MAX * sides.flapping.len() } else { 0 };
+            if self.has_preferences() { 1 + TRANSFERS_MAX * sides.flapping.len() } else { 0 };
         let changes_max = (sides.flapping.len() + hand_overs_max) as u64;
         let mut calm = Calm::new(self.cluster.now_us, timeout_us, leader, changes_max);
         let (began_us, sent_before) = (self.cluster.now_us, self.cluster.requests);

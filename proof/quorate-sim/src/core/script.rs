@@ -1,9 +1,11 @@
 //! Commands of the text scripts.
 //!
 //! A script begins with `add-nodes 3 [ids=adv] [pre-vote] [no-restore] [payload=2] [snapshot-after=5]
-//! [keep=0] [failover=without-lease] [rotation=1] …`. In the other commands, `1` stands for any node and `1->2` for any link:
+//! [keep=0] [failover=without-lease] [rotation=1] [no-elect] [hints] [relaxed] …`. In the other commands, `1` stands for any node and `1->2` for any link:
 //!
 //! - Rules: `(1,2,3)` stands for a majority of these voters, `2of(1,2*3,1of(4,5))` for other quorums.
+//! - Tables: `reads=2of(1,2,3)`, `campaigners=(1,4)` or `no-log=(3)` make `init` and `change` tabulate their membership. With `finish`,
+//!   the change then goes through a tabulated joint configuration.
 //! - Members: `attributes 3 log-only`, `attributes 1 priority=2`, before they are in a membership.
 //! - Clients: `init 1 (1,2,3)`, `propose 1 3`, `read 1`, `lease-read 1`.
 //! - Operators: `campaign 1 [pre]`, `change 1 (1,2)(2,3) learners=(4) [finish]`, `transfer 1 3`, `snapshot 1`, `purge 1
@@ -11,7 +13,7 @@
 //! - One effect: `write 1 [n]`, `flush 1 [n]`, `apply 1 [begin | end]`, `install 1`, `build 1`, `send 1->2`, `timeout
 //!   1`, `take-over 1`, or `read-for 1->2` followed by `send-read 1` or `fail-read 1`. All effects of a node: `work 1`.
 //! - Messages: `net` lists them; `deliver 1->2 [n]`, `drop 1->2`, `duplicate 1->2`, `delay 1->2`; `hold 1->2` keeps the
-//!   oldest one back until `release`.
+//!   oldest one back until `release`. `announce 1->2 3` makes the requests in flight name the committed entry at index 3 as their commit.
 //! - Faults: `crash 1 [keep=n] [state]`, `restart 1`, `wipe 1` (crashes the node and erases its disk), `hang 1` (its
 //!   disk, until `resume 1`), `clock 1 -40000` (drift in parts per million, before any time passes), `partition (1,2)`, `cut 1->2`,
 //!   `heal`.
@@ -34,13 +36,15 @@ use std::time::Duration;
 use quorate_check::Violation;
 use quorate_check::rng::SeededRng;
 use quorate_core::log::next_index;
+use quorate_core::membership::Role;
 use quorate_core::{Membership, Options, VoterAttributes};
 
 pub use self::syntax::check;
-use crate::core::cluster::Cluster;
+use crate::core::cluster::{Announce, Cluster, Hints};
 use crate::core::failover::FailoverModes;
 use crate::core::wire::{Body, Config, Disk, Envelope, Image, Members, Opt};
-use crate::core::{Adv, Ids, Std, bars, rules};
+use crate::core::{Adv, Ids, Std, bars, rules, tables};
+use crate::invariants::quorum::{commits, finds, is_tabulated};
 use crate::trace::Trace;
 
 /// A running script, with either kind of leader id.
@@ -142,6 +146,12 @@ impl<L: Ids> Stage<L> {
     fn add_nodes(&mut self, count: u64, rest: &[&str]) {
         let options = options(rest);
         let cluster = self.cluster.get_or_insert_with(|| Cluster::new(options, 1, Some(self.trace.clone())));
+        if rest.contains(&"hints") {
+            cluster.hints = Hints::True;
+        }
+        if rest.contains(&"relaxed") {
+            cluster.announce = Announce::Applied;
+        }
         for _ in 0..count {
             cluster.add_node(Default::default());
         }
@@ -173,7 +183,8 @@ fn options(rest: &[&str]) -> Options {
         let (name, value) = word.split_once('=').unwrap_or((word, "0"));
         let number = || value.parse().unwrap();
         match name {
-            "ids" | "failover" | "rotation" => {}
+            "ids" | "failover" | "rotation" | "hints" | "relaxed" => {}
+            "no-elect" => options.elect = false,
             "pre-vote" => options.pre_vote = true,
             "no-restore" => options.restore_leader = false,
             "no-finish" => options.finish_joint = false,
@@ -187,6 +198,25 @@ fn options(rest: &[&str]) -> Options {
         }
     }
     options
+}
+
+/// Parses the membership of `init` or `change`.
+fn membership(rest: &[&str]) -> Membership<u64> {
+    let [learners, campaigners, no_log] =
+        ["learners", "campaigners", "no-log"].map(|name| named(rest, name).map(|text| sets(text).remove(0)));
+    let writes = Membership::with_rules(rules::parse(rest[1]), learners.unwrap_or_default());
+    let reads = named(rest, "reads").map(|text| Membership::with_rules(rules::parse(text), []));
+    if reads.is_none() && campaigners.is_none() && no_log.is_none() {
+        return writes;
+    }
+    let voters = &writes.voters() | &reads.as_ref().unwrap_or(&writes).voters();
+    let (campaigners, no_log) = (campaigners.unwrap_or_else(|| writes.voters()), no_log.unwrap_or_default());
+    let role =
+        |id: &u64| (*id, Role { campaigns: campaigners.contains(id), receives_log: !no_log.contains(id) });
+    let nodes = voters.iter().chain(&campaigners).chain(writes.learners()).map(role).collect();
+    let is_read =
+        |has: &dyn Fn(u64) -> bool| reads.as_ref().map_or_else(|| finds(&writes, has), |it| commits(it, has));
+    tables::tabulate(nodes, voters, &is_read, &|has| commits(&writes, has)).expect("the membership is valid")
 }
 
 /// Parses voter sets such as `(1,2)(2,3)`.
@@ -259,10 +289,7 @@ impl<L: Ids> Cluster<L> {
                 let priority = named(rest, "priority").map_or(0, |priority| priority.parse().unwrap());
                 self.set_attributes(id, VoterAttributes { log_only: rest.contains(&"log-only"), priority });
             }
-            "init" => assert!(
-                self.initialize_with(id, rules::parse(rest[1]).remove(0)),
-                "only a new voter can initialize"
-            ),
+            "init" => assert!(self.initialize_as(id, membership(rest)), "only a new voter can initialize"),
             "propose" => {
                 if let Err(refusal) = self.propose(id, number(rest, 1, 1)) {
                     self.say(|| format!("{id} refuses: {refusal:?}"));
@@ -280,10 +307,15 @@ impl<L: Ids> Cluster<L> {
             }
             "campaign" => self.elect(id, rest.contains(&"pre")),
             "change" => {
-                let learners = named(rest, "learners").map(|text| sets(text).remove(0)).unwrap_or_default();
-                let next = Membership::with_rules(rules::parse(rest[1]), learners);
-                let finish = rest.contains(&"finish").then_some(false);
-                if let Err(refusal) = self.change(id, next, finish) {
+                let (next, finish) = (membership(rest), rest.contains(&"finish").then_some(false));
+                let old = &self.node(id).replica.effective_membership().membership;
+                let proposed = match finish {
+                    Some(_) if is_tabulated(&next) && old.is_valid() => {
+                        self.change_through(id, tables::joint(old, &next), next)
+                    }
+                    _ => self.change(id, next, finish),
+                };
+                if let Err(refusal) = proposed {
                     self.say(|| format!("{id} refuses: {refusal:?}"));
                 }
             }
@@ -300,6 +332,15 @@ impl<L: Ids> Cluster<L> {
         if name == "net" {
             for envelope in &self.net {
                 self.say(|| format!("in flight: {}->{} {}", envelope.from, envelope.to, envelope.body));
+            }
+            return true;
+        }
+        if name == "announce" {
+            let entry = self.oracle.committed_log.entries().get(number(rest, 1, 0) as usize);
+            for envelope in self.net.iter_mut().filter(|it| (it.from, it.to) == link(rest[0])) {
+                if let Body::Append { commit, .. } | Body::Heartbeat { commit, .. } = &mut envelope.body {
+                    *commit = entry.map(|entry| entry.id.clone());
+                }
             }
             return true;
         }

@@ -78,6 +78,8 @@ pub(crate) struct Faults {
     pub(crate) in_vain: u64,
     /// Memberships have rules for quorums, and operators change them.
     pub(crate) rules: bool,
+    /// Most memberships are tabulated, with read quorums of their own and with roles.
+    pub(crate) tables: bool,
     /// Some voters hold no state, and some should rather lead than others.
     pub(crate) attributes: bool,
     /// How many in 10 client requests are writes.
@@ -146,6 +148,7 @@ pub(crate) fn faults(rng: &mut SeededRng) -> Faults {
         bridge,
         in_vain,
         rules: !hasty && rng.chance(1, 2),
+        tables: false,
         attributes: rng.chance(1, 2),
         // Without writes, even a node that was away for long has a log that can win elections.
         writes: if rng.chance(1, 3) { rng.below(2) } else { 6 },

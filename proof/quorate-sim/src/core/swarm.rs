@@ -8,12 +8,13 @@ use std::collections::BTreeSet;
 
 use quorate_core::{ChangeRefusal, Membership, Rule, VoterAttributes};
 
+use crate::core::cluster::{Announce, Hints};
 use crate::core::failover::FailoverModes;
 use crate::core::faults::Delayed;
 use crate::core::settings::Faults;
 use crate::core::wire::{Body, Envelope};
-use crate::core::{Cluster, Ids, rules, settings};
-use crate::invariants::quorum::{commits, serves};
+use crate::core::{Cluster, Ids, rules, settings, tables};
+use crate::invariants::quorum::{commits, may_lead, serves};
 use crate::plan::Plan;
 use crate::trace::Trace;
 use quorate_check::rng::SeededRng;
@@ -47,13 +48,20 @@ pub(crate) struct Chaos<L: Ids> {
 
 impl<L: Ids> Chaos<L> {
     pub(crate) fn new(seed: u64, mut rng: SeededRng, plan: &Plan, trace: Option<Trace>) -> Self {
-        let (mut options, faults) = (settings::options(&mut rng), settings::faults(&mut rng));
+        let (mut options, mut faults) = (settings::options(&mut rng), settings::faults(&mut rng));
         let mut failover_rng = SeededRng::of(seed, 0, 2);
         let failover = FailoverModes::draw(&mut failover_rng);
         // Most of a quick failover needs pre-votes.
         options.pre_vote |= failover.is_quick() && failover_rng.chance(3, 4);
         let mut cluster: Cluster<L> = Cluster::new(options, seed, trace);
-        cluster.say(|| format!("{:?} {failover:?}", cluster.options));
+        let mut variant_rng = SeededRng::of(seed, 0, 3);
+        faults.tables = variant_rng.chance(1, 4);
+        cluster.hints = *variant_rng.pick(&[Hints::None, Hints::None, Hints::True, Hints::Wrong]).unwrap();
+        let announces = [Announce::Committed, Announce::Committed, Announce::Applied, Announce::LikeOpenraft];
+        cluster.announce = *variant_rng.pick(&announces).unwrap();
+        cluster.say(|| {
+            format!("{:?} {failover:?} {:?} hints: {:?}", cluster.options, cluster.announce, cluster.hints)
+        });
         cluster.say(|| format!("{faults:?}"));
         let voters = if faults.hasty { 4 } else { 1 + rng.below(7) };
         for _ in 0..voters + rng.below(3) {
@@ -76,9 +84,14 @@ impl<L: Ids> Chaos<L> {
                 cluster.set_attributes(id, VoterAttributes { log_only: log_only && may_be, priority });
             }
         }
-        cluster.initialize_with(1, rule.clone());
+        let table = faults
+            .tables
+            .then(|| tables::draw(&mut variant_rng, rule.clone(), &BTreeSet::from_iter(cluster.ids())));
+        let table = table.flatten().filter(|table| may_lead(table, 1));
+        let membership = table.unwrap_or_else(|| Membership::with_rules([rule], []));
+        cluster.initialize_as(1, membership.clone());
         if rng.chance(1, 4) && voters > 1 {
-            cluster.initialize_with(2, rule);
+            cluster.initialize_as(2, membership);
         }
         Self { seed, plan: plan.clone(), rng, faults, ..Self::without_faults(cluster) }
     }
@@ -441,11 +454,17 @@ impl<L: Ids> Chaos<L> {
 
     /// Proposes a change if the nodes that are not permanently gone can still form a quorum.
     pub(crate) fn propose_members(&mut self, leader: u64, next: Membership<u64>, finish: Option<bool>) {
-        if serves(&next, &self.cluster.oracle.log_only, |id| !self.cluster.node(id).gone) {
+        let Some((next, goal)) = self.tabulated(leader, next, finish.is_some()) else { return };
+        let is_left = |id| !self.cluster.node(id).gone;
+        if goal.iter().chain([&next]).all(|each| serves(each, &self.cluster.oracle.log_only, is_left)) {
+            let propose = |cluster: &mut Cluster<L>| match &goal {
+                Some(goal) => cluster.change_through(leader, next.clone(), goal.clone()),
+                None => cluster.change(leader, next.clone(), finish),
+            };
             self.by_hand |= next.is_joint() && finish.is_none();
             let until = self.cluster.node(leader).clock.at(self.cluster.now_us)
                 + self.cluster.options.election_timeout_min;
-            while self.cluster.change(leader, next.clone(), finish) == Err(ChangeRefusal::Unsafe)
+            while propose(&mut self.cluster) == Err(ChangeRefusal::Unsafe)
                 && self.cluster.pause_commit(leader, &next, until)
                 // The operator may also give up.
                 && self.rng.chance(7, 8)
@@ -453,6 +472,29 @@ impl<L: Ids> Chaos<L> {
                 self.swiftly(1, |_| false);
             }
         }
+    }
+
+    /// In a run with tables, usually replaces a change by one to a table with its last rule. Returns the next membership, and the goal
+    /// if there are two steps. `None` if the table is invalid.
+    fn tabulated(
+        &mut self,
+        leader: u64,
+        next: Membership<u64>,
+        has_two_steps: bool,
+    ) -> Option<(Membership<u64>, Option<Membership<u64>>)> {
+        let rule = next
+            .rules()
+            .next_back()
+            .filter(|_| self.faults.tables && next.is_valid() && self.rng.chance(7, 8));
+        let Some(rule) = rule else { return Some((next, None)) };
+        let goal = tables::draw(&mut self.rng, rule, next.learners())?;
+        let old = &*self.cluster.node(leader).replica.effective_membership().membership;
+        Some(match self.rng.below(8) {
+            // A faulty joint configuration, which ignores the goal. Refused, unless the second step happens to be safe.
+            0 => (old.clone(), Some(goal)),
+            roll if has_two_steps || roll < 3 => (tables::joint(old, &goal), Some(goal)),
+            _ => (goal, None),
+        })
     }
 
     fn change(&mut self) {
@@ -463,7 +505,7 @@ impl<L: Ids> Chaos<L> {
         let mut some =
             || -> BTreeSet<u64> { ids.iter().filter(|_| self.rng.chance(1, 2)).copied().collect() };
         let (target, learners) = (some(), some());
-        let Some(current) = effective.rules().next_back() else { return };
+        let Some(current) = tables::rules_like(&effective).pop() else { return };
         // A change of the rule alone, or of the voters as well.
         let target = if self.faults.rules && self.rng.chance(1, 3) { current.voters() } else { target };
         if target.is_empty() {
@@ -480,7 +522,7 @@ impl<L: Ids> Chaos<L> {
             2 => effective.to_uniform(true),
             3 => {
                 // One of the current configurations, or an additional one.
-                let mut rules: Vec<_> = effective.rules().collect();
+                let mut rules = tables::rules_like(&effective);
                 let at = self.rng.below(rules.len() as u64) as usize;
                 if self.rng.chance(1, 2) {
                     rules = vec![rules.swap_remove(at)]

@@ -13,6 +13,7 @@ pub type Config<L> = Placed<<L as RaftLeaderId>::Committed, u64>;
 pub use crate::ids::{Id, Ids};
 use crate::invariants::EntryView;
 use crate::invariants::i05_committed_log::chain;
+use crate::invariants::quorum::is_tabulated;
 
 /// The payload of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -244,6 +245,12 @@ impl fmt::Display for Members<'_> {
         };
         for rule in self.0.rules() {
             f.write_str(&rule.to_string().replace(' ', ""))?;
+        }
+        if is_tabulated(self.0) {
+            let nodes = |has: &dyn Fn(&u64) -> bool| list(&self.0.nodes().into_iter().filter(has).collect());
+            let (campaigners, receivers) =
+                (nodes(&|id| self.0.campaigns(id)), nodes(&|id| self.0.receives_log(id)));
+            write!(f, "table({}) campaigners ({campaigners}) log ({receivers})", list(&self.0.voters()))?;
         }
         if !self.0.learners().is_empty() {
             write!(f, " learners ({})", list(self.0.learners()))?;

@@ -1,17 +1,26 @@
 //! The observer's own quorum arithmetic, so that it cannot share a mistake with the core's.
+//!
+//! A tabulated membership was compared with this arithmetic when it was made, for all sets of voters: see `core/tables.rs`.
 
 use std::collections::BTreeSet;
 
+use quorate_core::quorum::Quorum;
 use quorate_core::rule::Group;
 use quorate_core::{Membership, Rule};
 
 /// Whether an entry is committed that these nodes have.
 pub fn commits(membership: &Membership<u64>, has: impl Fn(u64) -> bool) -> bool {
+    if is_tabulated(membership) {
+        return membership.is_quorum(Quorum::Write, |id| has(*id));
+    }
     !membership.configs().is_empty() && membership.rules().all(|rule| writes(&rule, &has))
 }
 
 /// Whether these nodes find every committed entry.
-fn finds(membership: &Membership<u64>, has: impl Fn(u64) -> bool) -> bool {
+pub fn finds(membership: &Membership<u64>, has: impl Fn(u64) -> bool) -> bool {
+    if is_tabulated(membership) {
+        return membership.is_quorum(Quorum::Read, |id| has(*id));
+    }
     !membership.configs().is_empty() && membership.rules().all(|rule| reads(&rule, &has))
 }
 
@@ -20,10 +29,22 @@ pub fn elects(membership: &Membership<u64>, has: impl Fn(u64) -> bool) -> bool {
     commits(membership, &has) && finds(membership, &has)
 }
 
-/// Whether these nodes can elect a leader, and each configuration has one among them that is not log-only.
+/// Whether these nodes can elect a leader, and each configuration has one among them that is not log-only. So is a campaigner.
 pub fn serves(membership: &Membership<u64>, log_only: &BTreeSet<u64>, has: impl Fn(u64) -> bool) -> bool {
-    let holds_state = |id: &u64| has(*id) && !log_only.contains(id);
-    elects(membership, &has) && membership.configs().iter().all(|voters| voters.iter().any(holds_state))
+    let holds_state = |id: &u64| has(*id) && !log_only.contains(id) && membership.receives_log(id);
+    elects(membership, &has)
+        && membership.configs().iter().all(|voters| voters.iter().any(holds_state))
+        && membership.nodes().iter().any(|id| holds_state(id) && may_lead(membership, *id))
+}
+
+/// Whether `id` campaigns and receives the log.
+pub fn may_lead(membership: &Membership<u64>, id: u64) -> bool {
+    membership.campaigns(&id) && membership.receives_log(&id)
+}
+
+/// Whether tables define the quorums, and no rule.
+pub fn is_tabulated(membership: &Membership<u64>) -> bool {
+    membership.configs().len() == 1 && membership.rules().next().is_none()
 }
 
 fn writes(rule: &Rule<u64>, has: &dyn Fn(u64) -> bool) -> bool {

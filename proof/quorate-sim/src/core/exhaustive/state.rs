@@ -167,6 +167,8 @@ impl<'a, L: Ids> SearchState<'a, L> {
             lease_reads,
             saves_commit,
             sends_state,
+            announce,
+            hints,
             candidates,
             pre_candidates,
             ops,
@@ -176,7 +178,8 @@ impl<'a, L: Ids> SearchState<'a, L> {
             hash: _,
         } = self.cluster();
         let network = (net, held, cut, flapping, slow);
-        let settings = (options, failover, rotation, lease_reads, saves_commit, sends_state, auto_work);
+        let settings =
+            (options, failover, rotation, lease_reads, saves_commit, sends_state, announce, hints, auto_work);
         let history = (oracle, candidates, pre_candidates, ops);
         let text = format!("{:?}", (nodes, network, settings, history, now_us, rng, event, passed_us));
         let [high, low] = [0, 1].map(|half| {
