@@ -36,6 +36,11 @@ const EXCLUDED: &[&str] = &[
     "quorate/loosen-follower-log-revert",
     "quorate/single-term-leader",
     "quorate/storage-v2",
+    "quorate-v010/adapt-network-v1",
+    "quorate-v010/generic-snapshot-data",
+    "quorate-v010/loosen-follower-log-revert",
+    "quorate-v010/single-term-leader",
+    "quorate-v010/storage-v2",
 ];
 
 /// The checks of `--quick`. `quorate-v09` depends on `quorate` and `quorate-legacy`, so these are checked with it.

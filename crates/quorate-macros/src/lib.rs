@@ -156,3 +156,10 @@ fn or_error(outcome: syn::Result<proc_macro2::TokenStream>) -> TokenStream {
 pub fn no_serde(_: TokenStream) -> TokenStream {
     TokenStream::new()
 }
+
+/// Puts its argument after the item, so that a `#[cfg]` of the item covers both.
+#[doc(hidden)]
+#[proc_macro_attribute]
+pub fn followed_by(next: TokenStream, item: TokenStream) -> TokenStream {
+    TokenStream::from_iter([item, next])
+}

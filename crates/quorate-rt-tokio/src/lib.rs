@@ -120,11 +120,12 @@ impl AsyncRuntime for TokioRuntime {
         reason = "the contract returns no error, and a process has nothing to go on with"
     )]
     fn new(threads: usize) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(threads.max(1))
-            .enable_all()
-            .build()
-            .expect("start the tokio runtime");
+        #[cfg(not(target_family = "wasm"))]
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        #[cfg(target_family = "wasm")]
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime =
+            builder.worker_threads(threads.max(1)).enable_all().build().expect("start the tokio runtime");
         Self { runtime }
     }
 

@@ -1,11 +1,14 @@
 //! Bounded queues with many senders and one receiver.
 
+use std::collections::VecDeque;
 use std::error::Error;
 use std::fmt;
 use std::fmt::{Debug, Display, Formatter};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use crate::{OptionalSend, OptionalSync};
+use crate::nonpoison::Mutex;
+use crate::{AsyncRuntime, CancelHandle, OptionalSend, OptionalSync, Watch, WatchReceiver, WatchSender};
 
 /// Creates bounded queues.
 pub trait Mpsc: Sized {
@@ -54,6 +57,15 @@ pub trait MpscReceiver<T>: OptionalSend {
     {
         PeekableReceiver::new(self)
     }
+
+    /// A receiver that never makes senders wait for long: a task moves their items to a buffer without a limit, in order.
+    fn with_unbounded_buffer<Rt: AsyncRuntime>(self) -> BufferedReceiver<Rt, T>
+    where
+        Self: Sized + 'static,
+        T: OptionalSend + 'static,
+    {
+        BufferedReceiver::new(self)
+    }
 }
 
 /// A sender that does not keep the queue open.
@@ -82,8 +94,21 @@ where
         Self { inner, next: None }
     }
 
-    /// The next item, without waiting and without removing it.
+    /// Waits for the next item, without removing it. Returns `None` at the end of the queue. This is `peek` in openraft 0.10.2.
+    ///
+    /// If the future is dropped before it completes, no item is lost.
+    pub async fn wait_and_peek(&mut self) -> Option<&T> {
+        self.next = self.recv().await;
+        self.next.as_ref()
+    }
+
+    /// The same as [`try_peek`](Self::try_peek).
     pub fn peek(&mut self) -> Result<&T, TryRecvError> {
+        self.try_peek()
+    }
+
+    /// The next item, without waiting and without removing it.
+    pub fn try_peek(&mut self) -> Result<&T, TryRecvError> {
         let next = match self.next.take() {
             Some(item) => item,
             None => self.inner.try_recv()?,
@@ -106,6 +131,49 @@ where
 
     fn try_recv(&mut self) -> Result<T, TryRecvError> {
         self.next.take().map_or_else(|| self.inner.try_recv(), Ok)
+    }
+}
+
+/// The result of [`MpscReceiver::with_unbounded_buffer`]. Dropping it ends its task, which closes the queue.
+pub struct BufferedReceiver<Rt: AsyncRuntime, T: OptionalSend + 'static> {
+    /// Shared with the task, until the queue has ended.
+    buffer: Arc<Mutex<VecDeque<T>>>,
+    arrivals: <Rt::Watch as Watch>::Receiver<()>,
+    _task: CancelHandle<Rt>,
+}
+
+impl<Rt: AsyncRuntime, T: OptionalSend + 'static> BufferedReceiver<Rt, T> {
+    fn new(mut queue: impl MpscReceiver<T> + 'static) -> Self {
+        let buffer = Arc::new(Mutex::new(VecDeque::new()));
+        let (filled, (arrived, arrivals)) = (buffer.clone(), Rt::Watch::channel(()));
+        let (_task, fill) = Rt::cancellable(async move {
+            while let Some(item) = queue.recv().await {
+                filled.lock().push_back(item);
+                // The receiver may be gone.
+                let _ = arrived.send(());
+            }
+            // Before `arrived`, so that `try_recv` reports the end once `recv` has.
+            drop(filled);
+        });
+        drop(Rt::spawn(fill));
+        Self { buffer, arrivals, _task }
+    }
+}
+
+impl<Rt: AsyncRuntime, T: OptionalSend + 'static> MpscReceiver<T> for BufferedReceiver<Rt, T> {
+    async fn recv(&mut self) -> Option<T> {
+        while self.buffer.lock().is_empty() && self.arrivals.changed().await.is_ok() {}
+        self.try_recv().ok()
+    }
+
+    fn try_recv(&mut self) -> Result<T, TryRecvError> {
+        // Read first: the task may add its last item and end at any time.
+        let has_ended = Arc::get_mut(&mut self.buffer).is_some();
+        self.buffer.lock().pop_front().ok_or(if has_ended {
+            TryRecvError::Disconnected
+        } else {
+            TryRecvError::Empty
+        })
     }
 }
 

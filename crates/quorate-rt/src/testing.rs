@@ -91,6 +91,7 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
     async fn all_times() {
         Self::test_instant().await;
         Self::test_instant_arithmetic().await;
+        Self::test_instant_checked_arithmetic().await;
         Self::test_instant_ord().await;
         Self::test_instant_sub_instant().await;
         Self::test_instant_saturating_duration_since().await;
@@ -103,6 +104,7 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
     async fn all_channels() {
         Self::test_mpsc_recv_empty().await;
         Self::test_mpsc_recv_channel_closed().await;
+        Self::test_mpsc_buffer_size_range().await;
         Self::test_mpsc_send().await;
         Self::test_mpsc_send_to_closed_channel().await;
         Self::test_mpsc_backpressure().await;
@@ -130,6 +132,7 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
         Self::test_watch_borrow_and_update_marks_seen().await;
         Self::test_watch_multiple_borrow_then_changed().await;
         Self::test_watch_multiple_receivers().await;
+        Self::test_watch_changed_reports_final_value_before_close().await;
         Self::test_watch_subscribe().await;
         Self::test_watch_wait_loop_pattern().await;
     }

@@ -20,10 +20,7 @@ mod guide;
 #[cfg(feature = "compat-07")]
 mod old_data;
 mod scenarios;
-#[cfg(not(v010))]
 mod suites;
-#[cfg(not(v010))]
 mod surface;
 mod thin;
-#[cfg(not(v010))]
 mod types;

@@ -228,6 +228,11 @@ mod tests {
         after.insert(format!("a::E::{NON_EXHAUSTIVE}"), Form { kind: Kind::Field, ..mark });
         let compare = |one, other| Comparison::of(one, other, &BTreeSet::new(), &mut Deliberate::default());
         assert_eq!(compare(&before, &after).extra.len(), 1, "the mark is new");
+        let marked = forms(
+            &list::read("#[non_exhaustive] pub enum a::E\npub a::E::One").unwrap(),
+            &Aliases::default(),
+        );
+        assert!(compare(&marked, &after).extra.is_empty(), "the list has the mark");
         assert!(compare(&after, &before).is_clean(), "the mark is gone");
     }
 

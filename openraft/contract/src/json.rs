@@ -72,6 +72,7 @@ impl Family {
             "quorate_multi",
             "quorate_rt",
             "quorate_rt_tokio",
+            "quorate_v010",
         ];
         let names = names.into_iter().filter(|name| self.crates.contains_key(*name));
         names.map(|name| Ok(self.walk(name, name)?.surface)).collect()

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::parse::Parser;
-use crate::surface::{Impl, Item, Kind, Surface};
+use crate::surface::{Impl, Item, Kind, NON_EXHAUSTIVE, Surface};
 use crate::ty::Ty;
 
 /// The lines of a list that apply to these features, without their marks.
@@ -36,6 +36,7 @@ impl Reader {
         // `cargo public-api` omits the colon of a bound on an associated type.
         let line = line.replace(", IntoIteropenraft_rt", ", IntoIter: openraft_rt");
         let mut line = line.as_str();
+        let may_grow = line.contains(NON_EXHAUSTIVE);
         while let Some(rest) = line.strip_prefix("#[") {
             line = rest.split_once(']').map_or("", |(_, rest)| rest).trim();
         }
@@ -63,6 +64,10 @@ impl Reader {
         }
         self.open = None;
         let item = self.item(kind, rest, words)?;
+        if may_grow {
+            let mark = [item.path.as_slice(), &[NON_EXHAUSTIVE.to_owned()]].concat();
+            self.surface.items.push(Item::new(Kind::Field, mark));
+        }
         self.surface.items.push(item);
         Ok(())
     }

@@ -53,6 +53,10 @@ enum Build {
     All,
     /// The interface of openraft 0.9, and the crates that it re-exports from. Its types have the names of the library's.
     V09,
+    /// The interface of openraft 0.10.2 with its default features.
+    V010Default,
+    /// The same with the features of `All`.
+    V010All,
 }
 
 impl Build {
@@ -60,6 +64,9 @@ impl Build {
         match self {
             Build::Default => &["quorate", "quorate-core", "quorate-rt", "quorate-rt-tokio"],
             Build::V09 => &["quorate", "quorate-core", "quorate-legacy", "quorate-macros", "quorate-v09"],
+            Build::V010Default | Build::V010All => {
+                &["quorate-core", "quorate-rt", "quorate-rt-tokio", "quorate-v010"]
+            }
             Build::All => &[
                 "quorate",
                 "quorate-core",
@@ -82,7 +89,14 @@ impl Build {
     /// The features of these crates besides the default ones.
     const fn features(self) -> &'static [&'static str] {
         match self {
-            Build::Default => &[],
+            Build::Default | Build::V010Default => &[],
+            Build::V010All => &[
+                "quorate-v010/compat",
+                "quorate-v010/metrics-logids",
+                "quorate-v010/runtime-stats",
+                "quorate-v010/serde",
+                "quorate-v010/type-alias",
+            ],
             Build::V09 => &["quorate-v09/compat"],
             Build::All => &[
                 "quorate/compat-07",
@@ -99,24 +113,25 @@ impl Build {
     }
 }
 
-const PAIRS: &[Pair] = &[
-    Pair {
-        title: "openraft, default features",
-        list: "openraft",
-        root: "openraft",
-        package: "quorate",
-        build: Build::Default,
-    },
-    Pair {
-        title: "openraft, all features",
-        list: "openraft",
-        root: "openraft",
-        package: "quorate",
-        build: Build::All,
-    },
-    runtime("openraft-rt", "openraft_rt", "quorate-rt"),
-    runtime("openraft-rt-tokio", "openraft_rt_tokio", "quorate-rt-tokio"),
+/// The lists of openraft 0.10.0-alpha.37, and those of 0.10.2. Each version has its own type aliases.
+const VERSIONS: [[Pair; 4]; 2] = [
+    [
+        library("openraft, default features", "openraft", "quorate", Build::Default),
+        library("openraft, all features", "openraft", "quorate", Build::All),
+        runtime("openraft-rt", "openraft_rt", "quorate-rt"),
+        runtime("openraft-rt-tokio", "openraft_rt_tokio", "quorate-rt-tokio"),
+    ],
+    [
+        library("openraft 0.10.2, default features", "openraft-0.10.2", "quorate-v010", Build::V010Default),
+        library("openraft 0.10.2, all features", "openraft-0.10.2", "quorate-v010", Build::V010All),
+        runtime("openraft-rt-0.10.2", "openraft_rt", "quorate-rt"),
+        runtime("openraft-rt-tokio-0.10.2", "openraft_rt_tokio", "quorate-rt-tokio"),
+    ],
 ];
+
+const fn library(title: &'static str, list: &'static str, package: &'static str, build: Build) -> Pair {
+    Pair { title, list, root: "openraft", package, build }
+}
 
 const fn runtime(list: &'static str, root: &'static str, package: &'static str) -> Pair {
     Pair { title: list, list, root, package, build: Build::Default }
@@ -154,31 +169,34 @@ fn compare(filter: &str) -> Result<bool, String> {
     let mut deliberate = Deliberate::read(&folder().join("deliberate.txt"))?;
     let provided = provided()?;
     let workspace = Workspace::read()?;
-    let mut lists = Vec::new();
-    for pair in PAIRS {
-        let lines = pair.lines(pair.build == Build::All)?;
-        let list = list::read(&lines).map_err(|error| format!("{}.txt: {error}", pair.list))?;
-        lists.push((pair, list, lines.lines().count()));
-    }
-    let theirs = aliases(lists.iter().map(|(_, list, _)| list));
     let mut families = BTreeMap::new();
     let mut total = Comparison::default();
-    for (pair, list, lines) in lists.iter().filter(|(pair, ..)| pair.title.contains(filter)) {
-        let package = workspace.package(pair.package)?;
-        let (family, known) = match families.entry(pair.build) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(none) => {
-                let family = Family::of(&workspace, pair.build)?;
-                let known = aliases(family.surfaces()?.iter());
-                none.insert((family, known))
-            }
-        };
-        let ours = normal::forms(&family.surface(&package.library, pair.root)?, known);
-        let mut comparison = Comparison::of(&normal::forms(list, &theirs), &ours, &provided, &mut deliberate);
-        comparison.lines = *lines;
-        let report = comparison.report(&total);
-        print(&format!("\n== {}: {}\n{report}", pair.title, package.name))?;
-        total.add(comparison);
+    for pairs in &VERSIONS {
+        let mut lists = Vec::new();
+        for pair in pairs {
+            let lines = pair.lines(matches!(pair.build, Build::All | Build::V010All))?;
+            let list = list::read(&lines).map_err(|error| format!("{}.txt: {error}", pair.list))?;
+            lists.push((pair, list, lines.lines().count()));
+        }
+        let theirs = aliases(lists.iter().map(|(_, list, _)| list));
+        for (pair, list, lines) in lists.iter().filter(|(pair, ..)| pair.title.contains(filter)) {
+            let package = workspace.package(pair.package)?;
+            let (family, known) = match families.entry(pair.build) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(none) => {
+                    let family = Family::of(&workspace, pair.build)?;
+                    let known = aliases(family.surfaces()?.iter());
+                    none.insert((family, known))
+                }
+            };
+            let ours = normal::forms(&family.surface(&package.library, pair.root)?, known);
+            let mut comparison =
+                Comparison::of(&normal::forms(list, &theirs), &ours, &provided, &mut deliberate);
+            comparison.lines = *lines;
+            let report = comparison.report(&total);
+            print(&format!("\n== {}: {}\n{report}", pair.title, package.name))?;
+            total.add(comparison);
+        }
     }
     if v09::TITLE.contains(filter) {
         total.add(v09::compare(&workspace, &mut deliberate)?);
@@ -241,12 +259,16 @@ mod tests {
 
     #[test]
     fn what_must_have_a_default_is_in_a_list() {
-        let files = std::fs::read_dir(folder().join("released")).unwrap();
+        let files = ["lists", "released"]
+            .into_iter()
+            .flat_map(|name| std::fs::read_dir(folder().join(name)).unwrap());
         let lists: Vec<String> = files.map(|file| read(&file.unwrap().path()).unwrap()).collect();
         let provided = provided().unwrap();
         assert!(provided.len() > 40);
         for name in provided {
-            let found = lists.iter().any(|list| list.contains(&format!("::{name}  ")));
+            let found = lists.iter().any(|list| {
+                ["  ", "(", "<", ": "].iter().any(|next| list.contains(&format!("::{name}{next}")))
+            });
             assert!(found, "`{name}` of provided.txt is in no list");
         }
     }

@@ -9,6 +9,7 @@
 //! | parameters are numbered, those of an impl by first use | their names and order do not matter |
 //! | bounds move to the where clause, sorted and without duplicates | their place does not matter |
 //! | bounds implied by others (supertraits, those of associated types) are dropped | they add nothing |
+//! | the bound that the default membership converts from a map is dropped | it always holds |
 //! | lifetimes of references are dropped, except `'static` | the spelling of elision does not matter |
 //! | `Send` becomes `OptionalSend`, `Sync` becomes `OptionalSync` | the same where the lists were made |
 //! | `async fn` becomes `fn -> impl Future` | the same to a caller |
@@ -19,6 +20,9 @@ use std::collections::BTreeMap;
 
 use crate::surface::{Impl, Item, Kind, Surface};
 use crate::ty::{Arg, Bound, Generics, Predicate, Ty, joined};
+
+/// The suites need this bound in `quorate-v010`. In `quorate`, where it has this form, it always holds.
+const ALWAYS_TRUE: &str = "Membership<I0::NodeId, I0::Node>: std::convert::From<std::collections::btree::map::BTreeMap<I0::NodeId, I0::Node>>";
 
 /// All items by their key.
 pub(crate) type Forms = BTreeMap<String, Form>;
@@ -326,6 +330,7 @@ impl<'a> Scope<'a> {
             })
             .filter(|(_, bounds)| !bounds.is_empty())
             .map(|(ty, bounds)| format!("{ty}: {}", joined(&bounds, " + ")))
+            .filter(|line| line != ALWAYS_TRUE)
             .collect();
         if lines.is_empty() { String::new() } else { format!(" where {}", lines.join(", ")) }
     }

@@ -70,6 +70,8 @@ impl<Term: RaftTerm, NID: NodeId> RaftLeaderId for LeaderId<Term, NID> {
     type NodeId = NID;
     type Committed = CommittedLeaderId<Term>;
 
+    const TOTALLY_ORDERED: bool = false;
+
     fn new(term: Term, node_id: NID) -> Self {
         Self { term, voted_for: node_id }
     }

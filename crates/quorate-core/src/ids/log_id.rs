@@ -65,7 +65,16 @@ where
     type CommittedLeaderId: RaftCommittedLeaderId;
 
     /// The id of the entry that `leader_id` proposed at `index`.
-    fn new(leader_id: Self::CommittedLeaderId, index: u64) -> Self;
+    ///
+    /// # Panics
+    ///
+    /// Unless the type implements it. A reference cannot, and openraft 0.10.2 has no such function. Only
+    /// [`to_type`](Self::to_type) calls it.
+    fn new(_leader_id: Self::CommittedLeaderId, _index: u64) -> Self {
+        unreachable!(
+            "this log id cannot be built from its parts: implement `RaftLogId::new`, or build a `LogId`"
+        )
+    }
 
     /// The leader that proposed the entry.
     fn committed_leader_id(&self) -> &Self::CommittedLeaderId;
@@ -105,13 +114,6 @@ impl<CLID: RaftCommittedLeaderId> RaftLogId for LogId<CLID> {
 
 impl<T: RaftLogId> RaftLogId for &T {
     type CommittedLeaderId = T::CommittedLeaderId;
-
-    /// # Panics
-    ///
-    /// Always: a reference cannot own a new log id.
-    fn new(_leader_id: T::CommittedLeaderId, _index: u64) -> Self {
-        unreachable!("a reference to a log id cannot be built from its parts: build the log id itself")
-    }
 
     fn committed_leader_id(&self) -> &T::CommittedLeaderId {
         T::committed_leader_id(self)

@@ -21,6 +21,15 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
         assert_eq!(rx.recv().await, Some(1), "a wait that was given up loses no item");
     }
 
+    /// The smallest supported queue that has room for an item delivers it.
+    pub async fn test_mpsc_buffer_size_range() {
+        let sizes = Rt::Mpsc::buffer_size_range();
+        let smallest = 1.max(*sizes.start());
+        assert!(sizes.contains(&smallest), "a capacity above 0 is supported");
+        let (tx, mut rx) = Rt::Mpsc::channel::<u64>(smallest);
+        assert_eq!((tx.send(1).await, rx.recv().await), (Ok(()), Some(1)));
+    }
+
     /// After the last sender is dropped, the remaining items arrive, then the queue ends.
     pub async fn test_mpsc_recv_channel_closed() {
         let (tx, mut rx) = Rt::Mpsc::channel::<u64>(BUFFER);

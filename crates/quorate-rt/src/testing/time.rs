@@ -37,6 +37,14 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
         assert_eq!(moved, start, "`-=` does what `-` does");
     }
 
+    /// The checked operations agree with the operators, and do not panic outside the range of the clock.
+    pub async fn test_instant_checked_arithmetic() {
+        let start = Rt::Instant::now();
+        let later = start + SECOND;
+        assert_eq!((start.checked_add(SECOND), later.checked_sub(SECOND)), (Some(later), Some(start)));
+        assert_eq!((later.checked_add(Duration::MAX), start.checked_sub(Duration::MAX)), (None, None));
+    }
+
     /// Points in time are ordered chronologically.
     pub async fn test_instant_ord() {
         let start = Rt::Instant::now();

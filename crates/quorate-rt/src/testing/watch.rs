@@ -21,6 +21,15 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
         assert_eq!(*rx.borrow_and_update(), 3, "the latest value counts");
     }
 
+    /// An unseen value is reported before the end of the channel.
+    pub async fn test_watch_changed_reports_final_value_before_close() {
+        let (tx, mut rx) = Rt::Watch::channel(1_u64);
+        assert_eq!(tx.send(2), Ok(()));
+        drop(tx);
+        assert_eq!((rx.changed().await, seen::<Rt>(&rx)), (Ok(()), 2), "the last value is a change");
+        assert!(rx.changed().await.is_err(), "the channel ends after its last value");
+    }
+
     /// Without a receiver, sending returns the value.
     pub async fn test_watch_send_error_no_receiver() {
         let (tx, rx) = Rt::Watch::channel(1_u64);

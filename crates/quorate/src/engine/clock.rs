@@ -57,9 +57,11 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
     let mut earliest = Time::ZERO;
     let mut rounds_reported: u64 = 0;
     let mut is_delayed = false;
+    let count_rearm = || engine.counting.rearmed(|| engine.look(|state| state.replica.leading().is_some()));
     while let Some(deadline) = engine.arm_clock() {
         let Some(deadline) = deadline else {
             engine.clock_work.wait().await;
+            count_rearm();
             continue;
         };
         let deadline = deadline.max(earliest);
@@ -67,7 +69,10 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
             let mut sleep = pin!(C::sleep_until(engine.instant_of(deadline)));
             // There is an earlier deadline now, or the node stops.
             std::future::poll_fn(|cx| match engine.clock_work.poll(cx) {
-                Poll::Ready(()) => Poll::Ready(()),
+                Poll::Ready(()) => {
+                    count_rearm();
+                    Poll::Ready(())
+                }
                 Poll::Pending => sleep.as_mut().poll(cx),
             })
             .await;
@@ -79,6 +84,11 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
             engine.counting.notification(NotificationName::Tick);
             let random = random::<C>();
             let (now, rounds) = engine.step(|state, now| {
+                #[cfg(v010)]
+                if state.replica.leading().is_none() && state.replica.deadline().is_some_and(|due| due <= now)
+                {
+                    engine.counting.notification(NotificationName::ElectionDeadlineReached);
+                }
                 state.replica.timeout(now, random);
                 (now, state.replica.heartbeat_rounds())
             });

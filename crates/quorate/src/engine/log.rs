@@ -148,6 +148,8 @@ where
         }
         Write::Purge { upto } => {
             let purged = store.purge(upto.clone()).await;
+            #[cfg(v010)]
+            engine.counting.notification(NotificationName::LogPurged);
             purged
                 .map(|()| WriteProgress::Written)
                 .map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Delete, error))

@@ -241,6 +241,7 @@ impl<C: RaftTypeConfig> Engine<C> {
     fn end_step(&self, mut state: LockGuard<'_, EngineState<C>>, began: InstantOf<C>, now: Time) {
         let aftermath = self.settle(&mut state, began, now);
         drop(state);
+        self.counting.busy_since(began);
         if let Some(aftermath) = aftermath {
             self.finish(*aftermath);
         }

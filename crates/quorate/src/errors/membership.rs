@@ -245,6 +245,8 @@ pub enum Operation {
     Elect,
 }
 
+impl std::error::Error for Operation {}
+
 impl Display for Operation {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

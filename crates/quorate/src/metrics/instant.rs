@@ -3,17 +3,14 @@
 use std::fmt;
 use std::fmt::{Display, Formatter};
 use std::ops::Deref;
-#[cfg(feature = "serde")]
-use std::time::Duration;
 use std::time::SystemTime;
-
-use chrono::{DateTime, Local};
 
 use crate::runtime::Instant;
 
 /// An instant of the runtime that can be serialized and printed.
 ///
-/// It is serialized as nanoseconds since 1970, so it is only as accurate as the wall clocks of both sides.
+/// It is serialized as nanoseconds since 1970, so it is only as accurate as the wall clocks of both sides. A time after
+/// the year 2262, or outside the runtime's clock, is not deserialized. `quorate` prints local time, and `quorate-v010` UTC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SerdeInstant<I: Instant> {
     inner: I,
@@ -38,18 +35,16 @@ impl<I: Instant> SerdeInstant<I> {
         now.checked_add(ahead).and_then(|time| time.checked_sub(ago)).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
+    /// `None` if the runtime's clock cannot represent `time`.
     #[cfg(feature = "serde")]
-    fn from_wall_time(time: SystemTime) -> Self {
-        let (runtime_now, now) = (I::now(), SystemTime::now());
-        let ahead = time.duration_since(now).unwrap_or(Duration::ZERO).min(DISTANCE_MAX);
-        let ago = now.duration_since(time).unwrap_or(Duration::ZERO).min(DISTANCE_MAX);
-        Self { inner: runtime_now + ahead - ago }
+    fn from_wall_time(time: SystemTime) -> Option<Self> {
+        let instant = match time.duration_since(SystemTime::now()) {
+            Ok(ahead) => I::now().checked_add(ahead),
+            Err(ago) => I::now().checked_sub(ago.duration()),
+        };
+        instant.map(Self::new)
     }
 }
-
-#[cfg(feature = "serde")]
-/// Maximum distance of a received time from now. A time further away may not be representable as an instant.
-const DISTANCE_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 impl<I: Instant> Deref for SerdeInstant<I> {
     type Target = I;
@@ -66,8 +61,16 @@ impl<I: Instant> From<I> for SerdeInstant<I> {
 }
 
 impl<I: Instant> Display for SerdeInstant<I> {
+    #[cfg(v010)]
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let time: DateTime<Local> = self.wall_time().into();
+        let time = self.wall_time().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let (seconds, micros) = (time.as_secs(), time.subsec_micros());
+        write!(f, "{:02}:{:02}:{:02}.{micros:06}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
+    }
+
+    #[cfg(not(v010))]
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let time: chrono::DateTime<chrono::Local> = self.wall_time().into();
         write!(f, "{}", time.format("%H:%M:%S%.6f"))
     }
 }
@@ -77,15 +80,19 @@ mod wire {
     use std::time::Duration;
     use std::time::SystemTime;
 
+    use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     use super::{Instant, SerdeInstant};
 
+    /// Other implementations keep the time in an `i64`.
+    const NANOS_MAX: u64 = i64::MAX as u64;
+
     impl<I: Instant> Serialize for SerdeInstant<I> {
         fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
             let since_epoch = self.wall_time().duration_since(SystemTime::UNIX_EPOCH);
-            // A wall clock before 1970 or after 2554 must not keep metrics from being serialized.
-            let nanos = since_epoch.map_or(0, |since| u64::try_from(since.as_nanos()).unwrap_or(u64::MAX));
+            // A wall clock before 1970 or after 2262 must not keep metrics from being serialized.
+            let nanos = since_epoch.map_or(0, |since| since.as_nanos().min(NANOS_MAX.into()) as u64);
             nanos.serialize(to)
         }
     }
@@ -93,7 +100,10 @@ mod wire {
     impl<'de, I: Instant> Deserialize<'de> for SerdeInstant<I> {
         fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
             let nanos = u64::deserialize(from)?;
-            Ok(Self::from_wall_time(SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos)))
+            let time = SystemTime::UNIX_EPOCH
+                .checked_add(Duration::from_nanos(nanos))
+                .filter(|_| nanos <= NANOS_MAX);
+            time.and_then(Self::from_wall_time).ok_or_else(|| D::Error::custom("time out of range"))
         }
     }
 }

@@ -37,6 +37,8 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
         if let Some(fatal) = self.engine.stopped() {
             return Err(fatal);
         }
+        #[cfg(v010)]
+        self.engine.counting.message(RaftMsgName::ExternalCommand(ExternalCommandName::Tick));
         let random = random::<C>();
         self.engine.step(|state, now| {
             state.replica.timeout(now, random);

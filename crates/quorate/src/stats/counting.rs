@@ -69,6 +69,23 @@ impl<C: RaftTypeConfig> Counting<C> {
         });
     }
 
+    /// The metrics were published. The two other watches are sent only if they have changed.
+    pub(crate) fn published(&self, has_data: bool, has_server: bool) {
+        self.with(|stats| {
+            stats.metrics_sends += 1;
+            stats.data_metrics_sends += u64::from(has_data);
+            stats.server_metrics_sends += u64::from(has_server);
+        });
+    }
+
+    /// The clock loop was woken for a new deadline.
+    pub(crate) fn rearmed(&self, leads: impl FnOnce() -> bool) {
+        match leads() {
+            true => self.with(|stats| stats.heartbeat_rearm_wakes += 1),
+            false => self.with(|stats| stats.election_rearm_wakes += 1),
+        }
+    }
+
     /// Entries before `end` were passed to the log store.
     pub(crate) fn submitted(&self, end: u64) {
         self.with(|stats| stats.record_log_stage_now(Stage::Submitted, end));
@@ -105,6 +122,15 @@ impl<C: RaftTypeConfig> Counting<C> {
         });
     }
 
+    /// A step that began at `began` has ended.
+    pub(crate) fn busy_since(&self, began: InstantOf<C>) {
+        let busy = crate::runtime::Instant::elapsed(&began);
+        self.with(|stats| {
+            stats.core_busy_duration = stats.core_busy_duration.saturating_add(busy);
+            stats.core_busy_histogram.record(super::log_stages::micros(busy));
+        });
+    }
+
     /// The current statistics, with updated histograms of the stages.
     pub(crate) fn snapshot(&self) -> RuntimeStats<C> {
         let mut stats = self.with(|stats| stats.clone());
@@ -127,6 +153,12 @@ impl<C: RaftTypeConfig> Counting<C> {
 
     pub(crate) fn batch(&self, _of: BatchOf, _entries: u64) {}
 
+    pub(crate) fn published(&self, _has_data: bool, _has_server: bool) {}
+
+    pub(crate) fn rearmed(&self, _leads: impl FnOnce() -> bool) {}
+
+    pub(crate) fn busy_since(&self, _began: InstantOf<C>) {}
+
     pub(crate) fn submitted(&self, _end: u64) {}
 
     pub(crate) fn stepped(
@@ -142,7 +174,8 @@ impl<C: RaftTypeConfig> Counting<C> {
 ///
 /// The names are part of the compatibility contract. If this library has no such operation, the variant counts the
 /// closest one, which its documentation names, or stays zero.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantName)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, VariantName)]
+#[cfg_attr(v010, non_exhaustive)]
 pub enum CommandName {
     /// The log store reported entries as durable.
     UpdateIOProgress,
@@ -156,6 +189,9 @@ pub enum CommandName {
     SaveCommittedAndApply,
     /// A request with entries was created for a peer.
     Replicate,
+    /// Always zero: requests are created on demand, so none waits to be withdrawn.
+    #[cfg(v010)]
+    ClearReplicate,
     /// Sending a snapshot to a peer began.
     ReplicateSnapshot,
     /// A voter was informed of a leadership transfer.
@@ -183,8 +219,9 @@ pub enum CommandName {
 }
 
 /// Commands to the state machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantName)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, VariantName)]
 #[variant_name(prefix = "SM::")]
+#[cfg_attr(v010, non_exhaustive)]
 pub enum SMCommandName {
     /// Start building a snapshot.
     BuildSnapshot,
@@ -199,7 +236,8 @@ pub enum SMCommandName {
 }
 
 /// Calls of a node's handle.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantName)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, VariantName)]
+#[cfg_attr(v010, non_exhaustive)]
 pub enum RaftMsgName {
     /// An append request from a leader, or a heartbeat.
     AppendEntries,
@@ -230,8 +268,10 @@ pub enum RaftMsgName {
 }
 
 /// Manual triggers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantName)]
-#[variant_name(prefix = "External::")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, VariantName)]
+#[cfg_attr(not(v010), variant_name(prefix = "External::"))]
+#[cfg_attr(v010, variant_name(prefix = "Ext::"))]
+#[cfg_attr(v010, non_exhaustive)]
 pub enum ExternalCommandName {
     /// An election.
     Elect,
@@ -251,10 +291,14 @@ pub enum ExternalCommandName {
     SetMetricsRecorder,
     /// Checking whether a removed leader must step down.
     RefreshServerState,
+    /// Running the timers that are due.
+    #[cfg(v010)]
+    Tick,
 }
 
 /// Events that the node's loops report.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantName)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, VariantName)]
+#[cfg_attr(v010, non_exhaustive, variant_name(prefix = "Notify::"))]
 pub enum NotificationName {
     /// A response to a vote request.
     VoteResponse,
@@ -276,4 +320,16 @@ pub enum NotificationName {
     Tick,
     /// A linearizable read timed out.
     PendingReadDeadlineReached,
+    /// The log store finished a purge.
+    #[cfg(v010)]
+    LogPurged,
+    /// The timer of a node that does not lead expired.
+    #[cfg(v010)]
+    ElectionDeadlineReached,
+    /// Always zero, like [`CommandName::ClearReplicate`].
+    #[cfg(v010)]
+    ReplicateCleared,
+    /// The replication loop of a peer ended.
+    #[cfg(v010)]
+    ReplicationStopped,
 }

@@ -47,14 +47,14 @@ pub struct RangeValues<Bound, V, const N: usize> {
 }
 
 /// The entries before `end`, from the end of the previous mark, reached a stage at `at`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Mark<I> {
     end: u64,
     at: I,
 }
 
 /// The newest marks of one stage.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct StageMarks<I> {
     /// Start of the oldest mark.
     begin: u64,
@@ -107,7 +107,7 @@ impl<I: Copy> StageMarks<I> {
 
 /// When the newest entries reached each [`Stage`]. Memory is bounded: each stage has at most `log_stage_capacity`
 /// ranges (see [`Config`](crate::Config)).
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogStages<I: Instant> {
     stages: [StageMarks<I>; Stage::COUNT],
     capacity: usize,
@@ -177,6 +177,16 @@ impl<I: Instant> LogStages<I> {
     pub fn display_lines(&self) -> impl Iterator<Item = String> + '_ {
         self.segments().map(|segment| segment.to_string())
     }
+
+    /// Like [`display_lines`](Self::display_lines), and each line ends with the time of its proposal, relative to the first one.
+    pub fn relative_display_lines(&self) -> impl Iterator<Item = String> + '_ {
+        let mut first = None;
+        self.segments().map(move |segment| {
+            let [proposed, ..] = segment.values;
+            let offset = proposed.saturating_duration_since(*first.get_or_insert(proposed));
+            format!("{segment}; proposed at {}us", micros(offset))
+        })
+    }
 }
 
 impl<I: Instant> Display for LogStages<I> {
@@ -197,12 +207,12 @@ impl<I: Instant> Display for RangeValues<u64, I, { Stage::COUNT }> {
     }
 }
 
-fn micros(span: Duration) -> u64 {
+pub(super) fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Latencies between stages: one sample per entry, in microseconds.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogStageHistograms {
     /// Waiting until the node accepts the proposal.
     pub proposed_to_received: Histogram,

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::fmt::{Display, Formatter};
+use std::time::Duration;
 
 use base2histogram::Histogram;
 
@@ -18,7 +19,7 @@ const LOG_STAGE_CAPACITY: usize = 1024;
 /// Batch histograms have one sample per batch. Those in [`log_stage_histograms`](Self::log_stage_histograms) have one
 /// per entry, in microseconds. The histograms of budgets and their usage stay empty: callers step the node directly, so
 /// there is no message queue with a budget. They exist for compatibility.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuntimeStats<C: RaftTypeConfig> {
     /// Entries applied per batch.
     pub apply_batch: Histogram,
@@ -44,6 +45,22 @@ pub struct RuntimeStats<C: RaftTypeConfig> {
     pub raft_msg_counts: Vec<u64>,
     /// Count of each [`NotificationName`], at its `index()`.
     pub notification_counts: Vec<u64>,
+    /// Total time in steps of the protocol, including the wait for the node's lock.
+    pub core_busy_duration: Duration,
+    /// Microseconds of each step.
+    pub core_busy_histogram: Histogram,
+    /// Wakes of the timer for a new deadline, on a node that does not lead.
+    pub election_rearm_wakes: u64,
+    /// Wakes of the timer for a new deadline, on a leader.
+    pub heartbeat_rearm_wakes: u64,
+    /// Always zero: each read has its own timer.
+    pub pending_read_rearm_wakes: u64,
+    /// Values sent to the watch of all metrics.
+    pub metrics_sends: u64,
+    /// Values sent to the watch of the data metrics.
+    pub data_metrics_sends: u64,
+    /// Values sent to the watch of the server metrics.
+    pub server_metrics_sends: u64,
     /// When the newest entries reached each stage.
     pub log_stage: LogStages<InstantOf<C>>,
     /// Latencies between stages, as of the last [`build_log_stage_histograms`](Self::build_log_stage_histograms).
@@ -73,6 +90,14 @@ impl<C: RaftTypeConfig> RuntimeStats<C> {
             command_counts: vec![0; CommandName::COUNT],
             raft_msg_counts: vec![0; RaftMsgName::COUNT],
             notification_counts: vec![0; NotificationName::COUNT],
+            core_busy_duration: Duration::ZERO,
+            core_busy_histogram: Histogram::new(),
+            election_rearm_wakes: 0,
+            heartbeat_rearm_wakes: 0,
+            pending_read_rearm_wakes: 0,
+            metrics_sends: 0,
+            data_metrics_sends: 0,
+            server_metrics_sends: 0,
             log_stage: LogStages::new(next, capacity),
             log_stage_histograms: LogStageHistograms::default(),
         }

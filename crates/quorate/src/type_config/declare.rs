@@ -20,7 +20,8 @@
 /// | `Responder<T>` | [`impls::ProgressResponder<Self, T>`](crate::impls::ProgressResponder) |
 /// | `Batch<T>` | [`impls::InlineBatch<T>`](crate::impls::InlineBatch) |
 ///
-/// Write the last two without a `where` clause, as in `Batch<T> = Vec<T>`.
+/// Write the last two without a `where` clause, as in `Batch<T> = Vec<T>`. A `#[cfg]` before the name covers the whole
+/// declaration.
 ///
 #[cfg_attr(feature = "tokio-rt", doc = "```")]
 #[cfg_attr(not(feature = "tokio-rt"), doc = "```text")]
@@ -40,9 +41,7 @@ macro_rules! declare_raft_types {
     ) => {
         $(#[$outer])*
         #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
-        $vis struct $config {}
-
-        impl $crate::RaftTypeConfig for $config {
+        #[$crate::macros::followed_by(impl $crate::RaftTypeConfig for $config {
             // The first type for a name counts, so the given types come before the defaults.
             $crate::__expand_raft_types!(
                 KEYED,
@@ -70,6 +69,7 @@ macro_rules! declare_raft_types {
                 (Responder, , <T>, where T: $crate::OptionalSend + 'static, $crate::impls::ProgressResponder<Self, T>),
                 (Batch, , <T>, where T: $crate::OptionalSend + 'static, $crate::impls::InlineBatch<T>),
             );
-        }
+        })]
+        $vis struct $config {}
     };
 }

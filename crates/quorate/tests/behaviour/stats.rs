@@ -87,3 +87,25 @@ async fn a_stopped_node_has_no_stats() {
     leader.shutdown().await.unwrap();
     assert!(matches!(leader.runtime_stats().await, Err(Fatal::Stopped)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn steps_timers_and_publications_are_counted() {
+    let mut cluster = Cluster::new(quorate::Config { max_in_snapshot_log_to_keep: 0, ..config() });
+    let leader = cluster.found([1, 2, 3]).await;
+    let last = leader.client_write(Add(1)).await.unwrap().log_id;
+    cluster.applied(last.index).await;
+    leader.trigger().tick().await.unwrap();
+    leader.trigger().snapshot().await.unwrap();
+    leader.wait(None).purged(Some(last), "").await.unwrap();
+    let stats = leader.runtime_stats().await.unwrap();
+    assert!(stats.core_busy_histogram.total() > 0);
+    assert!(stats.election_rearm_wakes + stats.heartbeat_rearm_wakes > 0);
+    assert!((1..=stats.metrics_sends).contains(&stats.data_metrics_sends));
+    assert!((1..stats.data_metrics_sends).contains(&stats.server_metrics_sends));
+    assert!(stats.log_stage.relative_display_lines().next().unwrap().ends_with("; proposed at 0us"));
+    #[cfg(v010)]
+    {
+        let text = stats.display().to_string();
+        assert!(text.contains(" Ext::Tick=1") && text.contains(" Notify::LogPurged=1"), "{text}");
+    }
+}

@@ -1,6 +1,6 @@
 //! In-memory stores, correct or with one bug.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
@@ -12,9 +12,9 @@ use quorate::storage::{
     EntryResponder, IOFlushed, LeaderBoundedStreamResult, RaftLogStorage, RaftStateMachine,
 };
 use quorate::testing::log::StoreBuilder;
-use quorate::testing::membership_ent;
+use quorate::testing::log_id;
 use quorate::type_config::alias::{
-    EntryOf, LeaderIdOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
+    EntryOf, LeaderIdOf, LogIdOf, MembershipOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
 };
 use quorate::vote::RaftVote;
 use quorate::{
@@ -71,11 +71,13 @@ where
     C::Term: From<u64>,
     C::NodeId: From<u64>,
     C::Node: Default,
+    MembershipOf<C>: From<BTreeMap<C::NodeId, C::Node>>,
 {
     async fn build(&self) -> Result<((), MemLog<C>, Machine<C>), StorageError<C>> {
         let log = MemLog { bug: self.0, inner: Arc::default() };
         if self.0 == Some(Bug::LogIsNotEmptyAtFirst) {
-            let left = membership_ent::<C>(0, 0.into(), 0, vec![BTreeSet::from([1.into()])]);
+            let voters = BTreeMap::from([(1.into(), C::Node::default())]);
+            let left = C::Entry::new_membership(log_id::<C>(0, 0.into(), 0), voters.into());
             log.lock().entries.insert(0, left);
         }
         Ok(((), log, Machine { bug: self.0, inner: Arc::default() }))

@@ -4,6 +4,8 @@ mod application;
 mod crash;
 mod file_store;
 mod log;
+// The simulated disk is the same in both packages.
+#[cfg(not(v010))]
 mod look_alike;
 mod memory;
 mod state;

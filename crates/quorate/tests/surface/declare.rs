@@ -9,6 +9,8 @@ use quorate::rt::deterministic_rng::DeterministicRng;
 use quorate::vote::RaftLeaderId;
 use quorate::{BasicNode, EmptyNode, RaftTypeConfig, impls};
 
+use super::shapes::EntryPayload;
+
 // Only a name, without and with optional parts around it.
 quorate::declare_raft_types!(Bare);
 quorate::declare_raft_types!(pub(crate) Colon:);
@@ -25,11 +27,8 @@ fn what_is_not_named_is_what_most_use() {
                 Term = u64,
                 LeaderId = leader_id_adv::LeaderId<u64, u64>,
                 Vote = impls::Vote<leader_id_adv::LeaderId<u64, u64>>,
-                Payload = impls::EntryPayload<String, u64, BasicNode>,
-                Entry = impls::Entry<
-                    leader_id_adv::LeaderId<u64, u64>,
-                    impls::EntryPayload<String, u64, BasicNode>,
-                >,
+                Payload = EntryPayload<String, u64, BasicNode>,
+                Entry = impls::Entry<leader_id_adv::LeaderId<u64, u64>, EntryPayload<String, u64, BasicNode>>,
                 AsyncRuntime = impls::TokioRuntime,
                 Responder<u8> = impls::ProgressResponder<C, u8>,
                 Batch<u8> = impls::InlineBatch<u8>,
@@ -62,7 +61,7 @@ quorate::declare_raft_types!(
         ErrorSource = quorate::AnyError,
         AsyncRuntime = DeterministicRng<impls::TokioRuntime>,
         Entry = impls::Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>,
-        Payload = quorate::EntryPayload<Self::D, Self::NodeId, Self::Node>,
+        Payload = EntryPayload<Self::D, Self::NodeId, Self::Node>,
         Vote = quorate::Vote<Self::LeaderId>,
         /// One leader per term.
         #[allow(clippy::type_complexity)]
@@ -82,7 +81,7 @@ quorate::declare_raft_types!(
 #[test]
 fn all_can_be_named_and_the_first_counts() {
     type Leader = leader_id_std::LeaderId<u32, String>;
-    type Payload = quorate::EntryPayload<Pairs<u8, (u16, [u8; 4])>, String, EmptyNode>;
+    type Payload = EntryPayload<Pairs<u8, (u16, [u8; 4])>, String, EmptyNode>;
     fn is_whole<C>()
     where
         C: RaftTypeConfig<
@@ -157,4 +156,12 @@ fn responders_and_batches_can_be_named() {
     {
     }
     are_named::<Generic>();
+}
+
+#[test]
+fn a_cfg_covers_the_whole_declaration() {
+    quorate::declare_raft_types!(#[cfg(not(test))] Chosen: D = NoSuchType);
+    quorate::declare_raft_types!(#[cfg_attr(test, cfg(not(test)))] Chosen: D = u16);
+    quorate::declare_raft_types!(#[cfg(test)] Chosen: D = u8);
+    assert_eq!(size_of::<<Chosen as RaftTypeConfig>::D>(), 1);
 }

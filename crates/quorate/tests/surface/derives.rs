@@ -18,11 +18,12 @@ use quorate::storage::{LeaderBoundedStreamError, LogState, SnapshotSignature};
 use quorate::type_config::alias::LogIdListOf;
 use quorate::vote::{RaftCommittedLeaderId, RaftLeaderId, RaftTerm, leader_id_adv, leader_id_std};
 use quorate::{
-    AppData, BasicNode, ChangeMembers, Config, EmptyNode, Entry, EntryPayload, ErrorSubject, ErrorVerb,
-    Extensions, LogId, Membership, MembershipState, Node, NodeId, NodeInfo, OptionalSend, RPCTypes,
-    RaftState, ServerState, Snapshot, SnapshotMeta, SnapshotPolicy, StepDownPolicy, StorageError,
-    StoredMembership, Vote,
+    AppData, BasicNode, ChangeMembers, Config, EmptyNode, Entry, ErrorSubject, ErrorVerb, Extensions, LogId,
+    Membership, Node, NodeId, NodeInfo, OptionalSend, RPCTypes, RaftState, ServerState, SnapshotPolicy,
+    StepDownPolicy, StorageError, Vote,
 };
+
+use super::shapes::{EntryPayload, MembershipState, Snapshot, SnapshotMeta, StoredMembership};
 
 /// `<parameters> [where clauses] (required bounds) for types;`
 macro_rules! has {
@@ -105,7 +106,7 @@ has! {
     <L: RaftCommittedLeaderId> [] (Debug + Clone + Eq + Error) for InProgress<L>, UncommittedLeaderLog<L>;
     <L: RaftCommittedLeaderId, I: NodeId> [] (Debug + Clone + Eq + Error) for ChangeMembershipError<L, I>;
     <I: NodeId> [] (Debug + Clone + Eq + Error) for
-        LearnerNotFound<I>, UnsupportedMembershipTransition<I>, NodeMetadataChanged<I>, MembershipError<I>,
+        LearnerNotFound<I>, NodeMetadataChanged<I>, MembershipError<I>,
         NodeNotFound<I>;
     <> [] (Debug + Clone + Eq + Error) for EmptyMembership, ReplicationClosed, Infallible, NoForward;
     <> [] (Debug + Copy + Eq) for ForwardReason;
@@ -148,7 +149,7 @@ mod data {
             StorageError<C>, ErrorSubject<C>;
         <L: RaftCommittedLeaderId, I: NodeId> [] (Serialize + DeserializeOwned) for ChangeMembershipError<L, I>;
         <I: NodeId> [] (Serialize + DeserializeOwned) for
-            LearnerNotFound<I>, UnsupportedMembershipTransition<I>, NodeMetadataChanged<I>, MembershipError<I>,
+            LearnerNotFound<I>, NodeMetadataChanged<I>, MembershipError<I>,
             NodeNotFound<I>;
         <I: Instant> [] (Serialize + DeserializeOwned) for SerdeInstant<I>;
     }

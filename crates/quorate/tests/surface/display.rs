@@ -9,11 +9,11 @@ use quorate::metrics::{RaftDataMetrics, RaftServerMetrics, WaitError};
 use quorate::raft::*;
 use quorate::type_config::alias::{EntryOf, LeaderIdOf, LogIdOf, VoteOf};
 use quorate::{
-    BasicNode, ChangeMembers, EmptyNode, Entry, EntryPayload, LinearizerOption, LogId, LogState, Membership,
-    MembershipState, MessageSummary, NodeInfo, Precondition, RPCTypes, RaftMetrics, ReadPolicy, Snapshot,
-    SnapshotMeta, StoredMembership, Vote,
+    BasicNode, ChangeMembers, EmptyNode, Entry, LinearizerOption, LogId, LogState, Membership,
+    MessageSummary, NodeInfo, Precondition, RPCTypes, RaftMetrics, ReadPolicy, Vote,
 };
 
+use super::shapes::{EntryPayload, MembershipState, Snapshot, SnapshotMeta, StoredMembership};
 use crate::types::*;
 
 fn blank(index: u64) -> EntryOf<Adv> {
@@ -148,10 +148,24 @@ fn append_answers_in_a_stream() {
 #[test]
 fn vote_and_transfer_messages() {
     let request = VoteRequest::<Adv>::new(vote(1, 2), Some(log_id(1, 2, 3)));
-    assert_eq!(request.to_string(), "{vote:<T1-N2:->, last_log:T1-N2.3, leadership_transfer:false}");
+    assert_eq!(
+        request.to_string(),
+        by_package(
+            "{vote:<T1-N2:->, last_log:T1-N2.3, leadership_transfer:false}",
+            "{vote:<T1-N2:->, last_log:T1-N2.3, leadership_transfer_from:None}"
+        )
+    );
     let response = VoteResponse::<Adv>::new(vote(1, 2), Some(log_id(1, 2, 3)), true);
-    assert_eq!(response.to_string(), "{<T1-N2:->, last_log:Some(\"T1-N2.3\")}");
+    assert_eq!(
+        response.to_string(),
+        by_package(
+            "{<T1-N2:->, last_log:Some(\"T1-N2.3\")}",
+            "{<T1-N2:->, last_log:Some(\"T1-N2.3\"), vote_granted:true}"
+        )
+    );
     assert!(response.is_granted_to(&vote(1, 2)) && !response.is_granted_to(&vote(1, 3)));
+    let refused = VoteResponse { vote_granted: false, ..response };
+    assert_eq!(refused.is_granted_to(&vote(1, 2)), by_package(true, false));
     assert_eq!(SnapshotResponse::<Adv>::new(vote(1, 2)).to_string(), "SnapshotResponse{vote:<T1-N2:->}");
     let transfer = TransferLeaderRequest::<Adv>::new(committed_vote(1, 2), 3, Some(log_id(1, 2, 3)));
     assert_eq!(transfer.to_string(), "(from_leader=<T1-N2:Q>, to=3, last_log_id=T1-N2.3)");
@@ -172,13 +186,14 @@ fn client_messages() {
     let membership = Condition::LastMembershipLogId { last_membership_log_id: None };
     assert_eq!(membership.to_string(), "LastMembershipLogId(None)");
     assert_eq!(ReadPolicy::LeaseRead.to_string(), "LeaseRead");
+    let option = |fields| format!("LinearizerOption {{ {fields}{} }}", by_package("", ", relaxed: false"));
     assert_eq!(
         LinearizerOption::from(ReadPolicy::ReadIndex).to_string(),
-        "LinearizerOption { max_quorum_ack_age: Some(0ns), heartbeat_if_quorum_ack_stale: true, wait_timeout: None }"
+        option("max_quorum_ack_age: Some(0ns), heartbeat_if_quorum_ack_stale: true, wait_timeout: None")
     );
     assert_eq!(
         LinearizerOption::from(ReadPolicy::LeaseRead).to_string(),
-        "LinearizerOption { max_quorum_ack_age: None, heartbeat_if_quorum_ack_stale: false, wait_timeout: Some(0ns) }"
+        option("max_quorum_ack_age: None, heartbeat_if_quorum_ack_stale: false, wait_timeout: Some(0ns)")
     );
 }
 
@@ -216,6 +231,8 @@ fn metrics() {
         vote: committed_vote(1, 1),
         state: quorate::ServerState::Leader,
         current_leader: Some(1),
+        #[cfg(v010)]
+        last_leader_contact: None,
         membership_config: Default::default(),
         committed_membership_config: Default::default(),
     };
@@ -247,7 +264,10 @@ fn errors_of_calls() {
     );
     assert_eq!(
         QuorumNotEnough::<Adv> { cluster: "x".into(), got: ids([1, 2]) }.to_string(),
-        "not enough for a quorum, cluster: x, got: {1, 2}"
+        by_package(
+            "not enough for a quorum, cluster: x, got: {1, 2}",
+            "not enough for a quorum, write quorum set: x, got: {1, 2}"
+        )
     );
     let precondition =
         PreconditionFailed::<Adv>::LastLogIdMismatch { expected: None, actual: Some(log_id(1, 2, 3)) };
@@ -281,8 +301,13 @@ fn errors_of_memberships() {
     assert_eq!(Error::from(EmptyMembership {}).to_string(), "new membership cannot be empty");
     assert_eq!(
         Error::from(MembershipError::from(NodeNotFound::new(3, Operation::None))).to_string(),
-        "Learner 3 not found: add it as learner before adding it as a voter"
+        by_package(
+            "Learner 3 not found: add it as learner before adding it as a voter",
+            "node 3 not found in the target membership, which needs it as a voter or for a role: add a new voter \
+             as a learner first, and set roles only for nodes of the target"
+        )
     );
+    #[cfg(not(v010))]
     assert_eq!(
         Error::from(UnsupportedMembershipTransition {
             previous: vec![ids([1])],
@@ -293,8 +318,12 @@ fn errors_of_memberships() {
     );
     assert_eq!(
         Error::from(UncommittedLeaderLog { committed: None, leader_log_id: log_id(1, 2, 3) }).to_string(),
-        "single-step membership change is blocked: the leader must first commit a new log of its current term, \
-         but its blank log T1-N2.3 is not committed; cluster committed: None"
+        by_package(
+            "single-step membership change is blocked: the leader must first commit a new log of its current term, \
+         but its blank log T1-N2.3 is not committed; cluster committed: None",
+            "membership change is blocked: the cluster must first commit the leader's own blank log T1-N2.3; \
+             cluster committed: None"
+        )
     );
     assert_eq!(
         Error::from(NodeMetadataChanged { node_id: 3 }).to_string(),
@@ -306,7 +335,11 @@ fn errors_of_memberships() {
     );
     assert_eq!(
         NotInMembers::<Adv> { node_id: 3, membership: Membership::default() }.to_string(),
-        "node 3 has to be a member. membership:Membership { configs: [], nodes: {} }"
+        by_package(
+            "node 3 has to be a member. membership:Membership { configs: [], nodes: {} }",
+            "node 3 has to be able to campaign in the initial membership, as a voter does: \
+             Membership { configs: [], nodes: {} }"
+        )
     );
 }
 
@@ -324,7 +357,10 @@ fn errors_of_the_network() {
     assert_eq!(ReplicationClosed::new("x").to_string(), "Replication is closed: x");
     assert_eq!(
         RejectVote::<Adv> { higher: vote(1, 2) }.to_string(),
-        "reject vote: local vote <T1-N2:-> is >= the received vote"
+        by_package(
+            "reject vote: local vote <T1-N2:-> is >= the received vote",
+            "reject vote: rejected by local vote <T1-N2:->"
+        )
     );
     let log_id_text = "LogId { leader_id: LeaderId { term: 1, node_id: 2 }, index: 3 }";
     assert_eq!(

@@ -28,7 +28,16 @@ fn errors_can_be_kept_compared_and_sent() {
     is_kept::<InProgressOf<Adv>>();
     is_kept::<LearnerNotFound<u64>>();
     is_kept::<EmptyMembership>();
+    #[cfg(not(v010))]
     is_kept::<UnsupportedMembershipTransition<u64>>();
+    #[cfg(v010)]
+    is_kept::<UnsupportedMembershipTransition>();
+    #[cfg(v010)]
+    is_kept::<UnprovenReadWriteIntersection>();
+    #[cfg(v010)]
+    is_kept::<WriteVoterWithoutReceiveLogs<u64>>();
+    is_kept::<quorate::metrics::ReplicationWaitError>();
+    is_kept::<Operation>();
     is_kept::<UncommittedLeaderLog<LeaderIdOf<Adv>>>();
     is_kept::<NodeMetadataChanged<u64>>();
     is_kept::<MembershipError<u64>>();

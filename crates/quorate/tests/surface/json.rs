@@ -112,7 +112,8 @@ fn messages() {
         &format!(r#"{{"vote":{VOTE},"prev_log_id":null,"entries":[],"leader_commit":{LOG_ID}}}"#),
     );
     let request = VoteRequest::<Adv>::new(vote(1, 2), None);
-    same(request.clone(), &format!(r#"{{"vote":{VOTE},"last_log_id":null,"leadership_transfer":false}}"#));
+    let transfer = by_package(r#""leadership_transfer":false"#, r#""leadership_transfer_from":null"#);
+    same(request.clone(), &format!(r#"{{"vote":{VOTE},"last_log_id":null,{transfer}}}"#));
     let old = format!(r#"{{"vote":{VOTE},"last_log_id":null}}"#);
     assert_eq!(serde_json::from_str::<VoteRequest<Adv>>(&old).unwrap(), request);
     same(
@@ -169,10 +170,11 @@ fn metrics() {
             r#""vote":{{"leader_id":{{"term":0,"node_id":1}},"committed":false}},"last_log_index":null,"#,
             r#""local_committed":null,"cluster_committed":null,"committed":null,"last_applied":null,"#,
             r#""snapshot":null,"purged":null,"state":"Learner","current_leader":null,"#,
-            r#""millis_since_quorum_ack":null,"last_quorum_acked":null,"membership_config":{empty},"#,
+            r#""millis_since_quorum_ack":null,"last_quorum_acked":null,{contact}"membership_config":{empty},"#,
             r#""committed_membership_config":{empty},"heartbeat":null,"replication":null}}"#
         ),
-        empty = empty
+        empty = empty,
+        contact = by_package("", r#""last_leader_contact":null,"#)
     );
     assert_eq!(json, expected);
     let back: RaftMetrics<Adv> = serde_json::from_str(&json).unwrap();
@@ -188,9 +190,13 @@ async fn points_in_time_are_nanoseconds_since_1970() {
     let apart = back.saturating_duration_since(*instant).max(instant.saturating_duration_since(*back));
     assert!(apart < Duration::from_secs(60));
     // The extreme values must not cause a panic.
-    for nanos in [0, u64::MAX] {
+    for nanos in [0, i64::MAX] {
         let parsed: SerdeInstant<quorate::TokioInstant> = serde_json::from_str(&nanos.to_string()).unwrap();
         serde_json::to_string(&parsed).expect("whenever it was, it can be reported");
+    }
+    for nanos in [1 << 63, u64::MAX] {
+        let parsed = serde_json::from_str::<SerdeInstant<quorate::TokioInstant>>(&nanos.to_string());
+        assert_eq!(parsed.unwrap_err().to_string(), "time out of range");
     }
 }
 
@@ -209,4 +215,28 @@ fn configs() {
     let mut without = json;
     without.as_object_mut().unwrap().remove("heartbeat_interval");
     assert!(serde_json::from_value::<Config>(without).is_err());
+}
+
+#[cfg(v010)]
+#[test]
+fn the_additions_of_0_10_2() {
+    use quorate::membership::NodeRole;
+
+    same([NodeRole::Empty, NodeRole::Campaigner, NodeRole::Campaigner | NodeRole::ReceiveLogs], "[0,1,3]");
+    assert_eq!(
+        format!("{:?}", serde_json::from_str::<NodeRole>("129").unwrap()),
+        "NodeRole(Campaigner | 0x80)"
+    );
+    same(RPCTypes::PreVote, r#""PreVote""#);
+    let variants = (RPCTypes::PreVote, quorate::metrics::ReplicationWaitError::NodeNotFound);
+    assert_eq!(postcard::to_stdvec(&variants).unwrap(), [4, 2]);
+    let config = serde_json::to_string(&Config::default()).unwrap();
+    assert!(
+        config.contains(r#""enable_elect":true,"enable_local_lease_read":null,"enable_relaxed_read":null,"#)
+    );
+    assert!(
+        config.contains(r#""state_machine_channel_size":1024,"enable_unbounded_state_machine_buffer":null,"#)
+    );
+    let decoded = serde_json::from_str::<quorate::Membership<u64, ()>>(r#"{"configs":[[1]],"nodes":{}}"#);
+    assert_eq!(decoded.unwrap_err().to_string(), NodeNotFound::new(1, Operation::None).to_string());
 }

@@ -16,6 +16,11 @@ use quorate::type_config::alias::{EntryOf, SnapshotOf, VoteOf};
 
 use crate::types::*;
 
+#[cfg(not(v010))]
+type Response = AppendEntriesResponse<Adv>;
+#[cfg(v010)]
+type Response = AppendResult<Adv>;
+
 /// Responds to append requests from a script, the last response first.
 struct Script {
     answers: Vec<Result<AppendEntriesResponse<Adv>, RPCError<Adv>>>,
@@ -28,8 +33,11 @@ impl RaftNetworkV2<Adv> for Script {
         &mut self,
         _rpc: AppendEntriesRequest<Adv>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Adv>, RPCError<Adv>> {
-        self.answers.pop().expect("another request than the script has answers for")
+    ) -> Result<Response, RPCError<Adv>> {
+        let answer = self.answers.pop().expect("another request than the script has answers for")?;
+        #[cfg(v010)]
+        let answer = answer.into_append_result(_rpc.prev_log_id, _rpc.last_log_id());
+        Ok(answer)
     }
 
     async fn vote(
@@ -84,6 +92,8 @@ async fn stream_of_three(
     answers.reverse();
     let mut network = Script { answers };
     let answers = NetStreamAppend::stream_append(&mut network, stream::iter(requests(3)), option()).await;
+    #[cfg(v010)]
+    let answers = answers.map(|answers| answers.map(|answer| Ok(answer?.map_err(StreamAppendError::from))));
     let results = answers.unwrap().collect().await;
     assert!(network.answers.is_empty(), "the whole script was played");
     results
@@ -139,6 +149,7 @@ fn soft_is_three_quarters_of_hard() {
     let option = RPCOption::new(Duration::from_millis(100));
     assert_eq!(option.soft_ttl(), Duration::from_millis(75));
     assert_eq!(option.hard_ttl(), Duration::from_millis(100));
+    assert!(RPCOption::new(Duration::MAX).soft_ttl() > Duration::MAX / 2);
     assert_eq!(option.snapshot_chunk_size(), None);
 }
 

@@ -177,3 +177,53 @@ fn extensions_keep_one_value_of_each_type() {
     assert_eq!(extensions.get::<u64>(), 0);
     assert_eq!((extensions.remove::<u64>(), extensions.remove::<u64>()), (Some(0), None));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_cancellation_wins_over_a_ready_future() {
+    assert_eq!(Adv::cancellable_by(ready(1), pending::<()>()).await, Some(1));
+    assert_eq!(Adv::cancellable_by(ready(1), ready(())).await, None);
+    let (_kept, future) = Adv::cancellable(ready(1));
+    assert_eq!(future.await, Some(1));
+    let (mut handle, future) = Adv::cancellable(ready(1));
+    handle.cancel();
+    assert_eq!(future.await, None);
+    let (handle, future) = Adv::cancellable(pending::<()>());
+    let task = Adv::spawn(future);
+    Adv::yield_now().await;
+    drop(handle);
+    assert_eq!(task.await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unbounded_buffer_keeps_the_order_and_ends_with_either_side() {
+    let (tx, rx) = Adv::mpsc(1);
+    let mut rx = rx.with_unbounded_buffer::<TokioRuntime>();
+    assert_eq!(rx.try_recv(), Err(TryRecvError::Empty));
+    assert!(Adv::timeout(SECOND, rx.recv()).await.is_err());
+    assert_eq!(tokio::join!(rx.recv(), tx.send(0)), (Some(0), Ok(())));
+    for item in 1..100 {
+        Adv::timeout(SECOND, tx.send(item)).await.unwrap().unwrap();
+    }
+    drop(tx);
+    for item in 1..100 {
+        assert_eq!(rx.recv().await, Some(item));
+    }
+    assert_eq!((rx.recv().await, rx.try_recv()), (None, Err(TryRecvError::Disconnected)));
+
+    let (tx, rx) = Adv::mpsc(usize::MAX);
+    drop(rx.with_unbounded_buffer::<TokioRuntime>());
+    Adv::yield_now().await;
+    assert_eq!(tx.send(1).await, Err(SendError(1)));
+}
+
+#[tokio::test]
+async fn a_peek_can_wait_for_the_item() {
+    let (tx, rx) = Adv::mpsc(1);
+    let mut rx = rx.peekable();
+    assert_eq!(rx.try_peek(), Err(TryRecvError::Empty));
+    assert_eq!(tokio::join!(rx.wait_and_peek(), tx.send(1)), (Some(&1), Ok(())));
+    drop(tx);
+    assert_eq!(rx.wait_and_peek().await, Some(&1));
+    assert_eq!(rx.try_peek(), Ok(&1));
+    assert_eq!((rx.recv().await, rx.wait_and_peek().await), (Some(1), None));
+}

@@ -64,7 +64,7 @@ where
     B: ApplicationStoreBuilder<C, LS, SM, G>,
 {
     /// Runs each grouping with and without responders. The error lists those whose responses, state or last applied entry are
-    /// wrong.
+    /// wrong. `quorate-v010` panics with that list instead, as openraft 0.10.2 panics.
     pub async fn test_all(builder: &B) -> Result<(), io::Error> {
         let (entries, responses) = (builder.entries().len(), builder.expected_responses().len());
         if entries == 0 || entries != responses {
@@ -77,6 +77,8 @@ where
             failed.note(name, Self::run(builder, sizes, true).await);
             failed.note(&format!("{name}, without responders"), Self::run(builder, sizes, false).await);
         }
+        #[cfg(v010)]
+        assert!(failed.cases.is_empty(), "{}", failed.text().unwrap_or_default());
         failed.text().map_or(Ok(()), |text| Err(io::Error::other(text)))
     }
 

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::{io, iter};
 
 use crate::initial_state::StorageHelper;
-use crate::storage::{RaftLogStorage, RaftStateMachine};
+use crate::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use crate::testing::log::probe::{
     append, apply, blanks, change, changed, expect_log, id, ids, same, same_ids, vote,
 };
@@ -121,6 +121,29 @@ where
         expect_log(&mut store, "after a purge beyond the end", applied.clone(), applied).await
     }
 
+    /// If the start purges the log beyond the current snapshot, it builds a new snapshot.
+    pub async fn get_initial_state_last_log_lt_sm_past_snapshot(
+        mut store: LS,
+        mut sm: SM,
+    ) -> Result<(), io::Error> {
+        append(&mut store, blanks::<C>(&[(0, 0), (1, 1), (1, 2)])).await?;
+        apply(&mut sm, blanks::<C>(&[(0, 0), (1, 1)])).await?;
+        let builder = sm.try_create_snapshot_builder(true).await;
+        builder.ok_or_else(|| io::Error::other("a forced snapshot was refused"))?.build_snapshot().await?;
+        apply(&mut sm, blanks::<C>(&[(1, 2), (3, 3)])).await?;
+        let state = Self::initial_state(&mut store, &mut sm).await?;
+        same_ids("the last purged log id", state.log_ids.purged().cloned(), [id::<C>(3, 3)])?;
+        same_ids("the end of the new snapshot", state.snapshot_meta.last_log_id, [id::<C>(3, 3)])
+    }
+
+    /// It is an error if the state machine lacks purged entries, even if no committed log id is saved.
+    pub async fn get_initial_state_sm_lt_purged(mut store: LS, mut sm: SM) -> Result<(), io::Error> {
+        append(&mut store, blanks::<C>(&[(0, 0), (1, 1), (1, 2), (1, 3)])).await?;
+        apply(&mut sm, blanks::<C>(&[(0, 0), (1, 1)])).await?;
+        store.purge(id::<C>(1, 2)).await?;
+        Self::expect_refusal(store, sm, "Cannot re-apply logs").await
+    }
+
     /// It is an error if the log continues after the applied index with entries of an older leader.
     pub async fn get_initial_state_inverted_log_order(store: LS, sm: SM) -> Result<(), io::Error> {
         Self::expect_inverted(store, sm, &[(0, 0), (1, 1), (1, 2)], &[(0, 0), (3, 1)]).await
@@ -187,13 +210,17 @@ where
     ) -> Result<(), io::Error> {
         append(&mut store, blanks::<C>(log)).await?;
         apply(&mut sm, blanks::<C>(applied)).await?;
+        Self::expect_refusal(store, sm, "inverted log order").await
+    }
+
+    async fn expect_refusal(mut store: LS, mut sm: SM, reason: &str) -> Result<(), io::Error> {
         let text = match Self::initial_state(&mut store, &mut sm).await {
             Ok(state) => format!("{state:?}"),
-            Err(error) if error.to_string().contains("inverted log order") => return Ok(()),
+            Err(error) if error.to_string().contains(reason) => return Ok(()),
             Err(error) => error.to_string(),
         };
         Err(io::Error::other(format!(
-            "a log that contradicts the state machine is an error, \"inverted log order\"; there was: {text}"
+            "a log that contradicts the state machine is an error, {reason:?}; there was: {text}"
         )))
     }
 }

@@ -111,7 +111,7 @@ impl<N: Node> NodeRef<'_, N> {
 
 /// What a node does besides voting. Combine roles with `|`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeRole(u8);
 
 #[expect(non_upper_case_globals, reason = "the names in openraft")]
