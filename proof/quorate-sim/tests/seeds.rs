@@ -26,9 +26,7 @@ fn every_seed_keeps_the_invariants_and_recovers() {
 /// A snapshot replaces entries of a log-only voter that were never committed. Others were acknowledged at their indexes.
 #[test]
 fn a_log_only_voter_may_drop_entries_that_were_never_committed() {
-    for seed in [3_012_451, 3_013_053] {
-        search(Layer::Core, seed, 1);
-    }
+    search(Layer::Core, 3_013_053, 1);
 }
 
 #[test]

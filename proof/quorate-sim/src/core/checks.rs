@@ -5,6 +5,7 @@ use quorate_core::log::next_index;
 use crate::core::cluster::Cluster;
 use crate::core::wire::{Entry, Id, Ids, Image};
 use crate::invariants::i11_order::Order;
+use crate::invariants::quorum::commits;
 use crate::invariants::{i07_durable_quorum, i08_own_entries, i12_membership, i17_snapshot};
 
 impl<L: Ids> Cluster<L> {
@@ -32,15 +33,16 @@ impl<L: Ids> Cluster<L> {
         assert!(!self.node(id).attributes.log_only, "I14: {id} serves others without a state");
     }
 
-    /// I7, I8. `has_ended_joint`: after counting, the leader has put the goal of a joint configuration in force.
+    /// I7, I8. `has_ended_joint`: in this step, the leader has put the goal of a joint configuration in force. A step can have several
+    /// responses, so the leader may have counted last by either membership.
     pub(crate) fn check_counted(&self, id: u64, has_ended_joint: bool) {
         let replica = &self.node(id).replica;
         let Some(commit) = replica.committed() else { return };
         i08_own_entries::check(replica.vote(), commit);
-        let placed =
-            if has_ended_joint { replica.committed_membership() } else { replica.effective_membership() };
-        let membership = &placed.membership;
-        i07_durable_quorum::check::<L>(membership, commit, |voter| self.node(voter).keeps(commit));
+        let holds = |voter| self.node(voter).keeps(commit);
+        if !(has_ended_joint && commits(&replica.committed_membership().membership, holds)) {
+            i07_durable_quorum::check::<L>(&replica.effective_membership().membership, commit, holds);
+        }
     }
 
     /// I15, if lease reads are safe in this run.

@@ -181,6 +181,7 @@ impl<L: Ids> Chaos<L> {
         let nodes = self.cluster.nodes.values();
         let enough = nodes
             .flat_map(|node| [node.replica.effective_membership(), node.replica.committed_membership()])
+            .chain(self.cluster.nodes.values().flat_map(|node| &node.goal))
             .all(|placed| {
                 placed.log_id.is_none() || serves(&placed.membership, &self.cluster.oracle.log_only, left)
             });

@@ -152,11 +152,12 @@ impl<L: Ids> Chaos<L> {
         self.faults.attributes || self.faults.tables
     }
 
-    /// The last committed membership, and uncommitted ones in any log.
+    /// The last committed membership, uncommitted ones in any log, and the goals that may follow.
     pub(crate) fn memberships(&self) -> Vec<Membership<u64>> {
         let committed_log = &self.cluster.oracle.committed_log;
         let mut found: Vec<_> = committed_log.config_at(committed_log.end()).cloned().into_iter().collect();
         for node in self.cluster.nodes.values().filter(|node| !node.gone) {
+            found.extend(node.goal.iter().map(|goal| (*goal.membership).clone()));
             let effective = node.replica.effective_membership();
             if effective.log_id.as_ref().is_some_and(|log_id| !committed_log.has(log_id)) {
                 found.push((*effective.membership).clone());
