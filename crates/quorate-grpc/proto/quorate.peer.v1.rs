@@ -77,6 +77,9 @@ pub struct Message {
     pub group: u64,
     #[prost(bytes = "bytes", tag = "3")]
     pub payload: ::prost::bytes::Bytes,
+    /// What only the interface of openraft 0.10.2 has: the hint of a conflict, or the vote behind a leadership transfer.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub extension: ::prost::bytes::Bytes,
 }
 /// Entries are encoded one by one, so that a batch can be split at any entry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

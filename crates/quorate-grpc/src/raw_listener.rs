@@ -16,8 +16,8 @@ use crate::append::{AppendDecoder, AppendWindow};
 use crate::error::TransportError;
 use crate::frames::{self, Frame, Frames};
 use crate::inner::TransportInner;
+use crate::interface::write_stream_result;
 use crate::io::{Guarded, hang_up};
-use crate::network::write_message;
 use crate::raw_connection::poll_idle;
 use crate::service::PeerService;
 use crate::wire;
@@ -59,7 +59,7 @@ pub(crate) async fn serve<C: RaftTypeConfig, P: PeerService<C>>(
             match responses.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(response))) => {
                     window.pop();
-                    frames.lock().put(&write_message("an answer", &response)?.encode_to_vec(), true);
+                    frames.lock().put(&write_stream_result("an answer", &response)?.encode_to_vec(), true);
                 }
                 Poll::Ready(Some(Err(_)) | None) => has_ended = true,
                 Poll::Pending => break,

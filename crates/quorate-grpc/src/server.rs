@@ -12,8 +12,7 @@ use quorate::AsyncRuntime as _;
 use quorate::RaftTypeConfig;
 use quorate::errors::Fatal;
 use quorate::impls::TokioRuntime;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use quorate::raft::VoteRequest;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -27,6 +26,7 @@ use crate::error::{DialFailure, HandshakeError, TransportError};
 use crate::frame_stream::{self, Opening};
 use crate::handshake::{self, Follows};
 use crate::inner::TransportInner;
+use crate::interface::{read_vote_request, write_append_response, write_stream_result};
 use crate::io::{Guarded, Incoming};
 use crate::network::{read_message, write_message};
 use crate::peer::{CONNECTION_WINDOW, STREAM_WINDOW};
@@ -268,19 +268,9 @@ where
         Ok(Arc::clone(session))
     }
 
-    async fn unary<Q, A, R>(
-        &self,
-        request: Request<wire::Message>,
-        handle: impl FnOnce(Q) -> R,
-    ) -> Result<Response<wire::Message>, Status>
-    where
-        Q: DeserializeOwned,
-        A: Serialize,
-        R: Future<Output = Result<A, Fatal<C>>>,
-    {
+    async fn admit_vote(&self, request: Request<wire::Message>) -> Result<VoteRequest<C>, Status> {
         self.admit(&request, RequestKind::Raft)?;
-        let question = read_message(request.get_ref()).map_err(|error| self.refuse(&error))?;
-        answer(handle(question).await)
+        read_vote_request(request.get_ref(), &*self.raft).await.map_err(|error| self.refuse(&error))
     }
 
     fn refuse(&self, error: &TransportError) -> Status {
@@ -304,18 +294,20 @@ where
     type PipeStream = Answers<wire::Frame>;
 
     async fn vote(&self, request: Request<wire::Message>) -> Result<Response<wire::Message>, Status> {
-        self.unary(request, |rpc| self.raft.vote(rpc)).await
+        answer(self.raft.vote(self.admit_vote(request).await?).await, write_message)
     }
 
     async fn pre_vote(&self, request: Request<wire::Message>) -> Result<Response<wire::Message>, Status> {
-        self.unary(request, |rpc| self.raft.pre_vote(rpc)).await
+        answer(self.raft.pre_vote(self.admit_vote(request).await?).await, write_message)
     }
 
     async fn transfer_leader(
         &self,
         request: Request<wire::Message>,
     ) -> Result<Response<wire::Message>, Status> {
-        self.unary(request, |rpc| self.raft.handle_transfer_leader(rpc)).await
+        self.admit(&request, RequestKind::Raft)?;
+        let rpc = read_message(request.get_ref()).map_err(|error| self.refuse(&error))?;
+        answer(self.raft.handle_transfer_leader(rpc).await, write_message)
     }
 
     async fn append_entries(
@@ -325,7 +317,7 @@ where
         self.admit(&request, RequestKind::Raft)?;
         let rpc = append::read_request::<C>(request.get_ref(), P::decode_entry)
             .map_err(|error| self.refuse(&error))?;
-        answer(self.raft.append_entries(rpc).await)
+        answer(self.raft.append_entries(rpc).await, write_append_response)
     }
 
     async fn stream_append(
@@ -341,7 +333,7 @@ where
         let answered = Arc::clone(&window);
         let answers = self.raft.stream_append(requests).map(move |result| {
             answered.pop();
-            answer(result).map(Response::into_inner)
+            answer(result, write_stream_result).map(Response::into_inner)
         });
         let inner = Arc::clone(&self.inner);
         let unreadable = stream::once(async move {
@@ -413,11 +405,10 @@ where
     }
 }
 
-fn answer<C, A>(result: Result<A, Fatal<C>>) -> Result<Response<wire::Message>, Status>
-where
-    C: RaftTypeConfig,
-    A: Serialize,
-{
+fn answer<C: RaftTypeConfig, A>(
+    result: Result<A, Fatal<C>>,
+    write: impl FnOnce(&'static str, &A) -> Result<wire::Message, TransportError>,
+) -> Result<Response<wire::Message>, Status> {
     let value = result.map_err(|fatal| TransportError::Stopped { message: fatal.to_string() }.to_status())?;
-    write_message("an answer", &value).map(Response::new).map_err(|error| error.to_status())
+    write("an answer", &value).map(Response::new).map_err(|error| error.to_status())
 }

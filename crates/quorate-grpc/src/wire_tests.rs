@@ -30,7 +30,7 @@ fn error_of<T: std::fmt::Debug>(result: Result<T, tonic::Status>) -> TransportEr
 }
 
 fn message(encoding: u32, group: u64, payload: &'static [u8]) -> wire::Message {
-    wire::Message { encoding, group, payload: Bytes::from_static(payload) }
+    wire::Message { encoding, group, payload: Bytes::from_static(payload), extension: Bytes::new() }
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn raft_messages_on_a_connection_for_calls_are_refused() {
     let mut node = Node::start(2, options()).await;
     let mut link = link_to(&node, ConnectionPurpose::Calls).await;
     let payload = codec::encode("a request", &heartbeat()).unwrap();
-    let message = wire::Message { encoding: codec::ENCODING, group: 0, payload };
+    let message = wire::Message { encoding: codec::ENCODING, group: 0, payload, extension: Bytes::new() };
     assert_eq!(error_of(link.client.vote(message).await), TransportError::CallsOnly);
     let request = wire::AppendRequest::default();
     assert_eq!(error_of(link.client.append_entries(request.clone()).await), TransportError::CallsOnly);

@@ -62,6 +62,8 @@ impl RaftNetwork<TypeConfig> for Link {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig, RaftError<TypeConfig>>> {
         let answer = self.node()?.append_entries(rpc).await;
+        #[cfg(v010)]
+        let answer = answer.map(AppendEntriesResponse::from);
         answer.map_err(|error| RemoteError::new(self.target, error).into())
     }
 

@@ -1,7 +1,11 @@
 //! Rules for manifests: what crates inherit from the workspace, what a registry shows, and what the core depends on.
 
+use std::collections::BTreeMap;
+use std::path::Path;
+
 use toml::Value;
 
+use super::text::resolve;
 use super::{Findings, Rule};
 use crate::repo::{Crate, Repo};
 
@@ -12,6 +16,8 @@ const PUBLISHED_KEYS: &[&str] = &["package.description", "package.keywords", "pa
 const PUBLISHED_FILES: &[&str] = &["README.md", "LICENSE-MIT", "LICENSE-APACHE"];
 /// Allowed dependencies of the core, which must be optional.
 const CORE_DEPENDENCIES: &[&str] = &["serde", "ref-cast"];
+/// Features and dependencies that only one of `quorate` and `quorate-v010` has.
+const UNPAIRED: &[&str] = &["compat-07", "anyhow", "chrono", "tempfile", "quorum-set"];
 
 pub(super) const RULES: &[Rule] = &[
     Rule {
@@ -25,6 +31,11 @@ pub(super) const RULES: &[Rule] = &[
         check: described_package,
     },
     Rule {
+        name: "second-package",
+        why: "two packages with the same sources need the same features and dependencies",
+        check: second_package,
+    },
+    Rule {
         name: "core-dependencies",
         why: "other crates could change the behaviour of the core",
         check: core_dependencies,
@@ -32,6 +43,8 @@ pub(super) const RULES: &[Rule] = &[
 ];
 
 fn inherited(repo: &Repo, findings: &mut Findings) {
+    let root = repo.texts.get("Cargo.toml").and_then(|text| text.parse::<toml::Table>().ok());
+    let version = root.as_ref().and_then(|root| root.get("workspace")?.get("package")?.get("version"));
     for each in &repo.crates {
         let keys =
             INHERITED.iter().copied().filter(|key| !each.get(key).is_some_and(|it| is_set(it, "workspace")));
@@ -40,7 +53,16 @@ fn inherited(repo: &Repo, findings: &mut Findings) {
         let is_local = |value: &Value| value.get("path").is_some() && value.get("version").is_none();
         let for_tests = dependencies(each, &["dev-dependencies"]).filter(|(_, value)| !is_local(value));
         let all = dependencies(each, &["dependencies", "build-dependencies"]).chain(for_tests);
-        for name in keys.chain(all.filter(|(_, value)| !is_set(value, "workspace")).map(|(name, _)| name)) {
+        // Cargo cannot inherit a dependency under another name.
+        let (renamed, others): (Vec<_>, Vec<_>) = all
+            .filter(|(_, value)| !is_set(value, "workspace"))
+            .partition(|(_, value)| value.get("package").is_some() && value.get("path").is_some());
+        for (name, _) in
+            renamed.iter().filter(|(_, value)| !is_local(value) && value.get("version") != version)
+        {
+            findings.add(&each.file("Cargo.toml"), 1, format!("`{name}` lacks the version of the workspace"));
+        }
+        for name in keys.chain(others.into_iter().map(|(name, _)| name)) {
             findings.add(&each.file("Cargo.toml"), 1, format!("`{name}` lacks `workspace = true`"));
         }
     }
@@ -54,6 +76,32 @@ fn described_package(repo: &Repo, findings: &mut Findings) {
             findings.add(&each.file("Cargo.toml"), 1, format!("`{name}` is missing"));
         }
     }
+}
+
+fn second_package(repo: &Repo, findings: &mut Findings) {
+    for second in repo.crates.iter().filter(|each| each.get("package.publish") != Some(&false.into())) {
+        let Some(library) = second.get("lib.path").and_then(Value::as_str) else { continue };
+        let manifest = second.file("Cargo.toml");
+        let library = resolve(&manifest, library);
+        for first in repo.crates.iter().filter(|first| Path::new(&first.file("src/lib.rs")) == library) {
+            let (ours, theirs) = (build_inputs(second), build_inputs(first));
+            for key @ (kind, name) in ours.keys().chain(theirs.keys()) {
+                if ours.get(key) != theirs.get(key) && !(first.name() == "quorate" && UNPAIRED.contains(name))
+                {
+                    findings.add(&manifest, 1, format!("the {kind} `{name}` differs in {}", first.path));
+                }
+            }
+        }
+    }
+}
+
+/// Each feature and each dependency, with the features that it turns on, and whether it is optional.
+fn build_inputs(each: &Crate) -> BTreeMap<(&str, &str), (Option<&Value>, bool)> {
+    let features = each.get("features").and_then(Value::as_table).into_iter().flatten();
+    dependencies(each, &["dependencies"])
+        .map(|(name, value)| (("dependency", name), (value.get("features"), is_set(value, "optional"))))
+        .chain(features.map(|(name, value)| (("feature", name.as_str()), (Some(value), true))))
+        .collect()
 }
 
 fn core_dependencies(repo: &Repo, findings: &mut Findings) {
@@ -90,6 +138,7 @@ mod tests {
         for violation in [
             clean.replace("lints.workspace = true", ""),
             clean.replace("path =", "version ="),
+            clean.replace("path =", "package = 'c', version = '0.0.1', path ="),
             format!("{clean}[target.'cfg(unix)'.dependencies]\nc = {{ path = \"../c\" }}"),
         ] {
             assert_rule("inherited", "a/Cargo.toml", &violation, &clean);
@@ -102,6 +151,19 @@ mod tests {
             |text| findings("described-package", &[("a/Cargo.toml", text), ("a/README.md", "")]).len();
         assert_eq!(found("package.description = \"A\""), 4, "keywords, categories and two licences");
         assert_eq!(found("package.publish = false"), 0);
+    }
+
+    #[test]
+    fn a_second_package_has_the_features_and_dependencies_of_the_first() {
+        let first = "features.x = ['c/x']\ndependencies.c = { workspace = true, features = ['y'] }\n";
+        let found = |from, to| {
+            let second = first.replace(from, to) + "lib.path = '../a/src/lib.rs'";
+            findings("second-package", &[("a/Cargo.toml", first), ("b/Cargo.toml", &second)]).len()
+        };
+        assert_eq!(found("workspace = true", "package = 'd', path = '../d'"), 0);
+        for (from, to) in [("'c/x'", ""), ("'y'", "'z'"), ("workspace", "optional"), ("features.x", "#")] {
+            assert_eq!(found(from, to), 1, "{from}");
+        }
     }
 
     #[test]

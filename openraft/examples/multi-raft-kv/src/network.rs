@@ -11,12 +11,12 @@ use openraft::errors::{
 };
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::Snapshot;
 use openraft::type_config::TypeConfigExt;
-use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf, VoteOf};
+use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, VoteOf};
 use openraft::{BasicNode, RaftNetworkFactory};
 use openraft_multi::{GroupNetworkAdapter, GroupNetworkFactory, GroupRouter};
 use serde::de::DeserializeOwned;
@@ -75,7 +75,10 @@ async fn serve(process: Process, mut frames: mpsc::Receiver<Frame>) {
 
 async fn call(raft: &Raft, path: &str, request: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
     match path {
-        "append" => serde_json::to_vec(&raft.append_entries(serde_json::from_slice(request)?).await),
+        "append" => {
+            let answer = raft.append_entries(serde_json::from_slice(request)?).await;
+            serde_json::to_vec(&answer.map(|result| result.map_err(StreamAppendError::from)))
+        }
         "vote" => serde_json::to_vec(&raft.vote(serde_json::from_slice(request)?).await),
         "pre-vote" => serde_json::to_vec(&raft.pre_vote(serde_json::from_slice(request)?).await),
         "transfer" => {
@@ -162,8 +165,10 @@ impl GroupRouter<TypeConfig, GroupId> for Router {
         group_id: GroupId,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call::<_, _, RaftError<TypeConfig>>(target, group_id, "append", &rpc, option).await
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let answer =
+            self.call::<_, AppendMessage, RaftError<TypeConfig>>(target, group_id, "append", &rpc, option);
+        Ok(answer.await?.map_err(Into::into))
     }
 
     async fn vote(
@@ -213,6 +218,9 @@ impl GroupRouter<TypeConfig, GroupId> for Router {
         }
     }
 }
+
+/// An [`AppendResult`] that has serde. It lacks the hint of a conflict, which only saves round trips.
+type AppendMessage = Result<Option<LogIdOf<TypeConfig>>, StreamAppendError<TypeConfig>>;
 
 /// A snapshot request.
 #[derive(Serialize, Deserialize)]

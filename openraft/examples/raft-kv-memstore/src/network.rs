@@ -13,12 +13,12 @@ use openraft::errors::{
 };
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::Snapshot;
 use openraft::type_config::TypeConfigExt;
-use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf, VoteOf};
+use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, VoteOf};
 use openraft::{BasicNode, RaftNetworkFactory, RaftNetworkV2};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -87,8 +87,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call::<_, _, RaftError<TypeConfig>>("append", &rpc, option.hard_ttl()).await
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let answer = self.call::<_, AppendMessage, RaftError<TypeConfig>>("append", &rpc, option.hard_ttl());
+        Ok(answer.await?.map_err(Into::into))
     }
 
     async fn vote(
@@ -131,6 +132,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     }
 }
 
+/// An [`AppendResult`] that has serde. It lacks the hint of a conflict, which only saves round trips.
+type AppendMessage = Result<Option<LogIdOf<TypeConfig>>, StreamAppendError<TypeConfig>>;
+
 /// A snapshot request.
 #[derive(Serialize, Deserialize)]
 struct SnapshotMessage {
@@ -157,8 +161,8 @@ pub fn routes() -> Router<App> {
 async fn append(
     State(app): State<App>,
     Json(rpc): Json<AppendEntriesRequest<TypeConfig>>,
-) -> Answer<AppendEntriesResponse<TypeConfig>> {
-    Json(app.raft.append_entries(rpc).await)
+) -> Answer<AppendMessage> {
+    Json(app.raft.append_entries(rpc).await.map(|result| result.map_err(Into::into)))
 }
 
 async fn vote(
