@@ -5,7 +5,7 @@
 //! not the log store, the network or the state machine.
 //!
 //! User code (stores, networks, closures, recorders) never runs under the lock. So the log loop joins payloads and their ids
-//! outside of it.
+//! outside of it. Ids, nodes and memberships count as plain data: they are cloned and dropped under the lock.
 
 pub(crate) mod append;
 pub(crate) mod apply;

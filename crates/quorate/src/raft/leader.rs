@@ -208,11 +208,12 @@ where
         Fut1: Future<Output = ()> + OptionalSend + 'static,
         Fut2: Future<Output = ()> + OptionalSend + 'static,
     {
-        let own = self.node_id().clone();
+        // The watch of a stopped node keeps its last leader.
+        let own = self.inner.engine.stopped().is_none().then(|| self.node_id().clone());
         self.follow(self.watch_leader(), |mut leaders| async move {
             let mut leading: Option<C::LeaderId> = None;
             while let Some(leader) = leaders.next().await {
-                let next = leader.filter(|leader_id| *leader_id.node_id() == own);
+                let next = leader.filter(|leader_id| Some(leader_id.node_id()) == own.as_ref());
                 if leading == next {
                     continue;
                 }

@@ -121,8 +121,9 @@ where
         let engine = &self.inner.engine;
         engine.recording.tell(|recorder| recorder.increment_vote());
         engine.counting.message(RaftMsgName::RequestVote);
-        let request = self.vote_request_of(rpc);
-        let Reply { message, after } = step(engine, |state, now| state.replica.vote_request(now, &request))?;
+        let request = vote_request_of(rpc);
+        let Reply { message, after } =
+            step(engine, |state, now| state.replica.vote_request(now, &request(state.replica.vote())))?;
         engine.flushed(after).await.map_err(RaftError::Fatal)?;
         Ok(vote_response_of(message))
     }
@@ -130,20 +131,11 @@ where
     /// Handles a pre-vote request: returns whether this node would grant its vote (thesis §9.6). Its vote stays.
     pub async fn pre_vote(&self, rpc: VoteRequest<C>) -> Result<VoteResponse<C>, RaftError<C>> {
         self.inner.engine.counting.message(RaftMsgName::RequestPreVote);
-        let request = self.vote_request_of(rpc);
-        let reply = step(&self.inner.engine, |state, now| state.replica.pre_vote(now, &request))?;
+        let request = vote_request_of(rpc);
+        let reply = step(&self.inner.engine, |state, now| {
+            state.replica.pre_vote(now, &request(state.replica.vote()))
+        })?;
         Ok(vote_response_of(reply))
-    }
-
-    fn vote_request_of(&self, rpc: VoteRequest<C>) -> quorate_core::message::VoteRequest<C::LeaderId> {
-        #[cfg(not(v010))]
-        let transfer = rpc.leadership_transfer;
-        // Only the leader that this node follows can give its lease back.
-        #[cfg(v010)]
-        let transfer = rpc.leadership_transfer_from.is_some_and(|from| {
-            from.to_owned_vote() == self.inner.engine.look(|state| state.replica.vote().clone())
-        });
-        quorate_core::message::VoteRequest { vote: rpc.vote.to_owned_vote(), last: rpc.last_log_id, transfer }
     }
 
     /// Handles a leader's snapshot (thesis §5). Returns this node's vote when the snapshot is installed or not needed.
@@ -323,9 +315,10 @@ fn resolve<C: RaftTypeConfig>(
     membership: MembershipOf<C>,
 ) -> Result<Resolved<C>, Fatal<C>> {
     interface::resolve(membership).map_err(|error| {
-tracing::error!(id = %engine.id, %error, "refused the leader's membership; this node cannot follow the log");
-StorageError::write_logs(C::err_from_string(format!("the leader's membership is refused: {error}"))).into()
-})
+        tracing::error!(id = %engine.id, %error, "refused the leader's membership; cannot follow the log");
+        let text = format!("the leader's membership is refused: {error}");
+        StorageError::write_logs(C::err_from_string(text)).into()
+    })
 }
 
 /// A request of a stream that waits for its response: the entry before its entries, and the result of [`accept`].
@@ -403,6 +396,24 @@ fn transfer_error<C: RaftTypeConfig>(
 
 pub(crate) fn vote_of<C: RaftTypeConfig>(vote: Vote<C::LeaderId>) -> VoteOf<C> {
     VoteOf::<C>::from_leader_id(vote.leader_id, vote.committed)
+}
+
+/// Converts a vote request. The result takes this node's vote, in the step that handles the request: only the leader that this node
+/// follows at that moment can give its lease back.
+fn vote_request_of<C: RaftTypeConfig>(
+    rpc: VoteRequest<C>,
+) -> impl FnOnce(&Vote<C::LeaderId>) -> quorate_core::message::VoteRequest<C::LeaderId> {
+    let (vote, last) = (rpc.vote.to_owned_vote(), rpc.last_log_id);
+    #[cfg(v010)]
+    let from = rpc.leadership_transfer_from.map(|from| from.to_owned_vote());
+    move |_own| quorate_core::message::VoteRequest {
+        vote,
+        last,
+        #[cfg(not(v010))]
+        transfer: rpc.leadership_transfer,
+        #[cfg(v010)]
+        transfer: from.as_ref() == Some(_own),
+    }
 }
 
 fn vote_response_of<C: RaftTypeConfig>(reply: VoteReply<C::LeaderId>) -> VoteResponse<C> {
