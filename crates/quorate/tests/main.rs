@@ -19,6 +19,8 @@ mod custom;
 mod guide;
 #[cfg(feature = "compat-07")]
 mod old_data;
+#[cfg(v010)]
+mod own_membership;
 mod scenarios;
 mod suites;
 mod surface;

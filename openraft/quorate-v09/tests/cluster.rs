@@ -145,6 +145,7 @@ pub(crate) struct Shared {
     pub(crate) rejected: u32,
     /// Number of the next requests with entries that are never answered.
     pub(crate) swallowed: u32,
+    pub(crate) vote_delay: Option<Duration>,
 }
 
 impl Cluster {
@@ -233,6 +234,10 @@ impl RaftNetwork<TypeConfig> for Link {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<u64>, _: RPCOption) -> Sent<VoteResponse<u64>> {
+        let delay = self.cluster.shared().vote_delay;
+        if let Some(delay) = delay {
+            tokio::time::sleep(delay).await;
+        }
         Ok(self.peer()?.vote(rpc).await.map_err(|error| RemoteError::new(self.to, error))?)
     }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_v09::error::{InstallSnapshotError, RaftError};
-use quorate_v09::raft::InstallSnapshotRequest;
-use quorate_v09::testing::log_id;
+use quorate_v09::raft::{AppendEntriesRequest, InstallSnapshotRequest};
+use quorate_v09::testing::{blank_ent, log_id};
 use quorate_v09::{Config, LogId, Snapshot, Vote};
 use raft_kv_v09::TypeConfig;
 use tokio::time::Instant;
@@ -103,4 +103,30 @@ async fn a_chunk_leaves_no_gap_and_continues_no_transfer_of_another_leader() {
     assert_eq!(receiver.metrics().borrow().last_applied, Some(last));
     // An outdated leader learns the vote with its first chunk.
     assert_eq!(send(1, 0, 4).await, Ok(Vote::new_committed(2, 1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_commit_of_a_later_leader_covers_no_entry_of_the_sender() {
+    let follower = Cluster::default().start(2, Config::default(), Store::default()).await;
+    for commit in [log_id(1, 1, 1), log_id(2, 3, 3)] {
+        let (vote, entries) =
+            (Vote::new_committed(1, 1), (0..5).map(|index| blank_ent(1, 1, index)).collect());
+        let request = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: Some(commit) };
+        assert!(follower.append_entries(request).await.unwrap().is_success());
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(follower.metrics().borrow().last_applied, Some(log_id(1, 1, 1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_leader_is_elected_without_elections_and_by_late_votes() {
+    let config = Config { enable_elect: false, ..Config::default() };
+    for count in [1, 3] {
+        let cluster = Cluster::of(count, config.clone()).await;
+        cluster.node(1).shutdown().await.unwrap();
+        cluster.shared().vote_delay = Some(Duration::from_millis(config.election_timeout_min + 10));
+        let raft = cluster.start(1, config.clone(), cluster.store(1)).await;
+        cluster.applied(1..=count, 2).await;
+        raft.client_write(set(1)).await.unwrap();
+    }
 }

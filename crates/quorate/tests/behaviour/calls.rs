@@ -320,3 +320,45 @@ async fn a_stream_that_waits_for_its_entries_is_not_idle() {
     gate.open();
     soon(written).await.unwrap().unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_with_new_data_gets_new_clients_at_once() {
+    let (cluster, leader, [moved, other]) = Cluster::of_three(config()).await;
+    let clients = |id| [Purpose::Any, Purpose::Heartbeats].map(|purpose| cluster.router.clients(id, purpose));
+    let before = (clients(moved), clients(other));
+    cluster.router.isolate(*leader.node_id());
+    let change = leader
+        .change_membership(ChangeMembers::SetNodes([(moved, BasicNode::new("elsewhere"))].into()), true);
+    assert!(tokio::time::timeout(Duration::from_millis(1), change).await.is_err());
+    assert_eq!((clients(moved), clients(other)), (before.0.map(|count| count + 1), before.1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_fails_to_open_is_retried_with_the_backoff() {
+    let mut cluster = Cluster::new(Config { enable_heartbeat: false, ..config() });
+    cluster.router.pipeline();
+    let leader = cluster.found([1]).await;
+    soon(leader.add_learner(2, BasicNode::new("nowhere"), false)).await.unwrap();
+    elapse(LONG).await;
+    let opened = cluster.router.count(2, Kind::Append);
+    assert!((5..=10).contains(&opened), "{opened}");
+}
+
+/// The network polls the requests in its own task, so the read outlasts its stream. The store fails it, because the entries are gone.
+#[tokio::test(start_paused = true)]
+async fn a_failed_read_for_a_closed_stream_does_not_stop_the_leader() {
+    let mut cluster = Cluster::new(by_hand());
+    cluster.router.pump();
+    let leader = cluster.found([1]).await;
+    cluster.start(2).await;
+    let log = &cluster.disks[&1].log;
+    log.read_gate.close();
+    soon(leader.add_learner(2, BasicNode::new("node 2"), false)).await.unwrap();
+    elapse(Duration::from_millis(10)).await;
+    soon(leader.change_membership(ChangeMembers::RemoveNodes([2].into()), false)).await.unwrap();
+    compact(&leader).await;
+    log.fail(|faults| faults.read = true);
+    log.read_gate.open();
+    elapse(LONG).await;
+    assert!(leader.is_leader());
+}

@@ -1,13 +1,12 @@
 //! Many writes at once, writes with conditions, and the smaller additions to the handle of a node.
 
-use quorate::async_runtime::WatchReceiver;
+use quorate::BasicNode;
 use quorate::errors::{ClientWriteError, PreconditionFailed};
 use quorate::metrics::ReplicationWaitError;
 use quorate::raft::WriteOption;
 use quorate::raft::responder::ProgressResponder;
-use quorate::{BasicNode, Config, ServerState};
 
-use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, write};
+use super::cluster::{Cluster, WAIT_MAX, config, last_log, soon, write};
 use super::stores::{Add, Types};
 
 #[tokio::test(start_paused = true)]
@@ -62,21 +61,4 @@ async fn a_caller_waits_until_a_node_has_caught_up() {
     assert!(matches!(late, ReplicationWaitError::Wait(_)), "{late}");
     cluster.router.restore(4);
     on(&leader).replication(4, last, 2).await.unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_tick_does_what_is_due_although_the_timers_are_off() {
-    let mut cluster = Cluster::new(Config { enable_tick: false, ..config() });
-    cluster.found([1]).await;
-    cluster.stop(1).await;
-    let node = cluster.start(1).await;
-    let switches = node.runtime_config();
-    assert!(!switches.is_tick_enabled() && switches.is_heartbeat_enabled());
-    assert!(switches.is_elect_enabled() && switches.is_pre_vote_enabled());
-    elapse(LONG).await;
-    assert_ne!(node.metrics().borrow_watched().state, ServerState::Leader);
-    node.trigger().tick().await.unwrap();
-    node.wait(WAIT_MAX).state(ServerState::Leader, "its timeout was over").await.unwrap();
-    node.try_shutdown().await.unwrap();
-    assert!(node.trigger().tick().await.is_err());
 }

@@ -314,3 +314,27 @@ async fn every_call_of_shutdown_waits_until_the_stores_are_closed() {
     };
     assert_eq!(tokio::join!(closed(), closed()), (0, 0), "a task still holds the state machine");
 }
+
+#[tokio::test(start_paused = true)]
+async fn try_shutdown_fails_after_a_panic_and_not_for_a_state_machine_that_hangs() {
+    for panics in [false, true] {
+        let mut cluster = Cluster::new(Config { state_machine_channel_size: Some(1), ..config() });
+        let leader = cluster.found([1]).await;
+        let machine = &cluster.disks[&1].machine;
+        machine.fail(|faults| faults.panic_at = Some(1));
+        machine.apply_gate.close();
+        for _ in 0..5 {
+            leader.client_write_ff(Add(1), None).await.unwrap();
+            let queued = leader.with_state_machine(|_| Box::pin(async {}));
+            let _ = tokio::time::timeout(LONG, queued).await;
+        }
+        leader.wait(WAIT_MAX).committed_index_at_least(Some(6), "despite the full queue").await.unwrap();
+        if panics {
+            machine.apply_gate.open();
+        }
+        for _ in 0..2 {
+            assert_eq!(soon(leader.try_shutdown()).await.is_err(), panics);
+        }
+        soon(leader.shutdown()).await.unwrap();
+    }
+}

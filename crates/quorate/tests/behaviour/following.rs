@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate::async_runtime::WatchReceiver;
 use quorate::base::BoxFuture;
+use quorate::errors::ClientWriteError;
 use quorate::impls::leader_id_adv::LeaderId;
 use quorate::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use quorate::type_config::alias::{EntryOf, SnapshotOf};
@@ -303,4 +304,49 @@ async fn the_last_contact_is_with_the_leader_of_the_current_vote_since_the_start
     assert_eq!(contact(&follower).await, None, "its vote has changed");
     cluster.router.isolate(second);
     assert_eq!(contact(&cluster.start(second).await).await, None, "it has only read its vote from the disk");
+}
+
+/// A deposed leader of openraft alpha.37 can pass on the commit of its successor, whose entries have replaced its own.
+#[tokio::test(start_paused = true)]
+async fn a_commit_of_a_later_leader_covers_no_entry_of_the_sender() {
+    let (cluster, node) = follower().await;
+    take(&node, request(3, Some(id(3, 9)), [], Some(id(3, 1)))).await;
+    take(&node, request(3, Some(id(3, 9)), [], Some(id(4, 3)))).await;
+    elapse(LONG).await;
+    assert_eq!((node.metrics().borrow_watched().local_committed, cluster.sum(1)), (Some(id(3, 1)), 2));
+    take(&node, request(4, Some(id(3, 1)), 2..4, Some(id(4, 3)))).await;
+    cluster.applied(3).await;
+    assert_eq!(node.metrics().borrow_watched().last_applied, Some(id(4, 3)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_heartbeat_or_a_skipped_snapshot_waits_only_for_the_entries_that_it_acknowledges() {
+    let (cluster, node) = follower().await;
+    cluster.disks[&1].log.fail(|faults| faults.withhold = true);
+    let unflushed = node.append(request(3, Some(id(3, 9)), 10..13, Some(id(3, 12))));
+    assert!(tokio::time::timeout(LONG, unflushed).await.is_err());
+    take(&node, request(3, Some(id(3, 9)), [], None)).await;
+    let offer =
+        |index| Box::pin(node.install_full_snapshot(Vote::new_committed(3, 9), snapshot(id(3, index))));
+    soon(offer(9)).await.unwrap();
+    let mut skipped = offer(11);
+    assert!(tokio::time::timeout(LONG, &mut skipped).await.is_err());
+    cluster.disks[&1].log.release();
+    soon(skipped).await.unwrap();
+    assert_eq!(cluster.sum(1), 13);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_answers_the_writes_that_it_covers_before_they_are_purged() {
+    let (cluster, leader, _) = Cluster::of_three(config()).await;
+    let (_, written) = cluster.write_unanswered(&leader, Add(1)).await;
+    let log = &cluster.disks[&1].log;
+    log.purge_gate.close();
+    let last_membership = (*leader.metrics().borrow_watched().membership_config).clone();
+    let covering = Snapshot { meta: SnapshotMeta { last_log_id: log.last(), last_membership }, snapshot: 1 };
+    soon(leader.install_full_snapshot(Vote::new_committed(2, 2), covering)).await.unwrap();
+    elapse(std::time::Duration::from_millis(1)).await;
+    assert!(written.is_finished() && log.purged().is_none());
+    let error = written.await.unwrap().unwrap_err().into_api_error();
+    assert!(matches!(error, Some(ClientWriteError::LogEntryDiscarded(_))), "{error:?}");
 }

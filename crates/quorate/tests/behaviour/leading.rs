@@ -8,7 +8,7 @@ use quorate::errors::ForwardReason;
 use quorate::raft::TransferLeaderRequest;
 use quorate::{Config, ReadPolicy, ServerState};
 
-use super::cluster::{Cluster, LONG, WAIT_MAX, acknowledged, config, elapse, last_log, soon, spawn, term};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term};
 use super::network::{Kind, Node};
 use super::stores::Add;
 
@@ -256,11 +256,13 @@ async fn a_transfer_without_a_successor_is_given_up() {
     for id in others {
         cluster.router.hang_kind(id, Kind::Transfer);
     }
-    leader.trigger().transfer_leader(others[0]).await.unwrap();
-    elapse(Duration::from_millis(590)).await;
+    // A repeated request does not move the deadline.
+    for _ in 0..2 {
+        leader.trigger().transfer_leader(others[0]).await.unwrap();
+        elapse(Duration::from_millis(295)).await;
+    }
     assert!(leader.client_write(Add(1)).await.is_err());
     elapse(Duration::from_millis(20)).await;
-    acknowledged(&leader).await;
     soon(leader.client_write(Add(1))).await.unwrap();
 }
 

@@ -3,7 +3,6 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use quorate::LogIdOptionExt;
 use quorate::async_runtime::{Instant as _, WatchReceiver};
 use quorate::errors::{ForwardReason, ForwardToLeader};
@@ -133,34 +132,15 @@ async fn members_are_those_of_the_last_membership_in_the_log() {
     let follower = cluster.nodes[&cluster.others(&leader)[0]].clone();
     assert!(leader.is_leader() && !follower.is_leader());
     assert_eq!(follower.current_leader().await, Some(*leader.node_id()));
-    cluster.router.isolate(*follower.node_id());
+    cluster.router.isolate(*leader.node_id());
     let writer = leader.clone();
     let change = spawn(async move { writer.change_membership([1, 2, 3], false).await });
     elapse(Duration::from_millis(50)).await;
-    assert!(!change.is_finished(), "the old voters have no quorum");
+    assert!(!change.is_finished(), "there is no quorum");
     assert_eq!(leader.voter_ids().collect::<Vec<_>>(), [1, 2, 3], "in force, and not committed");
     assert_eq!(leader.learner_ids().count(), 0);
-    cluster.router.restore(*follower.node_id());
+    cluster.router.restore(*leader.node_id());
     soon(change).await.unwrap().unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn all_metrics_tick_with_what_the_node_does_and_the_others_with_what_is_new() {
-    let mut cluster = Cluster::new(config());
-    let leader = cluster.found([1, 2, 3]).await;
-    let follower = cluster.nodes[&cluster.others(&leader)[0]].clone();
-    elapse(LONG).await;
-    let (mut all, mut data, mut server) =
-        (follower.metrics(), follower.data_metrics(), follower.server_metrics());
-    let before = all.borrow_and_update().clone();
-    drop((data.borrow_and_update(), server.borrow_and_update()));
-    for _ in 0..3 {
-        soon(all.changed()).await.unwrap();
-        assert_eq!(*all.borrow_watched(), before, "heartbeats bring nothing new");
-    }
-    for changed in [data.changed().now_or_never(), server.changed().now_or_never()] {
-        assert_eq!(changed, None);
-    }
 }
 
 #[cfg(feature = "metrics-logids")]

@@ -14,15 +14,15 @@ use super::cluster::{Cluster, LONG, WAIT_MAX, config, configs, elapse, last_log,
 use super::network::Kind;
 use super::stores::{Add, Types};
 
-fn node(id: u64) -> BasicNode {
+pub fn node(id: u64) -> BasicNode {
     BasicNode::new(format!("node {id}"))
 }
 
-fn ids(ids: &[u64]) -> BTreeSet<u64> {
+pub fn ids(ids: &[u64]) -> BTreeSet<u64> {
     ids.iter().copied().collect()
 }
 
-fn change_error(error: RaftError<Types, ClientWriteError<Types>>) -> ChangeMembershipErrorOf<Types> {
+pub fn change_error(error: RaftError<Types, ClientWriteError<Types>>) -> ChangeMembershipErrorOf<Types> {
     match error {
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => error,
         other => panic!("not about the membership: {other}"),
@@ -343,49 +343,6 @@ async fn a_change_answers_for_both_of_its_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whether_a_change_makes_sense_comes_before_whether_a_quorum_is_heard() {
-    let mut cluster = Cluster::new(config());
-    let leader = cluster.found([1, 2, 3]).await;
-    for id in cluster.others(&leader) {
-        cluster.router.isolate(id);
-    }
-    elapse(LONG).await;
-    let end = last_log(&leader);
-    let stale = Precondition::LastLogId { last_log_id: None };
-    let refused = leader.change_membership_if(ids(&[]), false, [stale]).await.unwrap_err();
-    assert!(matches!(refused, RaftError::APIError(ClientWriteError::PreconditionFailed(_))), "{refused}");
-    let empty_change = leader.change_membership(ids(&[]), false).await.unwrap_err();
-    assert!(matches!(change_error(empty_change), ChangeMembershipError::EmptyMembership(_)));
-    let unheard = leader.change_membership([1, 2], false).await.unwrap_err();
-    let forward = unheard.forward_to_leader().unwrap();
-    assert_eq!((forward.leader_id, forward.reason), (None, ForwardReason::LeaseExpired));
-    assert_eq!(last_log(&leader), end, "nothing was written");
-}
-
-#[tokio::test(start_paused = true)]
-async fn what_is_in_flight_comes_before_whether_a_change_makes_sense() {
-    let mut cluster = Cluster::new(config());
-    let leader = cluster.found([1, 2, 3]).await;
-    for id in cluster.others(&leader) {
-        cluster.router.isolate(id);
-    }
-    let changer = leader.clone();
-    let first = spawn(async move { changer.add_learner(4, node(4), false).await });
-    let end = last_log(&leader).unwrap();
-    leader.wait(WAIT_MAX).log_index(Some(end + 1), "in flight").await.unwrap();
-    elapse(std::time::Duration::from_millis(700)).await;
-    let empty_change = leader.change_membership(ids(&[]), false).await.unwrap_err();
-    assert!(
-        matches!(change_error(empty_change), ChangeMembershipError::InProgress(_)),
-        "also without a quorum"
-    );
-    for id in cluster.others(&leader) {
-        cluster.router.restore(id);
-    }
-    soon(first).await.unwrap().unwrap();
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_change_while_leadership_moves_is_sent_to_the_heir() {
     let mut cluster = Cluster::new(config());
     let leader = cluster.found([1, 2, 3]).await;
@@ -421,4 +378,59 @@ async fn a_change_of_one_leader_is_not_finished_on_the_terms_of_another() {
     let uniform = |m: &quorate::RaftMetrics<_>| m.membership_config.get_joint_config().len() == 1;
     new.wait(WAIT_MAX).metrics(uniform, "the new leader ends it").await.unwrap();
     assert_eq!(configs(&new), [ids(&target)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_batch_removes_voters_and_their_nodes() {
+    for (removed, left) in [(ids(&[3]), ids(&[1, 2])), (ids(&[2, 3]), ids(&[1]))] {
+        for retain in [false, true] {
+            let (_cluster, leader, _) = Cluster::of_three(config()).await;
+            let batch = vec![
+                ChangeMembers::RemoveVoters(removed.clone()),
+                ChangeMembers::RemoveNodes(removed.clone()),
+            ];
+            let changed = soon(leader.change_membership(ChangeMembers::Batch(batch), retain)).await.unwrap();
+            assert!(changed.membership.unwrap().nodes().map(|(id, _)| id).eq(&left));
+            assert_eq!(configs(&leader), std::slice::from_ref(&left));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_waits_one_lease_for_the_first_entry_of_its_leader() {
+    let (cluster, leader, [next, other]) = Cluster::of_three(config()).await;
+    for id in [*leader.node_id(), other] {
+        cluster.router.hang_kind(id, Kind::Append);
+    }
+    leader.trigger().transfer_leader(next).await.unwrap();
+    cluster.nodes[&next].wait(WAIT_MAX).state(ServerState::Leader, "elected").await.unwrap();
+    let began = tokio::time::Instant::now();
+    let refused = soon(cluster.nodes[&next].add_learner(4, node(4), false)).await.unwrap_err();
+    assert!(matches!(change_error(refused), ChangeMembershipError::UncommittedLeaderLog(_)));
+    assert_eq!(began.elapsed().as_millis(), 300);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_leader_waits_again_after_each_change_and_stays_if_it_is_added() {
+    let delayed = Config { removed_leader_step_down: StepDownPolicy::After(1000), ..config() };
+    let (_cluster, leader, others) = Cluster::of_three(delayed).await;
+    soon(leader.change_membership(others, false)).await.unwrap();
+    for id in [4, *leader.node_id()] {
+        elapse(std::time::Duration::from_millis(720)).await;
+        soon(leader.add_learner(id, node(id), false)).await.unwrap();
+    }
+    elapse(LONG).await;
+    assert!(leader.is_leader());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_voter_campaigns_only_after_the_lease_of_its_removed_leader() {
+    let mut cluster = Cluster::new(Config { removed_leader_step_down: StepDownPolicy::Never, ..config() });
+    let leader = cluster.found([1, 2]).await;
+    soon(leader.change_membership([2], false)).await.unwrap();
+    elapse(LONG).await;
+    soon(leader.client_write(Add(1))).await.unwrap();
+    let began = tokio::time::Instant::now();
+    cluster.depose(1).await;
+    assert!((300..310).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
 }

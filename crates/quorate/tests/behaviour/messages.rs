@@ -73,7 +73,7 @@ async fn a_commit_beyond_the_log_counts_as_far_as_the_log_is_known_to_agree() {
         vote: vote(4, 8, true),
         prev_log_id: Some(id(3, 9, 9)),
         entries: vec![entry(id(4, 8, 10))],
-        leader_commit: Some(id(7, 7, 70)),
+        leader_commit: Some(id(4, 8, 70)),
     };
     assert_eq!(node.append(newer).await.unwrap(), AppendEntriesResponse::Success);
     cluster.applied(10).await;

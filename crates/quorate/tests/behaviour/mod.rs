@@ -1,5 +1,7 @@
 //! The behaviour of a node, with in-memory stores and a network of function calls, on a paused clock.
 
+#[cfg(not(v010))]
+mod alpha37;
 mod broken_stores;
 mod calls;
 mod changes;
@@ -39,6 +41,8 @@ mod suite;
 mod table;
 mod threads;
 mod triggers;
+#[cfg(v010)]
+mod v010;
 mod votes;
 mod watching;
 mod writes;

@@ -242,3 +242,11 @@ async fn a_snapshot_that_comes_back_to_its_sender_is_no_success() {
     assert!(soon(leader.install_full_snapshot(own, snapshot)).await.is_err());
     soon(leader.client_write(Add(1))).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_to_a_stopped_node_yields_one_error() {
+    let (mut cluster, node) = alone().await;
+    cluster.stop(1).await;
+    let answers = node.stream_append(stream::iter([request(None, 0..3), request(Some(2), 3..6)]));
+    assert_eq!(soon(answers.collect::<Vec<_>>()).await, [Err(Fatal::Stopped)]);
+}

@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use quorate::async_runtime::WatchReceiver;
 use quorate::{Config, ServerState, SnapshotPolicy};
 
-use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn, term};
+use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, term};
 use super::interface::{Calls, convert};
 use super::network::{Kind, Node, Router};
 use super::stores::Add;
@@ -88,7 +88,11 @@ async fn entries_go_out_while_the_leaders_disk_writes_them() {
 /// A voter that is back after an absence, and that its leader retries only every ten seconds.
 async fn given_up(reset: Option<bool>) -> (Cluster, Node, u64) {
     let backoff = "10s ..10s".to_string();
-    let mut cluster = Cluster::new(Config { backoff, reset_backoff_on_transfer_leader: reset, ..config() });
+    let mut cluster = Cluster::new(Config {
+        backoff: convert(backoff),
+        reset_backoff_on_transfer_leader: reset,
+        ..config()
+    });
     let leader = cluster.found([1, 2, 3]).await;
     let away = cluster.others(&leader)[0];
     cluster.router.isolate(away);
@@ -114,20 +118,6 @@ async fn a_transfer_is_tried_again_at_once_after_one_that_failed() {
     assert!(!cluster.nodes[&heir].is_leader());
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_learner_that_lags_a_little_is_up_to_date() {
-    let mut cluster = Cluster::new(Config { replication_lag_threshold: 200, ..config() });
-    let leader = cluster.found([1]).await;
-    write(&leader, 100).await;
-    soon(leader.add_learner(2, quorate::BasicNode::new("nowhere"), true)).await.unwrap();
-    write(&leader, 200).await;
-    let waiter = leader.clone();
-    let waits = spawn(async move { waiter.add_learner(3, quorate::BasicNode::new("nowhere"), true).await });
-    elapse(LONG).await;
-    assert!(!waits.is_finished());
-    waits.abort();
-}
-
 // --- Values that contradict each other.
 
 /// A cluster with a config that is not validated.
@@ -147,9 +137,10 @@ fn absurd() -> Config {
         max_append_entries: Some(0),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(0),
         purge_batch_size: 0,
-        api_channel_size: Some(0),
+        // `quorate-v010` refuses channels of size 0.
+        api_channel_size: Some(cfg!(v010).into()),
         api_batch_capacity: convert(0_u64),
-        state_machine_channel_size: Some(0),
+        state_machine_channel_size: Some(cfg!(v010).into()),
         install_snapshot_timeout: 0,
         backoff: convert("nonsense".to_string()),
         ..Config::default()
@@ -201,42 +192,8 @@ async fn contradictory_election_timeouts_do_not_hang() {
 
 // --- Switches.
 
-fn heartbeats(cluster: &Cluster) -> u64 {
+pub fn heartbeats(cluster: &Cluster) -> u64 {
     [1, 2, 3].map(|id| cluster.router.count(id, Kind::Heartbeat)).iter().sum()
-}
-
-#[tokio::test(start_paused = true)]
-async fn without_ticks_nothing_happens_by_time_until_they_are_switched_on() {
-    let mut cluster = Cluster::new(Config { enable_tick: false, ..config() });
-    let leader = cluster.found([1, 2, 3]).await;
-    elapse(LONG).await;
-    let before = heartbeats(&cluster);
-    elapse(LONG).await;
-    assert_eq!(heartbeats(&cluster), before, "no heartbeats");
-    leader.runtime_config().tick(true);
-    elapse(LONG).await;
-    assert!(heartbeats(&cluster) > before + 2 * LONG.as_millis() as u64 / 60);
-
-    let (_, others) = (cluster.router.isolate(*leader.node_id()), cluster.others(&leader));
-    elapse(LONG).await;
-    let silent = others.iter().all(|id| term(&cluster.nodes[id]) == 1);
-    assert!(silent, "no elections");
-    cluster.nodes[&others[0]].runtime_config().tick(true);
-    cluster.nodes[&others[0]].wait(WAIT_MAX).state(ServerState::Leader, "its time has come").await.unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn ticks_may_be_switched_off_on_a_running_node() {
-    let mut cluster = Cluster::new(config());
-    let leader = cluster.found([1, 2, 3]).await;
-    for node in cluster.nodes.values() {
-        node.runtime_config().tick(false);
-    }
-    let before = heartbeats(&cluster);
-    elapse(LONG).await;
-    assert!(heartbeats(&cluster) <= before + 2, "at most those that were due already");
-    assert_eq!([1, 2, 3].map(|id| term(&cluster.nodes[&id])), [1, 1, 1]);
-    assert!(leader.is_leader());
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,12 +12,11 @@ use quorate::storage::{RaftLogStorage, RaftStateMachine};
 use quorate::{BasicNode, Config, EntryPayload, ServerState, SnapshotMeta, StoredMembership, Vote};
 
 use super::cluster::{
-    Cluster, LONG, WAIT_MAX, acknowledged, by_hand, config, elapse, last_log, soon, spawn, term,
+    Cluster, LONG, WAIT_MAX, acknowledged, by_hand, compact, config, elapse, last_log, soon, spawn, term,
 };
-use super::network::Kind;
 use super::stores::{Add, Machine};
 
-fn members(ids: impl IntoIterator<Item = u64>) -> BTreeMap<u64, BasicNode> {
+pub fn members(ids: impl IntoIterator<Item = u64>) -> BTreeMap<u64, BasicNode> {
     ids.into_iter().map(|id| (id, BasicNode::new(format!("node {id}")))).collect()
 }
 
@@ -133,7 +132,7 @@ async fn a_lone_voter_that_is_not_restored_campaigns_at_once() {
     assert_eq!(term(&node), before + 1);
 }
 
-/// openraft forgets the lease in a restart. Then the voter could elect another leader while the previous one still
+/// openraft alpha.37 forgets the lease in a restart. Then the voter could elect another leader while the previous one still
 /// serves lease reads.
 #[tokio::test(start_paused = true)]
 async fn a_restarted_voter_keeps_its_promise_to_the_leader() {
@@ -243,23 +242,30 @@ async fn a_joint_membership_found_at_a_restart_is_ended_by_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_ticks_neither_elections_nor_heartbeats_begin() {
-    let mut cluster = Cluster::new(Config { enable_tick: false, ..config() });
-    for id in [1, 2, 3] {
-        cluster.start(id).await;
-    }
-    cluster.nodes[&1].initialize(members([1, 2, 3])).await.unwrap();
-    let leader = cluster.leader().await;
-    let heartbeats = || {
-        cluster.others(&leader).into_iter().map(|id| cluster.router.count(id, Kind::Heartbeat)).sum::<u64>()
-    };
-    elapse(LONG).await;
-    let before = heartbeats();
-    elapse(LONG).await;
-    assert_eq!(heartbeats(), before);
-    let (_, before) = (cluster.router.isolate(*leader.node_id()), term(&leader));
-    elapse(LONG).await;
-    for node in cluster.nodes.values() {
-        assert_eq!(term(node), before);
-    }
+async fn initialize_returns_when_its_entry_is_flushed() {
+    let mut cluster = Cluster::new(config());
+    let node = cluster.start(1).await;
+    cluster.disks[&1].log.fail(|faults| faults.withhold = true);
+    let mut initialized = Box::pin(node.initialize(members([1, 2])));
+    assert!(tokio::time::timeout(LONG, &mut initialized).await.is_err());
+    cluster.disks[&1].log.release();
+    soon(initialized).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn behind_the_purged_log_a_snapshot_is_rebuilt_and_a_state_machine_is_refused() {
+    let mut cluster = Cluster::new(by_hand());
+    cluster.disks.entry(1).or_default().log.fail(|faults| faults.forget_committed = true);
+    let leader = cluster.found([1]).await;
+    compact(&leader).await;
+    let (stale, behind) = (leader.get_snapshot().await.unwrap().unwrap(), cluster.disks[&1].machine.copy());
+    let last = soon(leader.client_write(Add(1))).await.unwrap().log_id;
+    compact(&leader).await;
+    cluster.stop(1).await;
+    cluster.disks[&1].machine.keep(stale);
+    assert_eq!(cluster.start(1).await.metrics().borrow_watched().snapshot, Some(last));
+    cluster.stop(1).await;
+    cluster.disks.get_mut(&1).unwrap().machine = behind;
+    let refused = cluster.try_start(1).await.unwrap_err();
+    assert!(refused.to_string().contains("purged"), "{refused}");
 }

@@ -288,3 +288,19 @@ async fn a_message_of_a_greater_leader_ends_a_candidacy_and_a_leadership() {
     let metrics = node.wait(WAIT_MAX).vote(greater, "follows").await.unwrap();
     assert_eq!((metrics.state, metrics.current_leader), (ServerState::Follower, Some(77)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_vote_that_arrives_after_its_timeout_counts_but_gives_no_lease_for_reads() {
+    for pre_vote in [false, true] {
+        let (mut cluster, leader, [next, _]) =
+            Cluster::of_three(Config { enable_elect: false, ..config() }).await;
+        cluster.stop(*leader.node_id()).await;
+        elapse(LEASE).await;
+        cluster.router.delay(LEASE * 2);
+        let node = &cluster.nodes[&next];
+        node.trigger().elect(pre_vote).await.unwrap();
+        node.wait(WAIT_MAX).state(ServerState::Leader, "elected").await.unwrap();
+        assert_eq!(term(node), 2);
+        assert!(node.get_read_linearizer(quorate::ReadPolicy::LeaseRead).await.is_err());
+    }
+}

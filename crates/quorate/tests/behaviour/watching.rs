@@ -3,7 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate::async_runtime::RecvError;
+use quorate::async_runtime::{RecvError, WatchReceiver};
+use quorate::errors::ForwardToLeader;
 use quorate::impls::leader_id_adv::LeaderId;
 use quorate::raft::{FlushPoint, WatchChangeHandle};
 use quorate::vote::RaftLeaderId;
@@ -336,4 +337,31 @@ async fn watching_a_node_keeps_it_from_nothing() {
     while soon(vote.next()).await.is_ok() {}
     soon(first.close()).await;
     assert_eq!(changes.all().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_ends_with_a_shutdown_a_failure_or_a_removal() {
+    for end in ["shutdown", "failure", "removal"] {
+        let (cluster, leader, others) = Cluster::of_three(config()).await;
+        let ((reported, _handle), (closed, mut handle)) =
+            (tell_leadership(&leader), tell_leadership(&leader));
+        let server = leader.server_metrics();
+        soon(handle.close()).await;
+        match end {
+            "shutdown" => soon(leader.shutdown()).await.unwrap(),
+            "removal" => drop(soon(leader.change_membership(others, false)).await.unwrap()),
+            _ => {
+                cluster.disks[&1].log.fail(|faults| faults.append = true);
+                soon(leader.client_write(Add(1))).await.unwrap_err();
+            }
+        }
+        elapse(LONG).await;
+        assert_eq!(reported.all(), ["start", "stop"].map(|call| (call, Leading::new(1, 1))), "{end}");
+        assert_eq!(closed.all(), reported.all()[..1], "{end}");
+        assert_eq!(leader.as_leader().unwrap_err(), ForwardToLeader::empty(), "{end}");
+        assert_eq!(server.borrow_watched().state == quorate::ServerState::Shutdown, end != "removal");
+        let (late, _handle) = tell_leadership(&leader);
+        elapse(LONG).await;
+        assert_eq!(late.all(), [], "{end}");
+    }
 }
