@@ -35,7 +35,7 @@ fn exists(name: &str) -> bool {
     let tests = crates.join("quorate/tests");
     let path: PathBuf = match file {
         "core" => core.join("thesis.rs"),
-        "custom" | "own_membership" | "surface" => tests.join(file),
+        "custom" | "own_membership" | "suites" | "surface" => tests.join(file),
         _ => tests.join("behaviour").join(format!("{file}.rs")),
     };
     path.exists() && tests_in(&path).contains(test)

@@ -67,6 +67,12 @@ impl Weighted {
     }
 }
 
+impl From<BTreeMap<u64, ()>> for Weighted {
+    fn from(nodes: BTreeMap<u64, ()>) -> Self {
+        majority(&Vec::from_iter(nodes.into_keys()))
+    }
+}
+
 impl RaftMembership for Weighted {
     type NodeId = u64;
     type Node = ();

@@ -13,6 +13,12 @@ async fn sound_stores_pass_with_both_kinds_of_leader_ids() {
     Suite::<Std, _, _, _, _>::test_all(Builder(None)).await.unwrap();
 }
 
+#[cfg(v010)]
+#[tokio::test(start_paused = true)]
+async fn sound_stores_pass_with_an_own_membership() {
+    Suite::<crate::own_membership::Types, _, _, _, _>::test_all(Builder(None)).await.unwrap();
+}
+
 /// Each bug, and a test case that must catch it.
 const CAUGHT_BY: &[(Bug, &str)] = &[
     (Bug::CallbackIsDropped, "append_to_log"),
