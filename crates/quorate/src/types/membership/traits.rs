@@ -178,9 +178,12 @@ impl<NID: NodeId, N: Node> RaftMembership for Membership<NID, N> {
 
     fn supports_direct_transition_to(&self, other: &Self) -> bool {
         let uniform = |rule| quorate_core::Membership::with_rules([rule], []);
-        self.rules()
-            .map(uniform)
-            .any(|ours| other.rules().any(|theirs| ours.may_be_followed_by(&uniform(theirs))))
+        // An empty set of voters has no quorum that could miss another. The check of validity refuses it.
+        self.configs.iter().chain(&other.configs).any(BTreeSet::is_empty)
+            || self
+                .rules()
+                .map(uniform)
+                .any(|ours| other.rules().any(|theirs| ours.may_be_followed_by(&uniform(theirs))))
     }
 
     fn get_node(&self, id: &Self::NodeId) -> Option<NodeRef<'_, Self::Node>> {
@@ -206,8 +209,22 @@ impl<NID: NodeId, N: Node> RaftMembershipEdit<Membership<NID, N>> for ChangeMemb
         now: &Membership<NID, N>,
         retain: bool,
     ) -> Result<Membership<NID, N>, MembershipError<NID, Self::Error>> {
+        let keeps_voters = !edits_voters(&self);
         let (voters, nodes) = self.applied_to(now);
+        if keeps_voters {
+            // A joint membership stays joint.
+            return Ok(Membership::from_rules(now.rules(), nodes));
+        }
         Ok(now.goal(Rule::Majority(voters), nodes, retain))
+    }
+}
+
+fn edits_voters<NID: NodeId, N: Node>(edit: &ChangeMembers<NID, N>) -> bool {
+    use ChangeMembers::{AddNodes, Batch, RemoveNodes, ReplaceAllNodes, SetNodes};
+    match edit {
+        AddNodes(_) | SetNodes(_) | RemoveNodes(_) | ReplaceAllNodes(_) => false,
+        Batch(edits) => edits.iter().any(edits_voters),
+        _ => true,
     }
 }
 
