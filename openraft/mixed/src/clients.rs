@@ -57,13 +57,35 @@ async fn read(world: &World, client: u64, target: &Running) {
         return;
     }
     let (key, began) = (world.below(KEYS), world.moment());
-    let confirmed = world.settings.takes(Risk::LocalReads)
-        || timeout(WAIT_MAX, target.member.confirm_read()).await == Ok(true);
-    if confirmed && target.process.is_alive() {
+    let Ok(Some(target)) = timeout(WAIT_MAX, confirm(world, target)).await else { return };
+    if target.process.is_alive() {
         target.process.count("reads");
         let what = What::Get(target.disk.state().registers.get(&key).copied());
         let ended = Some(world.moment());
         world.trace(format_args!("{} reads {key}: {what:?}, from {began}", target.process.id));
         world.lock().history.push(Operation { client, key, began, ended, what });
     }
+}
+
+/// Returns a member whose state may now answer a read.
+async fn confirm(world: &World, leader: &Running) -> Option<Running> {
+    if world.settings.takes(Risk::LocalReads) {
+        return Some(leader.clone());
+    }
+    let index = leader.member.confirm_read().await?;
+    // A relaxed read is stale if a client has already seen a later state on a follower. So clients must also read there.
+    if world.settings.relaxed_reads && world.percent(50) {
+        let reader = world.pick(leader.member.view().nodes).and_then(|id| world.running(id))?;
+        while reader.disk.state().next_index <= index {
+            world.pause(1, 3).await;
+        }
+        if reader.process.library != leader.process.library {
+            reader.process.count("reads confirmed by the other");
+        }
+        return Some(reader);
+    }
+    if leader.disk.state().next_index <= index {
+        leader.process.count("relaxed reads behind the commit");
+    }
+    Some(leader.clone())
 }

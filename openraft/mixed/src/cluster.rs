@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::clients;
 use crate::disk::{Disk, Image};
 use crate::member::{Order, Process};
-use crate::settings::{Library, Version};
+use crate::settings::Library;
 use crate::world::{Running, World};
-use crate::{clients, openraft_09, openraft_010, quorate_09, quorate_010};
 
 /// The ids of all machines, members or not.
 pub(crate) const MACHINES: [u64; 5] = [1, 2, 3, 4, 5];
@@ -56,13 +56,7 @@ impl Cluster {
             process.count("starts on a disk of the other");
         }
         let disk = Disk::open(process.clone(), image);
-        let started = match (world.settings.version, library) {
-            (Version::V09, Library::Openraft) => openraft_09::app::start(disk.clone()).await,
-            (Version::V09, Library::Quorate) => quorate_09::app::start(disk.clone()).await,
-            (Version::V010, Library::Openraft) => openraft_010::app::start(disk.clone()).await,
-            (Version::V010, Library::Quorate) => quorate_010::app::start(disk.clone()).await,
-        };
-        match started {
+        match crate::start(disk.clone()).await {
             Ok(member) => drop(world.lock().running.insert(id, Running { process, member, disk })),
             Err(error) => world.problem(format!("{library:?} {id} does not start: {error}")),
         }

@@ -1,6 +1,7 @@
 //! A member as the test sees it, in types that belong to neither library.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::fmt::{self, Display, Formatter};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,14 +26,16 @@ pub(crate) trait Member: Send + Sync {
     /// Returns the register's previous value, or `None` if the outcome is unknown.
     fn write(&self, put: Put) -> BoxFuture<'_, Option<Option<u64>>>;
 
-    /// Returns whether the state machine may now answer a linearizable read.
-    fn confirm_read(&self) -> BoxFuture<'_, bool>;
+    /// Succeeds if the state machine may now answer a linearizable read. Returns the index that another member must apply for that read.
+    fn confirm_read(&self) -> BoxFuture<'_, Option<u64>>;
 
     /// Returns whether the order succeeded.
     fn obey(&self, order: Order) -> BoxFuture<'_, bool>;
 
     fn view(&self) -> View;
 }
+
+pub(crate) type Started = Result<Arc<dyn Member>, Box<dyn Error>>;
 
 /// The application's only command.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

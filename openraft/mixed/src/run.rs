@@ -14,23 +14,10 @@ use crate::cluster::Cluster;
 use crate::settings::{Library, Settings};
 use crate::wire::Weather;
 use crate::world::{World, digest};
-use crate::{clients, faults};
+use crate::{ASSERTIONS_OF_OPENRAFT, clients, faults};
 
 const CLIENTS: u64 = 3;
 const STEPS: u64 = 30;
-
-/// Debug assertions of openraft that also fail in clusters without Quorate.
-const ASSERTIONS_OF_OPENRAFT: [&str; 5] = [
-    // A leader that has removed itself gets another change of the membership.
-    "update_effective_membership",
-    // In 0.10, the log is purged or truncated while a stream reads it.
-    "before the first entry",
-    "reversed range",
-    // In 0.10, a snapshot arrives during a purge.
-    "purge_upto",
-    // In 0.10, a snapshot ends before the follower's log, since the leader has missed an acknowledgement.
-    "< new_submitted",
-];
 
 /// What happens to the cluster.
 #[derive(Clone, Copy, Debug)]

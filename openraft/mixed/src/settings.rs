@@ -10,7 +10,11 @@ pub enum Version {
     /// openraft 0.9.26 and `quorate-v09`.
     V09,
     /// openraft 0.10.0-alpha.37 and `quorate`.
+    Alpha37,
+    /// openraft 0.10.2 and `quorate-v010`.
     V010,
+    /// The same libraries, with the application's own type of membership.
+    V010Weighted,
 }
 
 /// The implementation that a member runs.
@@ -40,7 +44,7 @@ pub enum Risk {
     EarlyFlush,
     /// In 0.10, reads rely on the leader's lease.
     LeaseReads,
-    /// In 0.10, `enable_leader_restore` keeps its default. In 0.9, clients read from openraft right after its start.
+    /// In alpha.37, `enable_leader_restore` keeps its default. In 0.9, clients read from openraft right after its start.
     LeaderRestore,
 }
 
@@ -64,10 +68,15 @@ pub struct Settings {
     pub(crate) snapshot_every: u64,
     pub(crate) entries_kept: u64,
     pub(crate) payload_entries_max: u64,
+    #[allow(dead_code, reason = "only 0.9 sends chunks")]
     pub(crate) chunk_bytes: u64,
     pub(crate) pre_vote: bool,
     /// Whether the network of 0.10 has streams of its own, with many requests in flight.
     pub(crate) pipelined: bool,
+    pub(crate) leader_restore: bool,
+    pub(crate) relaxed_reads: bool,
+    /// Delay of the state machine before each batch of entries.
+    pub(crate) apply_ms_max: u64,
 }
 
 impl Settings {
@@ -75,6 +84,7 @@ impl Settings {
     pub fn new(version: Version, seed: u64) -> Self {
         let mut rng = SeededRng::of(seed, 0, 0);
         let mut one_of = |values: &[u64]| values[rng.below(values.len() as u64) as usize];
+        let is_v010 = matches!(version, Version::V010 | Version::V010Weighted);
         Self {
             seed,
             version,
@@ -91,6 +101,9 @@ impl Settings {
             chunk_bytes: one_of(&[50, 200, 1 << 20]),
             pre_vote: one_of(&[0, 1]) == 1,
             pipelined: one_of(&[0, 1]) == 1,
+            leader_restore: is_v010 && one_of(&[0, 1, 1]) == 1,
+            relaxed_reads: is_v010 && one_of(&[0, 1]) == 1,
+            apply_ms_max: if is_v010 { one_of(&[0, 10, 60]) } else { 0 },
         }
     }
 

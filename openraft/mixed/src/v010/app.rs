@@ -1,4 +1,5 @@
-//! The application for 0.10: its types, its network, and its calls of `Raft`.
+//! The application for 0.10: its network, and its calls of `Raft`. The module `interface` has what differs between
+//! alpha.37 and 0.10.2.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -10,45 +11,41 @@ use futures_util::stream::{BoxStream, Stream, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::interface::{self, AppendResponse, StreamResponse, Types, from_wire, to_wire};
 use super::openraft::async_runtime::WatchReceiver;
 use super::openraft::errors::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
 };
 use super::openraft::impls::TokioRuntime;
 #[cfg(not(feature = "single-term-leader"))]
-use super::openraft::impls::leader_id_adv::LeaderId;
+pub(super) use super::openraft::impls::leader_id_adv::LeaderId;
 #[cfg(feature = "single-term-leader")]
-use super::openraft::impls::leader_id_std::LeaderId;
+pub(super) use super::openraft::impls::leader_id_std::LeaderId;
 use super::openraft::network::{RPCOption, stream_append_sequential};
 use super::openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use super::openraft::type_config::alias::VoteOf;
 use super::openraft::{
-    self, BasicNode, ChangeMembers, Config, Raft, RaftNetworkFactory, RaftNetworkV2, ReadPolicy,
-    SnapshotPolicy,
+    BasicNode, ChangeMembers, Config, Raft, RaftNetworkFactory, RaftNetworkV2, ReadPolicy, SnapshotPolicy,
 };
 use super::rt::deterministic_rng::DeterministicRng;
 use super::store::Snapshot;
 use crate::disk::Disk;
-use crate::member::{Member, Order, Process, Put, Rpc, View};
+use crate::member::{Member, Order, Process, Put, Rpc, Started, View};
 use crate::run::random;
 use crate::settings::Risk;
 use crate::wire::Link;
 
-type Seeded = DeterministicRng<TokioRuntime>;
-
-openraft::declare_raft_types!(
-    pub(crate) Types: D = Put, R = Option<u64>, Node = BasicNode, LeaderId = LeaderId<u64, u64>, AsyncRuntime = Seeded
-);
+pub(super) type Seeded = DeterministicRng<TokioRuntime>;
 
 struct App {
     raft: Raft<Types, Disk>,
     disk: Disk,
 }
 
-pub(crate) async fn start(disk: Disk) -> Result<Arc<dyn Member>, Box<dyn Error>> {
+pub(crate) async fn start(disk: Disk) -> Started {
     let process = disk.process.clone();
     let settings = &process.world.settings;
     let config = Config {
@@ -56,8 +53,8 @@ pub(crate) async fn start(disk: Disk) -> Result<Arc<dyn Member>, Box<dyn Error>>
         max_in_snapshot_log_to_keep: settings.entries_kept,
         max_payload_entries: settings.payload_entries_max,
         enable_pre_vote: Some(settings.pre_vote),
-        enable_leader_restore: (!settings.takes(Risk::LeaderRestore)).then_some(false),
-        ..Config::default()
+        enable_leader_restore: Some(settings.leader_restore || settings.takes(Risk::LeaderRestore)),
+        ..interface::config(settings)
     };
     let config = Arc::new(config.validate()?);
     let raft = seeded(Raft::new(process.id, config, process, disk.clone(), disk.clone())).await?;
@@ -73,7 +70,7 @@ impl Member for App {
         let Self { raft, disk } = self;
         seeded(async move {
             match rpc {
-                Rpc::Append => disk.encode(&raft.append_entries(disk.decode(&request)).await),
+                Rpc::Append => disk.encode(&raft.append_entries(disk.decode(&request)).await.map(to_wire)),
                 Rpc::Vote => disk.encode(&raft.vote(disk.decode(&request)).await),
                 Rpc::PreVote => disk.encode(&raft.pre_vote(disk.decode(&request)).await),
                 Rpc::Snapshot => {
@@ -93,17 +90,17 @@ impl Member for App {
         let format = self.disk.process.world.settings.format;
         let (raft, requests) = (self.raft.clone(), requests.map(move |request| format.decode(&request)));
         let answers = seeded(async move { raft.stream_append(requests).boxed() }).flatten_stream();
-        answers.map(move |answer| format.encode(&answer)).boxed()
+        answers.map(move |answer| format.encode(&answer.map(to_wire))).boxed()
     }
 
     fn write(&self, put: Put) -> BoxFuture<'_, Option<Option<u64>>> {
         seeded(async move { self.raft.client_write(put).await.ok().map(|response| response.data) })
     }
 
-    fn confirm_read(&self) -> BoxFuture<'_, bool> {
+    fn confirm_read(&self) -> BoxFuture<'_, Option<u64>> {
         let leased = self.disk.process.world.settings.takes(Risk::LeaseReads);
         let policy = if leased { ReadPolicy::LeaseRead } else { ReadPolicy::ReadIndex };
-        seeded(async { self.raft.ensure_linearizable(policy).await.is_ok() })
+        seeded(interface::confirm_read(&self.raft, policy))
     }
 
     fn obey(&self, order: Order) -> BoxFuture<'_, bool> {
@@ -161,15 +158,15 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Answer<AppendEntriesResponse<Types>> {
-        call(self, Rpc::Append, request, option).await
+    ) -> Answer<AppendResponse> {
+        call(self, Rpc::Append, request, option).await.map(|answer| from_wire(self, answer))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Answer<BoxStream<'s, Answer<StreamAppendResult<Types>>>>>
+    ) -> BoxFuture<'s, Answer<BoxStream<'s, Answer<StreamResponse>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -177,7 +174,9 @@ impl RaftNetworkV2<Types> for Link {
             return stream_append_sequential(self, requests, option);
         }
         let answers = self.stream::<_, Result<_, Fatal<Types>>>(requests);
-        Box::pin(async move { Ok(answers.map(move |answer| flatten(self, answer)).boxed()) })
+        Box::pin(async move {
+            Ok(answers.map(move |answer| flatten(self, answer).map(|answer| from_wire(self, answer))).boxed())
+        })
     }
 
     async fn vote(&mut self, request: VoteRequest<Types>, option: RPCOption) -> Answer<VoteResponse<Types>> {

@@ -5,7 +5,7 @@ use std::ops::RangeBounds;
 
 use futures_util::{Stream, StreamExt};
 
-use super::app::Types;
+use super::interface::Types;
 use super::openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use super::openraft::type_config::alias::{
     EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
@@ -90,6 +90,7 @@ impl RaftStateMachine<Types> for Disk {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
+        self.process.world.pause(0, self.process.world.settings.apply_ms_max).await;
         while let Some((entry, responder)) = entries.next().await.transpose()? {
             let (log_id, bytes) = (entry.log_id, self.encode(&entry));
             let effect = match entry.payload {

@@ -22,7 +22,7 @@ use super::openraft::{
 };
 use super::runtime::Seeded;
 use crate::disk::Disk;
-use crate::member::{Member, Order, Process, Put, Rpc, View};
+use crate::member::{Member, Order, Process, Put, Rpc, Started, View};
 use crate::settings::Library;
 use crate::wire::Link;
 
@@ -35,7 +35,7 @@ struct App {
     disk: Disk,
 }
 
-pub(crate) async fn start(disk: Disk) -> Result<Arc<dyn Member>, Box<dyn Error>> {
+pub(crate) async fn start(disk: Disk) -> Started {
     let process = disk.process.clone();
     let settings = &process.world.settings;
     let config = Config {
@@ -67,8 +67,8 @@ impl Member for App {
         Box::pin(async move { self.raft.client_write(put).await.ok().map(|response| response.data) })
     }
 
-    fn confirm_read(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { self.raft.ensure_linearizable().await.is_ok() })
+    fn confirm_read(&self) -> BoxFuture<'_, Option<u64>> {
+        Box::pin(async { Some(self.raft.ensure_linearizable().await.ok()?.map_or(0, |log_id| log_id.index)) })
     }
 
     fn obey(&self, order: Order) -> BoxFuture<'_, bool> {

@@ -19,41 +19,35 @@ use super::openraft::{
 };
 use crate::disk::{Disk, Image};
 use crate::member::{Process, Put};
-use crate::settings::{Format, Library, Settings, Version};
+use crate::samples::Samples;
+use crate::settings::{Library, Settings, Version};
 use crate::world::World;
 
-#[derive(Default)]
-struct Samples(Vec<String>);
+/// Only 0.9 has summaries.
+trait Summaries {
+    fn summed<M: Serialize + MessageSummary<M>>(&mut self, value: M);
+    fn both<M: Serialize + Display + MessageSummary<M>>(&mut self, value: M);
+}
 
-impl Samples {
-    fn bytes(&mut self, value: impl Serialize) {
-        let json = String::from_utf8(Format::Json.encode(&value)).expect("JSON is text");
-        self.0.push(format!("{json} {:?}", Format::Postcard.encode(&value)));
-    }
-
-    fn shown(&mut self, value: impl Serialize + Display) {
-        self.0.push(value.to_string());
-        self.bytes(value);
-    }
-
+impl Summaries for Samples {
     fn summed<M: Serialize + MessageSummary<M>>(&mut self, value: M) {
-        self.0.push(value.summary());
+        self.text(value.summary());
         self.bytes(value);
     }
 
     fn both<M: Serialize + Display + MessageSummary<M>>(&mut self, value: M) {
-        self.0.push(value.to_string());
+        self.text(&value);
         self.summed(value);
     }
 }
 
 /// The encodings and texts of all samples.
-pub(crate) fn all() -> Vec<String> {
+pub(crate) fn all() -> Samples {
     let mut samples = Samples::default();
     for add in [stored, messages, api_errors, network_errors, metrics] {
         add(&mut samples);
     }
-    samples.0
+    samples
 }
 
 fn id() -> LogId<u64> {
