@@ -1,5 +1,5 @@
-// Three nodes in this process, with stores in memory and a network of function calls. Included once for quorate and
-// once for openraft 0.10, with `lib` naming the library: the same source compiles against both.
+// Three nodes in this process, with stores in memory and a network of function calls. Included for `quorate`,
+// `quorate-v010` and openraft 0.10.2. `lib` names the library, and `AppendResponse` its response to an append.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::{self, Debug};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt};
 use lib::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use lib::network::RPCOption;
-use lib::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
+use lib::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest, VoteResponse};
 use lib::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use lib::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
 use lib::{
@@ -250,7 +250,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResponse<Types>, RPCError<Types>> {
         let node = self.node()?;
         let (slow, delay) = self.network.slow;
         if self.to == slow && !delay.is_zero() {
@@ -298,61 +298,9 @@ pub fn run(load: Load) -> Outcome {
     measure(load, THREE)
 }
 
-/// Batches of a client that keeps many writes in flight.
-const BATCHES: u64 = 4;
-
-/// One client, a single task, that keeps `load.size` writes in flight.
-pub fn pipelined(load: Load) -> Outcome {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let leader = runtime.block_on(start(THREE));
-    let batch = (load.size / BATCHES).max(1);
-    let outcome = runtime.block_on(Load { size: 1, ..load }.run(&[], |_, end| {
-        let leader = leader.clone();
-        async move {
-            let (mut sent, mut done) = (0, 0);
-            let mut batches = VecDeque::new();
-            while !end.reached(done) {
-                while batches.len() < BATCHES as usize {
-                    let puts = (sent..sent + batch).map(|number| Put { key: number, value: number });
-                    batches.push_back(leader.client_write_many(puts).await.unwrap());
-                    sent += batch;
-                }
-                let mut results = batches.pop_front().unwrap();
-                while let Some(result) = results.next().await {
-                    result.unwrap().unwrap();
-                    done += 1;
-                }
-            }
-            done
-        }
-    }));
-    runtime.block_on(leader.shutdown()).unwrap();
-    runtime.shutdown_background();
-    outcome
-}
-
-/// Clients of the measurements that vary something else.
-const CLIENTS: u64 = 64;
-
-pub fn by_nodes(load: Load) -> Outcome {
-    measure(Load { size: CLIENTS, ..load }, Shape { nodes: load.size, ..THREE })
-}
-
-pub fn by_nodes_down(load: Load) -> Outcome {
-    measure(Load { size: CLIENTS, ..load }, Shape { nodes: 5, down: load.size, ..THREE })
-}
-
-pub fn by_delay(load: Load) -> Outcome {
-    measure(Load { size: CLIENTS, ..load }, Shape { delay: Duration::from_millis(load.size), ..THREE })
-}
-
-pub fn by_log_length(load: Load) -> Outcome {
-    measure(Load { size: CLIENTS, ..load }, Shape { entries: load.size, ..THREE })
-}
-
 fn measure(load: Load, shape: Shape) -> Outcome {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let leader = runtime.block_on(start(shape));
+    let leader = runtime.block_on(start(shape, Config::default()));
     if shape.entries > 0 {
         let fill = Load { size: 1024, operations: shape.entries, ..Load::default() };
         runtime.block_on(write(&leader, fill));
@@ -380,7 +328,7 @@ async fn write(leader: &Node, load: Load) -> Outcome {
 }
 
 /// Starts the nodes, and returns the leader once it can commit.
-async fn start(shape: Shape) -> Node {
+async fn start(shape: Shape, config: Config) -> Node {
     let config = Config {
         election_timeout_min: 2000,
         election_timeout_max: 4000,
@@ -389,7 +337,7 @@ async fn start(shape: Shape) -> Node {
             0 => Config::default().snapshot_policy,
             _ => SnapshotPolicy::Never,
         },
-        ..Config::default()
+        ..config
     };
     let config = Arc::new(config.validate().unwrap());
     let network = Network { slow: (2, shape.delay), ..Network::default() };

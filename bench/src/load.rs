@@ -22,6 +22,15 @@ impl Default for Load {
     }
 }
 
+/// How a library confirms a linearizable read. `NOTES.md` lists the calls and settings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ReadMode {
+    Index,
+    Lease,
+    LocalLease,
+    Relaxed,
+}
+
 /// What was done.
 pub struct Outcome {
     pub operations: u64,
