@@ -151,8 +151,9 @@ fn a_torn_write_arrives_in_whole_sectors() {
 #[test]
 fn other_paths_lead_to_the_real_file_system() {
     assert_eq!(fs::read("Cargo.toml").unwrap(), std::fs::read("Cargo.toml").unwrap());
-    assert!(fs::metadata("src").unwrap().is_dir());
-    assert!(fs::read_dir("src").unwrap().any(|entry| entry.unwrap().file_name() == "lib.rs"));
+    let src = "../../crates/quorate/src";
+    assert!(fs::metadata(src).unwrap().is_dir());
+    assert!(fs::read_dir(src).unwrap().any(|entry| entry.unwrap().file_name() == "lib.rs"));
     let gone = Disk::new().path();
     assert_eq!(fs::read_dir(gone).err().unwrap().kind(), std::io::ErrorKind::NotFound);
 }
