@@ -17,8 +17,6 @@ use crate::membership::Membership;
 use crate::types::display::Opt;
 use crate::types::node::{Node, NodeId};
 use crate::types::snapshot::SnapshotSignature;
-#[cfg(feature = "serde")]
-use crate::types::snapshot::wire;
 use crate::vote::RaftCommittedLeaderId;
 
 /// Takes the type of the membership, and each parameter with its bound and its name in [`RaftPayload`].
@@ -126,6 +124,9 @@ macro_rules! containers {
 
         /// Metadata of a snapshot: the last entry and the last membership that it covers.
         #[derive(Debug, Clone, PartialEq, Eq)]
+        #[cfg_attr(feature = "serde", derive(serde::Deserialize))]
+        #[cfg_attr(all(feature = "serde", not(v010)), serde(bound = "", from = "wire::SnapshotMeta<CLID, NID, N>"))]
+        #[cfg_attr(all(feature = "serde", v010), serde(bound = "", from = "wire::SnapshotMeta<CLID, Mem>"))]
         pub struct SnapshotMeta<CLID: RaftCommittedLeaderId, $($param: $bound),+> {
             /// The last entry in the snapshot.
             pub last_log_id: Option<LogId<CLID>>,
@@ -161,18 +162,25 @@ macro_rules! containers {
         }
 
         #[cfg(feature = "serde")]
-        impl<CLID: RaftCommittedLeaderId, $($param: $bound),+> serde::Serialize for SnapshotMeta<CLID, $($param),+> {
-            fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-                let Self { last_log_id, last_membership } = self;
-                wire::SnapshotMeta { last_log_id, last_membership, snapshot_id: String::new() }.serialize(to)
-            }
-        }
+        mod wire {
+            use super::*;
+            use crate::types::snapshot::wire::SnapshotMeta as Fields;
 
-        #[cfg(feature = "serde")]
-        impl<'de, CLID: RaftCommittedLeaderId, $($param: $bound),+> serde::Deserialize<'de> for SnapshotMeta<CLID, $($param),+> {
-            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                let wire::SnapshotMeta { last_log_id, last_membership, .. } = serde::Deserialize::deserialize(from)?;
-                Ok(Self { last_log_id, last_membership })
+            pub(super) type SnapshotMeta<CLID, $($param),+> = Fields<Option<LogId<CLID>>, StoredMembership<CLID, $($param),+>>;
+
+            impl<CLID: RaftCommittedLeaderId, $($param: $bound),+> From<SnapshotMeta<CLID, $($param),+>>
+                for super::SnapshotMeta<CLID, $($param),+>
+            {
+                fn from(meta: SnapshotMeta<CLID, $($param),+>) -> Self {
+                    Self { last_log_id: meta.last_log_id, last_membership: meta.last_membership }
+                }
+            }
+
+            impl<CLID: RaftCommittedLeaderId, $($param: $bound),+> serde::Serialize for super::SnapshotMeta<CLID, $($param),+> {
+                fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                    let Self { last_log_id, last_membership } = self;
+                    Fields { last_log_id, last_membership, snapshot_id: String::new() }.serialize(to)
+                }
             }
         }
 
