@@ -7,6 +7,7 @@ use crate::ids::{LogId, RaftLeaderId};
 use crate::leader::Refusal;
 use crate::options::Time;
 use crate::progress::Progress;
+use crate::quorum::Quorum;
 use crate::replica::{Replica, RoleState};
 
 /// A pending read at a leader.
@@ -70,7 +71,16 @@ impl<L: RaftLeaderId> Replica<L> {
         let now = self.latest(now);
         let lease = self.options.read_lease();
         let age_max = age_max.map_or(lease, |age| age.min(lease));
-        self.quorum_acked(now).is_some_and(|acked| now < acked + age_max)
+        let Some(leader) = self.leading() else { return false };
+        // Cheaper than `quorum_acked`, and needed for each read.
+        self.effective().is_quorum(Quorum::Write, |id| {
+            let acked = if *id == self.id {
+                Some(now)
+            } else {
+                leader.peers.get(id).and_then(|peer| peer.acked_time)
+            };
+            acked.is_some_and(|acked| now < acked + age_max)
+        })
     }
 
     /// Whether this leader may serve lease reads in its term. It may not after starting a leadership transfer, or with
