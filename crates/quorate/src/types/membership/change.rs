@@ -61,8 +61,10 @@ impl<NID: NodeId, N: Node> ChangeMembers<NID, N> {
         // One step leads from a joint membership to any of its configurations, because each quorum of the joint one
         // contains a quorum of that configuration.
         let last = rules.last().filter(|_| !rules.contains(&target));
+        let mut updated = current.clone();
+        updated.nodes.extend(nodes.clone());
         let goal = current.goal(target, nodes, retain);
-        Ok((last.map(|last| current.joint([last.clone()], &goal)), goal))
+        Ok((last.map(|last| updated.joint([last.clone()], &goal)), goal))
     }
 
     /// The voters of the last configuration, and all nodes, after this change.
@@ -273,7 +275,10 @@ mod tests {
         };
         assert_eq!(node(Change::AddNodes(other.clone())), 'n');
         assert_eq!(node(Change::AddVoters(other.clone())), 'n');
-        assert_eq!(node(Change::SetNodes(other)), 'o');
+        assert_eq!(node(Change::SetNodes(other.clone())), 'o');
+        // The joint membership still needs a voter that leaves.
+        let leaves = Change::Batch(vec![Change::SetNodes(other), Change::from([2])]);
+        assert_eq!(next(&membership(&[&[1, 2]]), leaves, None, false).unwrap().get_node(&1), Some(&'o'));
     }
 
     #[test]
