@@ -86,13 +86,15 @@ enum ConnectionSlot {
     Ready(Box<PeerConnection>),
 }
 
-/// Whether the peer is up. Only a change of `state` is logged.
+/// Whether the peer is up. A failure that repeats is logged once.
 #[derive(Default)]
 struct Health {
     state: Reachability,
     failing_since: Option<Instant>,
     /// End of the reconnect delay, and the error that callers get until then.
     alone: Option<(Instant, TransportError)>,
+    /// Whether a malformed message was logged since the last change of `state`.
+    has_logged_malformed: bool,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -213,6 +215,12 @@ impl Peer {
             self.change(Reachability::Refused(refusal.code()), refusal);
             inner.admission.roster().refused(&self.address, refusal);
         }
+        if let TransportError::Malformed { .. } = error
+            && !std::mem::replace(&mut self.health.lock().has_logged_malformed, true)
+        {
+            let (peer, address) = (&self.tag.node_id, &self.address);
+            tracing::warn!("peer {peer} at {address}: {error}; check that both programs have the same types");
+        }
     }
 
     /// Ends the reconnect delay, because the peer has shown that it is alive.
@@ -326,6 +334,7 @@ impl Peer {
         if old == new || is_closing {
             return;
         }
+        self.health.lock().has_logged_malformed = false;
         let (peer, address) = (&self.tag.node_id, &self.address);
         match new {
             Reachability::Up => tracing::info!("peer {peer} at {address} is up"),
