@@ -125,11 +125,13 @@ where
 
 /// Decodes a value and checks that it fills all of `bytes`; this codec never writes trailing bytes.
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    let (value, rest) = postcard::take_from_bytes(bytes).map_err(invalid)?;
-    if rest.is_empty() {
-        return Ok(value);
-    }
-    let error = format!("{} unexpected bytes after the value", rest.len());
+    let reason = match postcard::take_from_bytes(bytes) {
+        Ok((value, [])) => return Ok(value),
+        Ok((_, rest)) => format!("{} unexpected bytes after the value", rest.len()),
+        Err(error) => error.to_string(),
+    };
+    let error =
+        format!("the log does not fit the types of this program ({reason}); start the program that wrote it");
     Err(io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
