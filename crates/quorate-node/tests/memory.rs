@@ -72,6 +72,19 @@ impl Snapshot for Long {
     }
 }
 
+/// Limits the memory of the process to its current use plus `headroom_bytes`. A panic lifts the limit.
+///
+/// With `RUST_BACKTRACE`, a panic needs more than the headroom to print its backtrace, and holds a lock while it does. The report of the
+/// failed allocation waits for the same lock, so a failed test would hang.
+fn limit_memory(headroom_bytes: usize) {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        MEMORY.set_limit(usize::MAX).unwrap();
+        report(panic);
+    }));
+    MEMORY.set_limit(MEMORY.allocated() + headroom_bytes).unwrap();
+}
+
 fn builder(place: &Place, id: u64) -> Builder {
     place.builder(id).snapshot_keep(0)
 }
@@ -91,7 +104,7 @@ async fn a_snapshot_larger_than_memory_is_built_sent_installed_and_read_back() {
     let one = start(builder(&place, 1).bootstrap()).await;
     within(one.propose(7)).await.unwrap();
     let two = start(builder(&place, 2).uninitialized()).await;
-    MEMORY.set_limit(MEMORY.allocated() + HEADROOM_BYTES).unwrap();
+    limit_memory(HEADROOM_BYTES);
     within(one.snapshot()).await.unwrap();
     // As long as the log is whole, a member needs no snapshot. Each write lets the node go on.
     within(async {
@@ -118,7 +131,7 @@ async fn a_group_larger_than_memory_is_moved_loaded_backed_up_restored_and_recov
     let one = start_fleet(builder(&place, 1).bootstrap()).await;
     let two = start_fleet(builder(&place, 2).join_as_learner(place.addr(1))).await;
     let group = one.create(1, Placement::voters([1])).await.unwrap();
-    MEMORY.set_limit(MEMORY.allocated() + HEADROOM_BYTES).unwrap();
+    limit_memory(HEADROOM_BYTES);
     for _ in 0..8 {
         group.propose(7).await.unwrap();
     }
@@ -150,7 +163,7 @@ async fn parts_larger_than_memory_are_imported() {
     old.propose(7).await.unwrap();
     old.backup_to(place.path("backup")).await.unwrap();
     let fleet = start_fleet(builder(&place, 2).bootstrap()).await;
-    MEMORY.set_limit(MEMORY.allocated() + HEADROOM_BYTES).unwrap();
+    limit_memory(HEADROOM_BYTES);
     let divide = |old: Long| [1, 2].map(|id| (id, Placement::voters([2]), Long(old.0 + id)));
     fleet.import(place.path("backup"), Long::default(), divide).await.unwrap();
     for id in [1, 2] {
@@ -186,7 +199,7 @@ async fn damaged_survivors_larger_than_memory_are_merged() {
     one.node().force_remove(3).await.unwrap();
     let survey = async || one.survey().await;
     common::fleet::eventually(survey, |survey| survey.nodes.len() == 2).await;
-    MEMORY.set_limit(MEMORY.allocated() + HEADROOM_BYTES).unwrap();
+    limit_memory(HEADROOM_BYTES);
     assert_eq!(one.recover(place.path("survivors")).await.unwrap().created, 1);
     assert_eq!(one.group(1).read(|state| state.0).await.unwrap(), 8);
     MEMORY.set_limit(usize::MAX).unwrap();
@@ -242,7 +255,7 @@ async fn a_serde_snapshot_of_a_group_is_streamed_in_both_formats() {
     let (place, pieces) = (Place::new(), SERDE_HEADROOM_BYTES / PIECE_BYTES + 1);
     let builder = builder(&place, 1).bootstrap().verify_every(None);
     let fleet = within(Fleet::start(builder, |_| Derived(BTreeMap::new(), Pieces(0)))).await.unwrap();
-    MEMORY.set_limit(MEMORY.allocated() + SERDE_HEADROOM_BYTES).unwrap();
+    limit_memory(SERDE_HEADROOM_BYTES);
     for is_postcard in [false, true] {
         let file = place.path(&format!("backup-{is_postcard}"));
         fleet.create(1, Placement::voters([1])).await.unwrap().propose((is_postcard, pieces)).await.unwrap();
@@ -262,7 +275,7 @@ async fn a_serde_snapshot_of_a_single_node_is_streamed_in_both_formats() {
     let empty = || Derived(BTreeMap::new(), Pieces(0));
     let start = async |builder: Builder| within(builder.verify_every(None).start(empty())).await.unwrap();
     let mut node = start(builder(&place, 1).bootstrap()).await;
-    MEMORY.set_limit(MEMORY.allocated() + SERDE_HEADROOM_BYTES).unwrap();
+    limit_memory(SERDE_HEADROOM_BYTES);
     for is_postcard in [false, true] {
         node.propose((is_postcard, pieces)).await.unwrap();
         within(node.snapshot()).await.unwrap();
