@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_node::fleet::Placement;
 use quorate_node::testing::World;
 use quorate_node::{AlarmKind, Node, NodeId, recover, restore};
 
-use crate::common::{Place, Words, fleet, refused, until, words, world};
+use crate::common::{Place, Words, fleet, refused, until, within, words, world};
 
 #[track_caller]
 fn assert_says(error: impl ToString, text: &str) {
@@ -100,7 +101,20 @@ async fn an_unsupported_minority_raises_an_alarm_and_does_not_lead_and_a_majorit
     nodes[0] = place.start(place.builder(1).report_cluster_version(2)).await;
     nodes[2].abort().await;
     nodes[2] = place.start(place.builder(3).report_cluster_version(2)).await;
-    assert_says(nodes[1].stopped().await, "a majority of the voters, [1, 3], runs Quorate 0.1.2");
+    assert_says(within(nodes[1].stopped()).await, "a majority of the voters, [1, 3], runs Quorate 0.1.2");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_new_node_is_not_blamed_for_the_release_of_a_removed_member_with_its_id() {
+    let place = Place::new();
+    let mut nodes = place.cluster(3).await;
+    World::pass(Duration::from_secs(2)).await;
+    restart_as(&place, &mut nodes, 3, 2).await;
+    until(|| nodes[..2].iter().all(has_alarm)).await;
+    nodes[2].shutdown().await;
+    nodes[0].remove(3).await.unwrap();
+    fs::remove_dir_all(place.dir(3)).unwrap();
+    assert_says(refused(place.builder(3).join(place.addr(1))).await, "id 3 was removed");
 }
 
 #[tokio::test(crate = "world")]
