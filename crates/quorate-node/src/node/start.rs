@@ -137,11 +137,7 @@ pub(crate) async fn open(
     let reader = log.get_log_reader().await;
     let raft = Raft::build(
         options.id,
-        Arc::new(Config {
-            enable_elect: !repair.is_running(),
-            enable_leader_restore: Some(!repair.is_running()),
-            ..library_config(options, &machines)
-        }),
+        Arc::new(library_config(options, &machines, repair.is_running())),
         transport.network::<NodeConfig, _>(options.id, snapshots.clone()).with_entry_bytes(NodeEntry::bytes),
         log,
         NodeApplier::new(replicated.clone(), snapshots.clone()),
@@ -330,7 +326,7 @@ async fn enter(
     Ok(())
 }
 
-fn library_config(options: &Builder, machines: &StoreFactory) -> Config {
+fn library_config(options: &Builder, machines: &StoreFactory, is_repairing: bool) -> Config {
     let snapshot_keep = match machines {
         StoreFactory::Memory(_) => options.snapshot_keep,
         // Snapshots of a state on disk are cheap and frequent. So `Compactor` alone limits the log, by its size.
@@ -342,6 +338,9 @@ fn library_config(options: &Builder, machines: &StoreFactory) -> Config {
         election_timeout_min: millis(options.timeouts.election_min),
         election_timeout_max: millis(options.timeouts.election_max),
         enable_pre_vote: Some(true),
+        // A member that lacks entries which it has acknowledged must not lead, even if it led before.
+        enable_elect: !is_repairing,
+        enable_leader_restore: Some(!is_repairing),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_every),
         max_in_snapshot_log_to_keep: snapshot_keep,
         replication_lag_threshold: options.limits.learner_lag,
