@@ -1,6 +1,6 @@
 //! Truth tables: one bit for each set of voters, which says whether that set is a quorum.
 //!
-//! A set is a number, in which bit `k` stands for the voter at position `k`. Operations on whole tables handle 64 sets at a time,
+//! A set is a number, in which bit `k` represents the voter at position `k`. Operations on whole tables handle 64 sets at a time,
 //! because a leader compares two tables while its replica is locked.
 
 use alloc::vec::Vec;

@@ -14,7 +14,7 @@ use crate::common::{L, NOW};
 const VOTER: Role = Role { campaigns: true, receives_log: true };
 const PASSIVE: Role = Role { campaigns: false, ..VOTER };
 
-/// Nodes from 1 on with these roles, of which the first `voters` vote. Quorums have at least `reads` or `writes` voters.
+/// Nodes from 1 on with these roles. The first `voters` vote. Quorums have at least `reads` or `writes` voters.
 fn counted(
     roles: &[Role],
     voters: u64,

@@ -1,7 +1,7 @@
 //! Commands of the text scripts.
 //!
 //! A script begins with `add-nodes 3 [ids=adv] [pre-vote] [no-restore] [payload=2] [snapshot-after=5]
-//! [keep=0] [failover=without-lease] [rotation=1] [no-elect] [hints] [relaxed] …`. In the other commands, `1` stands for any node and `1->2` for any link:
+//! [keep=0] [failover=without-lease] [rotation=1] [no-elect] [hints] [relaxed] …`. In the other commands, `1` is any node and `1->2` is any link:
 //!
 //! - Rules: `(1,2,3)` stands for a majority of these voters, `2of(1,2*3,1of(4,5))` for other quorums.
 //! - Tables: `reads=2of(1,2,3)`, `campaigners=(1,4)` or `no-log=(3)` make `init` and `change` tabulate their membership. With `finish`,
