@@ -5,12 +5,13 @@
 use std::mem::replace;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::vec::IntoIter;
 
 use futures_util::Stream;
 use quorate_rt::nonpoison::Mutex;
 
+use crate::base::BoxFuture;
 use crate::errors::Fatal;
 use crate::type_config::RaftTypeConfig;
 use crate::types::requests::{ClientWriteResult, WriteResponse, WriteResult};
@@ -73,6 +74,8 @@ pub(crate) struct Results<C: RaftTypeConfig> {
     place: Option<Shared<C>>,
     /// Results that were taken from the place together.
     ready: IntoIter<ResultSlot<C>>,
+    /// The error for a lost result.
+    cause: BoxFuture<'static, Fatal<C>>,
 }
 
 // Nothing in it is pinned.
@@ -81,10 +84,11 @@ impl<C: RaftTypeConfig> Unpin for Results<C> {}
 /// Creates the stream, and a sender for each write.
 pub(crate) fn results<C: RaftTypeConfig>(
     count: usize,
+    cause: BoxFuture<'static, Fatal<C>>,
 ) -> (impl ExactSizeIterator<Item = ResultSender<C>>, Results<C>) {
     let results = (0..count).map(|_| ResultSlot::Awaited).collect();
     let place = Arc::new(Mutex::new(ResultSlots { results, taken: 0, waker: None }));
-    let stream = Results { place: Some(place.clone()), ready: Vec::new().into_iter() };
+    let stream = Results { place: Some(place.clone()), ready: Vec::new().into_iter(), cause };
     ((0..count).map(move |at| ResultSender { place: Some(place.clone()), at }), stream)
 }
 
@@ -113,16 +117,15 @@ impl<C: RaftTypeConfig> Stream for Results<C> {
             drop(place);
             self.ready = ready.into_iter();
         }
-        Poll::Ready(match self.ready.next() {
-            Some(ResultSlot::Here(result)) => Some(Ok(result.map(WriteResponse::from))),
-            Some(ResultSlot::Lost | ResultSlot::Awaited) => {
-                (self.place, self.ready) = (None, Vec::new().into_iter());
-                Some(Err(Fatal::Stopped))
-            }
-            None => {
-                self.place = None;
-                None
-            }
-        })
+        if let Some(ResultSlot::Lost) = self.ready.as_slice().first() {
+            let cause = ready!(self.cause.as_mut().poll(context));
+            (self.place, self.ready) = (None, Vec::new().into_iter());
+            return Poll::Ready(Some(Err(cause)));
+        }
+        let Some(ResultSlot::Here(result)) = self.ready.next() else {
+            self.place = None;
+            return Poll::Ready(None);
+        };
+        Poll::Ready(Some(Ok(result.map(WriteResponse::from))))
     }
 }
