@@ -80,11 +80,9 @@ pub fn reads(load: Load, mode: ReadMode) -> Outcome {
             while !end.reached(done) {
                 if is_relaxed && (client + done).is_multiple_of(OPERATIONS_PER_WRITE) {
                     leader.client_write(Put { key: client, value: done }).await.unwrap();
-                } else if is_local {
-                    let linearizer = leader.get_local_read_linearizer(option.clone()).await.unwrap();
-                    linearizer.await_ready(&leader).await.unwrap();
-                } else {
-                    leader.ensure_linearizable(option.clone()).await.unwrap();
+                } else if !read(&leader, option.clone(), is_local).await {
+                    // Under valgrind, the clients can keep the heartbeats from running until the lease expires.
+                    leader.ensure_linearizable(ReadPolicy::ReadIndex).await.unwrap();
                 }
                 // A read under a lease may never wait. The clients would keep all threads, and the lease would expire.
                 tokio::task::coop::consume_budget().await;
@@ -96,4 +94,13 @@ pub fn reads(load: Load, mode: ReadMode) -> Outcome {
     runtime.block_on(leader.shutdown()).unwrap();
     runtime.shutdown_background();
     outcome
+}
+
+/// Returns whether the leader has confirmed the read.
+async fn read(leader: &Node, option: LinearizerOption, is_local: bool) -> bool {
+    if !is_local {
+        return leader.ensure_linearizable(option).await.is_ok();
+    }
+    let Ok(linearizer) = leader.get_local_read_linearizer(option).await else { return false };
+    linearizer.await_ready(leader).await.is_ok()
 }
