@@ -72,7 +72,9 @@ pub struct Options {
     pub elect: bool,
     /// Send heartbeats every `heartbeat_interval`.
     pub heartbeat: bool,
-    /// Campaign at once after a restart, if this node led before. It does so [even if `elect` is off](crate::Replica::is_restoring).
+    /// Campaign at once after a restart, if this node led before. If [`elect`](Self::elect) is off, the node still campaigns until it
+    /// knows a leader. It cannot win if its crash has lost entries that a quorum holds: call [`elect`](crate::Replica::elect) on one of
+    /// these voters.
     pub restore_leader: bool,
     /// Whether a new leader ends a joint configuration that it inherits, by proposing the uniform one.
     pub finish_joint: bool,

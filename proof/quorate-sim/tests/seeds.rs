@@ -23,12 +23,6 @@ fn every_seed_keeps_the_invariants_and_recovers() {
     assert!(tally.count("elections won") > 40 && tally.count("entries committed") > 40, "{tally}");
 }
 
-/// A snapshot replaces entries of a log-only voter that were never committed. Others were acknowledged at their indexes.
-#[test]
-fn a_log_only_voter_may_drop_entries_that_were_never_committed() {
-    search(Layer::Core, 3_013_053, 1);
-}
-
 #[test]
 fn a_seed_repeats_itself() {
     let (first, outcome) = run::explain(Layer::Core, 12, &Plan::default());

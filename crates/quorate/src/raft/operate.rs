@@ -24,7 +24,8 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
     }
 
     /// Starts an election at once, after a round of pre-votes if `pre_vote`. Does nothing on a leader, or on a learner
-    /// unless a candidate with a shorter log has just asked for its vote.
+    /// unless a candidate with a shorter log has just asked for its vote. A voter whose role is not to campaign obeys only after the lease
+    /// of its leader has ended.
     ///
     /// With `pre_vote`, a candidate keeps its running election until a quorum grants the pre-votes for the next one.
     pub async fn elect(&self, pre_vote: bool) -> Result<(), Fatal<C>> {

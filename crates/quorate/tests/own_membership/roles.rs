@@ -74,17 +74,32 @@ fn mixed_roles() -> Weighted {
 #[tokio::test(start_paused = true)]
 async fn only_campaigners_start_elections_and_they_need_no_vote() {
     let (mut cluster, _) = Cluster::of(&mixed_roles()).await;
+    elapse(LONG).await;
+    for id in [2, 3, 5] {
+        cluster.nodes[&id].trigger().elect(false).await.unwrap();
+    }
     for id in [1, 4] {
         cluster.stop(id).await;
     }
     elapse(LONG).await;
     for node in cluster.nodes.values() {
-        node.trigger().elect(false).await.unwrap();
         assert_eq!(metrics(node).current_term, 1);
     }
     let campaigner = cluster.start(4).await;
     cluster.leader().await;
     soon(campaigner.client_write(1)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_operator_elects_a_voter_after_the_loss_of_all_campaigners() {
+    let (mut cluster, _) = Cluster::of(&mixed_roles()).await;
+    elapse(LONG).await;
+    for id in [1, 4] {
+        cluster.stop(id).await;
+    }
+    elapse(LONG).await;
+    cluster.nodes[&2].trigger().elect(false).await.unwrap();
+    soon(cluster.leader().await.client_write(1)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -139,6 +139,8 @@ impl<L: Ids> Cluster<L> {
         self.tally.orders += 1;
         // Without a pre-vote, the election breaks the promise to the previous leader.
         self.lease_reads &= pre_vote;
+        let node = self.node_mut(id);
+        node.was_needed |= node.replica.effective_membership().membership.is_voter(&id);
         self.replica(id).elect(now, rng, pre_vote);
         self.settle(id);
     }

@@ -64,7 +64,7 @@ impl<L: Ids> Cluster<L> {
         );
     }
 
-    /// I12: only a campaigner starts an election, unless a candidate with a smaller log has asked the node.
+    /// I12: only a campaigner starts an election, unless an operator or a candidate with a smaller log has asked the node.
     pub(crate) fn check_campaigns(&self, id: u64) {
         let node = self.node(id);
         let known = [node.replica.effective_membership(), node.replica.committed_membership()];

@@ -185,7 +185,6 @@ impl<L: Ids> Chaos<L> {
             .all(|placed| {
                 placed.log_id.is_none() || serves(&placed.membership, &self.cluster.oracle.log_only, left)
             });
-        let enough = enough && self.memberships().iter().all(|each| self.has_campaigner(each, left));
         let founded = self.cluster.oracle.committed_log.end() > 0;
         if !founded || self.cluster.node(id).gone || !enough || ids.len() >= NODES_MAX {
             return;

@@ -132,11 +132,22 @@ impl<L: Ids> Chaos<L> {
         let purged = logs(true).filter_map(|log| log.purged().map(|last| last.index)).max();
         logs(false).any(|log| log.last().map(|last| last.index) >= purged)
             && memberships.iter().all(|each| serves(each, log_only, |id| core.contains(&id)))
-            && memberships.iter().all(|each| self.has_campaigner(each, |id| core.contains(&id)))
     }
 
-    /// Where some voters do not campaign, a quorum is not enough: one of these nodes must be a campaigner, and have that on its disk.
-    pub(crate) fn has_campaigner(&self, membership: &Membership<u64>, has: impl Fn(u64) -> bool) -> bool {
+    /// Does what the manual tells an operator if no running campaigner knows its role: requests an election on a voter.
+    fn elect_without_campaigner(&mut self, core: &BTreeSet<u64>) {
+        if self.memberships().iter().all(|each| self.has_campaigner(each, |id| core.contains(&id))) {
+            return;
+        }
+        let nodes = core.iter().map(|id| self.cluster.node(*id));
+        let voters = nodes.filter(|node| node.replica.effective_membership().membership.is_voter(&node.id));
+        if let Some(voter) = voters.max_by_key(|node| node.replica.log().last()) {
+            self.cluster.elect(voter.id, self.cluster.options.pre_vote);
+        }
+    }
+
+    /// Whether all voters campaign, or one of these nodes is a campaigner and has that on its disk.
+    fn has_campaigner(&self, membership: &Membership<u64>, has: impl Fn(u64) -> bool) -> bool {
         let knows = |id: u64| {
             let node = self.cluster.node(id);
             [node.replica.effective_membership(), node.replica.committed_membership()].iter().any(|placed| {
@@ -238,6 +249,7 @@ impl<L: Ids> Chaos<L> {
     fn come_back(&mut self, sides: &mut Sides) {
         let mut recovery = Recovery::new(self.cluster.now_us, self.timeout_us());
         let (mut goal, mut deserted) = (None, 0);
+        let mut operator_us = self.cluster.now_us;
         while recovery.stage() < Stage::InStep {
             self.pass(sides);
             if deserted < sides.deserted && deserted < DESERTED_MAX {
@@ -258,6 +270,9 @@ impl<L: Ids> Chaos<L> {
                 } else if lost {
                     goal = self.cluster.propose(leader, 1).ok();
                 }
+            } else if self.cluster.now_us >= operator_us + 2 * self.timeout_us() {
+                operator_us = self.cluster.now_us;
+                self.elect_without_campaigner(&sides.core);
             }
             recovery.reaches(stage, self.cluster.now_us);
         }
