@@ -1,10 +1,7 @@
 //! The searches for 0.10.2.
 
-use std::collections::BTreeMap;
-
-use crate::Library::Openraft;
-use crate::search::{REQUESTS, REQUESTS_OF_010, assert_pauses, floors, search};
-use crate::{Settings, Story, Version, openraft_default, quorate_default, run};
+use crate::search::{REQUESTS, REQUESTS_OF_010, assert_control, floors, search, search_upgrades};
+use crate::{Story, Version, openraft_default, quorate_default};
 
 /// Minimum counts for each library, beyond those of all versions.
 const FLOORS: &[(&str, u64)] = &[
@@ -25,20 +22,13 @@ fn faults_with_weights() {
 
 #[test]
 fn upgrade() {
-    assert_pauses(&search(Story::Upgrade, Version::V010, 3, BTreeMap::new()));
+    search_upgrades(Version::V010);
 }
 
-/// The control: the checks ask nothing that openraft alone fails.
 #[test]
 fn openraft_alone_passes_and_a_seed_repeats() {
-    for version in [Version::V010, Version::V010Weighted] {
-        let alone = run(Story::Faults, Settings { only: Some(Openraft), ..Settings::new(version, 0) });
-        assert_eq!(alone.problems, [""; 0]);
-        assert_eq!(
-            run(Story::Faults, Settings::new(version, 0)),
-            run(Story::Faults, Settings::new(version, 0))
-        );
-    }
+    assert_control(Version::V010);
+    assert_control(Version::V010Weighted);
 }
 
 #[test]

@@ -95,7 +95,9 @@ pub(crate) fn floors(events: &[(&str, u64)], requests: &[(&str, u64)]) -> BTreeM
     floors
 }
 
-pub(crate) fn assert_pauses(sum: &Outcome) {
+/// Searches rolling upgrades, and checks how long each restart stops writes.
+pub(crate) fn search_upgrades(version: Version) {
+    let sum = search(Story::Upgrade, version, 3, BTreeMap::new());
     for (role, led, limit) in [("follower", false, FOLLOWER_PAUSE_MS), ("leader", true, LEADER_PAUSE_MS)] {
         let mut pauses: Vec<u64> =
             sum.pauses_ms.iter().filter(|pause| pause.0 == led).map(|pause| pause.1).collect();
@@ -108,4 +110,11 @@ pub(crate) fn assert_pauses(sum: &Outcome) {
         );
         assert!(longest <= limit, "the restart of a {role} stopped writes for {longest} ms");
     }
+}
+
+/// The control: the checks ask nothing that openraft alone fails, and a seed repeats its outcome.
+pub(crate) fn assert_control(version: Version) {
+    let alone = run(Story::Faults, Settings { only: Some(Openraft), ..Settings::new(version, 0) });
+    assert_eq!(alone.problems, [""; 0]);
+    assert_eq!(run(Story::Faults, Settings::new(version, 0)), run(Story::Faults, Settings::new(version, 0)));
 }

@@ -1,9 +1,6 @@
 //! The searches for 0.9 and alpha.37, and the controls of the checks.
 
-use std::collections::BTreeMap;
-
-use crate::Library::Openraft;
-use crate::search::{REQUESTS, REQUESTS_OF_010, assert_pauses, floors, search};
+use crate::search::{REQUESTS, REQUESTS_OF_010, assert_control, floors, search, search_upgrades};
 use crate::{Risk, Settings, Story, Version, openraft_09, quorate_09, run};
 
 #[test]
@@ -18,25 +15,18 @@ fn faults_in_010() {
 
 #[test]
 fn upgrade_of_09() {
-    assert_pauses(&search(Story::Upgrade, Version::V09, 3, BTreeMap::new()));
+    search_upgrades(Version::V09);
 }
 
 #[test]
 fn upgrade_of_010() {
-    assert_pauses(&search(Story::Upgrade, Version::Alpha37, 3, BTreeMap::new()));
+    search_upgrades(Version::Alpha37);
 }
 
-/// The control: the checks ask nothing that openraft alone fails.
 #[test]
 fn openraft_alone_passes_and_a_seed_repeats() {
-    for version in [Version::V09, Version::Alpha37] {
-        let alone = run(Story::Faults, Settings { only: Some(Openraft), ..Settings::new(version, 0) });
-        assert_eq!(alone.problems, [""; 0]);
-        assert_eq!(
-            run(Story::Faults, Settings::new(version, 0)),
-            run(Story::Faults, Settings::new(version, 0))
-        );
-    }
+    assert_control(Version::V09);
+    assert_control(Version::Alpha37);
 }
 
 #[test]
