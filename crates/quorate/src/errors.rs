@@ -17,8 +17,6 @@ use crate::types::display::Opt;
 
 pub mod decompose;
 mod membership;
-#[cfg(v010)]
-mod own_membership;
 mod rpc;
 mod source;
 mod storage;
@@ -27,14 +25,11 @@ mod storage;
 pub use crate::deprecated::InstallSnapshotError;
 #[expect(deprecated, reason = "kept for those who still use it")]
 pub use crate::deprecated::SnapshotMismatch;
-#[cfg(not(v010))]
-pub use membership::UnsupportedMembershipTransition;
+pub use crate::interface::errors::*;
 pub use membership::{
     ChangeMembershipError, EmptyMembership, InProgress, InitializeError, LearnerNotFound, MembershipError,
     NodeMetadataChanged, NodeNotFound, NotAllowed, NotInMembers, Operation, UncommittedLeaderLog,
 };
-#[cfg(v010)]
-pub use own_membership::*;
 pub use rpc::{
     ConflictingLogId, NetworkError, RPCError, RejectVote, RemoteError, ReplicationClosed, StreamingError,
     Timeout, Unreachable,

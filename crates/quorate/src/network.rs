@@ -10,7 +10,7 @@ use futures_util::{Stream, StreamExt, stream};
 
 use crate::base::{BoxFuture, BoxIterator, BoxStream, OptionalSend, OptionalSync};
 use crate::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
-use crate::interface::{AppendResponse, StreamResult};
+use crate::interface::{AppendResponse, StreamResult, stream_result};
 use crate::type_config::RaftTypeConfig;
 use crate::type_config::alias::{SnapshotOf, VoteOf};
 use crate::types::messages::{
@@ -293,12 +293,10 @@ where
         async move {
             let (network, mut input) = open?;
             let request = input.next().await?;
-            #[cfg(not(v010))]
             let prev = request.prev_log_id.clone();
             let last = request.last_log_id();
             let result = network.append_entries(request, option).await;
-            #[cfg(not(v010))]
-            let result = result.map(|answer| answer.into_stream_result(prev, last.clone()));
+            let result = result.map(|answer| stream_result::<C>(answer, prev, &last));
             let whole = matches!(&result, Ok(Ok(taken)) if *taken == last);
             Some((result, whole.then_some((network, input))))
         }

@@ -22,6 +22,9 @@ pub(crate) mod snapshot;
 pub mod vote;
 
 /// Rules for the quorums of a configuration, other than a majority of its voters.
+///
+/// In `quorate-v010`, an application defines its own type of membership instead. There, only `Rule::Majority` is of use, for
+/// [`Raft::voters_behind`](crate::Raft::voters_behind).
 pub mod rule {
     pub use quorate_core::rule::{GROUPS_MAX, Group, InvalidRule, Rule, Thresholds};
 }

@@ -9,6 +9,7 @@ use quorate_core::{Failover, Time};
 
 use crate::config::Config;
 use crate::engine::state::Engine;
+use crate::interface;
 use crate::runtime::AsyncRuntime;
 use crate::stats::counting::NotificationName;
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
@@ -16,7 +17,7 @@ use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 /// Minimum time between two timeouts. A zero timeout, which the config allows, would otherwise starve the other loops.
 const TIMEOUT_SPACING_MIN: Duration = Duration::from_millis(1);
 
-/// The application's switches for the timers. `tick` switches all timers in `quorate`, and only that of heartbeats in `quorate-v010`.
+/// The application's switches for the timers.
 pub(crate) struct Timers {
     pub(crate) tick: bool,
     pub(crate) heartbeat: bool,
@@ -34,12 +35,12 @@ impl Timers {
 
     /// Whether the clock loop steps timeouts.
     pub(crate) fn run(&self) -> bool {
-        self.tick || cfg!(v010)
+        self.tick || !interface::TICK_DRIVES_ALL_TIMERS
     }
 
     /// Whether the timeouts of a leader send heartbeats.
     pub(crate) fn sends_heartbeats(&self) -> bool {
-        self.heartbeat && (self.tick || cfg!(not(v010)))
+        self.heartbeat && (self.tick || interface::TICK_DRIVES_ALL_TIMERS)
     }
 
     /// Whether a tick of the application must send a heartbeat now, because timeouts send none.
@@ -84,10 +85,11 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
             engine.counting.notification(NotificationName::Tick);
             let random = random::<C>();
             let (now, rounds) = engine.step(|state, now| {
-                #[cfg(v010)]
-                if state.replica.leading().is_none() && state.replica.deadline().is_some_and(|due| due <= now)
+                if let Some(name) = interface::ELECTION_DEADLINE_REACHED
+                    && state.replica.leading().is_none()
+                    && state.replica.deadline().is_some_and(|due| due <= now)
                 {
-                    engine.counting.notification(NotificationName::ElectionDeadlineReached);
+                    engine.counting.notification(name);
                 }
                 state.replica.timeout(now, random);
                 (now, state.replica.heartbeat_rounds())

@@ -15,6 +15,7 @@ use crate::engine::state::{Engine, EngineState, Pending};
 use crate::engine::sync::{Signal, yield_now};
 use crate::entry::{RaftEntry, RaftPayload};
 use crate::errors::{ErrorSubject, ErrorVerb, Fatal, StorageError};
+use crate::interface;
 use crate::runtime::{AsyncRuntime, OneshotSender, Select2};
 use crate::stats::counting::{BatchOf, CommandName, NotificationName};
 use crate::storage::{IOFlushed, RaftLogStorage};
@@ -148,8 +149,9 @@ where
         }
         Write::Purge { upto } => {
             let purged = store.purge(upto.clone()).await;
-            #[cfg(v010)]
-            engine.counting.notification(NotificationName::LogPurged);
+            if let Some(name) = interface::LOG_PURGED {
+                engine.counting.notification(name);
+            }
             purged
                 .map(|()| WriteProgress::Written)
                 .map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Delete, error))

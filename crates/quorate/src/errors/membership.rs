@@ -1,24 +1,17 @@
 //! Errors of membership changes and of bootstrapping a cluster.
 
-#[cfg(not(v010))]
-use std::collections::BTreeSet;
 use std::fmt;
 use std::fmt::{Display, Formatter};
 
 use thiserror::Error as ThisError;
 
+use crate::interface::errors::*;
 use crate::log_id::LogId;
 use crate::type_config::RaftTypeConfig;
 use crate::type_config::alias::{LogIdOf, MembershipOf, VoteOf};
 use crate::types::display::Opt;
 use crate::types::node::NodeId;
 use crate::vote::RaftCommittedLeaderId;
-#[cfg(v010)]
-use {
-    super::own_membership::*,
-    crate::{AnyError, errors::ErrorSource},
-    std::error::Error,
-};
 
 /// Why a membership change failed.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
@@ -26,7 +19,7 @@ use {
 pub enum ChangeMembershipError<
     CLID: RaftCommittedLeaderId,
     NID: NodeId,
-    #[cfg(v010)] E: ErrorSource = AnyError,
+    #[cfg(v010)] E: super::ErrorSource = crate::AnyError,
 > {
     /// The previous change is not committed yet.
     #[error(transparent)]
@@ -67,18 +60,6 @@ pub enum ChangeMembershipError<
     UserDefined(#[source] E),
 }
 
-#[cfg(not(v010))]
-impl<CLID: RaftCommittedLeaderId, NID: NodeId> From<MembershipError<NID>>
-    for ChangeMembershipError<CLID, NID>
-{
-    fn from(error: MembershipError<NID>) -> Self {
-        match error {
-            MembershipError::EmptyMembership(error) => error.into(),
-            MembershipError::NodeNotFound(error) => LearnerNotFound { node_id: error.node_id }.into(),
-        }
-    }
-}
-
 /// Why a cluster could not be bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
@@ -98,7 +79,7 @@ pub enum InitializeError<C: RaftTypeConfig> {
 /// Why a membership is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
-pub enum MembershipError<NID: NodeId, #[cfg(v010)] E: Error + 'static = AnyError> {
+pub enum MembershipError<NID: NodeId, #[cfg(v010)] E: std::error::Error + 'static = crate::AnyError> {
     /// A voter configuration is empty.
     #[error(transparent)]
     EmptyMembership(#[from] EmptyMembership),
@@ -156,18 +137,6 @@ pub struct LearnerNotFound<NID: NodeId> {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[error("new membership cannot be empty")]
 pub struct EmptyMembership {}
-
-/// A quorum of the old membership and one of the new might not share a voter.
-#[cfg(not(v010))]
-#[derive(Debug, Clone, PartialEq, Eq, ThisError)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(bound = ""))]
-#[error("unsupported membership transition: from voters {previous:?} to voters {proposed:?}")]
-pub struct UnsupportedMembershipTransition<NID: NodeId> {
-    /// The current voter configurations.
-    pub previous: Vec<BTreeSet<NID>>,
-    /// The requested voter configurations.
-    pub proposed: Vec<BTreeSet<NID>>,
-}
 
 /// A single-step change must wait until the leader has committed an entry of its own.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]

@@ -1,5 +1,8 @@
 //! The interface of openraft 0.10.0-alpha.37: one type of membership, which may have rules, and no conflict hints.
 
+use std::time::Duration;
+
+use crate::config::Config;
 use crate::entry::{EntryPayload, RaftPayload};
 use crate::errors::{
     ChangeMembershipError, EmptyMembership, Fatal, InitializeError, MembershipError,
@@ -7,11 +10,16 @@ use crate::errors::{
 };
 use crate::membership::resolved::{Plan, Resolved};
 use crate::membership::{ChangeMembers, Membership, MembershipState, StoredMembership};
+use crate::stats::counting::{ExternalCommandName, NotificationName};
 use crate::type_config::RaftTypeConfig;
-use crate::type_config::alias::{CommittedLeaderIdOf, DOf, LogIdOf, NodeIdOf, NodeOf};
-use crate::types::messages::{AppendEntriesResponse, StreamAppendError};
+use crate::type_config::alias::{CommittedLeaderIdOf, DOf, LogIdOf, NodeIdOf, NodeOf, VoteOf};
+use crate::types::messages::{AppendEntriesResponse, StreamAppendError, VoteRequest};
 use crate::types::rule::Rule;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
+use crate::vote::Vote;
+
+pub(crate) mod errors;
+mod membership;
 
 /// The default payload.
 pub type EntryPayloadOf<C> = EntryPayload<DOf<C>, NodeIdOf<C>, NodeOf<C>>;
@@ -37,6 +45,12 @@ pub(crate) type InvalidMembership<C> = MembershipError<NodeIdOf<C>>;
 pub(crate) type PayloadMembership<P> = Membership<<P as RaftPayload>::NodeId, <P as RaftPayload>::Node>;
 pub(crate) type DefaultStoredMembership<CLID, NID, N> = StoredMembership<CLID, NID, N>;
 
+// Counters that only `quorate-v010` has.
+pub(crate) const ELECTION_DEADLINE_REACHED: Option<NotificationName> = None;
+pub(crate) const LOG_PURGED: Option<NotificationName> = None;
+pub(crate) const REPLICATION_STOPPED: Option<NotificationName> = None;
+pub(crate) const EXTERNAL_TICK: Option<ExternalCommandName> = None;
+
 /// Adds the defaults that depend on the interface to those of `declare_raft_types!`.
 #[doc(hidden)]
 #[macro_export]
@@ -47,6 +61,24 @@ macro_rules! __expand_raft_types {
             (Payload, , , , $crate::impls::EntryPayload<Self::D, Self::NodeId, Self::Node>),
         );
     };
+}
+
+/// Checks the config of a node that starts.
+pub(crate) fn check_config<C: RaftTypeConfig>(_config: &Config) -> Result<(), StartError<C>> {
+    Ok(())
+}
+
+pub(crate) fn allows_relaxed_reads(_config: &Config) -> bool {
+    false
+}
+
+/// Converts the response to a request with the entries after `prev` up to `last`.
+pub(crate) fn stream_result<C: RaftTypeConfig>(
+    response: AppendResponse<C>,
+    prev: Option<LogIdOf<C>>,
+    last: &Option<LogIdOf<C>>,
+) -> super::StreamResult<C> {
+    response.into_stream_result(prev, last.clone())
 }
 
 /// A follower's rejection of a request whose previous entry it lacks.
@@ -118,4 +150,33 @@ pub(crate) fn learner_ids<C: RaftTypeConfig>(membership: &MembershipOf<C>) -> Ve
 /// The text of [`QuorumNotEnough::cluster`](crate::errors::QuorumNotEnough::cluster).
 pub(crate) fn describe_quorums<C: RaftTypeConfig>(membership: &MembershipOf<C>) -> String {
     membership.to_string()
+}
+
+impl<C: RaftTypeConfig> VoteRequest<C> {
+    /// `from` is the vote of the leader that asked the candidate to take over, if one did.
+    pub(crate) fn with_transfer(
+        vote: VoteOf<C>,
+        last_log_id: Option<LogIdOf<C>>,
+        from: Option<VoteOf<C>>,
+    ) -> Self {
+        Self { vote, last_log_id, leadership_transfer: from.is_some() }
+    }
+
+    /// Returns a check whether the request overrides the lease of a voter with a given vote. The check may run under the lock.
+    pub(crate) fn transfer_check(&self) -> impl FnOnce(&Vote<C::LeaderId>) -> bool + use<C> {
+        let is_transfer = self.leadership_transfer;
+        move |_| is_transfer
+    }
+}
+
+impl Config {
+    /// Timeout for sending a snapshot.
+    #[deprecated(note = "use `install_snapshot_timeout`")]
+    #[expect(deprecated, reason = "reads the field of the same name")]
+    pub fn send_snapshot_timeout(&self) -> Duration {
+        match self.send_snapshot_timeout {
+            0 => self.install_snapshot_timeout(),
+            timeout => Duration::from_millis(timeout),
+        }
+    }
 }

@@ -6,23 +6,32 @@ use std::collections::BTreeMap;
 use quorate_core::membership::Role;
 use quorate_core::quorum::InvalidQuorums;
 
-use crate::config::ConfigError;
-use crate::entry::{EntryPayload, RaftPayload};
+use self::membership::voters_of;
+use crate::config::{Config, ConfigError};
+use crate::entry::{Entry, EntryPayload, RaftPayload};
 use crate::errors::{
     ChangeMembershipError, EmptyMembership, InitializeError, MembershipError, NodeNotFound, NotInMembers,
     Operation, RaftError, UnprovenReadWriteIntersection, UnsupportedMembershipTransition,
     WriteVoterWithoutReceiveLogs,
 };
+use crate::log_id::LogId;
 use crate::membership::resolved::{Plan, Resolved};
-use crate::membership::traits::voters_of;
 use crate::membership::{
     Membership, MembershipState, NodeRole, QuorumSet, RaftMembership, RaftMembershipEdit, StoredMembership,
 };
-use crate::type_config::alias::{CommittedLeaderIdOf, DOf, ErrorSourceOf, LogIdOf, NodeIdOf};
+use crate::stats::counting::{ExternalCommandName, NotificationName};
+use crate::type_config::alias::{CommittedLeaderIdOf, DOf, ErrorSourceOf, LogIdOf, MpscOf, NodeIdOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::append_result::{AppendError, AppendResult, ConflictHint};
+use crate::types::messages::{AppendEntriesResponse, StreamAppendError, VoteRequest};
+use crate::types::requests::LinearizerOption;
 use crate::types::rule::Rule;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
+use crate::vote::{RaftCommittedLeaderId, RaftVote, Vote};
+
+mod config;
+pub(crate) mod errors;
+pub(crate) mod membership;
 
 /// The default payload.
 pub type EntryPayloadOf<C> = EntryPayload<DOf<C>, MembershipOf<C>>;
@@ -51,6 +60,13 @@ pub(crate) type InvalidMembership<C> = MembershipError<NodeIdOf<C>, ErrorSourceO
 pub(crate) type PayloadMembership<P> = <P as RaftPayload>::Membership;
 pub(crate) type DefaultStoredMembership<CLID, NID, N> = StoredMembership<CLID, Membership<NID, N>>;
 
+// Counters that only `quorate-v010` has.
+pub(crate) const ELECTION_DEADLINE_REACHED: Option<NotificationName> =
+    Some(NotificationName::ElectionDeadlineReached);
+pub(crate) const LOG_PURGED: Option<NotificationName> = Some(NotificationName::LogPurged);
+pub(crate) const REPLICATION_STOPPED: Option<NotificationName> = Some(NotificationName::ReplicationStopped);
+pub(crate) const EXTERNAL_TICK: Option<ExternalCommandName> = Some(ExternalCommandName::Tick);
+
 /// Adds the defaults that depend on the interface to those of `declare_raft_types!`.
 #[doc(hidden)]
 #[macro_export]
@@ -63,6 +79,24 @@ macro_rules! __expand_raft_types {
             (Payload, , , , $crate::impls::EntryPayload<Self::D, Self::Membership>),
         );
     };
+}
+
+/// Checks the config of a node that starts.
+pub(crate) fn check_config<C: RaftTypeConfig>(config: &Config) -> Result<(), StartError<C>> {
+    config.validate_channels::<MpscOf<C>>().map_err(RaftError::APIError)
+}
+
+pub(crate) fn allows_relaxed_reads(config: &Config) -> bool {
+    config.enable_relaxed_read == Some(true)
+}
+
+/// Converts the response to a request with the entries after `prev` up to `last`.
+pub(crate) fn stream_result<C: RaftTypeConfig>(
+    response: AppendResponse<C>,
+    _prev: Option<LogIdOf<C>>,
+    _last: &Option<LogIdOf<C>>,
+) -> super::StreamResult<C> {
+    response
 }
 
 /// A follower's rejection of a request whose previous entry it lacks.
@@ -195,4 +229,42 @@ pub(crate) fn learner_ids<C: RaftTypeConfig>(membership: &MembershipOf<C>) -> Ve
 /// The text of [`QuorumNotEnough::cluster`](crate::errors::QuorumNotEnough::cluster).
 pub(crate) fn describe_quorums<C: RaftTypeConfig>(membership: &MembershipOf<C>) -> String {
     format!("{:?}", membership.write_quorum_set())
+}
+
+impl<C: RaftTypeConfig> VoteRequest<C> {
+    /// `from` is the vote of the leader that asked the candidate to take over, if one did.
+    pub(crate) fn with_transfer(
+        vote: VoteOf<C>,
+        last_log_id: Option<LogIdOf<C>>,
+        from: Option<VoteOf<C>>,
+    ) -> Self {
+        Self { vote, last_log_id, leadership_transfer_from: from }
+    }
+
+    /// Returns a check whether the request overrides the lease of a voter with a given vote. The check may run under the lock.
+    pub(crate) fn transfer_check(&self) -> impl FnOnce(&Vote<C::LeaderId>) -> bool + use<C> {
+        let from = self.leadership_transfer_from.as_ref().map(RaftVote::to_owned_vote);
+        move |own| from.as_ref() == Some(own)
+    }
+}
+
+impl LinearizerOption {
+    /// Lets a read on the leader skip the wait for committed entries that no client can have seen yet. It has an effect only with
+    /// [`Config::enable_relaxed_read`].
+    pub fn with_relaxed(self, relaxed: bool) -> Self {
+        Self { relaxed, ..self }
+    }
+}
+
+// In `quorate`, a second conversion from a `Result` would break the type inference of released programs.
+impl<C: RaftTypeConfig> From<AppendResult<C>> for AppendEntriesResponse<C> {
+    fn from(result: AppendResult<C>) -> Self {
+        result.map_err(StreamAppendError::from).into()
+    }
+}
+
+impl<CLID: RaftCommittedLeaderId, P: RaftPayload> AsMut<LogId<CLID>> for Entry<CLID, P> {
+    fn as_mut(&mut self) -> &mut LogId<CLID> {
+        &mut self.log_id
+    }
 }

@@ -8,6 +8,7 @@ use quorate_core::{Failover, Options, VoterAttributes};
 use crate::engine::clock::{Timers, random};
 use crate::engine::state::{Engine, EngineState, forward_of};
 use crate::errors::{AllowNextRevertError, Fatal, NodeNotFound, Operation};
+use crate::interface;
 use crate::stats::counting::{ExternalCommandName, RaftMsgName};
 use crate::type_config::RaftTypeConfig;
 use crate::type_config::alias::{LogIdOf, VoteOf};
@@ -38,8 +39,9 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
         if let Some(fatal) = self.engine.stopped() {
             return Err(fatal);
         }
-        #[cfg(v010)]
-        self.engine.counting.message(RaftMsgName::ExternalCommand(ExternalCommandName::Tick));
+        if let Some(name) = interface::EXTERNAL_TICK {
+            self.engine.counting.message(RaftMsgName::ExternalCommand(name));
+        }
         let random = random::<C>();
         self.engine.step(|state, now| {
             state.replica.timeout(now, random);

@@ -403,17 +403,9 @@ pub(crate) fn vote_of<C: RaftTypeConfig>(vote: Vote<C::LeaderId>) -> VoteOf<C> {
 fn vote_request_of<C: RaftTypeConfig>(
     rpc: VoteRequest<C>,
 ) -> impl FnOnce(&Vote<C::LeaderId>) -> quorate_core::message::VoteRequest<C::LeaderId> {
+    let is_transfer_from = rpc.transfer_check();
     let (vote, last) = (rpc.vote.to_owned_vote(), rpc.last_log_id);
-    #[cfg(v010)]
-    let from = rpc.leadership_transfer_from.map(|from| from.to_owned_vote());
-    move |_own| quorate_core::message::VoteRequest {
-        vote,
-        last,
-        #[cfg(not(v010))]
-        transfer: rpc.leadership_transfer,
-        #[cfg(v010)]
-        transfer: from.as_ref() == Some(_own),
-    }
+    move |own| quorate_core::message::VoteRequest { vote, last, transfer: is_transfer_from(own) }
 }
 
 fn vote_response_of<C: RaftTypeConfig>(reply: VoteReply<C::LeaderId>) -> VoteResponse<C> {

@@ -270,8 +270,7 @@ pub enum RaftMsgName {
 /// Manual triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, VariantName)]
 #[cfg_attr(not(v010), variant_name(prefix = "External::"))]
-#[cfg_attr(v010, variant_name(prefix = "Ext::"))]
-#[cfg_attr(v010, non_exhaustive)]
+#[cfg_attr(v010, non_exhaustive, variant_name(prefix = "Ext::"))]
 pub enum ExternalCommandName {
     /// An election.
     Elect,

@@ -592,7 +592,7 @@ where
     N: NetStreamAppend<C>,
     S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
 {
-    #[cfg_attr(not(v010), expect(clippy::useless_conversion))]
+    #[allow(clippy::useless_conversion, reason = "the type differs between the packages")]
     match client.stream_append(input, option()).await {
         Ok(answers) => {
             answers

@@ -69,14 +69,6 @@ impl<C: RaftTypeConfig> AppendEntriesResponse<C> {
     }
 }
 
-// In `quorate`, a second conversion from a `Result` would break the type inference of released programs.
-#[cfg(v010)]
-impl<C: RaftTypeConfig> From<AppendResult<C>> for AppendEntriesResponse<C> {
-    fn from(result: AppendResult<C>) -> Self {
-        result.map_err(StreamAppendError::from).into()
-    }
-}
-
 impl<C: RaftTypeConfig> From<StreamAppendError<C>> for AppendError<C> {
     fn from(error: StreamAppendError<C>) -> Self {
         match error {

@@ -160,13 +160,6 @@ impl<CLID: RaftCommittedLeaderId, P: RaftPayload> AsRef<Entry<CLID, P>> for Entr
     }
 }
 
-#[cfg(v010)]
-impl<CLID: RaftCommittedLeaderId, P: RaftPayload> AsMut<LogId<CLID>> for Entry<CLID, P> {
-    fn as_mut(&mut self) -> &mut LogId<CLID> {
-        &mut self.log_id
-    }
-}
-
 impl<CLID: RaftCommittedLeaderId, P: RaftPayload> Display for Entry<CLID, P> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.log_id, self.payload)

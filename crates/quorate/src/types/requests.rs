@@ -128,15 +128,6 @@ impl<C: RaftTypeConfig> ChangeMembershipRequest<C> {
         Self { members: members.into(), retain, rule: None, payloads: None, preconditions: Vec::new() }
     }
 
-    /// Sets the voters and which of them are a quorum. The voters of the change itself do not count then.
-    ///
-    /// From then on, the voters change only together with their rule, until that is a majority again.
-    #[cfg(not(v010))]
-    pub fn with_rule(mut self, rule: Rule<C::NodeId>) -> Self {
-        self.rule = Some(rule);
-        self
-    }
-
     /// Adds payloads to the joint entry, if there is one, and to the uniform entry.
     pub fn with_payload(mut self, joint: C::Payload, uniform: C::Payload) -> Self {
         self.payloads = Some((joint, uniform));
@@ -311,13 +302,6 @@ impl LinearizerOption {
             #[cfg(v010)]
             relaxed: false,
         }
-    }
-
-    /// Lets a read on the leader skip the wait for committed entries that no client can have seen yet. It has an effect only with
-    /// [`Config::enable_relaxed_read`](crate::Config::enable_relaxed_read).
-    #[cfg(v010)]
-    pub fn with_relaxed(self, relaxed: bool) -> Self {
-        Self { relaxed, ..self }
     }
 
     /// Sets how long to wait for the response of a quorum.

@@ -4,8 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fmt::{Display, Formatter};
 
-#[cfg(not(v010))]
-use crate::errors::UnsupportedMembershipTransition;
 use crate::membership::Membership;
 use crate::types::display::{DisplayList, comma_separated};
 use crate::types::node::{Node, NodeId};
@@ -36,39 +34,8 @@ pub enum ChangeMembers<NID: NodeId, N: Node> {
 }
 
 impl<NID: NodeId, N: Node> ChangeMembers<NID, N> {
-    /// The joint membership, if the voters or their rule change, and the goal.
-    ///
-    /// A `rule` names the new voters and their quorums. Without one, other voters need a majority, and the same voters keep
-    /// their rule. A configuration with another rule than a majority only changes its voters together with its rule.
-    #[cfg(not(v010))]
-    pub(crate) fn steps(
-        self,
-        current: &Membership<NID, N>,
-        rule: Option<Rule<NID>>,
-        retain: bool,
-    ) -> Result<(Option<Membership<NID, N>>, Membership<NID, N>), UnsupportedMembershipTransition<NID>> {
-        let rules: Vec<Rule<NID>> = current.rules().collect();
-        let (voters, nodes) = self.applied_to(current);
-        let target = match (rule, rules.last()) {
-            (Some(rule), _) => rule,
-            (None, Some(last)) if voters == last.voters() => last.clone(),
-            (None, Some(Rule::Thresholds(_))) => {
-                let previous = rules.iter().map(Rule::voters).collect();
-                return Err(UnsupportedMembershipTransition { previous, proposed: vec![voters] });
-            }
-            _ => Rule::Majority(voters),
-        };
-        // One step leads from a joint membership to any of its configurations, because each quorum of the joint one
-        // contains a quorum of that configuration.
-        let last = rules.last().filter(|_| !rules.contains(&target));
-        let mut updated = current.clone();
-        updated.nodes.extend(nodes.clone());
-        let goal = current.goal(target, nodes, retain);
-        Ok((last.map(|last| updated.joint([last.clone()], &goal)), goal))
-    }
-
     /// The voters of the last configuration, and all nodes, after this change.
-    pub(super) fn applied_to(self, current: &Membership<NID, N>) -> (BTreeSet<NID>, BTreeMap<NID, N>) {
+    pub(crate) fn applied_to(self, current: &Membership<NID, N>) -> (BTreeSet<NID>, BTreeMap<NID, N>) {
         let mut voters = current.rules().last().map(|rule| rule.voters()).unwrap_or_default();
         let mut nodes = current.nodes.clone();
         self.edit(&mut voters, &mut nodes);
@@ -99,14 +66,14 @@ impl<NID: NodeId, N: Node> ChangeMembers<NID, N> {
 
 impl<NID: NodeId, N: Node> Membership<NID, N> {
     /// The uniform membership that follows this one. With `retain`, removed voters become learners.
-    pub(super) fn goal(&self, rule: Rule<NID>, mut nodes: BTreeMap<NID, N>, retain: bool) -> Self {
+    pub(crate) fn goal(&self, rule: Rule<NID>, mut nodes: BTreeMap<NID, N>, retain: bool) -> Self {
         let voters = rule.voters();
         nodes.retain(|id, _| retain || voters.contains(id) || !self.is_voter(id));
         Self::from_rules([rule], nodes)
     }
 
     /// The joint membership of `rules`, which are configurations of this one, and `goal`. Their voters stay nodes until it ends.
-    pub(super) fn joint(&self, rules: impl IntoIterator<Item = Rule<NID>>, goal: &Self) -> Self {
+    pub(crate) fn joint(&self, rules: impl IntoIterator<Item = Rule<NID>>, goal: &Self) -> Self {
         let mut joint = Self::from_rules(rules.into_iter().chain(goal.rules()), goal.nodes.clone());
         let mut voters = self.nodes.clone();
         voters.retain(|id, _| joint.is_voter(id));

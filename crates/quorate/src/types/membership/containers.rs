@@ -12,8 +12,6 @@ use crate::base::{AppData, OptionalSend};
 use crate::entry::RaftPayload;
 use crate::interface::DefaultStoredMembership;
 use crate::log_id::LogId;
-#[cfg(not(v010))]
-use crate::membership::Membership;
 use crate::types::display::Opt;
 use crate::types::node::{Node, NodeId};
 use crate::types::snapshot::SnapshotSignature;
@@ -254,23 +252,11 @@ macro_rules! containers {
 }
 
 #[cfg(not(v010))]
-containers!(Membership<NID, N>, NodeId = NID: NodeId, Node = N: Node);
+containers!(crate::Membership<NID, N>, NodeId = NID: NodeId, Node = N: Node);
 #[cfg(v010)]
 containers!(Mem, Membership = Mem: crate::membership::RaftMembership);
 
 impl<CLID: RaftCommittedLeaderId, NID: NodeId, N: Node> DefaultStoredMembership<CLID, NID, N> {
-    /// Like [`Membership::voter_ids`](crate::Membership::voter_ids).
-    #[cfg(not(v010))]
-    pub fn voter_ids(&self) -> impl Iterator<Item = NID> {
-        self.membership.voter_ids()
-    }
-
-    /// Like [`Membership::get_node`](crate::Membership::get_node).
-    #[cfg(not(v010))]
-    pub fn get_node(&self, node_id: &NID) -> Option<&N> {
-        self.membership.get_node(node_id)
-    }
-
     /// Like [`Membership::nodes`](crate::Membership::nodes).
     pub fn nodes(&self) -> impl Iterator<Item = (&NID, &N)> {
         self.membership.nodes()

@@ -13,16 +13,17 @@ use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::interface::HAS_RULES;
 use crate::types::membership::Membership;
 use crate::types::node::{Node, NodeId};
 use crate::types::rule::Thresholds;
 
 const NAME: &str = "Membership";
-const FIELDS: &[&str] = if cfg!(v010) { &["configs", "nodes"] } else { &["configs", "nodes", "rules"] };
+const FIELDS: &[&str] = if HAS_RULES { &["configs", "nodes", "rules"] } else { &["configs", "nodes"] };
 
 /// Whether rules follow the nodes. Formats without field names cannot tell otherwise.
 fn has_rules<NID>(configs: &[BTreeSet<NID>]) -> bool {
-    cfg!(not(v010)) && configs.iter().any(BTreeSet::is_empty)
+    HAS_RULES && configs.iter().any(BTreeSet::is_empty)
 }
 
 impl<NID: NodeId, N: Node> Serialize for Membership<NID, N> {
@@ -42,7 +43,7 @@ impl<'de, NID: NodeId, N: Node> Deserialize<'de> for Membership<NID, N> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let membership: Self =
             deserializer.deserialize_struct(NAME, FIELDS, MembershipVisitor(PhantomData))?;
-        if cfg!(v010) {
+        if !HAS_RULES {
             if !membership.rules.is_empty() {
                 return Err(D::Error::custom(
                     "the membership has a quorum rule, which only the package `quorate` reads",

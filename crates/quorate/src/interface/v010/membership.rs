@@ -7,14 +7,19 @@ use std::fmt::{Debug, Display, Formatter};
 use std::ops::{BitOr, BitOrAssign};
 use std::{fmt, vec};
 
-use quorum_set::{QuorumIntersection, QuorumSet};
+pub use quorum_set::{QuorumIntersection, QuorumSet};
 
 use crate::base::{OptionalFeatures, OptionalSend, OptionalSerde, OptionalSync};
-use crate::errors::MembershipError;
+use crate::errors::{MembershipError, NodeNotFound};
 use crate::membership::{ChangeMembers, Membership, StoredMembership};
-use crate::types::node::{Node, NodeId};
+use crate::types::node::{IntoNodes, Node, NodeId};
 use crate::types::rule::Rule;
 use crate::vote::RaftCommittedLeaderId;
+
+/// Why a membership is invalid.
+pub mod errors {
+    pub use crate::errors::{MembershipError, UnprovenReadWriteIntersection, WriteVoterWithoutReceiveLogs};
+}
 
 /// The nodes of a cluster, their roles, and which of them are a quorum. [`Membership`] counts majorities; implement this trait for
 /// weights, zones or grids.
@@ -158,8 +163,28 @@ impl Debug for NodeRole {
 }
 
 /// The voters of both quorum sets.
-pub(crate) fn voters_of<M: RaftMembership>(membership: &M) -> BTreeSet<M::NodeId> {
+pub(super) fn voters_of<M: RaftMembership>(membership: &M) -> BTreeSet<M::NodeId> {
     membership.read_quorum_set().ids().chain(membership.write_quorum_set().ids()).collect()
+}
+
+impl<NID: NodeId, N: Node> Membership<NID, N> {
+    /// A membership with these voter configurations and nodes. Nodes in no configuration are learners.
+    ///
+    /// Errors if a voter is not among the nodes.
+    pub fn new<T>(config: Vec<BTreeSet<NID>>, nodes: T) -> Result<Self, NodeNotFound<NID>>
+    where
+        T: IntoNodes<NID, N>,
+    {
+        let membership = Self::from_parts(config, nodes.into_nodes());
+        membership.ensure_voters_are_nodes()?;
+        Ok(membership)
+    }
+
+    /// The learners, ordered by id.
+    #[deprecated(note = "use `non_write_voter_ids`")]
+    pub fn learner_ids(&self) -> impl Iterator<Item = NID> + '_ {
+        self.non_write_voter_ids()
+    }
 }
 
 impl<NID: NodeId, N: Node> RaftMembership for Membership<NID, N> {
