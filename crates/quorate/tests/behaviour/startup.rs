@@ -140,12 +140,15 @@ async fn a_restarted_voter_keeps_its_promise_to_the_leader() {
     let leader = cluster.found([1, 2, 3]).await;
     let follower = cluster.others(&leader)[0];
     cluster.stop(follower).await;
+    elapse(LONG).await;
     let node = cluster.start(follower).await;
     let candidate = Vote::new(term(&leader) + 1, 77);
     let last = cluster.disks[leader.node_id()].log.last();
     cluster.router.isolate(follower);
+    // The lease counts from the start.
+    elapse(Duration::from_millis(295)).await;
     assert!(!node.vote(VoteRequest::new(candidate, last)).await.unwrap().vote_granted);
-    elapse(Duration::from_millis(300)).await;
+    elapse(Duration::from_millis(5)).await;
     assert!(node.vote(VoteRequest::new(candidate, last)).await.unwrap().vote_granted);
 }
 

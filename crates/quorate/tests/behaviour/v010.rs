@@ -285,6 +285,11 @@ async fn a_local_read_needs_no_other_task_and_ends_with_a_transfer_or_a_stop() {
         let read = |policy| leader.get_local_read_linearizer(policy).now_or_never();
         assert_eq!(read(ReadPolicy::LeaseRead).unwrap().unwrap().read_log_id().index(), 1);
         assert!(read(ReadPolicy::ReadIndex).is_none());
+        elapse(MOMENT * 2).await;
+        for (age, is_local) in [(MOMENT * 4, true), (MOMENT, false)] {
+            let read = leader.get_local_read_linearizer(LinearizerOption::new(Some(age), true));
+            assert_eq!(read.now_or_never().map(|read| read.is_ok()), is_local.then_some(true));
+        }
         leader.trigger().transfer_leader(2).await.unwrap();
         assert!(read(ReadPolicy::LeaseRead).unwrap().unwrap_err().forward_to_leader().is_some());
         cluster.applied(2).await;
@@ -360,14 +365,21 @@ async fn with_relaxed_reads_no_follower_applies_ahead_of_the_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn a_start_refuses_channels_that_the_runtime_cannot_create() {
-    for config in [
-        Config { api_channel_size: Some(0), ..config() },
-        Config { notification_channel_size: Some(0), ..config() },
-        Config { state_machine_channel_size: Some(u64::MAX), ..config() },
+    let accepted = 1..=tokio::sync::Semaphore::MAX_PERMITS;
+    for (name, size, config) in [
+        ("api", 0, Config { api_channel_size: Some(0), ..config() }),
+        ("notification", 0, Config { notification_channel_size: Some(0), ..config() }),
+        ("state_machine", usize::MAX, Config { state_machine_channel_size: Some(u64::MAX), ..config() }),
     ] {
         let network = Network { from: 1, router: Default::default() };
         let started = Node::new(1, Arc::new(config), network, MemLog::default(), Machine::default()).await;
         assert!(matches!(started, Err(RaftError::APIError(ConfigError::ChannelSizeOutOfRange { .. }))));
+        assert_eq!(
+            started.unwrap_err().to_string(),
+            format!(
+                "{name}_channel_size({size}) must be in {accepted:?}, the sizes the runtime's channels accept"
+            )
+        );
     }
 }
 

@@ -7,6 +7,7 @@ use quorate::membership::{NodeRole, RaftMembership};
 use quorate::raft::ChangeMembershipRequest;
 use quorate_kit::WAIT_MAX;
 
+use super::entry::Payload;
 use super::weighted::{Edit, Weighted, majority};
 use super::{Cluster, Node, effective, metrics, settled};
 use crate::behaviour::cluster::{LONG, elapse, soon};
@@ -30,17 +31,19 @@ async fn stuck_in_joint(stopped: &[u64]) -> (Cluster, Node, Weighted, Weighted) 
 async fn a_change_writes_the_goal_after_a_joint_only_if_it_needs_one() {
     let (cluster, leader) = Cluster::of(&majority(&[1, 2, 3])).await;
     let change = async |goal: &Weighted, retain| {
-        let request = ChangeMembershipRequest::new(goal, retain);
+        let request =
+            ChangeMembershipRequest::new(goal, retain).with_payload(Payload(10, None), Payload(1, None));
         let outcome = soon(leader.change_membership_with_payload(request)).await.unwrap();
         (outcome.joint.map(|joint| joint.membership.unwrap()), outcome.uniform.membership.unwrap())
     };
     let heavier = majority(&[1, 1, 2, 3]);
     assert_eq!(change(&heavier, false).await, (None, heavier.clone()));
+    assert_eq!(cluster.sums()[0], 1, "the uniform payload");
     let moved = majority(&[1, 2, 2]);
     let goal = moved.clone().with_role(3, NodeRole::ReceiveLogs);
     assert_eq!(change(&moved, true).await, (Some(heavier.joint_with(&goal)), goal.clone()));
     settled(&cluster.nodes[&3], &goal).await;
-    assert_eq!(metrics(&leader).last_log_index, Some(4));
+    assert_eq!((metrics(&leader).last_log_index, cluster.sums()[0]), (Some(4), 12));
 }
 
 #[tokio::test(start_paused = true)]

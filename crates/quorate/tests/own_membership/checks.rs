@@ -6,9 +6,10 @@ use quorate::raft::AppendEntriesRequest;
 use quorate::storage::RaftLogStorageExt;
 use quorate::testing::log_id;
 use quorate::type_config::alias::{ChangeMembershipErrorOf, EntryOf};
-use quorate::{Entry, EntryPayload, Snapshot, SnapshotMeta, StoredMembership, Vote};
+use quorate::{Snapshot, SnapshotMeta, StoredMembership, Vote};
 use quorate_kit::{Log, Machine, Router};
 
+use super::entry::{Entry, Payload};
 use super::weighted::{Edit, Lie, Weighted, any, majority};
 use super::{Cluster, Node, Types, effective, metrics};
 use crate::behaviour::cluster::soon;
@@ -21,7 +22,7 @@ fn halves() -> Weighted {
 }
 
 fn entry(index: u64, membership: Weighted) -> EntryOf<Types> {
-    Entry { log_id: log_id::<Types>(1, 2, index), payload: EntryPayload::Membership(membership) }
+    Entry(log_id::<Types>(1, 2, index), Payload(0, Some(membership)))
 }
 
 /// The error of a change, which must have written nothing.
@@ -37,7 +38,7 @@ async fn refused(leader: &Node, edit: impl Into<Edit>) -> ChangeMembershipErrorO
 
 /// The error that both `change_membership` and `append_membership` return.
 async fn refused_by_both(leader: &Node, goal: &Weighted) -> ChangeMembershipErrorOf<Types> {
-    let appended = soon(leader.append_membership(goal.clone(), EntryPayload::Blank, [])).await;
+    let appended = soon(leader.append_membership(goal.clone(), Payload::default(), [])).await;
     let error = refused(leader, goal).await;
     assert_eq!(appended.unwrap_err(), RaftError::APIError(error.clone().into()));
     error

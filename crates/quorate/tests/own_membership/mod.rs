@@ -4,6 +4,7 @@
 
 mod changes;
 mod checks;
+mod entry;
 mod roles;
 mod weighted;
 
@@ -19,7 +20,8 @@ use crate::behaviour::cluster::by_hand;
 use crate::thin::Thin;
 
 quorate::declare_raft_types!(
-    pub Types: D = u64, R = u64, Node = (), Membership = Weighted, MembershipEdit = Edit, AsyncRuntime = Thin
+    pub Types: D = u64, R = u64, Node = (), Membership = Weighted, MembershipEdit = Edit, AsyncRuntime = Thin,
+    Payload = entry::Payload, Entry = entry::Entry
 );
 quorate_kit::kind!(Types, u64, |_| ());
 

@@ -98,6 +98,9 @@ async fn an_operator_elects_a_voter_after_the_loss_of_all_campaigners() {
         cluster.stop(id).await;
     }
     elapse(LONG).await;
+    cluster.nodes[&5].trigger().elect(false).await.unwrap();
+    elapse(LONG).await;
+    assert_eq!(metrics(&cluster.nodes[&5]).current_term, 1, "a learner does not obey");
     cluster.nodes[&2].trigger().elect(false).await.unwrap();
     soon(cluster.leader().await.client_write(1)).await.unwrap();
 }
