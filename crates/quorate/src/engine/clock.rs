@@ -21,16 +21,11 @@ const TIMEOUT_SPACING_MIN: Duration = Duration::from_millis(1);
 pub(crate) struct Timers {
     pub(crate) tick: bool,
     pub(crate) heartbeat: bool,
-    next_manual_heartbeat: Time,
 }
 
 impl Timers {
     pub(crate) fn new(config: &Config) -> Self {
-        Self {
-            tick: config.enable_tick,
-            heartbeat: config.enable_heartbeat,
-            next_manual_heartbeat: Time::ZERO,
-        }
+        Self { tick: config.enable_tick, heartbeat: config.enable_heartbeat }
     }
 
     /// Whether the clock loop steps timeouts.
@@ -41,15 +36,6 @@ impl Timers {
     /// Whether the timeouts of a leader send heartbeats.
     pub(crate) fn sends_heartbeats(&self) -> bool {
         self.heartbeat && (self.tick || interface::TICK_DRIVES_ALL_TIMERS)
-    }
-
-    /// Whether a tick of the application must send a heartbeat now, because timeouts send none.
-    pub(crate) fn take_manual_heartbeat(&mut self, now: Time, interval: Duration) -> bool {
-        let is_due = self.heartbeat && !self.sends_heartbeats() && now >= self.next_manual_heartbeat;
-        if is_due {
-            self.next_manual_heartbeat = now + interval;
-        }
-        is_due
     }
 }
 

@@ -45,8 +45,8 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
         let random = random::<C>();
         self.engine.step(|state, now| {
             state.replica.timeout(now, random);
-            if state.timers.take_manual_heartbeat(now, self.engine.config.heartbeat_interval()) {
-                state.replica.heartbeat_now();
+            if state.timers.heartbeat && !state.timers.sends_heartbeats() {
+                state.replica.heartbeat_if_due(now);
             }
         });
         Ok(())
