@@ -29,7 +29,7 @@ impl<L: RaftLeaderId> Replica<L> {
             return;
         }
         // Without heartbeats, the lease of an idle leader ends although every voter is there. Without elections, silence has no use.
-        let is_ticked = now < self.next_manual_heartbeat + options.lease;
+        let is_ticked = self.next_manual_heartbeat.is_some_and(|due| now < due + options.lease);
         let is_lost = lost.is_some() && (options.heartbeat || is_ticked) && options.elect;
         leader.probing_since = is_lost.then(|| leader.probing_since.unwrap_or(now));
         // It sends first, so that a short loss or a pause of its own costs no election.
