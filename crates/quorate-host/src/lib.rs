@@ -88,6 +88,11 @@ impl Host {
         (u128::from(self.random()) << 64) | u128::from(self.random())
     }
 
+    /// Identifies the executable of this process. If that cannot be read, no other process has the same id. The first call blocks.
+    pub fn build_id(&self) -> u64 {
+        self.0.build_id()
+    }
+
     /// The interval of a background check on this machine. A simulation may stretch it, so that its time passes at less cost.
     pub fn paced(&self, interval: Duration) -> Duration {
         interval.saturating_mul(self.0.pace())

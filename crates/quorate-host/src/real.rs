@@ -1,6 +1,7 @@
 //! This machine as a host.
 
 use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hasher as _};
 use std::io::{self, IsTerminal as _, Read, Write};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -45,6 +46,24 @@ pub(super) fn host() -> Arc<dyn System> {
     HOST.clone()
 }
 
+/// A digest of an executable. If its first block has the linker's digest of the whole file, the rest is not read.
+fn executable_digest(mut file: impl Read) -> io::Result<u64> {
+    const BLOCK_BYTES: u64 = 4096;
+    /// The type and the owner of that ELF note.
+    const NOTE: &[u8] = b"\x03\0\0\0GNU\0";
+    let (mut hasher, mut block) = (DefaultHasher::new(), Vec::new());
+    file.by_ref().take(BLOCK_BYTES).read_to_end(&mut block)?;
+    let has_note = block.starts_with(b"\x7fELF") && block.windows(NOTE.len()).any(|bytes| bytes == NOTE);
+    while !block.is_empty() {
+        hasher.write(&block);
+        block.clear();
+        if !has_note {
+            file.by_ref().take(16 * BLOCK_BYTES).read_to_end(&mut block)?;
+        }
+    }
+    Ok(hasher.finish())
+}
+
 impl System for Real {
     fn has_threads(&self) -> bool {
         true
@@ -74,6 +93,15 @@ impl System for Real {
 
     fn random(&self) -> u64 {
         rand::random()
+    }
+
+    fn build_id(&self) -> u64 {
+        static ID: LazyLock<u64> = LazyLock::new(|| {
+            // The link of Linux still opens the running executable after an upgrade has replaced its file.
+            let file = File::open("/proc/self/exe").or_else(|_| File::open(std::env::current_exe()?));
+            file.and_then(executable_digest).unwrap_or_else(|_| rand::random())
+        });
+        *ID
     }
 
     fn process_id(&self) -> u32 {
@@ -214,4 +242,18 @@ fn metadata(found: fs::Metadata) -> Metadata {
 /// Whether an error says that the process or the system has too many open files.
 pub fn lacks_descriptors(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_executable_is_read_to_its_end_unless_it_has_a_build_id() {
+        let digest = |head: &[u8], last| executable_digest(&*[head, &[0; 9000], &[last]].concat()).unwrap();
+        assert_ne!(digest(b"\x7fELF", 1), digest(b"\x7fELF", 2));
+        let [one, other] = [b"\x7fELF\x03\0\0\0GNU\0a", b"\x7fELF\x03\0\0\0GNU\0b"];
+        assert_eq!(digest(one, 1), digest(one, 2));
+        assert_ne!(digest(one, 1), digest(other, 1));
+    }
 }

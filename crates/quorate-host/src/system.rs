@@ -26,6 +26,7 @@ pub(super) trait System: Send + Sync + RefUnwindSafe {
     /// A number that changes at each reboot, and the monotonic clock. All processes of the machine read the same.
     fn monotonic(&self) -> (u64, Duration);
     fn random(&self) -> u64;
+    fn build_id(&self) -> u64;
     fn process_id(&self) -> u32;
     /// How many times longer than usual the intervals of background checks are.
     fn pace(&self) -> u32 {
