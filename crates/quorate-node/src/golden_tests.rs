@@ -92,7 +92,7 @@ fn log_id(index: u64) -> LogId {
 
 fn command(format: Format) -> LogCommand {
     let mut command = LogCommand::new(Bytes::from_static(b"payload"));
-    (command.format, command.version) = (format, 3);
+    (command.format, command.version) = (format.into(), 3);
     command
 }
 

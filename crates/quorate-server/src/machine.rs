@@ -542,6 +542,7 @@ impl StateMachine for KeyValue {
     type Command = Command;
     type Response = Response;
 
+    const BY_POSITION: bool = true;
     const COMMAND_VERSION: u32 = 4;
     const WAKE_VERSION: u32 = 3;
 

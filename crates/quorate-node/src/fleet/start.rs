@@ -22,6 +22,7 @@ use crate::api::error::{ConfigError, StartError, StopReason};
 use crate::api::member::Uid;
 use crate::node::Node;
 use crate::node::start::when_free;
+use crate::state::cluster_version::AppliedVersion;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::groups_folder::{GroupStorage, OpenError};
 use crate::storage::join_file::is_returning;
@@ -50,7 +51,7 @@ pub(crate) async fn start(
     let is_returning = is_returning.map_err(|error| StartError::Storage { cause: error.to_string() })??;
     let storage = open_storage(&builder, node.member().uid, limits).await?;
     let (log, snapshots, options) = (storage.log.clone(), storage.snapshots.clone(), options_of(&builder));
-    let setup = with_scratch(Setup {
+    let setup = Setup {
         node: builder.id,
         host: host.clone(),
         options,
@@ -67,7 +68,8 @@ pub(crate) async fn start(
         checkpoints: Arc::default(),
         #[cfg(feature = "testing")]
         probe: super::probe::PROBE.try_with(Arc::clone).ok(),
-    });
+    };
+    let setup = with_shared_parts(setup, inner.local.state().version.clone());
     let (dir, cluster) = (builder.data_dir.clone(), node.cluster_id());
     let checkpoints =
         builder.verify_every.and(host.blocking(move || CHECKSUMS.read(&dir, cluster)).await.ok());
@@ -155,12 +157,13 @@ async fn open_replicas(setup: &Setup, timeout: Duration) -> Result<OpenedReplica
     }
 }
 
-/// Lets all states of this node stream their snapshots.
-fn with_scratch(setup: Setup) -> Setup {
+/// Lets all states of this node stream their snapshots, and follow its cluster version.
+fn with_shared_parts(setup: Setup, version: Arc<AppliedVersion>) -> Setup {
     let (scratch, new_state) = (setup.spool().scratch(), setup.new_state.clone());
     let new_state = Arc::new(move |group| {
         let (application, typed) = new_state(group);
         application.set_scratch(scratch.clone());
+        application.follow_version(version.clone());
         (application, typed)
     });
     Setup { new_state, ..setup }

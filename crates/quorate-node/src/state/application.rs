@@ -7,13 +7,14 @@
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
 
 use quorate::rt::nonpoison::Mutex;
 
 use crate::api::member::EntryId;
 use crate::api::time::Time;
 use crate::state::audit::Schemes;
+use crate::state::cluster_version::AppliedVersion;
 use crate::state::command::{ApplyReply, Format, LogCommand, SessionReply, encode, unpanicked};
 use crate::state::fingerprint::{fingerprint, mix, response_digest, value_digest};
 use crate::state::raft_types::NodeTypes;
@@ -70,6 +71,14 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
 
     /// The digest of what a client [requested](StateMachine::requested) with a command. `None` if it is not compared.
     fn requested(&self, command: &LogCommand) -> Option<u64>;
+
+    /// See [`StateMachine::BY_POSITION`].
+    fn is_by_position(&self) -> bool {
+        true
+    }
+
+    /// Gives the state the cluster version of its node or of its data. Until then, it writes the formats of version 3.
+    fn follow_version(&self, _version: Arc<AppliedVersion>) {}
 
     /// Lets a state with serde's traits write its snapshots without a buffer.
     fn set_scratch(&self, _scratch: Arc<Scratch>) {}
@@ -170,6 +179,7 @@ pub struct ApplicationState<S> {
     index: AtomicU64,
     uses_time: bool,
     scratch: Mutex<Option<Arc<Scratch>>>,
+    version: OnceLock<Arc<AppliedVersion>>,
 }
 
 impl<S> fmt::Debug for ApplicationState<S> {
@@ -186,7 +196,13 @@ impl<S: StateMachine> ApplicationState<S> {
             machine: RwLock::new(machine),
             index: 0.into(),
             scratch: Mutex::default(),
+            version: OnceLock::new(),
         })
+    }
+
+    /// Whether new commands and snapshots have the named encoding.
+    pub(crate) fn writes_names(&self) -> bool {
+        !S::BY_POSITION && self.version.get().is_some_and(|version| version.has_names())
     }
 
     /// Encodes a command for this state.
@@ -296,6 +312,14 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         digest_of_request::<S>(&command.decode().ok()?)
     }
 
+    fn is_by_position(&self) -> bool {
+        S::BY_POSITION
+    }
+
+    fn follow_version(&self, version: Arc<AppliedVersion>) {
+        self.version.get_or_init(|| version);
+    }
+
     fn set_scratch(&self, scratch: Arc<Scratch>) {
         *self.scratch.lock() = Some(scratch);
     }
@@ -391,7 +415,8 @@ impl LogCommand {
     /// What is wrong with the command's type.
     pub(crate) fn of<S: StateMachine>(command: &S::Command, uses_time: bool) -> Result<Self, String> {
         let payload = S::FORMAT.encode_checked(command)?;
-        let encoded = Self { format: S::FORMAT, version: S::command_version(command), ..Self::new(payload) };
+        let encoded =
+            Self { format: S::FORMAT.into(), version: S::command_version(command), ..Self::new(payload) };
         Ok(if uses_time && S::needs_time(command) { encoded.with_empty_stamp() } else { encoded })
     }
 }

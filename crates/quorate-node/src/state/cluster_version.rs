@@ -3,7 +3,7 @@
 //! | version | read since | adds |
 //! |---|---|---|
 //! | 3 | 0.1.3 | all formats up to that release. A cluster has this version until it is raised |
-//! | 4 | 0.1.4 | the entry that raises the version; snapshot 6; Raft metadata 5 |
+//! | 4 | 0.1.4 | the entry that raises the version; the named encoding; snapshot 6; Raft metadata 5 |
 //!
 //! Code that writes a new format checks `ReplicatedState::cluster_version` first, or requests `MembershipChange::RaiseVersion`. The leader
 //! commits that change only after each member has reported that it reads the version. The version never falls.
@@ -12,8 +12,10 @@
 //! entry, and each version has its own format of snapshots and of Raft metadata, which that program refuses.
 
 use std::fmt;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use crate::api::member::NodeId;
 
@@ -45,6 +47,32 @@ impl ClusterVersion {
 impl Default for ClusterVersion {
     fn default() -> Self {
         Self::V3
+    }
+}
+
+/// The cluster version that a node has applied. Its states share it, also those of the groups of a fleet.
+///
+/// It decides only what is written. Reading and applying depend on the bytes alone, because the entry of a group may arrive before the
+/// catalog's entry that raises the version.
+#[derive(Debug, Default)]
+pub struct AppliedVersion {
+    version: AtomicU32,
+    /// Notified when a value needs the named encoding. The node then tries to raise the version.
+    pub(crate) needs_names: Notify,
+}
+
+impl AppliedVersion {
+    pub(crate) fn new(version: ClusterVersion) -> Self {
+        Self { version: version.0.into(), needs_names: Notify::new() }
+    }
+
+    pub(crate) fn set(&self, version: ClusterVersion) {
+        self.version.store(version.0, Ordering::Relaxed);
+    }
+
+    /// Whether all members read the named encoding.
+    pub(crate) fn has_names(&self) -> bool {
+        self.version.load(Ordering::Relaxed) >= ClusterVersion::V4.0
     }
 }
 

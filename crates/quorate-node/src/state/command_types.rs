@@ -152,10 +152,11 @@ impl ProgramCommands {
     }
 
     fn scan(&self, scanners: &[Option<Scanner>; 2], command: &LogCommand) -> Vec<Element> {
-        let schema = in_format(&self.description.schemas, command.format);
+        let Some(format) = command.format.released() else { return Vec::new() };
+        let schema = in_format(&self.description.schemas, format);
         let scan =
             |scanner: &Scanner| Some(scanner.scan(schema, command.application_payload()?, self.decoder));
-        in_format(scanners, command.format).as_ref().and_then(scan).unwrap_or_default()
+        in_format(scanners, format).as_ref().and_then(scan).unwrap_or_default()
     }
 }
 

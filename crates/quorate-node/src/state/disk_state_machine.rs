@@ -89,6 +89,9 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     /// As [`StateMachine::FORMAT`].
     const FORMAT: Format = Format::Postcard;
 
+    /// As [`StateMachine::BY_POSITION`].
+    const BY_POSITION: bool = false;
+
     /// As [`StateMachine::COMMAND_VERSION`].
     const COMMAND_VERSION: u32 = 0;
 
@@ -353,6 +356,7 @@ impl<S: DiskStateMachine> StateMachine for Disk<S> {
     type Response = S::Response;
 
     const FORMAT: Format = S::FORMAT;
+    const BY_POSITION: bool = S::BY_POSITION;
     const COMMAND_VERSION: u32 = S::COMMAND_VERSION;
     const WAKE_VERSION: u32 = S::WAKE_VERSION;
 

@@ -19,8 +19,8 @@ use crate::api::alarm::LimitUsage;
 use crate::api::idempotency_key::{IdempotencyKey, KEPT_BYTES_MAX, KEYS_MAX, RETENTION};
 use crate::api::time::Time;
 use crate::state::command::{
-    ApplyReply, ENVELOPE_KEYED, Format, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first, encode,
-    invalid,
+    ApplyReply, ENVELOPE_KEYED, Encoding, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first,
+    encode, invalid,
 };
 use crate::state::disk_state_machine::RaftMetadataChanges;
 use crate::state::fingerprint::{keyed_digest, mix};
@@ -289,9 +289,9 @@ pub(crate) fn digest_of<S: StateMachine>(commands: &[S::Command]) -> Result<u64,
 }
 
 /// Decodes the response to a command with a key, which begins with its format.
-pub(crate) fn decode_keyed<T: DeserializeOwned>(response: &[u8]) -> Result<T, String> {
+pub(crate) fn decode_keyed<T: Serialize + DeserializeOwned>(response: &[u8]) -> Result<T, String> {
     let decoded =
-        response.split_first().and_then(|(format, bytes)| Some(Format::numbered(*format)?.decode(bytes)));
+        response.split_first().and_then(|(format, bytes)| Some(Encoding::numbered(*format)?.decode(bytes)));
     decoded.unwrap_or_else(|| Err("its format is unknown".to_owned()))
 }
 

@@ -26,7 +26,7 @@ use crate::state::application::UntypedStateMachine;
 use crate::state::application::WriteSnapshot;
 use crate::state::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
 use crate::state::client_sessions::{known_reply, record_reply, reply_to_duplicate};
-use crate::state::cluster_version::ClusterVersion;
+use crate::state::cluster_version::{AppliedVersion, ClusterVersion};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
 use crate::state::command_types::CommandTypes;
 use crate::state::damage::{StateDamage, is_damage};
@@ -54,6 +54,8 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     /// The same state, if it is in a storage engine on disk.
     pub(crate) on_disk: Option<Arc<DiskState>>,
     position: RwLock<AppliedPosition<C>>,
+    /// A copy of the version in `position`.
+    pub(crate) version: Arc<AppliedVersion>,
     /// The latest requests of callers. Only the task that applies entries changes them.
     sessions: Mutex<Sessions<SessionReply>>,
     /// The last entry that was applied.
@@ -138,12 +140,15 @@ impl<C: NodeTypes> ReplicatedState<C> {
             MAIN_ENTRIES,
         );
         let loaded = index_of(position.applied.as_ref()).into();
+        let version = Arc::new(AppliedVersion::new(position.extras.version));
+        application.follow_version(version.clone());
         let (position, sessions) = (RwLock::new(position), Mutex::new(sessions));
         let (applies, may_block, divergences, is_paused, observer, command_types) = Default::default();
         Self {
             application,
             on_disk: None,
             position,
+            version,
             sessions,
             applied,
             loaded,
@@ -306,6 +311,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let mut position = self.position.write();
         position.extras.keys = extras.keys;
         position.advance(&entry);
+        self.version.set(position.extras.version);
         drop(position);
         self.notify(entry.log_id.clone());
         Ok(reply)
@@ -374,6 +380,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         }
         self.check_failure()?;
         let last = position.applied.clone();
+        self.version.set(position.extras.version);
         *self.position.write() = position;
         last.into_iter().for_each(|last| self.notify(last));
         Ok(replies)
@@ -556,6 +563,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     fn set(&self, applying: Applying<'_>, position: AppliedPosition<C>, sessions: Sessions<SessionReply>) {
         let applied = position.applied.clone();
+        self.version.set(position.extras.version);
         *self.position.write() = position;
         *self.sessions.lock() = sessions;
         applying.replaced(applied.as_ref().map(|last| last.index));

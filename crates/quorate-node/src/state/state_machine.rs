@@ -152,8 +152,15 @@ pub trait StateMachine: Snapshot {
     /// [`ProposeError::NoResponse`](crate::ProposeError::NoResponse).
     type Response: Serialize + DeserializeOwned + Send + 'static;
 
-    /// The format of new commands and of their responses. Commands in either format stay readable.
+    /// The format of commands and responses in a cluster that 0.1.3 or an earlier release has created, until its
+    /// [version](quorate::docs::upgrading#the-cluster-version) rises. A new application does not set it.
     const FORMAT: Format = Format::Postcard;
+
+    /// Keeps [`FORMAT`](Self::FORMAT) in every cluster version: commands and responses are stored by position, without names.
+    ///
+    /// That saves bytes and time. But [some types](Format::Postcard) are refused, and the only legal change of a type is a new variant at
+    /// the end of an enum.
+    const BY_POSITION: bool = false;
 
     /// The newest version of [`Command`](Self::Command) that this program reads. Raise it by one whenever the type is
     /// extended; see [above](Self#changing-the-types-later).

@@ -106,6 +106,7 @@ impl DiskStateMachine for Engine {
     type View = Vec<u8>;
 
     const FORMAT: Format = KeyValue::FORMAT;
+    const BY_POSITION: bool = KeyValue::BY_POSITION;
     const COMMAND_VERSION: u32 = KeyValue::COMMAND_VERSION;
 
     fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
