@@ -140,7 +140,12 @@ const ON_HOST: Ban = Ban {
 };
 
 const TOKIO_WATCH: Ban = Ban {
-    places: &["crates/quorate-grpc/src/", "crates/quorate-host/src/", "crates/quorate-node/src/"],
+    places: &[
+        "crates/quorate-codec/src/",
+        "crates/quorate-grpc/src/",
+        "crates/quorate-host/src/",
+        "crates/quorate-node/src/",
+    ],
     paths: &[(&["tokio::sync::watch"], "use `quorate::watch`")],
     exceptions: &[],
 };

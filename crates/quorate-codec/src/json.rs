@@ -1,0 +1,137 @@
+//! Whole decoding of JSON that another program wrote.
+//!
+//! Such JSON may spell a value differently: with an alias, `1` for `1.0`, or an explicit null. So a part that differs is only lost if
+//! replacing it does not change the decoded value.
+
+use serde::Serialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+use crate::cbor::{Scalar, part, without};
+use crate::loss::Tree;
+use crate::{Digest, Error, Result, digest};
+
+/// Where JSON comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    /// A request, of which nothing may be lost.
+    Request,
+    /// Stored data, which has no default marks. An unknown field may be lost if it is null, false, zero or empty.
+    Stored,
+}
+
+/// Decodes JSON whole.
+///
+/// # Errors
+///
+/// If the bytes are no such value, or the value has [lost](Error::lost) a part.
+pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8], source: Source) -> Result<T> {
+    let (value, lost) = decode_lossy(bytes, source)?;
+    Error::refuse_lost(lost).map(|()| value)
+}
+
+/// As [`decode`], but returns the lost paths with the value, sorted.
+///
+/// # Errors
+///
+/// If the bytes are no such value.
+pub fn decode_lossy<T: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+    source: Source,
+) -> Result<(T, Vec<String>)> {
+    let value = serde_json::from_slice(bytes).map_err(Error::new)?;
+    let again = serde_json::to_vec(&value).map_err(Error::new)?;
+    let lost = if again == bytes { Vec::new() } else { lost(bytes, &again, source, decoded_digest::<T>)? };
+    Ok((value, lost))
+}
+
+/// Removes the fields at the paths that a reader has [lost](Error::lost). `None` if there are none, or `T` decodes differently without them.
+pub fn remove<T: Serialize + DeserializeOwned>(bytes: &[u8], paths: &[String]) -> Option<Vec<u8>> {
+    let (original, rest) = (decoded_digest::<T>(bytes)?, without_fields(bytes, paths)?);
+    (rest.len() < bytes.len() && decoded_digest::<T>(&rest)? == original).then_some(rest)
+}
+
+fn decoded_digest<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Digest> {
+    digest(&serde_json::from_slice::<T>(bytes).ok()?).ok()
+}
+
+fn without_fields(bytes: &[u8], paths: &[String]) -> Option<Vec<u8>> {
+    let mut ranges: Vec<std::ops::Range<usize>> = Vec::new();
+    for field in parse(bytes).ok()?.find(paths) {
+        // A field takes the comma before it along. If there is none left, it takes the one after it.
+        let before = part(bytes, 0..field.start).trim_ascii_end();
+        ranges.push(if before.ends_with(b",") && ranges.last().is_none_or(|last| last.end < before.len()) {
+            before.len() - 1..field.value.end
+        } else {
+            let after = part(bytes, field.value.end..bytes.len()).trim_ascii_start();
+            field.start..bytes.len() - after.strip_prefix(b",").unwrap_or(after).len()
+        });
+    }
+    Some(without(bytes, ranges))
+}
+
+fn lost(
+    bytes: &[u8],
+    again: &[u8],
+    source: Source,
+    decode: fn(&[u8]) -> Option<Digest>,
+) -> Result<Vec<String>> {
+    let mut tree = parse(bytes)?;
+    let (mut suspects, changed) = tree.compare(parse(again)?);
+    suspects.extend(changed);
+    if suspects.is_empty() {
+        return Ok(Vec::new());
+    }
+    if source == Source::Stored {
+        tree.mark_empty(|node| match part(bytes, node.value.clone()) {
+            [b'{', ..] => true,
+            value => matches!(value, b"null" | b"false" | b"0" | b"0.0" | b"\"\"" | b"[]"),
+        });
+    }
+    // A string is replaced by a string, to find an unknown variant that `serde(other)` accepts.
+    let replace = |value: &[u8]| -> &'static [u8] {
+        match value {
+            b"true" => b"false",
+            b"false" => b"true",
+            [b'"', ..] => br#""?\u0000""#,
+            _ => br#"[["?"],true]"#,
+        }
+    };
+    // A default may be random or the time. Then only an error shows that the reader looks at a part.
+    let original = decode(bytes).filter(|first| decode(bytes) == Some(*first));
+    let is_same =
+        |bytes: &[u8]| decode(bytes).is_some_and(|other| original.is_none_or(|original| original == other));
+    Ok(tree.paths(&tree.ignored(bytes, suspects, replace, &is_same)?))
+}
+
+/// Finds the parts in the text. A `serde_json::Value` would round large numbers and drop repeated keys.
+fn parse(bytes: &[u8]) -> Result<Tree<'_>> {
+    serde_json::from_slice::<IgnoredAny>(bytes).map_err(Error::new)?;
+    let (mut tree, mut offset, mut name) = (Tree::default(), 0, None);
+    while let Some(&first) = bytes.get(offset) {
+        let start = offset;
+        offset += 1;
+        match first {
+            b'[' | b'{' => tree.begin(name.take(), start, first.into())?,
+            b']' | b'}' => tree.end(offset),
+            b',' | b':' | ..=b' ' => {}
+            _ => {
+                let mut values = serde_json::Deserializer::from_slice(part(bytes, start..bytes.len()))
+                    .into_iter::<IgnoredAny>();
+                values.next().transpose().map_err(Error::new)?;
+                offset = start + values.byte_offset();
+                if part(bytes, offset..bytes.len()).trim_ascii_start().starts_with(b":") {
+                    name = Some((start, part(bytes, start + 1..offset - 1)));
+                } else {
+                    let text = part(bytes, start..offset);
+                    tree.begin(
+                        name.take(),
+                        start,
+                        Scalar::Text(text.strip_suffix(b".0").unwrap_or(text)).digest(),
+                    )?;
+                    tree.end(offset);
+                }
+            }
+        }
+    }
+    Ok(tree)
+}

@@ -1,0 +1,92 @@
+//! Encodes serde values by name, and detects what another version of their type would lose.
+//!
+//! A reader decodes, and checks that the value has all that the bytes had. It may only lose fields that hold the writer's default.
+//!
+//! ```
+//! # use serde::{Deserialize, Serialize};
+//! use quorate_codec::{decode, encode};
+//!
+//! #[derive(Debug, Serialize, Deserialize)]
+//! struct Old { price: u32 }
+//! #[derive(Serialize, Deserialize)]
+//! struct New { price: u32, #[serde(default)] discount: u32 }
+//!
+//! let plain = encode(&New { price: 100, discount: 0 })?;
+//! assert_eq!(decode::<Old>(&plain.bytes)?.price, 100);
+//! let reduced = encode(&New { price: 100, discount: 30 })?;
+//! assert_eq!(decode::<Old>(&reduced.bytes).unwrap_err().lost(), ["discount"]);
+//! # Ok::<(), quorate_codec::Error>(())
+//! ```
+//!
+//! | subject | items |
+//! |---|---|
+//! | commands and responses | [`encode`], [`decode`], [`json`] |
+//! | first use of a field or variant | [`Encoded::names`], [`example`] |
+//! | states | [`StateHeader`], [`write_stream`], [`read_stream`] |
+//! | comparison | [`digest`], [`check_same`], [`Outline`] |
+//!
+//! A panic in the `Serialize` or `Deserialize` of a type reaches the caller.
+//!
+//! # Format
+//!
+//! A value is an item of CBOR (RFC 8949), in serde's human-readable form. Tags 6 and 7 are private to this format.
+//!
+//! | serde | CBOR |
+//! |---|---|
+//! | `bool`, string, `char`, bytes | the same, with a definite length |
+//! | integer | the shortest integer; beyond 64 bits, tag 2 or 3 and 16 bytes |
+//! | float | 32 bits if that is exact, or else 64; all NaNs are one value |
+//! | `None`, unit | null |
+//! | `Some`, newtype | the content; if that is null, tag 6 precedes it once for each `Some` |
+//! | sequence, tuple | array of indefinite length; in a sequence, tag 7 and bytes stand for up to 4,096 elements of type `u8` |
+//! | map, struct | map of indefinite length |
+//! | variant | its name, or a map from its name to its content |
+//!
+//! [`encode`] appends the *default marks*: for each field that holds its default, the offset of its name, as an integer.
+//!
+//! # Undetected changes
+//!
+//! No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, a list that becomes a set,
+//! or a new field that an older type collects in a flattened map.
+
+mod cbor;
+mod decoder;
+mod error;
+pub mod json;
+mod loss;
+mod outline;
+mod state;
+mod value;
+mod walker;
+
+pub use decoder::{Arena, read_stream};
+pub use error::Error;
+pub use loss::{decode, decode_lossy};
+pub use outline::{Outline, check_same};
+pub use state::StateHeader;
+pub use value::{Encoded, Name, encode, example};
+pub use walker::{Digest, digest, write_stream};
+
+/// Maximum nesting of structs, variants and collections. Options and newtypes count a quarter each.
+///
+/// Serde is recursive, and a command that overflows the stack would crash every member.
+pub const DEPTH_MAX: usize = 576;
+
+type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The nesting at a position, in quarters of a level.
+#[derive(Clone, Copy, Default)]
+struct Depth(usize);
+
+impl Depth {
+    const CONTAINER: usize = 4;
+    const WRAPPER: usize = 1;
+
+    /// Returns the former depth.
+    fn descend(&mut self, quarters: usize) -> Result<Self> {
+        if self.0 + quarters > DEPTH_MAX * Self::CONTAINER {
+            return Err(Error::too_deep());
+        }
+        Ok(std::mem::replace(self, Self(self.0 + quarters)))
+    }
+}

@@ -1,0 +1,188 @@
+//! Whole decoding of values that are too large for a tree.
+
+use std::io::{Read, Write};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::cbor::{Input, part, splice, without};
+use crate::decoder::{Recode, recode};
+use crate::loss::{UNEXPECTED, trials_max};
+use crate::outline::{Outliner, PATHS_MAX, Purpose, Sampled, Verdict};
+use crate::walker::{Walk, compact_digest};
+use crate::{Digest, Error, Outline, Result};
+
+/// The size up to which a state is its own sample if its type rejects a pruned one, in bytes.
+const COPY_BYTES_MAX: usize = 1 << 20;
+
+/// What a reader needs to check a state in any format: its digest, its outline with default marks, and a small sample of it.
+///
+/// ```
+/// use quorate_codec::{StateHeader, read_stream, write_stream};
+///
+/// let (state, mut file) = (vec![0.1_f64], Vec::new());
+/// StateHeader::of(&state)?.write(&mut file)?;
+/// write_stream(&state, &mut file)?;
+///
+/// let mut input = file.as_slice();
+/// let header = StateHeader::read(&mut input)?;
+/// let rounded: Vec<f32> = read_stream(&mut input)?;
+/// assert_eq!(header.lost(&rounded)?, ["[]"]);
+/// # Ok::<(), quorate_codec::Error>(())
+/// ```
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StateHeader {
+    digest: Digest,
+    outline: Outline,
+    /// One for each row of the outline.
+    sampled: Vec<Sampled>,
+    sample: Vec<u8>,
+}
+
+impl StateHeader {
+    /// The header of a state. Call it before an encoder that has no depth limit.
+    ///
+    /// # Errors
+    ///
+    /// As [`digest`](crate::digest).
+    pub fn of<S: Serialize + DeserializeOwned>(state: &S) -> Result<Self> {
+        Self::new(&state, recode::<S>)
+    }
+
+    /// The digest of the state that was written.
+    pub fn digest(&self) -> Digest {
+        self.digest
+    }
+
+    /// The outline of the state that was written.
+    pub fn outline(&self) -> &Outline {
+        &self.outline
+    }
+
+    /// Writes the length in 8 bytes, little-endian, and the header in postcard.
+    ///
+    /// # Errors
+    ///
+    /// Those of `out`.
+    pub fn write(&self, out: &mut dyn Write) -> Result<()> {
+        let bytes = postcard::to_stdvec(self).map_err(Error::new)?;
+        out.write_all(&(bytes.len() as u64).to_le_bytes())
+            .and_then(|()| out.write_all(&bytes))
+            .map_err(Error::new)
+    }
+
+    /// Reads a header, and nothing after it.
+    ///
+    /// # Errors
+    ///
+    /// If the bytes are no header, and those of `input`.
+    pub fn read(input: &mut dyn Read) -> Result<Self> {
+        let (mut length, mut bytes) = ([0; 8], Vec::new());
+        input.read_exact(&mut length).map_err(Error::new)?;
+        input.take(u64::from_le_bytes(length)).read_to_end(&mut bytes).map_err(Error::new)?;
+        let header = postcard::from_bytes::<Self>(&bytes).ok();
+        header
+            .filter(|header| {
+                header.sampled.len() == header.outline.rows.len() && header.sampled.len() <= PATHS_MAX
+            })
+            .ok_or_else(|| Error::new("the header of the state is damaged"))
+    }
+
+    /// For the writer: checks that the state reads back the same.
+    ///
+    /// # Errors
+    ///
+    /// If it does not, with the path of a difference.
+    pub fn check_same<S: Serialize>(&self, decoded: &S) -> Result<()> {
+        if compact_digest(&decoded)? == self.digest {
+            Ok(())
+        } else {
+            Err(self.outline.mismatch(&Outline::of(decoded)?))
+        }
+    }
+
+    /// For a reader: all paths that decoding has lost or changed, sorted. Fields that hold the writer's default everywhere do not count.
+    ///
+    /// # Errors
+    ///
+    /// As [`digest`](crate::digest).
+    pub fn lost<S: Serialize + DeserializeOwned>(&self, decoded: &S) -> Result<Vec<String>> {
+        self.lost_in(&decoded, recode::<S>)
+    }
+
+    fn new(state: &dyn Walk, recode: Recode) -> Result<Self> {
+        let (mut outliner, mut walked) = Outliner::fitting(state, Purpose::Sample)?;
+        if (1..COPY_BYTES_MAX).contains(&outliner.pruned_bytes) && recode(&walked.bytes, None).is_err() {
+            (outliner, walked) = Outliner::fitting(state, Purpose::Copy)?;
+        }
+        let (digest, (outline, mut sampled)) = (walked.compact_digest(state)?, outliner.finish());
+        let mut trials = Trials::new(&walked.bytes, recode);
+        for (row, sampled) in outline.rows.iter().zip(&mut sampled) {
+            sampled.is_default = row.count > 0 && trials.is_default(sampled);
+        }
+        let sample = if trials.digest.is_some() { walked.bytes } else { Vec::new() };
+        Ok(Self { digest, outline, sampled, sample })
+    }
+
+    fn lost_in(&self, decoded: &dyn Walk, recode: Recode) -> Result<Vec<String>> {
+        if compact_digest(decoded)? == self.digest {
+            return Ok(Vec::new());
+        }
+        // The reader's type may have more fields.
+        let (outliner, _) = Outliner::run(decoded, Purpose::Readable, self.outline.folding, 64 * PATHS_MAX)?;
+        let mut trials = Trials::new(&self.sample, recode);
+        Ok(self.outline.judge(&outliner.finish().0, &mut |index, written, read, outer| {
+            let Some(sampled) = self.sampled.get(index) else { return Verdict::Differs };
+            let is_partial = outer == Verdict::Partial;
+            match read {
+                Some(_) if is_partial => Verdict::Partial,
+                Some(read) if read.count < written.count && !(read.is_skipped || read.is_flattened) => {
+                    Verdict::Differs
+                }
+                Some(read) if written.is_partial(read) => Verdict::Partial,
+                Some(read) if written.sum == read.sum => Verdict::Same,
+                None if sampled.is_default || sampled.range.is_empty() => Verdict::Dropped,
+                None if is_partial && written.count == 0 => Verdict::Partial,
+                // The reader skips the field everywhere.
+                None if (is_partial || trials.is_default(sampled)) && trials.is_known(sampled) => {
+                    Verdict::Partial
+                }
+                _ => Verdict::Differs,
+            }
+        }))
+    }
+}
+
+/// Decodes changed copies of a sample.
+struct Trials<'a> {
+    sample: &'a [u8],
+    recode: Recode,
+    digest: Option<Digest>,
+    remaining: usize,
+}
+
+impl<'a> Trials<'a> {
+    fn new(sample: &'a [u8], recode: Recode) -> Self {
+        let digest = recode(sample, None).ok().map(|walked| walked.digest);
+        Self { sample, recode, digest, remaining: 4 * trials_max(sample) }
+    }
+
+    fn is_default(&mut self, field: &Sampled) -> bool {
+        field.is_uniform && self.is_same(|sample| without(sample, [field.range.clone()])) == Some(true)
+    }
+
+    fn is_known(&mut self, field: &Sampled) -> bool {
+        let mut name = Input::new(part(self.sample, field.range.clone()));
+        name.scalar().is_ok()
+            && self.is_same(|sample| {
+                splice(sample, [(field.range.start + name.offset..field.range.end, UNEXPECTED)])
+            }) == Some(false)
+    }
+
+    /// `None` if no trial is possible.
+    fn is_same(&mut self, change: impl FnOnce(&[u8]) -> Vec<u8>) -> Option<bool> {
+        let digest = self.digest?;
+        self.remaining = self.remaining.checked_sub(1)?;
+        Some((self.recode)(&change(self.sample), None).is_ok_and(|walked| walked.digest == digest))
+    }
+}

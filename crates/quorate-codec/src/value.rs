@@ -1,0 +1,340 @@
+//! Writes a command or a response: the check that it reads back, its default marks, its names and its example.
+
+use std::any::TypeId;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::Result;
+use crate::cbor::{Input, Scalar, is_f32, mix, part, splice, without};
+use crate::decoder::{Recode, read, recode};
+use crate::error::Cause;
+use crate::loss::trials_max;
+use crate::outline::difference;
+use crate::walker::{Container, Content, Observer, Step, Walk, Walked, compact_digest, write};
+
+/// Maximum size of [`REQUIRED`].
+const REQUIRED_MAX: usize = 1 << 14;
+/// Maximum candidates in each phase of shrinking.
+const CANDIDATES_MAX: usize = 128;
+
+thread_local! {
+    /// The paths of fields whose absence is an error. Only trials that would fail are saved, so the bytes do not depend on this cache.
+    static REQUIRED: RefCell<BTreeSet<(u64, TypeId)>> = const { RefCell::new(BTreeSet::new()) };
+}
+
+/// A value in the named encoding.
+#[derive(Debug)]
+pub struct Encoded {
+    /// The input of [`decode`](crate::decode).
+    pub bytes: Vec<u8>,
+    items: Vec<Item>,
+}
+
+/// Something that a reader must know: a field or variant in its context, with the kind and the width of its value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Name {
+    /// The same in all programs.
+    pub hash: u64,
+    /// Identifies the parent of the outermost tag or flattened field on which the name depends.
+    ///
+    /// A handwritten `Serialize` can make data look like these. So a caller that collects names must limit them for each such parent.
+    pub open_parent: Option<u64>,
+}
+
+/// Encodes a value, checks that it decodes to the same value, and marks the fields that hold their default.
+///
+/// # Errors
+///
+/// If the value cannot be encoded, or does not read back.
+pub fn encode<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Result<Encoded> {
+    let mut index = Index::new();
+    let walked = write(&value, Some(&mut index))?;
+    check(&value, &walked, &&read::<T>(&walked.bytes)?)?;
+    Ok(Encoded::marked(walked, index.items, TypeId::of::<T>(), recode::<T>))
+}
+
+/// A small value with the same [names](Encoded::names). Its strings and numbers are replaced, unless the type rejects the replacement.
+///
+/// # Errors
+///
+/// As [`encode`].
+pub fn example<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Result<T> {
+    let normalize = |bytes: &[u8]| encode(&read::<T>(bytes)?);
+    read(
+        &encode(value)?
+            .shrink(Encoded::repetitions, normalize)
+            .shrink(Encoded::placeholders, normalize)
+            .bytes,
+    )
+}
+
+fn check(value: &dyn Walk, walked: &Walked, decoded: &dyn Walk) -> Result<()> {
+    if walked.compact_digest(value)? == compact_digest(decoded)? {
+        Ok(())
+    } else {
+        Err(difference(value, decoded))
+    }
+}
+
+type Edit = (Range<usize>, Vec<u8>);
+
+impl Encoded {
+    /// The names that the value uses outside of fields that hold their default, sorted.
+    pub fn names(&self) -> Vec<Name> {
+        let mut names: Vec<_> =
+            self.unmarked().map(|item| Name { hash: item.name, open_parent: item.open_parent }).collect();
+        names.sort_unstable();
+        names.dedup_by_key(|name| name.hash);
+        names
+    }
+
+    fn unmarked(&self) -> impl Iterator<Item = &Item> {
+        let mut end = 0;
+        self.items.iter().filter(move |item| {
+            if item.is_default {
+                end = end.max(item.range.end);
+            }
+            item.range.start >= end
+        })
+    }
+
+    /// A field holds its default if the value decodes the same without it. All occurrences of a field are tried together.
+    fn marked(walked: Walked, mut items: Vec<Item>, type_id: TypeId, recode: Recode) -> Self {
+        let Walked { mut bytes, digest, .. } = walked;
+        let is_required = |item: &Item| REQUIRED.with_borrow(|paths| paths.contains(&(item.path, type_id)));
+        let mut fields: Vec<_> = items.iter().filter(|item| item.role == Role::Field).collect();
+        fields.sort_by_key(|item| item.group(&items));
+        let mut marks = Vec::new();
+        for group in fields.chunk_by(|a, b| a.group(&items) == b.group(&items)).take(trials_max(&bytes)) {
+            let Some(first) = group.first().filter(|first| !is_required(first)) else { continue };
+            let pruned = |fields: &[&Item]| without(&bytes, fields.iter().map(|item| item.range.clone()));
+            let mut index = Index::new();
+            match recode(&pruned(group), Some(&mut index)) {
+                Ok(again) if again.bytes == bytes => marks.extend(group.iter().map(|item| item.range.start)),
+                Ok(again) => {
+                    let filled = index.items.iter().filter(|item| item.context == first.context);
+                    let defaults: BTreeSet<_> =
+                        filled.map(|item| (item.path, item.of(&again.bytes))).collect();
+                    // Without an outer occurrence, a recursive type has no inner one.
+                    let default = |item: &Item| {
+                        defaults
+                            .range((item.path, &[][..])..)
+                            .next()
+                            .filter(|found| found.0 == item.path)
+                            .or(defaults.first())
+                    };
+                    let mut equal = group.to_vec();
+                    equal.retain(|item| default(item).is_some_and(|default| default.1 == item.of(&bytes)));
+                    if !equal.is_empty()
+                        && recode(&pruned(&equal), None).is_ok_and(|again| again.digest == digest)
+                    {
+                        marks.extend(equal.iter().map(|item| item.range.start));
+                    }
+                }
+                Err(error) => REQUIRED.with_borrow_mut(|paths| {
+                    let is_missing = matches!(error.cause(), Cause::MissingField(_));
+                    if is_missing
+                        && paths.len() < REQUIRED_MAX
+                        && group.iter().all(|item| item.path == first.path)
+                    {
+                        paths.insert((first.path, type_id));
+                    }
+                }),
+            }
+        }
+        marks.sort_unstable();
+        for item in items.iter_mut().filter(|item| marks.binary_search(&item.range.start).is_ok()) {
+            item.is_default = true;
+            Scalar::Unsigned(item.range.start as u128).write(&mut bytes);
+        }
+        Self { bytes, items }
+    }
+
+    /// Applies the edits that keep the names, which it finds by bisection.
+    fn shrink(self, edits: fn(&Self) -> Vec<Edit>, normalize: fn(&[u8]) -> Result<Self>) -> Self {
+        let (edits, names) = (edits(&self), self.names());
+        let (mut pending, mut accepted, mut best) = (vec![edits.as_slice()], Vec::new(), None);
+        for _ in 0..CANDIDATES_MAX.min(trials_max(&self.bytes)) {
+            let Some(next) = pending.pop() else { break };
+            let all = accepted
+                .iter()
+                .copied()
+                .chain(next)
+                .map(|(range, bytes): &Edit| (range.clone(), bytes.as_slice()));
+            match normalize(&splice(&self.bytes, all)) {
+                Ok(candidate) if candidate.names() == names => {
+                    accepted.extend(next);
+                    best = Some(candidate);
+                }
+                _ if next.len() > 1 => pending.extend(next.chunks(next.len().div_ceil(2)).rev()),
+                _ => {}
+            }
+        }
+        best.unwrap_or(self)
+    }
+
+    /// Removes the elements and map entries that have no new name.
+    fn repetitions(&self) -> Vec<Edit> {
+        let mut seen = BTreeSet::new();
+        let firsts: BTreeSet<_> =
+            self.unmarked().filter(|item| seen.insert(item.name)).map(|item| item.range.start).collect();
+        let ranges = self.unmarked().filter_map(|item| match item.role {
+            Role::Element => Some(item.range.clone()),
+            Role::Key => {
+                let value =
+                    self.items.get(self.items.partition_point(|next| next.range.start < item.range.end))?;
+                Some(item.range.start..value.range.end)
+            }
+            _ => None,
+        });
+        ranges
+            .filter(|range| firsts.range(range.clone()).next().is_none())
+            .map(|range| (range, Vec::new()))
+            .collect()
+    }
+
+    /// Replaces scalars. Neighbours get different values, so that an example by position shows if they swap.
+    fn placeholders(&self) -> Vec<Edit> {
+        let edit = |(item, ordinal): (&Item, u8)| {
+            let mut input = Input::new(item.of(&self.bytes));
+            if matches!(item.role, Role::Field | Role::Variant) {
+                input.scalar().ok()?;
+            }
+            let (range, text) = (item.range.start + input.offset..item.range.end, ordinal.to_string());
+            let integer = |number| (u128::MAX >> (128 - width(number))) - u128::from(ordinal);
+            let placeholder = match input.scalar().ok()? {
+                Scalar::Unsigned(number) => Scalar::Unsigned(integer(number)),
+                Scalar::Negative(number) => Scalar::Negative(integer(number)),
+                Scalar::Float(number) => {
+                    Scalar::Float(f64::from(ordinal) + if is_f32(number) { 0.5 } else { 0.1 })
+                }
+                Scalar::Text(_) => Scalar::Text(text.as_bytes()),
+                Scalar::Bytes(_) => Scalar::Bytes(text.as_bytes()),
+                Scalar::Packed(_) => Scalar::Packed(text.as_bytes()),
+                Scalar::Null(_) | Scalar::Bool(_) => return None,
+            };
+            Some((range, placeholder.to_bytes()))
+        };
+        self.unmarked().filter(|item| item.is_data).zip((1..127).cycle()).filter_map(edit).collect()
+    }
+}
+
+/// The bits of the narrowest integer type that holds a number, without the sign.
+fn width(number: u128) -> u32 {
+    let bits = 128 - number.leading_zeros();
+    bits.max(bits.max(8).next_power_of_two() - 1)
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+enum Role {
+    Field,
+    Variant,
+    Element,
+    Key,
+    #[default]
+    Other,
+}
+
+/// A part of a value.
+#[derive(Debug, Default)]
+struct Item {
+    parent: usize,
+    role: Role,
+    /// Includes the name of a field or variant.
+    range: Range<usize>,
+    /// Hash of all steps and tags that lead here.
+    path: u64,
+    /// Hash of the last three names and tags, so that a recursive type has a limited number of contexts.
+    context: u64,
+    /// Hash of the tags among the parts so far.
+    tags: u64,
+    /// Hash of the names of its fields, which tells untagged variants apart.
+    fields: u64,
+    name: u64,
+    open_parent: Option<u64>,
+    is_data: bool,
+    is_default: bool,
+}
+
+impl Item {
+    fn of<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
+        part(bytes, self.range.clone())
+    }
+
+    fn group(&self, items: &[Self]) -> (u64, Option<u64>) {
+        (self.context, items.get(self.parent).map(|parent| parent.fields))
+    }
+}
+
+/// Lists the parts of a value in the order of their bytes.
+struct Index {
+    items: Vec<Item>,
+    current: usize,
+}
+
+impl Index {
+    fn new() -> Self {
+        Self { items: Vec::with_capacity(8), current: 0 }
+    }
+}
+
+impl Observer for Index {
+    fn enter(&mut self, step: Step, hash: u64, offset: usize) {
+        let role = match step {
+            Step::Field(_) | Step::Flattened(_) => Role::Field,
+            Step::Variant(_) => Role::Variant,
+            Step::Element => Role::Element,
+            Step::Key => Role::Key,
+            _ => Role::Other,
+        };
+        let mut item = Item { parent: self.current, role, range: offset..offset, ..Item::default() };
+        if let Some(parent) = self.items.get_mut(self.current) {
+            let tagged = mix(parent.tags, hash);
+            let is_repeated = matches!(step, Step::Element | Step::Key | Step::Value(_));
+            item.path = mix(parent.path, tagged);
+            item.context = if is_repeated { parent.context } else { parent.context << 22 ^ tagged };
+            item.name = mix(item.context, hash);
+            let is_open = parent.tags != 0 || matches!(step, Step::Flattened(_));
+            item.open_parent = parent.open_parent.or(is_open.then_some(parent.context));
+            parent.fields ^= if step.is_field() { hash } else { 0 };
+        }
+        self.current = self.items.len();
+        self.items.push(item);
+    }
+
+    fn leave(&mut self, content: &Content, digest: u64, out: &mut Vec<u8>) {
+        let Some(item) = self.items.get_mut(self.current) else { return };
+        let (kind, detail) = match *content {
+            Content::UnitVariant | Content::Tag | Content::Scalar(Scalar::Null(_)) => (0, digest),
+            Content::Scalar(Scalar::Bool(_)) => (1, 0),
+            Content::Scalar(Scalar::Unsigned(number)) => (2, width(number).into()),
+            Content::Scalar(Scalar::Negative(number)) => (3, width(number).into()),
+            Content::Scalar(Scalar::Float(number)) => (4, is_f32(number).into()),
+            Content::Scalar(Scalar::Text(_)) => (5, 0),
+            Content::Scalar(Scalar::Bytes(_)) => (6, 0),
+            Content::Scalar(Scalar::Packed(_)) => (2, 7),
+            Content::Container(Container::Tuple, length) => (7, length),
+            Content::Container(container, _) => (8, container as u64),
+        };
+        item.name = mix(item.name, mix(kind, detail));
+        item.is_data = matches!(content, Content::Scalar(_));
+        item.range.end = out.len();
+        self.current = item.parent;
+        if matches!(content, Content::Tag) {
+            item.open_parent.get_or_insert(item.context);
+            if let Some(parent) = self.items.get_mut(self.current) {
+                parent.tags ^= digest;
+            }
+        }
+    }
+
+    fn skip(&mut self, _: &str, hash: u64) {
+        if let Some(parent) = self.items.get_mut(self.current) {
+            parent.fields ^= hash;
+        }
+    }
+}
