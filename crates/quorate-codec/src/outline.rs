@@ -100,8 +100,10 @@ impl Outline {
                 let rows = successors(Some(row), |row| {
                     ours.get(&row.parent).copied().filter(|outer| outer.depth < row.depth)
                 });
-                let mut labels: Vec<_> =
-                    rows.take(2 * crate::DEPTH_MAX).map(|row| row.label.as_str()).collect();
+                let mut labels: Vec<_> = rows
+                    .take(2 * crate::DEPTH_MAX)
+                    .map(|row| format!("{:.LABEL_CHARS_MAX$}", row.label))
+                    .collect();
                 labels.reverse();
                 paths.insert(labels.concat().trim_start_matches('.').to_owned());
             }

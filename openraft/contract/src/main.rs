@@ -69,6 +69,7 @@ impl Build {
             }
             Build::All => &[
                 "quorate",
+                "quorate-codec",
                 "quorate-core",
                 "quorate-grpc",
                 "quorate-host",

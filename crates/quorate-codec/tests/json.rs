@@ -1,0 +1,58 @@
+//! JSON that another program wrote.
+
+use std::collections::BTreeSet;
+
+use quorate_codec::json::{Source, decode_lossy, remove};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Order {
+    #[serde(alias = "cost")]
+    price: f64,
+    wide: u128,
+    ids: BTreeSet<Uuid>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<Kind>,
+    #[serde(alias = "more")]
+    parts: Vec<Order>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Kind {
+    #[serde(other)]
+    Other,
+}
+
+fn lost(text: &str, source: Source) -> Vec<String> {
+    decode_lossy::<Order>(text.as_bytes(), source).unwrap().1
+}
+
+#[test]
+fn another_spelling_is_no_loss() {
+    let ids: Vec<_> = (0..2000).map(|id| Uuid::from_u128(!id).to_string().to_uppercase()).collect();
+    for text in [
+        r#" { "cost" : 1e2, "kind": null, "more": [{"pric\u0065": 1}, {}] } "#,
+        r#"{"wide": 340282366920938463463374607431768211455, "price": 0.10}"#,
+        &format!(r#"{{"ids": {ids:?}}}"#),
+    ] {
+        assert_eq!(lost(text, Source::Request), [""; 0], "{text:.80}");
+    }
+}
+
+#[test]
+fn unknown_fields_and_variants_are_lost_unless_stored_and_empty() {
+    let text = r#"{"a": 0, "b": {"c": null}, "kind": "New", "more": [{"d": {"e": 1}}]}"#;
+    assert_eq!(lost(text, Source::Request), ["a", "b", "kind", "more[].d"]);
+    assert_eq!(lost(text, Source::Stored), ["kind", "more[].d"]);
+}
+
+#[test]
+fn only_fields_with_their_default_are_removed() {
+    let text = br#"{"price":0,"wide":0,"parts":[{"wide":0},{"price":1,"wide":0}],"ids":[]}"#;
+    let without = |paths: &str| remove::<Order>(text, &Vec::from_iter(paths.split(' ').map(String::from)));
+    assert_eq!(without("price wide ids parts[].wide").unwrap(), br#"{"parts":[{},{"price":1}]}"#);
+    assert_eq!(without("parts[].price"), None);
+    assert_eq!(without("other"), None);
+}
