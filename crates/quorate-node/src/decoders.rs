@@ -56,7 +56,7 @@ pub fn answer(bytes: &[u8]) -> Result<Bytes, String> {
 ///
 /// # Errors
 /// What is wrong with the bytes.
-pub fn command<T: serde::Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+pub fn command<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     decode::<LogCommand>(bytes)?.decode()
 }
 

@@ -24,7 +24,9 @@ use crate::api::time::Time;
 use crate::cluster::peers::{BootstrapObjection, TimeBroadcast, TimeReply};
 use crate::cluster::wire::{CALL_KIND, CommandOutcome, PeerCall, PeerRequest, PeerResponse};
 use crate::state::cluster_version::ClusterVersion;
-use crate::state::command::{CallerRequest as Once, ENVELOPE, Format, LogCommand, decode, encode};
+use crate::state::command::{
+    ApplyReply, CallerRequest as Once, ENVELOPE, Format, LogCommand, decode, encode,
+};
 use crate::state::header::{FrozenState, read_header};
 use crate::state::old_formats::StoredEntry;
 use crate::state::raft_metadata::{decode_row, encode_row};
@@ -322,7 +324,12 @@ fn cluster_version_4_is_written_and_read_as_its_golden_files() {
     let row = encode_row(Uid(1), &position, &Default::default()).unwrap();
     assert_eq!(read_header(&mut snapshot.as_slice()).unwrap(), position);
     assert_eq!(decode_row(&row).unwrap().1, position);
+    let command = LogCommand::for_cluster::<u64>(&300, false, true, usize::MAX).unwrap();
+    let reply = ApplyReply::of(&Ok::<_, ()>(Duration::from_secs(1)), command.format, Format::Postcard);
     let written = [
+        ("command", encode(&command).unwrap().to_vec()),
+        ("reply", encode(&reply).unwrap().to_vec()),
+        ("outcome", encode(&CommandOutcome::from(Ok(reply.clone().into_result()))).unwrap().to_vec()),
         ("entry", encode(&entry(ClusterVersion::V4)).unwrap().to_vec()),
         ("request", encode(&PeerRequest::Change(MembershipChange::RaiseVersion(4))).unwrap().to_vec()),
         ("snapshot", snapshot),
@@ -330,6 +337,10 @@ fn cluster_version_4_is_written_and_read_as_its_golden_files() {
     ];
     golden::check(&folder("cluster-4"), &written.map(|(name, bytes)| (name.to_owned(), bytes)).into())
         .unwrap();
+    let stored = golden::read(&folder("cluster-4")).unwrap();
+    assert_eq!(decode::<LogCommand>(&stored["command"]).unwrap().decode(), Ok(300_u64));
+    let response = decode::<ApplyReply>(&stored["reply"]).unwrap().into_result().unwrap();
+    assert_eq!(response.decode(command.format), Ok(Ok::<_, ()>(Duration::from_secs(1))));
     let newer = ClusterCommand::of(&raise(ClusterVersion(99))).unwrap().unwrap_err();
     assert!(newer.contains("cluster version 99, this program reads up to 4"), "{newer}");
 }

@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::bootstrap::Bootstrapping;
+use crate::api::builder::Builder;
 use crate::api::error::{JoinError, MembershipError, StopReason};
 use crate::api::member::ClusterId;
 use crate::api::membership_change::MembershipChange;
@@ -37,7 +38,7 @@ use crate::cluster::type_exchange;
 use crate::leadership::Leadership;
 use crate::members::MembershipChanger;
 use crate::secret::HIDDEN;
-use crate::state::cluster_version::unsupported;
+use crate::state::cluster_version::{ClusterVersion, unsupported};
 use crate::storage::join_file;
 use quorate_host::Host;
 
@@ -61,6 +62,8 @@ pub(crate) struct Joining {
     data_dir: PathBuf,
     /// The addresses of the other members that this node was started with.
     seed_addrs: Vec<String>,
+    /// The version of a cluster that this node bootstraps.
+    first_version: ClusterVersion,
     /// Why the leader does not promote this node.
     promotion_refusal: Mutex<Option<MembershipError>>,
     /// Has a clone for each call or task that works towards the promotion of this node.
@@ -79,16 +82,18 @@ impl Joining {
         peers: Arc<Peers>,
         members: Arc<MembershipChanger>,
         foreign_nodes: Arc<ForeignNodes>,
-        data_dir: PathBuf,
+        options: &Builder,
         seed_addrs: Vec<String>,
     ) -> Self {
+        let keeps_formats = options.begins_as_upgraded || local.state().application.is_by_position();
         Self {
+            first_version: if keeps_formats { ClusterVersion::V3 } else { peers.own_version },
             local,
             leadership,
             peers,
             members,
             foreign_nodes,
-            data_dir,
+            data_dir: options.data_dir.clone(),
             seed_addrs,
             promotion_refusal: Mutex::default(),
             promoters: Arc::new(()),

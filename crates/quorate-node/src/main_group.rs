@@ -133,7 +133,7 @@ impl MainGroup {
         let members = MembershipChanger::new(me(), leader(), others(), health, successors, reads.clone());
         let members = Arc::new(members);
         let (changer, foreign) = (members.clone(), foreign_nodes.clone());
-        let joining = Joining::new(me(), leader(), others(), changer, foreign, dir.clone(), seed_addrs());
+        let joining = Joining::new(me(), leader(), others(), changer, foreign, options, seed_addrs());
         let backups =
             Arc::new(BackupTaker::new(me(), reads.clone(), time.clone(), snapshots.clone(), dir.clone()));
         let watermarks = Arc::new(PurgeWatermarks::new(me(), leader(), others()));

@@ -3,6 +3,7 @@
 //! This layer knows the application's types: it encodes commands and decodes responses. The rest goes through [`untyped`] to the
 //! components of the [main group](crate::main_group).
 
+mod encoding;
 mod keyed;
 pub(crate) mod start;
 pub(crate) mod subscription;
@@ -21,7 +22,7 @@ use crate::api::alarm::{AlarmKind, LimitUsage};
 use crate::api::attributes::{Attributes, AttributesChange, QuorumRule};
 use crate::api::builder::Builder;
 use crate::api::error::{
-    BootstrapError, JoinError, MembershipError, NotAccepted, ProposeError, ReadError, StartError, StopReason,
+    BootstrapError, JoinError, MembershipError, ProposeError, ReadError, StartError, StopReason,
 };
 use crate::api::history::History;
 use crate::api::leadership_watch::{Leader, LeadershipWatch};
@@ -157,12 +158,10 @@ impl<S: StateMachine> Node<S> {
         &self,
         command: S::Command,
         id: Option<RequestId>,
-        within: Duration,
+        mut within: Duration,
     ) -> Result<S::Response, ProposeError> {
-        let encoded = self.state.command(&command).map_err(|cause| NotAccepted::Invalid { cause })?;
-        drop(command);
-        let response = self.inner.propose(encoded, id, within).await?;
-        S::FORMAT.decode(&response).map_err(|cause| ProposeError::NoResponse { cause })
+        let encoded = self.encode(command, 0, &mut within).await?;
+        self.decode(self.inner.propose(encoded, id, within).await)
     }
 
     /// Proposes several commands at once, and returns the result of each, in order. Much cheaper than as many calls of
@@ -193,15 +192,12 @@ impl<S: StateMachine> Node<S> {
         &self,
         commands: Vec<(Option<RequestId>, S::Command)>,
     ) -> Vec<Result<S::Response, ProposeError>> {
-        let encode = |(id, command): (_, S::Command)| {
-            let encoded = self.state.command(&command);
-            (id, encoded.map_err(|cause| NotAccepted::Invalid { cause }.into()))
-        };
-        let encoded = commands.into_iter().map(encode).collect();
-        let results = self.inner.propose_many(encoded, self.request_timeout()).await;
-        let decode =
-            |response: Bytes| S::FORMAT.decode(&response).map_err(|cause| ProposeError::NoResponse { cause });
-        results.into_iter().map(|result| result.and_then(decode)).collect()
+        let (mut encoded, mut within) = (Vec::with_capacity(commands.len()), self.request_timeout());
+        for (id, command) in commands {
+            encoded.push((id, self.encode(command, 0, &mut within).await));
+        }
+        let results = self.inner.propose_many(encoded, within).await;
+        results.into_iter().map(|result| self.decode(result)).collect()
     }
 
     /// Proposes a command that is applied only if this node leads in the term of `leader`, as
@@ -215,16 +211,16 @@ impl<S: StateMachine> Node<S> {
     ///
     /// # Errors
     ///
-    /// As [`propose`](Self::propose); [`NotAccepted::NotLeader`] if the leader has changed, and the command was not and
+    /// As [`propose`](Self::propose); [`NotAccepted::NotLeader`](crate::NotAccepted::NotLeader) if the leader has changed, and the command was not and
     /// will not be applied.
     pub async fn propose_as(
         &self,
         leader: &Leader,
         command: S::Command,
     ) -> Result<S::Response, ProposeError> {
-        let encoded = self.state.command(&command).map_err(|cause| NotAccepted::Invalid { cause })?;
-        let response = self.inner.propose_as(leader, encoded, self.request_timeout()).await?;
-        S::FORMAT.decode(&response).map_err(|cause| ProposeError::NoResponse { cause })
+        let mut within = self.request_timeout();
+        let encoded = self.encode(command, 0, &mut within).await?;
+        self.decode(self.inner.propose_as(leader, encoded, within).await)
     }
 
     /// Linearizable read, on any node that holds the state: `read` sees the effect of every command that was acknowledged before this call.
@@ -717,8 +713,12 @@ impl<S: StateMachine> Node<S> {
         self.inner.local.state().cluster_version().0
     }
 
-    /// Raises the cluster version to the newest one of this release, as the first use of a new format would. Not a stable API.
-    #[doc(hidden)]
+    /// Raises the [cluster version](quorate::docs::upgrading#the-cluster-version) to the newest one of this release. No member can go
+    /// back to an earlier release afterwards.
+    ///
+    /// # Errors
+    ///
+    /// [`MembershipError::Invalid`] if a member is down, or does not read that version.
     pub async fn raise_cluster_version(&self) -> Result<(), MembershipError> {
         let raise = MembershipChange::RaiseVersion(ClusterVersion::NEWEST.0);
         self.inner.change(raise, self.request_timeout()).await

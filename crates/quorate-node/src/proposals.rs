@@ -66,7 +66,7 @@ pub(crate) struct Proposals {
     time: Arc<ClusterTime>,
     space: Arc<Space>,
     forwarder: Forwarder,
-    command_bytes_max: usize,
+    pub(crate) command_bytes_max: usize,
     /// The proposals of local callers, until they are answered.
     in_flight: Arc<ProposalsInFlight>,
     /// All proposals in this leader's log, until they are applied. Those of callers that gave up count too.
@@ -176,7 +176,7 @@ impl Proposals {
             return Err(ProposeError::TooLarge { size: bytes.len(), max: ReplicatedMetadata::BYTES_MAX });
         }
         // The response is a boolean in one byte; see `TimeAndMetadata::reply_to`.
-        Ok(*self.propose(LogCommand::set_metadata(replaced, &bytes), None, within).await? == [1])
+        Ok(*self.propose(LogCommand::set_metadata(replaced, &bytes), None, within).await?.bytes == [1])
     }
 
     /// Proposes several commands. Returns the encoded response to each, in order.
@@ -419,12 +419,13 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::state::response::EncodedResponse;
 
     #[test]
     fn redirected_commands_are_answered_together() {
         let redirect = Redirect { leader: None, cause: "not here".to_owned() };
         assert_eq!(merge_redirects(vec![Err(redirect.clone()); 2]), Err(redirect.clone()));
-        let (done, redirect) = (Ok(Ok(Bytes::from_static(b"done"))), Err(redirect));
+        let (done, redirect) = (Ok(Ok(EncodedResponse::plain(Bytes::from_static(b"done")))), Err(redirect));
         for mixed in [vec![redirect.clone(), done.clone()], vec![done, redirect], Vec::new()] {
             assert_eq!(merge_redirects(mixed.clone()), Ok(mixed));
         }
@@ -460,9 +461,9 @@ mod tests {
         let permit = ProposalsInFlight::new(1, 1).admit(&command).unwrap();
         let caller = RequestOrigin::Remote { is_in_doubt: false };
         let mut proposal = Proposal { command, caller, result: None, _permit: permit };
-        proposal.settle(Ok(Bytes::from_static(b"done")));
+        proposal.settle(Ok(EncodedResponse::plain(Bytes::from_static(b"done"))));
         proposal.fail(&Unanswered::NotAccepted(NotAccepted::NoLeader { waited }), waited);
-        assert_eq!(proposal.into_result(), Ok(Bytes::from_static(b"done")));
+        assert_eq!(proposal.into_result(), Ok(EncodedResponse::plain(Bytes::from_static(b"done"))));
     }
 
     #[test]

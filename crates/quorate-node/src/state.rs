@@ -6,7 +6,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | the traits that applications implement, and a check for them | `state_machine`, `disk_state_machine`, `check` |
-//! | log entries and their encoding | `raft_types`, `entry`, `command`, `old_formats` |
+//! | log entries and their encoding | `raft_types`, `entry`, `command`, `response`, `old_formats` |
 //! | the command types of programs, and their comparison | `schema`, `command_types` |
 //! | what the node replicates for itself | `settings`, `cluster_version`, `quorums`, `replicated_metadata`, `idempotency` |
 //! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead`, `damage` |
@@ -42,6 +42,7 @@ pub(crate) mod raft_types;
 pub(crate) mod read_ahead;
 pub(crate) mod replicated;
 pub(crate) mod replicated_metadata;
+pub(crate) mod response;
 pub(crate) mod schema;
 pub(crate) mod serde_snapshot;
 pub(crate) mod settings;

@@ -289,6 +289,24 @@ impl<R> Sessions<R> {
         latest.map(|latest| &latest.response)
     }
 
+    /// The latest response in a session.
+    #[doc(hidden)]
+    pub fn latest_response(&self, client: u64, session: u32) -> Option<&R> {
+        self.sessions.get(&(client, session)).map(|latest| &latest.response)
+    }
+
+    /// All responses with their log indexes. A change does not affect their sizes.
+    #[doc(hidden)]
+    pub fn responses_mut(&mut self) -> impl Iterator<Item = (u64, &mut R)> {
+        self.sessions.values_mut().map(|latest| (latest.index, &mut latest.response))
+    }
+
+    /// The limit of [`response_bytes`](Self::response_bytes).
+    #[doc(hidden)]
+    pub fn response_bytes_max(&self) -> usize {
+        self.limits.bytes
+    }
+
     /// The client and the number of each session.
     pub fn keys(&self) -> impl Iterator<Item = (u64, u32)> {
         self.sessions.keys().copied()

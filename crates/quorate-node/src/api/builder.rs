@@ -62,6 +62,7 @@ pub struct Builder {
     pub(crate) has_groups: bool,
     /// Set by tests that imitate an older release.
     pub(crate) reported_version: Option<u32>,
+    pub(crate) begins_as_upgraded: bool,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::TlsFiles>,
     #[cfg(feature = "tls")]
@@ -125,6 +126,7 @@ impl Builder {
             stops_serving_if_diverged: false,
             has_groups: false,
             reported_version: None,
+            begins_as_upgraded: false,
             #[cfg(feature = "tls")]
             tls: None,
             #[cfg(feature = "tls")]
@@ -191,6 +193,13 @@ impl Builder {
     #[doc(hidden)]
     pub fn report_cluster_version(mut self, version: u32) -> Self {
         self.reported_version = Some(version);
+        self
+    }
+
+    /// Lets a new cluster begin with version 3, like one that 0.1.3 has created. For tests; not a stable API.
+    #[doc(hidden)]
+    pub fn begin_as_upgraded(mut self) -> Self {
+        self.begins_as_upgraded = true;
         self
     }
 

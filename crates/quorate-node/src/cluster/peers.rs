@@ -30,6 +30,7 @@ use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{LogCommand, decode, encode};
 use crate::state::command_types::record::TypeRecord;
 use crate::state::raft_types::{LogId, NodeConfig};
+use crate::state::response::EncodedResponse;
 use crate::storage::time_file::TimeRecord;
 use quorate_host::clock::ClockReading;
 
@@ -52,7 +53,7 @@ pub(crate) type Changed = Result<(), MembershipError>;
 /// The cluster that a node has become a member of.
 pub(crate) type Joined = Result<ClusterId, MembershipError>;
 /// The encoded response to a command.
-pub(crate) type Proposed = Result<Bytes, ProposeError>;
+pub(crate) type Proposed = Result<EncodedResponse, ProposeError>;
 /// The result of each of several commands, in order.
 pub(crate) type Outcomes = Vec<Result<Proposed, Redirect>>;
 /// An index below which voters with a state hold all entries, with the vote of the leader that reports it.

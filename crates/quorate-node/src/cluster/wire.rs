@@ -18,6 +18,7 @@ use crate::api::time::Time;
 use crate::cluster::peers::{BATCH_MAX, BootstrapObjection, Proposed, Redirect, TimeBroadcast, TimeReply};
 use crate::state::command::LogCommand;
 use crate::state::raft_types::{LogId, Vote};
+use crate::state::response::EncodedResponse;
 
 /// The transport's kind of call for a [`PeerCall`]. Each [`Topic`](super::peers::Topic) is a further kind, with its own encoding.
 pub(crate) const CALL_KIND: u32 = 2;
@@ -107,7 +108,7 @@ impl From<Redirect> for PeerResponse {
     }
 }
 
-/// The result of one of many commands. The variants have the same numbers on the wire as in [`PeerResponse`].
+/// The result of one of many commands. The first two variants have the same numbers on the wire as in [`PeerResponse`].
 ///
 /// [`PeerResponse::Many`] does not contain responses, because a peer could nest these until decoding overflows the stack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,12 +117,15 @@ pub(crate) enum CommandOutcome {
     Redirect { leader: Option<(NodeId, Member)>, cause: String },
     /// As in [`PeerResponse`].
     Proposed(Result<Bytes, ProposeError>),
+    /// A [tagged](crate::state::response) response, from cluster version 4 on.
+    Tagged(Bytes),
 }
 
 impl From<Result<Proposed, Redirect>> for CommandOutcome {
     fn from(proposed: Result<Proposed, Redirect>) -> Self {
         match proposed {
-            Ok(result) => Self::Proposed(result),
+            Ok(Ok(EncodedResponse { bytes, is_tagged: true })) => Self::Tagged(bytes),
+            Ok(result) => Self::Proposed(result.map(|response| response.bytes)),
             Err(Redirect { leader, cause }) => Self::Redirect { leader: leader.map(|leader| *leader), cause },
         }
     }
@@ -130,7 +134,8 @@ impl From<Result<Proposed, Redirect>> for CommandOutcome {
 impl From<CommandOutcome> for Result<Proposed, Redirect> {
     fn from(outcome: CommandOutcome) -> Self {
         match outcome {
-            CommandOutcome::Proposed(result) => Ok(result),
+            CommandOutcome::Proposed(result) => Ok(result.map(EncodedResponse::plain)),
+            CommandOutcome::Tagged(bytes) => Ok(Ok(EncodedResponse::tagged(bytes))),
             CommandOutcome::Redirect { leader, cause } => {
                 Err(Redirect { leader: leader.map(Box::new), cause })
             }

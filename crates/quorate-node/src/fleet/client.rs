@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate::rt::nonpoison::Mutex;
 use quorate::watch;
 use tokio::sync::{mpsc, oneshot};
@@ -29,6 +28,7 @@ use crate::api::member::{NodeId, Uid};
 use crate::backoff::Backoff;
 use crate::node::Node;
 use crate::state::command::{Format, LogCommand};
+use crate::state::response::EncodedResponse;
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -143,7 +143,7 @@ impl FleetClient {
             .map_err(|cause| GroupError::Invalid { cause })?;
         let response = self.node.inner().propose(command, None, budget.left()).await;
         let response = response.map_err(GroupError::of_catalog)?;
-        Format::Json.decode(&response).map_err(|cause| GroupError::NoResponse { cause })?
+        Format::Json.decode(&response.bytes).map_err(|cause| GroupError::NoResponse { cause })?
     }
 
     /// Waits until `look` finds something in this node's catalog, once that has reached `revision`.
@@ -175,7 +175,7 @@ impl FleetClient {
         mut command: LogCommand,
         frees_space: bool,
         mut budget: RetryBudget,
-    ) -> Result<Bytes, GroupError> {
+    ) -> Result<EncodedResponse, GroupError> {
         let (size, max) = (command.payload.len(), self.limits.command_bytes);
         if size > max {
             return Err(GroupError::TooLarge { size, max });
@@ -193,7 +193,8 @@ impl FleetClient {
         let call = LeaderCall::Propose { proposal, frees_space };
         loop {
             match self.call(group, plan.clone(), &call, &mut budget).await? {
-                CallOutcome::Response(response) => return Ok(response),
+                CallOutcome::Response(response) => return Ok(EncodedResponse::plain(response)),
+                CallOutcome::Tagged(response) => return Ok(EncodedResponse::tagged(response)),
                 CallOutcome::NoResponse(cause) => return Err(GroupError::NoResponse { cause }),
                 CallOutcome::Rejected(error) => return Err(GroupError::Request(*error)),
                 _ => plan = self.successor(group, &plan, &budget).await?,

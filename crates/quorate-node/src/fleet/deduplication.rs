@@ -55,8 +55,7 @@ impl UsageShare {
     pub(crate) fn count(&mut self, extras: Option<&GroupExtras>) {
         let (keys, key_bytes) = extras.and_then(|it| it.keys.as_ref()).map_or((0, 0), IdempotencyTable::size);
         let clients = extras.and_then(|it| it.clients.as_ref());
-        let (sessions, response_bytes) =
-            clients.map_or((0, 0), |table| (table.len(), table.response_bytes()));
+        let (sessions, response_bytes) = clients.map_or((0, 0), |table| (table.len(), table.bytes()));
         self.sessions = sessions;
         self.set(DeduplicationUsage {
             key_bytes: key_bytes.saturating_add(keys * KEY_OVERHEAD_BYTES) as u64,

@@ -13,7 +13,7 @@ use super::types::GroupSnapshot;
 use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::time::Time;
 use crate::state::application::UntypedStateMachine;
-use crate::state::client_sessions::{known_reply, record_reply, reply_to_duplicate};
+use crate::state::client_sessions::{ClientSessions, known_reply, record_reply, reply_to_duplicate};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, decode, invalid};
 use crate::state::idempotency::IdempotencyTable;
 use crate::state::replicated_metadata::ApplyPoint;
@@ -29,7 +29,7 @@ pub(crate) struct GroupExtras {
     /// The newest timestamp that the state has seen, also before this group began.
     pub(crate) time: Option<Time>,
     pub(crate) keys: Option<IdempotencyTable>,
-    pub(crate) clients: Option<Sessions<SessionReply>>,
+    pub(crate) clients: Option<ClientSessions>,
     /// A digest that identifies the [import](super::Fleet::import) from which the group came.
     pub(crate) import: Option<u64>,
 }
@@ -144,10 +144,10 @@ pub(crate) fn check_request_index(index: u64, command: &LogCommand) -> Result<()
 ///
 /// A group that continues a state has skipped indexes, and lacks the sessions of its predecessor. That may have applied any older request.
 /// The limit lies within the gap or after it, so that a request with a recent index of this group is accepted.
-fn first_sessions(index: u64) -> Sessions<SessionReply> {
+fn first_sessions(index: u64) -> ClientSessions {
     let mut sessions = Sessions::with_limits(CLIENT_SESSIONS_MAX, CLIENT_RESPONSE_BYTES_MAX);
     if index > INDEX_GAP {
         sessions.restart(index - INDEX_GAP / 2);
     }
-    sessions
+    sessions.into()
 }

@@ -287,3 +287,9 @@ fn later_versions_are_refused_by_their_number() {
     assert!(machine().install(&[3, 0]).unwrap_err().contains("format 3, this version reads 2"));
     assert!(messages::<LinkRequest>(&[2, 0]).unwrap_err().contains("version 2, and this node 1"));
 }
+
+#[test]
+fn a_tagged_outcome_keeps_its_bytes() {
+    let outcome = CallOutcome::Tagged(Bytes::from_static(&[3, 7]));
+    assert_eq!(postcard::to_stdvec(&outcome).unwrap(), [11, 2, 3, 7]);
+}

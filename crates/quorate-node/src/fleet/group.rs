@@ -6,7 +6,6 @@ use std::marker::PhantomData;
 use std::sync::{Arc, TryLockError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate::sessions::RequestId;
 use tokio::time::timeout_at;
 
@@ -24,7 +23,8 @@ use crate::node::subscription::Subscription;
 use crate::state::application::ApplicationState;
 use crate::state::command::{CallerRequest, LogCommand};
 use crate::state::feed::{Feed, FeedError};
-use crate::state::idempotency::{KeyedRequest, decode_keyed, digest_of};
+use crate::state::idempotency::{KeyedRequest, digest_of};
+use crate::state::response::{EncodedResponse, explain};
 use crate::state::state_machine::StateMachine;
 use crate::storage::spool::{SPOOL_TIME, Spool};
 
@@ -85,8 +85,8 @@ impl<S: StateMachine> Group<S> {
         command: S::Command,
     ) -> Result<S::Response, GroupError> {
         let request = id.map(|id| CallerRequest { id, leader: None });
-        let response = self.send(command, |encoded| Ok(LogCommand { request, ..encoded })).await?;
-        S::FORMAT.decode(&response).map_err(|cause| GroupError::NoResponse { cause })
+        let response = self.send(command, 0, |encoded| Ok(LogCommand { request, ..encoded })).await?;
+        response.decode(S::FORMAT.into()).map_err(|cause| GroupError::NoResponse { cause })
     }
 
     /// As [`Node::propose_with_key`](crate::Node::propose_with_key). Each group has keys and limits of its own.
@@ -101,11 +101,13 @@ impl<S: StateMachine> Group<S> {
         command: S::Command,
     ) -> Result<S::Response, GroupError> {
         let digest = digest_of::<S>(std::slice::from_ref(&command));
+        let key_bytes = key.envelope_bytes();
         let with_key = |encoded: LogCommand| {
             let needs_time = encoded.stamp().is_some();
             encoded.with_key(&KeyedRequest { key, digest: digest?, needs_time })
         };
-        decode_keyed(&self.send(command, with_key).await?).map_err(|cause| GroupError::NoResponse { cause })
+        let response = self.send(command, key_bytes, with_key).await?.keyed();
+        response.decode(S::FORMAT.into()).map_err(|cause| GroupError::NoResponse { cause })
     }
 
     /// Reads the state on this node, with all commands that were applied anywhere before this call. A quorum confirms the leader.
@@ -304,17 +306,28 @@ impl<S: StateMachine> Group<S> {
         }
     }
 
-    /// Encodes a command, lets `complete` add to its envelope, and proposes it.
+    /// Encodes a command, lets `complete` add up to `extra_bytes` to its envelope, and proposes it.
     async fn send(
         &self,
         command: S::Command,
+        extra_bytes: usize,
         complete: impl FnOnce(LogCommand) -> Result<LogCommand, String>,
-    ) -> Result<Bytes, GroupError> {
-        let encoded = LogCommand::of::<S>(&command, self.client.setup.wake_version.is_some());
-        let encoded = encoded.and_then(complete).map_err(|cause| GroupError::Invalid { cause })?;
-        let frees_space = S::frees_space(&command);
-        drop(command);
-        Box::pin(self.client.propose(self.id, encoded, frees_space, self.retry_budget())).await
+    ) -> Result<EncodedResponse, GroupError> {
+        let (node, budget, frees_space) =
+            (self.client.node.inner(), self.retry_budget(), S::frees_space(&command));
+        let (version, uses_time) = (&node.local.state().version, self.client.setup.wake_version.is_some());
+        let bytes_max = self.client.limits.command_bytes.saturating_sub(extra_bytes);
+        let encode = move || {
+            LogCommand::for_cluster::<S>(&command, uses_time, version.has_names(), bytes_max)
+                .and_then(complete)
+        };
+        let encoded = node.encode(encode, &mut budget.left()).await.map_err(GroupError::of_catalog)?;
+        match Box::pin(self.client.propose(self.id, encoded, frees_space, budget)).await {
+            Err(GroupError::NoResponse { cause }) => {
+                Err(GroupError::NoResponse { cause: explain::<S>(cause, version) })
+            }
+            result => result,
+        }
     }
 
     /// Converts a state from a spool without a disk.

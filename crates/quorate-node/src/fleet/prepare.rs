@@ -67,6 +67,9 @@ impl CommandPreparer {
         if state.header().extras.is_none() {
             return Ok(None);
         }
+        if state.header().extras.iter().flat_map(|extras| &extras.keys).any(|keys| keys.needs_names()) {
+            self.node.require_names(within).await.map_err(GroupError::of_catalog)?;
+        }
         self.stamp(within).await.map(Some)
     }
 

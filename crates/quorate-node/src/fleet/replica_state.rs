@@ -30,15 +30,12 @@ use super::wire::CallOutcome;
 use crate::api::time::Time;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
 use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
-use crate::state::command::{ApplyReply, LogCommand, SessionReply, decode_first, invalid, unpanicked};
+use crate::state::command::{LogCommand, SessionReply, decode_first, invalid, unpanicked};
 use crate::state::command_types::CommandTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::stream::{read_checked, write_checked};
 use crate::storage::spool::Spool;
 use crate::storage::state_bytes::StateBytes;
-
-/// Maximum size of a response, in bytes. It must fit into a frame, and is kept until its caller has it.
-const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Bytes that are read for the first attempt to decode the header of a snapshot.
 const HEADER_READ_BYTES: usize = 4096;
@@ -333,10 +330,7 @@ impl ReplicaState {
         applying.responded(at.index, &answer);
         #[cfg(feature = "testing")]
         self.observer.get().inspect(|observe| observe(self, at, command, &answer));
-        if matches!(&answer.reply, ApplyReply::Response(response) if response.len() > RESPONSE_BYTES_MAX) {
-            answer.reply =
-                ApplyReply::NoResponse(format!("it exceeds the limit of {RESPONSE_BYTES_MAX} bytes"));
-        }
+        answer.reply.limit_for_group();
         Ok(answer)
     }
 

@@ -12,6 +12,7 @@ use super::entry::{Key, LeaderId, LogId, ReplicaId, Vote};
 use crate::api::error::ProposeError;
 use crate::api::member::NodeId;
 use crate::state::command::{ApplyReply, decode_first};
+use crate::state::response::EncodedResponse;
 
 /// The version of the messages.
 pub(crate) const PROTOCOL: u8 = 1;
@@ -99,7 +100,7 @@ pub(crate) enum CallOutcome {
     Index(u64),
     /// The group is sealed. A command had no effect, not even in an earlier attempt.
     Sealed,
-    /// The attempt may have had an effect. All outcomes below had none.
+    /// The attempt may have had an effect. The refusals below had none.
     Lost,
     /// With the leader, if it is known.
     NotLeader(Option<NodeId>),
@@ -112,6 +113,8 @@ pub(crate) enum CallOutcome {
     TooManyKeyBytes,
     /// The request id or the key of the command was rejected in the log. All attempts have this outcome.
     Rejected(Box<ProposeError>),
+    /// As [`ApplyReply::Tagged`]: the command was applied.
+    Tagged(Bytes),
 }
 
 impl LinkRequest {
@@ -145,7 +148,8 @@ impl LinkResponse {
 impl From<ApplyReply> for CallOutcome {
     fn from(reply: ApplyReply) -> Self {
         match reply.into_result() {
-            Ok(response) => Self::Response(response),
+            Ok(EncodedResponse { bytes, is_tagged: true }) => Self::Tagged(bytes),
+            Ok(response) => Self::Response(response.bytes),
             Err(ProposeError::NoResponse { cause }) => Self::NoResponse(cause),
             Err(error) => Self::Rejected(Box::new(error)),
         }

@@ -25,6 +25,8 @@ use crate::api::member::{Member, NodeId};
 use crate::cluster::peers::{BootstrapObjection, PeerCallError};
 use crate::cluster::roster::adopt;
 use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining};
+use crate::state::cluster_version::ClusterVersion;
+use crate::state::settings::ClusterCommand;
 
 /// How far a node without a cluster has come with bootstrapping one.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -120,9 +122,22 @@ impl Joining {
         }
         tokio::select! {
             biased;
-            () = self.leadership.until(|_| true) => Ok(()),
+            () = self.set_first_version() => Ok(()),
             reason = self.local.lifecycle().stopping() => Err(BootstrapError::Stopped(reason)),
             () = tokio::time::sleep(waited) => Err(BootstrapError::NotLeading { waited }),
+        }
+    }
+
+    /// Waits until this node leads, and writes the version. There is no other member to ask. If a crash prevents this, the cluster
+    /// continues like an upgraded one.
+    async fn set_first_version(&self) {
+        self.leadership.until(|_| true).await;
+        if self.first_version > ClusterVersion::V3
+            && let Ok(raise) = ClusterCommand::RaiseVersion(self.first_version).encode()
+        {
+            while self.local.raft().client_write(raise.clone()).await.is_err() {
+                tokio::time::sleep(self.local.timeouts().heartbeat).await;
+            }
         }
     }
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use crate::api::error::{NotAccepted, ProposeError};
@@ -11,7 +10,8 @@ use crate::cluster::peers::Proposed;
 use crate::node::Node;
 use crate::node::untyped::UntypedNode;
 use crate::state::command::LogCommand;
-use crate::state::idempotency::{decode_keyed, digest_of};
+use crate::state::idempotency::digest_of;
+use crate::state::response::EncodedResponse;
 use crate::state::state_machine::StateMachine;
 
 impl<S: StateMachine> Node<S> {
@@ -62,13 +62,13 @@ impl<S: StateMachine> Node<S> {
         commands: Vec<S::Command>,
     ) -> Result<Vec<Result<S::Response, ProposeError>>, ProposeError> {
         let digest = digest_of::<S>(&commands).map_err(|cause| NotAccepted::Invalid { cause })?;
-        let encoded: Result<_, _> =
-            commands.into_iter().map(|command| self.state.command(&command)).collect();
-        let encoded = encoded.map_err(|cause| NotAccepted::Invalid { cause })?;
-        let results = self.inner.propose_with_key(key, digest, encoded, self.request_timeout()).await?;
-        let decode =
-            |response: Bytes| decode_keyed(&response).map_err(|cause| ProposeError::NoResponse { cause });
-        Ok(results.into_iter().map(|result| result.and_then(decode)).collect())
+        let (mut encoded, mut within) = (Vec::with_capacity(commands.len()), self.request_timeout());
+        for command in commands {
+            encoded.push(self.encode(command, key.envelope_bytes(), &mut within).await?);
+        }
+        let results = self.inner.propose_with_key(key, digest, encoded, within).await;
+        let results = results.map_err(|error| self.explained(error))?;
+        Ok(results.into_iter().map(|result| self.decode(result.map(EncodedResponse::keyed))).collect())
     }
 }
 

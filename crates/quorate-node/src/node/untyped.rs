@@ -18,6 +18,7 @@ use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
 use crate::api::verification::{RefillError, Refilled, Verification};
+use crate::cluster::peers::Proposed;
 use crate::main_group::MainGroup;
 use crate::node::start::{RunningNode, start};
 use crate::observe::ready::{NotReady, ready};
@@ -66,7 +67,7 @@ impl UntypedNode {
         command: LogCommand,
         id: Option<RequestId>,
         within: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, ProposeError>> {
+    ) -> BoxFuture<'_, Proposed> {
         Box::pin(self.0.proposals.propose(command, id, within))
     }
 
@@ -74,7 +75,7 @@ impl UntypedNode {
         &self,
         commands: Vec<(Option<RequestId>, Checked)>,
         within: Duration,
-    ) -> BoxFuture<'_, Vec<Result<Bytes, ProposeError>>> {
+    ) -> BoxFuture<'_, Vec<Proposed>> {
         Box::pin(self.0.proposals.propose_many(commands, within))
     }
 
@@ -83,7 +84,7 @@ impl UntypedNode {
         leader: &'a Leader,
         command: LogCommand,
         within: Duration,
-    ) -> BoxFuture<'a, Result<Bytes, ProposeError>> {
+    ) -> BoxFuture<'a, Proposed> {
         Box::pin(self.0.proposals.propose_as(leader, command, within))
     }
 

@@ -205,13 +205,9 @@ impl<S: StateMachine> ApplicationState<S> {
         !S::BY_POSITION && self.version.get().is_some_and(|version| version.has_names())
     }
 
-    /// Encodes a command for this state.
-    ///
-    /// # Errors
-    ///
-    /// As [`LogCommand::of`].
-    pub(crate) fn command(&self, command: &S::Command) -> Result<LogCommand, String> {
-        LogCommand::of::<S>(command, self.uses_time)
+    /// Encodes a command for this state; see [`LogCommand::for_cluster`].
+    pub(crate) fn command(&self, command: &S::Command, bytes_max: usize) -> Result<LogCommand, String> {
+        LogCommand::for_cluster::<S>(command, self.uses_time, self.writes_names(), bytes_max)
     }
 
     /// The index of the last command that was applied here to a state in memory.
@@ -392,7 +388,7 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
     let checksum = unpanicked(|| response_digest(&response)).unwrap_or(0);
     let reply = response
         .filter(|_| is_awaited)
-        .map_or(ApplyReply::EMPTY, |response| ApplyReply::of(&response, format));
+        .map_or(ApplyReply::EMPTY, |response| ApplyReply::of(&response, format, S::FORMAT));
     Ok(SessionReply { reply, requested, checksum })
 }
 
@@ -403,22 +399,6 @@ fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {
         Some(mix(names, value_digest(requested).ok()?))
     };
     unpanicked(|| digest(S::requested(command)?)).ok()?
-}
-
-impl LogCommand {
-    /// Encodes a command of the application, and checks that this program decodes the same command.
-    ///
-    /// An entry that cannot be decoded would stop each member that applies it.
-    ///
-    /// # Errors
-    ///
-    /// What is wrong with the command's type.
-    pub(crate) fn of<S: StateMachine>(command: &S::Command, uses_time: bool) -> Result<Self, String> {
-        let payload = S::FORMAT.encode_checked(command)?;
-        let encoded =
-            Self { format: S::FORMAT.into(), version: S::command_version(command), ..Self::new(payload) };
-        Ok(if uses_time && S::needs_time(command) { encoded.with_empty_stamp() } else { encoded })
-    }
 }
 
 impl EntryId {

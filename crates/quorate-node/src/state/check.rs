@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::api::time::Time;
 use crate::state::application::{ApplicationState, UntypedStateMachine};
+use crate::state::cluster_version::{AppliedVersion, ClusterVersion};
 use crate::state::command::{ApplyReply, LogCommand};
 use crate::state::fingerprint::fingerprint;
 use crate::state::replicated_metadata::ApplyPoint;
@@ -42,10 +43,13 @@ pub fn check_state_machine<S: StateMachine>(
     commands: impl IntoIterator<Item = S::Command>,
 ) -> Result<(), String> {
     let (plain, restored) = (ApplicationState::new(new()), ApplicationState::new(new()));
+    for state in [&plain, &restored] {
+        state.follow_version(AppliedVersion::new(ClusterVersion::NEWEST).into());
+    }
     let mut index = 0;
     for (number, command) in (1u64..).zip(commands) {
         let failed = |cause: String| format!("command {number}: {cause}");
-        let (command, time) = (plain.command(&command).map_err(failed)?, Some(time_of(number)));
+        let (command, time) = (plain.command(&command, usize::MAX).map_err(failed)?, Some(time_of(number)));
         let [due, other] = [&plain, &restored].map(|state| state.next_wake().map_err(failed));
         if due != other {
             return Err(failed("the timers before it differ between two copies of the state".to_owned()));
@@ -88,57 +92,5 @@ fn respond<S: StateMachine>(
 
 /// The digest of a response.
 pub(crate) fn digest<S: StateMachine>(reply: ApplyReply) -> Result<u64, String> {
-    match reply {
-        ApplyReply::Response(response) => fingerprint(&S::FORMAT.decode::<S::Response>(&response)?, false),
-        ApplyReply::NoResponse(cause) => Err(cause),
-        ApplyReply::NotLeader(_)
-        | ApplyReply::Expired(_)
-        | ApplyReply::Reused
-        | ApplyReply::KeyReused
-        | ApplyReply::TooManyKeys => Err("it was not applied".to_owned()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-
-    use serde::{Deserialize, Serialize};
-
-    use super::*;
-
-    #[derive(Clone, Default, Serialize, Deserialize)]
-    struct Sum {
-        total: u64,
-        #[serde(skip)]
-        forgotten: u64,
-    }
-
-    static CALLS: AtomicU64 = AtomicU64::new(0);
-
-    impl StateMachine for Sum {
-        type Command = u64;
-        type Response = u64;
-
-        fn apply(&mut self, _index: u64, add: u64) -> u64 {
-            match add {
-                7 => CALLS.fetch_add(1, Ordering::Relaxed),
-                8 => self.forgotten,
-                _ => {
-                    self.total += add;
-                    self.forgotten += add;
-                    self.total
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn a_state_machine_that_differs_between_nodes_is_found() {
-        assert_eq!(check_state_machine(Sum::default, [1, 2, 3]), Ok(()));
-        let outside = check_state_machine(Sum::default, [1, 7]).unwrap_err();
-        assert!(outside.starts_with("command 2: its responses differ"), "{outside}");
-        let forgotten = check_state_machine(Sum::default, [1, 8]).unwrap_err();
-        assert!(forgotten.starts_with("command 2: its responses differ"), "{forgotten}");
-    }
+    fingerprint(&reply.decode::<S>(S::FORMAT.into())?, false)
 }

@@ -5,6 +5,8 @@
 //! | 3 | 0.1.3 | all formats up to that release. A cluster has this version until it is raised |
 //! | 4 | 0.1.4 | the entry that raises the version; the named encoding; snapshot 6; Raft metadata 5 |
 //!
+//! A bootstrap raises the version at once, unless the application sets `BY_POSITION`.
+//!
 //! Code that writes a new format checks `ReplicatedState::cluster_version` first, or requests `MembershipChange::RaiseVersion`. The leader
 //! commits that change only after each member has reported that it reads the version. The version never falls.
 //!

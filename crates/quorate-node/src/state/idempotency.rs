@@ -12,15 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::alarm::LimitUsage;
 use crate::api::idempotency_key::{IdempotencyKey, KEPT_BYTES_MAX, KEYS_MAX, RETENTION};
 use crate::api::time::Time;
 use crate::state::command::{
-    ApplyReply, ENVELOPE_KEYED, Encoding, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first,
-    encode, invalid,
+    ApplyReply, ENVELOPE_KEYED, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first, encode, invalid,
 };
 use crate::state::disk_state_machine::RaftMetadataChanges;
 use crate::state::fingerprint::{keyed_digest, mix};
@@ -88,6 +86,11 @@ impl IdempotencyTable {
     /// The table of a log-only member, which holds no responses, and knows only whether keys are used.
     pub(crate) fn log_only(is_used: bool) -> Self {
         Self(is_used.then(Arc::default))
+    }
+
+    /// Whether a reply needs cluster version 4.
+    pub(crate) fn needs_names(&self) -> bool {
+        self.records().any(|record| matches!(record.reply, ApplyReply::Tagged(_)))
     }
 
     /// The time of the newest key.
@@ -172,10 +175,7 @@ impl IdempotencyTable {
             return Ok(ApplyReply::TooManyKeys.into());
         }
         let mut answer = apply()?;
-        // The response begins with its format, because a retry may reach a node that uses another one.
-        if let ApplyReply::Response(response) = &mut answer.reply {
-            *response = [&[command.format.number()][..], &response[..]].concat().into();
-        }
+        answer.reply.tag_for_key(command.format);
         table.insert(KeyRecord { applied: (now, at.index), request, reply: answer.reply.clone() });
         Ok(answer)
     }
@@ -288,19 +288,19 @@ pub(crate) fn digest_of<S: StateMachine>(commands: &[S::Command]) -> Result<u64,
     })
 }
 
-/// Decodes the response to a command with a key, which begins with its format.
-pub(crate) fn decode_keyed<T: Serialize + DeserializeOwned>(response: &[u8]) -> Result<T, String> {
-    let decoded =
-        response.split_first().and_then(|(format, bytes)| Some(Encoding::numbered(*format)?.decode(bytes)));
-    decoded.unwrap_or_else(|| Err("its format is unknown".to_owned()))
-}
-
 fn is_over_share(own: usize, all: usize, max: usize) -> bool {
     own >= max.saturating_sub(all).saturating_mul(SHARE_FACTOR)
 }
 
 fn oldest_kept(now: Time) -> Time {
     Time::from_millis(now.as_millis().saturating_sub(RETENTION.as_secs().saturating_mul(1000)))
+}
+
+impl IdempotencyKey {
+    /// An upper bound of what the key adds to a command, with its timestamp and the numbers of a [`KeyedRequest`], in bytes.
+    pub(crate) fn envelope_bytes(&self) -> usize {
+        self.text.len().saturating_add(STAMP_BYTES + 34)
+    }
 }
 
 impl KeyRecord {

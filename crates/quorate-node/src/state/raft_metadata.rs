@@ -53,6 +53,9 @@ pub(crate) struct MetadataRows {
     rows: VecDeque<MetadataRow>,
     /// The number of rows plus the number of sessions in them. Old rows are compacted at about twice the size of the session table.
     weight: usize,
+    /// The size of all rows. Old rows are also compacted above four times the table's limit, because they hold the tagged replies that
+    /// the table has emptied since.
+    bytes: usize,
     /// The idempotency keys as they are stored, each in a row of its own.
     keys: IdempotencyTable,
 }
@@ -61,6 +64,7 @@ pub(crate) struct MetadataRows {
 struct MetadataRow {
     /// The index after the last entry of the batch.
     end: u64,
+    bytes: usize,
     sessions: BTreeSet<SessionKey>,
 }
 
@@ -72,7 +76,7 @@ impl MetadataRow {
 
 impl MetadataRows {
     pub(crate) fn new(owner: Uid) -> Self {
-        Self { owner, rows: VecDeque::new(), weight: 0, keys: IdempotencyTable::default() }
+        Self { owner, rows: VecDeque::new(), weight: 0, bytes: 0, keys: IdempotencyTable::default() }
     }
 
     pub(crate) fn owner(&self) -> Uid {
@@ -89,21 +93,21 @@ impl MetadataRows {
         let end = position.applied.as_ref().map_or(0, |applied| applied.index.saturating_add(1));
         let weight_max = table.len().saturating_add(1).saturating_mul(2);
         let mut changes = RaftMetadataChanges::new();
-        while self.weight.saturating_add(sessions.len()) >= weight_max
+        let bytes_max = table.response_bytes_max().saturating_mul(4);
+        while (self.weight.saturating_add(sessions.len()) >= weight_max || self.bytes > bytes_max)
             && let Some(oldest) = self.rows.pop_front()
         {
             self.weight = self.weight.saturating_sub(oldest.weight());
+            self.bytes = self.bytes.saturating_sub(oldest.bytes);
             let is_latest = |(client, session): &SessionKey| {
                 table.applied_at(*client, *session).is_some_and(|index| index < oldest.end)
             };
             changes.push((key(oldest.end), None));
             sessions.extend(oldest.sessions.into_iter().filter(is_latest));
         }
-        changes
-            .push((key(end), Some(encode_row(self.owner, position, &table.part(sessions.iter().copied()))?)));
-        let row = MetadataRow { end, sessions };
-        self.weight = self.weight.saturating_add(row.weight());
-        self.rows.push_back(row);
+        let row = encode_row(self.owner, position, &table.part(sessions.iter().copied()))?;
+        self.push(MetadataRow { end, bytes: row.len(), sessions });
+        changes.push((key(end), Some(row)));
         position.extras.keys.write_rows(&self.keys, &mut changes)?;
         self.keys = position.extras.keys.clone();
         Ok(changes)
@@ -135,7 +139,7 @@ impl MetadataRows {
                     "the state belongs to the data directory {found}, not to {owner}; put it back there, or remove it"
                 )));
             }
-            let row = MetadataRow { end, sessions: sessions.keys().collect() };
+            let row = MetadataRow { end, bytes: value.len(), sessions: sessions.keys().collect() };
             let metadata = match &mut metadata {
                 Some(metadata) => {
                     metadata.sessions.absorb(sessions);
@@ -144,13 +148,18 @@ impl MetadataRows {
                 }
                 None => metadata.insert(RaftMetadata { position, sessions, rows: Self::new(owner) }),
             };
-            metadata.rows.weight = metadata.rows.weight.saturating_add(row.weight());
-            metadata.rows.rows.push_back(row);
+            metadata.rows.push(row);
         }
         let mut metadata = metadata.ok_or_else(|| invalid("the state has lost its Raft metadata"))?;
         metadata.rows.keys = IdempotencyTable::read_rows(&keys)?;
         metadata.position.extras.keys = metadata.rows.keys.clone();
         Ok(metadata)
+    }
+
+    fn push(&mut self, row: MetadataRow) {
+        self.weight = self.weight.saturating_add(row.weight());
+        self.bytes = self.bytes.saturating_add(row.bytes);
+        self.rows.push_back(row);
     }
 }
 

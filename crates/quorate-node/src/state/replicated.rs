@@ -25,7 +25,7 @@ use crate::state::application::ApplicationState;
 use crate::state::application::UntypedStateMachine;
 use crate::state::application::WriteSnapshot;
 use crate::state::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
-use crate::state::client_sessions::{known_reply, record_reply, reply_to_duplicate};
+use crate::state::client_sessions::{ClientSessions, known_reply, record_reply, reply_to_duplicate};
 use crate::state::cluster_version::{AppliedVersion, ClusterVersion};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
 use crate::state::command_types::CommandTypes;
@@ -57,7 +57,7 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     /// A copy of the version in `position`.
     pub(crate) version: Arc<AppliedVersion>,
     /// The latest requests of callers. Only the task that applies entries changes them.
-    sessions: Mutex<Sessions<SessionReply>>,
+    sessions: Mutex<ClientSessions>,
     /// The last entry that was applied.
     applied: watch::Sender<Option<LogId<C>>>,
     /// The index after which the present state has seen each entry exactly once, so that its feeds are complete.
@@ -142,7 +142,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let loaded = index_of(position.applied.as_ref()).into();
         let version = Arc::new(AppliedVersion::new(position.extras.version));
         application.follow_version(version.clone());
-        let (position, sessions) = (RwLock::new(position), Mutex::new(sessions));
+        let (position, sessions) = (RwLock::new(position), Mutex::new(sessions.into()));
         let (applies, may_block, divergences, is_paused, observer, command_types) = Default::default();
         Self {
             application,
@@ -365,7 +365,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
                 if (1..entries.len()).contains(&replies.len())
                     && let Ok(sessions) = on_disk.stored_sessions::<C>()
                 {
-                    *self.sessions.lock() = sessions;
+                    *self.sessions.lock() = sessions.into();
                     drop(self.apply_batch(
                         on_disk,
                         entries.get(..replies.len()).unwrap_or_default(),
@@ -465,7 +465,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// A check on the leader is not enough: it may not have applied entry 6 when the duplicate arrives. So each member decides here, and
     /// all must decide alike. The table therefore changes only with the log, and is stored in each snapshot and in the Raft metadata.
     /// Otherwise a member that installed a snapshot at index 7 would apply entry 8, while the others skip it. For the same reason, each
-    /// member encodes and stores the response, also if no caller waits there: its size decides which sessions are evicted. A request
+    /// member encodes and stores the response, also if no caller waits there: its size may decide which sessions are evicted. A request
     /// whose session may have been evicted is answered as expired, and not applied.
     ///
     /// A refusal for the wrong leader is stored like a response, so that a duplicate cannot take effect after the caller was refused.
@@ -546,7 +546,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// Freezes the current state. Call this from the task that applies entries, so that none is applied at the
     /// same time.
     pub(crate) fn freeze(&self) -> FrozenState<C> {
-        let sessions = self.sessions.lock().clone();
+        let sessions = Sessions::clone(&self.sessions.lock());
         let write = self.call(|| self.application.freeze());
         let write = match &self.on_disk {
             Some(on_disk) => on_disk.damage().watch(write),
@@ -565,7 +565,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let applied = position.applied.clone();
         self.version.set(position.extras.version);
         *self.position.write() = position;
-        *self.sessions.lock() = sessions;
+        *self.sessions.lock() = sessions.into();
         applying.replaced(applied.as_ref().map(|last| last.index));
         self.applied.send_replace(applied);
     }

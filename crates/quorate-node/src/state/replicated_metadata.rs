@@ -183,7 +183,7 @@ mod tests {
         let changes: [(u64, u64, &[u8]); 4] = [(5, 0, b"a"), (6, 0, b"a"), (7, 0, b"b"), (8, 5, b"c")];
         let results = changes.map(|(index, replaced, bytes)| {
             let command = LogCommand::set_metadata(replaced, bytes);
-            let reply = extras.reply_to(&command).unwrap().into_result().unwrap();
+            let reply = extras.reply_to(&command).unwrap().into_result().unwrap().bytes;
             extras.advance(index, &command);
             (reply[0], extras.metadata.revision)
         });

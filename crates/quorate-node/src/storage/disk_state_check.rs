@@ -51,7 +51,9 @@ pub fn check_disk_state_machine<S: DiskStateMachine>(
         let open = open.clone();
         StoreOpener::new(move |folder: &Path| open(folder))
     };
-    let commands = commands.into_iter().map(|command| LogCommand::of::<Disk<S>>(&command, S::USES_TIME));
+    let commands = commands
+        .into_iter()
+        .map(|command| LogCommand::for_cluster::<Disk<S>>(&command, S::USES_TIME, true, usize::MAX));
     check(&opener, commands, digest::<Disk<S>>)
 }
 

@@ -148,17 +148,17 @@ impl CommandTrace {
         for (_, traced) in self.lock().log(self.key).commands.range(..=last) {
             let now = apply(traced.at, &traced.command, true)
                 .map_err(|cause| format!("cannot apply {}: {cause}", traced.shown::<S>()))?;
-            let (ApplyReply::Response(before), ApplyReply::Response(now)) = (&traced.reply, &now.reply)
-            else {
+            let (before, now) = (&traced.reply, &now.reply);
+            if [before, now].iter().any(|reply| matches!(reply, ApplyReply::NoResponse(_))) {
                 continue;
-            };
+            }
             // The main group encodes no response to a command without a request id.
             let is_unawaited = self.key.is_none() && traced.command.request.is_none();
             if before == now || is_unawaited {
                 continue;
             }
             // The new type reads both, so that aliases, defaults and the order of a hash map make no difference.
-            let [before, now] = [before, now].map(|bytes| traced.command.format.decode::<S::Response>(bytes));
+            let [before, now] = [before, now].map(|reply| reply.clone().decode::<S>(traced.command.format));
             if value_digest(&before) != value_digest(&now) {
                 return Err(format!(
                     "responds to {} with {}, and the old one with {}",

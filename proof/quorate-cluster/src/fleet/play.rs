@@ -56,6 +56,7 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
     let (acts, seed) = (Workload::Fleet.parse(&run.acts).map_err(Trouble::Cannot)?, run.seed);
     let (world, is_busy) = (Rc::new(World::new(seed)), Cell::new(false));
     record::with(|record| record.world = Rc::downgrade(&world));
+    record::with(|record| record.versions.is_upgraded = acts.has(&[Verb::RunRelease, Verb::RaiseVersion]));
     world.block_on(async {
         let mut random = Random::new(!seed);
         let cluster = Cluster::new(&world, &mut random, acts.has(&divergence::VERBS));

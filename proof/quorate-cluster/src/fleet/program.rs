@@ -80,6 +80,8 @@ impl Program {
         let builder = if self.verifies_often { builder.verify_every(Some(VERIFY_EVERY)) } else { builder };
         let is_older = versions(|versions| versions.older.contains(&machine));
         let builder = if is_older { builder.report_cluster_version(PREVIOUS) } else { builder };
+        let builder =
+            if versions(|versions| versions.is_upgraded) { builder.begin_as_upgraded() } else { builder };
         let builder = if self.has_tls { builder.tls(tls_files()) } else { builder.insecure_peers() };
         let builder = if members.is_empty() { builder.bootstrap() } else { builder };
         members.iter().copied().map(listen_addr).fold(builder, Builder::join)

@@ -9,13 +9,15 @@ use crate::fleet::program::Machine;
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, ensure};
 
-/// The version of a new cluster, and the newest that the previous release reads.
+/// The newest version that the previous release reads.
 pub(crate) const PREVIOUS: u32 = 3;
 
 #[derive(Default)]
 pub(crate) struct Versions {
     /// The machines that imitate the previous release.
     pub(crate) older: BTreeSet<Machine>,
+    /// Whether the cluster begins with the previous version.
+    pub(crate) is_upgraded: bool,
     /// Whether a raise was requested. One that has failed may still reach a leader.
     is_requested: bool,
     /// Whether a raise was acknowledged, or a node has shown it.
@@ -60,7 +62,8 @@ impl Play<'_> {
     }
 
     pub(crate) async fn check_version(&self) -> Verdict {
-        let may_rise = versions(|versions| versions.is_requested) && self.older_member().is_none();
+        let may_rise = versions(|versions| versions.is_requested || !versions.is_upgraded)
+            && self.older_member().is_none();
         for machine in self.cluster.ids() {
             until(Promise::Version, async || {
                 let read = self

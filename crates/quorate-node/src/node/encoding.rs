@@ -1,0 +1,129 @@
+//! Chooses the encoding of a caller's command by the cluster version, and raises that version when a value first needs names.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::api::error::{MembershipError, NotAccepted, ProposeError};
+use crate::api::membership_change::MembershipChange;
+use crate::cluster::peers::Proposed;
+use crate::node::Node;
+use crate::node::untyped::UntypedNode;
+use crate::proposals::Checked;
+use crate::state::admission::RETRY_AFTER;
+use crate::state::cluster_version::ClusterVersion;
+use crate::state::command::{Encoding, LogCommand};
+use crate::state::response::explain;
+use crate::state::state_machine::StateMachine;
+
+/// The index of the entry that sets the version of a new cluster. It follows the first membership and the leader's blank entry.
+const FIRST_VERSION_INDEX: u64 = 2;
+
+/// Pause after a raise in the background has failed.
+const RAISE_PAUSE: Duration = Duration::from_secs(10);
+
+/// Makes a caller try again, after a step before its proposal is left unfinished.
+const TRY_AGAIN: ProposeError = ProposeError::Overloaded { retry_after: RETRY_AFTER };
+
+impl<S: StateMachine> Node<S> {
+    /// Encodes a command, to which the caller adds `extra_bytes`. Deducts the time for which it waits from `within`.
+    pub(super) async fn encode(
+        &self,
+        command: S::Command,
+        extra_bytes: usize,
+        within: &mut Duration,
+    ) -> Checked {
+        let bytes_max = self.inner.proposals.command_bytes_max.saturating_sub(extra_bytes);
+        let encode = move || self.state.command(&command, bytes_max);
+        if S::BY_POSITION { encode().map_err(invalid) } else { self.inner.encode(encode, within).await }
+    }
+
+    pub(super) fn decode(&self, result: Proposed) -> Result<S::Response, ProposeError> {
+        let response = result.map_err(|error| self.explained(error))?;
+        response.decode(S::FORMAT.into()).map_err(|cause| ProposeError::NoResponse { cause })
+    }
+
+    pub(super) fn explained(&self, error: ProposeError) -> ProposeError {
+        let ProposeError::NoResponse { cause } = error else { return error };
+        ProposeError::NoResponse { cause: explain::<S>(cause, &self.inner.local.state().version) }
+    }
+}
+
+impl UntypedNode {
+    /// Calls `encode` once this node knows the version with which its cluster began, and raises the version if the result needs that.
+    pub(crate) async fn encode(
+        &self,
+        encode: impl FnOnce() -> Result<LogCommand, String>,
+        within: &mut Duration,
+    ) -> Checked {
+        let state = self.local.state();
+        if state.version.has_names() {
+            return encode().map_err(invalid);
+        }
+        if state.applied() < Some(FIRST_VERSION_INDEX) {
+            timed(within, |left| self.learn_first_version(left)).await?;
+        }
+        let command = encode().map_err(invalid)?;
+        if command.format == Encoding::Named {
+            timed(within, |left| self.require_names(left)).await?;
+        }
+        Ok(command)
+    }
+
+    /// Returns when the cluster's version has the named encoding. An error is a refusal, because no command was proposed.
+    pub(crate) fn require_names(&self, within: Duration) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            if self.local.state().version.has_names() {
+                return Ok(());
+            }
+            let raised = self.change(MembershipChange::RaiseVersion(ClusterVersion::V4.0), within).await;
+            raised.map_err(|error| match error {
+                MembershipError::Invalid { cause } => {
+                    invalid(format!("it needs the named encoding of cluster version 4, but {cause}"))
+                }
+                MembershipError::NotAccepted(reason) => reason.into(),
+                MembershipError::Uninitialized => ProposeError::Uninitialized,
+                MembershipError::Stopped(reason) => ProposeError::Stopped(reason),
+                _ => TRY_AGAIN,
+            })
+        })
+    }
+
+    /// Raises the version for the responses and states that need names.
+    pub(super) async fn raise_on_demand(self) {
+        loop {
+            self.local.state().version.needs_names.notified().await;
+            if let Err(error) = self.require_names(self.local.timeouts().request).await {
+                tracing::warn!(%error, "cannot raise the cluster version, which a response or a state needs");
+                sleep(RAISE_PAUSE).await;
+            }
+        }
+    }
+
+    /// Without this, a node that has just joined a new cluster would write its first commands by position.
+    fn learn_first_version(&self, within: Duration) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + within.min(self.local.timeouts().join);
+            if self.local.cluster_id().is_some() {
+                // A bootstrap holds this lock until it has set the version.
+                drop(timeout_at(deadline, self.members.lock_changes()).await.map_err(|_| TRY_AGAIN)?);
+            }
+            let committed = self.reads.index(deadline.saturating_duration_since(Instant::now())).await?;
+            let applied = self.local.state().wait_applied_index(committed.index.min(FIRST_VERSION_INDEX));
+            timeout_at(deadline, applied).await.map_err(|_| TRY_AGAIN)
+        })
+    }
+}
+
+/// Runs a step with the time that is `left`, and deducts its duration.
+async fn timed<F: Future>(left: &mut Duration, step: impl FnOnce(Duration) -> F) -> F::Output {
+    let started = Instant::now();
+    let output = step(*left).await;
+    *left = left.saturating_sub(started.elapsed());
+    output
+}
+
+fn invalid(cause: String) -> ProposeError {
+    NotAccepted::Invalid { cause }.into()
+}
