@@ -39,7 +39,7 @@ impl Scalar<'_> {
         if number < 0 { Self::Negative(!number as u128) } else { Self::Unsigned(number as u128) }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn write(self, out: &mut Vec<u8>) {
         match self {
             Self::Null(somes) => out.extend(std::iter::repeat_n(SOME, somes).chain([NULL])),
@@ -66,7 +66,7 @@ impl Scalar<'_> {
         bytes
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn digest(self) -> u64 {
         let integer = |kind, number: u128| mix(mix(kind, number as u64), (number >> 64) as u64);
         match self {
@@ -117,13 +117,13 @@ pub(crate) fn mix(hash: u64, word: u64) -> u64 {
     product as u64 ^ (product >> 64) as u64
 }
 
-#[inline]
+#[inline(always)]
 fn put(first: u8, rest: &[u8], out: &mut Vec<u8>) {
     out.push(first);
     out.extend_from_slice(rest);
 }
 
-#[inline]
+#[inline(always)]
 fn write_head(major: u8, number: u128, out: &mut Vec<u8>) {
     let first = major << 5;
     match u64::try_from(number) {
@@ -241,7 +241,7 @@ impl<'de> Input<'de> {
         if self.fill(count)? { Ok(()) } else { Err(Error::new("the bytes end within a value")) }
     }
 
-    #[inline]
+    #[inline(always)]
     fn take(&mut self, count: usize) -> Result<&[u8]> {
         if self.buffer.len() - self.offset < count {
             self.require(count)?;
@@ -250,7 +250,7 @@ impl<'de> Input<'de> {
         Ok(part(&self.buffer, self.offset - count..self.offset))
     }
 
-    #[inline]
+    #[inline(always)]
     fn argument(&mut self, first: u8) -> Result<u64> {
         match first & 31 {
             small @ ..24 => Ok(small.into()),
@@ -260,8 +260,8 @@ impl<'de> Input<'de> {
         }
     }
 
-    #[inline]
-    fn string(&mut self, first: u8) -> Result<&[u8]> {
+    #[inline(always)]
+    pub(crate) fn string(&mut self, first: u8) -> Result<&[u8]> {
         let length = self.argument(first)?;
         self.take(length.try_into().unwrap_or(usize::MAX))
     }

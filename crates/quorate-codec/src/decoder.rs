@@ -85,6 +85,8 @@ struct Decoder<'de> {
     path: Vec<u8>,
     /// Whether the next string belongs in the path.
     is_key: bool,
+    /// The fields that probably come next.
+    names: &'static [&'static str],
 }
 
 /// A scalar as a visitor takes it.
@@ -105,7 +107,15 @@ enum Token<'a, 'de> {
 impl<'de> Decoder<'de> {
     fn new(input: Input<'de>, arena: Arena<'de>) -> Self {
         let path = Vec::with_capacity(64);
-        Self { input, arena, depth: Depth::default(), packed: VecDeque::new(), path, is_key: false }
+        Self {
+            input,
+            arena,
+            depth: Depth::default(),
+            packed: VecDeque::new(),
+            path,
+            is_key: false,
+            names: &[],
+        }
     }
 
     fn locate(&self, error: Error) -> Error {
@@ -115,6 +125,11 @@ impl<'de> Decoder<'de> {
     #[inline]
     fn peek(&mut self) -> Result<u8> {
         if self.packed.is_empty() { self.input.peek() } else { Ok(0) }
+    }
+
+    #[inline]
+    fn integer(&mut self) -> Result<i128> {
+        self.packed.pop_front().map_or_else(|| self.input.integer(), |byte| Ok(byte.into()))
     }
 
     fn token(&mut self, may_borrow: bool) -> Result<Token<'_, 'de>> {
@@ -154,6 +169,9 @@ impl<'de> Decoder<'de> {
     }
 
     fn scalar<V: Visitor<'de>>(&mut self, may_borrow: bool, visitor: V) -> Result<V::Value> {
+        if !may_borrow && let first @ 0x60..0x7c = self.peek()? {
+            return visitor.visit_str(self.text(first)?);
+        }
         match self.token(may_borrow)? {
             Token::Unit => visitor.visit_unit(),
             Token::Bool(value) => visitor.visit_bool(value),
@@ -167,6 +185,24 @@ impl<'de> Decoder<'de> {
             Token::Bytes(value) => visitor.visit_bytes(value),
             Token::BorrowedBytes(value) => visitor.visit_borrowed_bytes(value),
         }
+    }
+
+    /// The short way for names and owned strings, which are most of the tokens.
+    fn text(&mut self, first: u8) -> Result<&str> {
+        self.input.offset += 1;
+        let bytes = self.input.string(first)?;
+        if mem::take(&mut self.is_key) {
+            self.path.push(b'.');
+            self.path.extend_from_slice(bytes);
+        }
+        // Comparing is faster than validating.
+        if let [name, rest @ ..] = self.names
+            && name.as_bytes() == bytes
+        {
+            self.names = rest;
+            return Ok(name);
+        }
+        str::from_utf8(bytes).map_err(Error::new)
     }
 
     fn any<V: Visitor<'de>>(&mut self, may_borrow: bool, visitor: V) -> Result<V::Value> {
@@ -225,13 +261,6 @@ macro_rules! integers {
     )*};
 }
 
-impl Decoder<'_> {
-    #[inline]
-    fn integer(&mut self) -> Result<i128> {
-        self.packed.pop_front().map_or_else(|| self.input.integer(), |byte| Ok(byte.into()))
-    }
-}
-
 impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
 
@@ -241,12 +270,22 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
             deserialize_byte_buf() deserialize_unit() deserialize_unit_struct(&str) deserialize_ignored_any();
         scalar(false): deserialize_identifier();
         array(Depth::CONTAINER): deserialize_seq() deserialize_tuple(usize) deserialize_tuple_struct(&str, usize);
-        map(Depth::CONTAINER): deserialize_map() deserialize_struct(&str, &[&str]);
+        map(Depth::CONTAINER): deserialize_map();
     }
 
     integers! {
         deserialize_u8 visit_u8 deserialize_u16 visit_u16 deserialize_u32 visit_u32 deserialize_u64 visit_u64 deserialize_u128 visit_u128
         deserialize_i8 visit_i8 deserialize_i16 visit_i16 deserialize_i32 visit_i32 deserialize_i64 visit_i64 deserialize_i128 visit_i128
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        names: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.names = names;
+        self.map(Depth::CONTAINER, visitor)
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -373,7 +412,8 @@ impl<'de> de::VariantAccess<'de> for &mut Parts<'_, 'de> {
         self.content()?.array(0, visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, _: &[&str], visitor: V) -> Result<V::Value> {
+    fn struct_variant<V: Visitor<'de>>(self, names: &'static [&'static str], visitor: V) -> Result<V::Value> {
+        self.decoder.names = names;
         self.content()?.map(0, visitor)
     }
 }

@@ -274,24 +274,29 @@ impl Outliner {
         (Outline { folding: self.folding, rows }, sampled)
     }
 
+    #[cold]
+    fn find(&mut self, id: PathId, parent: PathId, depth: u16, step: Step) -> usize {
+        let index = self.indexes.get(&id).copied().unwrap_or(self.slots.len());
+        if index == self.paths_max {
+            self.has_overflowed = true;
+        } else if index == self.slots.len() {
+            let label = step.label().chars().take(LABEL_CHARS_MAX).collect();
+            self.slots
+                .push(Slot { row: Row { id, parent, depth, label, ..Row::default() }, ..Slot::default() });
+            self.indexes.insert(id, index);
+        }
+        if let Some(last) = self.slots.get_mut(self.last) {
+            last.next = index;
+        }
+        index
+    }
+
+    #[inline(always)]
     fn slot(&mut self, id: PathId, parent: PathId, step: Step) -> Option<&mut Slot> {
         let depth = self.stack.len() as u16;
         let mut index = self.slots.get(self.last).map_or(0, |last| last.next);
         if self.slots.get(index).is_none_or(|slot| slot.row.id != id) {
-            index = self.indexes.get(&id).copied().unwrap_or(self.slots.len());
-            if index == self.paths_max {
-                self.has_overflowed = true;
-            } else if index == self.slots.len() {
-                let label = step.label().chars().take(LABEL_CHARS_MAX).collect();
-                self.slots.push(Slot {
-                    row: Row { id, parent, depth, label, ..Row::default() },
-                    ..Slot::default()
-                });
-                self.indexes.insert(id, index);
-            }
-            if let Some(last) = self.slots.get_mut(self.last) {
-                last.next = index;
-            }
+            index = self.find(id, parent, depth, step);
         }
         self.last = index;
         let slot = self.slots.get_mut(index)?;

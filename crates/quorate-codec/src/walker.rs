@@ -193,9 +193,15 @@ impl<'a> Walker<'a> {
         Ok(Walked { bytes: self.out, digest, has_two_forms: self.has_two_forms.get() })
     }
 
+    /// A stream needs no digest.
+    #[inline(always)]
+    fn digest(&self, scalar: Scalar) -> u64 {
+        if self.stream.is_some() { 0 } else { scalar.digest() }
+    }
+
     fn name(&mut self, step: Step, name: &str) {
         let name = Scalar::Text(name.as_bytes());
-        let hash = name.digest();
+        let hash = self.digest(name);
         (self.frame.key, self.frame.is_named) = (Some(hash), true);
         if step.is_field() {
             self.fields = self.fields.wrapping_add(hash);
@@ -208,7 +214,7 @@ impl<'a> Walker<'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn begin(&mut self) -> Result<()> {
         if !self.packed.is_empty() {
             self.flush_packed()?;
@@ -239,7 +245,7 @@ impl<'a> Walker<'a> {
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn finish(&mut self, content: &Content, digest: u64) {
         if let Some(observer) = &mut self.observer {
             observer.leave(content, digest, &mut self.out);
@@ -258,16 +264,17 @@ impl<'a> Walker<'a> {
         frame.is_named = false;
     }
 
-    #[inline]
+    #[inline(always)]
     fn leaf(&mut self, scalar: Scalar, content: &Content) -> Result<()> {
         self.begin()?;
         if self.writes {
             scalar.write(&mut self.out);
         }
-        self.finish(content, scalar.digest());
+        self.finish(content, self.digest(scalar));
         Ok(())
     }
 
+    #[inline(always)]
     fn scalar(&mut self, scalar: Scalar) -> Result<()> {
         self.leaf(scalar, &Content::Scalar(scalar))
     }
