@@ -48,6 +48,8 @@
 //!
 //! No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, a list that becomes a set,
 //! or a new field that an older type collects in a flattened map.
+//!
+//! A type with `deny_unknown_fields` refuses a state with a new field, even if the field holds its default.
 
 mod cbor;
 mod decoder;

@@ -235,19 +235,18 @@ impl<'a> Tree<'a> {
     }
 
     /// Sets and maps may come back in another order, and their elements with other fields. So elements are paired by a digest of only
-    /// those paths that have the same values in both trees.
+    /// those values that are equally frequent at their path in both trees.
     fn order(&mut self, other: &mut Tree) {
-        let mut balance = BTreeMap::<u64, u64>::new();
-        for (nodes, sign) in [(self.nodes.as_slice(), 1), (other.nodes.as_slice(), u64::MAX)] {
+        let mut balance = BTreeMap::<u64, isize>::new();
+        for (nodes, sign) in [(self.nodes.as_slice(), 1), (other.nodes.as_slice(), -1)] {
             for node in nodes {
-                let sum = balance.entry(node.path).or_default();
-                *sum = sum.wrapping_add(mix(0, node.own).wrapping_mul(sign));
+                *balance.entry(mix(node.path, node.own)).or_default() += sign;
             }
         }
         let assign = |nodes: &mut [Node]| {
             for index in (1..nodes.len()).rev() {
                 let Node { path, own, order, parent, .. } = nodes[index];
-                let sum = order.wrapping_add(if balance.get(&path) == Some(&0) { own } else { 0 });
+                let sum = order.wrapping_add(if balance.get(&mix(path, own)) == Some(&0) { own } else { 0 });
                 // Tells the key of an entry from its value.
                 let is_key = nodes[parent].start == nodes[index].start;
                 nodes[index].order = if sum == 0 { 0 } else { mix(path ^ u64::from(is_key), sum) };

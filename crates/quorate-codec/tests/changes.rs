@@ -1,6 +1,6 @@
 //! One version of a type reads what another wrote.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_codec::{Error, Outline, StateHeader, decode, digest, encode};
 use serde::{Deserialize, Serialize};
@@ -216,4 +216,14 @@ fn an_outline_with_too_many_paths_folds_and_drops_nothing() {
     assert!(outline.bytes_max() < 5000);
     assert_loses::<Tree<Old>>(&tree(9, 0), &[]);
     assert!(as_state::<Tree<Old>>(&tree(9, 1)).unwrap_err().path().ends_with("Leaf.discount"));
+}
+
+#[test]
+fn elements_of_a_set_may_differ_only_in_a_skipped_field() {
+    #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    struct Seat {
+        row: Option<u8>,
+    }
+    let seats = as_command::<BTreeSet<Seat>>(&json!([{"row": 2}, {}, {"row": 1}])).unwrap();
+    assert_eq!(seats, [None, Some(1), Some(2)].map(|row| Seat { row }).into());
 }
