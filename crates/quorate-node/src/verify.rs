@@ -3,7 +3,7 @@
 //! Any member can coordinate a comparison ([`compare`]). It queries the [audit](crate::state::audit) of each replica ([`queries`]), counts
 //! the results ([`judge`]), and sends each member its verdict. A member that differs raises the alarm itself, so the alarm outlasts the
 //! coordinator. [`schedule`] starts comparisons in the background, and [`refill`] is the way out. [`checkpoints`] lets a replica
-//! compare itself with its own past.
+//! compare itself with its own past, and [`trial_snapshots`] with what its snapshot would restore.
 //!
 //! A comparison writes no log entry. So it needs no leader and no disk space, changes no revision, and wakes no quiesced group.
 
@@ -13,6 +13,7 @@ mod judge;
 mod queries;
 mod refill;
 mod schedule;
+mod trial_snapshots;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -101,6 +102,8 @@ pub(crate) struct Verifier {
     undecided: AtomicU64,
     /// The replicas of the fleet that differ from their checkpoints, as of the last look.
     replay_mismatches: Mutex<Vec<Divergence>>,
+    /// Why the last trial of a snapshot has failed.
+    unsavable: Mutex<Option<String>>,
 }
 
 impl Verifier {
@@ -129,6 +132,7 @@ impl Verifier {
             has_final_checkpoints: false.into(),
             undecided: 0.into(),
             replay_mismatches: Mutex::default(),
+            unsavable: Mutex::default(),
         })
     }
 

@@ -11,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 const POSTCARD: u8 = 1;
 const JSON: u8 = 2;
+const NAMED: u8 = 3;
 
 /// Makes a state too large for the buffer.
 fn padding() -> String {
@@ -59,7 +60,7 @@ fn scratch(write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Resul
 
 fn written<S: Snapshot>(state: &S) -> io::Result<Vec<u8>> {
     let (mut streamed, mut buffered) = (Vec::new(), Vec::new());
-    S::write_snapshot_streamed(state.freeze(), &mut streamed, &scratch)?;
+    S::write_snapshot_streamed(state.freeze(), &mut streamed, &scratch, None)?;
     S::write_snapshot(state.freeze(), &mut buffered)?;
     assert!(streamed == buffered);
     Ok(streamed)
@@ -97,10 +98,9 @@ fn a_state_may_borrow_from_its_snapshot() {
 fn a_state_is_written_only_in_a_format_that_preserves_it() {
     round_trip(BTreeMap::from([((1, 2), 3)]), POSTCARD);
     round_trip(Some(None::<u8>), POSTCARD);
-    let mut out = Vec::new();
-    let state = (padding(), f64::INFINITY, Untagged::Second("\n".to_owned()));
-    let error = <(String, f64, Untagged)>::write_snapshot_streamed(state, &mut out, &scratch).unwrap_err();
-    assert!(error.to_string().contains("cannot be decoded again") && out.is_empty(), "{error}");
+    let state = (padding(), f64::INFINITY, Untagged::First(Borrowing("\n".to_owned())));
+    let bytes = written(&state).unwrap();
+    assert!(bytes[0] == NAMED && state.read_snapshot(&mut &bytes[..]).unwrap() == state);
 }
 
 #[test]
@@ -120,9 +120,12 @@ fn damage_and_errors_of_the_disk_are_told_apart() {
         for mut damaged in [cut, &[&bytes, &b"0"[..]].concat(), &endless] {
             assert_eq!(failure(&mut damaged), ErrorKind::InvalidData);
         }
-        let full = <(String, f64)>::write_snapshot_streamed(state, &mut bytes, &|write| {
-            write(&mut &mut [0; 99][..]).and_then(|()| scratch(write))
-        });
+        let full = <(String, f64)>::write_snapshot_streamed(
+            state,
+            &mut bytes,
+            &|write| write(&mut &mut [0; 99][..]).and_then(|()| scratch(write)),
+            None,
+        );
         assert_eq!(full.unwrap_err().kind(), ErrorKind::WriteZero);
     }
 }

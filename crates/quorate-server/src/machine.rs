@@ -660,6 +660,7 @@ impl Snapshot for KeyValue {
     type Frozen = Frozen;
 
     const IS_CANONICAL: bool = true;
+    const DIGEST_VERSION: u32 = 1;
 
     fn freeze(&self) -> Frozen {
         let (map, leases) = (self.map.clone(), self.leases.clone());

@@ -33,7 +33,8 @@ pub enum AlarmKind {
     NoSpace,
     /// The data of this node was damaged. It does not vote until it has fetched it from the others.
     Repairing,
-    /// The last snapshot of this node failed, so its log grows. Or it cannot send or receive one, so a member cannot catch up.
+    /// The last snapshot of this node failed, or a trial shows that the next one will, so its log grows. Or it cannot send or receive one,
+    /// so a member cannot catch up.
     SnapshotFailed,
     /// A certificate of this node expires soon or has expired, new ones cannot be used, or a revocation list has expired.
     Certificate,

@@ -291,7 +291,8 @@ pub enum ReadError {
     LogOnly,
     /// The requested snapshot cannot be written, for example because the disk is full.
     #[error(
-        "this node cannot write a snapshot ({cause}); check its disk and the space on it, or use another member"
+        "this node cannot write a snapshot ({cause}){}",
+        if cause.starts_with(UNSAVABLE) { "" } else { "; check its disk and the space on it, or use another member" }
     )]
     SnapshotFailed {
         /// The error of the last attempt.
@@ -429,6 +430,9 @@ pub enum StopReason {
         code: String,
     },
 }
+
+/// Begins each error about a value that no snapshot can hold. Such an error has its own remedy.
+pub(crate) const UNSAVABLE: &str = "the state cannot be saved";
 
 /// Why a member cannot read a command.
 pub(crate) fn too_new(version: u32, noun: &str, member: NodeId, reads: u32) -> String {

@@ -500,6 +500,7 @@ impl<S: StateMachine> Snapshot for CatalogMachine<S> {
     type Frozen = Plans;
 
     const IS_CANONICAL: bool = true;
+    const DIGEST_VERSION: u32 = 1;
 
     fn freeze(&self) -> Plans {
         self.catalog.lock().plans.clone()

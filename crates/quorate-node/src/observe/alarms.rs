@@ -71,7 +71,9 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
         let text = format!("the last snapshot failed ({cause}); until one succeeds, the log grows");
         raise(AlarmKind::SnapshotFailed, text);
     }
-    if let Some(text) = group.backups.snapshots().transfer_failure() {
+    for text in
+        group.backups.snapshots().transfer_failure().into_iter().chain(group.verifier.unsavable_state())
+    {
         raise(AlarmKind::SnapshotFailed, text);
     }
     for text in group.eligibility.certificates().alarms() {

@@ -19,7 +19,6 @@ use crate::state::audit::{Audited, Checkpoint};
 use crate::state::command_types::ProgramCommands;
 use crate::state::divergences::MAIN;
 use crate::state::replicated::ReplicatedState;
-use crate::state::schema::fields::FieldDigests;
 use crate::state::state_machine::StateMachine;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::backup_file::BackupError;
@@ -163,16 +162,13 @@ pub(crate) fn replay_in_memory(
 /// Follows the replay of one state, and records what was compared. Positions are ends, as in `state/audit.rs`.
 pub(crate) struct ReplayTrial<'a> {
     state: &'a dyn Audited,
-    /// The entries whose responses can be compared.
-    comparable: Range<u64>,
+    checkpoint: Option<Checkpoint>,
     /// The end up to which the node had applied its log.
     known_end: u64,
     /// Whether the node has stopped there.
     is_final: bool,
     /// The digest of its state at that end, or why there is none.
     expected: Result<u64, &'static str>,
-    /// What is compared instead with another version of the state.
-    fields: FieldDigests,
     /// Whether the state was the same there, and no command has followed.
     is_same: bool,
     difference: Option<(DivergenceKind, u64)>,
@@ -183,39 +179,33 @@ pub(crate) struct ReplayTrial<'a> {
 
 impl<'a> ReplayTrial<'a> {
     /// For a state that has loaded its snapshot.
-    pub(crate) fn begin(state: &'a dyn Audited, checkpoint: Option<Checkpoint>) -> Self {
-        let (mut comparable, mut known_end, mut expected) = (0..0, 0, Err(NO_CHECKPOINT));
+    pub(crate) fn begin(state: &'a dyn Audited, mut checkpoint: Option<Checkpoint>) -> Self {
+        let (mut known_end, mut expected) = (0, Err(NO_CHECKPOINT));
         let is_final = checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_final);
-        let mut fields = FieldDigests::default();
-        if let Some(mut checkpoint) = checkpoint {
-            let (before, now) = (checkpoint.schemes, state.schemes());
-            known_end = checkpoint.responses.range().end;
-            expected = if before.state == now.state {
-                checkpoint.state.ok_or(NO_DIGEST)
-            } else {
-                Err(OTHER_VERSION)
+        if let Some(mut earlier) = checkpoint.clone() {
+            let (before, now) = (earlier.schemes, state.schemes());
+            known_end = earlier.responses.range().end;
+            expected = match earlier.state {
+                Some(digest) if before.state == now.state => Ok(digest),
+                None if before.is_comparable(now, DivergenceKind::State) => Err(NO_DIGEST),
+                _ => Err(OTHER_VERSION),
             };
-            if before.responses == now.responses {
-                comparable = checkpoint.responses.range();
-            }
             // The audit does not report whether it has compared the state, so that is done here.
-            checkpoint.state = None;
-            fields = std::mem::take(&mut checkpoint.fields);
-            state.audit().compare_with(Some(checkpoint));
+            (earlier.state, earlier.fields) = (None, None);
+            state.audit().compare_with(Some(earlier));
             // A mismatch that the snapshot contains is the work of an earlier program.
             let mut record = state.audit().record();
             if record.replay_mismatch.is_some() {
                 record.forget_replay_mismatch();
-                (comparable, expected) = (0..0, Err(DIVERGED));
+                (checkpoint, expected) = (None, Err(DIVERGED));
             }
         }
         let mut trial = Self {
             state,
-            comparable,
+            checkpoint,
             known_end,
             is_final,
             expected,
-            fields,
             is_same: false,
             difference: None,
             commands: 0,
@@ -247,8 +237,10 @@ impl<'a> ReplayTrial<'a> {
     fn applied_commands(&mut self, indexes: impl IntoIterator<Item = u64>) {
         self.difference = self.difference.or(self.state.audit().record().replay_mismatch);
         for index in indexes {
-            let is_compared =
-                self.comparable.contains(&index) && self.difference.is_none_or(|(_, at)| index <= at);
+            let agrees = self.checkpoint.as_ref().and_then(|earlier| {
+                earlier.has_response(self.state.schemes(), &self.state.audit().record().responses, index)
+            });
+            let is_compared = agrees.is_some() && self.difference.is_none_or(|(_, at)| index <= at);
             self.responses_compared += u64::from(is_compared);
             self.commands += 1;
             self.is_same = false;
@@ -270,7 +262,7 @@ impl<'a> ReplayTrial<'a> {
     fn has_expected_state(&self) -> Option<bool> {
         match self.expected {
             Ok(expected) => Some(self.state.digest().ok()? == expected),
-            Err(OTHER_VERSION) => self.state.has_fields(&self.fields),
+            Err(OTHER_VERSION) => self.state.has_state(self.checkpoint.as_ref()?),
             Err(_) => None,
         }
     }

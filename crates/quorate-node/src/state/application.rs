@@ -10,17 +10,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
 
 use quorate::rt::nonpoison::Mutex;
+use quorate_codec::Outline;
 
 use crate::api::member::EntryId;
 use crate::api::time::Time;
-use crate::state::audit::Schemes;
+use crate::state::audit::{Schemes, response_checksum};
 use crate::state::cluster_version::AppliedVersion;
-use crate::state::command::{ApplyReply, Format, LogCommand, SessionReply, encode, unpanicked};
-use crate::state::fingerprint::{fingerprint, mix, response_digest, value_digest};
+use crate::state::command::{ApplyReply, LogCommand, SessionReply, encode, unpanicked};
+use crate::state::fingerprint::quick_digest;
 use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::ApplyPoint;
-use crate::state::schema::fields::FieldDigests;
-use crate::state::serde_snapshot::Scratch;
+use crate::state::serde_snapshot::{Scratch, in_memory};
 use crate::state::state_machine::StateMachine;
 
 /// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
@@ -96,14 +96,19 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
         self.freeze()
     }
 
-    /// How the responses and the state are compared. This traces their types, so callers keep the result.
+    /// How the responses and the state are compared. Callers keep the result.
     fn schemes(&self) -> Schemes {
         Schemes::default()
     }
 
     /// Freezes the state, and returns the computation of the digests of its fields.
-    fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<FieldDigests>> {
+    fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<Outline>> {
         Box::new(|| None)
+    }
+
+    /// See [`StateMachine::DROPPED_FIELDS`].
+    fn dropped_fields(&self) -> &'static [&'static str] {
+        &[]
     }
 
     /// Replaces the state with a snapshot, after the whole snapshot was read. Blocks.
@@ -326,16 +331,18 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn freeze_with(&self, scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
-        let mut frozen = Some(self.read().freeze());
+        let (mut frozen, version) = (Some(self.read().freeze()), self.version.get().cloned());
         Box::new(move |out| {
             if let Some(written) = frozen.as_ref().and_then(|frozen| S::write_and_keep(frozen, out)) {
                 return written;
             }
             let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
-            match &scratch {
-                Some(scratch) => S::write_snapshot_streamed(frozen, out, &**scratch),
-                None => S::write_snapshot(frozen, out),
-            }
+            S::write_snapshot_streamed(
+                frozen,
+                out,
+                scratch.as_deref().unwrap_or(&in_memory),
+                version.as_deref(),
+            )
         })
     }
 
@@ -350,17 +357,22 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         Schemes::of::<S>()
     }
 
-    fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<FieldDigests>> {
+    fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<Outline>> {
         let frozen = self.read().freeze();
         Box::new(move || S::field_digests(frozen))
     }
 
+    fn dropped_fields(&self) -> &'static [&'static str] {
+        S::DROPPED_FIELDS
+    }
+
     fn install(&self, input: &mut dyn Read) -> io::Result<()> {
         // Nothing else changes the state now: the library's task for the state machine waits here.
-        let machine = unpanicked(|| self.read().read_snapshot(input)).map_err(|panic| {
-            let cause = format!("the state machine panicked while it read a snapshot: {panic}");
-            io::Error::new(io::ErrorKind::InvalidData, cause)
-        })??;
+        let machine =
+            unpanicked(|| self.read().read_snapshot_whole(input, S::DROPPED_FIELDS)).map_err(|panic| {
+                let cause = format!("the state machine panicked while it read a snapshot: {panic}");
+                io::Error::new(io::ErrorKind::InvalidData, cause)
+            })??;
         // Only the last read of a file verifies its checksum.
         io::copy(input, &mut io::sink())?;
         self.replace(machine);
@@ -385,7 +397,7 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
     let requested = command.as_ref().filter(|_| has_request).and_then(digest_of_request::<S>);
     let response = unpanicked(|| apply(command));
     let response = response.map_err(|panic| format!("the state machine panicked: {panic}"))??;
-    let checksum = unpanicked(|| response_digest(&response)).unwrap_or(0);
+    let checksum = unpanicked(|| response_checksum::<S>(response.as_ref())).unwrap_or(0);
     let reply = response
         .filter(|_| is_awaited)
         .map_or(ApplyReply::EMPTY, |response| ApplyReply::of(&response, format, S::FORMAT));
@@ -393,12 +405,7 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
 }
 
 fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {
-    let digest = |requested: &S::Command| {
-        // In JSON, two commands may differ only in the names of their fields.
-        let names = if S::FORMAT == Format::Json { fingerprint(requested, true).ok()? } else { 0 };
-        Some(mix(names, value_digest(requested).ok()?))
-    };
-    unpanicked(|| digest(S::requested(command)?)).ok()?
+    unpanicked(|| quick_digest(S::requested(command)?).ok()).ok()?
 }
 
 impl EntryId {

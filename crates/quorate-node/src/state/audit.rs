@@ -9,21 +9,22 @@
 mod digest;
 mod responses;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{MutexGuard, OnceLock};
 use std::time::Duration;
 
 use quorate::rt::nonpoison::Mutex;
+use quorate_codec::Outline;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-pub(crate) use self::digest::Schemes;
+pub(crate) use self::digest::{BY_NAME, Schemes, program_id, response_checksum, state_digest};
 use self::responses::ResponseSums;
 use crate::api::verification::DivergenceKind;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
 use crate::state::command::{SessionReply, unpanicked};
-use crate::state::fingerprint::mix;
-use crate::state::schema::fields::FieldDigests;
+use crate::state::serde_snapshot::is_dropped;
 
 /// Number of entries whose checksums the main group keeps, in four bytes each. By default, a start replays fewer.
 pub(crate) const MAIN_ENTRIES: usize = 1 << 18;
@@ -88,6 +89,8 @@ pub(crate) struct AuditRecord {
     pub(crate) is_contradicted: Option<bool>,
     /// The value of `changed` at the last checkpoint.
     pub(crate) checkpointed: u64,
+    /// The value of `changed` at the last trial of a snapshot that succeeded.
+    pub(crate) savable: u64,
     /// Whether a mismatch was found or has ended since the checkpoint was stored.
     pub(crate) is_checkpoint_due: bool,
     /// Whether a mismatch has ended since the last verdict.
@@ -99,17 +102,26 @@ pub(crate) struct AuditRecord {
 /// Comparing members is not enough. If all restart with a changed `apply`, or there is only one, they replay the log to the same wrong
 /// state, and agree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Checkpoint {
+pub(crate) struct Checkpoint<Fields = Option<Outline>> {
     pub(crate) schemes: Schemes,
     pub(crate) responses: ResponseSums,
     /// The digest of the state after the last of these entries.
     pub(crate) state: Option<u64>,
     /// The same for each of its fields, for a program with another version of the state.
-    pub(crate) fields: FieldDigests,
+    pub(crate) fields: Fields,
     /// Whether it was taken at a stop.
     pub(crate) is_final: bool,
     /// What a later replay has computed differently. Once a snapshot covers it, no replay could find it again.
     mismatch: Option<(DivergenceKind, u64)>,
+}
+
+/// A checkpoint of 0.1.3. No later release computes its digests of fields.
+pub(crate) type OldCheckpoint = Checkpoint<BTreeMap<u64, u32>>;
+
+impl From<OldCheckpoint> for Checkpoint {
+    fn from(Checkpoint { schemes, responses, state, is_final, mismatch, .. }: OldCheckpoint) -> Self {
+        Self { schemes, responses, state, fields: None, is_final, mismatch }
+    }
 }
 
 /// A change of the state in progress. Unless it is finished, the state is not compared until the next one is.
@@ -152,7 +164,13 @@ impl Checkpoint {
     /// An upper bound of its size in postcard.
     pub(crate) fn bytes_max(&self) -> u64 {
         let entries = self.responses.range();
-        100 + self.fields.bytes_max() + 5 * (entries.end - entries.start)
+        100 + self.fields.as_ref().map_or(0, Outline::bytes_max) + 5 * (entries.end - entries.start)
+    }
+
+    /// Whether a replay has given the same response to an entry; `None` if that is unknown.
+    pub(crate) fn has_response(&self, schemes: Schemes, replayed: &ResponseSums, index: u64) -> Option<bool> {
+        let both = (self.responses.of_entry(index)?.into(), replayed.of_entry(index)?.into());
+        self.schemes.agrees(schemes, DivergenceKind::Response, both)
     }
 }
 
@@ -213,7 +231,7 @@ impl dyn Audited {
         drop(gate);
         let schemes = self.schemes();
         let state = view.and_then(|view| schemes.state.digest(view.ok()?, &|| true).ok());
-        let fields = fields.and_then(|fields| unpanicked(fields.ok()?).ok()?).unwrap_or_default();
+        let fields = fields.and_then(|fields| unpanicked(fields.ok()?).ok()?);
         Checkpoint { schemes, responses, state, fields, is_final: false, mismatch: None }
     }
 
@@ -222,12 +240,18 @@ impl dyn Audited {
         self.schemes().state.digest(unpanicked(|| self.view())?, &|| true)
     }
 
-    /// Whether the state has these values in the fields that it still has; `None` if there are none. Blocks.
-    pub(crate) fn has_fields(&self, earlier: &FieldDigests) -> Option<bool> {
-        if *earlier == FieldDigests::default() {
-            return None;
-        }
-        unpanicked(|| self.application().freeze_fields()()).ok()??.agrees_with(earlier)
+    /// Whether the state is that of a checkpoint, at least in the fields that both have; `None` if that is unknown. Blocks.
+    pub(crate) fn has_state(&self, earlier: &Checkpoint) -> Option<bool> {
+        let (schemes, kind) = (self.schemes(), DivergenceKind::State);
+        let before = earlier.state.filter(|_| schemes.is_comparable(earlier.schemes, kind));
+        before
+            .and_then(|before| schemes.agrees(earlier.schemes, kind, (self.digest().ok()?, before)))
+            .or_else(|| {
+                let before = earlier.fields.as_ref()?;
+                let paths =
+                    before.differences(&unpanicked(|| self.application().freeze_fields()()).ok()??)?;
+                Some(paths.iter().all(|path| is_dropped(path, self.application().dropped_fields())))
+            })
     }
 
     fn serve_views(&self, gate: &mut ApplyGate, end: u64) {
@@ -247,19 +271,13 @@ impl dyn Audited {
         let (schemes, mut record) = (self.schemes(), self.audit().record());
         let Some(earlier) = &record.earlier else { return };
         let (end, earlier_end) = (applied.end, earlier.responses.range().end);
-        let state = earlier.state.filter(|_| end == earlier_end && earlier.schemes.state == schemes.state);
-        let fields = (end == earlier_end && state.is_none()).then(|| earlier.fields.clone());
-        let differs = |index: &u64| {
-            let both = earlier.responses.of_entry(*index).zip(record.responses.of_entry(*index));
-            earlier.schemes.responses == schemes.responses && both.is_some_and(|(before, now)| before != now)
-        };
+        let reached = (end == earlier_end).then(|| earlier.clone());
+        let differs = |index: &u64| earlier.has_response(schemes, &record.responses, *index) == Some(false);
         if let Some(index) = applied.find(differs) {
             return record.found(DivergenceKind::Response, index);
         }
         drop(record);
-        if state.is_some_and(|before| self.digest().is_ok_and(|now| now != before))
-            || fields.is_some_and(|fields| self.has_fields(&fields) == Some(false))
-        {
+        if reached.is_some_and(|earlier| self.has_state(&earlier) == Some(false)) {
             self.audit().record().found(DivergenceKind::State, end.saturating_sub(1));
         } else if end >= earlier_end {
             let mut record = self.audit().record();
@@ -280,8 +298,7 @@ impl<'a> Applying<'a> {
 
     /// Records the response of the state machine to the entry at an index.
     pub(crate) fn responded(&mut self, index: u64, reply: &SessionReply) {
-        // With the index, two responses that have changed places do not give the same sum.
-        self.gate.responses.push((index, mix(index, reply.checksum) as u32));
+        self.gate.responses.push((index, self.replica.schemes().entry_checksum(index, reply.checksum)));
     }
 
     /// Whether a transaction must end after the entry at this index, because a verification waits for that state.
@@ -325,7 +342,8 @@ impl<'a> Applying<'a> {
         // If the snapshot ends at the checkpoint, no entry is replayed up to there. The state is compared now, which also ends a mismatch that
         // was only due to how another program has read this snapshot.
         let is_comparable = |earlier: &Checkpoint| {
-            earlier.state.is_some() && earlier.schemes.state == self.replica.schemes().state
+            earlier.state.is_some()
+                && earlier.schemes.is_comparable(self.replica.schemes(), DivergenceKind::State)
         };
         let has_digest = record.earlier.as_deref().is_some_and(is_comparable);
         let is_at_checkpoint =

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::api::time::Time;
 use crate::state::application::{ApplicationState, UntypedStateMachine};
+use crate::state::audit::response_checksum;
 use crate::state::cluster_version::{AppliedVersion, ClusterVersion};
 use crate::state::command::{ApplyReply, LogCommand};
-use crate::state::fingerprint::fingerprint;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
 
@@ -92,5 +92,49 @@ fn respond<S: StateMachine>(
 
 /// The digest of a response.
 pub(crate) fn digest<S: StateMachine>(reply: ApplyReply) -> Result<u64, String> {
-    fingerprint(&reply.decode::<S>(S::FORMAT.into())?, false)
+    Ok(response_checksum::<S>(Some(&reply.decode::<S>(S::FORMAT.into())?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Sum {
+        total: u64,
+        #[serde(skip)]
+        forgotten: u64,
+    }
+
+    static CALLS: AtomicU64 = AtomicU64::new(0);
+
+    impl StateMachine for Sum {
+        type Command = u64;
+        type Response = u64;
+
+        fn apply(&mut self, _index: u64, add: u64) -> u64 {
+            match add {
+                7 => CALLS.fetch_add(1, Ordering::Relaxed),
+                8 => self.forgotten,
+                _ => {
+                    self.total += add;
+                    self.forgotten += add;
+                    self.total
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_state_machine_that_differs_between_nodes_is_found() {
+        assert_eq!(check_state_machine(Sum::default, [1, 2, 3]), Ok(()));
+        let outside = check_state_machine(Sum::default, [1, 7]).unwrap_err();
+        assert!(outside.starts_with("command 2: its responses differ"), "{outside}");
+        let forgotten = check_state_machine(Sum::default, [1, 8]).unwrap_err();
+        assert!(forgotten.starts_with("command 2: its responses differ"), "{forgotten}");
+    }
 }

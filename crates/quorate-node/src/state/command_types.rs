@@ -77,10 +77,7 @@ impl ProgramCommands {
     pub(crate) fn of<S: StateMachine>(has_groups: bool, accepted: Option<String>) -> Self {
         let schemas = [Format::Postcard, Format::Json].map(Schema::of::<S::Command>);
         let decoder = CommandDecoder::of::<S::Command>();
-        let mut state = Vec::from_iter(S::serde_schema(Format::Json));
-        if state.iter().any(Schema::has_compound_keys) {
-            state.extend(S::serde_schema(Format::Postcard));
-        }
+        let state = Vec::new();
         let responses = (S::FORMAT == Format::Postcard).then(|| Schema::of::<S::Response>(S::FORMAT));
         let description = CommandType { version: S::COMMAND_VERSION, has_groups, schemas, responses, state };
         Self { description, format: S::FORMAT, decoder, accepted }

@@ -390,6 +390,7 @@ impl<S: DiskStateMachine> Snapshot for Disk<S> {
     type Frozen = Result<S::View, Failed>;
 
     const IS_CANONICAL: bool = true;
+    const DIGEST_VERSION: u32 = 1;
 
     fn compared_version() -> u64 {
         S::compared_version()

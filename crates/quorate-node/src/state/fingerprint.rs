@@ -1,48 +1,32 @@
-//! A digest of any serde value, to compare values of a type without `PartialEq`.
+//! Digests of requests, and of responses by position. They allocate nothing, because each command needs them. None is cryptographic.
 //!
-//! It checks that a command decodes to the same value before it is proposed, detects a request id that is reused for another command, and
-//! compares responses and states between members. It is not cryptographic.
+//! Values whose types may change in an upgrade have the digest of `quorate-codec`.
 
 use serde::ser::{self, Error as _};
 use serde::{Serialize, Serializer};
 
 /// Maximum nesting depth of a value.
-///
-/// Encoding and decoding are recursive. A command that overflows the stack would crash every member.
-const DEPTH_MAX: u32 = 128;
+const DEPTH_MAX: usize = 128;
+/// The same with an idempotency key, for which each command needs a digest. An option counts as a whole level here.
+const KEYED_DEPTH_MAX: usize = 4 * quorate_codec::DEPTH_MAX;
 /// An odd number without a pattern (the golden ratio's fraction), so that products spread over all bits.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The digest of a value as its `Serialize` implementation describes it.
-///
-/// Field names are included, so that a skipped field changes the digest. The order of maps and sequences is not,
-/// because equal `HashMap`s and `HashSet`s may have different orders.
-///
-/// # Errors
-///
-/// Errors of the implementation, and values that are nested too deeply.
-pub(crate) fn fingerprint<T: Serialize + ?Sized>(value: &T, human_readable: bool) -> Result<u64, String> {
-    DigestSerializer { human_readable, ..DigestSerializer::new(DigestMode::Names) }
-        .digest(value)
-        .map_err(|error| error.to_string())
+/// The modes of a [`DigestSerializer`], one for each of the following functions.
+const QUICK: u8 = 0;
+const RESPONSE: u8 = 1;
+const KEYED: u8 = 2;
+
+/// Compares two values of one type within a process, such as the commands with one request id. It does not see the order of lists and maps.
+pub(crate) fn quick_digest<T: Serialize>(value: &T) -> Result<u64, String> {
+    DigestSerializer::<QUICK>::START.digest(value).map_err(|error| error.to_string())
 }
 
-/// The digest by which members compare a value. It is stored and exchanged, so all versions must compute the same.
+/// The digest of a response by position; 0 after an error. It is stored and exchanged, so all versions must compute the same.
 ///
-/// Names do not count, because they may change in an upgrade. The order of a `Vec` counts, and that of a map or a set does not.
-///
-/// # Errors
-///
-/// As [`fingerprint`].
-pub(crate) fn value_digest<T: Serialize + ?Sized>(value: &T) -> Result<u64, String> {
-    DigestSerializer::new(DigestMode::Order).digest(value).map_err(|error| error.to_string())
-}
-
-/// As [`value_digest`], without the order of lists, and so without any dependence on the names of Rust types. 0 after an error.
-///
-/// Responses are compared across versions, in which a sorted `Vec` may become a `BTreeSet`, or `Paid(u64)` a struct.
+/// What postcard encodes alike has one digest: a sorted `Vec` may become a `BTreeSet`, or `Paid(u64)` a struct.
 pub(crate) fn response_digest<T: Serialize>(response: &T) -> u64 {
-    DigestSerializer::new(DigestMode::Encoding).digest(response).unwrap_or(0)
+    DigestSerializer::<RESPONSE>::START.digest(response).unwrap_or(0)
 }
 
 /// The digest of a request with an idempotency key. It is stored, so all versions must compute the same.
@@ -50,56 +34,36 @@ pub(crate) fn response_digest<T: Serialize>(response: &T) -> u64 {
 /// In doubt, two requests differ: an error for a retry is better than a lost command. So names count instead of the positions of variants,
 /// and so does the order of every sequence except a `HashSet`.
 pub(crate) fn keyed_digest<T: Serialize + ?Sized>(value: &T) -> Result<u64, String> {
-    DigestSerializer::new(DigestMode::Strict).digest(value).map_err(|error| error.to_string())
+    DigestSerializer::<KEYED>::START.digest(value).map_err(|error| error.to_string())
 }
 
-/// What counts besides the values.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum DigestMode {
-    Names,
-    Order,
-    Neither,
-    /// Not even the grouping of the values: what postcard encodes alike has one digest.
-    Encoding,
-    Strict,
-}
-
-/// Whether the order of the elements is part of a value of this type.
-///
-/// Serde describes a `HashSet` and a `Vec` alike, so only the name of the type tells them apart. In doubt, the order does not count: that
-/// can miss a difference, but raises no false alarm.
-pub(crate) fn is_list(type_name: &str) -> bool {
-    let outermost = short_name(type_name);
-    matches!(outermost, Some("Vec" | "VecDeque" | "LinkedList" | "SmallVec" | "Vector" | "GenericVector"))
-}
-
-/// The name of a type without its path, its parameters, and the pointers around it.
-fn short_name(type_name: &str) -> Option<&str> {
+/// Only for [`keyed_digest`], whose stored values depend on it.
+fn is_hash_set(type_name: &str) -> bool {
     let paths = type_name.split('<').map(|path| path.trim_start_matches('&').trim_end_matches('>'));
     let mut names =
-        paths.map(|path| if path.starts_with('[') { "Vec" } else { path.rsplit(':').next().unwrap_or(path) });
-    names.find(|name| !matches!(*name, "Box" | "Arc" | "Rc"))
+        paths.map(|path| if path.starts_with('[') { "" } else { path.rsplit(':').next().unwrap_or(path) });
+    names.find(|name| !matches!(*name, "Box" | "Arc" | "Rc")).is_some_and(|name| name.ends_with("HashSet"))
 }
 
 type Error = serde::de::value::Error;
 
 #[derive(Clone, Copy)]
-struct DigestSerializer {
-    human_readable: bool,
-    depth: u32,
-    mode: DigestMode,
+struct DigestSerializer<const MODE: u8> {
+    depth: usize,
     /// The digest of the values before this one.
     hash: u64,
-    /// The Rust type of the value.
+    /// The Rust type of the value, in the mode `KEYED`.
     type_name: &'static str,
 }
 
+#[inline]
 pub(crate) fn mix(hash: u64, word: u64) -> u64 {
     // Without the upper half, a change of the highest bit would pass unmixed, and the next word could cancel it.
     let product = u128::from(hash.rotate_left(23) ^ word) * u128::from(FACTOR);
     product as u64 ^ (product >> 64) as u64
 }
 
+#[inline]
 pub(crate) fn mix_bytes(hash: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     let hash =
@@ -107,10 +71,8 @@ pub(crate) fn mix_bytes(hash: u64, bytes: &[u8]) -> u64 {
     rest.iter().fold(hash, |hash, byte| mix(hash, u64::from(*byte)))
 }
 
-impl DigestSerializer {
-    fn new(mode: DigestMode) -> Self {
-        Self { human_readable: false, depth: 0, mode, hash: FACTOR, type_name: "" }
-    }
+impl<const MODE: u8> DigestSerializer<MODE> {
+    const START: Self = Self { depth: 0, hash: FACTOR, type_name: "" };
 
     fn after(self, hash: u64) -> Self {
         Self { hash, ..self }
@@ -118,7 +80,7 @@ impl DigestSerializer {
 
     /// The digest with which a value of one of serde's kinds begins.
     fn kind(self, kind: u64) -> u64 {
-        if self.mode == DigestMode::Encoding { self.hash } else { mix(self.hash, kind) }
+        if MODE == KEYED { mix(self.hash, kind) } else { self.hash }
     }
 
     fn number(self, name: &str) -> u64 {
@@ -126,37 +88,27 @@ impl DigestSerializer {
     }
 
     fn digest<T: Serialize + ?Sized>(self, value: &T) -> Result<u64, Error> {
-        value.serialize(Self { type_name: std::any::type_name::<T>(), ..self })
-    }
-
-    /// For a struct or an enum with this name.
-    fn named(self, name: &str) -> Self {
-        // Most types have no parameters. Parsing their names would take almost half of the time for a small command.
-        let is_plain = || self.type_name.strip_suffix(name).is_some_and(|path| path.ends_with(':'));
-        if self.mode != DigestMode::Order || is_plain() { self } else { self.container(|own| own == name) }
-    }
-
-    /// If the Rust type is not the container that serde describes, it was converted (`serde(into)`), and a list may stand for a hash map.
-    fn container(self, has_name: impl FnOnce(&str) -> bool) -> Self {
-        let is_converted =
-            self.mode == DigestMode::Order && !short_name(self.type_name).is_some_and(has_name);
-        if is_converted { Self { mode: DigestMode::Neither, ..self } } else { self }
+        value.serialize(if MODE == KEYED {
+            Self { type_name: std::any::type_name::<T>(), ..self }
+        } else {
+            self
+        })
     }
 
     /// Identifies a variant or a type of number.
     fn tag(self, number: u32, name: &str) -> u64 {
-        if self.mode == DigestMode::Strict { mix_bytes(15, name.as_bytes()) } else { u64::from(number) }
+        if MODE == KEYED { mix_bytes(15, name.as_bytes()) } else { u64::from(number) }
     }
 
     /// For the values inside of this one.
     fn inner(self) -> Result<Self, Error> {
-        if self.depth >= DEPTH_MAX {
-            return Err(Error::custom(format_args!("it is nested more than {DEPTH_MAX} levels deep")));
+        if self.depth >= if MODE == KEYED { KEYED_DEPTH_MAX } else { DEPTH_MAX } {
+            return Err(Error::custom("it is nested too deeply"));
         }
         Ok(Self { depth: self.depth.saturating_add(1), ..self })
     }
 
-    fn parts(self, hash: u64) -> Result<CompoundDigest, Error> {
+    fn parts(self, hash: u64) -> Result<CompoundDigest<MODE>, Error> {
         Ok(CompoundDigest { inner: self.inner()?.after(FACTOR), hash, key: 0, is_ordered: false })
     }
 }
@@ -169,16 +121,16 @@ macro_rules! words {
     };
 }
 
-impl Serializer for DigestSerializer {
+impl<const MODE: u8> Serializer for DigestSerializer<MODE> {
     type Ok = u64;
     type Error = Error;
-    type SerializeSeq = CompoundDigest;
-    type SerializeTuple = CompoundDigest;
-    type SerializeTupleStruct = CompoundDigest;
-    type SerializeTupleVariant = CompoundDigest;
-    type SerializeMap = CompoundDigest;
-    type SerializeStruct = CompoundDigest;
-    type SerializeStructVariant = CompoundDigest;
+    type SerializeSeq = CompoundDigest<MODE>;
+    type SerializeTuple = CompoundDigest<MODE>;
+    type SerializeTupleStruct = CompoundDigest<MODE>;
+    type SerializeTupleVariant = CompoundDigest<MODE>;
+    type SerializeMap = CompoundDigest<MODE>;
+    type SerializeStruct = CompoundDigest<MODE>;
+    type SerializeStructVariant = CompoundDigest<MODE>;
 
     words! {
         serialize_bool: bool;
@@ -215,11 +167,7 @@ impl Serializer for DigestSerializer {
     }
 
     fn serialize_bytes(self, value: &[u8]) -> Result<u64, Error> {
-        Ok(if self.mode == DigestMode::Encoding {
-            self.collect_seq(value)?
-        } else {
-            mix_bytes(self.kind(2), value)
-        })
+        Ok(if MODE == RESPONSE { self.collect_seq(value)? } else { mix_bytes(self.kind(2), value) })
     }
 
     fn serialize_none(self) -> Result<u64, Error> {
@@ -234,107 +182,94 @@ impl Serializer for DigestSerializer {
         Ok(self.kind(5))
     }
 
-    fn serialize_unit_struct(self, _name: &'static str) -> Result<u64, Error> {
+    fn serialize_unit_struct(self, _: &str) -> Result<u64, Error> {
         Ok(self.kind(5))
     }
 
-    fn serialize_unit_variant(
-        self,
-        _name: &'static str,
-        index: u32,
-        variant: &'static str,
-    ) -> Result<u64, Error> {
+    fn serialize_unit_variant(self, _: &str, index: u32, variant: &str) -> Result<u64, Error> {
         Ok(mix(self.kind(6), self.tag(index, variant)))
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(
-        self,
-        name: &'static str,
-        value: &T,
-    ) -> Result<u64, Error> {
-        self.named(name).inner()?.digest(value)
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<u64, Error> {
+        self.inner()?.digest(value)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        name: &'static str,
+        _: &str,
         index: u32,
-        variant: &'static str,
+        variant: &str,
         value: &T,
     ) -> Result<u64, Error> {
-        self.named(name).inner()?.after(mix(self.kind(7), self.tag(index, variant))).digest(value)
+        self.inner()?.after(mix(self.kind(7), self.tag(index, variant))).digest(value)
     }
 
-    fn serialize_seq(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
+    fn serialize_seq(self, _length: Option<usize>) -> Result<CompoundDigest<MODE>, Error> {
         Ok(CompoundDigest {
-            is_ordered: match self.mode {
-                DigestMode::Order => is_list(self.type_name),
-                DigestMode::Strict => {
-                    !short_name(self.type_name).is_some_and(|name| name.ends_with("HashSet"))
-                }
-                DigestMode::Names | DigestMode::Neither | DigestMode::Encoding => false,
-            },
-            ..self.container(|name| is_list(name) || name.ends_with("Set")).parts(self.kind(8))?
+            is_ordered: MODE == KEYED && !is_hash_set(self.type_name),
+            ..self.parts(self.kind(8))?
         })
     }
 
-    fn serialize_tuple(self, _length: usize) -> Result<CompoundDigest, Error> {
-        self.container(|_| self.type_name.contains(['(', '['])).parts(self.kind(9))
+    fn serialize_tuple(self, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
+        self.parts(self.kind(9))
     }
 
-    fn serialize_tuple_struct(self, name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
-        self.named(name).parts(self.kind(9))
+    fn serialize_tuple_struct(self, _: &str, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
+        self.parts(self.kind(9))
     }
 
     fn serialize_tuple_variant(
         self,
-        name: &'static str,
+        _: &str,
         index: u32,
-        variant: &'static str,
+        variant: &str,
         _length: usize,
-    ) -> Result<CompoundDigest, Error> {
-        self.named(name).parts(mix(self.kind(10), self.tag(index, variant)))
+    ) -> Result<CompoundDigest<MODE>, Error> {
+        self.parts(mix(self.kind(10), self.tag(index, variant)))
     }
 
-    fn serialize_map(self, _length: Option<usize>) -> Result<CompoundDigest, Error> {
-        self.container(|name| name.ends_with("Map")).parts(self.kind(11))
+    fn serialize_map(self, _length: Option<usize>) -> Result<CompoundDigest<MODE>, Error> {
+        self.parts(self.kind(11))
     }
 
-    fn serialize_struct(self, name: &'static str, _length: usize) -> Result<CompoundDigest, Error> {
-        self.named(name).parts(self.kind(9))
+    fn serialize_struct(self, _: &str, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
+        self.parts(self.kind(9))
     }
 
     fn serialize_struct_variant(
         self,
-        name: &'static str,
+        _: &str,
         index: u32,
-        variant: &'static str,
+        variant: &str,
         _length: usize,
-    ) -> Result<CompoundDigest, Error> {
-        self.named(name).parts(mix(self.kind(10), self.tag(index, variant)))
+    ) -> Result<CompoundDigest<MODE>, Error> {
+        self.parts(mix(self.kind(10), self.tag(index, variant)))
     }
 
     fn is_human_readable(&self) -> bool {
-        self.human_readable
+        false
     }
 }
 
 /// The digest of a compound value.
-struct CompoundDigest {
-    inner: DigestSerializer,
+struct CompoundDigest<const MODE: u8> {
+    inner: DigestSerializer<MODE>,
     hash: u64,
     /// The digest of a map key, until its value follows.
     key: u64,
     is_ordered: bool,
 }
 
-impl CompoundDigest {
+impl<const MODE: u8> CompoundDigest<MODE> {
     /// Adds a part whose position matters.
+    #[inline]
     fn next<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Error> {
-        let hash = if matches!(self.inner.mode, DigestMode::Names | DigestMode::Strict) {
-            mix_bytes(self.hash, name.as_bytes())
-        } else {
-            self.hash
+        let hash = match MODE {
+            KEYED => mix_bytes(self.hash, name.as_bytes()),
+            // Two untagged variants may differ only in their names. The compiler can reduce a name to a constant here.
+            QUICK => self.hash ^ name.bytes().fold(0, |sum: u64, byte| sum.rotate_left(7) ^ u64::from(byte)),
+            _ => self.hash,
         };
         self.hash = self.inner.after(hash).digest(value)?;
         Ok(())
@@ -346,7 +281,7 @@ impl CompoundDigest {
     }
 }
 
-impl ser::SerializeSeq for CompoundDigest {
+impl<const MODE: u8> ser::SerializeSeq for CompoundDigest<MODE> {
     type Ok = u64;
     type Error = Error;
 
@@ -364,7 +299,7 @@ impl ser::SerializeSeq for CompoundDigest {
     }
 }
 
-impl ser::SerializeMap for CompoundDigest {
+impl<const MODE: u8> ser::SerializeMap for CompoundDigest<MODE> {
     type Ok = u64;
     type Error = Error;
 
@@ -386,7 +321,7 @@ impl ser::SerializeMap for CompoundDigest {
 
 macro_rules! ordered {
     ($($trait:ident::$method:ident($($field:ident)?) $name:expr;)*) => {
-        $(impl ser::$trait for CompoundDigest {
+        $(impl<const MODE: u8> ser::$trait for CompoundDigest<MODE> {
             type Ok = u64;
             type Error = Error;
 
@@ -424,7 +359,7 @@ mod tests {
     use super::*;
 
     fn of<T: Serialize>(value: &T) -> u64 {
-        fingerprint(value, false).unwrap()
+        quick_digest(value).unwrap()
     }
 
     #[derive(Serialize)]
@@ -454,21 +389,16 @@ mod tests {
 
     #[test]
     fn values_that_differ_a_little_have_other_digests() {
-        let texts = ["", "a", "b", "ab", "ba", "\0", "\0\0", "12345678", "123456789", "223456789"];
-        let mut digests: HashSet<u64> = texts.iter().map(of).collect();
-        digests.extend([0u64, 1, 2, u64::MAX].iter().map(of));
-        digests.extend([0.5f64, -0.5, 0.0, -0.0].iter().map(of));
-        digests.extend([None, Some(0u8), Some(1)].iter().map(of));
-        digests.extend([vec![0u8], vec![0, 0], vec![1], vec![1, 1], vec![2], vec![]].iter().map(of));
-        digests.extend([
-            of(&BTreeMap::from([(1, 2)])),
-            of(&BTreeMap::from([(2, 1)])),
-            of(&(1, 2)),
-            of(&(2, 1)),
-        ]);
-        digests.extend([of(&Ok::<u8, u8>(1)), of(&Err::<u8, u8>(1)), of(&1i128), of(&())]);
-        // 0 and 0.0 have the same digest. That is fine: only values of the same type are compared.
-        assert_eq!(digests.len(), 10 + 4 + 3 + 3 + 6 + 4 + 4);
+        fn differ<T: Serialize>(values: &[T]) -> bool {
+            values.iter().map(of).collect::<HashSet<_>>().len() == values.len()
+        }
+        assert!(differ(&["", "a", "b", "ab", "ba", "\0", "\0\0", "12345678", "123456789", "223456789"]));
+        assert!(
+            differ(&[0, 1, 2, u64::MAX]) && differ(&[0.5, -0.5, 0.0]) && differ(&[None, Some(0), Some(1)])
+        );
+        assert!(differ(&[vec![0u8], vec![0, 0], vec![1], vec![1, 1], vec![2], vec![]]));
+        assert!(differ(&[BTreeMap::from([(1, 2)]), BTreeMap::from([(2, 1)])]) && differ(&[(1, 2), (2, 1)]));
+        assert!(differ(&[Ok(1), Err(1)]) && differ(&["ab", "ba"].map(bytes::Bytes::from)));
     }
 
     #[test]
@@ -494,46 +424,15 @@ mod tests {
 
     #[test]
     fn a_value_that_would_exhaust_the_stack_is_refused() {
-        let nested = |depth: u32| (0..depth).fold(Nested(None), |inner, _| Nested(Some(Box::new(inner))));
-        assert!(fingerprint(&nested(DEPTH_MAX / 2 - 1), false).is_ok());
-        let error = fingerprint(&nested(DEPTH_MAX), false).unwrap_err();
-        assert!(error.contains("nested"), "{error}");
+        let nested = |depth| (0..depth).fold(Nested(None), |inner, _| Nested(Some(Box::new(inner))));
+        assert!(keyed_digest(&nested(KEYED_DEPTH_MAX / 2 - 1)).is_ok());
+        assert!(keyed_digest(&nested(KEYED_DEPTH_MAX)).unwrap_err().contains("nested"));
     }
 
     #[test]
-    fn the_order_of_lists_counts_between_members_and_that_of_hash_tables_does_not() {
-        use std::collections::{HashMap, HashSet};
-        #[derive(Clone, Serialize)]
-        #[serde(into = "Stored")]
-        struct Converted(HashSet<u32>);
-        #[derive(Serialize)]
-        struct Stored {
-            list: Vec<u32>,
-        }
-        impl From<Converted> for Stored {
-            fn from(set: Converted) -> Self {
-                Self { list: set.0.into_iter().collect() }
-            }
-        }
-        #[derive(Clone, Serialize)]
-        #[serde(into = "Vec<Stored>")]
-        struct Listed(Converted);
-        impl From<Listed> for Vec<Stored> {
-            fn from(listed: Listed) -> Self {
-                vec![listed.0.into()]
-            }
-        }
-        let tables = || {
-            (
-                Listed(Converted((0..50).collect())),
-                HashSet::<u32>::from_iter(0..50),
-                HashMap::<u32, u32>::from_iter((0..50).zip(1..)),
-                Converted((0..50).collect()),
-            )
-        };
-        assert_eq!(value_digest(&tables()), value_digest(&tables()));
-        let nested = |list| value_digest(&HashMap::from([(1, Some(Box::new(Stored { list })))]));
-        assert_ne!(nested(vec![1, 2]), nested(vec![2, 1]));
-        assert_eq!(nested(vec![1, 2]), Ok(17_876_727_849_909_660_067), "other versions compute this value");
+    fn with_a_key_the_order_of_a_list_counts_and_that_of_a_hash_set_does_not() {
+        let set = || keyed_digest(&Some(Box::new(HashSet::<u32>::from_iter(0..50))));
+        assert_eq!(set(), set());
+        assert_ne!(keyed_digest(&vec![1, 2]), keyed_digest(&vec![2, 1]));
     }
 }

@@ -41,6 +41,7 @@ use crate::state::on_disk::{DiskState, Prepared, StoreLocation};
 use crate::state::on_disk::{StoreFolders, StoreOpener};
 use crate::state::raft_types::{AppliedPosition, EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes};
 use crate::state::replicated_metadata::{ApplyPoint, ReplicatedMetadata, TimeAndMetadata};
+use crate::state::serde_snapshot::UNREADABLE;
 use crate::state::settings::ClusterCommand;
 use quorate_host::hand_tasks_over;
 
@@ -215,7 +216,11 @@ impl<C: NodeTypes> ReplicatedState<C> {
     pub(crate) fn start_error(&self, error: &dyn std::error::Error) -> StartError {
         match self.failure() {
             Some(reason) => reason.clone().into(),
-            None => StartError::Storage { cause: error.to_string() },
+            None => {
+                // The library puts the whole position of a snapshot before its error.
+                let mut cause = error.to_string();
+                StartError::Storage { cause: cause.split_off(cause.find(UNREADABLE).unwrap_or(0)) }
+            }
         }
     }
 
@@ -643,6 +648,7 @@ mod tests {
         SNAPSHOT_FORMAT_EXTRAS, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS,
         read_header,
     };
+    use crate::state::serde_snapshot::UNREADABLE;
     use crate::state::settings::ClusterSettings;
     use crate::state::state_machine::StateMachine;
 

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use crate::api::error::{NotAccepted, ProposeError};
 use crate::state::cluster_version::{AppliedVersion, ClusterVersion};
 use crate::state::command::{ApplyReply, Encoding, Format, decode, unpanicked, warn_rarely, with_fallback};
-use crate::state::fingerprint::keyed_digest;
+use crate::state::fingerprint::quick_digest;
 use crate::state::state_machine::StateMachine;
 
 /// Maximum size of a response in a group of a fleet, in bytes. It must fit into a frame, and is kept until its caller has it.
@@ -89,7 +89,7 @@ impl ApplyReply {
             Ok(bytes) => bytes,
             Err(cause) => return Self::NoResponse(cause),
         };
-        match unpanicked(|| format.check_read_back(response, keyed_digest(response).ok(), &bytes))
+        match unpanicked(|| format.check_read_back(response, quick_digest(response).ok(), &bytes))
             .unwrap_or_else(Err)
         {
             // Without bytes, there is no other value that the caller could decode.

@@ -5,9 +5,7 @@
 //! Descriptions also come from disks and peers, so a reference may dangle or loop.
 
 pub(crate) mod compare;
-pub(crate) mod fields;
 mod panics;
-mod postcard_value;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,7 @@
-//! The snapshot of a state with serde's traits: the number of a [`Format`], and the state in that format. Functions block.
+//! The snapshot of a state with serde's traits: the number of its [`Layout`], a [`StateHeader`] from cluster version 4 on, and the state.
+//! Functions block.
 //!
-//! The format comes first, and depends on whether the state decodes to the same value. So the bytes are needed twice. A node keeps
+//! The layout comes first, and depends on whether the state decodes to the same value. So the bytes are needed twice. A node keeps
 //! them in a temporary file. A direct call of `write_snapshot` has no disk, and keeps them in memory.
 //!
 //! A pipe from the encoder to the decoder would need neither. But both run code of the application, and deadlock if that shares a lock.
@@ -8,22 +9,47 @@
 mod borrowing;
 
 use std::cell::RefCell;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
 
+use bytes::Bytes;
+use quorate_codec::json::{self, Source};
+use quorate_codec::{Arena, StateHeader};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::borrowing::{Arena, BorrowingJson, CHUNKS_MAX, PostcardInput};
-use crate::state::command::{Format, invalid};
-use crate::state::fingerprint::fingerprint;
+use self::borrowing::{BorrowingJson, JsonContext, PostcardInput};
+use crate::api::error::UNSAVABLE;
+use crate::state::cluster_version::AppliedVersion;
+use crate::state::command::{Encoding, invalid};
 use crate::state::stream::{read_checked, write_checked};
 
-/// Size below which a state is decoded from a buffer, which is faster, in bytes.
-const BUFFERED_BYTES_MAX: u64 = 1 << 20;
+/// Size below which JSON is checked for loss as a tree, in bytes. The tree takes many times that memory.
+const JSON_TREE_BYTES_MAX: u64 = 1 << 20;
+
+/// Begins each error about a state that this program does not read.
+pub(crate) const UNREADABLE: &str = "the state cannot be read";
 
 /// Stores what its argument writes, and returns two readers of these bytes.
 pub(crate) type Scratch =
     dyn Fn(&mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<[Box<dyn Read>; 2]> + Send + Sync;
+
+#[derive(Clone, Copy)]
+struct Layout {
+    number: u8,
+    encoding: Encoding,
+    has_header: bool,
+}
+
+/// The layouts of cluster version 3, and then those of version 4. A writer takes the first one of its version that holds the state.
+///
+/// The last two are for types that releases up to 0.1.3 accepted, and that decode only from one of their formats.
+const LAYOUTS: [Layout; 5] = [
+    Layout { number: 2, encoding: Encoding::Json, has_header: false },
+    Layout { number: 1, encoding: Encoding::Postcard, has_header: false },
+    Layout { number: 3, encoding: Encoding::Named, has_header: true },
+    Layout { number: 4, encoding: Encoding::Json, has_header: true },
+    Layout { number: 5, encoding: Encoding::Postcard, has_header: true },
+];
 
 /// Marks an error as one of the disk, which the caller must not blame on the state machine.
 #[derive(Debug, thiserror::Error)]
@@ -34,101 +60,201 @@ pub(crate) fn is_scratch_error(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<ScratchError>())
 }
 
+/// Without a `version`, the readers are unknown, and the state gets the oldest layout that holds it.
 pub(super) fn write<S: Serialize + DeserializeOwned>(
     state: &S,
     out: &mut dyn Write,
-    scratch: Option<&Scratch>,
-) -> io::Result<()> {
-    let mut attempt = |format| match write_in(format, state, out, scratch) {
-        Err(error) if scratch.is_some() => Err(io::Error::new(error.kind(), ScratchError(error))),
-        written => written,
-    };
-    // JSON keeps field names, so later versions can add fields. But it cannot hold maps whose keys are not text.
-    match attempt(Format::Json)? {
-        Ok(()) => Ok(()),
-        Err(_) => attempt(Format::Postcard)?.map_err(invalid),
-    }
-}
-
-pub(super) fn read<S: DeserializeOwned>(input: &mut dyn Read) -> io::Result<S> {
-    let mut number = Vec::new();
-    input.take(1).read_to_end(&mut number)?;
-    let number = number.first().ok_or_else(|| invalid("the snapshot holds no state"))?;
-    let format = Format::numbered(*number)
-        .ok_or_else(|| invalid(format!("the state has format {number}, which this version does not read")))?;
-    decode(format, input)?.map_err(|cause| invalid(format!("the state cannot be read: {cause}")))
-}
-
-/// Writes a state if it decodes to the same value. The outer error is one of the disk, and must not lead to another format.
-fn write_in<S: Serialize + DeserializeOwned>(
-    format: Format,
-    state: &S,
-    out: &mut dyn Write,
-    scratch: Option<&Scratch>,
-) -> io::Result<Result<(), String>> {
-    let checked = match scratch {
-        Some(scratch) => spool_checked(format, state, scratch)?,
-        None => format.encode_checked(state).map(|bytes| Box::new(io::Cursor::new(bytes)) as _),
-    };
-    match checked {
-        Ok(bytes) => io::copy(&mut [format.number()].chain(bytes), out).map(|_| Ok(())),
-        Err(cause) => Ok(Err(cause)),
-    }
-}
-
-/// As [`Format::encode_checked`], with the bytes in `scratch`.
-fn spool_checked<S: Serialize + DeserializeOwned>(
-    format: Format,
-    state: &S,
     scratch: &Scratch,
-) -> io::Result<Result<Box<dyn Read>, String>> {
-    // This comes first, because it rejects a nesting at which the encoder would overflow the stack.
-    let original = match fingerprint(state, format == Format::Json) {
-        Ok(digest) => digest,
-        Err(cause) => return Ok(Err(cause)),
+    version: Option<&AppliedVersion>,
+) -> io::Result<()> {
+    // This comes first, because it rejects a nesting at which JSON and postcard would overflow the stack.
+    let header = StateHeader::of(state).map_err(unsavable)?;
+    let check = |encoding, input: &mut dyn Read| {
+        header.check_same(&decode::<S>(encoding, input, &[])?.0).map_err(text)
     };
-    let mut encoded = Ok(());
-    let [mut first, second] = scratch(&mut |out| {
-        write_checked(out, |out| {
-            let mut out = BufWriter::new(out);
-            encoded = match format {
-                Format::Json => serde_json::to_writer(&mut out, state).map_err(|error| error.to_string()),
-                Format::Postcard => {
-                    postcard::to_io(state, &mut out).map(drop).map_err(|error| error.to_string())
-                }
-            };
-            out.flush()
-        })
-    })?;
-    Ok(match encoded {
-        Ok(()) => format.check_decoded::<S>(original, decode(format, &mut first)?).map(|()| second),
-        Err(cause) => Err(cause),
+    write_first_layout(&header, &|encoding, out| encode(encoding, state, out), &check, out, scratch, version)
+}
+
+/// Refuses to lose a value, except at the paths that are `dropped`.
+pub(super) fn read<S: Serialize + DeserializeOwned>(input: &mut dyn Read, dropped: &[&str]) -> io::Result<S> {
+    let layout = read_layout(input)?;
+    let read = read_checked(input, |input| match layout {
+        Layout { has_header: true, encoding, .. } => {
+            let header = StateHeader::read(input).map_err(text)?;
+            let state = decode::<S>(encoding, input, dropped)?.0;
+            header.lost(&state).map(|lost| (state, lost)).map_err(text)
+        }
+        Layout { encoding: Encoding::Json, .. } => decode_released_json(input, dropped),
+        Layout { encoding, .. } => decode(encoding, input, dropped),
+    });
+    let (state, mut lost) = read?.map_err(|cause| unreadable(layout, &cause))?;
+    lost.retain(|path| !is_dropped(path, dropped));
+    quorate_codec::Error::refuse_lost(lost).map(|()| state).map_err(|cause| {
+        invalid(format!(
+            "{UNREADABLE}: {cause}. Use the program that wrote it, or a newer one. Keep the name of a renamed field with `serde(rename)`. \
+             To drop a field on purpose, add its path to StateMachine::DROPPED_FIELDS"
+        ))
     })
 }
 
-/// The outer error is that of `input`.
-fn decode<S: DeserializeOwned>(format: Format, input: &mut dyn Read) -> io::Result<Result<S, String>> {
+/// A [`Scratch`] without a disk.
+pub(crate) fn in_memory(
+    write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<[Box<dyn Read>; 2]> {
     let mut bytes = Vec::new();
-    if (input.take(BUFFERED_BYTES_MAX).read_to_end(&mut bytes)? as u64) < BUFFERED_BYTES_MAX {
-        return Ok(format.decode(&bytes));
-    }
-    read_checked(bytes.chain(input), |input| decode_stream(format, input))
+    write(&mut bytes)?;
+    let bytes = Cursor::new(Bytes::from(bytes));
+    Ok([Box::new(bytes.clone()), Box::new(bytes)])
 }
 
-/// As [`Format::decode`], from a stream.
-fn decode_stream<S: DeserializeOwned>(format: Format, input: &mut dyn Read) -> Result<S, String> {
-    let mut chunks = vec![Vec::new(); CHUNKS_MAX];
+/// Whether a path is one of those that are `dropped`, or lies within one.
+pub(crate) fn is_dropped(path: &str, dropped: &[&str]) -> bool {
+    fn steps(path: &str) -> impl Iterator<Item = &str> {
+        path.split(['.', '[']).filter(|step| !step.is_empty())
+    }
+    dropped.iter().any(|dropped| {
+        let mut path = steps(path);
+        // JSON does not tell the key of a map from a field, or a tuple from a list.
+        steps(dropped).all(|step| {
+            path.next()
+                .is_some_and(|own| own == step || step == "]" || own == "]" && step.parse::<u8>().is_ok())
+        })
+    })
+}
+
+/// The part of [`write`] that is not compiled for each type.
+fn write_first_layout(
+    header: &StateHeader,
+    encode: &dyn Fn(Encoding, &mut dyn Write) -> Result<(), String>,
+    check: &dyn Fn(Encoding, &mut dyn Read) -> Result<(), String>,
+    out: &mut dyn Write,
+    scratch: &Scratch,
+    version: Option<&AppliedVersion>,
+) -> io::Result<()> {
+    // The outer error is one of the disk, and must not lead to another layout.
+    let attempt = |encoding| -> io::Result<Result<_, String>> {
+        let mut encoded = Ok(());
+        let [first, second] = scratch(&mut |out| {
+            write_checked(out, |out| {
+                encoded = encode(encoding, out);
+                Ok(())
+            })
+        })?;
+        read_checked(first, |input| encoded.and_then(|()| check(encoding, input)).map(|()| second))
+    };
+    let (has_names, mut cause) = (version.is_some_and(AppliedVersion::has_names), String::new());
+    for layout in LAYOUTS.into_iter().filter(|layout| layout.has_header || !has_names) {
+        match attempt(layout.encoding).map_err(|error| io::Error::new(error.kind(), ScratchError(error)))? {
+            Ok(mut bytes) => {
+                if let Some(version) = version.filter(|_| layout.has_header && !has_names) {
+                    version.needs_names.notify_one();
+                    return Err(invalid(format!(
+                        "{UNSAVABLE} in cluster version 3: {cause}. Upgrade all members, and raise the cluster version"
+                    )));
+                }
+                if layout.encoding == Encoding::Postcard && version.is_some() {
+                    tracing::warn!(
+                        cause,
+                        "saving the state by position: its fields cannot be added or reordered"
+                    );
+                }
+                out.write_all(&[layout.number])?;
+                if layout.has_header {
+                    write_checked(&mut *out, |out| header.write(out).map_err(io::Error::other))?;
+                }
+                return io::copy(&mut bytes, out).map(drop);
+            }
+            // The errors of a fallback are about its own limits, and would hide the value that is at fault.
+            Err(error) if cause.is_empty() || layout.encoding == Encoding::Named => cause = error,
+            Err(_) => {}
+        }
+    }
+    Err(unsavable(cause))
+}
+
+fn encode<S: Serialize>(encoding: Encoding, state: &S, out: &mut dyn Write) -> Result<(), String> {
+    let mut out = BufWriter::new(out);
+    match encoding {
+        Encoding::Named => quorate_codec::write_stream(state, &mut out).map_err(text),
+        Encoding::Json => serde_json::to_writer(&mut out, state).map_err(text),
+        Encoding::Postcard => postcard::to_io(state, &mut out).map(drop).map_err(text),
+    }?;
+    out.flush().map_err(text)
+}
+
+fn read_layout(input: &mut dyn Read) -> io::Result<Layout> {
+    let mut number = Vec::new();
+    input.take(1).read_to_end(&mut number)?;
+    let number = number.first().ok_or_else(|| invalid("the snapshot holds no state"))?;
+    let layout = LAYOUTS.into_iter().find(|layout| layout.number == *number);
+    layout.ok_or_else(|| invalid(format!("the state has format {number}, which this version does not read")))
+}
+
+/// Also returns the paths of the fields in JSON that the type ignores. Serde does not report those within `flatten`, `tag` and `untagged`.
+fn decode<S: DeserializeOwned>(
+    encoding: Encoding,
+    input: &mut dyn Read,
+    dropped: &[&str],
+) -> Result<(S, Vec<String>), String> {
+    let mut chunks = Vec::new();
     // The decoders read byte by byte, which is fast only with a buffer whose type they know.
-    let (arena, input) = (Arena::new(&mut chunks), BufReader::new(input));
-    if format == Format::Json {
-        let mut json = serde_json::Deserializer::from_reader(input);
-        let state = S::deserialize(BorrowingJson(&mut json, &RefCell::new(arena)));
-        return state.and_then(|state| json.end().map(|()| state)).map_err(|error| error.to_string());
+    let (arena, mut input) = (Arena::new(&mut chunks), BufReader::new(input));
+    match encoding {
+        Encoding::Named => Ok((quorate_codec::read_stream(&mut input).map_err(text)?, Vec::new())),
+        Encoding::Json => {
+            let mut json = serde_json::Deserializer::from_reader(input);
+            let context = RefCell::new(JsonContext::new(arena, dropped));
+            let state = S::deserialize(BorrowingJson(&mut json, &context));
+            context.into_inner().finish(state.and_then(|state| json.end().map(|()| state)))
+        }
+        Encoding::Postcard => {
+            let mut decoder =
+                postcard::Deserializer::from_flavor(PostcardInput { input, arena, buffer: Vec::new() });
+            let state = S::deserialize(&mut decoder).map_err(text)?;
+            match decoder.finalize().map_err(text)? {
+                0 => Ok((state, Vec::new())),
+                rest => Err(format!("{rest} bytes are left over")),
+            }
+        }
     }
-    let mut decoder = postcard::Deserializer::from_flavor(PostcardInput { input, arena, buffer: Vec::new() });
-    let state = S::deserialize(&mut decoder).map_err(|error| error.to_string())?;
-    match decoder.finalize().map_err(|error| error.to_string())? {
-        0 => Ok(state),
-        rest => Err(format!("{rest} bytes are left over")),
+}
+
+/// JSON without a header, and the paths that its type loses.
+fn decode_released_json<S: Serialize + DeserializeOwned>(
+    input: &mut dyn Read,
+    dropped: &[&str],
+) -> Result<(S, Vec<String>), String> {
+    let mut bytes = Vec::new();
+    let size = input.take(JSON_TREE_BYTES_MAX).read_to_end(&mut bytes).map_err(text)?;
+    let (state, mut lost) = decode(Encoding::Json, &mut bytes.chain(input), dropped)?;
+    if lost.is_empty() && (size as u64) < JSON_TREE_BYTES_MAX && !is_dropped("", dropped) {
+        // The comparison gives up if very many parts are spelled differently. That shows no loss.
+        lost = json::decode_lossy::<S>(&bytes, Source::Stored).map(|(_, lost)| lost).unwrap_or_default();
     }
+    Ok((state, lost))
+}
+
+fn unreadable(layout: Layout, cause: &str) -> io::Error {
+    let remedy = match (layout.encoding, layout.has_header) {
+        (Encoding::Postcard, false) => {
+            "It is stored by position, so its fields cannot change. With the former types, raise the cluster version, and take a snapshot \
+             on each member"
+        }
+        (Encoding::Postcard, true) => "Its type decodes only by position, so its fields cannot change",
+        _ => {
+            "Use the program that wrote it, or a newer one that keeps its names and types. A new field needs `serde(default)`"
+        }
+    };
+    invalid(format!("{UNREADABLE}: {cause}. {remedy}"))
+}
+
+fn unsavable(cause: impl std::fmt::Display) -> io::Error {
+    invalid(format!(
+        "{UNSAVABLE}: {cause}. Change or remove this value with a command, or start a program in which its `Deserialize` reads what \
+         its `Serialize` writes"
+    ))
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
 }

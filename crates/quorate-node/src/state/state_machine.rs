@@ -4,14 +4,14 @@
 
 use std::io;
 
+use quorate_codec::Outline;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::api::time::Time;
-use crate::state::command::{Format, invalid};
-use crate::state::fingerprint::value_digest;
-use crate::state::schema::fields::FieldDigests;
-use crate::state::schema::{Schema, type_digest};
+use crate::state::audit::{BY_NAME, program_id, state_digest};
+use crate::state::cluster_version::AppliedVersion;
+use crate::state::command::Format;
 use crate::state::serde_snapshot::{self, Scratch};
 
 /// A state that is replicated by applying the same commands in the same order on every node.
@@ -162,6 +162,15 @@ pub trait StateMachine: Snapshot {
     /// the end of an enum.
     const BY_POSITION: bool = false;
 
+    /// The paths of the fields that this program drops from an older state on purpose, such as `&["cache", "jobs[].note"]`.
+    ///
+    /// A program that would lose a value of a snapshot or a backup is refused, with the path of that value. To remove the field, or to
+    /// convert it in `Deserialize`, list the path here. It covers all that the field contains, `[]` stands for each element or key, and the
+    /// empty path for the whole state. Keep it for as long as you keep older backups.
+    ///
+    /// The former program reads the new snapshots only if it has a default for the field.
+    const DROPPED_FIELDS: &'static [&'static str] = &[];
+
     /// The newest version of [`Command`](Self::Command) that this program reads. Raise it by one whenever the type is
     /// extended; see [above](Self#changing-the-types-later).
     const COMMAND_VERSION: u32 = 0;
@@ -283,9 +292,8 @@ pub trait StateMachine: Snapshot {
     /// can differ between copies, such as a time, return only the part that the client has given, or `None` to compare nothing.
     ///
     /// For request ids, this finds most mistakes, but not all: snapshots and states on disk do not hold what was asked for. A leader
-    /// that loaded the first request from one answers the second with the old response. Nor does the order of a list count inside a
-    /// type with `serde(rename)` or `serde(into)`. The comparison for an
-    /// [idempotency key](crate::Node::propose_with_key) has neither gap.
+    /// that loaded the first request from one answers the second with the old response. Nor does the order of a list count.
+    /// The comparison for an [idempotency key](crate::Node::propose_with_key) has neither gap.
     fn requested(command: &Self::Command) -> Option<&Self::Command> {
         Some(command)
     }
@@ -294,9 +302,11 @@ pub trait StateMachine: Snapshot {
 /// How a state is written to a snapshot and read back.
 ///
 /// This is implemented for every state with `Clone` and serde's `Serialize` and `Deserialize`. Such a state is written
-/// as JSON, so that a later program can add fields with `#[serde(default)]`. If JSON cannot hold the state, for example
-/// because the keys of a map are not text, it is written in postcard, to which no field can be added. If the state does
-/// not decode to the same state, no snapshot is stored: the log is kept instead, and an error is logged.
+/// with the names of its fields and variants. A later program may add variants, add fields with `#[serde(default)]`, and reorder both. A
+/// program that would lose a value is refused, unless it [drops that field](StateMachine::DROPPED_FIELDS).
+///
+/// The state must decode to the same state, and have at most 576 levels of structs and collections. Otherwise it
+/// [cannot be saved](crate::docs::divergence#a-state-that-cannot-be-saved), and the log is kept instead.
 ///
 /// That check takes time, and memory for two more copies of the state. The [checks for divergence](crate::docs::divergence) may hold further
 /// copies at the same time.
@@ -309,6 +319,10 @@ pub trait StateMachine: Snapshot {
 ///
 /// The decoder buffers one string at a time. It also keeps each string that a `Deserialize` may borrow: those of types other than
 /// `String`, and within `flatten`, `untagged` and `tag`. The sessions and keys of clients are encoded in one buffer.
+///
+/// In cluster version 3, a state is written as JSON. Above 1 MiB, a lost field within `flatten`, `tag` or `untagged` is then not noticed. A
+/// state that JSON cannot hold is written in postcard, with a warning, and its fields cannot change. Your own calls of `write_snapshot`
+/// prefer these two formats in every cluster version, and your own calls of `read_snapshot` accept any loss.
 ///
 /// For a large state, implement this trait with a
 /// [`Frozen`](Self::Frozen) type that is cheap to create, such as a persistent map.
@@ -383,14 +397,21 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
     /// [`StopReason::Fatal`](crate::StopReason::Fatal) instead of continuing with an empty state.
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self>;
 
-    /// As [`write_snapshot`](Self::write_snapshot), with `scratch` in place of a buffer.
+    /// As [`write_snapshot`](Self::write_snapshot), with `scratch` in place of a buffer, and in the formats of a cluster version.
     #[doc(hidden)]
     fn write_snapshot_streamed(
         frozen: Self::Frozen,
         out: &mut dyn io::Write,
         _scratch: &Scratch,
+        _version: Option<&AppliedVersion>,
     ) -> io::Result<()> {
         Self::write_snapshot(frozen, out)
+    }
+
+    /// As [`read_snapshot`](Self::read_snapshot), but loses only the fields that are `dropped`.
+    #[doc(hidden)]
+    fn read_snapshot_whole(&self, input: &mut dyn io::Read, _dropped: &[&str]) -> io::Result<Self> {
+        self.read_snapshot(input)
     }
 
     /// Writes the bytes by which members [compare their states](crate::docs::divergence). By default, that is the snapshot.
@@ -410,20 +431,18 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
     const IS_CANONICAL: bool = false;
 
     /// The version of these bytes. Change it with their format: states are compared only if this and the
-    /// [command version](StateMachine::COMMAND_VERSION) are equal. For a state with serde's traits, it is derived from the type.
+    /// [command version](StateMachine::COMMAND_VERSION) are equal. A state with serde's traits needs no version.
     fn compared_version() -> u64 {
         0
     }
 
-    /// The type of a state whose snapshots serde writes.
+    /// 1 if the digests are known to be those of 0.1.3. They are not if `write_compared` calls that of a part with serde's traits.
     #[doc(hidden)]
-    fn serde_schema(_format: Format) -> Option<Schema> {
-        None
-    }
+    const DIGEST_VERSION: u32 = 2;
 
-    /// The digests of the fields of such a state.
+    /// The digests of the fields of a state with serde's traits.
     #[doc(hidden)]
-    fn field_digests(_frozen: Self::Frozen) -> Option<FieldDigests> {
+    fn field_digests(_frozen: Self::Frozen) -> Option<Outline> {
         None
     }
 }
@@ -432,21 +451,18 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     type Frozen = S;
 
     const IS_CANONICAL: bool = true;
+    const DIGEST_VERSION: u32 = BY_NAME;
 
     fn compared_version() -> u64 {
-        type_digest::<S>(Format::Json)
+        program_id::<S>()
     }
 
-    fn serde_schema(format: Format) -> Option<Schema> {
-        Some(Schema::of::<S>(format))
-    }
-
-    fn field_digests(frozen: S) -> Option<FieldDigests> {
-        FieldDigests::of_state(&frozen)
+    fn field_digests(frozen: S) -> Option<Outline> {
+        Outline::of(&frozen).ok()
     }
 
     fn write_compared(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
-        out.write_all(&value_digest(&frozen).map_err(invalid)?.to_le_bytes())
+        out.write_all(&state_digest(&frozen)?.to_le_bytes())
     }
 
     fn freeze(&self) -> S {
@@ -454,15 +470,24 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 
     fn write_snapshot(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
-        serde_snapshot::write(&frozen, out, None)
+        serde_snapshot::write(&frozen, out, &serde_snapshot::in_memory, None)
     }
 
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<S> {
-        serde_snapshot::read(input)
+        serde_snapshot::read(input, &[""])
     }
 
-    fn write_snapshot_streamed(frozen: S, out: &mut dyn io::Write, scratch: &Scratch) -> io::Result<()> {
-        serde_snapshot::write(&frozen, out, Some(scratch))
+    fn read_snapshot_whole(&self, input: &mut dyn io::Read, dropped: &[&str]) -> io::Result<S> {
+        serde_snapshot::read(input, dropped)
+    }
+
+    fn write_snapshot_streamed(
+        frozen: S,
+        out: &mut dyn io::Write,
+        scratch: &Scratch,
+        version: Option<&AppliedVersion>,
+    ) -> io::Result<()> {
+        serde_snapshot::write(&frozen, out, scratch, version)
     }
 }
 

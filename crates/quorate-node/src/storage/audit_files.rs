@@ -1,7 +1,7 @@
 //! The files `checksums`, with the checkpoints of the replicas, and `diverged`, with the replicas that differ from other members.
 //!
 //! Each holds a CRC-32C, and then in postcard the format version, the cluster id, and a value for each replica's key. A file that is
-//! unreadable, damaged, of another version or of another cluster counts as empty: an outvoted replica then serves until it is compared
+//! unreadable, damaged, of a newer version or of another cluster counts as empty: an outvoted replica then serves until it is compared
 //! again. A recovery and a skipped entry change what the log means, and both change the cluster id.
 
 use std::collections::BTreeMap;
@@ -15,24 +15,33 @@ use serde::de::DeserializeOwned;
 use crate::api::member::ClusterId;
 use crate::api::verification::Divergence;
 use crate::atomic_files::{read_small, remove_file, replace_file, sync};
-use crate::state::audit::Checkpoint;
-use crate::state::command::{decode, encode, invalid};
+use crate::state::audit::{Checkpoint, OldCheckpoint};
+use crate::state::command::{decode, decode_first, encode, invalid};
 
-const AUDIT_FORMAT: u32 = 1;
+pub(crate) const CHECKSUMS: AuditFile<Checkpoint, OldCheckpoint> = AuditFile("checksums", 2, PhantomData);
+pub(crate) const DIVERGED: AuditFile<Divergence> = AuditFile("diverged", 1, PhantomData);
 
-pub(crate) const CHECKSUMS: AuditFile<Checkpoint> = AuditFile("checksums", PhantomData);
-pub(crate) const DIVERGED: AuditFile<Divergence> = AuditFile("diverged", PhantomData);
+/// The name of a file, and the version that is written. `First` is the value in version 1.
+pub(crate) struct AuditFile<T, First = T>(&'static str, u32, PhantomData<(T, First)>);
 
-pub(crate) struct AuditFile<T>(&'static str, PhantomData<T>);
-
-impl<T: Serialize + DeserializeOwned> AuditFile<T> {
+impl<T: Serialize + DeserializeOwned, First: DeserializeOwned + Into<T>> AuditFile<T, First> {
     /// Blocks.
     pub(crate) fn read(&self, dir: &Path, cluster: Option<ClusterId>) -> BTreeMap<u64, T> {
         let read = || {
             let bytes = read_small(&dir.join(self.0)).ok()?;
             let (_, content) = bytes.split_first_chunk().filter(|(crc, content)| **crc == crc_of(content))?;
-            let (format, owner, values): (u32, Option<ClusterId>, _) = decode(content).ok()?;
-            (format == AUDIT_FORMAT && owner == cluster).then_some(values)
+            let ((format, owner), values): ((u32, Option<ClusterId>), _) = decode_first(content).ok()?;
+            match format {
+                _ if owner != cluster || format > self.1 => None,
+                1 => Some(
+                    decode::<Vec<(u64, First)>>(values)
+                        .ok()?
+                        .into_iter()
+                        .map(|(key, old)| (key, old.into()))
+                        .collect(),
+                ),
+                _ => decode(values).ok(),
+            }
         };
         read().unwrap_or_default()
     }
@@ -47,7 +56,7 @@ impl<T: Serialize + DeserializeOwned> AuditFile<T> {
         if values.is_empty() {
             return remove_file(&dir.join(self.0)).and_then(|()| sync(dir));
         }
-        let content = encode(&(AUDIT_FORMAT, cluster, values)).map_err(invalid)?;
+        let content = encode(&(self.1, cluster, values)).map_err(invalid)?;
         // The unfinished file must not keep the last free space.
         replace_file(dir, self.0, &[&crc_of(&content), &content[..]].concat())
             .inspect_err(|_| drop(remove_file(&dir.join(format!("{}.new", self.0)))))
@@ -74,7 +83,10 @@ mod tests {
             let ([node], dir) = (TestGroup::voters().await, dir(1));
             node.add(7).await;
             let state: &dyn Audited = &**node.local.state();
-            let checkpoints = [(0, state.checkpoint(true, true))].into();
+            // The schemes differ with each build.
+            let mut checkpoint = state.checkpoint(true, true);
+            checkpoint.schemes = Default::default();
+            let checkpoints = [(0, checkpoint)].into();
             let kind = DivergenceKind::State;
             let divergences = [(
                 5,
@@ -92,9 +104,16 @@ mod tests {
             DIVERGED.write(&dir, None, &divergences).unwrap();
             let files =
                 [CHECKSUMS.0, DIVERGED.0].map(|name| (name.to_owned(), fs::read(dir.join(name)).unwrap()));
-            golden::check(&crate::golden_tests::folder("audit-1"), &files.into()).unwrap();
+            golden::check(&crate::golden_tests::folder("audit-2"), &files.into()).unwrap();
             assert_eq!((CHECKSUMS.read(&dir, None), DIVERGED.read(&dir, None)), (checkpoints, divergences));
             assert!(DIVERGED.read(&dir, node.local.cluster_id()).is_empty());
+
+            let released = golden::read(&crate::golden_tests::folder("audit-1")).unwrap();
+            assert_eq!(released[DIVERGED.0], fs::read(dir.join(DIVERGED.0)).unwrap());
+            fs::write(dir.join(CHECKSUMS.0), &released[CHECKSUMS.0]).unwrap();
+            let old = &CHECKSUMS.read(&dir, None)[&0];
+            assert_eq!((old.state.is_some(), state.has_state(old)), (true, None));
+            assert!(!old.schemes.is_comparable(state.schemes(), DivergenceKind::Response));
         });
     }
 }

@@ -8,6 +8,8 @@ use super::{ClusterKind, TestCluster, TestFailure};
 use crate::api::error::StopReason;
 use crate::api::member::NodeId;
 use crate::fleet::GroupId;
+use crate::state::cluster_version::{AppliedVersion, ClusterVersion};
+use crate::state::serde_snapshot::in_memory;
 use crate::state::state_machine::StateMachine;
 
 /// Maximum number of lines that a failure shows of each of two states.
@@ -168,7 +170,8 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
     ) -> Result<(), TestFailure> {
         let compared = self.read_stale_in(group, id, |state| {
             let mut snapshot = Vec::new();
-            S::write_snapshot(state.freeze(), &mut snapshot)?;
+            let version = AppliedVersion::new(ClusterVersion::NEWEST);
+            S::write_snapshot_streamed(state.freeze(), &mut snapshot, &in_memory, Some(&version))?;
             self.program.rebuild(group, StateSource::Snapshot(&snapshot), |restored| compare(state, restored))
         });
         match compared {

@@ -7,12 +7,12 @@ use std::sync::{Arc, MutexGuard};
 use quorate::rt::nonpoison::Mutex;
 
 use crate::api::member::NodeId;
+use crate::api::verification::DivergenceKind;
 use crate::fleet::GroupId;
 use crate::fleet::probe::FleetProbe;
 use crate::state::audit::{Audited, Schemes};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, unpanicked};
 use crate::state::disk_state_machine::ApplyCommand;
-use crate::state::fingerprint::value_digest;
 use crate::state::replicated::ApplyObserver;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
@@ -131,12 +131,14 @@ impl CommandTrace {
             let mut results = traced.results.iter().filter(|(node, _)| is_current(*node));
             let (first, one) = results.next()?;
             results.find_map(|(other, two)| {
-                let states =
-                    one.state.zip(two.state).filter(|_| states && one.schemes.state == two.schemes.state);
-                let what = if one.schemes.responses == two.schemes.responses && one.response != two.response {
+                let differ = |kind, both| one.schemes.agrees(two.schemes, kind, both) == Some(false);
+                let what = if differ(DivergenceKind::Response, (one.response, two.response)) {
                     "their responses to"
                 } else {
-                    states.filter(|(one, two)| one != two).map(|_| "their states after")?
+                    one.state
+                        .zip(two.state)
+                        .filter(|both| states && differ(DivergenceKind::State, *both))
+                        .map(|_| "their states after")?
                 };
                 Some(format!("node {first} and node {other} first differ in {what} {}", traced.shown::<S>()))
             })
@@ -159,7 +161,7 @@ impl CommandTrace {
             }
             // The new type reads both, so that aliases, defaults and the order of a hash map make no difference.
             let [before, now] = [before, now].map(|reply| reply.clone().decode::<S>(traced.command.format));
-            if value_digest(&before) != value_digest(&now) {
+            if quorate_codec::digest(&before) != quorate_codec::digest(&now) {
                 return Err(format!(
                     "responds to {} with {}, and the old one with {}",
                     traced.shown::<S>(),

@@ -80,11 +80,10 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
                 "opening a state must not change its data; do that with a command",
             ),
         ];
-        let hint = if self.program.is_in_memory { "; a new field needs `serde(default)`" } else { "" };
         for (snapshot, what, advice) in sources {
             let Some((last, bytes)) = snapshot else { continue };
             let read = self.program.rebuild(trace.group(), StateSource::Snapshot(&bytes), digest);
-            let read = read.map_err(|cause| format!("cannot read {what}: {cause}{hint}"))??;
+            let read = read.map_err(|cause| format!("cannot read {what}: {cause}"))??;
             let replayed = self.program.rebuild(trace.group(), StateSource::Log(trace, last), digest);
             if replayed.map_err(|cause| cause.to_string())?? != read {
                 return Err(format!(

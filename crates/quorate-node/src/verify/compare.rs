@@ -23,7 +23,7 @@ const ATTEMPTS_MAX: usize = 12;
 /// Maximum time for a member's digest, as a multiple of the fastest member's.
 const SLOWEST_FACTOR: u32 = 20;
 /// The schedule pauses for this multiple of the time that the digests took, so they take at most 2 % of one core.
-const PAUSE_FACTOR: u32 = 50;
+pub(super) const PAUSE_FACTOR: u32 = 50;
 
 /// One comparison of the replicas of a group.
 pub(super) struct Comparison<'a> {
@@ -67,10 +67,13 @@ impl<'a> Comparison<'a> {
         let ends = self.evidence.summaries.values().flat_map(|it| [it.range.start, it.range.end]);
         let (mut cuts, mut found) = (Vec::from_iter(BTreeSet::from_iter(ends)), None);
         while let Some((span, at)) = self.first_span(nodes, &cuts).await {
-            found = Some(at);
             if span.end - span.start == 1 {
-                break;
+                return Some(at);
             }
+            // In the sum of a span, the bits for the fields of two programs may be equal by chance.
+            let schemes =
+                BTreeSet::from_iter(self.evidence.summaries.values().map(|it| it.schemes.responses));
+            found = (schemes.len() == 1).then_some(at);
             let step = usize::try_from(span.end - span.start).unwrap_or(usize::MAX).div_ceil(INDEXES_MAX - 1);
             cuts = span.clone().step_by(step).chain([span.end]).collect();
         }

@@ -73,10 +73,16 @@ impl Evidence {
     }
 
     pub(super) fn is_comparable(&self, kind: DivergenceKind, node: NodeId, other: NodeId) -> bool {
-        self.summaries.get(&node).zip(self.summaries.get(&other)).is_some_and(|(one, two)| match kind {
-            DivergenceKind::Response => one.schemes.responses == two.schemes.responses,
-            DivergenceKind::State => one.schemes.state == two.schemes.state,
-        })
+        self.summaries
+            .get(&node)
+            .zip(self.summaries.get(&other))
+            .is_some_and(|(one, two)| one.schemes.is_comparable(two.schemes, kind))
+    }
+
+    /// Whether two members have the same checksum. `None` if one has none, or they may differ by design.
+    fn agree(&self, at: &ChecksumsAt, node: NodeId, other: NodeId) -> Option<bool> {
+        let both = (*at.values.get(&node)?, *at.values.get(&other)?);
+        self.summaries.get(&node)?.schemes.agrees(self.summaries.get(&other)?.schemes, at.kind, both)
     }
 
     /// The verdict of an earlier comparison, if the member differs.
@@ -104,10 +110,7 @@ impl Evidence {
         node: NodeId,
         is_equal: bool,
     ) -> impl Iterator<Item = NodeId> + 'a {
-        let own = at.values.get(&node);
-        let matching =
-            at.values.iter().filter(move |(_, value)| own.is_some_and(|own| (own == *value) == is_equal));
-        matching.map(|(other, _)| *other).filter(move |other| self.is_comparable(at.kind, node, *other))
+        at.values.keys().copied().filter(move |other| self.agree(at, node, *other) == Some(is_equal))
     }
 
     /// Whether a majority of all voters with a state has the checksum of `node`. There is only one such majority, whichever respond.
@@ -129,8 +132,10 @@ impl Evidence {
     }
 
     fn cause(&self, node: NodeId) -> String {
-        let is_mixed =
-            self.summaries.keys().any(|other| !self.is_comparable(DivergenceKind::State, node, *other));
+        let has_other_fields =
+            |at: &ChecksumsAt| at.values.keys().any(|other| self.agree(at, node, *other).is_none());
+        let is_mixed = self.states.as_ref().is_some_and(has_other_fields)
+            || self.summaries.keys().any(|other| !self.is_comparable(DivergenceKind::State, node, *other));
         match self.failures.get(&node) {
             Some(cause) => cause.clone(),
             None if is_mixed => {

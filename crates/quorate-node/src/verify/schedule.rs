@@ -26,17 +26,24 @@ use crate::state::divergences::MAIN;
 /// Interval between the looks for new responses.
 const RESPONSES_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between the looks for states that are due.
-const STATES_INTERVAL: Duration = Duration::from_secs(20);
+pub(super) const STATES_INTERVAL: Duration = Duration::from_secs(20);
 /// Time after a start until a state on disk is compared. A whole interval could be longer than the nodes ever run.
-const FIRST_WAIT: Duration = Duration::from_secs(600);
+pub(super) const FIRST_WAIT: Duration = Duration::from_secs(600);
 /// Pause after each comparison, which limits the load of a fleet.
-const GROUP_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const GROUP_PAUSE: Duration = Duration::from_millis(50);
 
 impl Verifier {
     /// Background task. A digest may take hours, so each kind of work has a loop of its own.
     pub(crate) async fn keep_comparing(self: &Arc<Self>) {
         let Some(interval) = self.interval else { return self.keep_findings().await };
-        tokio::join!(biased; self.keep_findings(), self.keep_checkpoints(), self.keep_comparing_responses(), self.keep_comparing_states(interval));
+        tokio::join!(
+            biased;
+            self.keep_findings(),
+            self.keep_checkpoints(),
+            self.keep_comparing_responses(),
+            self.keep_comparing_states(interval),
+            self.keep_trying_snapshots(interval)
+        );
     }
 
     /// Keeps the alarms and the file `diverged` current, and the outvoted replicas of a fleet from leading.
@@ -149,7 +156,7 @@ impl Verifier {
     }
 
     /// The groups and keys of some replicas. Holding their states for a whole pass would keep the memory of removed ones.
-    async fn due(&self, filter: ReplicaFilter) -> Vec<(Option<u64>, u64)> {
+    pub(super) async fn due(&self, filter: ReplicaFilter) -> Vec<(Option<u64>, u64)> {
         self.local_replicas(filter).await.into_iter().map(|replica| (replica.group, replica.key)).collect()
     }
 }

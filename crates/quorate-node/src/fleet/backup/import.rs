@@ -87,7 +87,7 @@ impl DividedBackup {
             let (start, extras_bytes) = (spool.size(), extras.len().try_into().ok());
             write_checked(&mut spool, |out| {
                 out.write_all(&extras)
-                    .and_then(|()| S::write_snapshot_streamed(part.freeze(), out, &*scratch))
+                    .and_then(|()| S::write_snapshot_streamed(part.freeze(), out, &*scratch, None))
             })
             .map_err(|error| refused(error.to_string()))?;
             // `restore_group` uses the generation and the term only if the origin is stale, which that of an import is not.

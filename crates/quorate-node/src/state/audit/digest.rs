@@ -1,22 +1,33 @@
-//! The digest of a state, and the schemes that say whose digests can be compared. Unless the snapshot is canonical, the digest covers only
-//! how often each byte occurs.
+//! The checksums of responses and states, and the schemes that say which of them can be compared.
+//!
+//! A new program may add a field, and its checksums then differ by design. No member knows the types of another. So the low bits of a
+//! checksum *by name* cover only the names of the fields, and two programs compare only checksums in which these bits are equal.
 
+use std::any::TypeId;
+use std::hash::Hash as _;
 use std::io::{self, Write};
 
+use quorate_host::Host;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
+use crate::api::verification::DivergenceKind;
 use crate::state::application::WriteSnapshot;
 use crate::state::command::{Format, unpanicked};
-use crate::state::schema::Schema;
+use crate::state::fingerprint::{mix, mix_bytes, response_digest};
 use crate::state::state_machine::StateMachine;
 
-/// The version of the digests here and of `value_digest`. Raise it when they change, so that an upgrade raises no alarm.
-const DIGEST_VERSION: u32 = 1;
+/// The version of the checksums by name. Versions 1 and 2 are those by position, and those of the bytes of a snapshot.
+pub(crate) const BY_NAME: u32 = 3;
+/// The bits for the names of the fields, in the checksum of a response. They are the lowest, so a sum of checksums has them too.
+const RESPONSE_FIELDS: u64 = 0xffff;
+/// The same in the digest of a state.
+const STATE_FIELDS: u64 = 0xff_ffff;
 
-/// How a program computes its checksums. Results are compared only between equal schemes.
+/// How a program computes its checksums. A member of 0.1.3 sends this back in its queries, so it cannot get further fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schemes {
+    /// The version of the checksums and, if they are by name, the program id.
     pub(crate) responses: (u32, u64),
     pub(crate) state: StateScheme,
 }
@@ -25,31 +36,101 @@ pub struct Schemes {
 pub(crate) struct StateScheme {
     digest_version: u32,
     command_version: u32,
+    /// For a digest by name, the program id.
     snapshot_version: u64,
     is_canonical: bool,
 }
 
+/// Is equal only for programs in which `S` has the same definition.
+pub(crate) fn program_id<S: 'static>() -> u64 {
+    let mut hash = Xxh3Default::new();
+    (Host::default().build_id(), TypeId::of::<S>()).hash(&mut hash);
+    hash.digest()
+}
+
+/// 0 after an error.
+pub(crate) fn response_checksum<S: StateMachine>(response: Option<&S::Response>) -> u64 {
+    if responds_by_position::<S>() {
+        response_digest(&response)
+    } else {
+        by_name(&response, RESPONSE_FIELDS).unwrap_or(0)
+    }
+}
+
+/// The digest of a state with serde's traits.
+pub(crate) fn state_digest(state: &impl Serialize) -> io::Result<u64> {
+    by_name(state, STATE_FIELDS).map_err(io::Error::other)
+}
+
+fn by_name(value: &impl Serialize, fields: u64) -> Result<u64, quorate_codec::Error> {
+    quorate_codec::digest(value).map(|digest| digest.values & !fields | mix(1, digest.fields) & fields)
+}
+
+fn responds_by_position<S: StateMachine>() -> bool {
+    S::BY_POSITION && S::FORMAT == Format::Postcard
+}
+
 impl Schemes {
     pub(crate) fn of<S: StateMachine>() -> Self {
-        // All versions must give the same response to a command. Postcard allows only new names and further variants, and the checksum
-        // sees neither. JSON also allows new fields and another order. Where the type does not show them, the version must.
-        let responses = (S::FORMAT == Format::Json).then(|| Schema::of::<S::Response>(Format::Json));
-        let responses = responses.map_or(0, |schema| {
-            schema.digest() ^ if schema.is_incomplete() { S::COMMAND_VERSION.into() } else { 0 }
-        });
-        let state = StateScheme {
-            digest_version: DIGEST_VERSION,
+        let mut state = StateScheme {
+            digest_version: S::DIGEST_VERSION,
             command_version: S::COMMAND_VERSION,
             snapshot_version: S::compared_version(),
             is_canonical: S::IS_CANONICAL,
         };
-        Self { responses: (DIGEST_VERSION, responses), state }
+        // A value that is converted on purpose may keep the names of its fields.
+        state.command_version ^=
+            S::DROPPED_FIELDS.iter().fold(0, |hash, path| mix_bytes(hash ^ 1, path.as_bytes())) as u32;
+        Self {
+            responses: if responds_by_position::<S>() { (1, 0) } else { (BY_NAME, program_id::<S>()) },
+            state,
+        }
+    }
+
+    /// What a response adds to the running checksum. With the index, two responses that have changed places do not give the same sum.
+    pub(crate) fn entry_checksum(self, index: u64, checksum: u64) -> u32 {
+        let fields = if self.responses.0 == BY_NAME { RESPONSE_FIELDS } else { 0 };
+        (mix(index, checksum) & !fields | checksum & fields) as u32
+    }
+
+    /// Whether a checksum of this program equals one of `other`. `None` if they may differ by design.
+    pub(crate) fn agrees(self, other: Self, kind: DivergenceKind, (own, theirs): (u64, u64)) -> Option<bool> {
+        let (is_same_scheme, is_by_name, fields) = match kind {
+            DivergenceKind::Response => (
+                self.responses == other.responses,
+                [self.responses.0, other.responses.0] == [BY_NAME; 2],
+                RESPONSE_FIELDS,
+            ),
+            DivergenceKind::State => {
+                let rest = |scheme| StateScheme { snapshot_version: 0, ..scheme };
+                (
+                    self.state == other.state,
+                    self.state.is_serde() && rest(self.state) == rest(other.state),
+                    STATE_FIELDS,
+                )
+            }
+        };
+        (is_same_scheme || is_by_name && (own ^ theirs) & fields == 0).then_some(own == theirs)
+    }
+
+    /// Whether any checksums of the two programs can be compared.
+    pub(crate) fn is_comparable(self, other: Self, kind: DivergenceKind) -> bool {
+        self.agrees(other, kind, (0, 0)).is_some()
     }
 }
 
 impl StateScheme {
+    pub(crate) fn is_serde(self) -> bool {
+        self.digest_version == BY_NAME
+    }
+
     /// Computes the digest of a view, for as long as it `is_wanted`. Blocks.
     pub(crate) fn digest(self, mut view: WriteSnapshot, is_wanted: &dyn Fn() -> bool) -> Result<u64, String> {
+        if self.is_serde() {
+            let mut digest = [0; 8];
+            unpanicked(|| view(&mut digest.as_mut_slice()))?.map_err(|error| error.to_string())?;
+            return Ok(u64::from_le_bytes(digest));
+        }
         let counts = (!self.is_canonical).then_some([0; 256]);
         let mut sink = DigestSink { hash: Xxh3Default::new(), counts, is_wanted };
         unpanicked(|| view(&mut sink))?.map_err(|error| error.to_string())?;

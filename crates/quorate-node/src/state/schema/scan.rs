@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::{Element, Scalar, Schema, Shape, ShapeId};
 use crate::state::command::{Format, unpanicked};
-use crate::state::fingerprint::fingerprint;
+use crate::state::fingerprint::quick_digest;
 
 /// Maximum nesting that is scanned. No deeper command can be proposed.
 const NESTING_MAX: usize = 384;
@@ -45,7 +45,7 @@ impl CommandDecoder {
     pub(crate) fn of<T: Serialize + DeserializeOwned>() -> Self {
         Self {
             json_fingerprint: |json| {
-                unpanicked(|| fingerprint(&Format::Json.decode::<T>(json).ok()?, true).ok()).ok()?
+                unpanicked(|| quick_digest(&Format::Json.decode::<T>(json).ok()?).ok()).ok()?
             },
             postcard_to_json: |bytes| {
                 unpanicked(|| serde_json::to_vec(&Format::Postcard.decode::<T>(bytes).ok()?).ok()).ok()?

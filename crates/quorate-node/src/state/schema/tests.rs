@@ -256,22 +256,6 @@ fn the_variants_of_a_tagged_enum_are_known() {
     assert_eq!([Adjacent::Add(1), Adjacent::Mul(1)].map(|it| uses(Json, &it, "Mul")), [false, true]);
 }
 
-#[test]
-fn only_the_common_fields_of_two_states_are_compared() {
-    types! {
-        struct Later { a: u8, b: String, c: u8 }
-    }
-    fn of<T: Serialize + DeserializeOwned>(rows: [T; 2]) -> fields::FieldDigests {
-        let state = serde_json::to_value(BTreeMap::from_iter((0_u8..).zip(rows))).unwrap();
-        fields::FieldDigests::of(&Schema::of::<BTreeMap<u8, T>>(Json), &state)
-    }
-    let earlier = of([1_u8, 2].map(|a| Pair { a, b: 5_u8 }));
-    let agrees =
-        |values: [u8; 2]| of(values.map(|a| Later { a, b: "five".into(), c: 7 })).agrees_with(&earlier);
-    assert_eq!([[1, 2], [2, 1], [0, 0]].map(agrees), [true, false, false].map(Some));
-    assert_eq!(of([1, 1].map(Two::Add)).agrees_with(&of([1, 1].map(Three::Sub))), Some(false));
-}
-
 /// Runs itself in a process of its own, because the hook is global.
 #[test]
 fn the_panic_hook_gets_all_panics_but_those_at_samples() {
@@ -285,35 +269,6 @@ fn the_panic_hook_gets_all_panics_but_those_at_samples() {
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
     let ended = child.arg("the_panic_hook_gets_all_panics").env("WITH_PANIC_HOOK", "1").output().unwrap();
     assert_eq!(ended.status.code(), Some(42));
-}
-
-#[test]
-fn fields_are_compared_behind_aliases_tags_and_keys_of_any_type() {
-    types! {
-        #[derive(PartialEq, Eq, PartialOrd, Ord)] enum Currency { Euro }
-        #[serde(tag = "stage")] enum Stage { Open, Done }
-        struct Renamed { #[serde(alias = "a")] c: u32 }
-        #[serde(tag = "stage")] enum Restaged { #[serde(alias = "Open")] Pending, Done }
-    }
-    fn of<T: Serialize + DeserializeOwned>(state: T) -> fields::FieldDigests {
-        fields::FieldDigests::of_state(&state).unwrap()
-    }
-    let euros = |sum: u8| of(BTreeMap::from([(Currency::Euro, sum)]));
-    let keyed = |sum| {
-        of(BTreeMap::from([(
-            (-1_i8, 'a', true),
-            (vec![Some(Two::Sub(sum)), None], Pair { a: 0.5_f32, b: -300 }),
-        )]))
-    };
-    assert_eq!(of(Restaged::Pending).agrees_with(&of(Stage::Open)), None);
-    for (earlier, same, other) in [
-        (keyed(300), keyed(300), keyed(270)),
-        (euros(30), euros(30), euros(27)),
-        (of(Stage::Open), of(Stage::Open), of(Stage::Done)),
-        (of(Pair { a: 30_u8, b: () }), of(Renamed { c: 30 }), of(Renamed { c: 27 })),
-    ] {
-        assert_eq!([same, other].map(|now| now.agrees_with(&earlier)), [Some(true), Some(false)]);
-    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Lets a `Deserialize` borrow from a stream, as it can from a slice.
+//! Streams of JSON and postcard from which a `Deserialize` can borrow, as from a slice. That of JSON also notes the fields that are ignored.
 //!
 //! An owned type may still ask for a `&str`, and parse it. The readers of serde's formats refuse that. A second attempt with a buffer would
 //! not be enough: an untagged enum hides the refusal, and silently takes its next variant. So each string that may be borrowed is copied
@@ -6,44 +6,23 @@
 
 use std::any::type_name;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::{fmt, mem, slice};
 
 use postcard::Error::DeserializeUnexpectedEnd;
+use quorate_codec::Arena;
+use serde::Deserialize as _;
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
+use serde_json::Value;
 
-/// Maximum chunks of an arena. Each adds a quarter to its size, so memory runs out first.
-pub(super) const CHUNKS_MAX: usize = 256;
-const CHUNK_BYTES_MIN: usize = 64 * 1024;
+use super::is_dropped;
+
 const HINTED_LENGTH_MAX: usize = 1 << 26;
-
-pub(super) struct Arena<'de> {
-    unused: slice::IterMut<'de, Vec<u8>>,
-    /// The rest of the last chunk.
-    free: &'de mut [u8],
-    size: usize,
-}
-
-impl<'de> Arena<'de> {
-    pub(super) fn new(chunks: &'de mut [Vec<u8>]) -> Self {
-        Self { unused: chunks.iter_mut(), free: &mut [], size: 0 }
-    }
-
-    fn copy(&mut self, bytes: &[u8]) -> Option<&'de [u8]> {
-        if self.free.len() < bytes.len() {
-            let chunk = self.unused.next()?;
-            *chunk = vec![0; bytes.len().max(self.size / 4).max(CHUNK_BYTES_MIN)];
-            self.size = self.size.saturating_add(chunk.len());
-            self.free = chunk;
-        }
-        let (copy, free) = mem::take(&mut self.free).split_at_mut_checked(bytes.len())?;
-        copy.copy_from_slice(bytes);
-        self.free = free;
-        Some(copy)
-    }
-}
+/// Maximum paths of ignored fields that are reported.
+const IGNORED_MAX: usize = 64;
 
 /// A stream for postcard, which itself tells borrowed bytes from others. The caller must watch the errors of `input`.
 pub(super) struct PostcardInput<'de, R> {
@@ -91,7 +70,53 @@ impl<'de, R: Read + 'de> postcard::de_flavors::Flavor<'de> for PostcardInput<'de
 }
 
 /// Wraps the deserializer of `serde_json`, and all that passes between it and the application, to reach each visitor of a string.
-pub(super) struct BorrowingJson<'a, 'de, T>(pub(super) T, pub(super) &'a RefCell<Arena<'de>>);
+pub(super) struct BorrowingJson<'a, 'de, T>(pub(super) T, pub(super) &'a RefCell<JsonContext<'de>>);
+
+pub(super) struct JsonContext<'de> {
+    arena: Arena<'de>,
+    dropped: &'de [&'de str],
+    /// The path of the present value. It stays after an error.
+    path: String,
+    /// Whether the next string is the name of a field or variant.
+    is_name: bool,
+    /// The length of `path` before the last key of a map.
+    before_key: usize,
+    ignored: BTreeSet<String>,
+}
+
+impl<'de> JsonContext<'de> {
+    pub(super) fn new(arena: Arena<'de>, dropped: &'de [&'de str]) -> Self {
+        Self { arena, dropped, path: String::new(), is_name: false, before_key: 0, ignored: BTreeSet::new() }
+    }
+
+    /// Adds the ignored paths to a state, and the path to an error.
+    pub(super) fn finish<S>(self, state: serde_json::Result<S>) -> Result<(S, Vec<String>), String> {
+        match (state, self.path.trim_start_matches('.')) {
+            (Ok(state), _) => Ok((state, Vec::from_iter(self.ignored))),
+            (Err(error), "") => Err(error.to_string()),
+            (Err(error), path) => Err(format!("{error}, at `{path:.200}`")),
+        }
+    }
+
+    /// Begins a part of the value whose path has this length.
+    fn enter(&mut self, length: usize) {
+        if self.path.len() == length {
+            self.path.push_str("[]");
+        }
+    }
+}
+
+/// This JSON has no default marks. An empty value may be that of a field which a newer program has added, and has not used yet.
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(is_set) => !is_set,
+        Value::Number(number) => number.as_f64() == Some(0.0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(elements) => elements.is_empty(),
+        Value::Object(fields) => fields.values().all(is_empty),
+    }
+}
 
 impl<'de, V: Visitor<'de>> BorrowingJson<'_, 'de, V> {
     /// A copy that the visitor can borrow, unless it is known not to: that of `String`, of derived names of fields and variants, and of
@@ -102,7 +127,7 @@ impl<'de, V: Visitor<'de>> BorrowingJson<'_, 'de, V> {
         let never_borrows = visitor.ends_with("::de::impls::StringVisitor")
             || visitor.ends_with("::__FieldVisitor") && size_of::<V::Value>() <= size_of::<u16>()
             || visitor.starts_with("serde_json::value::de::");
-        if never_borrows || !may_borrow(bytes) { None } else { self.1.borrow_mut().copy(bytes) }
+        if never_borrows || !may_borrow(bytes) { None } else { self.1.borrow_mut().arena.copy(bytes) }
     }
 }
 
@@ -131,8 +156,24 @@ macro_rules! forward_value {
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for BorrowingJson<'_, 'de, D> {
     type Error = D::Error;
 
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.1.borrow_mut().is_name = true;
+        self.0.deserialize_identifier(BorrowingJson(visitor, self.1))
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        let JsonContext { dropped, path, ignored, .. } = &mut *self.1.borrow_mut();
+        if is_dropped(path, dropped) || ignored.len() >= IGNORED_MAX {
+            return self.0.deserialize_ignored_any(visitor);
+        }
+        if !is_empty(&Value::deserialize(self.0)?) {
+            ignored.insert(path.trim_start_matches('.').to_owned());
+        }
+        visitor.visit_unit()
+    }
+
     wrap_visitor! {
-        deserialize_any() deserialize_ignored_any() deserialize_identifier() deserialize_bool() deserialize_char()
+        deserialize_any() deserialize_bool() deserialize_char()
         deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128() deserialize_f32()
         deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128() deserialize_f64()
         deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
@@ -160,6 +201,9 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for BorrowingJson<'_, 'de, V> {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
+        if mem::take(&mut self.1.borrow_mut().is_name) {
+            self.1.borrow_mut().path.extend([".", text]);
+        }
         match self.copy(text.as_bytes(), is_verbatim).map(str::from_utf8) {
             Some(Ok(copy)) => self.0.visit_borrowed_str(copy),
             _ => self.0.visit_str(text),
@@ -214,7 +258,11 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for BorrowingJson<'_, 'de, A> {
     type Error = A::Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, A::Error> {
-        self.0.next_element_seed(BorrowingJson(seed, self.1))
+        let length = self.1.borrow().path.len();
+        self.1.borrow_mut().enter(length);
+        self.0
+            .next_element_seed(BorrowingJson(seed, self.1))
+            .inspect(|_| self.1.borrow_mut().path.truncate(length))
     }
 }
 
@@ -222,11 +270,16 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for BorrowingJson<'_, 'de, A> {
     type Error = A::Error;
 
     fn next_key_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, A::Error> {
-        self.0.next_key_seed(BorrowingJson(seed, self.1))
+        let length = self.1.borrow().path.len();
+        self.0.next_key_seed(BorrowingJson(seed, self.1)).inspect(|_| self.1.borrow_mut().before_key = length)
     }
 
     fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, A::Error> {
-        self.0.next_value_seed(BorrowingJson(seed, self.1))
+        let length = self.1.borrow().before_key;
+        self.1.borrow_mut().enter(length);
+        self.0
+            .next_value_seed(BorrowingJson(seed, self.1))
+            .inspect(|_| self.1.borrow_mut().path.truncate(length))
     }
 }
 
