@@ -164,7 +164,7 @@ impl Schema {
     }
 
     fn element(&self, id: ShapeId, name: &str) -> Element {
-        Element(self.format.number(), id, name.to_owned())
+        Element(super::command::Encoding::from(self.format).number(), id, name.to_owned())
     }
 
     /// Follows [`Shape::Same`].

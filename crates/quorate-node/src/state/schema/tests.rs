@@ -164,9 +164,7 @@ fn uses<T: Serialize + DeserializeOwned>(format: Format, command: &T, name: &str
     let schema = Schema::of::<T>(format);
     let wanted = schema.elements().into_iter().filter(|element| element.name() == name);
     let scanner = scan::Scanner::new(&schema, wanted.map(|element| (element, false)).collect()).unwrap();
-    !scanner
-        .scan(&schema, &format.encode_checked(command).unwrap(), scan::CommandDecoder::of::<T>())
-        .is_empty()
+    !scanner.scan(&schema, &format.encode(command).unwrap(), scan::CommandDecoder::of::<T>()).is_empty()
 }
 
 #[test]
@@ -224,11 +222,7 @@ fn a_scan_finds_a_nested_variant() {
             let b = [(1, None), (2, Some(Three::Add(300))), (3, Some(last))].into();
             let command: Nested = Pair { a: ("Mul".into(), 0.5, u128::MAX, vec![2, 200]), b };
             scanner
-                .scan(
-                    &schema,
-                    &format.encode_checked(&command).unwrap(),
-                    scan::CommandDecoder::of::<Nested>(),
-                )
+                .scan(&schema, &format.encode(&command).unwrap(), scan::CommandDecoder::of::<Nested>())
                 .len()
         });
         assert_eq!(found, [0, 1], "{format:?}");
