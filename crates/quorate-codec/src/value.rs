@@ -39,6 +39,8 @@ pub struct Encoded {
 pub struct Name {
     /// The same in all programs.
     pub hash: u64,
+    /// The hash without the width and the sign of a number.
+    pub stem: u64,
     /// Identifies the parent of the outermost tag or flattened field on which the name depends.
     ///
     /// A handwritten `Serialize` can make data look like these. So a caller that collects names must limit them for each such parent.
@@ -85,11 +87,18 @@ type Edit = (Range<usize>, Vec<u8>);
 impl Encoded {
     /// The names that the value uses outside of fields that hold their default, sorted.
     pub fn names(&self) -> Vec<Name> {
-        let mut names: Vec<_> =
-            self.unmarked().map(|item| Name { hash: item.name, open_parent: item.open_parent }).collect();
+        let mut names: Vec<_> = self
+            .unmarked()
+            .map(|item| Name { hash: item.name, stem: item.stem, open_parent: item.open_parent })
+            .collect();
         names.sort_unstable();
         names.dedup_by_key(|name| name.hash);
         names
+    }
+
+    /// A hash for each field that holds its default. None equals that of a [`Name`].
+    pub fn defaults(&self) -> impl Iterator<Item = u64> {
+        self.items.iter().filter(|item| item.is_default).map(|item| !item.name)
     }
 
     fn unmarked(&self) -> impl Iterator<Item = &Item> {
@@ -255,6 +264,7 @@ struct Item {
     /// Hash of the names of its fields, which tells untagged variants apart.
     fields: u64,
     name: u64,
+    stem: u64,
     open_parent: Option<u64>,
     is_data: bool,
     is_default: bool,
@@ -320,7 +330,9 @@ impl Observer for Index {
             Content::Container(Container::Tuple, length) => (7, length),
             Content::Container(container, _) => (8, container as u64),
         };
-        item.name = mix(item.name, mix(kind, detail));
+        let bare = item.name;
+        item.name = mix(bare, mix(kind, detail));
+        item.stem = if (2..=4).contains(&kind) { bare } else { item.name };
         item.is_data = matches!(content, Content::Scalar(_));
         item.range.end = out.len();
         self.current = item.parent;

@@ -102,7 +102,7 @@ impl BackupTaker {
     }
 
     fn type_record(&self) -> Option<TypeRecord> {
-        self.local.state().own_command_types()?.report()
+        Some(self.local.state().own_command_types()?.report())
     }
 
     /// Writes the state as it is in this process to a backup file. A stored snapshot of the same index may differ from it.

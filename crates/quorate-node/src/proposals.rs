@@ -15,6 +15,7 @@ mod group_stamps;
 mod keyed;
 pub(crate) mod timers;
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -65,6 +66,7 @@ pub(crate) struct Proposals {
     reads: Arc<Reads>,
     time: Arc<ClusterTime>,
     space: Arc<Space>,
+    peers: Arc<Peers>,
     forwarder: Forwarder,
     pub(crate) command_bytes_max: usize,
     /// The proposals of local callers, until they are answered.
@@ -97,7 +99,8 @@ impl Proposals {
             reads,
             time,
             space,
-            forwarder: Forwarder::new(peers),
+            forwarder: Forwarder::new(peers.clone()),
+            peers,
             command_bytes_max: limits.command_bytes,
             in_flight: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
             proposed: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
@@ -133,7 +136,9 @@ impl Proposals {
         within: Duration,
     ) -> Proposed {
         let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
-        let mut proposal = self.begin(command, id)?;
+        let mut checked = Ok(command);
+        let within = self.check_types(slice::from_mut(&mut checked), within).await;
+        let mut proposal = self.begin(checked?, id)?;
         // A leader writes to its own log. Any other node sends the command to the leader.
         if proposal.result.is_none()
             && self.local.raft().is_leader()
@@ -152,7 +157,9 @@ impl Proposals {
         within: Duration,
     ) -> Proposed {
         let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
-        let mut proposal = self.begin(command, None)?;
+        let mut checked = Ok(command);
+        let within = self.check_types(slice::from_mut(&mut checked), within).await;
+        let mut proposal = self.begin(checked?, None)?;
         if let Some(request) = &mut proposal.command.request {
             request.leader = Some(leader.token());
         }
@@ -186,9 +193,11 @@ impl Proposals {
         within: Duration,
     ) -> Vec<Proposed> {
         let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
+        let (ids, mut commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
+        self.check_types(&mut commands, within).await;
         let begin = |(id, command): (_, Checked)| command.and_then(|command| self.begin(command, id));
         let mut proposals: Vec<Result<Proposal<'_>, ProposeError>> =
-            commands.into_iter().map(begin).collect();
+            ids.into_iter().zip(commands).map(begin).collect();
         let is_open = |proposal: &&mut Proposal<'_>| proposal.result.is_none();
         let mut open: Vec<&mut Proposal<'_>> = proposals.iter_mut().flatten().filter(is_open).collect();
         // One part after the other. If two parts were in flight, the second could enter the log first.
@@ -203,11 +212,7 @@ impl Proposals {
 
     /// Admits a command of a caller, and gives it a request id.
     fn begin(&self, command: LogCommand, id: Option<RequestId>) -> Result<Proposal<'_>, ProposeError> {
-        // A leader with the older program cannot tell an unknown variant from garbage, so the caller's node checks too.
-        let permit = self
-            .check_size(&command)
-            .and_then(|()| self.check_types(&command))
-            .and_then(|()| self.in_flight.admit(&command));
+        let permit = self.check_size(&command).and_then(|()| self.in_flight.admit(&command));
         let permit = permit.inspect_err(|_| self.meter.count_failure())?;
         let (id, caller) = match id {
             Some(id) => (id, RequestOrigin::Remote { is_in_doubt: false }),

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | the traits that applications implement, and a check for them | `state_machine`, `disk_state_machine`, `check` |
 //! | log entries and their encoding | `raft_types`, `entry`, `command`, `response`, `old_formats` |
-//! | the command types of programs, and their comparison | `schema`, `command_types` |
+//! | which programs read which commands | `command_types` |
 //! | what the node replicates for itself | `settings`, `cluster_version`, `quorums`, `replicated_metadata`, `idempotency` |
 //! | a state on disk | `on_disk`, `raft_metadata`, `read_ahead`, `damage` |
 //! | limits for proposals that are not applied yet | `admission`, `window` |
@@ -43,7 +43,6 @@ pub(crate) mod read_ahead;
 pub(crate) mod replicated;
 pub(crate) mod replicated_metadata;
 pub(crate) mod response;
-pub(crate) mod schema;
 pub(crate) mod serde_snapshot;
 pub(crate) mod settings;
 mod shared_map;

@@ -10,7 +10,8 @@
 //! | `voters`, `starts` | the other voters; the latest incarnation of each other member |
 //! | `clock`, `clock.copy` | the cluster's time at a recent reading of this machine's clocks |
 //! | `checksums`, `diverged` | what the replicas have computed; which differ from other members |
-//! | `commands` | the command types of this program and of the other members; the variants and the version that were applied |
+//! | `examples` | examples of the commands in use, the applied command version, and the programs of the members |
+//! | `commands` | the command types of release 0.1.3; only read |
 //! | `log-only` | exists if the node holds no state |
 //! | `joining`, `replaced` | exists until a new node votes; names a node that its machine has replaced |
 //! | `returning` | exists while a node of a fleet may have superseded replicas that are not saved |

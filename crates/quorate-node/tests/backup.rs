@@ -213,9 +213,9 @@ async fn a_recovery_says_why_it_cannot_use_a_directory() {
 
     let refused_at = |part: &str| {
         let error = recover(place.dir(1), &[], 0, Switch::default()).unwrap_err();
-        assert!(error.to_string().contains("changed its type from a string to bool"), "{error}");
+        assert!(error.to_string().contains("a command cannot be read"), "{error}");
         // As in a directory of an earlier release.
-        fs::remove_file(place.dir(1).join("commands")).unwrap();
+        fs::remove_file(place.dir(1).join("examples")).unwrap();
         let error = recover(place.dir(1), &[], 0, Switch::default()).unwrap_err();
         assert!(
             matches!(&error, RecoverError::OtherProgram { cause, .. } if cause.contains(part)),

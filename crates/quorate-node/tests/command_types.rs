@@ -14,40 +14,41 @@ use serde::{Deserialize, Serialize};
 use crate::common::fleet::fails;
 use crate::common::{Place, book, world};
 
-const MINUTE: Duration = Duration::from_secs(60);
+const SECONDS: Duration = Duration::from_secs(3);
+
+trait Data: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {}
+impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Data for T {}
 
 macro_rules! types {
     ($($item:item)*) => { $(#[derive(Debug, Clone, Serialize, Deserialize)] $item)* };
 }
 
-mod mistakes;
+mod by_position;
+mod drawn;
 
 types! {
     enum First { Add(i64), Sub(i64) }
     enum Moved { Add(i64), Mul(i64), Sub(i64) }
     enum Extended { Add(i64), Sub(i64), Mul(i64) }
-    enum Renamed { Plus(Box<i64>), Minus(i64) }
-    enum Aliased { Mul(i64), #[serde(alias = "Sub")] Minus(i64), Add(i64) }
-    struct Job { name: u8 }
-    struct TimedJob { #[serde(default)] seconds: u8, name: u8 }
+    enum Renamed { Add(Box<i64>), Minus(i64) }
+    #[serde(tag = "type")] enum Job { Run { name: u8 } }
+    #[serde(tag = "type")] enum TimedJob { Run { #[serde(default)] seconds: u64, name: u8 } }
 
-    /// Counts commands of type `C`.
-    struct Count<C, const JSON: bool = false, const VERSION: u32 = 0>(u64, PhantomData<C>);
+    /// Counts commands of type `C`. They are stored by name (0), in postcard (1) or in JSON (2).
+    struct Count<C, const ENCODING: u8 = 0, const VERSION: u32 = 0>(u64, PhantomData<C>);
 }
 
-impl<C, const JSON: bool, const VERSION: u32> Count<C, JSON, VERSION> {
+impl<C, const ENCODING: u8, const VERSION: u32> Count<C, ENCODING, VERSION> {
     fn new() -> Self {
         Self(0, PhantomData)
     }
 }
 
-impl<C, const JSON: bool, const VERSION: u32> StateMachine for Count<C, JSON, VERSION>
-where
-    C: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
+impl<C: Data, const ENCODING: u8, const VERSION: u32> StateMachine for Count<C, ENCODING, VERSION> {
     type Command = C;
     type Response = u64;
-    const FORMAT: Format = if JSON { Format::Json } else { Format::Postcard };
+    const FORMAT: Format = if ENCODING == 2 { Format::Json } else { Format::Postcard };
+    const BY_POSITION: bool = ENCODING > 0;
     const COMMAND_VERSION: u32 = VERSION;
 
     fn apply(&mut self, _index: u64, _command: C) -> u64 {
@@ -64,9 +65,13 @@ fn assert_refused<T>(result: Result<T, impl ToString>, part: &str) -> String {
 }
 
 #[track_caller]
-fn assert_too_new(result: Result<u64, ProposeError>) {
+fn assert_too_new(result: Result<impl std::fmt::Debug, ProposeError>) {
     assert!(matches!(result, Err(ProposeError::TooNew { .. })), "{result:?}");
     assert_refused(result, "has a variant or field that member");
+}
+
+fn code_in(refusal: &str) -> &str {
+    refusal.split_once("--accept-command-type ").unwrap().1.split(' ').next().unwrap()
 }
 
 fn files(path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
@@ -80,14 +85,6 @@ async fn first(builder: Builder) -> Node<Count<First>> {
     builder.start(Count::new()).await.unwrap()
 }
 
-#[test]
-#[should_panic(expected = "variant `Command::Sub` moved from position 1 to 2")]
-fn an_upgrade_with_a_moved_variant_fails() {
-    let mut cluster = TestCluster::start(7, 3, Count::<First>::new);
-    cluster.propose(First::Sub(3)).unwrap();
-    cluster.upgrade(Count::<Moved>::new);
-}
-
 #[tokio::test(crate = "world")]
 async fn a_program_that_would_not_start_fails_its_replay() {
     let place = Place::new();
@@ -96,26 +93,27 @@ async fn a_program_that_would_not_start_fails_its_replay() {
     node.snapshot().await.unwrap();
     node.propose(First::Add(1)).await.unwrap();
     node.shutdown().await;
-    assert_refused(quorate_node::replay(place.dir(1), Count::<Moved>::new()), "moved");
+    assert_refused(quorate_node::replay(place.dir(1), Count::<Renamed>::new()), "variant `Sub`");
 }
 
 #[tokio::test(crate = "world")]
 async fn a_refusal_changes_nothing_and_its_code_accepts_one_type() {
     let place = Place::new();
-    let _one = first(place.builder(1).bootstrap()).await;
-    first(place.builder(2).join_as_learner(place.addr(1))).await.shutdown().await;
-    let before = files(&place.dir(2));
-    let text = assert_refused(place.builder(2).start(Count::<Moved>::new()).await, "restore the order");
-    assert_eq!(files(&place.dir(2)), before);
-    let code = &text.split_once("--accept-command-type ").unwrap().1[..8];
-    let accepting = || place.builder(2).accept_command_type(code);
-    assert_refused(accepting().start(Count::<Job>::new()).await, "changed its type");
-    accepting().start(Count::<Moved>::new()).await.unwrap().shutdown().await;
-    let two = place.builder(2).start(Count::<Moved>::new()).await.unwrap();
-    assert_eq!(two.propose(Moved::Add(1)).await, Ok(1));
+    let one = first(place.builder(1).bootstrap()).await;
+    let two = first(place.builder(2).join_as_learner(place.addr(1))).await;
+    two.propose(First::Sub(1)).await.unwrap();
+    two.read(|_| ()).await.unwrap();
+    two.snapshot().await.unwrap();
     two.shutdown().await;
-    place.builder(3).bootstrap().start(Count::<Extended>::new()).await.unwrap().shutdown().await;
-    assert_refused(place.builder(3).accept_command_type(code).start(Count::<Moved>::new()).await, "moved");
+    let before = files(&place.dir(2));
+    let text = assert_refused(place.builder(2).start(Count::<Renamed>::new()).await, "`serde(rename)`");
+    assert_eq!(files(&place.dir(2)), before);
+    let accepting = || place.builder(2).accept_command_type(code_in(&text));
+    assert_refused(accepting().start(Count::<Job>::new()).await, "missing field `type`");
+    accepting().start(Count::<Renamed>::new()).await.unwrap().shutdown().await;
+    let two = place.builder(2).start(Count::<Renamed>::new()).await.unwrap();
+    assert_eq!(two.propose(Renamed::Add(1.into())).await, Ok(2));
+    assert_eq!(one.propose(First::Add(1)).await, Ok(3));
 }
 
 #[tokio::test(crate = "world")]
@@ -124,39 +122,41 @@ async fn a_node_without_a_record_is_compared_with_the_members() {
     let one = first(place.builder(1).bootstrap()).await;
     one.propose(First::Sub(1)).await.unwrap();
     let joining = || place.builder(2).join_as_learner(place.addr(1));
-    assert_refused(joining().start(Count::<Moved>::new()).await, "the data of node 1");
+    assert_refused(joining().start(Count::<Renamed>::new()).await, "the data of node 1");
     let two = first(joining()).await;
     assert_eq!(two.read(|count| count.0).await, Ok(1));
     two.shutdown().await;
-    for (damaged, source) in [("commands", "the data directory"), ("commands.new", "the data of node 1")] {
+    for (damaged, source) in [("examples", "the data directory"), ("examples.new", "the data of node 1")] {
         fs::write(place.dir(2).join(damaged), b"damage").unwrap();
-        assert_refused(place.builder(2).start(Count::<Moved>::new()).await, source);
+        assert_refused(place.builder(2).start(Count::<Renamed>::new()).await, source);
     }
     let _two = first(place.builder(2)).await;
 
-    let added = place.builder(3).uninitialized().start(Count::<Moved>::new()).await.unwrap();
+    let added = place.builder(3).uninitialized().start(Count::<Renamed>::new()).await.unwrap();
     one.add_learner(3, added.member().clone()).await.unwrap();
-    assert!(added.stopped().await.to_string().contains("moved from"));
+    assert!(added.stopped().await.to_string().contains("variant `Sub`"));
     assert_eq!((added.applied(), one.propose(First::Sub(1)).await), (None, Ok(2)));
 }
 
 #[tokio::test(crate = "world")]
 async fn a_state_on_disk_is_checked_too() {
     let place = Place::new();
-    first(place.builder(1).bootstrap()).await.shutdown().await;
-    let started = place.builder(1).start_on_disk(|dir| book::Book::open(dir, &Default::default())).await;
-    assert_refused(started, "from an enum to a string");
+    let open = |dir: &Path| book::Book::open(dir, &Default::default());
+    let node = place.builder(1).bootstrap().start_on_disk(open).await.unwrap();
+    node.propose("a secret".into()).await.unwrap();
+    let joined = place.builder(2).join(place.addr(1)).start(Count::<First>::new()).await;
+    assert!(!assert_refused(joined, "unknown variant").contains("secret"));
 }
 
 #[test]
 fn a_forgotten_version_makes_only_the_new_variant_wait() {
-    let mut cluster = TestCluster::start(1, 3, Count::<Vec<First>>::new).deploy(Count::<Vec<Extended>>::new);
-    let new = || vec![Extended::Add(1), Extended::Mul(2)];
+    let mut cluster = TestCluster::start(1, 3, Count::<First>::new).deploy(Count::<Extended>::new);
+    let new = || Extended::Mul(2);
     cluster.restart(2);
     for leader in [1, 2] {
         cluster.run(2, async |node| node.transfer_leader(leader).await).unwrap();
         assert_too_new(cluster.propose_on(2, new()));
-        assert_eq!(cluster.propose_on(2, vec![Extended::Sub(2)]), Ok(leader));
+        assert_eq!(cluster.propose_on(2, Extended::Sub(2)), Ok(leader));
     }
     cluster.kill(3);
     cluster.restart(1);
@@ -175,7 +175,7 @@ fn an_older_program_is_refused_after_a_snapshot_however_the_command_arrived() {
     cluster.shutdown(3);
     cluster.shutdown(5);
     cluster.propose(Extended::Mul(2)).unwrap();
-    cluster.pass(MINUTE);
+    cluster.pass(SECONDS);
     for id in [1, 2] {
         cluster.run(id, async |node| node.snapshot().await).unwrap();
     }
@@ -185,13 +185,16 @@ fn an_older_program_is_refused_after_a_snapshot_however_the_command_arrived() {
     assert_refused(cluster.try_restart(5), "the data of node");
     for id in 1..=4 {
         cluster.fail_power(id);
-        assert_refused(cluster.try_restart(id), "the data directory: variant `Command::Mul` is missing");
+        assert_refused(
+            cluster.try_restart(id),
+            "the data directory: a command cannot be read: unknown variant `Mul`",
+        );
     }
 }
 
 #[tokio::test(crate = "world")]
 async fn an_older_version_neither_starts_nor_recovers_nor_restores() {
-    let (place, newer) = (Place::new(), Count::<First, false, 1>::new);
+    let (place, newer) = (Place::new(), Count::<First, 0, 1>::new);
     let node = place.builder(1).bootstrap().start(newer()).await.unwrap();
     node.propose(First::Add(1)).await.unwrap();
     let (file, cause) = (place.path("backup"), "the state contains commands of version 1");
@@ -206,43 +209,36 @@ async fn an_older_version_neither_starts_nor_recovers_nor_restores() {
 }
 
 #[test]
-fn renames_additions_and_formats_can_come_and_go() {
-    let mut cluster = TestCluster::start(1, 2, Count::<First>::new).upgrade(Count::<Renamed>::new);
-    cluster.propose(Renamed::Minus(1)).unwrap();
-    let mut cluster = cluster.upgrade(Count::<Extended>::new);
-    cluster.add_member();
-    cluster.propose(Extended::Sub(1)).unwrap();
-    let mut cluster = cluster.upgrade(Count::<First, false, 1>::new).upgrade(Count::<First, true>::new);
-    cluster.propose(First::Sub(1)).unwrap();
-    let mut cluster = cluster.deploy(Count::<First>::new);
+fn a_member_that_is_down_blocks_neither_its_own_program_nor_used_commands() {
+    let log_only = |id, builder: Builder| if id == 4 { builder.log_only() } else { builder };
+    let mut cluster = TestCluster::start(1, 5, Program::new(Count::<First>::new).options(log_only));
+    cluster.kill(4);
+    cluster.kill(5);
+    assert_eq!(cluster.propose(First::Add(1)), Ok(1));
+    let mut cluster = cluster.deploy(Count::<Moved>::new);
+    cluster.restart(1);
+    assert_eq!(cluster.propose_on(1, Moved::Sub(1)), Ok(2), "another member answers for its program");
+    cluster.restart(2);
     cluster.restart(3);
-    assert_eq!(cluster.propose(First::Add(1)), Ok(4));
-    cluster.fill_disk(3);
-    cluster.deploy(Count::<Extended>::new).restart(3);
+    assert_eq!(cluster.propose(Moved::Add(i64::MIN)), Ok(3));
+    assert_refused(cluster.propose(Moved::Mul(1)), "member 5");
+    cluster.fill_disk(5);
+    cluster.restart(5);
+    cluster.kill(5);
+    assert_eq!(cluster.propose(Moved::Mul(1)), Ok(4), "a log-only member reads no commands");
 }
 
 #[test]
-fn json_variants_may_be_reordered_and_renamed_with_an_alias() {
-    let mut cluster = TestCluster::start(1, 2, Count::<First, true>::new).deploy(Count::<Aliased, true>::new);
+fn a_field_behind_a_tag_waits_unless_it_has_its_default() {
+    let mut cluster = TestCluster::start(1, 2, Count::<Job>::new);
+    cluster.propose(Job::Run { name: 1 }).unwrap();
+    let mut cluster = cluster.deploy(Count::<TimedJob>::new);
     cluster.restart(2);
-    assert_eq!(cluster.propose(Aliased::Add(1)), Ok(1));
-    assert_too_new(cluster.propose(Aliased::Minus(1)));
-    let mut cluster = cluster.upgrade(Count::<First, true>::new).upgrade(Count::<Aliased, true>::new);
-    assert_eq!(cluster.propose(Aliased::Minus(1)), Ok(2));
-}
-
-#[test]
-fn a_json_field_is_new_only_with_another_value_than_its_default() {
-    let mut cluster = TestCluster::start(1, 2, Count::<Job, true>::new).deploy(Count::<TimedJob, true>::new);
-    cluster.restart(2);
-    assert_eq!(cluster.propose(TimedJob { seconds: 0, name: 1 }), Ok(1));
-    assert_too_new(cluster.propose(TimedJob { seconds: 5, name: 1 }));
-    let mut cluster = cluster.upgrade(Count::<Job, true>::new).upgrade(Count::<TimedJob, true>::new);
-    assert_eq!(cluster.propose(TimedJob { seconds: 5, name: 1 }), Ok(2));
-    assert_refused(
-        cluster.deploy(Count::<Job, true>::new).try_restart(2),
-        "field `Command.seconds` is missing",
-    );
+    assert_eq!(cluster.propose(TimedJob::Run { seconds: 0, name: 1 }), Ok(2));
+    assert_too_new(cluster.propose(TimedJob::Run { seconds: 5, name: 1 }));
+    let mut cluster = cluster.upgrade(Count::<Job>::new).upgrade(Count::<TimedJob>::new);
+    assert_eq!(cluster.propose(TimedJob::Run { seconds: 5, name: 1 }), Ok(3));
+    assert_refused(cluster.deploy(Count::<Job>::new).try_restart(2), "at `seconds`");
 }
 
 #[tokio::test(crate = "world")]
@@ -255,7 +251,7 @@ async fn the_groups_of_a_fleet_have_the_same_checks() {
     one.create(1, Placement::voters([1, 2])).await.unwrap().propose(First::Sub(1)).await.unwrap();
     two.shutdown().await;
     for builder in [place.builder(2), place.builder(3).join(place.addr(1))] {
-        assert_refused(Fleet::start(builder, |_| Count::<Moved>::new()).await, "`Command::Sub` moved");
+        assert_refused(Fleet::start(builder, |_| Count::<Renamed>::new()).await, "variant `Sub`");
     }
     let two = new(2).await.unwrap();
     assert_eq!(two.group(1).propose(Extended::Add(1)).await.unwrap(), 2);
@@ -265,5 +261,8 @@ async fn the_groups_of_a_fleet_have_the_same_checks() {
     assert_eq!(two.group(1).propose(Extended::Mul(2)).await.unwrap(), 3);
     assert_eq!(one.group(1).read(|count| count.0).await.unwrap(), 3);
     one.shutdown().await;
-    assert_refused(old(place.builder(1)).await, "the data directory: variant `Command::Mul` is missing");
+    assert_refused(
+        old(place.builder(1)).await,
+        "the data directory: a command cannot be read: unknown variant `Mul`",
+    );
 }

@@ -73,7 +73,7 @@ fn a_new_variant_keeps_an_older_program_out() {
     send(&mut cluster, "k", Extended::Mul(2)).unwrap();
     snapshot(&mut cluster);
     let error = cluster.deploy(Count::<First>::new).try_restart(1).unwrap_err().to_string();
-    assert!(error.contains("`Command::Mul` is missing"), "{error}");
+    assert!(error.contains("`Mul"), "{error}");
 }
 
 /// Counts commands, and responds with this many bytes.

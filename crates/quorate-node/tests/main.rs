@@ -17,6 +17,9 @@ mod failed_requests;
 mod failover;
 mod feed;
 mod fleet;
+#[allow(dead_code)]
+#[path = "../../quorate-codec/tests/generators.rs"]
+mod generators;
 mod history;
 mod idempotency;
 mod idempotency_upgrades;

@@ -152,7 +152,7 @@ verbs! {
 
     // A service and a fleet: the acts of `divergence.rs`.
     Diverge "diverge <target> wrong=state|response found-by=verify|schedule|restart" &[Service, Fleet],
-    Deploy "deploy <node> release=first|added-variant|raised-version|moved-variant" &[Service, Fleet],
+    Deploy "deploy <node> release=first|added-variant|raised-version|removed-variant" &[Service, Fleet],
     UseAdded "use-added <node>" &[Service, Fleet],
 
     // A fleet. The first acts have the names of acts above, with other arguments.

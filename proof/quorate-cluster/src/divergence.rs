@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_check::rng::SeededRng;
 use quorate_node::{Refilled, Verification};
 
-use self::application::{Defect, EXTENDED, FIRST, MOVED, Mark, STAIN, deployment, release_of};
+use self::application::{Defect, EXTENDED, FIRST, Mark, REDUCED, STAIN, deployment, release_of};
 use crate::acts::{Act, Verb};
 use crate::faults;
 use crate::promise::{Promise, Trouble, Verdict, broken, ensure};
@@ -70,7 +70,7 @@ pub(crate) fn draw(rng: &mut SeededRng, nodes: &[u64], newest: u64) -> Vec<Act> 
     let mut acts = vec![deploy(one, first), Act::new(Verb::UseAdded, &[one])];
     match rng.below(5) {
         0 => acts.push(deploy(one, FIRST)),
-        1 => acts.push(deploy(other, MOVED)),
+        1 => acts.push(deploy(other, REDUCED)),
         _ => {
             acts.extend(nodes.iter().filter(|node| **node != one).map(|node| deploy(*node, rest)));
             acts.extend([Act::new(Verb::UseAdded, &[other]), deploy(other, rest - 1)]);
@@ -116,15 +116,27 @@ pub(crate) async fn perform(nodes: &mut impl Replicas, act: Act) -> Played<bool>
 async fn deploy(nodes: &mut impl Replicas, machine: u64, release: u64) -> Played<bool> {
     let former = release_of(machine);
     // Only a member that has caught up knows what the log needs.
-    let is_known = (former..MOVED).contains(&release) || nodes.fit_group().await?.is_some();
+    let is_known = (former..REDUCED).contains(&release) || nodes.fit_group().await?.is_some();
     if !is_known || !nodes.running().contains(&machine) {
         return Ok(false);
     }
+    if release == REDUCED {
+        // Only a variant in use keeps a program out.
+        let Some((group, holders)) = nodes.fit_group().await? else { return Ok(false) };
+        if nodes.propose(holders.first().copied().unwrap_or(machine), group, Mark::Plain).await != Ok(true) {
+            return Ok(false);
+        }
+        nodes.pass(Duration::from_secs(2)).await;
+    }
     stop_and_replay(nodes, machine).await?;
     deployment(|all| all.releases.insert(machine, release));
-    if release == MOVED || release < deployment(|all| all.needed) {
+    if release == REDUCED || release < deployment(|all| all.needed) {
         let (before, error) = (nodes.files(machine)?, nodes.refusal(machine).await?);
-        let causes: &[_] = if release == MOVED { &["moved from"] } else { &["Added", "the newer program"] };
+        let causes: &[_] = if release == REDUCED {
+            &["Plain", "the newer program"]
+        } else {
+            &["Added", "the newer program"]
+        };
         let is_refused = causes.iter().any(|cause| error.contains(cause));
         ensure(is_refused, Promise::Refuses, || format!("release {release} is not refused: {error}"))?;
         ensure(before == nodes.files(machine)?, Promise::Refuses, || "a refusal changes files".to_owned())?;

@@ -406,7 +406,7 @@ impl Builder {
 
     /// Starts a program that was refused with [`StopReason::IncompatibleCommands`](crate::StopReason::IncompatibleCommands).
     ///
-    /// Use it only if the refusal is wrong, for example for a removed last variant that no log holds any more. Otherwise the states of the
+    /// Use it only if the refusal is wrong, for example for a removed variant that no log holds any more. Otherwise the states of the
     /// members come to differ. A member stops at a command that it cannot read, so no client may send a removed variant any more.
     ///
     /// `code` is in the error, and accepts only this change; separate several by commas. Keep the option until all members run the program.

@@ -192,7 +192,8 @@ pub enum ProposeError {
         version: u32,
         /// A member that cannot read it.
         member: NodeId,
-        /// The newest version that this member reads. If that suffices, its command type lacks a variant or field of the command.
+        /// The newest version that this member reads. If that suffices, it lacks a variant or field of the command, or runs another
+        /// program and does not answer. The log of the rejecting node has the cause.
         reads: u32,
     },
     /// The command was applied, but its response cannot be encoded or decoded. Proposing it again would apply it twice.

@@ -32,6 +32,8 @@ pub(crate) struct LocalMember {
     fleet: FleetRole,
     /// When the wait for the command types of the other members ends. The first waiter sets it.
     pub(super) type_check_deadline: OnceLock<Instant>,
+    /// Why the last command was rejected for its names. A repetition is not logged.
+    pub(super) last_refusal: Mutex<Option<String>>,
     /// The members whose last response showed an unsupported release.
     pub(super) unsupported: Mutex<BTreeSet<NodeId>>,
 }
@@ -55,6 +57,7 @@ impl LocalMember {
             lifecycle,
             fleet,
             type_check_deadline: OnceLock::new(),
+            last_refusal: Mutex::default(),
             unsupported: Mutex::default(),
         }
     }
@@ -164,10 +167,10 @@ impl LocalMember {
         {
             tracing::warn!(%error, "the state was not closed in order");
         }
-        if let Some(types) = self.state.command_types().filter(|types| types.has_new_usage()).cloned()
+        if let Some(types) = self.state.command_types().filter(|types| !types.is_stored()).cloned()
             && self.cluster_id().is_some()
         {
-            drop(Host::default().blocking(move || types.store_usage()).await);
+            drop(Host::default().blocking(move || types.store()).await);
         }
         self.identity.release();
     }

@@ -74,7 +74,7 @@ pub(crate) enum Topic {
     Reach = 103,
     /// Its clocks. The request has the cluster's time.
     Clocks = 104,
-    /// Its record of command types. The request has that of the caller.
+    /// As `Examples`, with the record of 0.1.3.
     CommandTypes = 105,
     /// What a replica has computed.
     Verify = 106,
@@ -84,6 +84,10 @@ pub(crate) enum Topic {
     History = 110,
     /// The newest cluster version that it reads.
     Version = 111,
+    /// Its record of command types. The request has that of the caller.
+    Examples = 112,
+    /// Whether it reads the example in the request.
+    Probe = 113,
 }
 
 /// The kind of a frame stream.
@@ -364,9 +368,39 @@ impl Peers {
         addr: &str,
         within: Duration,
     ) -> Result<Option<TypeRecord>, PeerCallError> {
-        let answer =
-            self.transport.call_address(addr, Topic::CommandTypes as u32, Bytes::new(), within).await?;
-        Ok(serde_json::from_slice(&answer).ok())
+        self.type_record(|topic| {
+            self.transport.call_address(addr, topic as u32, Bytes::new(), within).err_into()
+        })
+        .await
+    }
+
+    /// Sends a member the record of this node, and returns that of the member.
+    pub(crate) async fn exchange_types(
+        &self,
+        to: Recipient<'_>,
+        own: TypeRecord,
+        within: Duration,
+    ) -> Result<Option<TypeRecord>, PeerCallError> {
+        self.type_record(|topic| {
+            let body = match topic {
+                Topic::Examples => serde_json::to_vec(&own),
+                _ => serde_json::to_vec(&*own.released_file),
+            };
+            self.call(to, topic as u32, body.unwrap_or_default().into(), within)
+        })
+        .await
+    }
+
+    async fn type_record<F>(&self, ask: impl Fn(Topic) -> F) -> Result<Option<TypeRecord>, PeerCallError>
+    where
+        F: Future<Output = Result<Bytes, PeerCallError>>,
+    {
+        let topic = if self.own_version < ClusterVersion::V4 { Topic::CommandTypes } else { Topic::Examples };
+        let answer = match ask(topic).await {
+            Err(PeerCallError::Unsupported(_)) => ask(Topic::CommandTypes).await,
+            answer => answer,
+        };
+        Ok(TypeRecord::parse(&answer?))
     }
 
     /// The newest cluster version that a member reads.

@@ -1,8 +1,7 @@
-//! Exchanges the [records of command types](crate::state::command_types) between members, and stores that of this node.
+//! Exchanges the [records of command types](crate::state::command_types) between members, stores that of this node, and asks other
+//! programs whether they read a command.
 //!
-//! A node sends its record to each member after a start and after each change, and gets that member's in return. After a start, it accepts
-//! no entry or snapshot until it has compared those that arrive in time. Its own record is not enough: the others may have used a new field
-//! while it was cut off and went back to an older program.
+//! A node sends its record to each member after a start and after each new example, and gets that member's in return.
 //!
 //! Releases before 0.1.3 do not know the request. So the exchange also finds the members that run an unsupported release.
 
@@ -11,20 +10,24 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use quorate::async_runtime::WatchReceiver as _;
 use quorate_core::quorum::majority;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::api::builder::Builder;
-use crate::api::error::{StartError, StopReason};
+use crate::api::error::{NotAccepted, ProposeError, StartError, StopReason};
 use crate::api::member::NodeId;
 use crate::backoff::Backoff;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
 use crate::state::cluster_version::unsupported;
+use crate::state::command::{Encoding, LogCommand};
 use crate::state::command_types::record::TypeRecord;
-use crate::state::command_types::{CommandTypes, ProgramCommands};
+use crate::state::command_types::{CommandTypes, FirstUse, ProbeAnswer, ProgramCommands};
 use crate::storage::folders::GROUPS;
 use crate::storage::identity::DirectoryIdentity;
 use quorate_host::{Host, fs};
@@ -58,62 +61,106 @@ pub(crate) async fn open(
         let has_folder = Host::default().blocking(move || fs::exists(folder)).await.unwrap_or(false);
         return program.check_kind(stored, has_folder).map(|()| None);
     }
-    let (start, is_empty) = ((options.id, identity.incarnation()), identity.cluster_id().is_none());
+    let id = Host::default().blocking(program.id).await;
+    let start = (options.id, identity.incarnation(), id.unwrap_or_else(|_| Host::default().random()));
     let dir = options.data_dir.clone();
     let write = move |record: &TypeRecord| identity.while_locked(|| record.write(&dir));
-    Ok(Some(Arc::new(CommandTypes::new(program, stored, start, is_empty, write)?)))
+    Ok(Some(Arc::new(CommandTypes::new(program, stored, start, write))))
 }
 
-/// Waits until this node may apply what the leader sends.
-pub(crate) async fn checked(local: &LocalMember) -> Result<(), StopReason> {
-    let Some(types) = local.state().command_types().filter(|types| !types.admits_entries()) else {
+/// The end of the wait for members and for the disk. It leaves the caller time for the command itself.
+pub(crate) fn admission_deadline(local: &LocalMember, within: Duration) -> Instant {
+    Instant::now() + local.timeouts().election_min.min(within / 2)
+}
+
+/// Admits a command that [needs it](CommandTypes::needs_admission).
+pub(crate) async fn admit(
+    local: &LocalMember,
+    peers: &Peers,
+    command: &LogCommand,
+    deadline: Instant,
+) -> Result<(), ProposeError> {
+    let Some(types) = local.state().command_types() else { return Ok(()) };
+    let first =
+        types.first_use(command).map_err(|reason| NotAccepted::Invalid { cause: reason.to_string() })?;
+    let Some(first) = first else { return Ok(()) };
+    let (membership, applied) = (local.metrics().membership_config, local.state().members());
+    let readers = membership.nodes().map(|(id, member)| (*id, member));
+    let readers = readers.filter(|(id, _)| types.has_groups() || !applied.settings.of(*id).log_only);
+    let doubtful = Vec::from_iter(readers.filter(|(id, _)| first.doubt(*id, true).is_some()));
+    if let Some(((id, member), cause)) = probe(peers, &first, &doubtful, deadline).await {
+        if local.last_refusal.lock().replace(cause.clone()).as_ref() != Some(&cause) {
+            tracing::warn!(member = id, cause, "rejecting commands that a member may not read");
+        }
+        let reads = member.command_version.unwrap_or(command.version);
+        return Err(ProposeError::TooNew { version: command.version, member: id, reads });
+    }
+    if command.format == Encoding::Postcard {
+        first.keep_example(false);
+        // A full disk must not stop commands that free space. `keep_stored` reports the error.
+        drop(timeout_at(deadline, store(types)).await);
+    }
+    Ok(())
+}
+
+/// Asks members until one of each program has read the example. Otherwise returns a member that has not, and the cause.
+async fn probe<'a>(
+    peers: &Peers,
+    first: &FirstUse<'_>,
+    members: &[Recipient<'a>],
+    deadline: Instant,
+) -> Option<(Recipient<'a>, String)> {
+    let doubt = |is_strict| members.iter().find_map(|to| Some((*to, first.doubt(to.0, is_strict)?)));
+    let (mut answers, within) = (FuturesUnordered::new(), deadline.saturating_duration_since(Instant::now()));
+    let example = members.first().and_then(|_| serde_json::to_vec(&first.example()).ok()).map(Bytes::from)?;
+    for to in members {
+        let answer = peers.ask_with::<ProbeAnswer>(*to, Topic::Probe, example.clone(), within);
+        answers.push(async move { (*to, answer.await) });
+    }
+    while let Some((to, answer)) = answers.next().await {
+        if let Ok(Err(cause)) = answer.map(|answer| first.hear(to.0, answer)) {
+            return Some((to, cause));
+        }
+        doubt(true)?;
+    }
+    doubt(false)
+}
+
+/// Holds back the leader's requests until a new program has passed the record of a member.
+///
+/// Its own record is not enough. While it was down, the others may have used a position that has another meaning in this program.
+pub(crate) async fn compared(local: &LocalMember) -> Result<(), StopReason> {
+    let Some(types) = local.state().command_types().filter(|types| !*types.is_compared.borrow()) else {
         return Ok(());
     };
-    // A node that has lost its log knows no member to ask.
-    if local.metrics().membership_config.nodes().all(|(id, _)| *id == local.id()) {
-        types.note_contact();
-    }
     // All calls share one deadline: the record of the leader may never arrive.
-    let deadline = *local.type_check_deadline.get_or_init(|| deadline(local));
-    Box::pin(unless_stopped(local, async {
-        wait_for_comparison(types, deadline).await;
-        if timeout_at(deadline, types.wait_contact()).await.is_err() {
-            types.note_contact();
-            types.wait_contact().await;
+    let wait = local.timeouts().election_max.saturating_mul(CHECK_TIMEOUTS_MAX);
+    let deadline = *local.type_check_deadline.get_or_init(|| Instant::now() + wait);
+    Box::pin(async {
+        tokio::select! {
+            biased;
+            reason = local.lifecycle().stopping() => Err(reason),
+            _ = timeout_at(deadline, until_compared(types)) => Ok(()),
         }
-    }))
+    })
     .await
 }
 
-fn deadline(local: &LocalMember) -> Instant {
-    Instant::now() + local.timeouts().election_max.saturating_mul(CHECK_TIMEOUTS_MAX)
-}
-
-async fn unless_stopped(local: &LocalMember, wait: impl Future<Output = ()>) -> Result<(), StopReason> {
-    tokio::select! {
-        biased;
-        reason = local.lifecycle().stopping() => Err(reason),
-        () = wait => Ok(()),
+/// Ends the start of a member, and stores the record. If its program `is_changed`, the members that answer learn that first.
+pub(crate) async fn finish_start(
+    local: &LocalMember,
+    peers: &Peers,
+    is_changed: bool,
+) -> Result<(), StopReason> {
+    let Some(types) = local.state().command_types().filter(|_| local.cluster_id().is_some()) else {
+        return Ok(());
+    };
+    if is_changed || !*types.is_compared.borrow() {
+        drop(timeout(local.timeouts().election_min, exchange_all(local, peers, types, |_| true)).await);
+        local.lifecycle().stop_reason().map_or(Ok(()), Err)?;
     }
-}
-
-/// Never returns if the program is refused.
-async fn wait_for_comparison(types: &CommandTypes, deadline: Instant) {
-    if timeout_at(deadline, types.wait_checked()).await.is_err() {
-        types.finish_check();
-        types.wait_checked().await;
-    }
-}
-
-/// Ends the start of a member: waits for the comparison, and stores the record.
-pub(crate) async fn finish_start(local: &LocalMember) -> Result<(), StopReason> {
-    if let Some(types) = local.state().command_types().filter(|_| local.cluster_id().is_some()) {
-        if !types.is_checked() {
-            unless_stopped(local, wait_for_comparison(types, deadline(local))).await?;
-        }
-        // A full disk does not prevent a start. `keep_stored` reports the error.
-        drop(store(types).await);
-    }
+    // A full disk does not prevent a start. `keep_stored` reports the error.
+    drop(store(types).await);
     Ok(())
 }
 
@@ -125,14 +172,15 @@ pub(crate) async fn check_before_join(
     within: Duration,
 ) -> Result<(), PeerCallError> {
     let types = local.state().command_types();
-    let Some(types) = types.filter(|types| !types.is_checked() && local.cluster_id().is_none()) else {
+    let Some(types) = types.filter(|types| !*types.is_compared.borrow() && local.cluster_id().is_none())
+    else {
         return Ok(());
     };
     // The leader has its own refusal for a lower command version. If it accepts the node, it sends its record.
     if let Some(theirs) = peers.command_types_at(addr, within).await?
-        && Some(theirs.version()) <= local.member().command_version
+        && Some(theirs.reads) <= local.member().command_version
     {
-        hear(local, types, &theirs);
+        hear(local, types, Some(theirs));
     }
     local
         .lifecycle()
@@ -143,10 +191,10 @@ pub(crate) async fn check_before_join(
 /// Takes in the record in a request, if there is one, and returns that of this node.
 pub(crate) fn answer(local: &LocalMember, request: &[u8]) -> Option<TypeRecord> {
     let types = local.state().command_types()?;
-    if let Ok(theirs) = serde_json::from_slice(request) {
-        hear(local, types, &theirs);
+    if !request.is_empty() {
+        hear(local, types, TypeRecord::parse(request));
     }
-    types.report()
+    Some(types.report())
 }
 
 /// Sends each revision of the record to each member. Sends nothing once all have it.
@@ -158,22 +206,12 @@ pub(crate) async fn keep_exchanged(local: &LocalMember, peers: &Peers) {
     loop {
         let membership = server.borrow_and_update().membership_config.clone();
         let revision = *revisions.borrow_and_update();
-        let started = types.take_started();
+        let started = std::mem::take(&mut *types.started.lock());
         delivered.retain(|id, known| {
             *known == revision && !started.contains(id) && membership.get_node(id).is_some()
         });
-        let due = membership.nodes().filter(|(id, _)| **id != local.id() && !delivered.contains_key(*id));
-        let answers = join_all(
-            due.map(async |(id, member)| exchange(local, peers, types, (*id, member)).await.then_some(*id)),
-        )
-        .await;
+        let answers = exchange_all(local, peers, types, |id| !delivered.contains_key(id)).await;
         delivered.extend(answers.iter().flatten().map(|id| (*id, revision)));
-        if let Err(reason) = check_releases(local, membership.voter_ids().collect()) {
-            return local.lifecycle().stop(reason);
-        }
-        if membership.nodes().next().is_some() {
-            types.finish_check();
-        }
         tokio::select! {
             biased;
             changed = server.changed() => if changed.is_err() { return },
@@ -181,6 +219,28 @@ pub(crate) async fn keep_exchanged(local: &LocalMember, peers: &Peers) {
             () = backoff.wait(), if answers.contains(&None) => {}
         }
     }
+}
+
+/// Exchanges records with the members that are due. Returns the id of each, or `None` if it must be asked again.
+async fn exchange_all(
+    local: &LocalMember,
+    peers: &Peers,
+    types: &CommandTypes,
+    is_due: impl Fn(&NodeId) -> bool,
+) -> Vec<Option<NodeId>> {
+    let membership = local.raft().server_metrics().borrow_watched().membership_config.clone();
+    if membership.voter_ids().eq([local.id()]) {
+        hear(local, types, None);
+    }
+    let due = membership.nodes().filter(|(id, _)| **id != local.id() && is_due(id));
+    let due = Vec::from_iter(due.map(|(id, member)| exchange(local, peers, types, (*id, member))));
+    let answers = join_all(due).await;
+    let members = local.state().members();
+    types.forget(|id| members.tombstones.contains_key(id));
+    if let Err(reason) = check_releases(local, membership.voter_ids().collect()) {
+        local.lifecycle().stop(reason);
+    }
+    answers
 }
 
 /// Fails if most voters run an unsupported release: an upgrade has skipped one. The first upgraded node then does not start, has accepted
@@ -199,10 +259,11 @@ pub(crate) async fn keep_stored(local: &LocalMember) {
     let (mut server, mut revisions, mut has_warned) =
         (local.raft().server_metrics(), types.revision(), false);
     drop(server.wait_until(|server| server.membership_config.nodes().next().is_some()).await);
+    until_compared(types).await;
     loop {
         while let Err(error) = store(types).await {
             if !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!(%error, "cannot store the description of the command type; trying again");
+                tracing::warn!(%error, "cannot store the record of the command type; trying again");
             }
             sleep(local.timeouts().election_max).await;
         }
@@ -212,34 +273,46 @@ pub(crate) async fn keep_stored(local: &LocalMember) {
     }
 }
 
-/// Returns false if the member must be asked again.
-async fn exchange(local: &LocalMember, peers: &Peers, types: &CommandTypes, to: Recipient<'_>) -> bool {
-    // The start waits for the first round.
-    let within =
-        if types.is_checked() { local.timeouts().election_max } else { local.timeouts().election_min };
-    let own = serde_json::to_vec(&types.report()).unwrap_or_default();
-    let answer = peers.ask_with(to, Topic::CommandTypes, own.into(), within).await;
-    if let Ok(Some(theirs)) = &answer {
-        hear(local, types, theirs);
-    }
+async fn exchange(
+    local: &LocalMember,
+    peers: &Peers,
+    types: &CommandTypes,
+    to: Recipient<'_>,
+) -> Option<NodeId> {
+    let answer = peers.exchange_types(to, types.report(), local.timeouts().election_max).await;
     match answer {
         Ok(_) => local.unsupported.lock().remove(&to.0),
         Err(PeerCallError::Unsupported(_)) => local.unsupported.lock().insert(to.0),
-        Err(_) => return false,
+        Err(_) => return None,
     };
-    types.note_contact();
-    true
+    let theirs = answer.ok().flatten();
+    if theirs.as_ref().is_none_or(|theirs| theirs.node != to.0) {
+        types.hear_nothing(to.0);
+    }
+    // No entry of an unsupported leader may pass before `check_releases` has decided.
+    if !local.is_unsupported(to.0) {
+        hear(local, types, theirs);
+    }
+    Some(to.0)
 }
 
-fn hear(local: &LocalMember, types: &CommandTypes, theirs: &TypeRecord) {
-    let members = local.state().members();
-    if let Err(reason) = types.hear(theirs, |id| members.tombstones.contains_key(&id)) {
+fn hear(local: &LocalMember, types: &CommandTypes, theirs: Option<TypeRecord>) {
+    if let Some(Err(reason)) = theirs.map(|theirs| types.hear(theirs)) {
         local.lifecycle().stop(reason);
     }
-    types.note_contact();
+    if local.lifecycle().stop_reason().is_none() {
+        types.is_compared.send_replace(true);
+    }
+}
+
+async fn until_compared(types: &CommandTypes) {
+    drop(types.is_compared.subscribe().wait_for(|is_compared| *is_compared).await);
 }
 
 async fn store(types: &Arc<CommandTypes>) -> io::Result<()> {
+    if types.is_stored() {
+        return Ok(());
+    }
     let types = types.clone();
     Host::default().blocking(move || types.store()).await?
 }

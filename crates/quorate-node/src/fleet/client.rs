@@ -181,6 +181,7 @@ impl FleetClient {
             return Err(GroupError::TooLarge { size, max });
         }
         self.preparer.check_readers(&command)?;
+        self.preparer.check_types(&command, budget.left()).await?;
         let permit = self.admit(group, size)?;
         let mut plan = self.plan(group, &budget).await?;
         if GroupExtras::are_used_by(&command) {

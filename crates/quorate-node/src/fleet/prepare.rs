@@ -9,6 +9,7 @@ use super::error::GroupError;
 use super::replica_state::ReplicaState;
 use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::time::Time;
+use crate::cluster::type_exchange;
 use crate::node::untyped::UntypedNode;
 use crate::reads::shared_rounds::SharedRounds;
 use crate::state::command::LogCommand;
@@ -28,15 +29,23 @@ impl CommandPreparer {
         Self { node, stamps: SharedRounds::new(), time_warning: Once::new() }
     }
 
-    /// Rejects a command that a node of the cluster cannot read.
+    /// Rejects a command with a variant or field that a node of the cluster may not read.
+    pub(crate) async fn check_types(&self, command: &LogCommand, within: Duration) -> Result<(), GroupError> {
+        let local = &self.node.local;
+        if !local.state().command_types().is_some_and(|types| types.needs_admission(command)) {
+            return Ok(());
+        }
+        let deadline = type_exchange::admission_deadline(local, within);
+        let admitted = Box::pin(type_exchange::admit(local, &self.node.peers, command, deadline)).await;
+        admitted.map_err(|error| match error {
+            ProposeError::TooNew { version, member, reads } => GroupError::TooNew { version, member, reads },
+            error => GroupError::Request(error),
+        })
+    }
+
+    /// Rejects a command whose version a node of the cluster does not read.
     pub(crate) fn check_readers(&self, command: &LogCommand) -> Result<(), GroupError> {
         let version = command.version;
-        let is_member = |id| self.node.local.state().members().membership.get_node(&id).is_some();
-        if let Some(types) = self.node.local.state().command_types()
-            && let Some((member, reads)) = types.unable_member(command, is_member)
-        {
-            return Err(GroupError::TooNew { version, member, reads });
-        }
         if version == 0 {
             return Ok(());
         }

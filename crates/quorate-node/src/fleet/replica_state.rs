@@ -322,11 +322,14 @@ impl ReplicaState {
             )));
         }
         if let Some(types) = &self.command_types {
-            types.note(command);
-            types.store_usage();
+            types.before_apply(command).map_err(io::Error::other)?;
+            types.store_version();
         }
         // The response always counts as awaited, and is encoded: each replica keeps it in the session, for a later copy.
         let mut answer = self.application.apply(at, command, true).map_err(invalid)?;
+        if let Some(types) = &self.command_types {
+            types.after_apply(command, &answer).map_err(io::Error::other)?;
+        }
         applying.responded(at.index, &answer);
         #[cfg(feature = "testing")]
         self.observer.get().inspect(|observe| observe(self, at, command, &answer));
@@ -412,7 +415,13 @@ impl ReplicaState {
 
     /// Replaces the application's state.
     pub(crate) fn install_state(&self, state: &mut dyn Read) -> Result<(), String> {
-        let installed = self.application.install(state);
+        let check = |layout: &_| {
+            self.command_types
+                .iter()
+                .try_for_each(|types| types.check_state(layout))
+                .map_err(io::Error::other)
+        };
+        let installed = self.application.install_checked(state, &check);
         self.changed.notify_waiters();
         installed.map_err(|error| format!("the snapshot cannot be read: {error}"))
     }

@@ -53,7 +53,15 @@ impl PeerCallHandler {
                 Ok(record) => serde_json::to_vec(&group.time.receive(record).await),
                 Err(error) => Err(error),
             },
-            Topic::CommandTypes => serde_json::to_vec(&type_exchange::answer(&group.local, body)),
+            Topic::CommandTypes => serde_json::to_vec(
+                &*type_exchange::answer(&group.local, body).unwrap_or_default().released_file,
+            ),
+            Topic::Probe => serde_json::from_slice(body).and_then(|example| {
+                serde_json::to_vec(
+                    &group.local.state().command_types().map(|types| types.answer_probe(&example)),
+                )
+            }),
+            Topic::Examples => serde_json::to_vec(&type_exchange::answer(&group.local, body)),
             Topic::History => group.history_store.answer(body),
             Topic::Verify => group.verifier.respond(body).await,
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),
@@ -83,11 +91,16 @@ impl CallHandler for PeerCallHandler {
             if let Some(topic) = topics.into_iter().find(|topic| *topic as u32 == kind && caller.is_member) {
                 return self.respond_to_topic(&*self.group()?, topic, &body).await;
             }
-            let public = [(Topic::CommandTypes, ClusterVersion::V3), (Topic::Version, ClusterVersion::V4)];
+            let public = [
+                (Topic::CommandTypes, ClusterVersion::V3),
+                (Topic::Version, ClusterVersion::V4),
+                (Topic::Examples, ClusterVersion::V4),
+                (Topic::Probe, ClusterVersion::V4),
+            ];
             if let Some((topic, since)) = public.into_iter().find(|(topic, _)| *topic as u32 == kind)
                 && self.group()?.peers.own_version >= since
             {
-                // A node asks before it joins, but only the records of members count.
+                // A node asks before it joins, but only the records and probes of members count.
                 let body = if caller.is_member { body } else { Bytes::new() };
                 return self.respond_to_topic(&*self.group()?, topic, &body).await;
             }

@@ -77,9 +77,7 @@ impl PeerService<NodeConfig> for RaftRequests {
         rpc: AppendEntriesRequest<NodeConfig>,
     ) -> Result<AppendEntriesResponse<NodeConfig>, Fatal<NodeConfig>> {
         self.leadership.heard(&rpc.vote);
-        if !rpc.entries.is_empty() {
-            type_exchange::checked(&self.local).await.map_err(|_| Fatal::Stopped)?;
-        }
+        type_exchange::compared(&self.local).await.map_err(|_| Fatal::Stopped)?;
         let _arriving = self.space.arrive(&rpc).await;
         self.local.raft().append_entries(rpc).await.map_err(RaftError::unwrap_fatal)
     }
@@ -97,15 +95,15 @@ impl PeerService<NodeConfig> for RaftRequests {
             .local
             .state()
             .command_types()
-            .filter(|types| !types.admits_entries())
+            .filter(|types| !*types.is_compared.borrow())
             .map(|_| self.local.clone());
         let input = input.then(move |request| {
             leadership.heard(&request.vote);
             let (space, arriving) = (space.clone(), arriving.clone());
-            let unchecked = unchecked.clone().filter(|_| !request.entries.is_empty());
+            let unchecked = unchecked.clone();
             async move {
                 if let Some(local) = unchecked
-                    && type_exchange::checked(&local).await.is_err()
+                    && type_exchange::compared(&local).await.is_err()
                 {
                     // The entries must not reach the library while it still runs.
                     Box::pin(local.until_library_stops()).await;
@@ -169,7 +167,7 @@ impl PeerService<NodeConfig> for RaftRequests {
             return Ok(SnapshotResponse::new(vote));
         }
         self.leadership.heard(&vote);
-        type_exchange::checked(&self.local).await.map_err(|_| Fatal::Stopped)?;
+        type_exchange::compared(&self.local).await.map_err(|_| Fatal::Stopped)?;
         if !self.log_repair.wait_until_quorum_covers(&vote, &snapshot.meta).await {
             return Err(Fatal::Stopped);
         }

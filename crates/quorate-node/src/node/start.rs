@@ -74,7 +74,7 @@ pub(crate) async fn start(
     type_exchange::check_directory(&options, &commands).await?;
     let identity = Arc::new(when_free(&options, open_identity).await?);
     let types = type_exchange::open(&options, commands.clone(), identity.clone()).await?;
-    // The record shows no use of a command type without variants or fields. The usual error would offer to skip the entry.
+    // The record of 0.1.3 shows no use of its command type. The usual error would offer to skip the entry.
     let is_other_kind = types.is_none() && options.has_groups;
     let explain = |error| match error {
         StartError::Stopped(StopReason::CannotApply { .. }) if is_other_kind => commands.other_kind(),
@@ -82,11 +82,12 @@ pub(crate) async fn start(
     };
     let (options, machines) = keep_log_only(options, machines, &identity).await?;
     let (is_fresh, has_bootstrapped) = (identity.cluster_id().is_none(), identity.has_bootstrapped());
+    let is_changed = !is_fresh && types.as_ref().is_some_and(|types| !*types.is_compared.borrow());
     let mut running = open(&options, machines, identity, types).await.map_err(explain)?;
     running.group.start_work();
     running.group.local.lifecycle().spawn(recorder::record(running.group.clone()));
     running.group.local.lifecycle().spawn(UntypedNode(running.group.clone()).raise_on_demand());
-    let entered = enter(&running.group, &options, is_fresh, has_bootstrapped).await;
+    let entered = enter(&running.group, &options, is_fresh, has_bootstrapped, is_changed).await;
     if entered.is_err() {
         running.group.local.lifecycle().stop(StopReason::Shutdown);
         // An error means that the node's task has ended, and so has the node.
@@ -295,6 +296,7 @@ async fn enter(
     options: &Builder,
     is_fresh: bool,
     has_bootstrapped: bool,
+    is_program_changed: bool,
 ) -> Result<(), StartError> {
     let joining = &group.joining;
     match &options.fresh {
@@ -313,7 +315,7 @@ async fn enter(
         _ if has_bootstrapped && !group.log_repair.is_running() => joining.complete_bootstrap().await?,
         _ => {}
     }
-    type_exchange::finish_start(&group.local).await?;
+    type_exchange::finish_start(&group.local, &group.peers, is_program_changed).await?;
     group.start_work_of_member(options.attributes.clone());
     if options.votes && group.local.cluster_id().is_some() && joining.is_joining().await {
         // A node that restarts serves at once. A new node first waits for its promotion, up to the join timeout.

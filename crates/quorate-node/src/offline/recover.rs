@@ -20,7 +20,7 @@ use crate::offline::rejoin::recovered_id;
 use crate::offline::restore::{begin_new_log, position_beyond};
 use crate::state::application::ApplicationState;
 use crate::state::apply::BATCH_ENTRIES_MAX;
-use crate::state::command_types::ProgramCommands;
+use crate::state::command_types::{CommandTypes, ProgramCommands};
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::on_disk::{Prepared, StoreLocation, StoreOpener, UntypedStoreOpener};
 use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig};
@@ -179,17 +179,18 @@ pub fn recover_on_disk<S: DiskStateMachine>(
     lose_entries: u64,
     open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
 ) -> Result<Recovered, RecoverError> {
-    check_commands::<crate::state::disk_state_machine::Disk<S>>(dir.as_ref())?;
-    recover_state(dir.as_ref(), others, lose_entries, StoreOpener::new(open))
+    let types = check_commands::<crate::state::disk_state_machine::Disk<S>>(dir.as_ref())?;
+    recover_state(dir.as_ref(), others, lose_entries, StoreOpener::new(open), Some(types))
 }
 
 /// A recovery applies the log, and then replaces it. So it would make the result of a misread command permanent.
-fn check_commands<S: StateMachine>(dir: &Path) -> Result<(), RecoverError> {
-    match ProgramCommands::of::<S>(false, None).check(dir) {
+fn check_commands<S: StateMachine>(dir: &Path) -> Result<Arc<CommandTypes>, RecoverError> {
+    let program = ProgramCommands::of::<S>(false, None);
+    match program.check(dir) {
         Err(StartError::Stopped(StopReason::IncompatibleCommands { cause, .. })) => {
             Err(RecoverError::OtherProgram { dir: dir.to_owned(), cause })
         }
-        checked => Ok(checked.map(drop)?),
+        checked => Ok(program.offline(checked?)),
     }
 }
 
@@ -198,13 +199,14 @@ fn recover_state(
     others: &[Survivor],
     lose_entries: u64,
     opener: Arc<dyn UntypedStoreOpener>,
+    types: Option<Arc<CommandTypes>>,
 ) -> Result<Recovered, RecoverError> {
     log_only::refuse(dir)?;
     let stopped = Stopped::open(dir)?;
     if let Some(result) = earlier(dir, &stopped, others) {
         return Ok(result);
     }
-    let (identity, recovery) = prepare_state(dir, stopped, others, lose_entries, opener)?;
+    let (identity, recovery) = prepare_state(dir, stopped, others, lose_entries, opener, types)?;
     let result = recovery.result.clone();
     identity.replace(vec![DirectoryPart::Log], Some(recovery))?;
     Ok(result)
@@ -221,6 +223,7 @@ fn prepare<S: StateMachine>(
     let plan = RecoveryPlan::of(dir, &stopped, others, lose_entries)?;
     let state = ApplicationState::new(machine);
     let replicated = ReplicatedState::new(state.clone());
+    replicated.set_command_types(check_commands::<S>(dir)?);
     replay(dir, &mut stopped, &replicated, u64::MAX)?;
     let last = begin_new_log(&state, &replicated, plan.id, plan.member.clone(), plan.end)?;
     let identity = close(stopped).and_then(|identity| {
@@ -244,6 +247,7 @@ fn prepare_state(
     others: &[Survivor],
     lose_entries: u64,
     opener: Arc<dyn UntypedStoreOpener>,
+    types: Option<Arc<CommandTypes>>,
 ) -> Result<(DirectoryIdentity, Recovery), RecoverError> {
     let plan = RecoveryPlan::of(dir, &stopped, others, lose_entries)?;
     let (last, position) = position_beyond(plan.id, plan.member.clone(), plan.end)?;
@@ -251,6 +255,7 @@ fn prepare_state(
     let place = StoreLocation { opener, folders: folders.clone(), owner: stopped.identity.uid() };
     let copied = copy_state(&place, &stopped).and_then(|copy| {
         let (on_disk, replicated) = ReplicatedState::on_disk(place, copy);
+        types.into_iter().for_each(|types| replicated.set_command_types(types));
         let applied = replicated.position().applied;
         let first = applied.map_or(0, |applied| applied.index.saturating_add(1));
         let mut batch = Vec::new();
@@ -479,7 +484,7 @@ mod tests {
         for round in ["snapshot", "disk"] {
             let stopped = Stopped::open(&dir).unwrap();
             let (identity, recovery) =
-                prepare_state(&dir, stopped, &others, 0, StoreOpener::new(Sum::open)).unwrap();
+                prepare_state(&dir, stopped, &others, 0, StoreOpener::new(Sum::open), None).unwrap();
             let states =
                 replace::interrupted(&dir, &[DirectoryPart::Log], Some(&recovery), &states.join(round));
             assert!(states.len() > 5, "{}", states.len());

@@ -8,6 +8,7 @@ pub(crate) mod on_disk;
 use std::fmt;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 
 use serde::Serialize;
 
@@ -16,7 +17,7 @@ use crate::api::verification::DivergenceKind;
 use crate::offline::inspect::Stopped;
 use crate::state::application::ApplicationState;
 use crate::state::audit::{Audited, Checkpoint};
-use crate::state::command_types::ProgramCommands;
+use crate::state::command_types::{CommandTypes, ProgramCommands};
 use crate::state::divergences::MAIN;
 use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
@@ -89,7 +90,7 @@ pub enum ReplayError {
     Backup(#[from] BackupError),
     /// This program would not start with the data directory.
     #[error(
-        "the command type of this program does not match the data directory: {cause}. To try the change anyway, replay a copy without its file `commands`"
+        "the command type of this program does not match the data directory: {cause}. To try the change anyway, replay a copy without its files `examples` and `commands`"
     )]
     OtherCommands {
         /// The difference, and the remedy.
@@ -121,17 +122,22 @@ pub fn replay<S: StateMachine>(dir: impl AsRef<Path>, machine: S) -> Result<Repl
     let dir = dir.as_ref();
     log_only::refuse(dir)?;
     state_folders::refuse(dir)?;
-    check_commands::<S>(dir, false)?;
-    replay_in_memory(dir, &mut Stopped::open(dir)?, &ReplicatedState::new(ApplicationState::new(machine)))
+    let state = ReplicatedState::new(ApplicationState::new(machine));
+    state.set_command_types(check_commands::<S>(dir, false)?);
+    replay_in_memory(dir, &mut Stopped::open(dir)?, &state)
 }
 
 /// A program that a start would refuse must not pass, even if the commands that are left in the log give the same results.
-pub(crate) fn check_commands<S: StateMachine>(dir: &Path, has_groups: bool) -> Result<(), ReplayError> {
-    match ProgramCommands::of::<S>(has_groups, None).check(dir) {
+pub(crate) fn check_commands<S: StateMachine>(
+    dir: &Path,
+    has_groups: bool,
+) -> Result<Arc<CommandTypes>, ReplayError> {
+    let program = ProgramCommands::of::<S>(has_groups, None);
+    match program.check(dir) {
         Err(StartError::Stopped(StopReason::IncompatibleCommands { cause, .. })) => {
             Err(ReplayError::OtherCommands { cause })
         }
-        checked => Ok(checked.map(drop)?),
+        checked => Ok(program.offline(checked?)),
     }
 }
 

@@ -26,7 +26,7 @@ use crate::state::replicated::ReplicatedState;
 use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{
-    BackupError, BackupInfo, open, restore_time, restored_commands, time_and_date,
+    BackupError, BackupInfo, open, restore_time, restored_commands, time_and_date, type_record,
 };
 use crate::storage::folders::{LOG, SNAPSHOTS};
 use crate::storage::identity::DirectoryIdentity;
@@ -233,6 +233,7 @@ type Loaded<S> = (Arc<ApplicationState<S>>, Arc<ReplicatedState>, BackupInfo, Ve
 fn load<S: StateMachine>(file: &Path, state: Arc<ApplicationState<S>>) -> Result<Loaded<S>, BackupError> {
     let (mut content, position, info) = open(file)?;
     let replicated: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
+    replicated.set_command_types(ProgramCommands::of::<S>(false, None).offline(type_record(content.meta())));
     let installed = replicated.install(position.applied, &mut content);
     installed.map_err(|error| BackupError::Damaged { file: file.to_owned(), cause: error.to_string() })?;
     Ok((state, replicated, info, content.meta().to_vec()))

@@ -17,8 +17,9 @@ use tracing::debug_span;
 use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::peers::{Proposed, Redirect};
+use crate::cluster::type_exchange::{admission_deadline, admit};
 use crate::leadership::forward_to;
-use crate::proposals::Proposals;
+use crate::proposals::{Checked, Proposals};
 use crate::state::admission::{ProposalPermit, ProposalResponder, RETRY_AFTER};
 use crate::state::command::{ApplyReply, LogCommand};
 use crate::state::divergences::MAIN;
@@ -193,9 +194,6 @@ impl Proposals {
                 return Ok(Err(error));
             }
         }
-        if let Err(error) = self.check_types(command) {
-            return Ok(Err(error));
-        }
         if let Some(node) = self.leaving_target(command) {
             let cause =
                 format!("node {node} is leaving the cluster, or has left it; place the group on other nodes");
@@ -275,16 +273,27 @@ impl Proposals {
         if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
     }
 
-    /// Rejects a command with a variant or field that a member does not know.
-    pub(crate) fn check_types(&self, command: &LogCommand) -> Result<(), ProposeError> {
-        let Some(types) = self.local.state().own_command_types() else { return Ok(()) };
-        let is_member = |id| {
-            self.local.raft().server_metrics().borrow_watched().membership_config.get_node(&id).is_some()
-        };
-        match types.unable_member(command, is_member) {
-            Some((member, reads)) => Err(ProposeError::TooNew { version: command.version, member, reads }),
-            None => Ok(()),
+    /// Rejects the commands with a variant or field that a member may not read. Returns the time that is left.
+    ///
+    /// The caller's node checks, because a leader with the older program cannot tell an unknown variant from garbage. The leader checks
+    /// again, because it may know more members.
+    pub(super) async fn check_types(&self, commands: &mut [Checked], within: Duration) -> Duration {
+        let Some(types) = self.local.state().own_command_types() else { return within };
+        let mut times = None;
+        for checked in commands {
+            if let Ok(command) = checked
+                && self.check_size(command).is_ok()
+                && types.needs_admission(command)
+            {
+                let (_, deadline) =
+                    *times.get_or_insert_with(|| (Instant::now(), admission_deadline(&self.local, within)));
+                if let Err(error) = Box::pin(admit(&self.local, &self.peers, command, deadline)).await {
+                    self.meter.count_failure();
+                    *checked = Err(error);
+                }
+            }
         }
+        times.map_or(within, |(started, _)| within.saturating_sub(started.elapsed()))
     }
 
     /// Rejects a command that this node or one of these members cannot read.

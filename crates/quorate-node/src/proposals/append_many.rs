@@ -25,7 +25,9 @@ impl Proposals {
     /// Proposes the commands of another node, if this one leads.
     pub(crate) async fn propose_for_peer(&self, commands: Vec<LogCommand>, within: Duration) -> Outcomes {
         let (number, check) = (commands.len(), |command| self.check_of_peer(&command).map(|()| command));
-        let outcomes = self.propose_many_here(commands.into_iter().map(check).collect(), within).await;
+        let mut commands: Vec<Checked> = commands.into_iter().map(check).collect();
+        let within = self.check_types(&mut commands, within).await;
+        let outcomes = self.propose_many_here(commands, within).await;
         // A batch is answered command by command: its sender accepts nothing else.
         outcomes.unwrap_or_else(|redirect| vec![Err(redirect); number])
     }

@@ -16,7 +16,8 @@ use crate::api::member::EntryId;
 use crate::api::time::Time;
 use crate::state::audit::{Schemes, response_checksum};
 use crate::state::cluster_version::AppliedVersion;
-use crate::state::command::{ApplyReply, LogCommand, SessionReply, encode, unpanicked};
+use crate::state::command::{ApplyReply, Encoding, LogCommand, SessionReply, encode, unpanicked};
+use crate::state::command_types::layout::{ValueLayout, signature};
 use crate::state::fingerprint::quick_digest;
 use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::ApplyPoint;
@@ -117,6 +118,19 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     ///
     /// Errors of `input`, and those of the state machine.
     fn install(&self, input: &mut dyn Read) -> io::Result<()>;
+
+    /// As [`install`](Self::install), but a state that serde has stored only by position must pass `check` first.
+    ///
+    /// # Errors
+    ///
+    /// Also those of `check`.
+    fn install_checked(
+        &self,
+        input: &mut dyn Read,
+        _check: &dyn Fn(&ValueLayout) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.install(input)
+    }
 
     /// Checks without blocking that the state is consistent: no command is being applied, and none has panicked.
     fn check_whole(&self) -> TryLockResult<()> {
@@ -367,6 +381,17 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn install(&self, input: &mut dyn Read) -> io::Result<()> {
+        self.install_checked(input, &|_| Ok(()))
+    }
+
+    fn install_checked(
+        &self,
+        input: &mut dyn Read,
+        check: &dyn Fn(&ValueLayout) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut first = Vec::new();
+        input.take(1).read_to_end(&mut first)?;
+        let input = &mut first.chain(input);
         // Nothing else changes the state now: the library's task for the state machine waits here.
         let machine =
             unpanicked(|| self.read().read_snapshot_whole(input, S::DROPPED_FIELDS)).map_err(|panic| {
@@ -375,6 +400,9 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
             })??;
         // Only the last read of a file verifies its checksum.
         io::copy(input, &mut io::sink())?;
+        if first == [Encoding::Postcard.number()] {
+            machine.serde_layout().iter().try_for_each(check)?;
+        }
         self.replace(machine);
         Ok(())
     }
@@ -392,16 +420,22 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
     apply: impl FnOnce(Option<S::Command>) -> Result<Option<S::Response>, E>,
 ) -> Result<SessionReply, E> {
     let (format, has_request) = (command.format, command.request.is_some());
+    let named_bytes = (format != Encoding::Postcard).then_some(command.payload.len());
     let command = (!command.is_wake()).then(|| command.decode()).transpose();
     let command = command.map_err(|cause| format!("its command cannot be read: {cause}"))?;
     let requested = command.as_ref().filter(|_| has_request).and_then(digest_of_request::<S>);
+    let of_command = command.as_ref().map_or(0, |command| signature(command, named_bytes));
     let response = unpanicked(|| apply(command));
     let response = response.map_err(|panic| format!("the state machine panicked: {panic}"))??;
     let checksum = unpanicked(|| response_checksum::<S>(response.as_ref())).unwrap_or(0);
+    let of_response = response
+        .as_ref()
+        .filter(|_| named_bytes.is_none() && is_awaited)
+        .map_or(0, |response| signature(response, None));
     let reply = response
         .filter(|_| is_awaited)
         .map_or(ApplyReply::EMPTY, |response| ApplyReply::of(&response, format, S::FORMAT));
-    Ok(SessionReply { reply, requested, checksum })
+    Ok(SessionReply { reply, requested, checksum, signatures: [of_command, of_response] })
 }
 
 fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {

@@ -104,10 +104,8 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         self.snapshots.begin_build();
-        if let Some(types) =
-            self.replicated.own_command_types().filter(|types| types.has_new_usage()).cloned()
-        {
-            drop(C::spawn_blocking(move || types.store_usage()).await);
+        if let Some(types) = self.replicated.own_command_types().filter(|types| !types.is_stored()).cloned() {
+            drop(C::spawn_blocking(move || types.store()).await);
         }
         let source = match &self.replicated.on_disk {
             Some(on_disk) => SnapshotContent::Disk(on_disk.clone(), self.replicated.position()),

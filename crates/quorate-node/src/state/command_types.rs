@@ -1,36 +1,56 @@
-//! Keeps programs with different command types from reading one log differently.
+//! Refuses a program or a command early, before a member would stop at an entry or misread it.
 //!
-//! A start [checks](ProgramCommands::check) the program against the [record](TypeRecord) in the data directory. While the node runs,
-//! [`CommandTypes`] notes the first use of each added variant, so that the older program can come back until then and no longer. It also
-//! tells which member cannot read a command. `cluster/type_exchange.rs` brings the records of the other members. A fleet has one record
-//! for all its groups.
+//! The [record](TypeRecord) has an [example](example) for each name that commands have used. A program starts only if it reads them all. A
+//! command with another name waits until each other program among the members has read its example (`cluster/type_exchange.rs`). A fleet
+//! has one record for all its groups.
+//!
+//! For entries by name, this protects only availability, because each member decodes them whole. An entry by position cannot show that it
+//! is misread. So its example is stored before it is proposed, and a new program compares itself with the members before it takes entries.
 
+pub(crate) mod example;
+pub(crate) mod layout;
 pub(crate) mod record;
+mod released;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use quorate::rt::nonpoison::Mutex;
 use quorate::watch;
+use quorate_codec::Name;
 
-use self::record::{CommandType, RecordSource, TypeRecord, TypeUsage};
+use self::example::{Example, Mismatch, Reading, ValueType};
+use self::record::{MemberProgram, TypeRecord};
 use crate::api::error::{StartError, StopReason};
 use crate::api::member::NodeId;
-use crate::state::command::{Format, LogCommand};
-use crate::state::schema::compare::{DifferenceKind, compare};
-use crate::state::schema::scan::{CommandDecoder, Scanner};
-use crate::state::schema::{Element, Schema};
+use crate::state::audit::program_id;
+use crate::state::command::{ApplyReply, Encoding, LogCommand, SessionReply};
 use crate::state::state_machine::StateMachine;
 
-/// The command type of this program.
+/// Maximum size of all examples in JSON, and of one, in bytes. Further names get no example.
+const EXAMPLES_BYTES_MAX: usize = 1024 * 1024;
+const EXAMPLE_BYTES_MAX: usize = 64 * 1024;
+/// Maximum examples for the tags and flattened names of one parent, which may be data.
+const OPEN_EXAMPLES_MAX: usize = 256;
+/// Maximum names for which the answer of another program is kept.
+const CONFIRMED_MAX: usize = 1 << 16;
+/// Size of the table of known signatures.
+const SIGNATURES_MAX: usize = 1 << 13;
+
+const REMEDY: &str = "start a program that reads it, and keep stored names with `serde(rename)`";
+
+/// The types of this program.
 #[derive(Clone)]
 pub(crate) struct ProgramCommands {
-    description: CommandType,
-    format: Format,
-    decoder: CommandDecoder,
+    /// Its first call blocks.
+    pub(crate) id: fn() -> u64,
+    version: u32,
+    has_groups: bool,
+    command: ValueType,
+    response: ValueType,
     /// See [`Builder::accept_command_type`](crate::Builder::accept_command_type).
     accepted: Option<String>,
 }
@@ -38,85 +58,85 @@ pub(crate) struct ProgramCommands {
 /// The record of a running node.
 pub(crate) struct CommandTypes {
     program: ProgramCommands,
-    /// Whether the node had no data at its start.
-    was_empty: bool,
-    current: Mutex<(TypeRecord, Arc<Scanners>)>,
+    own: MemberProgram,
+    known: Mutex<KnownTypes>,
+    /// The [signatures](layout::signature) of applied values that need no further example. A collision evicts one.
+    signatures: Vec<AtomicU32>,
+    /// Copies from the record, which each command reads: the applied version, and whether a member has another program.
+    applied_version: AtomicU32,
+    is_mixed: AtomicBool,
+    has_new_version: AtomicBool,
     /// Notified of each change. Its value counts those that the other members must hear of.
     revision: watch::Sender<u64>,
-    /// Whether the program was compared with those of the members, or needs no comparison. Nothing is stored until then.
-    is_checked: watch::Sender<bool>,
-    /// Whether a member has answered in this run, or the wait for that is over.
-    has_contact: watch::Sender<bool>,
-    /// Whether the program is new to the directory, and no member was heard yet. The check may end while all others are down.
-    awaits_first_peer: AtomicBool,
-    is_refused: AtomicBool,
-    /// Whether the usage has grown since the last attempt to store it.
-    has_new_usage: AtomicBool,
-    started: Mutex<BTreeSet<NodeId>>,
-    stored: Mutex<Option<TypeRecord>>,
-    write: Box<dyn Fn(&TypeRecord) -> io::Result<()> + Send + Sync>,
+    /// Whether this program has passed the record of a member, in this run or before. Nothing is stored until then.
+    pub(crate) is_compared: watch::Sender<bool>,
+    /// The members that have started, perhaps with another program, and are not asked yet.
+    pub(crate) started: Mutex<BTreeSet<NodeId>>,
+    write: Mutex<Box<dyn Fn(&TypeRecord) -> io::Result<()> + Send>>,
 }
 
-/// What commands are scanned for. It is derived from the record.
-struct Scanners {
-    applied_version: u32,
-    /// For each format, the elements that no command has used.
-    unused: [Option<Scanner>; 2],
-    members: Vec<MemberScanners>,
+#[derive(Default)]
+struct KnownTypes {
+    record: TypeRecord,
+    /// The names of the examples, each with whether it was applied.
+    names: BTreeMap<u64, bool>,
+    example_bytes: usize,
+    /// The names that other programs have read, by program id.
+    confirmed: BTreeMap<String, BTreeSet<u64>>,
+    /// The number of changes, and how many of them are stored.
+    changes: u64,
+    stored: u64,
 }
 
-/// For each format, the elements that a member cannot read.
-struct MemberScanners {
-    id: NodeId,
-    version: u32,
-    unreadable: [Option<Scanner>; 2],
-    has_warned: AtomicBool,
+/// A command with a name that was never applied.
+pub(crate) struct FirstUse<'a> {
+    types: &'a CommandTypes,
+    reading: Reading<'a>,
 }
+
+/// The program of a member, and whether it reads an example.
+pub(crate) type ProbeAnswer = (MemberProgram, Result<(), String>);
 
 impl ProgramCommands {
     pub(crate) fn of<S: StateMachine>(has_groups: bool, accepted: Option<String>) -> Self {
-        let schemas = [Format::Postcard, Format::Json].map(Schema::of::<S::Command>);
-        let decoder = CommandDecoder::of::<S::Command>();
-        let state = Vec::new();
-        let responses = (S::FORMAT == Format::Postcard).then(|| Schema::of::<S::Response>(S::FORMAT));
-        let description = CommandType { version: S::COMMAND_VERSION, has_groups, schemas, responses, state };
-        Self { description, format: S::FORMAT, decoder, accepted }
+        let (command, response) = (ValueType::of::<S::Command>(false), ValueType::of::<S::Response>(true));
+        Self { id: program_id::<S>, version: S::COMMAND_VERSION, has_groups, command, response, accepted }
     }
 
-    /// Checks this program against the record in a data directory, and returns that record. Changes nothing. Blocks.
+    /// Checks this program against the record in a data directory, and returns what it reads of that record. Changes nothing. Blocks.
     pub(crate) fn check(&self, dir: &Path) -> Result<Option<TypeRecord>, StartError> {
-        let stored = TypeRecord::read(dir)?;
-        if let Some(stored) = stored.as_ref().filter(|stored| self.is_comparable(stored)) {
-            self.usage_of(stored, RecordSource::OwnDirectory)?;
+        let mut stored = TypeRecord::read(dir)?;
+        if let Some(stored) = stored.as_mut().filter(|stored| self.is_comparable(stored)) {
+            self.retain_readable(stored, None, |example, mismatch| mismatch.excludes_program(example))?;
         }
         Ok(stored)
     }
 
-    /// The record for a state from a backup. No log comes with it, so only a program that is older than the state is refused.
-    pub(crate) fn restored(&self, backup: &TypeRecord) -> Result<TypeRecord, String> {
-        let (mut usage, refusal) = backup.translate(&self.description, RecordSource::Backup);
-        if usage.assumed.is_empty() {
-            usage.assumed.extend(self.elements());
-        }
-        refusal.map_or_else(
-            || Ok(TypeRecord { program: self.description.clone(), usage, ..backup.clone() }),
-            Err,
-        )
+    /// The record for a state from a backup.
+    pub(crate) fn restored(&self, mut backup: TypeRecord) -> Result<TypeRecord, StopReason> {
+        self.retain_readable(&mut backup, None, |example, _| example.is_applied)?;
+        Ok(backup.without_members())
+    }
+
+    /// For a tool that reads the data of a stopped node, or a backup. Nothing is stored.
+    pub(crate) fn offline(self, record: Option<TypeRecord>) -> Arc<CommandTypes> {
+        let record = record.filter(|record| self.is_comparable(record));
+        Arc::new(CommandTypes::new(self, record, (0, 0, 0), |_| Ok(())))
     }
 
     /// Whether both are fleets, or both are not. That mistake has errors of its own.
     pub(crate) fn is_comparable(&self, record: &TypeRecord) -> bool {
-        record.program.has_groups == self.description.has_groups
+        record.has_groups == self.has_groups
     }
 
     /// Refuses the directory of the other kind of program, if that is known to have used it. A cluster without data may change its kind.
     pub(crate) fn check_kind(&self, other: &TypeRecord, has_groups_folder: bool) -> Result<(), StartError> {
-        let is_used = !other.usage.applied.is_empty() || other.program.has_groups && has_groups_folder;
+        let is_used = !other.examples.is_empty() || other.has_groups && has_groups_folder;
         if is_used { Err(self.other_kind()) } else { Ok(()) }
     }
 
     pub(crate) fn other_kind(&self) -> StartError {
-        let cause = match self.description.has_groups {
+        let cause = match self.has_groups {
             true => {
                 "it is the data of a single group; take a backup with its program, start the fleet with new directories, and \
                  call `Fleet::import`"
@@ -126,281 +146,411 @@ impl ProgramCommands {
         StartError::Storage { cause: cause.to_owned() }
     }
 
-    fn usage_of(&self, record: &TypeRecord, source: RecordSource) -> Result<TypeUsage, StopReason> {
-        let (mut usage, refusal) = record.translate(&self.description, source);
-        let Some(cause) = refusal else { return Ok(usage) };
-        // The code names both types, so an option that is left in a configuration does not accept the next mistake.
-        let code = format!(
-            "{:08x}",
-            crc32c::crc32c(&serde_json::to_vec(&[&record.program, &self.description]).unwrap_or_default())
-        );
-        if !self.accepted.iter().flat_map(|codes| codes.split(',')).any(|accepted| accepted == code) {
-            let member = (source != RecordSource::OwnDirectory).then_some(record.node);
+    /// Removes what this program does not read. Fails if that is a command version, or an example that `is_needed`.
+    fn retain_readable(
+        &self,
+        record: &mut TypeRecord,
+        member: Option<NodeId>,
+        is_needed: impl Fn(&Example, &Mismatch) -> bool,
+    ) -> Result<(), StopReason> {
+        let (version, reads) = (record.applied_version, self.version);
+        let mut causes = Vec::from_iter((version > reads).then(|| {
+            format!("the state contains commands of version {version}, and this program reads up to version {reads}; start the newer program")
+        }));
+        record.applied_version = version.min(reads);
+        record.examples.retain(|example| {
+            let Err(mismatch) = self.check_example(example) else { return true };
+            causes.extend(is_needed(example, &mismatch).then(|| format!("{}; {REMEDY}", mismatch.cause)));
+            false
+        });
+        // A code names its cause, so an option that is left in a configuration does not accept the next mistake.
+        let is_accepted =
+            |code: String| self.accepted.iter().flat_map(|all| all.split(',')).any(|it| it == code);
+        record.ignores_released |= record.released.as_ref().map(code_of).is_some_and(is_accepted);
+        if let Some(cause) = causes.iter().find(|cause| !is_accepted(code_of(cause))).cloned() {
+            let code = Vec::from_iter(BTreeSet::from_iter(causes.iter().map(code_of))).join(",");
             return Err(StopReason::IncompatibleCommands { member, cause, code });
         }
-        tracing::warn!(cause, "accepting a command type that would be refused");
-        usage.assumed.extend(self.elements());
-        Ok(usage)
+        causes
+            .first()
+            .inspect(|cause| tracing::warn!(cause, "accepting a command type that would be refused"));
+        Ok(())
     }
 
-    /// All elements that this program can write.
-    fn elements(&self) -> Vec<Element> {
-        in_format(&self.description.schemas, self.format).elements()
-    }
-
-    fn scan(&self, scanners: &[Option<Scanner>; 2], command: &LogCommand) -> Vec<Element> {
-        let Some(format) = command.format.released() else { return Vec::new() };
-        let schema = in_format(&self.description.schemas, format);
-        let scan =
-            |scanner: &Scanner| Some(scanner.scan(schema, command.application_payload()?, self.decoder));
-        in_format(scanners, format).as_ref().and_then(scan).unwrap_or_default()
+    fn check_example(&self, example: &Example) -> Result<(), Mismatch> {
+        if example.is_response { self.response } else { self.command }.check(example)
     }
 }
 
 impl CommandTypes {
+    /// `stored` has passed [`ProgramCommands::check`].
     pub(crate) fn new(
         program: ProgramCommands,
         stored: Option<TypeRecord>,
-        (node, incarnation): (NodeId, u64),
-        was_empty: bool,
-        write: impl Fn(&TypeRecord) -> io::Result<()> + Send + Sync + 'static,
-    ) -> Result<Self, StopReason> {
-        let (usage, members) = Default::default();
-        let mut record =
-            TypeRecord { node, incarnation, program: program.description.clone(), usage, members };
-        if let Some(stored) = &stored {
-            record.usage = program.usage_of(stored, RecordSource::OwnDirectory)?;
-            record.learn_members(stored, |id| id == stored.node);
-        }
-        let scanners = Scanners::of(&record);
-        let is_known = stored.as_ref().is_some_and(|stored| stored.program == record.program);
-        Ok(Self {
-            is_checked: watch::Sender::new(is_known),
+        (node, incarnation, id): (NodeId, u64, u64),
+        write: impl Fn(&TypeRecord) -> io::Result<()> + Send + 'static,
+    ) -> Self {
+        let own = MemberProgram { incarnation, id: Some(format!("{id:016x}")), released: None };
+        let mut record = stored.unwrap_or_default();
+        let is_known = record.members.remove(&record.node).is_some_and(|former| former.id == own.id);
+        record.members.insert(node, own.clone());
+        let examples = std::mem::take(&mut record.examples);
+        let record = TypeRecord { node, has_groups: program.has_groups, reads: program.version, ..record };
+        let mut known = KnownTypes { record, ..KnownTypes::default() };
+        examples.into_iter().for_each(|example| known.add(example));
+        known.changes = (!is_known || program.accepted.is_some()).into();
+        let types = Self {
             program,
-            was_empty,
-            current: Mutex::new((record, scanners)),
+            own,
+            known: Mutex::new(known),
+            signatures: (0..SIGNATURES_MAX).map(|index| AtomicU32::new(!(index as u32))).collect(),
+            applied_version: 0.into(),
+            is_mixed: false.into(),
+            has_new_version: false.into(),
             revision: watch::Sender::new(0),
-            has_contact: watch::Sender::new(false),
-            awaits_first_peer: AtomicBool::new(!is_known),
-            is_refused: false.into(),
-            has_new_usage: false.into(),
+            is_compared: watch::Sender::new(is_known),
             started: Mutex::default(),
-            stored: Mutex::new(stored),
-            write: Box::new(write),
-        })
+            write: Mutex::new(Box::new(write)),
+        };
+        types.change(|_| ());
+        types
     }
 
     pub(crate) fn has_groups(&self) -> bool {
-        self.program.description.has_groups
+        self.program.has_groups
     }
 
-    /// Notes that a member has started, perhaps with another program, so that it is asked for its record again.
-    pub(crate) fn note_start(&self, member: NodeId) {
-        self.started.lock().insert(member);
-        self.revision.send_modify(|_| ());
-    }
-
-    /// The members that have started since the last call.
-    pub(crate) fn take_started(&self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut self.started.lock())
-    }
-
-    /// Notes what a committed command uses.
-    pub(crate) fn note(&self, command: &LogCommand) {
-        let scanners = self.current.lock().1.clone();
-        let used = self.program.scan(&scanners.unused, command);
-        let version = command.version.min(self.program.description.version);
-        if version > scanners.applied_version || !used.is_empty() {
-            self.change(|record| {
-                record.usage.version = record.usage.version.max(version);
-                record.usage.applied.extend(used);
-            });
-        }
-    }
-
-    /// A member that is known not to read a command, and its command version.
-    pub(crate) fn unable_member(
-        &self,
-        command: &LogCommand,
-        is_member: impl Fn(NodeId) -> bool,
-    ) -> Option<(NodeId, u32)> {
-        let scanners = self.current.lock().1.clone();
-        scanners.members.iter().find_map(|member| {
-            let element =
-                self.program.scan(&member.unreadable, command).pop().filter(|_| is_member(member.id))?;
-            if !member.has_warned.swap(true, Ordering::Relaxed) {
-                tracing::warn!(
-                    member = member.id,
-                    name = element.name(),
-                    "rejecting commands with a variant or field that a member does not know"
-                );
+    /// Whether a command may need more than the check of its version.
+    pub(crate) fn needs_admission(&self, command: &LogCommand) -> bool {
+        command.application_payload().is_some_and(|bytes| match command.format {
+            Encoding::Postcard => {
+                (self.program.command.signature)(bytes).is_some_and(|it| !self.has_seen(it))
             }
-            Some((member.id, member.version))
+            _ => self.is_mixed.load(Ordering::Relaxed),
         })
     }
 
-    /// The record for other members; `None` while this node has only its own program to go by.
-    pub(crate) fn report(&self) -> Option<TypeRecord> {
-        Some(self.current.lock().0.clone()).filter(|record| !record.usage.assumed.is_empty())
+    /// `None` if all names of the command were applied. Fails if its positions had another meaning in 0.1.3.
+    pub(crate) fn first_use<'a>(
+        &'a self,
+        command: &'a LogCommand,
+    ) -> Result<Option<FirstUse<'a>>, StopReason> {
+        let bytes = command.application_payload();
+        self.first_use_of(self.program.command, command.format, bytes, true)
     }
 
-    /// Takes in the record of a member. Its usage counts here too, because its snapshot may arrive at any time.
-    pub(crate) fn hear(
-        &self,
-        theirs: &TypeRecord,
-        is_removed: impl Fn(NodeId) -> bool,
-    ) -> Result<(), StopReason> {
-        if !self.program.is_comparable(theirs) {
-            return Ok(());
+    /// Checks a committed command before it is applied, if another program may have written it by position.
+    pub(crate) fn before_apply(&self, command: &LogCommand) -> Result<(), StopReason> {
+        if command.version > self.applied_version.load(Ordering::Relaxed) {
+            self.change(|known| known.raise_version(command.version));
         }
-        let is_upgraded = self.awaits_first_peer.swap(false, Ordering::SeqCst) || !self.is_checked();
-        let source = match (self.current.lock().0.usage.assumed.is_empty(), self.was_empty) {
-            (true, true) => RecordSource::PeerOfEmpty,
-            (true, false) => RecordSource::PeerOfUnrecorded,
-            (false, _) if is_upgraded => RecordSource::PeerOfUpgraded,
-            (false, _) => RecordSource::Peer,
-        };
-        let usage = self.program.usage_of(theirs, source);
-        let usage = usage.inspect_err(|_| self.is_refused.store(true, Ordering::SeqCst))?;
-        self.change(|record| {
-            record.usage.version = record.usage.version.max(usage.version);
-            record.usage.applied.extend(usage.applied);
-            if record.usage.assumed.is_empty() {
-                record.usage.assumed = usage.assumed;
-            }
-            record.learn_members(theirs, is_removed);
-        });
-        if self.was_empty {
-            self.finish_check();
+        if command.format == Encoding::Postcard && self.is_upgrading() && self.needs_admission(command) {
+            self.first_use(command)?;
         }
         Ok(())
     }
 
-    pub(crate) fn is_checked(&self) -> bool {
-        *self.is_checked.borrow()
+    /// Keeps examples for the new names of a command and its response.
+    pub(crate) fn after_apply(&self, command: &LogCommand, answer: &SessionReply) -> Result<(), StopReason> {
+        let response = match &answer.reply {
+            ApplyReply::Response(bytes) if command.format == Encoding::Postcard && !bytes.is_empty() => {
+                Some(&**bytes)
+            }
+            _ => None,
+        };
+        let [of_command, of_response] = answer.signatures;
+        let parts = [
+            (&self.program.command, of_command, command.application_payload()),
+            (&self.program.response, !of_response, response),
+        ];
+        for (value_type, signature, bytes) in parts {
+            if bytes.is_some() && !self.has_seen(signature) {
+                // After the upgrade, no caller has the response type of 0.1.3, and a refusal would stop all members.
+                let checks_positions = !value_type.is_response || self.is_upgrading();
+                match self.first_use_of(*value_type, command.format, bytes, checks_positions)? {
+                    Some(first) if !first.reading.has_own_names() => continue,
+                    Some(first) => first.keep_example(true),
+                    None => {}
+                }
+                self.slot(signature).inspect(|slot| slot.store(signature, Ordering::Relaxed));
+            }
+        }
+        Ok(())
     }
 
-    /// Ends the comparison with the members. If none has a record, this program is the first one.
-    pub(crate) fn finish_check(&self) {
-        if self.is_checked() || self.is_refused.load(Ordering::SeqCst) {
-            return;
+    /// Checks a state that was read from a snapshot by position, which has no names in cluster version 3.
+    pub(crate) fn check_state(&self, layout: &layout::ValueLayout) -> Result<(), StopReason> {
+        self.known.lock().record.check_positions(layout, |types| types.state.last())
+    }
+
+    pub(crate) fn report(&self) -> TypeRecord {
+        self.known.lock().record.clone()
+    }
+
+    pub(crate) fn answer_probe(&self, example: &Example) -> ProbeAnswer {
+        (self.own.clone(), self.program.check_example(example).map_err(|mismatch| mismatch.cause))
+    }
+
+    /// Takes in the record of a member. Its examples count here too, because its snapshot may arrive at any time.
+    ///
+    /// A member with a wrong program must not stop the others. So a program that has been compared is refused only for an entry that it
+    /// would misread without an error, and whose positions it has not used itself.
+    pub(crate) fn hear(&self, mut theirs: TypeRecord) -> Result<(), StopReason> {
+        if !self.program.is_comparable(&theirs) {
+            return Ok(());
         }
-        self.change(|record| {
-            if record.usage.assumed.is_empty() {
-                record.usage.assumed.extend(self.program.elements());
+        let (author, is_new) = (theirs.node, !*self.is_compared.borrow());
+        theirs.examples.retain(|example| !self.known.lock().record.examples.contains(example));
+        self.program.retain_readable(&mut theirs, Some(author), |example, mismatch| {
+            let is_unused = |names: &Vec<Name>| self.known.lock().lacking(names, false).next().is_some();
+            is_new && mismatch.excludes_program(example)
+                || !example.is_response && mismatch.misread_as.as_ref().is_some_and(is_unused)
+        })?;
+        self.change(|known| {
+            known.raise_version(theirs.applied_version);
+            theirs.examples.into_iter().for_each(|example| known.add(example));
+            let record = &mut known.record;
+            if record.released.is_none() && theirs.released.is_some() {
+                (record.released, record.ignores_released) = (theirs.released, theirs.ignores_released);
+                known.changes += 1;
+            }
+            theirs.members.remove(&record.node);
+            for (id, program) in theirs.members {
+                known.changes += u64::from(record.learn(id, program, id == author));
             }
         });
-        self.is_checked.send_replace(true);
+        Ok(())
+    }
+
+    /// Notes that a member runs 0.1.3 or an earlier release, and has no record.
+    pub(crate) fn hear_nothing(&self, member: NodeId) {
+        self.change(|known| {
+            let incarnation = known.record.members.get(&member).map_or(0, |known| known.incarnation);
+            let program = MemberProgram { incarnation, ..MemberProgram::default() };
+            known.changes += u64::from(known.record.learn(member, program, true));
+        });
+    }
+
+    pub(crate) fn forget(&self, is_removed: impl Fn(&NodeId) -> bool) {
+        self.change(|known| known.record.members.retain(|id, _| !is_removed(id)));
+    }
+
+    pub(crate) fn note_start(&self, member: NodeId) {
+        self.started.lock().insert(member);
         self.revision.send_modify(|_| ());
-    }
-
-    /// Waits for the end of the comparison. Never returns if the program is refused.
-    pub(crate) async fn wait_checked(&self) {
-        let mut is_checked = self.is_checked.subscribe();
-        drop(is_checked.wait_for(|is_checked| *is_checked).await);
-    }
-
-    /// Whether entries and snapshots need not wait for the record of a member.
-    pub(crate) fn admits_entries(&self) -> bool {
-        self.is_checked() && *self.has_contact.borrow()
-    }
-
-    pub(crate) fn note_contact(&self) {
-        if !self.is_refused.load(Ordering::SeqCst) {
-            self.has_contact.send_replace(true);
-        }
-    }
-
-    /// Never returns if the program is refused.
-    pub(crate) async fn wait_contact(&self) {
-        let mut has_contact = self.has_contact.subscribe();
-        drop(has_contact.wait_for(|has_contact| *has_contact).await);
     }
 
     pub(crate) fn revision(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }
 
+    pub(crate) fn is_stored(&self) -> bool {
+        let known = self.known.lock();
+        known.stored == known.changes
+    }
+
     /// Stores the record if it has changed. Blocks.
     pub(crate) fn store(&self) -> io::Result<()> {
-        let mut stored = self.stored.lock();
-        if !self.is_checked() {
-            return Ok(());
+        let write = self.write.lock();
+        if !self.is_stored() && *self.is_compared.borrow() {
+            let changes = self.known.lock().changes;
+            write(&self.report())?;
+            self.known.lock().stored = changes;
         }
-        let record = self.current.lock().0.clone();
-        // A restart of a member with the same program is not worth a write.
-        let is_stored = stored.as_ref().is_some_and(|stored| {
-            (&stored.program, &stored.usage) == (&record.program, &record.usage)
-                && stored.members.keys().eq(record.members.keys())
-                && stored.other_programs().eq(record.other_programs())
-        });
-        let written = if is_stored { Ok(()) } else { (self.write)(&record) };
-        let current = self.current.lock();
-        self.has_new_usage.store(current.0.usage != record.usage, Ordering::SeqCst);
-        written.map(|()| *stored = Some(record))
+        Ok(())
     }
 
-    pub(crate) fn has_new_usage(&self) -> bool {
-        self.has_new_usage.load(Ordering::SeqCst)
-    }
-
-    /// Stores new usage before a state that contains it becomes durable. Until then, a restart notes it again from the log. Blocks.
-    pub(crate) fn store_usage(&self) {
-        if self.has_new_usage() {
+    /// Stores a new command version before a state with it becomes durable. Until then, a restart notes it again from the log. Blocks.
+    pub(crate) fn store_version(&self) {
+        if self.has_new_version.load(Ordering::Relaxed) {
             // A full disk must not stop commands that free space. The background task reports the error, and tries again.
             drop(self.store());
+            self.has_new_version.store(false, Ordering::Relaxed);
         }
     }
 
-    fn change(&self, change: impl FnOnce(&mut TypeRecord)) {
-        let (record, scanners) = &mut *self.current.lock();
-        let before = record.clone();
-        change(record);
-        self.has_new_usage.fetch_or(record.usage != before.usage, Ordering::SeqCst);
-        if record.usage != before.usage || record.other_programs().ne(before.other_programs()) {
-            *scanners = Scanners::of(record);
-            self.revision.send_modify(|revision| *revision += 1);
-        } else if record.members.keys().ne(before.members.keys()) {
-            self.revision.send_modify(|_| ());
+    fn first_use_of<'a>(
+        &'a self,
+        value_type: ValueType,
+        encoding: Encoding,
+        bytes: Option<&'a [u8]>,
+        checks_positions: bool,
+    ) -> Result<Option<FirstUse<'a>>, StopReason> {
+        let Some(Ok(reading)) = bytes.map(|bytes| value_type.read(encoding, bytes)) else { return Ok(None) };
+        let known = self.known.lock();
+        if known.lacking(&reading.names, true).next().is_none() {
+            return Ok(None);
+        }
+        if checks_positions {
+            known.record.check_positions(&reading.layout, |types| match value_type.is_response {
+                true => types.responses.as_ref(),
+                false => types.schemas.first(),
+            })?;
+        }
+        Ok(Some(FirstUse { types: self, reading }))
+    }
+
+    fn is_upgrading(&self) -> bool {
+        self.is_mixed.load(Ordering::Relaxed) || !*self.is_compared.borrow()
+    }
+
+    fn slot(&self, signature: u32) -> Option<&AtomicU32> {
+        self.signatures.get(signature as usize % SIGNATURES_MAX)
+    }
+
+    fn has_seen(&self, signature: u32) -> bool {
+        self.slot(signature).is_some_and(|slot| slot.load(Ordering::Relaxed) == signature)
+    }
+
+    fn change(&self, change: impl FnOnce(&mut KnownTypes)) {
+        let known = &mut *self.known.lock();
+        let shared = |known: &KnownTypes| (known.record.applied_version, known.example_bytes);
+        let (changes, before) = (known.changes, shared(known));
+        change(known);
+        let TypeRecord { members, applied_version, .. } = &known.record;
+        known.confirmed.retain(|id, _| members.values().any(|member| member.id.as_ref() == Some(id)));
+        self.is_mixed.store(members.values().any(|member| member.id != self.own.id), Ordering::Relaxed);
+        self.applied_version.store(*applied_version, Ordering::Relaxed);
+        self.has_new_version.fetch_or(*applied_version > before.0, Ordering::Relaxed);
+        if known.changes != changes {
+            self.revision.send_modify(|revision| *revision += u64::from(shared(known) != before));
         }
     }
 }
 
-impl Scanners {
-    fn of(record: &TypeRecord) -> Arc<Self> {
-        let (own, usage) = (record.program.schemas.each_ref(), &record.usage);
-        let unused = own.map(|schema| {
-            // The first record assumes all elements, so the replay of the log before it needs no scan.
-            let is_unused = |element: &Element| !usage.assumed.is_empty() && !usage.contains(element);
-            Scanner::new(
-                schema,
-                schema.elements().into_iter().filter(is_unused).map(|element| (element, false)).collect(),
-            )
+impl FirstUse<'_> {
+    pub(crate) fn example(&self) -> Example {
+        self.reading.example()
+    }
+
+    /// Why a member may be unable to read the command. A member that was never heard of compares its program when it starts.
+    ///
+    /// Unless `is_strict`, numbers of another width do not count: to a user, that command is not new.
+    pub(crate) fn doubt(&self, member: NodeId, is_strict: bool) -> Option<String> {
+        let known = self.types.known.lock();
+        let program = known.record.members.get(&member).filter(|program| program.id != self.types.own.id)?;
+        let Some(id) = &program.id else {
+            let types = program.released.as_ref().or(known.record.released.as_ref())?.clone();
+            drop(known);
+            return self.reading.check_released(&types).err();
+        };
+        let is_read = |name: u64| {
+            known.has(name, true) || known.confirmed.get(id).is_some_and(|all| all.contains(&name))
+        };
+        let is_sure =
+            self.reading.names.iter().all(|name| is_read(if is_strict { name.hash } else { name.stem }));
+        (!is_sure).then(|| "it runs another program, and does not answer".to_owned())
+    }
+
+    /// Keeps the answer of a member for all members with its program.
+    pub(crate) fn hear(&self, member: NodeId, (program, result): ProbeAnswer) -> Result<(), String> {
+        self.types.change(|known| {
+            if let Some(id) = program.id.clone().filter(|_| result.is_ok()) {
+                let confirmed = known.confirmed.entry(id).or_default();
+                if confirmed.len() > CONFIRMED_MAX {
+                    confirmed.clear();
+                }
+                confirmed.extend(self.reading.names.iter().flat_map(|name| [name.hash, name.stem]));
+            }
+            known.changes += u64::from(known.record.learn(member, program, true));
         });
-        let members = record.other_programs().map(|(id, program)| {
-            let unreadable = own.map(|schema| {
-                let mut differences = compare(schema, in_format(&program.schemas, schema.format)).differences;
-                // A member that lacks an applied element is refused itself, and must not block the cluster.
-                // Nor may one member block all commands of a format that is in use.
-                differences.retain(|difference| {
-                    difference.kind != DifferenceKind::Narrowed
-                        && (difference.element != schema.root() || !usage.contains(&difference.element))
-                        && (difference.is_partial || !usage.applied.contains(&difference.element))
-                });
-                let wanted = differences
-                    .into_iter()
-                    .map(|difference| (difference.element, difference.kind != DifferenceKind::Ignored));
-                Scanner::new(schema, wanted.collect())
-            });
-            MemberScanners { id, version: program.version, unreadable, has_warned: false.into() }
-        });
-        Arc::new(Self { applied_version: usage.version, unused, members: members.collect() })
+        result
+    }
+
+    pub(crate) fn keep_example(&self, is_applied: bool) {
+        let known = self.types.known.lock();
+        let parent = known.lacking(&self.reading.names, is_applied).map(|name| name.open_parent).min();
+        if let Some(open_parent) = parent.filter(|parent| known.has_room(*parent)) {
+            drop(known);
+            let example = Example { is_applied, open_parent, ..self.example() };
+            self.types.change(|known| known.add(example));
+        }
     }
 }
 
-fn in_format<T>([postcard, json]: &[T; 2], format: Format) -> &T {
-    match format {
-        Format::Postcard => postcard,
-        Format::Json => json,
+impl KnownTypes {
+    fn has(&self, name: u64, is_applied: bool) -> bool {
+        self.names.get(&name) >= Some(&is_applied)
+    }
+
+    fn lacking<'a>(&self, names: &'a [Name], is_applied: bool) -> impl Iterator<Item = &'a Name> {
+        names.iter().filter(move |name| !self.has(name.hash, is_applied))
+    }
+
+    fn has_room(&self, open_parent: Option<u64>) -> bool {
+        let siblings = self.record.examples.iter().filter(|other| other.open_parent == open_parent);
+        self.example_bytes + EXAMPLE_BYTES_MAX <= EXAMPLES_BYTES_MAX
+            && (open_parent.is_none() || siblings.count() < OPEN_EXAMPLES_MAX)
+    }
+
+    fn add(&mut self, example: Example) {
+        if example.names.iter().all(|name| self.has(*name, example.is_applied))
+            || !self.has_room(example.open_parent)
+        {
+            return;
+        }
+        for name in &example.names {
+            *self.names.entry(*name).or_default() |= example.is_applied;
+        }
+        let bytes = serde_json::to_vec(&example).map_or(usize::MAX, |json| json.len());
+        self.example_bytes += bytes.min(EXAMPLE_BYTES_MAX);
+        if bytes > EXAMPLE_BYTES_MAX || !self.has_room(None) {
+            tracing::warn!(
+                bytes,
+                "the examples of commands have reached a limit, so a start may miss a change of their type"
+            );
+        }
+        if bytes <= EXAMPLE_BYTES_MAX {
+            self.record.examples.retain(|other| other.is_applied || other.names != example.names);
+            self.record.examples.push(example);
+            self.changes += 1;
+        }
+    }
+
+    fn raise_version(&mut self, version: u32) {
+        self.changes += u64::from(version > self.record.applied_version);
+        self.record.applied_version = self.record.applied_version.max(version);
+    }
+}
+
+/// The code with which an operator accepts a refusal.
+fn code_of(subject: &impl serde::Serialize) -> String {
+    format!("{:08x}", crc32c::crc32c(&serde_json::to_vec(subject).unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_log::golden;
+    use serde_json::json;
+
+    use super::*;
+
+    fn example(encoding: Encoding) -> Example {
+        type Command = Result<(Option<bool>, Vec<i8>, String), std::ops::Range<u64>>;
+        let bytes = encoding.encode(&Command::Ok((None, vec![-1, -2], "secret".into()))).unwrap();
+        ValueType::of::<Command>(false).read(encoding, &bytes).unwrap().example()
+    }
+
+    #[test]
+    fn the_file_keeps_its_format() {
+        let mut record = TypeRecord::read(&crate::golden_tests::folder("commands-1")).unwrap().unwrap();
+        assert_eq!((record.node, record.reads, record.applied_version, record.members.len()), (1, 2, 1, 2));
+        record.examples = [Encoding::Postcard, Encoding::Json, Encoding::Named].map(example).into();
+        let folder = crate::golden_tests::folder("examples-1");
+        golden::check(&folder, &[("examples".to_owned(), record.encode().unwrap())].into()).unwrap();
+        assert_eq!(json!(TypeRecord::read(&folder).unwrap()), json!(record));
+    }
+
+    #[test]
+    fn names_that_are_data_leave_room_and_all_examples_have_a_limit() {
+        let (mut known, example) = (KnownTypes::default(), example(Encoding::Named));
+        for name in 0..300 {
+            known.add(Example { names: [name].into(), open_parent: Some(1), ..example.clone() });
+        }
+        assert_eq!(known.record.examples.len(), OPEN_EXAMPLES_MAX);
+        for name in 300..600 {
+            known.add(Example { names: [name].into(), paths: ["x".repeat(5000)].into(), ..example.clone() });
+        }
+        assert!((EXAMPLES_BYTES_MAX / 2..EXAMPLES_BYTES_MAX).contains(&known.record.encode().unwrap().len()));
     }
 }

@@ -353,7 +353,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
                     break;
                 }
             }
-            self.own_command_types().inspect(|types| types.store_usage());
+            self.own_command_types().inspect(|types| types.store_version());
             rows.add(&position, &self.sessions.lock(), changed)
         });
         if applied.is_ok() {
@@ -425,12 +425,6 @@ impl<C: NodeTypes> ReplicatedState<C> {
         is_awaited: bool,
         apply: ApplyCommand<'_>,
     ) -> io::Result<ApplyReply> {
-        // Cluster commands carry the greatest command version, which says nothing about the commands of the application.
-        if let (EntryPayload::Normal(command), Some(types)) = (&entry.payload, self.own_command_types())
-            && ClusterCommand::of(command).is_none()
-        {
-            types.note(command);
-        }
         match &entry.payload {
             EntryPayload::Normal(command) => match ClusterCommand::of(command) {
                 None => match extras.reply_to(command) {
@@ -519,11 +513,17 @@ impl<C: NodeTypes> ReplicatedState<C> {
     ) -> io::Result<SessionReply> {
         let (index, version) = (entry.log_id.index, command.version);
         let reads = self.application.command_version();
+        let types = self.own_command_types();
         let failed = if version > reads {
             StopReason::TooOld { index, version, reads }
+        } else if let Some(Err(reason)) = types.map(|types| types.before_apply(command)) {
+            reason
         } else {
             match apply(at, command, is_awaited) {
-                Ok(answer) => return Ok(answer),
+                Ok(answer) => match types.map(|types| types.after_apply(command, &answer)) {
+                    Some(Err(reason)) => reason,
+                    _ => return Ok(answer),
+                },
                 Err(cause) if cause.is::<StoreFailed>() => {
                     let entry = EntryId::of::<C>(entry);
                     if let (Some(on_disk), Some(StoreFailed(error))) = (&self.on_disk, cause.downcast_ref())
@@ -582,7 +582,11 @@ impl<C: NodeTypes> ReplicatedState<C> {
         check_announced(&position, expected)?;
         self.restart_feeds_after(position.applied.as_ref());
         let applying = Applying::begin(self);
-        if let Err(error) = self.application.install(input) {
+        let check = |layout: &_| {
+            let checked = self.own_command_types().map_or(Ok(()), |types| types.check_state(layout));
+            checked.map_err(|reason| io::Error::other(self.failure.get_or_init(|| reason).clone()))
+        };
+        if let Err(error) = self.application.install_checked(input, &check) {
             applying.cancel();
             return Err(error);
         }

@@ -12,6 +12,7 @@ use crate::api::time::Time;
 use crate::state::audit::{BY_NAME, program_id, state_digest};
 use crate::state::cluster_version::AppliedVersion;
 use crate::state::command::Format;
+use crate::state::command_types::layout::ValueLayout;
 use crate::state::serde_snapshot::{self, Scratch};
 
 /// A state that is replicated by applying the same commands in the same order on every node.
@@ -27,100 +28,50 @@ use crate::state::serde_snapshot::{self, Scratch};
 ///
 /// # Changing the types later
 ///
-/// The log keeps commands until a snapshot covers them, and during an upgrade some members run the old program. So a
-/// new program must read each command that an old one wrote, and apply it as the old one did. What a type allows
-/// depends on [`FORMAT`](Self::FORMAT):
-///
-/// | change to `Command` | [`Format::Postcard`] | [`Format::Json`] |
-/// |---|---|---|
-/// | add a variant | at the end of the enum | anywhere |
-/// | add a field | no: add a variant | with `#[serde(default)]` |
-/// | rename a variant or a field | yes | with `#[serde(rename = "old")]`, or `alias` |
-/// | remove or reorder | no | reorder only |
-/// | change a type, also to a wider one, or a default | no: add a variant | no: add a variant or a field |
-/// | do something else for an old command | no: add a variant | no: add a variant or a field |
-///
-/// To add a variant or a field:
-///
-/// 1. Raise [`COMMAND_VERSION`](Self::COMMAND_VERSION) by one.
-/// 2. Return the new version from [`command_version`](Self::command_version) for commands that use the addition, and
-///    the old one for all others.
-/// 3. Restart the members with the new program one by one, in any order.
+/// Commands, responses and states may be any serde type. You may add variants, add fields with a default, and reorder both. A value that a
+/// member would read differently than it was written is refused, with its path.
 ///
 /// ```
-/// # #[derive(Clone, serde::Serialize, serde::Deserialize)]
-/// # struct Ballot;
 /// #[derive(serde::Serialize, serde::Deserialize)]
 /// enum Command {
-///     Vote(String),
-///     /// Since version 1.
-///     Clear,
-/// }
-///
-/// impl quorate_node::StateMachine for Ballot {
-///     const COMMAND_VERSION: u32 = 1;
-///
-///     fn command_version(command: &Command) -> u32 {
-///         match command {
-///             Command::Vote(_) => 0,
-///             Command::Clear => 1,
-///         }
-///     }
-///     // …
-/// #   type Command = Command;
-/// #   type Response = ();
-/// #   fn apply(&mut self, _index: u64, _command: Command) {}
+///     /// New in this release, like `discount`.
+///     Refund { ticket: u64 },
+///     Sell { price: u64, #[serde(default)] discount: u64 },
 /// }
 /// ```
 ///
-/// Until each member runs the new program, commands that use the addition are refused with
-/// [`ProposeError::TooNew`](crate::ProposeError::TooNew), which names a member that cannot read them. Other commands
-/// still work. The old program can come back as long as no new command was accepted.
+/// Restart the members with the new program one by one, in any order. Until all run it, a refund or a sale with a discount gets
+/// [`TooNew`](crate::ProposeError::TooNew), which names an old member. Other commands work. The old program can come back until a new command
+/// is applied.
 ///
-/// `Response` follows the same rules. Return the same responses to old commands as before, because the caller may run
-/// the old program. A snapshot may be sent to an old member, too: write what the old program can read until the state
-/// holds something new.
+/// Old commands must keep their effect and their response, because each member replays the log from its own last snapshot. To rename a variant
+/// or a field, keep its stored name with `#[serde(rename = "old")]`. To remove a field of the state, list it in
+/// [`DROPPED_FIELDS`](Self::DROPPED_FIELDS). If an old program would decode a new command but apply it differently, raise
+/// [`COMMAND_VERSION`](Self::COMMAND_VERSION), and return the new version from [`command_version`](Self::command_version) for that command.
 ///
 /// # What the node checks
 ///
-/// A node derives a description of `Command` from its `Deserialize`, keeps it in the data directory, and compares it with those of the
-/// other members. This needs no code, and also works if `COMMAND_VERSION` was not raised. `Deserialize` gets sample values for this: it should
-/// reject them with an error. A panic is caught too, and is kept from a panic hook that was set before the first node started.
+/// The data directory keeps a small example for each variant and field that a command has used, up to 1 MiB in all. Strings and numbers in
+/// an example are placeholders, unless `Deserialize` rejects those or panics abort.
 ///
 /// | mistake | result |
 /// |---|---|
-/// | a variant or field moved, vanished, changed its type or lost its default | the start or the join fails, and names it |
-/// | a variant or field moved in `Response`, or in a state that JSON cannot hold | the same |
-/// | a field of the state that has a default was renamed or moved, or its aliases changed | the same; keep its name with `serde(rename)` |
-/// | the old program returns after a new command was applied | the same, also after a snapshot; a restore fails too |
-/// | a command uses a variant or field that a member lacks | [`TooNew`](crate::ProposeError::TooNew), also while that member is down |
+/// | a program cannot read an example, after a rename or a downgrade | its start, join or restore fails with [`IncompatibleCommands`](crate::StopReason::IncompatibleCommands) |
+/// | a command has a variant or field that a member lacks | [`TooNew`](crate::ProposeError::TooNew); the node logs the path |
+/// | a member would lose a part of an entry or of a snapshot | it stops, and names the path |
+/// | a caller would lose a part of a response | [`NoResponse`](crate::ProposeError::NoResponse) |
 ///
-/// A variant counts as used in all places that have its enum.
-/// A new JSON field counts as used if the command would decode differently without it. Changes that keep the encoding are allowed, such as
-/// a `Box` or a newtype. To give the name of a postcard variant `Put` to a new one, call the old one `OldPut`,
-/// `LegacyPut` or `PutV1` (then `PutV2`): otherwise it looks like an insertion. Do not do this to an enum in the state, which is stored
-/// by name. After a switch of `FORMAT`, the rules of both formats hold.
+/// The first use of a variant or field also gets `TooNew` while all members with some other executable are down. If a refusal of a start is
+/// wrong, for example because no log holds a removed variant any more, use [`accept_command_type`](crate::Builder::accept_command_type).
 ///
-/// The error is [`IncompatibleCommands`](crate::StopReason::IncompatibleCommands). If it is wrong, for example because no log holds the old
-/// format any more, use [`Builder::accept_command_type`](crate::Builder::accept_command_type). For a backup, restore it with the program
-/// that wrote it, and then start the other one with that option.
+/// No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or a list that becomes a set.
+/// A new value of an enum that is written as a string is found only when an old member applies it.
 ///
-/// The node does not see:
+/// # Data by position
 ///
-/// - into `flatten`, `untagged` and `serde_json::Value`, or into the variants of an enum with a `tag`.
-/// - the elements of a tuple after one that rejects all samples, as an enum with a `tag` does,
-///   or whether a JSON field after it has a default. With `panic = "abort"` it
-///   uses no samples, and so sees only the first element of a tuple, and no value of a map.
-/// - a new postcard variant after such a value, if the command cannot be written as JSON, such as a map with tuples as keys.
-/// - a swap of unnamed fields of one type, or a postcard variant that replaces another with the same fields.
-/// - that a field of the state is still needed if it is removed or gets `serde(skip)`. Its data is dropped.
-/// - a new `alias` of a field with a default that both commands and the state have. An old member drops it from a new member's snapshot,
-///   and the old program cannot come back.
-/// - another default value of a JSON field. Like a changed `apply`, it raises the [alarm](crate::docs::divergence).
-/// - the first use of a JSON field without a new `COMMAND_VERSION`, if the old program returns before the node has learned of it: after a
-///   crash of all nodes at that moment, or in a fleet after a partition.
-/// - the type of a program that was built with release 0.1.2 or earlier, or the command version of a snapshot that it wrote.
-/// - which program wrote a backup or an exported state of a fleet's groups.
+/// With [`BY_POSITION`](Self::BY_POSITION), and in a cluster from 0.1.3 until its version is raised, commands and responses have
+/// [`FORMAT`](Self::FORMAT). In postcard, the only legal change is a new variant at the end of an enum. Other changes are refused as above,
+/// except in a response that no member has given yet, and in data from before 0.1.3.
 ///
 /// # Example
 ///
@@ -171,8 +122,8 @@ pub trait StateMachine: Snapshot {
     /// The former program reads the new snapshots only if it has a default for the field.
     const DROPPED_FIELDS: &'static [&'static str] = &[];
 
-    /// The newest version of [`Command`](Self::Command) that this program reads. Raise it by one whenever the type is
-    /// extended; see [above](Self#changing-the-types-later).
+    /// The newest version of [`Command`](Self::Command) that this program reads. Raise it by one if an old program
+    /// would apply a new command differently; see [above](Self#changing-the-types-later).
     const COMMAND_VERSION: u32 = 0;
 
     /// The oldest command version with which a program reads this command, and applies it in the same way.
@@ -440,6 +391,12 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
     #[doc(hidden)]
     const DIGEST_VERSION: u32 = 2;
 
+    /// The layout of a state with serde's traits.
+    #[doc(hidden)]
+    fn serde_layout(&self) -> Option<ValueLayout> {
+        None
+    }
+
     /// The digests of the fields of a state with serde's traits.
     #[doc(hidden)]
     fn field_digests(_frozen: Self::Frozen) -> Option<Outline> {
@@ -455,6 +412,10 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
 
     fn compared_version() -> u64 {
         program_id::<S>()
+    }
+
+    fn serde_layout(&self) -> Option<ValueLayout> {
+        Some(ValueLayout::of(self))
     }
 
     fn field_digests(frozen: S) -> Option<Outline> {

@@ -12,7 +12,7 @@ use quorate_log::{LogError, SnapshotExport, SnapshotReader, StoredFile as _, sna
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::api::error::{ReadError, StartError, is_lack_of_space};
+use crate::api::error::{ReadError, StartError, StopReason, is_lack_of_space};
 use crate::api::member::{ClusterId, NodeId};
 use crate::api::time::Time;
 use crate::atomic_files::{sync_parent, unfinished_name};
@@ -262,18 +262,23 @@ pub(crate) fn time_and_date(meta: &[u8]) -> Option<(Time, Time)> {
     serde_json::from_slice::<Meta>(meta).ok()?.time_and_date
 }
 
+pub(crate) fn type_record(meta: &[u8]) -> Option<TypeRecord> {
+    TypeRecord::parse(serde_json::from_slice::<Meta>(meta).ok()?.commands?.as_bytes())
+}
+
 /// The record of command types for a directory that is restored from a backup. Refuses a program that is older than the state.
 pub(crate) fn restored_commands(
     file: &Path,
     meta: &[u8],
     program: &ProgramCommands,
 ) -> Result<Option<TypeRecord>, BackupError> {
-    let record =
-        serde_json::from_slice::<Meta>(meta).ok().and_then(|meta| serde_json::from_str(&meta.commands?).ok());
-    record
-        .map(|record| program.restored(&record))
-        .transpose()
-        .map_err(|cause| BackupError::Damaged { file: file.to_owned(), cause })
+    type_record(meta).map(|record| program.restored(record)).transpose().map_err(|reason| {
+        let cause = match reason {
+            StopReason::IncompatibleCommands { cause, .. } => cause,
+            other => other.to_string(),
+        };
+        BackupError::Damaged { file: file.to_owned(), cause }
+    })
 }
 
 pub(crate) fn open_file(file: &Path) -> Result<File, BackupError> {

@@ -10,11 +10,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::simulation::here;
 
 /// The releases of `deploy`. The second adds [`Mark::Added`] and changes the type of the state, the third raises the command version, and the fourth
-/// moves a variant.
+/// removes [`Mark::Plain`].
 pub(crate) const FIRST: u64 = 1;
 pub(crate) const EXTENDED: u64 = 2;
 pub(crate) const VERSIONED: u64 = 3;
-pub(crate) const MOVED: u64 = 4;
+pub(crate) const REDUCED: u64 = 4;
 
 /// What a defect leaves in a state. A search for its digits finds it in a backup.
 pub(crate) const STAIN: u64 = 7_654_321_987;
@@ -124,7 +124,7 @@ impl<'de> Deserialize<'de> for Mark {
         }
         match release() {
             FIRST => with_variants!(Plain Bait),
-            MOVED => with_variants!(Bait Plain Added),
+            REDUCED => with_variants!(Bait Added),
             _ => with_variants!(Plain Bait Added),
         }
     }

@@ -55,6 +55,7 @@ pub(crate) struct Play<'a> {
 pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
     let (acts, seed) = (Workload::Fleet.parse(&run.acts).map_err(Trouble::Cannot)?, run.seed);
     let (world, is_busy) = (Rc::new(World::new(seed)), Cell::new(false));
+    world.set_build_id(crate::divergence::application::release);
     record::with(|record| record.world = Rc::downgrade(&world));
     record::with(|record| record.versions.is_upgraded = acts.has(&[Verb::RunRelease, Verb::RaiseVersion]));
     world.block_on(async {

@@ -69,6 +69,7 @@ struct Printed {
 impl Hosts {
     pub(super) fn new(seed: u64, workload: Workload) -> Self {
         let (world, mut rng) = (Rc::new(World::new(seed)), SeededRng(seed));
+        world.set_build_id(crate::divergence::application::release);
         let delay = Duration::from_millis(rng.pick(&[0, 1, 1, 3]).copied().unwrap_or(0));
         let timing = Timing { sync: Duration::ZERO, delay };
         Self { world, conditions: RefCell::default(), timing, workload, rng: RefCell::new(rng) }

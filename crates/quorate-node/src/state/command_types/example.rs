@@ -1,0 +1,213 @@
+//! An *example* is a command or response that shows whether a program reads its *names*: its variants and fields, each in its context.
+
+use std::collections::BTreeSet;
+
+use quorate_codec::Name;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::layout::{ValueLayout, path_text, signature};
+use super::released::ReleasedTypes;
+use crate::state::command::{Encoding, unpanicked};
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Example {
+    /// Only responses by position have examples. The caller checks the others when it decodes them.
+    pub(super) is_response: bool,
+    /// False while the command is only proposed.
+    pub(super) is_applied: bool,
+    /// The value as it is stored. JSON is followed by the named encoding, which tells the defaults of the writer.
+    pub(super) forms: Vec<(Encoding, Vec<u8>)>,
+    /// The [`ValueLayout`] of a value by position.
+    pub(super) paths: BTreeSet<String>,
+    /// The hashes and the stems of its names.
+    pub(super) names: BTreeSet<u64>,
+    /// The [`Name::open_parent`] of its new names.
+    pub(super) open_parent: Option<u64>,
+}
+
+/// The command type or the response type of this program.
+#[derive(Clone, Copy)]
+pub(super) struct ValueType {
+    pub(super) is_response: bool,
+    decode: fn(Encoding, &[u8]) -> Result<Box<dyn AnyValue>, String>,
+    /// The [`signature`] of a value by position.
+    pub(super) signature: fn(&[u8]) -> Option<u32>,
+}
+
+/// A stored value, as this program reads it.
+pub(super) struct Reading<'a> {
+    value_type: ValueType,
+    encoding: Encoding,
+    bytes: &'a [u8],
+    pub(super) layout: ValueLayout,
+    pub(super) names: Vec<Name>,
+}
+
+/// Why this program does not read an example.
+pub(super) struct Mismatch {
+    pub(super) cause: String,
+    /// The names of another value, if the example decodes to one without an error.
+    pub(super) misread_as: Option<Vec<Name>>,
+}
+
+trait AnyValue {
+    fn layout(&self) -> ValueLayout;
+    fn named(&self) -> Option<quorate_codec::Encoded>;
+    fn encode(&self, encoding: Encoding) -> Option<Vec<u8>>;
+    fn digest(&self) -> Option<quorate_codec::Digest>;
+    fn shrunk(&self) -> Option<Box<dyn AnyValue>>;
+}
+
+impl<T: Serialize + DeserializeOwned + 'static> AnyValue for T {
+    fn layout(&self) -> ValueLayout {
+        ValueLayout::of(self)
+    }
+
+    fn named(&self) -> Option<quorate_codec::Encoded> {
+        quorate_codec::encode(self).ok()
+    }
+
+    fn encode(&self, encoding: Encoding) -> Option<Vec<u8>> {
+        match encoding {
+            Encoding::Postcard => postcard::to_stdvec(self).ok(),
+            Encoding::Json => serde_json::to_vec(self).ok(),
+            Encoding::Named => Some(self.named()?.bytes),
+        }
+    }
+
+    fn digest(&self) -> Option<quorate_codec::Digest> {
+        quorate_codec::digest(self).ok()
+    }
+
+    fn shrunk(&self) -> Option<Box<dyn AnyValue>> {
+        // A type may panic at a placeholder.
+        Some(Box::new(cfg!(panic = "unwind").then(|| quorate_codec::example(self))?.ok()?))
+    }
+}
+
+impl ValueType {
+    pub(super) fn of<T: Serialize + DeserializeOwned + 'static>(is_response: bool) -> Self {
+        Self {
+            is_response,
+            decode: |encoding, bytes| Ok(Box::new(encoding.decode::<T>(bytes)?)),
+            signature: |bytes| {
+                unpanicked(|| Some(signature(&postcard::from_bytes::<T>(bytes).ok()?, None))).ok()?
+            },
+        }
+    }
+
+    pub(super) fn read(self, encoding: Encoding, bytes: &[u8]) -> Result<Reading<'_>, String> {
+        let (layout, named) = unpanicked(|| {
+            (self.decode)(encoding, bytes).map(|value| match encoding {
+                Encoding::Postcard => (value.layout(), None),
+                _ => (ValueLayout::default(), value.named()),
+            })
+        })??;
+        // JSON has no default marks, so a reader may reject a field that holds its default.
+        let defaults = named.iter().filter(|_| encoding == Encoding::Json).flat_map(|named| named.defaults());
+        let plain = layout.paths.keys().copied().chain(defaults);
+        let plain = plain.map(|hash| Name { hash, stem: hash, open_parent: None });
+        let salt = u64::from(encoding.number()) << 1 | u64::from(self.is_response);
+        let names = plain.chain(named.iter().flat_map(|named| named.names()));
+        let names =
+            names.map(|name| Name { hash: name.hash ^ salt, stem: name.stem ^ salt, ..name }).collect();
+        Ok(Reading { value_type: self, encoding, bytes, layout, names })
+    }
+
+    /// Checks that this program reads an example as it was written.
+    pub(super) fn check(self, example: &Example) -> Result<(), Mismatch> {
+        let noun = if self.is_response { "response" } else { "command" };
+        for (encoding, bytes) in &example.forms {
+            let reading = self.read(*encoding, bytes).map_err(|error| {
+                let paths = example.paths.iter().take(8).map(|path| format!(" `{path}`"));
+                let cause = format!("a {noun}{} cannot be read: {error}", paths.collect::<String>());
+                Mismatch { cause, misread_as: None }
+            })?;
+            let paths = reading.paths();
+            if paths != example.paths {
+                let [written, read] = [example.paths.difference(&paths), paths.difference(&example.paths)]
+                    .map(|mut paths| paths.next().cloned().unwrap_or_default());
+                let cause =
+                    format!("`{written}` of a {noun} is stored by position, and would be read as `{read}`");
+                return Err(Mismatch { cause, misread_as: Some(reading.names) });
+            }
+        }
+        Ok(())
+    }
+
+    fn with<R>(
+        self,
+        encoding: Encoding,
+        bytes: &[u8],
+        run: impl FnOnce(&dyn AnyValue) -> Option<R>,
+    ) -> Option<R> {
+        unpanicked(|| run(&*(self.decode)(encoding, bytes).ok()?)).ok()?
+    }
+}
+
+impl Mismatch {
+    /// A command that was only proposed may never have entered the log. If it has, a program that cannot decode it stops there.
+    pub(super) fn excludes_program(&self, example: &Example) -> bool {
+        example.is_applied || self.misread_as.is_some()
+    }
+}
+
+impl Reading<'_> {
+    /// An example with the same names. It has none of the value's strings and numbers, unless the type rejects their replacement.
+    pub(super) fn example(&self) -> Example {
+        let Self { value_type, encoding, bytes, .. } = *self;
+        let shrunk = value_type.with(encoding, bytes, |value| value.shrunk()?.encode(encoding));
+        let shrunk = shrunk.as_ref().and_then(|bytes| value_type.read(encoding, bytes).ok());
+        let kept = shrunk
+            .as_ref()
+            .filter(|shrunk| shrunk.layout.paths.keys().eq(self.layout.paths.keys()))
+            .unwrap_or(self);
+        let mut forms = vec![(encoding, kept.bytes.to_vec())];
+        if encoding == Encoding::Json {
+            forms.extend(
+                value_type.with(encoding, kept.bytes, |value| {
+                    Some((Encoding::Named, value.encode(Encoding::Named)?))
+                }),
+            );
+        }
+        let names = self.names.iter().flat_map(|name| [name.hash, name.stem]).collect();
+        Example {
+            is_response: value_type.is_response,
+            is_applied: false,
+            forms,
+            paths: kept.paths(),
+            names,
+            open_parent: None,
+        }
+    }
+
+    /// Whether the bytes have the names of this reading. JSON of another program may have an alias, or lack a field.
+    pub(super) fn has_own_names(&self) -> bool {
+        let parse = |bytes: &[u8]| quorate_codec::digest(&serde_json::from_slice::<Value>(bytes).ok()?).ok();
+        self.encoding != Encoding::Json
+            || parse(self.bytes)
+                == self
+                    .value_type
+                    .with(self.encoding, self.bytes, |value| parse(&value.encode(self.encoding)?))
+    }
+
+    /// Checks that a member with release 0.1.3 reads this command.
+    pub(super) fn check_released(&self, types: &ReleasedTypes) -> Result<(), String> {
+        let [postcard, json] = &types.schemas;
+        if self.encoding != Encoding::Json {
+            return postcard.check(&self.layout, false);
+        }
+        let whole: Value = serde_json::from_slice(self.bytes).unwrap_or_default();
+        let mut pruned = whole.clone();
+        json.prune(0, &mut pruned)?;
+        let digest = |bytes: &[u8]| self.value_type.with(self.encoding, bytes, |value| value.digest());
+        let is_same = pruned == whole || digest(pruned.to_string().as_bytes()) == digest(self.bytes);
+        if is_same { Ok(()) } else { Err("a new field would be dropped".to_owned()) }
+    }
+
+    fn paths(&self) -> BTreeSet<String> {
+        self.layout.paths.values().map(|path| path_text(path)).collect()
+    }
+}

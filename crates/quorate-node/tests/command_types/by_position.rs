@@ -1,0 +1,221 @@
+//! Data by position, and the data and members of release 0.1.3.
+
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::net::IpAddr;
+
+use quorate_host::fs;
+use quorate_node::testing::{TestCluster, World};
+use quorate_node::{Format, Node, StateMachine};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Count, Data, Extended, First, Job, Moved, SECONDS, TimedJob, assert_refused, assert_too_new, code_in,
+};
+use crate::common::{Place, world};
+
+/// What 0.1.3 wrote for `Bank<Order>`. The backup has one command, and a state by position.
+const COMMANDS: &[u8] = include_bytes!("../golden/types-0.1.3/commands");
+const BACKUP: &[u8] = include_bytes!("../golden/types-0.1.3/backup");
+
+type Postcard<C> = Count<C, 1>;
+type Json<C> = Count<C, 2>;
+
+types! {
+    enum Order { Add(i64), Sub(i64), Move { from: u8, to: u8 }, Many(Vec<Option<Order>>), At(IpAddr, BTreeMap<String, (char, Vec<u8>)>) }
+    enum Changed { Add(u64), Mul(i64), Move { to: u8, from: u8, #[serde(default)] fee: u8 }, Many(Vec<Option<Changed>>), At, Last }
+    enum Verdict { Granted, Denied }
+    #[derive(Default)] struct Bank { assets: u64, debts: u64, pairs: BTreeMap<(u8, u8), u8> }
+    #[derive(Default)] struct SwappedBank { debts: u64, assets: u64, pairs: BTreeMap<(u8, u8), u8> }
+    enum SwappedVerdict { Denied, Granted }
+    struct Silent<C, const JSON: bool = false>(PhantomData<C>);
+}
+
+macro_rules! bank {
+    ($($state:ident $response:ident),*) => {$(
+        impl StateMachine for $state {
+            type Command = Order;
+            type Response = $response;
+            const BY_POSITION: bool = true;
+
+            fn apply(&mut self, _: u64, _: Order) -> $response {
+                self.pairs.insert((1, 2), 3);
+                $response::Denied
+            }
+        }
+    )*};
+}
+
+bank!(Bank Verdict, SwappedBank SwappedVerdict);
+
+impl<C: Data, const JSON: bool> StateMachine for Silent<C, JSON> {
+    type Command = C;
+    type Response = ();
+    const BY_POSITION: bool = true;
+    const FORMAT: Format = if JSON { Format::Json } else { Format::Postcard };
+
+    fn apply(&mut self, _: u64, _: C) {}
+}
+
+/// Leaves node 1 with the files of 0.1.3, and these commands in its log.
+async fn released(place: &Place, orders: &[Order], takes_snapshot: bool) {
+    let node = place.builder(1).bootstrap().start(Bank::default()).await.unwrap();
+    for order in orders {
+        node.propose(order.clone()).await.unwrap();
+    }
+    if takes_snapshot {
+        node.snapshot().await.unwrap();
+    }
+    node.shutdown().await;
+    fs::remove_file(place.dir(1).join("examples")).unwrap();
+    fs::write(place.dir(1).join("commands"), COMMANDS).unwrap();
+}
+
+/// A voter, beside a learner with 0.1.3 that is down.
+async fn beside_released<S: StateMachine>(place: &Place, state: S) -> Node<S> {
+    released(place, &[], false).await;
+    let old = place.builder(1).report_cluster_version(3).start(Bank::default()).await.unwrap();
+    let new = place.builder(2).join(place.addr(1)).start(state).await.unwrap();
+    new.transfer_leader(2).await.unwrap();
+    new.set_voters([2].into()).await.unwrap();
+    old.shutdown().await;
+    assert_eq!(fs::read(place.dir(1).join("commands")).unwrap(), COMMANDS);
+    new
+}
+
+fn all_orders() -> [Order; 4] {
+    let at = Order::At([1, 2, 3, 4].into(), [("key".into(), ('ü', vec![1, 2]))].into());
+    [Order::Add(-1), Order::Sub(300), Order::Move { from: 1, to: 1 }, Order::Many(vec![None, Some(at)])]
+}
+
+#[tokio::test(crate = "world")]
+async fn unchanged_types_are_not_refused_while_a_released_member_is_down() {
+    let places = [Place::new(), Place::new()];
+    let postcard = beside_released(&places[0], Bank::default()).await;
+    let json = beside_released(&places[1], Silent::<Order, true>(PhantomData)).await;
+    for order in all_orders() {
+        postcard.propose(order.clone()).await.unwrap();
+        json.propose(order).await.unwrap();
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_released_member_gets_no_command_that_it_would_misread() {
+    let places = [Place::new(), Place::new()];
+    let node = beside_released(&places[0], Silent::<Changed>(PhantomData)).await;
+    let moved = |fee| Changed::Move { to: 1, from: 1, fee };
+    for (command, cause) in
+        [(Changed::Add(1), "another type"), (Changed::Mul(1), "had `Sub`"), (moved(0), "`Move.")]
+    {
+        assert_refused(node.propose(command).await, cause);
+    }
+    assert_too_new(node.propose(Changed::Many(vec![Some(Changed::Last)])).await);
+    let node = beside_released(&places[1], Silent::<Changed, true>(PhantomData)).await;
+    node.propose(moved(0)).await.unwrap();
+    for command in [Changed::Last, Changed::Mul(1), moved(1), Changed::Many(vec![Some(moved(1))])] {
+        assert_too_new(node.propose(command).await);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_released_log_is_not_misread() {
+    let (place, changed, cause) =
+        (Place::new(), || Silent::<Changed>(PhantomData), "where release 0.1.3 had `Sub`");
+    released(&place, &[Order::Sub(1)], false).await;
+    assert_refused(quorate_node::recover(place.dir(1), &[], 0, changed()), cause);
+    assert_refused(place.builder(1).start(SwappedBank::default()).await, "had `Granted`");
+    let text = assert_refused(place.builder(1).start(changed()).await, cause);
+    place.builder(1).accept_command_type(code_in(&text)).start(changed()).await.unwrap().shutdown().await;
+    place.builder(1).start(changed()).await.unwrap().propose(Changed::Add(1)).await.unwrap();
+}
+
+#[tokio::test(crate = "world")]
+async fn a_released_state_by_position_is_not_misread() {
+    let (place, cause) = (Place::new(), "is stored by position, where release 0.1.3 had");
+    released(&place, &all_orders(), true).await;
+    assert_refused(place.builder(1).start(SwappedBank::default()).await, cause);
+    place.builder(1).start(Bank::default()).await.unwrap().shutdown().await;
+    let file = place.path("backup");
+    fs::write(&file, BACKUP).unwrap();
+    assert_refused(quorate_node::restore(&file, place.dir(2), 2, SwappedBank::default()), cause);
+    quorate_node::restore(&file, place.dir(2), 2, Bank::default()).unwrap();
+    assert_refused(place.builder(2).start(SwappedBank::default()).await, cause);
+    let node = place.builder(2).start(Bank::default()).await.unwrap();
+    assert_eq!(node.read(|bank| (bank.assets, bank.debts)).await, Ok((100, 7)));
+    node.propose(Order::Add(1)).await.unwrap();
+    node.shutdown().await;
+    assert_refused(place.builder(2).start(SwappedBank::default()).await, "`Denied` of a response");
+}
+
+#[test]
+fn a_moved_variant_is_refused_before_and_after_its_first_use() {
+    let mut cluster = TestCluster::start(1, 2, Postcard::<First>::new).deploy(Postcard::<Moved>::new);
+    cluster.restart(2);
+    assert_too_new(cluster.propose_on(2, Moved::Mul(2)));
+    assert_eq!(cluster.propose_on(2, Moved::Add(2)), Ok(1));
+    let mut cluster = cluster.upgrade(Postcard::<Extended>::new);
+    cluster.propose(Extended::Sub(2)).unwrap();
+    let mut cluster = cluster.upgrade(Postcard::<First>::new).deploy(Postcard::<Moved>::new);
+    assert_refused(cluster.try_restart(2), "would be read as `Mul");
+}
+
+#[tokio::test(crate = "world")]
+async fn an_entry_that_was_never_applied_keeps_out_only_a_program_that_misreads_it() {
+    let place = Place::new();
+    let one = place.builder(1).bootstrap().start(Postcard::<Extended>::new()).await.unwrap();
+    let two = place.builder(2).join(place.addr(1)).start(Postcard::<Extended>::new()).await.unwrap();
+    World::pass(SECONDS).await;
+    two.abort().await;
+    one.propose_within(Extended::Mul(1), SECONDS).await.unwrap_err();
+    one.abort().await;
+    assert_refused(place.builder(1).start(Postcard::<Moved>::new()).await, "would be read as `Sub");
+    place.builder(1).start(Postcard::<First>::new()).await.unwrap();
+}
+
+/// Members send their records to a restarted member at once, unless they are waiting for a silent one. Node 5 stays silent, so that the
+/// entry can reach node 3 first.
+#[test]
+fn a_member_that_changed_its_program_during_a_partition_misreads_no_entry() {
+    for seed in [0, 4, 6] {
+        let mut cluster = TestCluster::start(seed.into(), 5, Postcard::<First>::new);
+        cluster.cut(&[3]);
+        cluster.cut(&[5]);
+        cluster.pass(SECONDS);
+        cluster.propose_on(1, First::Sub(1)).unwrap();
+        let mut cluster = cluster.deploy(Postcard::<Moved>::new);
+        cluster.restart(3);
+        cluster.pass(SECONDS + SECONDS / 7 * seed);
+        cluster.heal();
+        cluster.cut(&[5]);
+        assert_refused(
+            cluster.run(3, async |node| node.read(|count| count.0).await),
+            "would be read as `Mul",
+        );
+    }
+}
+
+#[test]
+fn a_field_in_json_is_new_only_with_another_value_than_its_default() {
+    let mut cluster = TestCluster::start(1, 2, Json::<Job>::new).deploy(Json::<TimedJob>::new);
+    cluster.restart(2);
+    assert_eq!(cluster.propose(TimedJob::Run { seconds: 0, name: 1 }), Ok(1));
+    assert_too_new(cluster.propose(TimedJob::Run { seconds: 5, name: 1 }));
+    let mut cluster = cluster.upgrade(Json::<Job>::new).upgrade(Json::<TimedJob>::new);
+    assert_eq!(cluster.propose(TimedJob::Run { seconds: 5, name: 1 }), Ok(2));
+    cluster.shutdown(1);
+    assert_refused(
+        cluster.deploy(Json::<Job>::new).try_restart(1),
+        "the data directory: a command cannot be read",
+    );
+}
+
+#[test]
+fn an_alias_in_json_does_not_make_a_new_name_known() {
+    types! { enum Aliased { #[serde(alias = "Sub")] Minus(i64) } }
+    let mut cluster = TestCluster::start(1, 2, Json::<First>::new);
+    cluster.propose(First::Sub(1)).unwrap();
+    let mut cluster = cluster.deploy(Json::<Aliased>::new);
+    cluster.restart(2);
+    cluster.pass(SECONDS);
+    assert_too_new(cluster.propose_on(2, Aliased::Minus(1)));
+}
