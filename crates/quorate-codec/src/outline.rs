@@ -219,7 +219,7 @@ pub(crate) struct Outliner {
 struct Slot {
     row: Row,
     sampled: Sampled,
-    digest: Option<u64>,
+    is_sampled: bool,
     /// The slot that followed this one last time, which saves most lookups.
     next: usize,
 }
@@ -369,13 +369,15 @@ impl Observer for Outliner {
             }
             _ => {}
         }
-        if slot.digest.is_none() {
-            slot.digest = Some(digest);
+        if !slot.is_sampled {
+            slot.is_sampled = true;
             slot.sampled.range = frame.start..out.len();
-            slot.sampled.is_uniform = frame.pruned_before == self.pruned_bytes;
+            slot.sampled.is_uniform = true;
             self.sampled_count += 1;
         }
-        slot.sampled.is_uniform &= slot.digest == Some(digest);
+        slot.sampled.is_uniform = slot.sampled.is_uniform
+            && frame.pruned_before == self.pruned_bytes
+            && out.get(slot.sampled.range.clone()) == out.get(frame.start..);
         let (start, sampled_before) = outer.element;
         if self.prunes
             && frame.ends_element

@@ -1,15 +1,16 @@
 //! Whole decoding of values that are too large for a tree.
 
 use std::io::{Read, Write};
+use std::ops::Range;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::cbor::{Input, part, splice, without};
+use crate::cbor::{Input, part, splice};
 use crate::decoder::{Recode, recode};
 use crate::loss::{UNEXPECTED, trials_max};
 use crate::outline::{Outliner, PATHS_MAX, Purpose, Sampled, Verdict};
-use crate::walker::{Walk, compact_digest};
+use crate::walker::{Walk, Walked, compact_digest};
 use crate::{Digest, Error, Outline, Result};
 
 /// The size up to which a state is its own sample if its type rejects a pruned one, in bytes.
@@ -120,7 +121,7 @@ impl StateHeader {
         for (row, sampled) in outline.rows.iter().zip(&mut sampled) {
             sampled.is_default = row.count > 0 && trials.is_default(sampled);
         }
-        let sample = if trials.digest.is_some() { walked.bytes } else { Vec::new() };
+        let sample = if trials.unchanged.is_some() { walked.bytes } else { Vec::new() };
         Ok(Self { digest, outline, sampled, sample })
     }
 
@@ -136,7 +137,10 @@ impl StateHeader {
             let is_partial = outer == Verdict::Partial;
             match read {
                 Some(_) if is_partial => Verdict::Partial,
-                Some(read) if read.count < written.count && !(read.is_skipped || read.is_flattened) => {
+                Some(read)
+                    if read.count < written.count
+                        && !(read.is_skipped || read.is_flattened && trials.is_known(sampled)) =>
+                {
                     Verdict::Differs
                 }
                 Some(read) if written.is_partial(read) => Verdict::Partial,
@@ -157,32 +161,48 @@ impl StateHeader {
 struct Trials<'a> {
     sample: &'a [u8],
     recode: Recode,
-    digest: Option<Digest>,
+    unchanged: Option<Walked>,
     remaining: usize,
 }
 
 impl<'a> Trials<'a> {
     fn new(sample: &'a [u8], recode: Recode) -> Self {
-        let digest = recode(sample, None).ok().map(|walked| walked.digest);
-        Self { sample, recode, digest, remaining: 4 * trials_max(sample) }
+        Self { sample, recode, unchanged: recode(sample, None).ok(), remaining: 4 * trials_max(sample) }
     }
 
     fn is_default(&mut self, field: &Sampled) -> bool {
-        field.is_uniform && self.is_same(|sample| without(sample, [field.range.clone()])) == Some(true)
+        if !(field.is_uniform && self.begin(field)) {
+            return false;
+        }
+        // A digest takes a list for its default in any order, so the bytes of the field must come back too.
+        let bytes = part(self.sample, field.range.clone());
+        let copies =
+            |walked: &Walked| walked.bytes.windows(bytes.len()).filter(|other| *other == bytes).count();
+        self.replace(field.range.clone(), &[]).zip(self.unchanged.as_ref()).is_some_and(
+            |(pruned, unchanged)| pruned.digest == unchanged.digest && copies(&pruned) == copies(unchanged),
+        )
     }
 
+    /// Whether the reader tells an unexpected value from a missing field. A flattened `Option` does not: it turns both into `None`.
     fn is_known(&mut self, field: &Sampled) -> bool {
         let mut name = Input::new(part(self.sample, field.range.clone()));
         name.scalar().is_ok()
-            && self.is_same(|sample| {
-                splice(sample, [(field.range.start + name.offset..field.range.end, UNEXPECTED)])
-            }) == Some(false)
+            && self.begin(field)
+            && self.replace(field.range.start + name.offset..field.range.end, UNEXPECTED).is_none_or(
+                |replaced| {
+                    self.replace(field.range.clone(), &[])
+                        .is_none_or(|pruned| pruned.digest != replaced.digest)
+                },
+            )
     }
 
-    /// `None` if no trial is possible.
-    fn is_same(&mut self, change: impl FnOnce(&[u8]) -> Vec<u8>) -> Option<bool> {
-        let digest = self.digest?;
-        self.remaining = self.remaining.checked_sub(1)?;
-        Some((self.recode)(&change(self.sample), None).is_ok_and(|walked| walked.digest == digest))
+    /// Whether another trial is possible.
+    fn begin(&mut self, field: &Sampled) -> bool {
+        self.remaining = self.remaining.saturating_sub(1);
+        self.remaining > 0 && self.unchanged.is_some() && !part(self.sample, field.range.clone()).is_empty()
+    }
+
+    fn replace(&self, range: Range<usize>, bytes: &[u8]) -> Option<Walked> {
+        (self.recode)(&splice(self.sample, [(range, bytes)]), None).ok()
     }
 }

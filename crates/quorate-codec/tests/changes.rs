@@ -227,3 +227,39 @@ fn elements_of_a_set_may_differ_only_in_a_skipped_field() {
     let seats = as_command::<BTreeSet<Seat>>(&json!([{"row": 2}, {}, {"row": 1}])).unwrap();
     assert_eq!(seats, [None, Some(1), Some(2)].map(|row| Seat { row }).into());
 }
+
+#[test]
+fn a_list_in_another_order_is_not_its_default() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Ranked {
+        price: u32,
+        #[serde(default = "ascending")]
+        ranks: Vec<u32>,
+    }
+    fn ascending() -> Vec<u32> {
+        vec![1, 2]
+    }
+    let ranked = |ranks: [u32; 2]| Ranked { price: 1, ranks: ranks.into() };
+    assert_loses::<[Old; 1]>(&[ranked([1, 2])], &[]);
+    assert_loses::<Old>(&ranked([2, 1]), &["ranks"]);
+    assert_loses::<Vec<Old>>(&vec![ranked([1, 2]), ranked([2, 1])], &["[].ranks"]);
+}
+
+#[test]
+fn a_flattened_option_does_not_hide_a_value_that_it_cannot_read() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Order<T> {
+        #[serde(flatten)]
+        payment: Option<Payment<T>>,
+    }
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Payment<T> {
+        method: T,
+    }
+    #[derive(Debug, Serialize, Deserialize)]
+    enum Method {
+        Card,
+    }
+    let orders = ["Card", "Voucher"].map(|name| Order { payment: Some(Payment { method: name.to_owned() }) });
+    assert_loses::<Vec<Order<Method>>>(&Vec::from(orders), &["[].method"]);
+}
