@@ -2,11 +2,12 @@
 
 use std::any::TypeId;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Result;
 use crate::cbor::{Input, Scalar, is_f32, mix, part, splice, without};
@@ -16,14 +17,16 @@ use crate::loss::trials_max;
 use crate::outline::difference;
 use crate::walker::{Container, Content, Observer, Step, Walk, Walked, compact_digest, write};
 
-/// Maximum size of [`REQUIRED`].
-const REQUIRED_MAX: usize = 1 << 14;
+/// Maximum size of [`DEFAULTS`].
+const DEFAULTS_MAX: usize = 1 << 14;
+/// Maximum trials for one value that prove no default and no required field. A handwritten `Serialize` can make each map key a field.
+const FUTILE_TRIALS_MAX: usize = 256;
 /// Maximum candidates in each phase of shrinking.
 const CANDIDATES_MAX: usize = 128;
 
 thread_local! {
-    /// The paths of fields whose absence is an error. Only trials that would fail are saved, so the bytes do not depend on this cache.
-    static REQUIRED: RefCell<BTreeSet<(u64, TypeId)>> = const { RefCell::new(BTreeSet::new()) };
+    /// The hash of each field's bytes if it holds its default; `None` if it has no default, or skips it.
+    static DEFAULTS: RefCell<BTreeMap<(FieldId, TypeId), Option<u64>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// A value in the named encoding.
@@ -82,6 +85,8 @@ fn check(value: &dyn Walk, walked: &Walked, decoded: &dyn Walk) -> Result<()> {
     }
 }
 
+/// The context of a field, and the names of its siblings.
+type FieldId = (u64, Option<u64>);
 type Edit = (Range<usize>, Vec<u8>);
 
 impl Encoded {
@@ -111,50 +116,60 @@ impl Encoded {
         })
     }
 
-    /// A field holds its default if the value decodes the same without it. All occurrences of a field are tried together.
+    /// A field holds its default if the value decodes the same without it. One trial proves that for all fields that equal a known default.
     fn marked(walked: Walked, mut items: Vec<Item>, type_id: TypeId, recode: Recode) -> Self {
         let Walked { mut bytes, digest, .. } = walked;
-        let is_required = |item: &Item| REQUIRED.with_borrow(|paths| paths.contains(&(item.path, type_id)));
+        let pruned = |fields: &[&Item]| without(&bytes, fields.iter().map(|item| item.range.clone()));
+        let (mut trials, mut futile_trials) =
+            (8 * trials_max(&bytes), FUTILE_TRIALS_MAX.min(trials_max(&bytes)));
+        let mut learn = |id: FieldId, group: &[&Item]| {
+            trials = trials.checked_sub(1).filter(|_| futile_trials > 0)?;
+            let mut index = Index::new();
+            let default = match recode(&pruned(group), Some(&mut index)) {
+                Ok(again) => {
+                    let filled = index
+                        .items
+                        .iter()
+                        .find(|item| item.role == Role::Field && item.group(&index.items) == id);
+                    futile_trials -= usize::from(filled.is_none());
+                    filled.map(|item| xxh3_64(item.of(&again.bytes)))
+                }
+                Err(error) if matches!(error.cause(), Cause::MissingField(_)) => None,
+                // The error may depend on the other values.
+                Err(_) => {
+                    futile_trials -= 1;
+                    return None;
+                }
+            };
+            DEFAULTS.with_borrow_mut(|defaults| {
+                if defaults.len() == DEFAULTS_MAX {
+                    defaults.clear();
+                }
+                defaults.insert((id, type_id), default);
+            });
+            default
+        };
         let mut fields: Vec<_> = items.iter().filter(|item| item.role == Role::Field).collect();
         fields.sort_by_key(|item| item.group(&items));
-        let mut marks = Vec::new();
-        for group in fields.chunk_by(|a, b| a.group(&items) == b.group(&items)).take(trials_max(&bytes)) {
-            let Some(first) = group.first().filter(|first| !is_required(first)) else { continue };
-            let pruned = |fields: &[&Item]| without(&bytes, fields.iter().map(|item| item.range.clone()));
-            let mut index = Index::new();
-            match recode(&pruned(group), Some(&mut index)) {
-                Ok(again) if again.bytes == bytes => marks.extend(group.iter().map(|item| item.range.start)),
-                Ok(again) => {
-                    let filled = index.items.iter().filter(|item| item.context == first.context);
-                    let defaults: BTreeSet<_> =
-                        filled.map(|item| (item.path, item.of(&again.bytes))).collect();
-                    // Without an outer occurrence, a recursive type has no inner one.
-                    let default = |item: &Item| {
-                        defaults
-                            .range((item.path, &[][..])..)
-                            .next()
-                            .filter(|found| found.0 == item.path)
-                            .or(defaults.first())
-                    };
-                    let mut equal = group.to_vec();
-                    equal.retain(|item| default(item).is_some_and(|default| default.1 == item.of(&bytes)));
-                    if !equal.is_empty()
-                        && recode(&pruned(&equal), None).is_ok_and(|again| again.digest == digest)
-                    {
-                        marks.extend(equal.iter().map(|item| item.range.start));
-                    }
-                }
-                Err(error) => REQUIRED.with_borrow_mut(|paths| {
-                    let is_missing = matches!(error.cause(), Cause::MissingField(_));
-                    if is_missing
-                        && paths.len() < REQUIRED_MAX
-                        && group.iter().all(|item| item.path == first.path)
-                    {
-                        paths.insert((first.path, type_id));
-                    }
-                }),
+        let is_same_field = |a: &&Item, b: &&Item| a.group(&items) == b.group(&items);
+        let mut candidates: Vec<&Item> = Vec::new();
+        for group in fields.chunk_by(is_same_field) {
+            let Some(id) = group.first().map(|first| first.group(&items)) else { continue };
+            let known = DEFAULTS.with_borrow(|defaults| defaults.get(&(id, type_id)).copied());
+            if let Some(default) = known.unwrap_or_else(|| learn(id, group)) {
+                candidates.extend(group.iter().filter(|item| xxh3_64(item.of(&bytes)) == default));
             }
         }
+        let is_proven = |fields: &[&Item]| {
+            let mut fields = fields.to_vec();
+            fields.sort_by_key(|item| item.range.start);
+            recode(&pruned(&fields), None).is_ok_and(|again| again.digest == digest)
+        };
+        if !candidates.is_empty() && !is_proven(&candidates) {
+            let groups = candidates.chunk_by(is_same_field).take(trials_max(&bytes));
+            candidates = groups.filter(|group| is_proven(group)).flatten().copied().collect();
+        }
+        let mut marks = Vec::from_iter(candidates.iter().map(|item| item.range.start));
         marks.sort_unstable();
         for item in items.iter_mut().filter(|item| marks.binary_search(&item.range.start).is_ok()) {
             item.is_default = true;
@@ -255,8 +270,6 @@ struct Item {
     role: Role,
     /// Includes the name of a field or variant.
     range: Range<usize>,
-    /// Hash of all steps and tags that lead here.
-    path: u64,
     /// Hash of the last three names and tags, so that a recursive type has a limited number of contexts.
     context: u64,
     /// Hash of the tags among the parts so far.
@@ -275,7 +288,7 @@ impl Item {
         part(bytes, self.range.clone())
     }
 
-    fn group(&self, items: &[Self]) -> (u64, Option<u64>) {
+    fn group(&self, items: &[Self]) -> FieldId {
         (self.context, items.get(self.parent).map(|parent| parent.fields))
     }
 }
@@ -305,7 +318,6 @@ impl Observer for Index {
         if let Some(parent) = self.items.get_mut(self.current) {
             let tagged = mix(parent.tags, hash);
             let is_repeated = matches!(step, Step::Element | Step::Key | Step::Value(_));
-            item.path = mix(parent.path, tagged);
             item.context = if is_repeated { parent.context } else { parent.context << 22 ^ tagged };
             item.name = mix(item.context, hash);
             let is_open = parent.tags != 0 || matches!(step, Step::Flattened(_));

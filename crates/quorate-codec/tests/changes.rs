@@ -1,6 +1,7 @@
 //! One version of a type reads what another wrote.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_codec::{Error, Outline, StateHeader, decode, digest, encode};
 use serde::{Deserialize, Serialize};
@@ -262,4 +263,20 @@ fn a_flattened_option_does_not_hide_a_value_that_it_cannot_read() {
     }
     let orders = ["Card", "Voucher"].map(|name| Order { payment: Some(Payment { method: name.to_owned() }) });
     assert_loses::<Vec<Order<Method>>>(&Vec::from(orders), &["[].method"]);
+}
+
+#[test]
+fn a_wide_and_large_command_gets_all_marks_and_learns_each_default_once() {
+    static DECODED: AtomicUsize = AtomicUsize::new(0);
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Counted(#[serde(deserialize_with = "count")] String);
+    fn count<'de, D: serde::Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+        DECODED.fetch_add(1, Ordering::Relaxed);
+        String::deserialize(input)
+    }
+    let command = (Counted("x".repeat(200_000)), <[New; 30]>::default());
+    as_command::<(String, [Old; 30])>(&command).unwrap();
+    DECODED.store(0, Ordering::Relaxed);
+    as_command::<(String, [Old; 30])>(&command).unwrap();
+    assert_eq!(DECODED.load(Ordering::Relaxed), 2);
 }

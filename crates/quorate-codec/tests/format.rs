@@ -32,7 +32,7 @@ fn bytes_digests_and_names_stay_the_same() {
     };
     let golden = "bf 6153 bf  6161 9f 1901f4 21 c250 0000000000000001 0000000000000000 ff  6162 9f c74201ff ff  6163 c6f6 \
                   6164 9f fa3fc00000 fb3fb999999999999a ff  6165 6155  6166 f6  ff ff  1840";
-    // The second round finds the required fields in the cache.
+    // The second round finds the defaults in the cache.
     for _ in 0..2 {
         let bytes = encode(&value).unwrap().bytes;
         assert_eq!(
