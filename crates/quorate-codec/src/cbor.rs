@@ -163,12 +163,14 @@ pub(crate) fn part(bytes: &[u8], range: Range<usize>) -> &[u8] {
 pub(crate) struct Input<'de> {
     pub(crate) buffer: Cow<'de, [u8]>,
     pub(crate) offset: usize,
+    /// Bytes of the stream before the buffer.
+    pub(crate) drained: usize,
     pub(crate) stream: Option<&'de mut dyn Read>,
 }
 
 impl<'de> Input<'de> {
     pub(crate) fn new(bytes: &'de [u8]) -> Self {
-        Self { buffer: bytes.into(), offset: 0, stream: None }
+        Self { buffer: bytes.into(), offset: 0, drained: 0, stream: None }
     }
 
     #[inline]
@@ -230,6 +232,7 @@ impl<'de> Input<'de> {
     pub(crate) fn fill(&mut self, count: usize) -> Result<bool> {
         if let Some(stream) = &mut self.stream {
             let buffer = self.buffer.to_mut();
+            self.drained = self.drained.wrapping_add(self.offset);
             buffer.drain(..std::mem::take(&mut self.offset));
             stream.take(count.max(BLOCK_BYTES) as u64).read_to_end(buffer).map_err(Error::new)?;
         }

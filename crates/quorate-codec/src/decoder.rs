@@ -237,7 +237,7 @@ impl<'de> Decoder<'de> {
         if first == ARRAY {
             self.path.extend(b"[]");
         }
-        Ok(Parts { decoder: self, outer_depth, path_length, has_content: true })
+        Ok(Parts { decoder: self, outer_depth, path_length, position: 0, has_content: true })
     }
 }
 
@@ -310,7 +310,13 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     fn deserialize_enum<V: Visitor<'de>>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value> {
         let mut parts = if (0x60..0x7c).contains(&self.peek()?) {
-            Parts { outer_depth: self.depth, path_length: self.path.len(), has_content: false, decoder: self }
+            Parts {
+                outer_depth: self.depth,
+                path_length: self.path.len(),
+                position: 0,
+                has_content: false,
+                decoder: self,
+            }
         } else {
             self.open(MAP, Depth::CONTAINER, &visitor)?
         };
@@ -324,6 +330,8 @@ struct Parts<'a, 'de> {
     decoder: &'a mut Decoder<'de>,
     outer_depth: Depth,
     path_length: usize,
+    /// The start of the last part.
+    position: usize,
     /// False for a variant that is only a name.
     has_content: bool,
 }
@@ -341,6 +349,17 @@ impl<'de> Parts<'_, 'de> {
         Ok(())
     }
 
+    /// A `Deserialize` that ignores an error may consume nothing. Its collection would then grow until memory runs out.
+    #[inline]
+    fn advance(&mut self) -> Result<()> {
+        let Decoder { input, packed, .. } = &*self.decoder;
+        let position = input.drained.wrapping_add(input.offset).wrapping_sub(packed.len());
+        if mem::replace(&mut self.position, position) == position && self.has_content {
+            return Err(Error::new("the type does not read the value"));
+        }
+        Ok(())
+    }
+
     #[inline]
     fn has_element(&mut self) -> Result<bool> {
         while self.decoder.peek()? == PACKED {
@@ -348,7 +367,7 @@ impl<'de> Parts<'_, 'de> {
                 self.decoder.packed.extend(bytes);
             }
         }
-        Ok(self.decoder.peek()? != END)
+        if self.decoder.peek()? == END { Ok(false) } else { self.advance().map(|()| true) }
     }
 
     #[inline]
@@ -359,7 +378,7 @@ impl<'de> Parts<'_, 'de> {
         if !self.decoder.is_key && first != END {
             self.decoder.path.extend(b"[]");
         }
-        Ok(first != END)
+        if first == END { Ok(false) } else { self.advance().map(|()| true) }
     }
 
     fn content(&mut self) -> Result<&mut Decoder<'de>> {

@@ -1,11 +1,14 @@
 //! The stored bytes, intact and damaged.
 
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use quorate_codec::{decode, digest, encode, read_stream};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::generators::{Any, Random};
-use crate::{load, save, seeds};
+use crate::{as_command, as_state, load, save, seeds};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Golden {
@@ -93,4 +96,18 @@ fn huge_lengths_and_endless_nesting_are_refused() {
             "{pattern:x?}"
         );
     }
+}
+
+#[test]
+fn a_type_that_ignores_errors_does_not_read_one_element_forever() {
+    #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    struct Lenient(#[serde(deserialize_with = "or_empty")] Vec<u32>);
+    fn or_empty<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<u32>, D::Error> {
+        static CALLS: AtomicUsize = AtomicUsize::new(0);
+        assert!(CALLS.fetch_add(1, Ordering::Relaxed) < 1000);
+        Ok(Vec::deserialize(input).unwrap_or_default())
+    }
+    assert!(as_command::<Vec<Lenient>>(&vec![1]).is_err());
+    assert!(as_state::<Vec<Lenient>>(&vec![1_u8]).is_err());
+    assert!(as_command::<BTreeMap<Lenient, Lenient>>(&BTreeMap::from([(1, 1)])).is_err());
 }
