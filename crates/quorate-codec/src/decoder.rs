@@ -214,6 +214,16 @@ impl<'de> Decoder<'de> {
         }
     }
 
+    /// Another type of deserializer would compile the `Deserialize` of each element type twice.
+    #[cold]
+    fn bytes_as_array(&mut self, first: u8) -> Result<Box<Self>> {
+        self.input.offset += 1;
+        let mut array = vec![ARRAY];
+        Scalar::Packed(self.input.string(first)?).write(&mut array);
+        array.push(END);
+        Ok(Box::new(Self::new(Input { buffer: array.into(), ..Input::new(&[]) }, Arena::default())))
+    }
+
     fn array<V: Visitor<'de>>(&mut self, quarters: usize, visitor: V) -> Result<V::Value> {
         let mut parts = self.open(ARRAY, quarters, &visitor)?;
         let value = visitor.visit_seq(&mut parts);
@@ -269,13 +279,21 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         any(false): deserialize_bool() deserialize_f32() deserialize_f64() deserialize_char() deserialize_string()
             deserialize_byte_buf() deserialize_unit() deserialize_unit_struct(&str) deserialize_ignored_any();
         scalar(false): deserialize_identifier();
-        array(Depth::CONTAINER): deserialize_seq() deserialize_tuple(usize) deserialize_tuple_struct(&str, usize);
+        array(Depth::CONTAINER): deserialize_tuple(usize) deserialize_tuple_struct(&str, usize);
         map(Depth::CONTAINER): deserialize_map();
     }
 
     integers! {
         deserialize_u8 visit_u8 deserialize_u16 visit_u16 deserialize_u32 visit_u32 deserialize_u64 visit_u64 deserialize_u128 visit_u128
         deserialize_i8 visit_i8 deserialize_i16 visit_i16 deserialize_i32 visit_i32 deserialize_i64 visit_i64 deserialize_i128 visit_i128
+    }
+
+    /// In postcard and JSON, a type may write bytes and read a `Vec<u8>`.
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        match self.peek()? {
+            first @ 0x40..0x5c => self.bytes_as_array(first)?.array(Depth::CONTAINER, visitor),
+            _ => self.array(Depth::CONTAINER, visitor),
+        }
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -301,7 +319,11 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         value
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &str, visitor: V) -> Result<V::Value> {
+        // It asks for a newtype, but writes and reads a struct.
+        if name == "$serde_json::private::RawValue" {
+            return self.map(Depth::CONTAINER, visitor);
+        }
         let depth = self.depth.descend(Depth::WRAPPER)?;
         let value = visitor.visit_newtype_struct(&mut *self);
         self.depth = depth;

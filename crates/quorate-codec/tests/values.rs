@@ -6,6 +6,7 @@ use quorate_codec::{DEPTH_MAX, StateHeader, encode, example};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::json;
+use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use crate::generators::{Any, Data, Internal, Random};
@@ -144,4 +145,22 @@ fn a_wide_struct_and_a_recursive_tag_fit_on_the_stack_too() {
     bytes.clear();
     quorate_codec::write_stream(&tagged, &mut bytes).unwrap();
     assert!(quorate_codec::decode::<Tagged>(&bytes).is_ok());
+}
+
+#[test]
+fn bytes_may_be_read_as_a_sequence() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Key(#[serde(serialize_with = "as_bytes")] Vec<u8>);
+    fn as_bytes<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_bytes(bytes)
+    }
+    assert_returns(&[Key(vec![1, 200]), Key(Vec::new())]);
+}
+
+#[test]
+fn raw_json_comes_back() {
+    let raw = RawValue::from_string("[1, 2.50]".to_owned()).unwrap();
+    for read in [as_command::<Box<RawValue>>(&raw), as_state(&raw)] {
+        assert_eq!(read.unwrap().get(), raw.get());
+    }
 }
