@@ -3,10 +3,12 @@
 //! Such JSON may spell a value differently: with an alias, `1` for `1.0`, or an explicit null. So a part that differs is only lost if
 //! replacing it does not change the decoded value.
 
+use std::borrow::Cow;
+
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::cbor::{Scalar, part, without};
+use crate::cbor::{Scalar, mix, part, without};
 use crate::loss::Tree;
 use crate::{Digest, Error, Result, digest};
 
@@ -92,6 +94,9 @@ fn lost(
         match value {
             b"true" => b"false",
             b"false" => b"true",
+            // The reader may skip these. In one trial, they would hide a field of the same name that another variant ignores.
+            b"null" | b"0" | b"0.0" | b"[]" | b"{}" => br#"[["?"],false]"#,
+            br#""""# => br#""!\u0000""#,
             [b'"', ..] => br#""?\u0000""#,
             _ => br#"[["?"],true]"#,
         }
@@ -119,14 +124,14 @@ fn parse(bytes: &[u8]) -> Result<Tree<'_>> {
                     .into_iter::<IgnoredAny>();
                 values.next().transpose().map_err(Error::new)?;
                 offset = start + values.byte_offset();
+                let text = part(bytes, start..offset);
                 if part(bytes, offset..bytes.len()).trim_ascii_start().starts_with(b":") {
-                    name = Some((start, part(bytes, start + 1..offset - 1)));
+                    name = Some((start, normalize(text)));
                 } else {
-                    let text = part(bytes, start..offset);
                     tree.begin(
                         name.take(),
                         start,
-                        Scalar::Text(text.strip_suffix(b".0").unwrap_or(text)).digest(),
+                        mix((first == b'"').into(), Scalar::Text(&normalize(text)).digest()),
                     )?;
                     tree.end(offset);
                 }
@@ -134,4 +139,17 @@ fn parse(bytes: &[u8]) -> Result<Tree<'_>> {
         }
     }
     Ok(tree)
+}
+
+/// A string without quotes and escapes, or the shortest form of a fraction. These need no trials, of which a large map would take too many.
+fn normalize(text: &[u8]) -> Cow<'_, [u8]> {
+    let normal = match text {
+        [b'"', content @ .., b'"'] if !content.contains(&b'\\') => return content.into(),
+        [b'"', ..] => serde_json::from_slice::<String>(text).ok(),
+        _ if text.contains(&b'.') => {
+            serde_json::from_slice::<f64>(text).ok().map(|number| number.to_string())
+        }
+        _ => None,
+    };
+    normal.map_or(text.into(), |normal| normal.into_bytes().into())
 }

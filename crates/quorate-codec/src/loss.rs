@@ -3,6 +3,7 @@
 //! Equal bytes pass at once. Otherwise both are parsed into trees. A part that the reader does not write again is a *suspect*: the reader
 //! has lost it, or only skips it. A trial tells which: if other bytes in its place make no difference, the reader ignores it.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 use std::ops::Range;
@@ -55,7 +56,10 @@ fn without_denied(bytes: &[u8], mut error: Error, recode: Recode) -> Result<Vec<
     for _ in 0..trials_max(bytes) {
         // An untagged enum does not tell which field it has rejected.
         let name = if let Cause::UnknownField(name) = error.cause() { Some(name.as_bytes()) } else { None };
-        let fields = tree.nodes.iter().filter(|node| node.is_marked && (name.is_none() || node.name == name));
+        let fields = tree
+            .nodes
+            .iter()
+            .filter(|node| node.is_marked && (name.is_none() || node.name.as_deref() == name));
         let count = denied.len();
         denied.extend(fields.map(|node| (node.start, node.value.end)));
         if denied.len() == count {
@@ -106,7 +110,7 @@ pub(crate) struct Tree<'a> {
 /// A scalar, a container, or a map entry whose key is no text. Such an entry has the key and the value as its children.
 #[derive(Default)]
 pub(crate) struct Node<'a> {
-    name: Option<&'a [u8]>,
+    name: Option<Cow<'a, [u8]>>,
     /// Offset of the name, or else of the value.
     pub(crate) start: usize,
     pub(crate) value: Range<usize>,
@@ -129,7 +133,7 @@ impl Node<'_> {
     }
 
     fn name_hash(&self) -> u64 {
-        self.name.map_or(0, |name| Scalar::Text(name).digest())
+        self.name.as_deref().map_or(0, |name| Scalar::Text(name).digest())
     }
 }
 
@@ -140,7 +144,12 @@ impl<'a> Tree<'a> {
     }
 
     /// Opens a node. A name comes with its offset.
-    pub(crate) fn begin(&mut self, name: Option<(usize, &'a [u8])>, offset: usize, own: u64) -> Result<()> {
+    pub(crate) fn begin(
+        &mut self,
+        name: Option<(usize, Cow<'a, [u8]>)>,
+        offset: usize,
+        own: u64,
+    ) -> Result<()> {
         if self.open.len() > 2 * DEPTH_MAX {
             return Err(Error::too_deep());
         }
@@ -185,7 +194,7 @@ impl<'a> Tree<'a> {
                 Some((MAP, _)) => {
                     if let Ok(Scalar::Text(text)) = input.scalar() {
                         let length = text.len();
-                        name = Some((start, part(bytes, input.offset - length..input.offset)));
+                        name = Some((start, part(bytes, input.offset - length..input.offset).into()));
                     } else {
                         input.offset = start;
                         tree.begin(None, start, ENTRY.into())?;
@@ -301,10 +310,12 @@ impl<'a> Tree<'a> {
         let (mut ignored, mut trials) = (Vec::new(), trials_max(bytes));
         while !suspects.is_empty() {
             suspects.retain(|index| !self.nodes[*index].is_marked);
-            // Too many suspects are tried in groups: those with the same name and the same neighbours.
+            // Too many suspects are tried in groups: those with the same name, neighbours and replacement.
             let is_grouped = suspects.len() > trials / 2;
-            let group =
-                |index: &usize| (self.nodes[*index].name, self.nodes[self.nodes[*index].parent].fields);
+            let group = |index: &usize| {
+                let node = &self.nodes[*index];
+                (&node.name, self.nodes[node.parent].fields, replace(part(bytes, node.value.clone())))
+            };
             suspects.sort_unstable_by_key(|index| (group(index), *index));
             let mut inner = Vec::new();
             for group in suspects.chunk_by(|a, b| is_grouped && group(a) == group(b)) {
@@ -335,7 +346,7 @@ impl<'a> Tree<'a> {
     fn path(&self, index: usize) -> String {
         let nodes =
             successors(Some(index), |index| Some(self.nodes[*index].parent)).take_while(|index| *index > 0);
-        let label = |node: &Node| match node.name {
+        let label = |node: &Node| match node.name.as_deref() {
             Some(name) => format!(".{}", String::from_utf8_lossy(name.get(..NAME_BYTES_MAX).unwrap_or(name))),
             None if self.nodes[node.parent].own == 0 => String::new(),
             None => "[]".to_owned(),

@@ -1,6 +1,6 @@
 //! JSON that another program wrote.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_codec::json::{Source, decode_lossy, remove};
 use serde::{Deserialize, Serialize};
@@ -55,4 +55,23 @@ fn only_fields_with_their_default_are_removed() {
     assert_eq!(without("price wide ids parts[].wide").unwrap(), br#"{"parts":[{},{"price":1}]}"#);
     assert_eq!(without("parts[].price"), None);
     assert_eq!(without("other"), None);
+}
+
+#[test]
+fn a_large_map_may_have_escapes_and_other_spellings_of_numbers() {
+    let entries = Vec::from_iter((0..2000).map(|key| format!(r#""caf\u00e9 {key}": {{"a\/{key}": 1.50}}"#)));
+    let text = format!("{{{}}}", entries.join(","));
+    let decoded = decode_lossy::<BTreeMap<String, BTreeMap<String, f64>>>(text.as_bytes(), Source::Request);
+    assert_eq!(decoded.unwrap().1, [""; 0]);
+}
+
+#[test]
+fn many_explicit_nulls_do_not_hide_an_unknown_field_of_the_same_name() {
+    #[derive(Serialize, Deserialize)]
+    enum Step {
+        Buy(Order),
+        Sell {},
+    }
+    let text = format!(r#"[{}{{"Sell":{{"kind":5}}}}]"#, r#"{"Buy":{"kind":null}},"#.repeat(1000));
+    assert_eq!(decode_lossy::<Vec<Step>>(text.as_bytes(), Source::Request).unwrap().1, ["[].Sell.kind"]);
 }
