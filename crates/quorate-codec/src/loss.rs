@@ -15,7 +15,7 @@ use crate::cbor::{ARRAY, END, Input, MAP, SOME, Scalar, mix, part, splice, witho
 use crate::decoder::{Recode, read, recode};
 use crate::error::Cause;
 use crate::walker::{Walked, write};
-use crate::{DEPTH_MAX, Error, Result};
+use crate::{DEPTH_MAX, Depth, Error, Result};
 
 /// A value that few types accept, and none has as its default.
 pub(crate) const UNEXPECTED: &[u8] = &[ARRAY, ARRAY, 0x61, b'?', END, 0xf5, END];
@@ -79,6 +79,11 @@ fn lost(bytes: &[u8], again: &Walked, recode: Recode) -> Result<Vec<String>> {
     if let Some(marks) = bytes.strip_prefix(again.bytes.as_slice()) {
         return read_marks(Input::new(marks), |_| ()).map(|()| Vec::new());
     }
+    let mut input = Input::new(bytes);
+    if unordered(&mut input, Depth::default())? == unordered(&mut Input::new(&again.bytes), Depth::default())?
+    {
+        return read_marks(input, |_| ()).map(|()| Vec::new());
+    }
     let mut tree = Tree::parse(bytes)?;
     let (missing, mut lost) = tree.compare(Tree::parse(&again.bytes)?);
     let is_same = |bytes: &[u8]| recode(bytes, None).is_ok_and(|other| other.digest == again.digest);
@@ -91,6 +96,19 @@ fn lost(bytes: &[u8], again: &Walked, recode: Recode) -> Result<Vec<String>> {
         }
     }
     Ok(tree.paths(&lost))
+}
+
+/// A hash that sees no order of elements and entries. It saves the trees for a hash map, which never gives the same bytes again.
+fn unordered(input: &mut Input, mut depth: Depth) -> Result<u64> {
+    let first @ (ARRAY | MAP | SOME) = input.peek()? else { return Ok(input.scalar()?.digest()) };
+    input.offset += 1;
+    depth.descend(Depth::WRAPPER)?;
+    let mut sum = if first == SOME { unordered(input, depth)? } else { 0 };
+    while first != SOME && !input.accept(END)? {
+        let hash = unordered(input, depth)?;
+        sum = sum.wrapping_add(if first == MAP { mix(hash, unordered(input, depth)?) } else { hash });
+    }
+    Ok(mix(first.into(), sum))
 }
 
 fn read_marks(mut input: Input, mut mark: impl FnMut(usize)) -> Result<()> {
