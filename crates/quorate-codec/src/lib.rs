@@ -50,6 +50,8 @@
 //! or a new field that an older type collects in a flattened map.
 //!
 //! A type with `deny_unknown_fields` refuses a state with a new field, even if the field holds its default.
+//! Only named fields can be added: a longer tuple is refused, and so is a unit variant that gets fields.
+//! A default is recognized by its bytes, so an older type may refuse a new field whose default is a hash map with several entries.
 
 mod cbor;
 mod decoder;

@@ -85,8 +85,8 @@ fn check(value: &dyn Walk, walked: &Walked, decoded: &dyn Walk) -> Result<()> {
     }
 }
 
-/// The context of a field, and the names of its siblings.
-type FieldId = (u64, Option<u64>);
+/// The origin and the context of a field, and the names of its siblings.
+type FieldId = (u64, u64, Option<u64>);
 type Edit = (Range<usize>, Vec<u8>);
 
 impl Encoded {
@@ -270,6 +270,8 @@ struct Item {
     role: Role,
     /// Includes the name of a field or variant.
     range: Range<usize>,
+    /// Hash of the first step, which tells the variants of a command apart at any depth.
+    origin: u64,
     /// Hash of the last three names and tags, so that a recursive type has a limited number of contexts.
     context: u64,
     /// Hash of the tags among the parts so far.
@@ -289,7 +291,7 @@ impl Item {
     }
 
     fn group(&self, items: &[Self]) -> FieldId {
-        (self.context, items.get(self.parent).map(|parent| parent.fields))
+        (self.origin, self.context, items.get(self.parent).map(|parent| parent.fields))
     }
 }
 
@@ -318,6 +320,7 @@ impl Observer for Index {
         if let Some(parent) = self.items.get_mut(self.current) {
             let tagged = mix(parent.tags, hash);
             let is_repeated = matches!(step, Step::Element | Step::Key | Step::Value(_));
+            item.origin = if self.current == 0 { tagged } else { parent.origin };
             item.context = if is_repeated { parent.context } else { parent.context << 22 ^ tagged };
             item.name = mix(item.context, hash);
             let is_open = parent.tags != 0 || matches!(step, Step::Flattened(_));

@@ -280,3 +280,28 @@ fn a_wide_and_large_command_gets_all_marks_and_learns_each_default_once() {
     as_command::<(String, [Old; 30])>(&command).unwrap();
     assert_eq!(DECODED.load(Ordering::Relaxed), 2);
 }
+
+#[test]
+fn variants_may_have_other_defaults_under_the_same_names() {
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    struct Patch {
+        price: u32,
+        discount: Option<u32>,
+        note: Option<String>,
+    }
+    type Deep<A, B> = Result<[[A; 1]; 1], [[B; 1]; 1]>;
+    for command in [Ok([[New::default()]]), Err([[Patch::default()]])] {
+        assert_loses::<Deep<Old, Old>>(&command, &[]);
+    }
+}
+
+#[test]
+fn only_named_fields_can_be_added() {
+    #[derive(Debug, Serialize, Deserialize)]
+    enum Command {
+        Cancel { reason: Option<String> },
+        Pay(u32, #[serde(default)] u32),
+    }
+    assert_eq!(as_command::<Command>(&json!("Cancel")).unwrap_err().path(), "Cancel");
+    assert_eq!(as_command::<Command>(&json!({"Pay": [1]})).unwrap_err().path(), "Pay");
+}
