@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::io::Read;
-use std::{mem, slice};
+use std::{mem, ptr, slice};
 
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -11,6 +11,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::cbor::{ARRAY, BLOCK_BYTES, END, Input, MAP, NULL, PACKED, SOME, Scalar, part};
 use crate::walker::{Observer, Walked, write};
 use crate::{Depth, Error, Result};
+
+/// Maximum stack for decoding, of the 2 MiB that a thread has by default. A wide recursive type can exhaust it before the depth limit.
+const STACK_BYTES_MAX: usize = 1536 * 1024;
 
 /// Reads all that [`write_stream`](crate::write_stream) wrote. [`StateHeader::lost`](crate::StateHeader::lost) tells what the value lacks.
 ///
@@ -80,6 +83,7 @@ struct Decoder<'de> {
     input: Input<'de>,
     arena: Arena<'de>,
     depth: Depth,
+    stack_start: usize,
     /// Elements that come before the rest of the input.
     packed: VecDeque<u8>,
     path: Vec<u8>,
@@ -111,6 +115,7 @@ impl<'de> Decoder<'de> {
             input,
             arena,
             depth: Depth::default(),
+            stack_start: ptr::from_ref(&path).addr(),
             packed: VecDeque::new(),
             path,
             is_key: false,
@@ -242,6 +247,9 @@ impl<'de> Decoder<'de> {
             ARRAY => return Err(de::Error::invalid_type(Unexpected::Seq, expected)),
             MAP => return Err(de::Error::invalid_type(Unexpected::Map, expected)),
             _ => return Err(de::Error::invalid_type(Unexpected::Other("a single value"), expected)),
+        }
+        if self.stack_start.abs_diff(ptr::from_ref(&first).addr()) > STACK_BYTES_MAX {
+            return Err(Error::new("it is nested too deeply for the stack"));
         }
         let (outer_depth, path_length) = (self.depth.descend(quarters)?, self.path.len());
         if first == ARRAY {

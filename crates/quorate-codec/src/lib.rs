@@ -73,7 +73,8 @@ pub use walker::{Digest, digest, write_stream};
 
 /// Maximum nesting of structs, variants and collections. Options and newtypes count a quarter each.
 ///
-/// Serde is recursive, and a command that overflows the stack would crash every member.
+/// Serde is recursive, and a command that overflows the stack would crash every member. A type with dozens of fields at each level may be
+/// refused earlier, above all in a debug build.
 pub const DEPTH_MAX: usize = 576;
 
 type Result<T, E = Error> = std::result::Result<T, E>;

@@ -111,3 +111,14 @@ fn a_type_that_ignores_errors_does_not_read_one_element_forever() {
     assert!(as_state::<Vec<Lenient>>(&vec![1_u8]).is_err());
     assert!(as_command::<BTreeMap<Lenient, Lenient>>(&BTreeMap::from([(1, 1)])).is_err());
 }
+
+#[test]
+fn a_wide_recursive_type_is_refused_before_the_stack_overflows() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Wide {
+        fields: [[String; 16]; 4],
+        parts: Vec<Wide>,
+    }
+    let error = decode::<Wide>(&b"\xbf\x65parts\x9f".repeat(1000)).unwrap_err().to_string();
+    assert!(error.contains("nested"), "{error}");
+}
