@@ -10,7 +10,7 @@ use quorate_node::{AlarmKind, Node, NodeId, recover, restore};
 use crate::common::{Place, Words, fleet, refused, until, within, words, world};
 
 #[track_caller]
-fn assert_says(error: impl ToString, text: &str) {
+pub(crate) fn assert_says(error: impl ToString, text: &str) {
     assert!(error.to_string().contains(text), "{}", error.to_string());
 }
 

@@ -120,7 +120,7 @@ fn an_upgrade_fails_at_another_response_even_if_a_snapshot_covers_it() {
 }
 
 #[test]
-fn the_order_of_a_hash_map_counts_only_once_it_enters_a_list() {
+fn the_order_of_a_hash_map_counts_only_once_it_enters_a_decision() {
     let (mut cluster, index) = cluster_after(3, [Order::Pay(1), Order::Pay(2), Order::Tag]);
     assert!(verify(&mut cluster, 2).all_agree());
     cluster.propose(Order::QueueTags).unwrap();

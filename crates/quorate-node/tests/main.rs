@@ -36,6 +36,7 @@ mod serde_snapshots;
 mod simulated;
 mod simulated_host;
 mod space;
+mod state_types;
 mod test_cluster;
 mod time;
 mod tls;

@@ -238,27 +238,28 @@ impl<'de> Visitor<'de> for Pieces {
 
 /// JSON cannot hold an entry of this map.
 #[derive(Clone, Serialize, Deserialize)]
-struct Derived(BTreeMap<(), ()>, Pieces);
+struct Derived<const BY_POSITION: bool>(BTreeMap<(), ()>, Pieces);
 
-impl StateMachine for Derived {
+impl<const BY_POSITION: bool> StateMachine for Derived<BY_POSITION> {
+    const BY_POSITION: bool = BY_POSITION;
     type Command = (bool, usize);
     type Response = ();
 
-    fn apply(&mut self, _: u64, (is_postcard, pieces): (bool, usize)) {
-        *self = Self(is_postcard.then_some(((), ())).into_iter().collect(), Pieces(pieces));
+    fn apply(&mut self, _: u64, (has_entry, pieces): (bool, usize)) {
+        *self = Self(has_entry.then_some(((), ())).into_iter().collect(), Pieces(pieces));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_serde_snapshot_of_a_group_is_streamed_in_both_formats() {
+async fn a_serde_snapshot_of_a_group_is_streamed_in_json_and_in_postcard() {
     let _turn = TURN.lock().await;
     let (place, pieces) = (Place::new(), SERDE_HEADROOM_BYTES / PIECE_BYTES + 1);
     let builder = builder(&place, 1).bootstrap().verify_every(None);
-    let fleet = within(Fleet::start(builder, |_| Derived(BTreeMap::new(), Pieces(0)))).await.unwrap();
+    let fleet = within(Fleet::start(builder, |_| Derived::<true>(BTreeMap::new(), Pieces(0)))).await.unwrap();
     limit_memory(SERDE_HEADROOM_BYTES);
-    for is_postcard in [false, true] {
-        let file = place.path(&format!("backup-{is_postcard}"));
-        fleet.create(1, Placement::voters([1])).await.unwrap().propose((is_postcard, pieces)).await.unwrap();
+    for has_entry in [false, true] {
+        let file = place.path(&format!("backup-{has_entry}"));
+        fleet.create(1, Placement::voters([1])).await.unwrap().propose((has_entry, pieces)).await.unwrap();
         fleet.backup_to(&file).await.unwrap();
         fleet.remove(1).await.unwrap();
         fleet.restore(&file).await.unwrap();
@@ -269,20 +270,20 @@ async fn a_serde_snapshot_of_a_group_is_streamed_in_both_formats() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_serde_snapshot_of_a_single_node_is_streamed_in_both_formats() {
+async fn a_serde_snapshot_of_a_single_node_is_streamed_by_name() {
     let _turn = TURN.lock().await;
     let (place, pieces) = (Place::new(), SERDE_HEADROOM_BYTES / PIECE_BYTES + 1);
-    let empty = || Derived(BTreeMap::new(), Pieces(0));
+    let empty = || Derived::<false>(BTreeMap::new(), Pieces(0));
     let start = async |builder: Builder| within(builder.verify_every(None).start(empty())).await.unwrap();
     let mut node = start(builder(&place, 1).bootstrap()).await;
     limit_memory(SERDE_HEADROOM_BYTES);
-    for is_postcard in [false, true] {
-        node.propose((is_postcard, pieces)).await.unwrap();
+    for has_entry in [false, true] {
+        node.propose((has_entry, pieces)).await.unwrap();
         within(node.snapshot()).await.unwrap();
         within(node.shutdown()).await;
         node = start(builder(&place, 1)).await;
         let read = node.read_within(|state| (state.0.len(), state.1.0), DEADLINE).await;
-        assert_eq!(read.unwrap(), (usize::from(is_postcard), pieces));
+        assert_eq!(read.unwrap(), (usize::from(has_entry), pieces));
     }
     MEMORY.set_limit(usize::MAX).unwrap();
 }

@@ -149,7 +149,7 @@ impl Default for Limits {
 pub struct GroupSnapshot {
     /// The log index of the state; 0 if it never was in a group.
     pub index: u64,
-    /// What [`Snapshot::write_snapshot`] wrote.
+    /// The bytes that [`Snapshot::read_snapshot`] reads.
     pub state: Bytes,
 }
 

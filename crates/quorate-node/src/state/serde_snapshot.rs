@@ -258,3 +258,67 @@ fn unsavable(cause: impl std::fmt::Display) -> io::Error {
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use futures_util::FutureExt as _;
+    use quorate_log::golden;
+    use serde::Deserialize;
+    use serde_json::Value;
+
+    use super::*;
+    use crate::state::cluster_version::ClusterVersion;
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Hall {
+        seats: BTreeMap<(u8, u8), Value>,
+        note: Option<String>,
+    }
+
+    fn written<S: Serialize + DeserializeOwned>(state: &S, version: &AppliedVersion) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        write(state, &mut bytes, &in_memory, Some(version)).map(|()| bytes)
+    }
+
+    #[test]
+    fn the_cluster_version_decides_the_layout() {
+        let [old, new] = [ClusterVersion::V3, ClusterVersion::V4].map(AppliedVersion::new);
+        let mut hall = Hall { seats: BTreeMap::new(), note: None };
+        assert_eq!(written(&hall, &old).unwrap(), b"\x02{\"seats\":{},\"note\":null}");
+        assert_eq!(written(&hall, &new).unwrap()[0], 3);
+        assert_eq!(old.needs_names.notified().now_or_never(), None);
+
+        hall.seats.insert((1, 2), "sold".into());
+        assert!(written(&hall, &old).unwrap_err().to_string().contains("raise the cluster version"));
+        assert_eq!(old.needs_names.notified().now_or_never(), Some(()));
+        let bytes = written(&hall, &new).unwrap();
+        assert_eq!(read::<Hall>(&mut &bytes[..], &[]).unwrap(), hall);
+        golden::check(&crate::golden_tests::folder("state-3"), &[("state".to_owned(), bytes)].into())
+            .unwrap();
+    }
+
+    #[test]
+    fn a_type_that_decodes_only_by_position_is_saved_and_not_misread() {
+        #[derive(Debug, Serialize, Deserialize)]
+        struct Swapped {
+            debts: u8,
+            assets: u8,
+        }
+        #[derive(Serialize)]
+        struct Bank {
+            assets: u8,
+            debts: u8,
+        }
+        impl<'de> Deserialize<'de> for Bank {
+            fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+                <(u8, u8)>::deserialize(input).map(|(assets, debts)| Self { assets, debts })
+            }
+        }
+        let bytes =
+            written(&Bank { assets: 100, debts: 7 }, &AppliedVersion::new(ClusterVersion::V4)).unwrap();
+        assert_eq!(read::<Bank>(&mut &bytes[..], &[]).unwrap().debts, 7);
+        assert!(read::<Swapped>(&mut &bytes[..], &[]).unwrap_err().to_string().contains("`assets`, `debts`"));
+    }
+}

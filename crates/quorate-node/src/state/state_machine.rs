@@ -272,8 +272,11 @@ pub trait StateMachine: Snapshot {
 /// `String`, and within `flatten`, `untagged` and `tag`. The sessions and keys of clients are encoded in one buffer.
 ///
 /// In cluster version 3, a state is written as JSON. Above 1 MiB, a lost field within `flatten`, `tag` or `untagged` is then not noticed. A
-/// state that JSON cannot hold is written in postcard, with a warning, and its fields cannot change. Your own calls of `write_snapshot`
-/// prefer these two formats in every cluster version, and your own calls of `read_snapshot` accept any loss.
+/// state that JSON cannot hold is written in postcard, with a warning, and its fields cannot change. Moved fields are refused
+/// only if 0.1.3 has run on the data, so raise the cluster version at that warning.
+///
+/// Your own calls of `write_snapshot` prefer these two formats in every cluster version, and your own calls
+/// of `read_snapshot` accept any loss.
 ///
 /// For a large state, implement this trait with a
 /// [`Frozen`](Self::Frozen) type that is cheap to create, such as a persistent map.

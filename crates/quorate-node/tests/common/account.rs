@@ -73,9 +73,9 @@ impl<const FEE: u64, const VERSION: u32> StateMachine for Account<FEE, VERSION> 
             }
             Order::PayQuietly(amount) => self.balance += amount - FEE,
             Order::Tag => self.tags.extend(0..30),
-            Order::QueueTags => self.queue.extend(&self.tags),
+            Order::QueueTags => self.queue.extend(self.tags.iter().take(15)),
             Order::Draw => {
-                self.queue.push(self.luck.get());
+                self.queue.push(index * self.luck.get());
                 return self.luck.get();
             }
             Order::ReadClock => {

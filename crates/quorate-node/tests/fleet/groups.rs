@@ -303,7 +303,10 @@ async fn a_group_begins_with_the_snapshot_of_another() {
     write(&two, 1, "a").await;
     let snapshot = source.snapshot().await.unwrap();
     assert_eq!(Some(snapshot.index), source.status().await.unwrap().applied);
-    assert_eq!(snapshot.state, GroupSnapshot::at(&Lines(vec!["a".to_owned()]), 0).unwrap().state);
+    assert_eq!(
+        quorate_node::Snapshot::read_snapshot(&Lines::default(), &mut &snapshot.state[..]).unwrap().0,
+        ["a"]
+    );
 
     // The node that creates a group need not be one of its members.
     one.create_from(2, Placement::voters([2, 3]), snapshot.clone()).await.unwrap();

@@ -391,6 +391,7 @@ async fn a_serde_snapshot_for_the_application_needs_no_disk() {
 struct LargeSpool(String, BTreeMap<(), ()>);
 
 impl StateMachine for LargeSpool {
+    const BY_POSITION: bool = true;
     type Command = usize;
     type Response = ();
 

@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::ser::SerializeStruct as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::simulation::here;
@@ -96,17 +97,24 @@ impl Spot {
 
 impl Serialize for Spot {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (self.0, release()).serialize(serializer)
+        // Only digests use the compact form. The last releases differ there without a new field, so only their command version tells.
+        let added = if serializer.is_human_readable() { 0 } else { release() };
+        let mut spot = serializer.serialize_struct("Spot", 2)?;
+        spot.serialize_field("digits", &self.0.to_string())?;
+        if release() > FIRST {
+            spot.serialize_field("added", &added)?;
+        }
+        spot.end()
     }
 }
 
 impl<'de> Deserialize<'de> for Spot {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let value = match release() {
-            FIRST => <(u64, u32)>::deserialize(from)?.0,
-            // The type does not show what later releases change. Only the command version does.
-            _ => <(u64, serde_json::Value)>::deserialize(from)?.0,
-        };
+        #[derive(Deserialize)]
+        struct Stored {
+            digits: String,
+        }
+        let value = Stored::deserialize(from)?.digits.parse().map_err(serde::de::Error::custom)?;
         let is_elsewhere = |defect: &Defect| here().is_some_and(|machine| machine != defect.machine);
         deployment(|all| all.is_blurred |= value == STAIN && all.defect.as_ref().is_some_and(is_elsewhere));
         Ok(Self(value))
