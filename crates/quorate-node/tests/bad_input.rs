@@ -354,7 +354,7 @@ async fn the_leader_holds_others_to_its_limit() {
     let one = place.start(place.builder(1).command_bytes_max(1000).bootstrap()).await;
     let two = place.start(place.builder(2).join(place.addr(1))).await;
     let error = within(two.propose("x".repeat(2000))).await.unwrap_err();
-    assert_eq!(error, ProposeError::TooLarge { size: 2002, max: 1000 });
+    assert_eq!(error, ProposeError::TooLarge { size: 2003, max: 1000 });
     drop(one);
 }
 

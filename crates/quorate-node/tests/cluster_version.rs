@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_host::fs;
 use quorate_node::fleet::Placement;
 use quorate_node::testing::World;
-use quorate_node::{AlarmKind, Node, NodeId, recover, restore};
+use quorate_node::{AlarmKind, Builder, Node, NodeId, recover, restore};
 
 use crate::common::{Place, Words, fleet, refused, until, within, words, world};
 
@@ -31,7 +31,7 @@ fn has_alarm(node: &Node<Words>) -> bool {
 #[tokio::test(crate = "world")]
 async fn a_raise_needs_every_member_and_then_keeps_older_nodes_out() {
     let place = Place::new();
-    let mut nodes = place.cluster(2).await;
+    let mut nodes = place.cluster_of(2, Builder::begin_as_upgraded).await;
     let joining = |id| place.builder(id).report_cluster_version(3).join_as_learner(place.addr(1));
     let third = place.start(joining(3).log_only()).await;
     assert_says(nodes[1].raise_cluster_version().await.unwrap_err(), "node 3 reads cluster version 3");
@@ -56,7 +56,7 @@ async fn a_raise_needs_every_member_and_then_keeps_older_nodes_out() {
 #[tokio::test(crate = "world")]
 async fn the_version_survives_a_restore_and_a_recovery() {
     let place = Place::new();
-    let node = place.cluster(1).await.remove(0);
+    let node = place.cluster_of(1, Builder::begin_as_upgraded).await.remove(0);
     node.raise_cluster_version().await.unwrap();
     node.backup_to(place.path("backup")).await.unwrap();
     node.shutdown().await;

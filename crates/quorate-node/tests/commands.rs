@@ -19,6 +19,7 @@ trait Program: Send + Sync + 'static {
     type Command: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + Sync;
     type Response: From<usize> + Serialize + DeserializeOwned + Send;
     const FORMAT: Format = Format::Postcard;
+    const BY_POSITION: bool = false;
     const VERSION: u32 = 0;
 
     fn version(_command: &Self::Command) -> u32 {
@@ -35,6 +36,7 @@ impl<P: Program> StateMachine for Kept<P> {
     type Command = P::Command;
     type Response = P::Response;
     const FORMAT: Format = P::FORMAT;
+    const BY_POSITION: bool = P::BY_POSITION;
     const COMMAND_VERSION: u32 = P::VERSION;
 
     fn command_version(command: &P::Command) -> u32 {
@@ -70,7 +72,10 @@ async fn start<P: Program>(builder: Builder) -> Node<Kept<P>> {
 
 /// A cluster of two voters.
 async fn pair<P: Program>(place: &Place) -> [Node<Kept<P>>; 2] {
-    let one = start::<P>(place.builder(1).bootstrap()).await;
+    // Only an upgraded cluster writes JSON.
+    let first =
+        if P::FORMAT == Format::Json { place.builder(1).begin_as_upgraded() } else { place.builder(1) };
+    let one = start::<P>(first.bootstrap()).await;
     let two = start::<P>(place.builder(2).join(place.addr(1))).await;
     within(one.promote_within(2, DEADLINE)).await.unwrap();
     [one, two]
@@ -102,6 +107,7 @@ struct InPostcard;
 impl Program for InPostcard {
     type Command = Loose;
     type Response = usize;
+    const BY_POSITION: bool = true;
 }
 
 #[tokio::test(crate = "world")]
@@ -119,7 +125,7 @@ async fn a_command_that_would_not_read_back_is_refused_by_every_node_and_harms_n
         for command in &broken {
             let error = within(node.propose(command.clone())).await.unwrap_err();
             assert!(matches!(error, ProposeError::NotAccepted(NotAccepted::Invalid { .. })), "{error}");
-            assert!(error.to_string().contains("Format::Json"), "{error}");
+            assert!(error.to_string().contains("BY_POSITION"), "{error}");
         }
         assert!(within(node.propose(whole.clone())).await.is_ok());
     }

@@ -148,7 +148,8 @@ fn a_clock_can_be_added_after_a_key() {
 
 #[test]
 fn a_kept_response_survives_a_change_of_format() {
-    let mut cluster = TestCluster::start(1, 1, Count::<First, true>::new);
+    let program = quorate_node::testing::Program::new(Count::<First, true>::new);
+    let mut cluster = TestCluster::start(1, 1, program.options(|_, builder| builder.begin_as_upgraded()));
     assert_eq!(send(&mut cluster, "k", First::Add(1)), Ok(1));
     snapshot(&mut cluster);
     let mut cluster = cluster.upgrade(Count::<First>::new);

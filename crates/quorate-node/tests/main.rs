@@ -12,6 +12,7 @@ mod commands;
 mod common;
 mod damage;
 mod divergence;
+mod encodings;
 mod exactly_once;
 mod failed_requests;
 mod failover;

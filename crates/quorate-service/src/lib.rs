@@ -19,6 +19,8 @@ mod cli;
 #[cfg(feature = "http")]
 pub mod client;
 #[cfg(feature = "http")]
+mod command_body;
+#[cfg(feature = "http")]
 pub mod config;
 #[cfg(feature = "http")]
 mod descriptors;

@@ -7,3 +7,4 @@ mod extension;
 mod group_clients;
 mod groups;
 mod operators;
+mod types;

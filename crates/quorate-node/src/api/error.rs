@@ -196,7 +196,8 @@ pub enum ProposeError {
         /// program and does not answer. The log of the rejecting node has the cause.
         reads: u32,
     },
-    /// The command was applied, but its response cannot be encoded or decoded. Proposing it again would apply it twice.
+    /// The command was applied, but its response does not decode to the same value, or is no longer kept for a retry.
+    /// Proposing it again would apply it twice.
     #[error("applied, but the response cannot be read: {cause}")]
     NoResponse {
         /// What is wrong with the response.

@@ -233,6 +233,7 @@ mod tests {
     use super::*;
     use crate::api::attributes::Attributes;
     use crate::golden_tests;
+    use crate::state::client_sessions::{ClientSessions, record_reply};
     use crate::state::command::ApplyReply;
     use crate::state::raft_types::{LogId, NodeConfig};
 
@@ -290,6 +291,19 @@ mod tests {
                 rows = metadata.rows;
             }
         }
+    }
+
+    #[test]
+    fn the_rows_do_not_keep_all_replies_that_the_table_has_emptied() {
+        let (mut rows, mut stored) = (MetadataRows::new(OWNER), BTreeMap::new());
+        let mut table = ClientSessions::from(Sessions::with_limits(200, 10_000));
+        for index in 1..100 {
+            let id = RequestId { client: index, session: 0, number: 1, after: 0 };
+            record_reply(&mut table, (index, id), ApplyReply::Tagged(vec![3; 3000].into()).into());
+            store(&mut stored, rows.add(&position(index), &table, [(index, 0)].into()).unwrap());
+        }
+        assert!(stored.values().map(Vec::len).sum::<usize>() < 50_000);
+        assert!(read(&stored).unwrap().sessions.keys().eq(table.keys()));
     }
 
     #[test]

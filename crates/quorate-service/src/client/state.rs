@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hyper::Method;
+use hyper::{Method, StatusCode};
+use quorate_codec::json::Source;
 use quorate_node::StateMachine;
 use quorate_node::fleet::GroupId;
 use serde::Serialize;
@@ -11,8 +12,9 @@ use tokio::time::Instant;
 
 use super::call::invalid;
 use super::http::HttpResponse;
-use super::{ATTEMPT_MAX, Call, CallKind, Client, ClientError, decode};
+use super::{ATTEMPT_MAX, Attempt, Call, CallKind, Client, ClientError, decode};
 use crate::api::{FOREIGN_REQUEST, FeedPage, GENERATION_HEADER, INDEX_HEADER};
+use crate::command_body::{self, NAMED, TypedBody};
 
 const NO_GENERATION: &str =
     "the generation of this index is unknown: keep the client of `query_at`, or use `in_generation`";
@@ -46,14 +48,19 @@ impl<S: StateMachine> Client<S> {
 
     /// Proposes a command, and returns its response. The command is applied once, however often it has to be sent.
     ///
+    /// The members may run an older or newer program. A command of which they would lose a part is refused, and a response of which
+    /// this program would lose a part is an error. Fields that hold their default do not count.
+    ///
     /// # Errors
     ///
     /// [`ClientError`]. After [`ClientError::OutcomeUnknown`], or if the future is dropped, the command may have been applied, or
     /// may still be.
     pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         let path = self.path("command");
-        let call = self.addressed(Call::post(&path, command, CallKind::Write)?);
-        let Some(group) = call.group else { return self.json(&call).await };
+        let body = command_body::encode(command)
+            .map_err(|cause| invalid(format!("the command cannot be sent: {cause}")))?;
+        let call = self.command_call(&path, body);
+        let Some(group) = call.group else { return self.send_command(&call).await };
         let deadline = self.deadline();
         match self.propose_in(group, &call, deadline).await {
             // The sessions are those of an earlier group with this id. A refusal means that no copy was applied.
@@ -82,7 +89,36 @@ impl<S: StateMachine> Client<S> {
                     .await?,
             );
         }
-        timed().json(call).await
+        timed().send_command(call).await
+    }
+
+    fn command_call<'a>(&self, path: &'a str, body: TypedBody) -> Call<'a> {
+        self.addressed(Call::new(Method::POST, path, CallKind::Write).with_body(Some(body)))
+    }
+
+    /// Repeats a refused attempt in JSON, with the same request id. A server of 0.1.3 reads nothing else, and JSON allows aliases.
+    async fn send_command(&self, call: &Call<'_>) -> Result<S::Response, ClientError> {
+        let in_json = || {
+            let (body, _) = call.body.as_ref().filter(|(_, kind)| *kind == NAMED)?;
+            command_body::exact_json(&quorate_codec::decode::<S::Command>(body).ok()?).ok()
+        };
+        let deliver = |attempt: Attempt| async move {
+            let response = self.deliver(call, Attempt { server: attempt.server.clone(), ..attempt }).await?;
+            let is_unread = matches!(
+                response.status,
+                StatusCode::UNSUPPORTED_MEDIA_TYPE | StatusCode::UNPROCESSABLE_ENTITY
+            );
+            match is_unread.then(in_json).flatten() {
+                Some(body) => self.deliver(&self.command_call(call.path, body), attempt).await,
+                None => Ok(response),
+            }
+        };
+        let read = |_: &str, response: HttpResponse| {
+            let is_named = response.header("content-type") == Some(NAMED);
+            command_body::decode(&response.content(), is_named, Source::Stored)
+                .map_err(|error| error.to_string())
+        };
+        self.send_with(call, deliver, read).await
     }
 
     /// Sends a [query](crate::Service::query). The answer includes every command that was acknowledged before.

@@ -40,6 +40,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/change-membership", post(change_membership))
         .route("/set-attributes", post(set_attributes))
         .route("/set-rule", post(set_rule))
+        .route("/raise-version", post(raise_version))
         .route("/transfer-leader", post(transfer_leader))
         .route("/snapshot", post(snapshot))
         .route("/verify", post(verify::verify))
@@ -165,6 +166,11 @@ async fn set_attributes(
 
 async fn set_rule(Admin(node): Admin, JsonBody(body): JsonBody<RuleRequest>) -> Answer<Done> {
     node.set_quorum_rule(body.rule).await?;
+    Ok(DONE)
+}
+
+async fn raise_version(Admin(node): Admin) -> Answer<Done> {
+    node.raise_cluster_version().await?;
     Ok(DONE)
 }
 

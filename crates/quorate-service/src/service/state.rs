@@ -4,11 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::extract::State;
+use axum::extract::{FromRequest as _, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
+use axum::{Json, Router};
+use quorate_codec::json::Source;
 use quorate_node::fleet::{Group, GroupError, GroupId};
 use quorate_node::{FeedError, Node, NotAccepted, ProposeError, StateMachine};
 use serde_json::value::RawValue;
@@ -18,12 +19,13 @@ use super::relay::{GroupReads, RelayShare};
 use crate::api::{
     CLUSTER_HEADER, FOREIGN_REQUEST, GENERATION_HEADER, INDEX_HEADER, REPLICA_HEADER, REQUEST_HEADER,
 };
+use crate::command_body::{self, NAMED};
 use crate::groups::scope::group_in_path;
 use crate::http::app::{App, parse_request_id, request_id, time_limit};
 use crate::http::authorize::Grant;
 use crate::http::error::ApiError;
 use crate::http::idempotency::Keyed;
-use crate::http::json::JsonBody;
+use crate::http::json::{JsonBody, whole_body};
 use crate::http::query::Params;
 
 /// The beginning of the routes of a group.
@@ -109,8 +111,10 @@ pub(super) fn is_query(route: &str) -> bool {
 async fn command<S: StateMachine>(
     State((routes, app)): RouteState<S>,
     (uri, headers, Keyed(key)): (Uri, HeaderMap, Keyed),
-    JsonBody(command): JsonBody<S::Command>,
+    request: Request,
 ) -> Result<Response, ApiError> {
+    let is_named = headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == NAMED);
+    let command = read_command::<S>(request, is_named).await?;
     Params::of(&uri)?.finish()?;
     if !(routes.accept)(&command) {
         let error = "the application does not accept this command from clients: use its own routes";
@@ -119,9 +123,12 @@ async fn command<S: StateMachine>(
     let (id, limit) =
         (headers.get(REQUEST_HEADER).map(|id| id.to_str().unwrap_or_default()), limit_of(&headers)?);
     let encode = |response: S::Response| {
-        serde_json::to_string(&response)
-            .map(json)
-            .map_err(|error| ProposeError::NoResponse { cause: error.to_string() })
+        let body =
+            if is_named { command_body::encode(&response) } else { command_body::foreign_json(&response) };
+        body.map(|(body, kind)| {
+            ([(header::CONTENT_TYPE, HeaderValue::from_static(kind))], body).into_response()
+        })
+        .map_err(|cause| ProposeError::NoResponse { cause })
     };
     match &routes.states {
         ServedStates::Node(node) => {
@@ -149,6 +156,25 @@ async fn command<S: StateMachine>(
             Ok(with_replica(response, &app, location.and_then(|mut it| it.others.remove(&it.leader?))))
         }
     }
+}
+
+/// Refuses a command of which this program would lose a part. Serde alone would drop a field that a newer client has set.
+async fn read_command<S: StateMachine>(request: Request, is_named: bool) -> Result<S::Command, ApiError> {
+    let body = if is_named {
+        whole_body(request, &()).await?
+    } else {
+        let JsonBody::<Box<RawValue>>(text) = JsonBody::from_request(request, &()).await?;
+        Box::<str>::from(text).into_string().into()
+    };
+    command_body::decode(&body, is_named, Source::Request).map_err(|error| {
+        // axum adds the path to an error of serde.
+        if !is_named && let Err(rejection) = Json::<S::Command>::from_bytes(&body) {
+            return rejection.into();
+        }
+        let error =
+            format!("this node cannot read the command: {error}; correct it, or upgrade all members first");
+        ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", error)
+    })
 }
 
 /// Answers a query, linearizably unless it has the parameter `stale`.
