@@ -280,7 +280,7 @@ impl<D: Directory> SnapshotWriter<D> {
             name,
             temporary: Some(temporary),
             file: Arc::new(file),
-            position: FILE_HEADER as u64,
+            position: 0,
             synced: 0,
             buffer: Vec::new(),
             crc: 0,
@@ -288,7 +288,10 @@ impl<D: Directory> SnapshotWriter<D> {
             data_len: 0,
         };
         // The header is written last. Reserve its space now, because the disk may be full by then.
-        let begun = writer.file.write_at(&[0; FILE_HEADER], 0).and_then(|()| writer.put(meta));
+        let begun = writer.destination.write(&writer.file, &[0; FILE_HEADER], 0).and_then(|()| {
+            writer.position = FILE_HEADER as u64;
+            writer.put(meta)
+        });
         begun.map_err(|error| writer.failed("writing", &error))?;
         Ok(writer)
     }
@@ -418,9 +421,8 @@ impl<D: Directory> Write for SnapshotWriter<D> {
 impl<D: Directory> Drop for SnapshotWriter<D> {
     fn drop(&mut self) {
         if let Destination::Store(store) = &self.destination {
-            let written = self.position.saturating_sub(FILE_HEADER as u64);
             let mut sizes = store.lock_sizes();
-            sizes.unfinished = sizes.unfinished.saturating_sub(written);
+            sizes.unfinished = sizes.unfinished.saturating_sub(self.position);
         }
         if let Some(temporary) = self.temporary.take()
             && let Err(error) = self.destination.directory().remove(&temporary)
