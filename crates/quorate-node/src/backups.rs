@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate::metrics::WaitError;
+use quorate_log::Directory as _;
 
 use crate::api::error::{ReadError, StopReason};
 use crate::api::member::ClusterId;
@@ -24,7 +25,10 @@ use crate::state::snapshots::{DurableSnapshot, NodeSnapshots};
 use crate::state::transfers::SerializedView;
 use crate::storage::backup_file::{Backup, BackupError};
 use crate::time::ClusterTime;
-use quorate_host::Host;
+use quorate_host::{Host, HostDirectory};
+
+/// Free space in bytes that a saved state leaves to the log, beside the space for the next snapshot.
+const SAVE_RESERVE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Takes snapshots and backups.
 pub(crate) struct BackupTaker {
@@ -108,7 +112,16 @@ impl BackupTaker {
     /// Writes the state as it is in this process to a backup file. A stored snapshot of the same index may differ from it.
     pub(crate) async fn save_present_state(&self, file: PathBuf) -> Result<(), BackupError> {
         let backup = self.backup_of_view(self.local.cluster_id().ok_or(ReadError::Uninitialized)?).await?;
-        let written = Host::default().blocking(move || backup.write_to(file)).await;
+        let needed =
+            backup.info().bytes.saturating_add(self.snapshots.needs()).saturating_add(SAVE_RESERVE_BYTES);
+        let dir = self.data_dir.clone();
+        let write = move || {
+            if HostDirectory::open(&dir).is_ok_and(|dir| dir.free().is_ok_and(|free| free < needed)) {
+                return Err(BackupError::io("write", &file, &io::ErrorKind::StorageFull.into()));
+            }
+            backup.write_to(file)
+        };
+        let written = Host::default().blocking(write).await;
         written.map_err(|error| BackupError::unreadable(&error))?.map(drop)
     }
 
@@ -136,6 +149,10 @@ impl BackupTaker {
             ReadError::Stopped(self.local.lifecycle().stop_reason().unwrap_or(StopReason::Fatal { cause }))
         };
         let Some(wanted) = self.local.state().applied() else { return Err(ReadError::Uninitialized) };
+        if self.snapshots.is_postponed() && self.local.state().audit().record().replay_mismatch.is_some() {
+            let cause = "it differs from its own past, and a snapshot would prevent the rollback; first follow the alarm `diverged`";
+            return Err(ReadError::SnapshotFailed { cause: cause.to_owned() });
+        }
         self.snapshots.request();
         self.local.raft().trigger().snapshot().await.map_err(|error| stopped(error.to_string()))?;
         let wait = self.local.raft().wait(Some(waited));

@@ -52,7 +52,9 @@ impl<'a> Compactor<'a> {
             // A running snapshot may free space, so the check does not count then, unless a state on disk found no space for its changes.
             self.failed_checks = self.failed_checks.saturating_add(1);
         }
-        let is_due = usage.is_snapshot_due() || (!has_free_space && usage.grown > 0);
+        let has_grown =
+            if self.snapshots.is_postponed() { usage.is_snapshot_urgent() } else { usage.is_snapshot_due() };
+        let is_due = has_grown || (!has_free_space && usage.grown > 0);
         let must_retry = usage.is_on_disk && self.snapshots.failure().is_some();
         if !is_building && ((is_due && now >= self.next) || must_retry) {
             // A state on disk writes only what has changed, and deletions free space only after that write. So do not back off.

@@ -186,6 +186,7 @@ impl MainGroup {
             self.eligibility.clone(),
             self.log_repair.clone(),
             self.state_repair.clone(),
+            self.verifier.clone(),
             self.space.clone(),
         ));
         let (transport, snapshots) = (self.peers.transport().clone(), self.backups.snapshots().clone());

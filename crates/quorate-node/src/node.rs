@@ -748,7 +748,8 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`ReadError::SnapshotUnfinished`] if the snapshot takes longer than the builder's `request_timeout`; it
     /// continues in the background. [`ReadError::Uninitialized`] if the node has applied nothing yet.
-    /// [`ReadError::Stopped`] if the node has stopped.
+    /// [`ReadError::Stopped`] if the node has stopped. [`ReadError::SnapshotFailed`] if the snapshot cannot be written, or would prevent
+    /// the [rollback of a changed `apply`](crate::docs::divergence#the-way-out).
     pub async fn snapshot(&self) -> Result<u64, ReadError> {
         self.inner.snapshot(self.request_timeout()).await
     }

@@ -10,6 +10,7 @@
 //! | `voters`, `starts` | the other voters; the latest incarnation of each other member |
 //! | `clock`, `clock.copy` | the cluster's time at a recent reading of this machine's clocks |
 //! | `checksums`, `diverged` | what the replicas have computed; which differ from other members |
+//! | `diverged-*.backup` | disputed states that were replaced; only an operator removes them |
 //! | `examples` | examples of the commands in use, the applied command version, and the programs of the members |
 //! | `commands` | the command types of release 0.1.3; only read |
 //! | `log-only` | exists if the node holds no state |

@@ -4,6 +4,7 @@
 //! the results ([`judge`]), and sends each member its verdict. A member that differs raises the alarm itself, so the alarm outlasts the
 //! coordinator. [`schedule`] starts comparisons in the background, and [`refill`] is the way out. [`checkpoints`] lets a replica
 //! compare itself with its own past, and [`trial_snapshots`] with what its snapshot would restore.
+//! [`saved_states`] keeps a disputed state before a snapshot replaces it.
 //!
 //! A comparison writes no log entry. So it needs no leader and no disk space, changes no revision, and wakes no quiesced group.
 
@@ -12,6 +13,7 @@ mod compare;
 mod judge;
 mod queries;
 mod refill;
+mod saved_states;
 mod schedule;
 mod trial_snapshots;
 
@@ -77,8 +79,11 @@ pub(crate) trait VerifiedGroups: Send + Sync {
     /// Transfers the leadership of an outvoted replica. Returns false if the node no longer has the replica.
     fn sideline(&self, key: u64) -> BoxFuture<'_, bool>;
 
-    /// Saves the state of a replica in a file, and waits until a new replica has taken its place. `None` if the node stops.
-    fn refill(&self, group: u64, key: u64, file: PathBuf) -> BoxFuture<'_, Option<Result<(), RefillError>>>;
+    /// Saves the state of a replica in a file. `None` if the node stops.
+    fn save(&self, group: u64, key: u64, file: PathBuf) -> BoxFuture<'_, Option<Result<(), String>>>;
+
+    /// Stops a replica, and waits until a new one has taken its place. `None` if the node stops.
+    fn refill(&self, group: u64, key: u64) -> BoxFuture<'_, Option<Result<(), RefillError>>>;
 }
 
 /// The component of the main group that compares replicas.
@@ -95,6 +100,10 @@ pub(crate) struct Verifier {
     digests: Arc<Semaphore>,
     /// Held during a refill.
     refilling: tokio::sync::Mutex<()>,
+    /// Held while a state is saved, so that two states count neither on the same name nor on the same free space.
+    saving: tokio::sync::Mutex<()>,
+    /// The last snapshot that each replica was allowed to install during its dispute.
+    disputed_installs: Mutex<BTreeMap<u64, saved_states::DisputedInstall>>,
     /// The content of the file `diverged`. Locked while that is written.
     stored: tokio::sync::Mutex<BTreeMap<u64, Divergence>>,
     /// Whether the node has taken the checkpoints of its stop. Locked while the file `checksums` is written.
@@ -127,8 +136,9 @@ impl Verifier {
             interval: options.verify_every,
             digests: Arc::new(Semaphore::new(DIGESTS_MAX)),
             refilling: Default::default(),
+            saving: Default::default(),
+            disputed_installs: Mutex::default(),
             stored,
-
             has_final_checkpoints: false.into(),
             undecided: 0.into(),
             replay_mismatches: Mutex::default(),

@@ -1,5 +1,6 @@
 //! The mistakes of `docs/divergence.md` that make replicas differ, their alarms, and the way out.
 
+mod good_states;
 mod ways_out;
 
 use std::collections::HashSet;
@@ -323,22 +324,6 @@ fn members_that_differ_from_their_past_do_not_replace_the_last_good_state() {
     assert_contains(refilled.unwrap_err(), "no majority");
 }
 
-#[test]
-fn a_snapshot_and_a_restart_do_not_end_the_alarm_of_a_replay() {
-    let (cluster, _) = cluster_after(1, [Order::Pay(10)]);
-    let mut cluster = cluster.deploy(Account::<1>::default);
-    cluster.shutdown(1);
-    cluster.restart(1);
-    cluster.propose(Order::Tag).unwrap();
-    assert_contains(alarm(&mut cluster, 1), "Go back to the former program");
-    cluster.run(1, async |node| drop(node.snapshot().await));
-    let mut cluster = cluster.deploy(<Account>::default);
-    cluster.shutdown(1);
-    cluster.restart(1);
-    let balance = cluster.read(|it| it.balance).unwrap();
-    assert!(balance == 10 || !alarm(&mut cluster, 1).is_empty(), "{balance}, and no alarm");
-}
-
 /// Reads snapshots up to its own format.
 fn formatted(format: u64) -> HookedSum {
     HookedSum::new(move |step, number| match step {
@@ -529,9 +514,9 @@ async fn a_mismatch_is_stored_after_a_passing_error() {
     World::pass(MINUTE).await;
     fs::remove_dir_all(&file).unwrap();
     World::pass(MINUTE).await;
-    node.snapshot().await.unwrap();
     node.abort().await;
-    let node = place.builder(1).start(<Account>::default()).await.unwrap();
+    // Without the file, this start would have nothing to compare with.
+    let node = place.builder(1).start(Account::<1>::default()).await.unwrap();
     assert_eq!(node.read(|it| it.balance).await, Ok(9));
     assert_ne!(alarm_of(&node), "");
 }

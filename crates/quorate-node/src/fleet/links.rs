@@ -165,6 +165,8 @@ pub(crate) enum NetworkEvent {
     SnapshotBegun(Box<IncomingSnapshot>),
     /// All its data has arrived.
     SnapshotReceived(Key, Vote, DropOnWorker<IncomingFile>, oneshot::Sender<ReplicaResponse>),
+    /// Whether it may replace the state of the replica, which is saved if it is disputed.
+    InstallPrepared(Key, bool),
     /// A transfer of this node has ended.
     SnapshotSent(NodeId, LinkResponse),
     /// A transfer of this node has a [part](super::transfers) to send.

@@ -93,13 +93,12 @@ impl VerifiedGroups for WeakFleet {
         })
     }
 
-    fn refill(
-        &self,
-        group: GroupId,
-        key: Key,
-        file: PathBuf,
-    ) -> BoxFuture<'_, Option<Result<(), RefillError>>> {
-        Box::pin(async move { Some(self.upgrade()?.refill_here(group, key, file).await) })
+    fn save(&self, group: GroupId, key: Key, file: PathBuf) -> BoxFuture<'_, Option<Result<(), String>>> {
+        Box::pin(async move { Some(self.upgrade()?.save_replica(group, key, file).await) })
+    }
+
+    fn refill(&self, group: GroupId, key: Key) -> BoxFuture<'_, Option<Result<(), RefillError>>> {
+        Box::pin(async move { Some(self.upgrade()?.refill_here(group, key).await) })
     }
 }
 
@@ -109,12 +108,8 @@ impl Fleet<()> {
     }
 
     /// Stops the replica as damaged, so that `repair.rs` replaces it. While it ran, it could lead, and send its state to its successor.
-    async fn refill_here(&self, group: GroupId, key: Key, file: PathBuf) -> Result<(), RefillError> {
+    async fn refill_here(&self, group: GroupId, key: Key) -> Result<(), RefillError> {
         let (client, node) = (&self.client, self.client.setup.node);
-        let refused = |cause| RefillError::Refused { node, cause };
-        self.save_replica(group, key, file)
-            .await
-            .map_err(|cause| refused(format!("its state cannot be saved first: {cause}")))?;
         // If the driver has ended, so does the wait.
         drop(client.requests.send(DriverRequest::Audit(AuditRequest::Discard(key))).await);
         let mut budget = client.retry_budget(REFILL_WAIT_MAX);

@@ -22,6 +22,7 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
 use crate::leadership::Leadership;
 use crate::network::certificates::Certificates;
+use crate::state::audit::Audited as _;
 use crate::state::divergences::MAIN;
 use crate::state::settings::ClusterSettings;
 use crate::storage::quarantine::RepairMarker;
@@ -92,6 +93,7 @@ impl Eligibility {
         let mut conditions = self.marks.lock().clone();
         let hanging = self.probes.hanging();
         let log_hangs = hanging.iter().any(|folder| folder.is_for_votes);
+        let differs_from_past = self.local.state().audit().record().replay_mismatch.is_some();
         let derived = [
             (HealthCondition::LogHangs, log_hangs),
             (HealthCondition::StateHangs, !log_hangs && !hanging.is_empty()),
@@ -102,6 +104,7 @@ impl Eligibility {
             (HealthCondition::StateHalted, self.local.state().is_halted()),
             (HealthCondition::DiskFull, self.space.is_full()),
             (HealthCondition::Diverged, self.local.state().divergences.is_outvoted(MAIN)),
+            (HealthCondition::ReplayMismatch, differs_from_past),
         ];
         for (condition, _) in derived.into_iter().filter(|(_, is_present)| *is_present) {
             conditions.set(condition, true);

@@ -24,10 +24,12 @@ use crate::leadership::connection::LeaderConnection;
 use crate::leadership::eligibility::{Eligibility, HealthCondition};
 use crate::repair::log_refill::LogRepair;
 use crate::repair::state_refill::StateRepair;
+use crate::state::divergences::MAIN;
 use crate::state::old_formats::StoredEntry;
 use crate::state::raft_types::{NodeConfig, SnapshotOf, Vote};
 use crate::state::snapshots::SnapshotFile;
 use crate::storage::space::Space;
+use crate::verify::Verifier;
 
 /// Handlers for the Raft requests of peers.
 pub(crate) struct RaftRequests {
@@ -37,10 +39,12 @@ pub(crate) struct RaftRequests {
     eligibility: Arc<Eligibility>,
     log_repair: Arc<LogRepair>,
     state_repair: Arc<StateRepair>,
+    verifier: Arc<Verifier>,
     space: Arc<Space>,
 }
 
 impl RaftRequests {
+    #[expect(clippy::too_many_arguments, reason = "a component names the components that it uses")]
     pub(crate) fn new(
         local: Arc<LocalMember>,
         leadership: Arc<Leadership>,
@@ -48,9 +52,10 @@ impl RaftRequests {
         eligibility: Arc<Eligibility>,
         log_repair: Arc<LogRepair>,
         state_repair: Arc<StateRepair>,
+        verifier: Arc<Verifier>,
         space: Arc<Space>,
     ) -> Self {
-        Self { local, leadership, connection, eligibility, log_repair, state_repair, space }
+        Self { local, leadership, connection, eligibility, log_repair, state_repair, verifier, space }
     }
 
     /// Whether the candidate runs an unsupported release. As the leader, it would reject all requests that it does not know.
@@ -169,6 +174,13 @@ impl PeerService<NodeConfig> for RaftRequests {
         self.leadership.heard(&vote);
         type_exchange::compared(&self.local).await.map_err(|_| Fatal::Stopped)?;
         if !self.log_repair.wait_until_quorum_covers(&vote, &snapshot.meta).await {
+            return Err(Fatal::Stopped);
+        }
+        let (state, sender) = (self.local.state(), (vote.leader_id.node_id, MAIN));
+        let is_newer = snapshot.meta.last_log_id.map(|last| last.index) > state.applied();
+        let replaces_state =
+            is_newer && state.applied().is_some() && !self.local.is_log_only() && state.damage().is_none();
+        if replaces_state && !self.verifier.prepare_install(None, MAIN, &**state, sender).await {
             return Err(Fatal::Stopped);
         }
         self.local.raft().install_full_snapshot(vote, snapshot).await

@@ -116,7 +116,7 @@ pub(crate) async fn open(
     skip(&options.skipped, &identity, &mut storage).await?;
     let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
     prepare_state(options, &identity, &replicated).await;
-    snapshots.divergences.get_or_init(|| replicated.divergences.clone());
+    snapshots.node.get_or_init(|| (Arc::downgrade(&replicated), options.timeouts.election_max));
     types.into_iter().for_each(|types| replicated.set_command_types(types));
 
     // The roster notes handshakes with foreign nodes in `reports`, and the incarnations of other members in `starts`.

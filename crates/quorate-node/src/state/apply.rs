@@ -97,7 +97,8 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
         Ok(())
     }
 
-    /// Declines a snapshot of a large state while little has changed, because it would write the whole state.
+    /// Declines a snapshot of a large state while little has changed, because it would write the whole state. Also declines one that is
+    /// postponed for a rollback.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self::SnapshotBuilder> {
         if force || self.snapshots.is_worthwhile() { Some(self.get_snapshot_builder().await) } else { None }
     }

@@ -10,7 +10,7 @@
 
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
-use std::sync::{Arc, MutexGuard, OnceLock};
+use std::sync::{Arc, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use quorate::rt::nonpoison::Mutex;
@@ -22,9 +22,10 @@ use quorate_log::{
 
 use crate::api::error::is_lack_of_space;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
+use crate::state::audit::Audited as _;
 use crate::state::command::invalid;
 use crate::state::disk_state_machine::NoSpaceYet;
-use crate::state::divergences::{Divergences, MAIN};
+use crate::state::divergences::MAIN;
 use crate::state::header::{FrozenState, check_format, read_header};
 use crate::state::on_disk::{DiskState, Prepared};
 use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig, NodeTypes};
@@ -47,6 +48,11 @@ const GROWTH_DIVISOR: u64 = 4;
 /// Free space in bytes that temporary files leave to the log.
 const LOG_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 
+/// Election timeouts for which a snapshot with a replay mismatch is not sent. A healthy voter can take over the leadership in that time.
+pub(crate) const WITHHOLD_TIMEOUTS: u32 = 10;
+/// Election timeouts after which a new transfer waits again, because a healthy voter may have returned.
+pub(crate) const WITHHOLD_AGAIN_TIMEOUTS: u32 = 100;
+
 /// The snapshots of a node, in a directory of their own.
 pub struct NodeSnapshots<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> {
     store: SnapshotStore<D>,
@@ -63,8 +69,10 @@ pub struct NodeSnapshots<C: NodeTypes = NodeConfig, D: Directory = HostDirectory
     /// Set if the state is in a storage engine on disk. Then files are written only to send them.
     disk: Option<DiskStateFiles<C, D>>,
     transfer_failure: Arc<TransferFailure>,
-    /// Set for a running node.
-    pub(crate) divergences: OnceLock<Arc<Divergences>>,
+    /// The state and the election timeout of a running node.
+    pub(crate) node: OnceLock<(Weak<ReplicatedState<C>>, Duration)>,
+    /// Time since a member first needed a snapshot that contains a replay mismatch.
+    withheld: Mutex<Option<Duration>>,
 }
 
 struct DiskStateFiles<C: NodeTypes, D: Directory> {
@@ -142,7 +150,8 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
             headers_only: false,
             disk: None,
             transfer_failure: Arc::default(),
-            divergences: OnceLock::new(),
+            node: OnceLock::new(),
+            withheld: Mutex::default(),
         })
     }
 
@@ -214,14 +223,29 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         self.growth.lock().is_requested = true;
     }
 
-    /// Whether enough has changed for a snapshot, or one was requested.
+    /// Whether a snapshot was requested, or enough has changed for one that is not postponed.
     pub(crate) fn is_worthwhile(&self) -> bool {
-        let newest = self.store.sizes().newest;
+        let (newest, is_postponed) = (self.store.sizes().newest, self.is_postponed());
         let mut growth = self.growth.lock();
         std::mem::take(&mut growth.is_requested)
             || self.is_on_disk()
-            || newest < LARGE_BYTES
-            || growth.bytes >= newest / GROWTH_DIVISOR
+            || !is_postponed && (newest < LARGE_BYTES || growth.bytes >= newest / GROWTH_DIVISOR)
+    }
+
+    /// Whether the next snapshot waits, because the replay differs from the node's past, or has not reached its checkpoint yet.
+    ///
+    /// The former program computes the right state from the stored snapshot and the log. A new snapshot would replace both by the wrong
+    /// state. A state on disk has no such way back, and its storage engine needs the syncs.
+    pub(crate) fn is_postponed(&self) -> bool {
+        !self.is_on_disk() && self.running().is_some_and(|state| state.audit().record().awaits_replay())
+    }
+
+    fn running(&self) -> Option<Arc<ReplicatedState<C>>> {
+        self.node.get()?.0.upgrade()
+    }
+
+    fn election_timeouts(&self, count: u32) -> Duration {
+        self.node.get().map_or(Duration::ZERO, |(_, timeout)| timeout.saturating_mul(count))
     }
 
     pub(crate) fn begin_build(&self) {
@@ -285,9 +309,18 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         self.transfer_failure.text()
     }
 
+    /// Raises the alarm for a received snapshot that is not installed.
+    pub(crate) fn report_refusal(&self, cause: String) {
+        self.transfer_failure.record("install", &io::Error::other(cause));
+    }
+
     /// Records that time has passed. Frees the space of views that are not read, and forgets old failures.
     pub(crate) fn age(&self, passed: Duration, is_disk_full: bool) {
         self.transfer_failure.age(passed);
+        self.withheld.lock().take_if(|age| {
+            *age = age.saturating_add(passed);
+            *age >= self.election_timeouts(WITHHOLD_AGAIN_TIMEOUTS)
+        });
         self.disk.iter().for_each(|disk| disk.views.age(passed, is_disk_full));
     }
 
@@ -438,6 +471,25 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         }
     }
 
+    /// Checks that a snapshot does not spread a wrong state without need.
+    fn check_sendable(&self, data: &SnapshotFile<C, D>) -> io::Result<()> {
+        let Some(state) = self.running() else { return Ok(()) };
+        // The receiver would serve the state that this node has stopped serving.
+        if !state.divergences.serves(MAIN) {
+            return Err(io::Error::other("its state differs from that of the majority"));
+        }
+        let Some((_, mismatch)) = state.audit().record().replay_mismatch else { return Ok(()) };
+        let is_older = matches!(data, SnapshotFile::Stored(stored)
+            if stored.position.applied.as_ref().is_none_or(|last| last.index < mismatch));
+        // If all members differ from their past, one of them must send its snapshot, or a member that lags would never catch up.
+        if is_older
+            || *self.withheld.lock().get_or_insert_default() >= self.election_timeouts(WITHHOLD_TIMEOUTS)
+        {
+            return Ok(());
+        }
+        Err(io::Error::other("it differs from its own past, and first waits for another member to send one"))
+    }
+
     fn open_to_send(&self, data: &SnapshotFile<C, D>) -> io::Result<SnapshotSend<D>> {
         match data {
             SnapshotFile::Stored(stored) => Ok(SnapshotSend::File(stored.reader.clone())),
@@ -528,11 +580,7 @@ impl<C: NodeTypes, D: Directory> SnapshotFiles for NodeSnapshots<C, D> {
 
     fn open(&self, data: &SnapshotFile<C, D>) -> io::Result<SnapshotSend<D>> {
         let failure = &self.transfer_failure;
-        // The receiver would serve the state that this node has stopped serving.
-        let opened = match self.divergences.get().is_none_or(|divergences| divergences.serves(MAIN)) {
-            true => self.open_to_send(data),
-            false => Err(io::Error::other("its state differs from that of the majority")),
-        };
+        let opened = self.check_sendable(data).and_then(|()| self.open_to_send(data));
         opened.inspect(|_| failure.forget()).inspect_err(|error| failure.record("send", error))
     }
 

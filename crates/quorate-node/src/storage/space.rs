@@ -133,6 +133,11 @@ impl DiskUsage {
         self.grown >= usual.min(before_end)
     }
 
+    /// Whether a [postponed](NodeSnapshots::is_postponed) snapshot is due, because the log has grown by half of the remaining space.
+    pub(crate) fn is_snapshot_urgent(&self) -> bool {
+        self.grown >= (self.left().min(self.least_free()) / 2).max(GROWTH_MIN)
+    }
+
     /// Bytes of the log to keep for members that lag, and for members that are receiving a snapshot. The first is at most half
     /// of `log_bytes`: a member that lags further is better served by a snapshot. The others need the entries after
     /// theirs, or they would need another one.

@@ -156,7 +156,7 @@ impl Verifier {
         }
     }
 
-    fn summary(&self, key: u64, replica: &dyn Audited) -> AuditSummary {
+    pub(super) fn summary(&self, key: u64, replica: &dyn Audited) -> AuditSummary {
         let divergence = self.local.state().divergences.lock().get(&key).cloned();
         let (schemes, range) = (replica.schemes(), replica.audit().range());
         let record = replica.audit().record();
@@ -211,6 +211,9 @@ impl Verifier {
             record.forget_replay_mismatch();
         }
         drop(record);
+        if notice.verdict == Verdict::Agrees {
+            self.disputed_installs.lock().remove(&key);
+        }
         let mut divergences = self.local.state().divergences.lock();
         match (notice.verdict, divergences.get(&key)) {
             (Verdict::Differs(divergence), known) if known != Some(&divergence) => {

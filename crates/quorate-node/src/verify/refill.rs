@@ -5,7 +5,6 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_host::{Host, fs};
 use tokio::sync::oneshot;
 
 use super::Verifier;
@@ -61,25 +60,17 @@ impl Verifier {
         key: u64,
         donors: &[NodeId],
     ) -> Result<PathBuf, RefillError> {
-        let (node, dir) = (self.local.id(), self.dir.clone());
+        let node = self.local.id();
         let refused = |cause| RefillError::Refused { node, cause };
         let unsaved = |cause: String| refused(format!("its state cannot be saved first: {cause}"));
         let _refilling = self
             .refilling
             .try_lock()
             .map_err(|_| refused("another refill is in progress on it; wait for that".to_owned()))?;
-        let file = Host::default().blocking(move || unused_file(&dir, group)).await.and_then(|file| file);
-        let file = file.map_err(|error| unsaved(error.to_string()))?;
+        let file = self.save_state(group, key).await.map_err(unsaved)?;
         if let Some((group, groups)) = group.zip(self.groups.get()) {
-            groups
-                .refill(group, key, file.clone())
-                .await
-                .ok_or_else(|| refused("it is stopping".to_owned()))??;
+            groups.refill(group, key).await.ok_or_else(|| refused("it is stopping".to_owned()))??;
         } else {
-            self.backups
-                .save_present_state(file.clone())
-                .await
-                .map_err(|error| unsaved(error.to_string()))?;
             // The state applies nothing during the transfer, and so could not respond to writes.
             self.transfer.step_down().await;
             self.state_repair
@@ -147,18 +138,6 @@ fn donors(evidence: &Evidence, node: NodeId, from: Option<NodeId>) -> Result<Vec
         Some(_) => {
             Err("no majority agrees on a state; start all members, or restore the group from a backup"
                 .to_owned())
-        }
-    }
-}
-
-/// The first name for a saved state that no file has. Blocks.
-fn unused_file(dir: &std::path::Path, group: Option<u64>) -> std::io::Result<PathBuf> {
-    let (group, mut number) = (group.map(|group| format!("group-{group}-")).unwrap_or_default(), 0_u64);
-    loop {
-        number += 1;
-        let file = dir.join(format!("diverged-{group}{number}.backup"));
-        if !fs::try_exists(&file)? {
-            return Ok(file);
         }
     }
 }

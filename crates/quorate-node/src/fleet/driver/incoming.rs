@@ -57,6 +57,9 @@ impl FleetDriver {
                 let requester = self.context.links.register_install(response);
                 self.complete_reception(requester, key, vote, file);
             }
+            NetworkEvent::InstallPrepared(key, is_allowed) => {
+                self.wake(key, |replica, context| replica.install_prepared(context, is_allowed));
+            }
             NetworkEvent::SnapshotSent(node, response) => {
                 self.backlog.push_back(Deferred::Response(node, response))
             }

@@ -156,13 +156,23 @@ impl GroupReplica {
     /// Transfers the leadership to a ready voter, preferably one with disk space and the longest log. Returns whether a transfer is in
     /// progress.
     pub(crate) fn transfer_leadership(&mut self, context: &DriverContext) -> bool {
-        let Some(leader) = self.core.leading() else { return false };
-        if leader.transferring_to().is_some() {
-            return true;
+        self.transfer_except(context, &[]).is_some()
+    }
+
+    /// The same without some voters. Returns the target of the transfer in progress.
+    pub(super) fn transfer_except(
+        &mut self,
+        context: &DriverContext,
+        excluded: &[ReplicaId],
+    ) -> Option<ReplicaId> {
+        let leader = self.core.leading()?;
+        if let Some(target) = leader.transferring_to() {
+            return Some(*target);
         }
         let members = &self.core.effective_membership().membership;
         let ready = leader
             .peers()
+            .filter(|(replica_id, _)| !excluded.contains(replica_id))
             .filter(|(replica_id, _)| members.is_voter(replica_id) && self.is_ready(context, **replica_id));
         // Among equals, the groups spread over the nodes.
         let spread =
@@ -170,8 +180,8 @@ impl GroupReplica {
         let best = ready.max_by_key(|(replica_id, progress)| {
             (!context.links.is_full(replica_id.node), next_index(progress.matched()), spread(replica_id))
         });
-        let Some((&target, _)) = best else { return false };
+        let target = *best?.0;
         self.core.transfer(context.now, target);
-        true
+        Some(target)
     }
 }

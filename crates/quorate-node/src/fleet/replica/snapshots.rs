@@ -9,12 +9,14 @@ use super::GroupReplica;
 use crate::fleet::context::{DriverContext, JobResult, SnapshotWriteError};
 use crate::fleet::entry::{LogId, Placed, ReplicaId, Vote};
 use crate::fleet::failure::ReplicaFailure;
-use crate::fleet::links::{PendingRequest, ResponseTarget, SentRequest};
+use crate::fleet::links::{NetworkEvent, PendingRequest, ResponseTarget, SentRequest};
 use crate::fleet::replica_state::{FrozenReplica, SnapshotPosition};
 use crate::fleet::scheduling::DropOnWorker;
 use crate::fleet::snapshot_files::{self, IncomingFile, SMALL_BYTES_MAX, SourceFile};
 use crate::fleet::transfers::OutgoingSnapshot;
 use crate::fleet::wire::ReplicaResponse;
+use crate::state::audit::Audited as _;
+use crate::state::snapshots::{WITHHOLD_AGAIN_TIMEOUTS, WITHHOLD_TIMEOUTS};
 use crate::storage::spool::Spool;
 
 /// A single failure may have been a passing lack of space.
@@ -28,6 +30,8 @@ pub(super) struct ReplicaSnapshots {
     is_writing: bool,
     /// The next one is to replace the whole log.
     is_compacting: bool,
+    /// The next one is to replace damaged data.
+    is_repairing: bool,
     /// Failed attempts to write one since the last success, when to make the next, and whether the last one lacked space.
     failures: u32,
     not_before: Time,
@@ -41,6 +45,18 @@ pub(super) struct ReplicaSnapshots {
     /// One that waits for its installation, and who sent it.
     received: Option<Box<DropOnWorker<IncomingFile>>>,
     pub(super) sender: Option<ResponseTarget>,
+    /// The installation waits until the present state is saved, or known to be undisputed.
+    is_preparing: bool,
+    withholding: Option<Box<Withholding>>,
+}
+
+/// A leader's search for another sender, because its own snapshot contains a replay mismatch.
+struct Withholding {
+    since: Time,
+    /// The voters that were offered the leadership.
+    tried: Vec<ReplicaId>,
+    /// The term of the last offer, until its result is known.
+    offered_in: Option<u64>,
 }
 
 impl ReplicaSnapshots {
@@ -79,6 +95,7 @@ impl GroupReplica {
         }
         // A peer that needs these entries cannot get them anyway.
         self.core.purge(first.unwrap_or(0));
+        self.snapshots.is_repairing = true;
         self.snapshots.is_compacting = true;
         self.core.snapshot_now();
     }
@@ -104,9 +121,18 @@ impl GroupReplica {
         }
     }
 
+    /// Whether the next snapshot waits, [as in the main group](crate::state::snapshots::NodeSnapshots::is_postponed).
+    ///
+    /// All groups of the node may be waiting, and their snapshots may grow by all that the shared log holds. So its whole size counts.
+    fn is_postponed(&self, context: &DriverContext) -> bool {
+        let (log, awaits_replay) = (&context.setup.log, self.machine.audit().record().awaits_replay());
+        awaits_replay && !self.snapshots.is_repairing && log.has_space_for_snapshot(log.bytes() / 2, 0)
+    }
+
     /// Starts the job that freezes the state for a snapshot, if one is due and it is this replica's turn.
     pub(super) fn freeze(&mut self, context: &mut DriverContext) -> bool {
         let is_due = self.core.ready().build && context.now >= self.snapshots.not_before;
+        let is_due = is_due && !self.is_postponed(context);
         let acquire = || context.building.clone().try_acquire_owned().ok();
         let permit = is_due.then(|| context.builders.take(self.key(), acquire)).flatten();
         let Some(permit) = permit.filter(|_| self.core.next_build()) else { return false };
@@ -169,7 +195,7 @@ impl GroupReplica {
             return self.core.snapshot_now();
         };
         context.counters.snapshots_built += 1;
-        (snapshots.bytes, snapshots.failures) = (bytes, 0);
+        (snapshots.bytes, snapshots.failures, snapshots.is_repairing) = (bytes, 0, false);
         if let Some(last) = last.filter(|_| std::mem::take(&mut snapshots.is_compacting)) {
             self.core.purge_unneeded(last.index);
         }
@@ -184,6 +210,13 @@ impl GroupReplica {
         }
         // The peer would serve the state that this replica has stopped serving.
         if !context.serves(self.key()) {
+            return;
+        }
+        if self.withholds_snapshot(context) {
+            let until = context.now + self.core.options().election_timeout_max;
+            self.peer(peer).into_iter().for_each(|peer| peer.paused_until = Some(until));
+            // The request of a leadership transfer leaves in the next step.
+            context.ready.push(self.key());
             return;
         }
         let key = self.key();
@@ -208,6 +241,33 @@ impl GroupReplica {
                 Err(failure) => JobResult::ReadFailed { peer, ticket, first: None, failure },
             })
         });
+    }
+
+    /// Whether the snapshot contains a replay mismatch, and another voter may still send a better one. Offers that voter the leadership.
+    ///
+    /// Each voter takes over once. If all differ from their past, they would otherwise pass the leadership around forever, and the replica
+    /// that lags would never catch up.
+    fn withholds_snapshot(&mut self, context: &DriverContext) -> bool {
+        let Some((_, mismatch)) = self.machine.audit().record().replay_mismatch else { return false };
+        if next_index(self.core.snapshot()) <= mismatch && !self.snapshots.is_writing {
+            return false;
+        }
+        let (now, timeout) = (context.now, self.core.options().election_timeout_max);
+        let is_within =
+            |search: &Withholding, timeouts| now < search.since + timeout.saturating_mul(timeouts);
+        let search = self.snapshots.withholding.take().filter(|it| is_within(it, WITHHOLD_AGAIN_TIMEOUTS));
+        let mut search = search
+            .unwrap_or_else(|| Box::new(Withholding { since: now, tried: Vec::new(), offered_in: None }));
+        let (term, is_early) = (self.core.vote().leader_id.term, is_within(&search, WITHHOLD_TIMEOUTS));
+        if is_early && search.offered_in == Some(term) {
+            // That voter has not taken over. It may have been unreachable for a moment.
+            search.tried.pop();
+        }
+        let target = self.transfer_except(context, &search.tried);
+        search.offered_in = target.map(|_| term);
+        search.tried.extend(target);
+        self.snapshots.withholding = Some(search);
+        is_early || target.is_some()
     }
 
     pub(super) fn begin_snapshot_transfer(
@@ -267,6 +327,9 @@ impl GroupReplica {
             Install::Accepted => {
                 self.note_followed(members_at, members.plan);
                 (self.snapshots.received, self.snapshots.sender) = (Some(Box::new(file)), Some(requester));
+                if self.core.applied().is_some() {
+                    self.prepare_install(context, vote.leader_id.node_id);
+                }
             }
             Install::Covered(reply) | Install::HigherVote(reply) => {
                 self.respond_after(
@@ -280,9 +343,33 @@ impl GroupReplica {
         }
     }
 
+    /// Lets the verifier save the present state, if it is disputed.
+    fn prepare_install(&mut self, context: &DriverContext, sender: ReplicaId) {
+        self.snapshots.is_preparing = true;
+        let (group, key, state) = (self.group, self.key(), self.machine.clone());
+        let (verifier, events) = (context.inner.verifier.clone(), context.links.snapshot_events());
+        context.inner.local.lifecycle().spawn(async move {
+            let is_allowed =
+                verifier.prepare_install(Some(group), key, &*state, (sender.node, sender.since)).await;
+            // An error means that the driver has ended.
+            let _ = events.send(NetworkEvent::InstallPrepared(key, is_allowed));
+        });
+    }
+
+    pub(crate) fn install_prepared(&mut self, context: &mut DriverContext, is_allowed: bool) {
+        if !std::mem::take(&mut self.snapshots.is_preparing) || is_allowed {
+            return;
+        }
+        self.core.install_failed();
+        self.snapshots.received = None;
+        if let Some(requester) = self.snapshots.sender.take() {
+            context.respond(requester, ReplicaResponse::Refused);
+        }
+    }
+
     /// Starts the job that installs the received snapshot, if that is due.
     pub(super) fn install(&mut self, context: &mut DriverContext) -> bool {
-        if self.snapshots.is_writing || self.core.next_install().is_none() {
+        if self.snapshots.is_preparing || self.snapshots.is_writing || self.core.next_install().is_none() {
             return false;
         }
         let file = self.snapshots.received.take().and_then(|mut file| file.take());

@@ -26,6 +26,8 @@ pub(crate) enum HealthCondition {
     DiskFull,
     /// A majority has computed something else. As the leader, it would respond to writes and send snapshots.
     Diverged,
+    /// It has computed something else than before its restart.
+    ReplayMismatch,
     /// It gets no votes. Only other members set this.
     UnsupportedRelease,
     /// A reason of a later version.
@@ -72,6 +74,7 @@ impl HealthConditions {
             | HealthCondition::StateDamaged
             | HealthCondition::DiskFull
             | HealthCondition::Diverged
+            | HealthCondition::ReplayMismatch
             | HealthCondition::Other => HealthGrade::Impaired,
         };
         self.0.iter().map(grade).min().unwrap_or(HealthGrade::Healthy)
@@ -110,6 +113,7 @@ impl fmt::Display for HealthConditions {
             HealthCondition::StateHalted => "it applies no commands",
             HealthCondition::DiskFull => "its disk is full",
             HealthCondition::Diverged => "its state differs from that of the majority",
+            HealthCondition::ReplayMismatch => "its state differs from its own past",
             HealthCondition::UnsupportedRelease => "it runs a release that is no longer supported",
             HealthCondition::Other => "see its alarms",
         };
