@@ -134,8 +134,7 @@ impl DiskStateMachine for Book {
     }
 
     fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
-        input.read_exact(&mut [0])?;
-        let words = serde_json::from_reader(input)?;
+        let words = quorate_node::Snapshot::read_snapshot(&super::Words::default(), input)?.0;
         let mut pages = self.pages.lock().unwrap();
         let changed = Pages { words, raft_metadata: BTreeMap::new() };
         self.commit(&mut pages, changed)
