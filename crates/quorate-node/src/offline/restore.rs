@@ -147,7 +147,7 @@ fn unshared<S: StateMachine>(
 
 /// Verifies a backup, or a snapshot from a data directory. Then passes the bytes that
 /// [`write_snapshot`](crate::Snapshot::write_snapshot) wrote to `read`, for example to go through a state that does not fit into
-/// memory. Blocks.
+/// memory. For a state with serde's traits, these bytes depend on the cluster version, so use [`read_backup`]. Blocks.
 ///
 /// # Errors
 ///

@@ -652,7 +652,6 @@ mod tests {
         SNAPSHOT_FORMAT_EXTRAS, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS,
         read_header,
     };
-    use crate::state::serde_snapshot::UNREADABLE;
     use crate::state::settings::ClusterSettings;
     use crate::state::state_machine::StateMachine;
 
