@@ -125,6 +125,7 @@ async fn a_node_without_a_record_is_compared_with_the_members() {
     assert_refused(joining().start(Count::<Renamed>::new()).await, "the data of node 1");
     let two = first(joining()).await;
     assert_eq!(two.read(|count| count.0).await, Ok(1));
+    two.snapshot().await.unwrap();
     two.shutdown().await;
     for (damaged, source) in [("examples", "the data directory"), ("examples.new", "the data of node 1")] {
         fs::write(place.dir(2).join(damaged), b"damage").unwrap();
@@ -222,9 +223,11 @@ fn a_member_that_is_down_blocks_neither_its_own_program_nor_used_commands() {
     cluster.restart(3);
     assert_eq!(cluster.propose(Moved::Add(i64::MIN)), Ok(3));
     assert_refused(cluster.propose(Moved::Mul(1)), "member 5");
+    // With a full disk, it reaches only one member, which tells the others.
     cluster.fill_disk(5);
     cluster.restart(5);
     cluster.kill(5);
+    cluster.pass(SECONDS);
     assert_eq!(cluster.propose(Moved::Mul(1)), Ok(4), "a log-only member reads no commands");
 }
 

@@ -1,7 +1,7 @@
 //! Exchanges the [records of command types](crate::state::command_types) between members, stores that of this node, and asks other
 //! programs whether they read a command.
 //!
-//! A node sends its record to each member after a start and after each new example, and gets that member's in return.
+//! A node sends its record to each member after a start and after each change, and gets that member's in return.
 //!
 //! Releases before 0.1.3 do not know the request. So the exchange also finds the members that run an unsupported release.
 

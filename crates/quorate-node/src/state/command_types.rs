@@ -40,7 +40,7 @@ const CONFIRMED_MAX: usize = 1 << 16;
 /// Size of the table of known signatures.
 const SIGNATURES_MAX: usize = 1 << 13;
 
-const REMEDY: &str = "start a program that reads it, and keep stored names with `serde(rename)`";
+const REMEDY: &str = "undo the change, or keep the stored name with `serde(rename)`";
 
 /// The types of this program.
 #[derive(Clone)]
@@ -404,12 +404,15 @@ impl CommandTypes {
 
     fn change(&self, change: impl FnOnce(&mut KnownTypes)) {
         let known = &mut *self.known.lock();
-        let shared = |known: &KnownTypes| (known.record.applied_version, known.example_bytes);
+        let shared = |known: &KnownTypes| {
+            let others = known.record.members.values().filter(|member| member.id != self.own.id).count();
+            (known.record.applied_version, known.example_bytes, others)
+        };
         let (changes, before) = (known.changes, shared(known));
         change(known);
         let TypeRecord { members, applied_version, .. } = &known.record;
         known.confirmed.retain(|id, _| members.values().any(|member| member.id.as_ref() == Some(id)));
-        self.is_mixed.store(members.values().any(|member| member.id != self.own.id), Ordering::Relaxed);
+        self.is_mixed.store(shared(known).2 > 0, Ordering::Relaxed);
         self.applied_version.store(*applied_version, Ordering::Relaxed);
         self.has_new_version.fetch_or(*applied_version > before.0, Ordering::Relaxed);
         if known.changes != changes {

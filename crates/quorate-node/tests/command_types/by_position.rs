@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::net::IpAddr;
 
 use quorate_host::fs;
-use quorate_node::testing::{TestCluster, World};
+use quorate_node::testing::{Program, TestCluster, World};
 use quorate_node::{Format, Node, StateMachine};
 use serde::{Deserialize, Serialize};
 
@@ -71,13 +71,12 @@ async fn released(place: &Place, orders: &[Order], takes_snapshot: bool) {
     fs::write(place.dir(1).join("commands"), COMMANDS).unwrap();
 }
 
-/// A voter, beside a learner with 0.1.3 that is down.
-async fn beside_released<S: StateMachine>(place: &Place, state: S) -> Node<S> {
+/// Two voters, beside one with 0.1.3 that is down.
+async fn beside_released<S: StateMachine + Clone>(place: &Place, state: S) -> [Node<S>; 2] {
     released(place, &[], false).await;
     let old = place.builder(1).report_cluster_version(3).start(Bank::default()).await.unwrap();
-    let new = place.builder(2).join(place.addr(1)).start(state).await.unwrap();
-    new.transfer_leader(2).await.unwrap();
-    new.set_voters([2].into()).await.unwrap();
+    let join = |id| place.builder(id).join(place.addr(1)).start(state.clone());
+    let new = [join(2).await.unwrap(), join(3).await.unwrap()];
     old.shutdown().await;
     assert_eq!(fs::read(place.dir(1).join("commands")).unwrap(), COMMANDS);
     new
@@ -91,8 +90,8 @@ fn all_orders() -> [Order; 4] {
 #[tokio::test(crate = "world")]
 async fn unchanged_types_are_not_refused_while_a_released_member_is_down() {
     let places = [Place::new(), Place::new()];
-    let postcard = beside_released(&places[0], Bank::default()).await;
-    let json = beside_released(&places[1], Silent::<Order, true>(PhantomData)).await;
+    let [postcard, _other] = beside_released(&places[0], Bank::default()).await;
+    let [json, _other] = beside_released(&places[1], Silent::<Order, true>(PhantomData)).await;
     for order in all_orders() {
         postcard.propose(order.clone()).await.unwrap();
         json.propose(order).await.unwrap();
@@ -102,7 +101,7 @@ async fn unchanged_types_are_not_refused_while_a_released_member_is_down() {
 #[tokio::test(crate = "world")]
 async fn a_released_member_gets_no_command_that_it_would_misread() {
     let places = [Place::new(), Place::new()];
-    let node = beside_released(&places[0], Silent::<Changed>(PhantomData)).await;
+    let [node, _other] = beside_released(&places[0], Silent::<Changed>(PhantomData)).await;
     let moved = |fee| Changed::Move { to: 1, from: 1, fee };
     for (command, cause) in
         [(Changed::Add(1), "another type"), (Changed::Mul(1), "had `Sub`"), (moved(0), "`Move.")]
@@ -110,7 +109,7 @@ async fn a_released_member_gets_no_command_that_it_would_misread() {
         assert_refused(node.propose(command).await, cause);
     }
     assert_too_new(node.propose(Changed::Many(vec![Some(Changed::Last)])).await);
-    let node = beside_released(&places[1], Silent::<Changed, true>(PhantomData)).await;
+    let [node, _other] = beside_released(&places[1], Silent::<Changed, true>(PhantomData)).await;
     node.propose(moved(0)).await.unwrap();
     for command in [Changed::Last, Changed::Mul(1), moved(1), Changed::Many(vec![Some(moved(1))])] {
         assert_too_new(node.propose(command).await);
@@ -215,6 +214,10 @@ fn an_alias_in_json_does_not_make_a_new_name_known() {
     let mut cluster = TestCluster::start(1, 2, Json::<First>::new);
     cluster.propose(First::Sub(1)).unwrap();
     let mut cluster = cluster.deploy(Json::<Aliased>::new);
+    let code = code_in(&assert_refused(cluster.try_restart(2), "`serde(rename)`")).to_owned();
+    let accepting =
+        Program::new(Json::<Aliased>::new).options(move |_, builder| builder.accept_command_type(&code));
+    let mut cluster = cluster.deploy(accepting);
     cluster.restart(2);
     cluster.pass(SECONDS);
     assert_too_new(cluster.propose_on(2, Aliased::Minus(1)));

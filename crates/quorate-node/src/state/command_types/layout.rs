@@ -161,7 +161,10 @@ impl<'a, O: Observer> Walk<'a, O> {
 
     #[inline]
     fn scalar(self, scalar: Scalar, detail: u32) -> Result<(), Error> {
-        self.observer.detail(detail.into());
+        // The bytes in a list would give each command a signature of its own.
+        if self.depth > 0 || scalar != Scalar::Unsigned(8) {
+            self.observer.detail(detail.into());
+        }
         self.enter(Step::Scalar(scalar)).finish()
     }
 
@@ -185,7 +188,7 @@ macro_rules! methods {
 
 macro_rules! integers {
     ($kind:ident: $($method:ident($type:ty))*) => {
-        methods!($($method(number: $type) -> () = |walk| walk.scalar(Scalar::$kind(<$type>::BITS as u8), number.leading_zeros().div_ceil(8));)*);
+        methods!($($method(number: $type) -> () = |walk| walk.scalar(Scalar::$kind(<$type>::BITS as u8), number.leading_zeros().div_ceil(8) + number.leading_zeros() / 8);)*);
     };
 }
 
@@ -200,11 +203,10 @@ impl<O: Observer> Serializer for Walk<'_, O> {
     type SerializeStruct = Self;
     type SerializeStructVariant = Self;
 
-    integers!(Unsigned: serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128));
+    integers!(Unsigned: serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128));
     integers!(Signed: serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128));
     methods! {
         serialize_bool(value: bool) -> () = |walk| walk.scalar(Scalar::Bool, value.into());
-        serialize_u8(_: u8) -> () = |walk| walk.enter(Step::Scalar(Scalar::Unsigned(8))).finish();
         serialize_f32(_: f32) -> () = |walk| walk.scalar(Scalar::Float(32), 0);
         serialize_f64(_: f64) -> () = |walk| walk.scalar(Scalar::Float(64), 0);
         serialize_char(_: char) -> () = |walk| walk.scalar(Scalar::Char, 0);

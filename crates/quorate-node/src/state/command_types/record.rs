@@ -85,9 +85,12 @@ impl TypeRecord {
     }
 
     /// Notes the program of a member, if the member itself reports it or it is not outdated. Returns whether it is another one.
-    pub(super) fn learn(&mut self, id: NodeId, program: MemberProgram, is_direct: bool) -> bool {
+    pub(super) fn learn(&mut self, id: NodeId, mut program: MemberProgram, is_direct: bool) -> bool {
         let order = |program: &MemberProgram| (program.incarnation, program.released.is_some());
         let is_later = is_direct || self.members.get(&id).is_none_or(|known| order(known) < order(&program));
+        // After a recovery, a new node may have the id of an old one. Reports of the old one must not replace its program again.
+        program.incarnation =
+            program.incarnation.max(self.members.get(&id).map_or(0, |known| known.incarnation));
         is_later && self.members.insert(id, program.clone()).is_none_or(|known| known.id != program.id)
     }
 
