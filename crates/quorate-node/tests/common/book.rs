@@ -129,8 +129,10 @@ impl DiskStateMachine for Book {
 
     fn write_snapshot(view: &Self::View, out: &mut dyn Write) -> Result<(), Failed> {
         let words = view.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
-        out.write_all(&[2])?;
-        Ok(serde_json::to_writer(out, words)?)
+        // The bytes of `Words` in a new cluster, so that a transfer between the two kinds finds common chunks.
+        out.write_all(&[3])?;
+        quorate_codec::StateHeader::of(words)?.write(out)?;
+        Ok(quorate_codec::write_stream(words, out)?)
     }
 
     fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
