@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::cbor::{Scalar, mix, part, without};
+use crate::cbor::{Scalar, mix, part};
 use crate::loss::Tree;
 use crate::{Digest, Error, Result, digest};
 
@@ -46,29 +46,8 @@ pub fn decode_lossy<T: Serialize + DeserializeOwned>(
     Ok((value, lost))
 }
 
-/// Removes the fields at the paths that a reader has [lost](Error::lost). `None` if there are none, or `T` decodes differently without them.
-pub fn remove<T: Serialize + DeserializeOwned>(bytes: &[u8], paths: &[String]) -> Option<Vec<u8>> {
-    let (original, rest) = (decoded_digest::<T>(bytes)?, without_fields(bytes, paths)?);
-    (rest.len() < bytes.len() && decoded_digest::<T>(&rest)? == original).then_some(rest)
-}
-
 fn decoded_digest<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Digest> {
     digest(&serde_json::from_slice::<T>(bytes).ok()?).ok()
-}
-
-fn without_fields(bytes: &[u8], paths: &[String]) -> Option<Vec<u8>> {
-    let mut ranges: Vec<std::ops::Range<usize>> = Vec::new();
-    for field in parse(bytes).ok()?.find(paths) {
-        // A field takes the comma before it along. If there is none left, it takes the one after it.
-        let before = part(bytes, 0..field.start).trim_ascii_end();
-        ranges.push(if before.ends_with(b",") && ranges.last().is_none_or(|last| last.end < before.len()) {
-            before.len() - 1..field.value.end
-        } else {
-            let after = part(bytes, field.value.end..bytes.len()).trim_ascii_start();
-            field.start..bytes.len() - after.strip_prefix(b",").unwrap_or(after).len()
-        });
-    }
-    Some(without(bytes, ranges))
 }
 
 fn lost(

@@ -373,14 +373,4 @@ impl<'a> Tree<'a> {
         labels.reverse();
         labels.concat().trim_start_matches('.').to_owned()
     }
-
-    /// The named nodes at these paths.
-    pub(crate) fn find(&self, paths: &[String]) -> Vec<&Node<'a>> {
-        let (paths, mut known) = (BTreeSet::from_iter(paths), BTreeMap::new());
-        let named = self.nodes.iter().enumerate().filter(|(_, node)| node.name.is_some());
-        let found = named.filter(|(index, node)| {
-            *known.entry(node.path).or_insert_with(|| paths.contains(&self.path(*index)))
-        });
-        found.map(|(_, node)| node).collect()
-    }
 }

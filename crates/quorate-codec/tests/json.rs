@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_codec::json::{Source, decode_lossy, remove};
+use quorate_codec::json::{Source, decode_lossy};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -46,15 +46,6 @@ fn unknown_fields_and_variants_are_lost_unless_stored_and_empty() {
     let text = r#"{"a": 0, "b": {"c": null}, "kind": "New", "more": [{"d": {"e": 1}}]}"#;
     assert_eq!(lost(text, Source::Request), ["a", "b", "kind", "more[].d"]);
     assert_eq!(lost(text, Source::Stored), ["kind", "more[].d"]);
-}
-
-#[test]
-fn only_fields_with_their_default_are_removed() {
-    let text = br#"{"price":0,"wide":0,"parts":[{"wide":0},{"price":1,"wide":0}],"ids":[]}"#;
-    let without = |paths: &str| remove::<Order>(text, &Vec::from_iter(paths.split(' ').map(String::from)));
-    assert_eq!(without("price wide ids parts[].wide").unwrap(), br#"{"parts":[{},{"price":1}]}"#);
-    assert_eq!(without("parts[].price"), None);
-    assert_eq!(without("other"), None);
 }
 
 #[test]
