@@ -177,8 +177,6 @@ impl DiskStateMachine for Sum {
     }
 
     fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
-        let mut text = String::new();
-        input.read_to_string(&mut text)?;
-        self.store((text[1..].parse()?, BTreeMap::new()))
+        self.store((crate::Snapshot::read_snapshot(&0_u64, input)?, BTreeMap::new()))
     }
 }

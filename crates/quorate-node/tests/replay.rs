@@ -103,21 +103,6 @@ async fn each_group_has_its_own_result() {
 }
 
 #[tokio::test(crate = "world")]
-async fn the_mismatch_of_another_program_is_not_blamed_on_this_one() {
-    let place = Place::new();
-    let node = place.builder(1).bootstrap().start(Account::<0>::default()).await.unwrap();
-    node.propose(Order::Pay(20)).await.unwrap();
-    node.shutdown().await;
-    let node = place.builder(1).start(Account::<1>::default()).await.unwrap();
-    node.propose(Order::Pay(5)).await.unwrap();
-    node.snapshot().await.unwrap();
-    node.propose(Order::Pay(5)).await.unwrap();
-    node.shutdown().await;
-    let found = replay(place.dir(1), Account::<0>::default()).unwrap();
-    assert!(matches!(found.verdict, ReplayVerdict::NotCompared { .. }), "{found}");
-}
-
-#[tokio::test(crate = "world")]
 async fn a_node_that_stopped_under_load_is_compared_up_to_its_checkpoint() {
     let place = Place::new();
     let node = place.builder(1).bootstrap().start(Account::<0>::default()).await.unwrap();

@@ -255,6 +255,13 @@ async fn the_log_for_a_rollback_does_not_fill_the_disk() {
         megabytes += 1;
     }
     assert!((4..=9).contains(&megabytes), "{megabytes}");
+
+    // The snapshot contains the mismatch. A replay does not blame the former program for it, and the alarm stays.
+    node.propose(String::new()).await.unwrap();
+    node.shutdown().await;
+    let found = quorate_node::replay(place.dir(1), Meter { total: 0, fee: 0 }).unwrap();
+    assert!(matches!(found.verdict, quorate_node::ReplayVerdict::NotCompared { .. }), "{found}");
+    assert_eq!(start(0).await.divergences().len(), 1);
 }
 
 #[tokio::test(crate = "world")]
