@@ -259,3 +259,17 @@ fn released_json_of_any_size_is_checked_for_loss() {
     let flattened = r#"[{},{"assets":1,"debts":2,"limit":1.5,"seats":{}},""]"#;
     assert_says(read(flattened.into(), &[]).unwrap_err(), "at `[].debts`");
 }
+
+#[test]
+fn a_field_that_is_only_written_is_no_loss() {
+    #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    struct Invoice {
+        text: String,
+    }
+    for length in [1, 1 << 20] {
+        let (state, mut json) = (vec![Invoice { text: "x".repeat(length) }], Vec::new());
+        Vec::write_snapshot(state.clone(), &mut json).unwrap();
+        assert!(state.read_snapshot_whole(&mut &json[..], &[]).unwrap() == state);
+    }
+}

@@ -227,6 +227,13 @@ fn decode_released_json<S: Serialize + DeserializeOwned>(
     let mut bytes = Vec::new();
     let size = input.take(JSON_TREE_BYTES_MAX).read_to_end(&mut bytes).map_err(text)?;
     let (state, mut lost) = decode(Encoding::Json, &mut bytes.chain(input), dropped)?;
+    if !lost.is_empty() {
+        // A type may write a field that it never reads, such as the tag of a struct, or a sum.
+        let again = serde_json::to_vec(&state).unwrap_or_default();
+        if let Ok((_, rewritten)) = decode::<S>(Encoding::Json, &mut again.as_slice(), dropped) {
+            lost.retain(|path| !rewritten.contains(path));
+        }
+    }
     if lost.is_empty() && (size as u64) < JSON_TREE_BYTES_MAX && !is_dropped("", dropped) {
         // The comparison gives up if very many parts are spelled differently. That shows no loss.
         lost = json::decode_lossy::<S>(&bytes, Source::Stored).map(|(_, lost)| lost).unwrap_or_default();
