@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::io::Read;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{mem, ptr, slice};
 
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Unexpected, Visitor};
@@ -41,7 +42,9 @@ pub(crate) fn recode<T: Serialize + DeserializeOwned>(
     bytes: &[u8],
     observer: Option<&mut (dyn Observer + 'static)>,
 ) -> Result<Walked> {
-    write(&&read::<T>(bytes)?, observer)
+    // The bytes of a trial may break an invariant on which the type relies.
+    catch_unwind(AssertUnwindSafe(|| write(&&read::<T>(bytes)?, observer)))
+        .unwrap_or_else(|_| Err(Error::new("the type has panicked")))
 }
 
 /// Keeps the strings of a stream that a `Deserialize` may borrow.

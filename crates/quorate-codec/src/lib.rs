@@ -25,7 +25,7 @@
 //! | states | [`StateHeader`], [`write_stream`], [`read_stream`] |
 //! | comparison | [`digest`], [`check_same`], [`Outline`] |
 //!
-//! A panic in the `Serialize` or `Deserialize` of a type reaches the caller.
+//! A panic in the `Serialize` or `Deserialize` of a type reaches the caller, except in the trials for defaults and losses by name.
 //!
 //! # Format
 //!

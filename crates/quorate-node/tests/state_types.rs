@@ -273,3 +273,20 @@ fn a_field_that_is_only_written_is_no_loss() {
         assert!(state.read_snapshot_whole(&mut &json[..], &[]).unwrap() == state);
     }
 }
+
+#[test]
+fn a_state_that_relies_on_its_invariants_is_saved() {
+    #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+    #[serde(from = "(Vec<String>, usize)")]
+    struct Playlist(Vec<String>, usize, #[serde(skip)] String);
+
+    impl From<(Vec<String>, usize)> for Playlist {
+        fn from((titles, current): (Vec<String>, usize)) -> Self {
+            let title = titles[current].clone();
+            Self(titles, current, title)
+        }
+    }
+    let (state, mut bytes) = (Playlist::from((vec!["title".into(); 1000], 999)), Vec::new());
+    Playlist::write_snapshot(state.clone(), &mut bytes).unwrap();
+    assert_eq!(state.read_snapshot_whole(&mut &bytes[..], &[]).unwrap(), state);
+}
