@@ -101,9 +101,9 @@ impl Encoded {
         names
     }
 
-    /// A hash for each field that holds its default. None equals that of a [`Name`].
+    /// A hash for each field that holds its default or is skipped. None equals that of a [`Name`].
     pub fn defaults(&self) -> impl Iterator<Item = u64> {
-        self.items.iter().filter(|item| item.is_default).map(|item| !item.name)
+        self.items.iter().flat_map(Item::defaults)
     }
 
     fn unmarked(&self) -> impl Iterator<Item = &Item> {
@@ -204,8 +204,10 @@ impl Encoded {
     /// Removes the elements and map entries that have no new name.
     fn repetitions(&self) -> Vec<Edit> {
         let mut seen = BTreeSet::new();
+        let defaults = self.items.iter().flat_map(|item| item.defaults().map(move |name| (name, item)));
+        let names = self.unmarked().map(|item| (item.name, item)).chain(defaults);
         let firsts: BTreeSet<_> =
-            self.unmarked().filter(|item| seen.insert(item.name)).map(|item| item.range.start).collect();
+            names.filter(|(name, _)| seen.insert(*name)).map(|(_, item)| item.range.start).collect();
         let ranges = self.unmarked().filter_map(|item| match item.role {
             Role::Element => Some(item.range.clone()),
             Role::Key => {
@@ -283,9 +285,18 @@ struct Item {
     open_parent: Option<u64>,
     is_data: bool,
     is_default: bool,
+    /// The names of the fields that it skips.
+    skipped: Vec<u64>,
 }
 
 impl Item {
+    fn defaults(&self) -> impl Iterator<Item = u64> {
+        self.skipped
+            .iter()
+            .map(|field| !mix(self.context, *field))
+            .chain(self.is_default.then_some(!self.name))
+    }
+
     fn of<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         part(bytes, self.range.clone())
     }
@@ -362,6 +373,7 @@ impl Observer for Index {
     fn skip(&mut self, _: &str, hash: u64) {
         if let Some(parent) = self.items.get_mut(self.current) {
             parent.fields ^= hash;
+            parent.skipped.push(hash);
         }
     }
 }

@@ -269,3 +269,23 @@ async fn the_groups_of_a_fleet_have_the_same_checks() {
         "the data directory: a command cannot be read: unknown variant `Mul`",
     );
 }
+
+#[test]
+fn a_default_or_a_skipped_field_waits_for_a_member_that_cannot_read_it() {
+    types! {
+        struct Required { seat: u8, note: String }
+        struct Optional { seat: Option<u8>, #[serde(default, skip_serializing_if = "String::is_empty")] note: String }
+    }
+    let line = |seat, note: &str| Optional { seat, note: note.into() };
+    let mut cluster =
+        TestCluster::start(1, 3, Count::<Vec<Required>>::new).deploy(Count::<Vec<Optional>>::new);
+    cluster.restart(2);
+    cluster.run(2, async |node| node.transfer_leader(2).await).unwrap();
+    assert_eq!(cluster.propose_on(2, vec![line(Some(1), "a")]), Ok(1));
+    for new in [line(None, "a"), line(Some(1), "")] {
+        let result = cluster.propose_on(2, vec![line(Some(1), "a"), new]);
+        cluster.pass(SECONDS);
+        cluster.run(2, async |node| node.read(|_| ()).await).unwrap();
+        assert_too_new(result);
+    }
+}

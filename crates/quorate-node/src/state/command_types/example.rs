@@ -105,12 +105,14 @@ impl ValueType {
                 _ => (ValueLayout::default(), value.named()),
             })
         })??;
-        // JSON has no default marks, so a reader may reject a field that holds its default.
-        let defaults = named.iter().filter(|_| encoding == Encoding::Json).flat_map(|named| named.defaults());
-        let plain = layout.paths.keys().copied().chain(defaults);
-        let plain = plain.map(|hash| Name { hash, stem: hash, open_parent: None });
+        let names = Vec::from_iter(named.iter().flat_map(|named| named.names()));
+        // A reader that knows a field may reject its default, or its absence. By name, that is rare, and no reason to wait for a member
+        // that is down. So these names borrow the stem of another.
+        let stem = names.first().filter(|_| encoding == Encoding::Named).map(|name| name.stem);
+        let plain = layout.paths.keys().copied().chain(named.iter().flat_map(|named| named.defaults()));
+        let plain = plain.map(|hash| Name { hash, stem: stem.unwrap_or(hash), open_parent: None });
         let salt = u64::from(encoding.number()) << 1 | u64::from(self.is_response);
-        let names = plain.chain(named.iter().flat_map(|named| named.names()));
+        let names = plain.chain(names);
         let names =
             names.map(|name| Name { hash: name.hash ^ salt, stem: name.stem ^ salt, ..name }).collect();
         Ok(Reading { value_type: self, encoding, bytes, layout, names })
