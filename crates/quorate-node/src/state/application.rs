@@ -15,7 +15,7 @@ use quorate_codec::Outline;
 use crate::api::member::EntryId;
 use crate::api::time::Time;
 use crate::state::audit::{Schemes, response_checksum};
-use crate::state::cluster_version::AppliedVersion;
+use crate::state::cluster_version::{AppliedVersion, needs_no_names};
 use crate::state::command::{ApplyReply, Encoding, LogCommand, SessionReply, encode, unpanicked};
 use crate::state::command_types::layout::{ValueLayout, signature};
 use crate::state::fingerprint::quick_digest;
@@ -73,7 +73,7 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// The digest of what a client [requested](StateMachine::requested) with a command. `None` if it is not compared.
     fn requested(&self, command: &LogCommand) -> Option<u64>;
 
-    /// See [`StateMachine::BY_POSITION`].
+    /// Whether neither commands nor snapshots ever have the named encoding.
     fn is_by_position(&self) -> bool {
         true
     }
@@ -328,7 +328,7 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn is_by_position(&self) -> bool {
-        S::BY_POSITION
+        needs_no_names::<S>()
     }
 
     fn follow_version(&self, version: Arc<AppliedVersion>) {

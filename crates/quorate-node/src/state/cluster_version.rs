@@ -5,7 +5,7 @@
 //! | 3 | 0.1.3 | all formats up to that release. A cluster has this version until it is raised |
 //! | 4 | 0.1.4 | the entry that raises the version; the named encoding; snapshot 6; Raft metadata 5 |
 //!
-//! A bootstrap raises the version at once, unless the application sets `BY_POSITION`.
+//! A bootstrap raises the version at once, unless the application sets `BY_POSITION` and writes its own snapshots.
 //!
 //! Code that writes a new format checks `ReplicatedState::cluster_version` first, or requests `MembershipChange::RaiseVersion`. The leader
 //! commits that change only after each member has reported that it reads the version. The version never falls.
@@ -20,6 +20,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::api::member::NodeId;
+use crate::state::audit::BY_NAME;
+use crate::state::state_machine::StateMachine;
 
 /// The version of a cluster, or the newest one that a program reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -76,6 +78,11 @@ impl AppliedVersion {
     pub(crate) fn has_names(&self) -> bool {
         self.version.load(Ordering::Relaxed) >= ClusterVersion::V4.0
     }
+}
+
+/// Whether a new cluster stays at version 3. A state with serde's traits could lose its names there.
+pub(crate) const fn needs_no_names<S: StateMachine>() -> bool {
+    S::BY_POSITION && S::DIGEST_VERSION != BY_NAME
 }
 
 /// The cause and the remedy if `who` runs an unsupported release.

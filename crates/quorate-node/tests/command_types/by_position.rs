@@ -59,7 +59,7 @@ impl<C: Data, const JSON: bool> StateMachine for Silent<C, JSON> {
 
 /// Leaves node 1 with the files of 0.1.3, and these commands in its log.
 async fn released(place: &Place, orders: &[Order], takes_snapshot: bool) {
-    let node = place.builder(1).bootstrap().start(Bank::default()).await.unwrap();
+    let node = place.builder(1).bootstrap().begin_as_upgraded().start(Bank::default()).await.unwrap();
     for order in orders {
         node.propose(order.clone()).await.unwrap();
     }
@@ -221,4 +221,24 @@ fn an_alias_in_json_does_not_make_a_new_name_known() {
     cluster.restart(2);
     cluster.pass(SECONDS);
     assert_too_new(cluster.propose_on(2, Aliased::Minus(1)));
+}
+
+#[tokio::test(crate = "world")]
+async fn the_state_of_a_new_cluster_has_names() {
+    let place = Place::new();
+    types! { #[derive(Default)] struct Reordered(SwappedBank); }
+    impl StateMachine for Reordered {
+        type Command = Order;
+        type Response = ();
+        const BY_POSITION: bool = true;
+
+        fn apply(&mut self, _: u64, _: Order) {}
+    }
+    let bank = Bank { assets: 100, debts: 7, pairs: [((1, 2), 3)].into() };
+    let node = place.builder(1).bootstrap().start(bank).await.unwrap();
+    node.ready(SECONDS).await.unwrap();
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+    let node = place.builder(1).start(Reordered::default()).await.unwrap();
+    assert_eq!(node.read(|bank| (bank.0.assets, bank.0.debts)).await, Ok((100, 7)));
 }

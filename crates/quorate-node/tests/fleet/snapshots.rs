@@ -391,7 +391,6 @@ async fn a_serde_snapshot_for_the_application_needs_no_disk() {
 struct LargeSpool(String, BTreeMap<(), ()>);
 
 impl StateMachine for LargeSpool {
-    const BY_POSITION: bool = true;
     type Command = usize;
     type Response = ();
 
@@ -406,7 +405,7 @@ async fn a_single_node_takes_a_serde_snapshot_under_a_quota_that_its_spool_would
     let folder = place.dir(1).join("snapshots");
     world::machine().mount(&folder).unwrap();
     let builder = place.builder(1).bootstrap().verify_every(None);
-    let node = within(builder.start(LargeSpool::default())).await.unwrap();
+    let node = within(builder.begin_as_upgraded().start(LargeSpool::default())).await.unwrap();
     node.propose(1 << 20).await.unwrap();
     world::machine().disk(&folder).set_quota(3 * MIB);
     // The first attempt discovers the quota.
@@ -421,7 +420,7 @@ async fn a_group_takes_a_serde_snapshot_under_a_quota_that_its_spool_would_excee
     let (disk, builder) =
         (disk(&place, 1), place.builder(1).bootstrap().snapshot_every(8).verify_every(None));
     disk.set_capacity(Some(DISK_BYTES));
-    let fleet = within(Fleet::start(builder, |_| LargeSpool::default())).await.unwrap();
+    let fleet = within(Fleet::start(builder.begin_as_upgraded(), |_| LargeSpool::default())).await.unwrap();
     let group = fleet.create(1, Placement::voters([1])).await.unwrap();
     pass(1).await;
     disk.set_quota(DISK_BYTES - disk.free().unwrap() + 3 * MIB);
