@@ -384,6 +384,10 @@ impl ReplicaState {
     /// Replaces everything by a snapshot.
     pub(crate) fn install_from(&self, snapshot: &mut dyn Read) -> Result<(), String> {
         let (installed, ahead) = ReplicaHeader::read(snapshot).map_err(|error| error.to_string())??;
+        let keys = installed.extras.as_ref().and_then(|extras| extras.keys.as_ref());
+        if let Some((types, keys)) = self.command_types.as_ref().zip(keys) {
+            types.check_keys(keys).map_err(|reason| reason.to_string())?;
+        }
         let mut header = self.header();
         self.is_sealed.store(installed.is_sealed, Ordering::Release);
         self.published().loaded = installed.applied.map_or(0, |last| last.index);

@@ -117,6 +117,8 @@ pub(crate) async fn open(
     let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
     prepare_state(options, &identity, &replicated).await;
     snapshots.node.get_or_init(|| (Arc::downgrade(&replicated), options.timeouts.election_max));
+    // A state on disk has loaded its keys already.
+    types.iter().try_for_each(|types| types.check_keys(&replicated.position().extras.keys))?;
     types.into_iter().for_each(|types| replicated.set_command_types(types));
 
     // The roster notes handshakes with foreign nodes in `reports`, and the incarnations of other members in `starts`.

@@ -28,6 +28,7 @@ use crate::api::error::{StartError, StopReason};
 use crate::api::member::NodeId;
 use crate::state::audit::program_id;
 use crate::state::command::{ApplyReply, Encoding, LogCommand, SessionReply};
+use crate::state::idempotency::IdempotencyTable;
 use crate::state::state_machine::StateMachine;
 
 /// Maximum size of all examples in JSON, and of one, in bytes. Further names get no example.
@@ -281,6 +282,16 @@ impl CommandTypes {
     /// Checks a state that was read from a snapshot by position, which has no names in cluster version 3.
     pub(crate) fn check_state(&self, layout: &layout::ValueLayout) -> Result<(), StopReason> {
         self.known.lock().record.check_positions(layout, |types| types.state.last())
+    }
+
+    /// Checks the responses that 0.1.3 may have stored for retries.
+    pub(crate) fn check_keys(&self, keys: &IdempotencyTable) -> Result<(), StopReason> {
+        if self.known.lock().record.released.is_none() {
+            return Ok(());
+        }
+        keys.responses_by_position().try_for_each(|bytes| {
+            self.first_use_of(self.program.response, Encoding::Postcard, Some(bytes), true).map(drop)
+        })
     }
 
     pub(crate) fn report(&self) -> TypeRecord {

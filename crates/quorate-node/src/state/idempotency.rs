@@ -18,7 +18,8 @@ use crate::api::alarm::LimitUsage;
 use crate::api::idempotency_key::{IdempotencyKey, KEPT_BYTES_MAX, KEYS_MAX, RETENTION};
 use crate::api::time::Time;
 use crate::state::command::{
-    ApplyReply, ENVELOPE_KEYED, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first, encode, invalid,
+    ApplyReply, ENVELOPE_KEYED, Encoding, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first,
+    encode, invalid,
 };
 use crate::state::disk_state_machine::RaftMetadataChanges;
 use crate::state::fingerprint::{keyed_digest, mix};
@@ -91,6 +92,14 @@ impl IdempotencyTable {
     /// Whether a reply needs cluster version 4.
     pub(crate) fn needs_names(&self) -> bool {
         self.records().any(|record| matches!(record.reply, ApplyReply::Tagged(_)))
+    }
+
+    /// The responses in postcard.
+    pub(crate) fn responses_by_position(&self) -> impl Iterator<Item = &[u8]> {
+        self.records().filter_map(|record| match &record.reply {
+            ApplyReply::Response(bytes) => bytes.strip_prefix(&[Encoding::Postcard.number()]),
+            _ => None,
+        })
     }
 
     /// The time of the newest key.

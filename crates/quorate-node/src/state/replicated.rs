@@ -580,12 +580,12 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let input = &mut BufReader::new(input);
         let (mut position, sessions) = read_whole_header::<C>(input)?;
         check_announced(&position, expected)?;
+        let types = self.own_command_types();
+        let fail = |reason: StopReason| io::Error::other(self.failure.get_or_init(|| reason).clone());
+        types.map_or(Ok(()), |types| types.check_keys(&position.extras.keys)).map_err(fail)?;
         self.restart_feeds_after(position.applied.as_ref());
         let applying = Applying::begin(self);
-        let check = |layout: &_| {
-            let checked = self.own_command_types().map_or(Ok(()), |types| types.check_state(layout));
-            checked.map_err(|reason| io::Error::other(self.failure.get_or_init(|| reason).clone()))
-        };
+        let check = |layout: &_| types.map_or(Ok(()), |types| types.check_state(layout)).map_err(fail);
         if let Err(error) = self.application.install_checked(input, &check) {
             applying.cancel();
             return Err(error);

@@ -242,3 +242,22 @@ async fn the_state_of_a_new_cluster_has_names() {
     let node = place.builder(1).start(Reordered::default()).await.unwrap();
     assert_eq!(node.read(|bank| (bank.0.assets, bank.0.debts)).await, Ok((100, 7)));
 }
+
+types! { #[derive(Default)] struct Lenient { assets: u64, debts: u64, pairs: BTreeMap<(u8, u8), u8> } }
+bank!(Lenient SwappedVerdict);
+
+#[tokio::test(crate = "world")]
+async fn a_released_response_to_a_key_is_not_misread() {
+    let (place, key) = (Place::new(), || quorate_node::IdempotencyKey::new(None, "k").unwrap());
+    released(&place, &[], false).await;
+    let node = place.builder(1).start(Bank::default()).await.unwrap();
+    node.propose_with_key(key(), Order::Add(1)).await.unwrap();
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+    fs::remove_file(place.dir(1).join("examples")).unwrap();
+    match place.builder(1).start(Lenient::default()).await {
+        Ok(node) => panic!("a retry gets {:?}", node.propose_with_key(key(), Order::Add(1)).await),
+        refused => assert_refused(refused, "had `Denied`"),
+    };
+    place.builder(1).start(Bank::default()).await.unwrap();
+}
