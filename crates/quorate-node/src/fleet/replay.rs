@@ -16,6 +16,7 @@ use crate::offline::inspect::Stopped;
 use crate::offline::replay::{Replay, ReplayError, ReplayTrial, check_commands, replay_in_memory};
 use crate::state::application::ApplicationState;
 use crate::state::audit::Checkpoint;
+use crate::state::command_types::CommandTypes;
 use crate::state::replicated::ReplicatedState;
 use crate::state::state_machine::StateMachine;
 use crate::storage::audit_files::CHECKSUMS;
@@ -34,7 +35,7 @@ pub fn replay<S: StateMachine>(
     new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
 ) -> Result<Vec<Replay>, ReplayError> {
     let dir = dir.as_ref();
-    check_commands::<S>(dir, true)?;
+    let types = check_commands::<S>(dir, true)?;
     let mut stopped = Stopped::open(dir)?;
     if !fs::is_dir(dir.join(GROUPS)) {
         return Err(ReplayError::failed(format!(
@@ -56,7 +57,8 @@ pub fn replay<S: StateMachine>(
         let label = Label::decode(&stored.label).map_err(|cause| {
             ReplayError::failed(format!("a replica cannot be read: {cause}; use another member"))
         })?;
-        let replayed = replay_replica(&storage, &stored, &label, &new_state, checkpoints.remove(&stored.key));
+        let replayed =
+            replay_replica(&storage, &stored, &label, &new_state, &types, checkpoints.remove(&stored.key));
         replays
             .push(replayed.map_err(|cause| ReplayError::failed(format!("group {}: {cause}", label.group)))?);
     }
@@ -69,11 +71,13 @@ fn replay_replica(
     stored: &StoredGroup,
     label: &Label,
     new_state: &NewState,
+    types: &Arc<CommandTypes>,
     checkpoint: Option<Checkpoint>,
 ) -> Result<Replay, String> {
     let damaged =
         || Ok(Replay::impossible(Some(label.group), "the replica is damaged; use another member".to_owned()));
-    let state = ReplicaState::new(new_state, label.group, label.initial_members.clone())?;
+    let state = ReplicaState::new(new_state, label.group, label.initial_members.clone())?
+        .with_command_types(Some(types.clone()));
     if let Some(snapshot) = storage.snapshots.reader(stored.key).map_err(|error| error.to_string())? {
         state.install_file(snapshot).map_err(|error| error.to_string())??;
     }

@@ -261,3 +261,19 @@ async fn a_released_response_to_a_key_is_not_misread() {
     };
     place.builder(1).start(Bank::default()).await.unwrap();
 }
+
+#[tokio::test(crate = "world")]
+async fn the_replay_of_a_fleet_checks_released_positions() {
+    use quorate_node::fleet::{Fleet, Placement, replay};
+    let place = Place::new();
+    let builder = place.builder(1).bootstrap().begin_as_upgraded();
+    let fleet = Fleet::start(builder, |_| Silent::<Order>(PhantomData)).await.unwrap();
+    fleet.create(1, Placement::voters([1])).await.unwrap().propose(Order::Sub(1)).await.unwrap();
+    fleet.shutdown().await;
+    let json = str::from_utf8(COMMANDS).unwrap().lines().nth(1).unwrap();
+    let json = json.replace(r#""has_groups":false"#, r#""has_groups":true"#);
+    let file = format!("{:08x}\n{json}\n", crc32c::crc32c(json.as_bytes()));
+    fs::write(place.dir(1).join("commands"), file.as_bytes()).unwrap();
+    fs::remove_file(place.dir(1).join("examples")).unwrap();
+    assert_refused(replay(place.dir(1), |_| Silent::<Changed>(PhantomData)), "had `Sub`");
+}
