@@ -62,20 +62,27 @@ fn upgraded<const JSON: bool>() -> TestCluster<Echo<JSON>> {
     TestCluster::start(1, 3, Program::new(Echo::default).options(|_, builder| builder.begin_as_upgraded()))
 }
 
+fn raise<const JSON: bool>(cluster: &mut TestCluster<Echo<JSON>>) {
+    cluster.pass(Duration::from_secs(1));
+    assert_eq!(cluster.run(2, async |node| node.cluster_version()), 3);
+    cluster.run(2, async |node| node.raise_cluster_version().await).unwrap();
+    cluster.pass(Duration::from_secs(1));
+}
+
 fn request(after: u64) -> (Option<RequestId>, IdempotencyKey) {
     (Some(RequestId { client: 1, session: 0, number: 1, after }), IdempotencyKey::new(None, "k").unwrap())
 }
 
 #[test]
-fn a_response_that_version_3_would_change_is_withheld_and_raises_the_version() {
+fn a_response_that_version_3_would_change_is_withheld_until_the_raise() {
     fn check<const JSON: bool>(expected: Item) {
         let mut cluster = upgraded::<JSON>();
         let error = cluster.propose_on(2, Item::Number(0)).unwrap_err();
         assert!(
-            matches!(&error, ProposeError::NoResponse { cause } if cause.contains("read back")),
+            matches!(&error, ProposeError::NoResponse { cause } if cause.contains("read back") && cause.contains("raise_cluster_version")),
             "{error}"
         );
-        cluster.pass(Duration::from_secs(1));
+        raise(&mut cluster);
         assert_eq!(cluster.propose(Item::Number(0)), Ok((2, expected)));
     }
     check::<true>(NULL);
@@ -95,7 +102,7 @@ async fn a_new_cluster_has_names_from_the_first_command_of_each_member() {
 }
 
 #[test]
-fn a_command_raises_the_version_at_first_need_and_earlier_requests_keep_their_responses() {
+fn a_command_with_names_needs_the_raise_and_earlier_requests_keep_their_responses() {
     let mut cluster = upgraded::<false>();
     let repeat = |cluster: &mut TestCluster<Echo>| {
         cluster.run(2, async |node| {
@@ -105,30 +112,32 @@ fn a_command_raises_the_version_at_first_need_and_earlier_requests_keep_their_re
             node.cluster_version()
         })
     };
-    cluster.kill(3);
     let error = cluster.propose_on(2, NULL).unwrap_err().to_string();
-    assert!(error.contains("cluster version 4, but node 3 does not report"), "{error}");
+    assert!(error.contains("raise_cluster_version"), "{error}");
     assert_eq!(repeat(&mut cluster), 3);
-    cluster.restart(3);
-    cluster.pass(Duration::from_secs(3));
+    raise(&mut cluster);
     assert_eq!(cluster.propose_on(2, NULL), Ok((3, NULL)));
     cluster.pass(Duration::from_secs(1));
     assert_eq!(repeat(&mut cluster), 4);
 }
 
 #[tokio::test(crate = "world")]
-async fn a_group_raises_the_version_and_keeps_its_responses_too() {
+async fn a_group_needs_the_raise_and_keeps_its_responses_too() {
     let place = Place::new();
     let [one, two] =
         fleet::fleets_of::<Echo, 2>(&place, Limits::default(), &Builder::begin_as_upgraded).await;
     one.create(1, Placement::voters([1])).await.unwrap();
-    for (version, count) in [(3, 3), (4, 4)] {
+    for version in [3, 4] {
         until(|| two.node().cluster_version() == version).await;
         let (group, (id, key), item) = (two.group(1), request(0), Item::Number(7));
         assert_eq!(group.propose_for_client(id, item.clone()).await, Ok((1, item.clone())));
         assert_eq!(group.propose_with_key(key, item.clone()).await, Ok((2, item)));
-        assert_eq!(group.propose(NULL).await, Ok((count, NULL)));
+        if version == 3 {
+            assert!(group.propose(NULL).await.unwrap_err().to_string().contains("raise_cluster_version"));
+            one.node().raise_cluster_version().await.unwrap();
+        }
     }
+    assert_eq!(two.group(1).propose(NULL).await, Ok((3, NULL)));
 }
 
 #[test]

@@ -12,6 +12,7 @@ use crate::api::time::Time;
 use crate::cluster::type_exchange;
 use crate::node::untyped::UntypedNode;
 use crate::reads::shared_rounds::SharedRounds;
+use crate::state::cluster_version::RAISE_REMEDY;
 use crate::state::command::LogCommand;
 
 /// Difference between the times of two clusters from which a restore warns.
@@ -76,8 +77,11 @@ impl CommandPreparer {
         if state.header().extras.is_none() {
             return Ok(None);
         }
-        if state.header().extras.iter().flat_map(|extras| &extras.keys).any(|keys| keys.needs_names()) {
-            self.node.require_names(within).await.map_err(GroupError::of_catalog)?;
+        if !self.node.local.state().version.has_names()
+            && state.header().extras.iter().flat_map(|extras| &extras.keys).any(|keys| keys.needs_names())
+        {
+            let cause = format!("its idempotency keys have responses of cluster version 4; {RAISE_REMEDY}");
+            return Err(GroupError::Invalid { cause });
         }
         self.stamp(within).await.map(Some)
     }

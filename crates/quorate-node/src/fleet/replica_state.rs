@@ -328,7 +328,7 @@ impl ReplicaState {
         // The response always counts as awaited, and is encoded: each replica keeps it in the session, for a later copy.
         let mut answer = self.application.apply(at, command, true).map_err(invalid)?;
         if let Some(types) = &self.command_types {
-            types.after_apply(command, &answer).map_err(io::Error::other)?;
+            types.after_apply(command, &mut answer).map_err(io::Error::other)?;
         }
         applying.responded(at.index, &answer);
         #[cfg(feature = "testing")]

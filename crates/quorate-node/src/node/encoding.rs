@@ -1,27 +1,22 @@
-//! Chooses the encoding of a caller's command by the cluster version, and raises that version when a value first needs names.
+//! Chooses the encoding of a caller's command by the cluster version, and decodes its response.
 
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
-use crate::api::error::{MembershipError, NotAccepted, ProposeError};
-use crate::api::membership_change::MembershipChange;
+use crate::api::error::{NotAccepted, ProposeError};
 use crate::cluster::peers::Proposed;
 use crate::node::Node;
 use crate::node::untyped::UntypedNode;
 use crate::proposals::Checked;
 use crate::state::admission::RETRY_AFTER;
-use crate::state::cluster_version::ClusterVersion;
-use crate::state::command::{Encoding, LogCommand};
+use crate::state::command::LogCommand;
 use crate::state::response::explain;
 use crate::state::state_machine::StateMachine;
 
 /// The index of the entry that sets the version of a new cluster. It follows the first membership and the leader's blank entry.
 const FIRST_VERSION_INDEX: u64 = 2;
-
-/// Pause after a raise in the background has failed.
-const RAISE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Makes a caller try again, after a step before its proposal is left unfinished.
 const TRY_AGAIN: ProposeError = ProposeError::Overloaded { retry_after: RETRY_AFTER };
@@ -41,7 +36,8 @@ impl<S: StateMachine> Node<S> {
 
     pub(super) fn decode(&self, result: Proposed) -> Result<S::Response, ProposeError> {
         let response = result.map_err(|error| self.explained(error))?;
-        response.decode(S::FORMAT.into()).map_err(|cause| ProposeError::NoResponse { cause })
+        let types = self.inner.local.state().own_command_types();
+        response.for_caller::<S>(types).map_err(|cause| ProposeError::NoResponse { cause })
     }
 
     pub(super) fn explained(&self, error: ProposeError) -> ProposeError {
@@ -51,54 +47,20 @@ impl<S: StateMachine> Node<S> {
 }
 
 impl UntypedNode {
-    /// Calls `encode` once this node knows the version with which its cluster began, and raises the version if the result needs that.
+    /// Calls `encode` once this node knows the version with which its cluster began.
     pub(crate) async fn encode(
         &self,
         encode: impl FnOnce() -> Result<LogCommand, String>,
         within: &mut Duration,
     ) -> Checked {
         let state = self.local.state();
-        if state.version.has_names() {
-            return encode().map_err(invalid);
+        if !state.version.has_names() && state.applied() < Some(FIRST_VERSION_INDEX) {
+            let started = Instant::now();
+            let learned = self.learn_first_version(*within).await;
+            *within = within.saturating_sub(started.elapsed());
+            learned?;
         }
-        if state.applied() < Some(FIRST_VERSION_INDEX) {
-            timed(within, |left| self.learn_first_version(left)).await?;
-        }
-        let command = encode().map_err(invalid)?;
-        if command.format == Encoding::Named {
-            timed(within, |left| self.require_names(left)).await?;
-        }
-        Ok(command)
-    }
-
-    /// Returns when the cluster's version has the named encoding. An error is a refusal, because no command was proposed.
-    pub(crate) fn require_names(&self, within: Duration) -> BoxFuture<'_, Result<(), ProposeError>> {
-        Box::pin(async move {
-            if self.local.state().version.has_names() {
-                return Ok(());
-            }
-            let raised = self.change(MembershipChange::RaiseVersion(ClusterVersion::V4.0), within).await;
-            raised.map_err(|error| match error {
-                MembershipError::Invalid { cause } => {
-                    invalid(format!("it needs the named encoding of cluster version 4, but {cause}"))
-                }
-                MembershipError::NotAccepted(reason) => reason.into(),
-                MembershipError::Uninitialized => ProposeError::Uninitialized,
-                MembershipError::Stopped(reason) => ProposeError::Stopped(reason),
-                _ => TRY_AGAIN,
-            })
-        })
-    }
-
-    /// Raises the version for the responses and states that need names.
-    pub(super) async fn raise_on_demand(self) {
-        loop {
-            self.local.state().version.needs_names.notified().await;
-            if let Err(error) = self.require_names(self.local.timeouts().request).await {
-                tracing::warn!(%error, "cannot raise the cluster version, which a response or a state needs");
-                sleep(RAISE_PAUSE).await;
-            }
-        }
+        encode().map_err(invalid)
     }
 
     /// Without this, a node that has just joined a new cluster would write its first commands by position.
@@ -114,14 +76,6 @@ impl UntypedNode {
             timeout_at(deadline, applied).await.map_err(|_| TRY_AGAIN)
         })
     }
-}
-
-/// Runs a step with the time that is `left`, and deducts its duration.
-async fn timed<F: Future>(left: &mut Duration, step: impl FnOnce(Duration) -> F) -> F::Output {
-    let started = Instant::now();
-    let output = step(*left).await;
-    *left = left.saturating_sub(started.elapsed());
-    output
 }
 
 fn invalid(cause: String) -> ProposeError {

@@ -24,7 +24,6 @@ use crate::main_group::{MainGroup, OpenedResources};
 use crate::network::certificates::Certificates;
 use crate::network::listen::listen;
 use crate::network::security::Security;
-use crate::node::untyped::UntypedNode;
 use crate::observe::{recorder, survey};
 use crate::state::apply::{NodeApplier, Raft};
 use crate::state::audit::Audited;
@@ -86,7 +85,6 @@ pub(crate) async fn start(
     let mut running = open(&options, machines, identity, types).await.map_err(explain)?;
     running.group.start_work();
     running.group.local.lifecycle().spawn(recorder::record(running.group.clone()));
-    running.group.local.lifecycle().spawn(UntypedNode(running.group.clone()).raise_on_demand());
     let entered = enter(&running.group, &options, is_fresh, has_bootstrapped, is_changed).await;
     if entered.is_err() {
         running.group.local.lifecycle().stop(StopReason::Shutdown);

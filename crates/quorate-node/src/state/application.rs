@@ -18,7 +18,7 @@ use crate::state::audit::{Schemes, response_checksum};
 use crate::state::cluster_version::{AppliedVersion, needs_no_names};
 use crate::state::command::{ApplyReply, Encoding, LogCommand, SessionReply, encode, unpanicked};
 use crate::state::command_types::layout::{ValueLayout, signature};
-use crate::state::fingerprint::quick_digest;
+use crate::state::fingerprint::request_digest;
 use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::serde_snapshot::{Scratch, in_memory};
@@ -439,7 +439,7 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
 }
 
 fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {
-    unpanicked(|| quick_digest(S::requested(command)?).ok()).ok()?
+    unpanicked(|| request_digest(S::requested(command)?).ok()).ok()?
 }
 
 impl EntryId {

@@ -7,7 +7,7 @@
 //!
 //! A bootstrap raises the version at once, unless the application sets `BY_POSITION` and writes its own snapshots.
 //!
-//! Code that writes a new format checks `ReplicatedState::cluster_version` first, or requests `MembershipChange::RaiseVersion`. The leader
+//! Code that writes a new format checks `ReplicatedState::cluster_version` first. Only an operator raises an existing cluster. The leader
 //! commits that change only after each member has reported that it reads the version. The version never falls.
 //!
 //! A member can still go back to an older program after its report. So safety does not rest on the reports: that program stops at the
@@ -17,11 +17,14 @@ use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
 
 use crate::api::member::NodeId;
 use crate::state::audit::BY_NAME;
 use crate::state::state_machine::StateMachine;
+
+/// The remedy for a value that needs the named encoding.
+pub(crate) const RAISE_REMEDY: &str =
+    "upgrade all members, and raise the cluster version with `Node::raise_cluster_version`";
 
 /// The version of a cluster, or the newest one that a program reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -61,13 +64,11 @@ impl Default for ClusterVersion {
 #[derive(Debug, Default)]
 pub struct AppliedVersion {
     version: AtomicU32,
-    /// Notified when a value needs the named encoding. The node then tries to raise the version.
-    pub(crate) needs_names: Notify,
 }
 
 impl AppliedVersion {
     pub(crate) fn new(version: ClusterVersion) -> Self {
-        Self { version: version.0.into(), needs_names: Notify::new() }
+        Self { version: version.0.into() }
     }
 
     pub(crate) fn set(&self, version: ClusterVersion) {

@@ -41,6 +41,9 @@ const CONFIRMED_MAX: usize = 1 << 16;
 /// Size of the table of known signatures.
 const SIGNATURES_MAX: usize = 1 << 13;
 
+/// Part of each error about a position that had another meaning in 0.1.3.
+pub(crate) const MOVED: &str = "is stored by position, where release 0.1.3 had";
+
 const REMEDY: &str = "undo the change, or keep the stored name with `serde(rename)`";
 
 /// The types of this program.
@@ -251,30 +254,46 @@ impl CommandTypes {
         Ok(())
     }
 
-    /// Keeps examples for the new names of a command and its response.
-    pub(crate) fn after_apply(&self, command: &LogCommand, answer: &SessionReply) -> Result<(), StopReason> {
-        let response = match &answer.reply {
-            ApplyReply::Response(bytes) if command.format == Encoding::Postcard && !bytes.is_empty() => {
-                Some(&**bytes)
-            }
-            _ => None,
-        };
-        let [of_command, of_response] = answer.signatures;
-        let parts = [
-            (&self.program.command, of_command, command.application_payload()),
-            (&self.program.response, !of_response, response),
-        ];
-        for (value_type, signature, bytes) in parts {
+    /// Keeps examples for the new names of a command and its response. Withholds a response that a member with 0.1.3 may misread.
+    pub(crate) fn after_apply(
+        &self,
+        command: &LogCommand,
+        answer: &mut SessionReply,
+    ) -> Result<(), StopReason> {
+        let note = |value_type: &ValueType, signature, bytes: Option<&[u8]>| {
             if bytes.is_some() && !self.has_seen(signature) {
-                // After the upgrade, no caller has the response type of 0.1.3, and a refusal would stop all members.
-                let checks_positions = !value_type.is_response || self.is_upgrading();
-                match self.first_use_of(*value_type, command.format, bytes, checks_positions)? {
-                    Some(first) if !first.reading.has_own_names() => continue,
+                match self.first_use_of(*value_type, command.format, bytes, !value_type.is_response)? {
+                    Some(first) if !first.reading.has_own_names() => return Ok(()),
                     Some(first) => first.keep_example(true),
                     None => {}
                 }
                 self.slot(signature).inspect(|slot| slot.store(signature, Ordering::Relaxed));
             }
+            Ok::<_, StopReason>(())
+        };
+        let [of_command, of_response] = answer.signatures;
+        note(&self.program.command, of_command, command.application_payload())?;
+        match &answer.reply {
+            ApplyReply::Response(bytes) if command.format == Encoding::Postcard && !bytes.is_empty() => {
+                match self.check_response(bytes) {
+                    Ok(()) => note(&self.program.response, !of_response, Some(bytes))?,
+                    Err(cause) => answer.reply = ApplyReply::withheld(bytes, &cause),
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Checks that a response by position means the same in 0.1.3. After the upgrade, no member has the type of that release.
+    pub(crate) fn check_response(&self, bytes: &[u8]) -> Result<(), String> {
+        let response = self.program.response;
+        if self.is_upgrading()
+            && (response.signature)(bytes).is_some_and(|it| !self.has_seen(!it))
+            && let Err(StopReason::IncompatibleCommands { cause, .. }) =
+                self.first_use_of(response, Encoding::Postcard, Some(bytes), true)
+        {
+            return Err(cause);
         }
         Ok(())
     }
@@ -292,6 +311,11 @@ impl CommandTypes {
         keys.responses_by_position().try_for_each(|bytes| {
             self.first_use_of(self.program.response, Encoding::Postcard, Some(bytes), true).map(drop)
         })
+    }
+
+    /// A copy for a replay, whose entries must not count as applied on this node.
+    pub(crate) fn detached(&self) -> Arc<Self> {
+        self.program.clone().offline(Some(self.report()))
     }
 
     pub(crate) fn report(&self) -> TypeRecord {

@@ -16,8 +16,9 @@ const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 const QUICK: u8 = 0;
 const RESPONSE: u8 = 1;
 const KEYED: u8 = 2;
+const REQUEST: u8 = 3;
 
-/// Compares two values of one type within a process, such as the commands with one request id. It does not see the order of lists and maps.
+/// Compares two values of one type within a process. It does not see the order of lists and maps.
 pub(crate) fn quick_digest<T: Serialize>(value: &T) -> Result<u64, String> {
     DigestSerializer::<QUICK>::START.digest(value).map_err(|error| error.to_string())
 }
@@ -37,12 +38,24 @@ pub(crate) fn keyed_digest<T: Serialize + ?Sized>(value: &T) -> Result<u64, Stri
     DigestSerializer::<KEYED>::START.digest(value).map_err(|error| error.to_string())
 }
 
-/// Only for [`keyed_digest`], whose stored values depend on it.
-fn is_hash_set(type_name: &str) -> bool {
+/// Compares the commands with one request id. As [`quick_digest`], but the order of a list counts.
+///
+/// Serde describes a `HashSet` and a `Vec` alike, so only the name of the type tells them apart. In doubt, the order does not count: that
+/// can miss a reused id, but rejects no retry.
+pub(crate) fn request_digest<T: Serialize>(value: &T) -> Result<u64, String> {
+    DigestSerializer::<REQUEST>::START.digest(value).map_err(|error| error.to_string())
+}
+
+/// The name of a type without its path, its parameters, and the pointers around it. Stored values of [`keyed_digest`] depend on it.
+fn short_name(type_name: &str) -> &str {
     let paths = type_name.split('<').map(|path| path.trim_start_matches('&').trim_end_matches('>'));
     let mut names =
-        paths.map(|path| if path.starts_with('[') { "" } else { path.rsplit(':').next().unwrap_or(path) });
-    names.find(|name| !matches!(*name, "Box" | "Arc" | "Rc")).is_some_and(|name| name.ends_with("HashSet"))
+        paths.map(|path| if path.starts_with('[') { "Vec" } else { path.rsplit(':').next().unwrap_or(path) });
+    names.find(|name| !matches!(*name, "Box" | "Arc" | "Rc")).unwrap_or_default()
+}
+
+fn is_list(name: &str) -> bool {
+    matches!(name, "Vec" | "VecDeque" | "LinkedList" | "SmallVec" | "Vector" | "GenericVector")
 }
 
 type Error = serde::de::value::Error;
@@ -52,8 +65,10 @@ struct DigestSerializer<const MODE: u8> {
     depth: usize,
     /// The digest of the values before this one.
     hash: u64,
-    /// The Rust type of the value, in the mode `KEYED`.
+    /// The Rust type of the value, in the modes `KEYED` and `REQUEST`.
     type_name: &'static str,
+    /// Whether an outer value was converted (`serde(into)`), so that a list may stand for a hash map.
+    is_converted: bool,
 }
 
 #[inline]
@@ -72,7 +87,7 @@ pub(crate) fn mix_bytes(hash: u64, bytes: &[u8]) -> u64 {
 }
 
 impl<const MODE: u8> DigestSerializer<MODE> {
-    const START: Self = Self { depth: 0, hash: FACTOR, type_name: "" };
+    const START: Self = Self { depth: 0, hash: FACTOR, type_name: "", is_converted: false };
 
     fn after(self, hash: u64) -> Self {
         Self { hash, ..self }
@@ -88,11 +103,26 @@ impl<const MODE: u8> DigestSerializer<MODE> {
     }
 
     fn digest<T: Serialize + ?Sized>(self, value: &T) -> Result<u64, Error> {
-        value.serialize(if MODE == KEYED {
+        value.serialize(if matches!(MODE, KEYED | REQUEST) {
             Self { type_name: std::any::type_name::<T>(), ..self }
         } else {
             self
         })
+    }
+
+    /// For a struct or an enum with this name.
+    fn named(self, name: &str) -> Self {
+        // Most types have no parameters, and parsing their names is slow.
+        let is_plain = || self.type_name.strip_suffix(name).is_some_and(|path| path.ends_with(':'));
+        if MODE != REQUEST || is_plain() { self } else { self.container(|own| own == name) }
+    }
+
+    /// Notes a conversion if the Rust type is not the container that serde describes.
+    fn container(self, has_name: impl FnOnce(&str) -> bool) -> Self {
+        Self {
+            is_converted: MODE == REQUEST && (self.is_converted || !has_name(short_name(self.type_name))),
+            ..self
+        }
     }
 
     /// Identifies a variant or a type of number.
@@ -190,61 +220,65 @@ impl<const MODE: u8> Serializer for DigestSerializer<MODE> {
         Ok(mix(self.kind(6), self.tag(index, variant)))
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<u64, Error> {
-        self.inner()?.digest(value)
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &str, value: &T) -> Result<u64, Error> {
+        self.named(name).inner()?.digest(value)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        _: &str,
+        name: &str,
         index: u32,
         variant: &str,
         value: &T,
     ) -> Result<u64, Error> {
-        self.inner()?.after(mix(self.kind(7), self.tag(index, variant))).digest(value)
+        self.named(name).inner()?.after(mix(self.kind(7), self.tag(index, variant))).digest(value)
     }
 
     fn serialize_seq(self, _length: Option<usize>) -> Result<CompoundDigest<MODE>, Error> {
         Ok(CompoundDigest {
-            is_ordered: MODE == KEYED && !is_hash_set(self.type_name),
-            ..self.parts(self.kind(8))?
+            is_ordered: match MODE {
+                KEYED => !short_name(self.type_name).ends_with("HashSet"),
+                REQUEST => !self.is_converted && is_list(short_name(self.type_name)),
+                _ => false,
+            },
+            ..self.container(|name| is_list(name) || name.ends_with("Set")).parts(self.kind(8))?
         })
     }
 
     fn serialize_tuple(self, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
-        self.parts(self.kind(9))
+        self.container(|_| self.type_name.contains(['(', '['])).parts(self.kind(9))
     }
 
-    fn serialize_tuple_struct(self, _: &str, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
-        self.parts(self.kind(9))
+    fn serialize_tuple_struct(self, name: &str, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
+        self.named(name).parts(self.kind(9))
     }
 
     fn serialize_tuple_variant(
         self,
-        _: &str,
+        name: &str,
         index: u32,
         variant: &str,
         _length: usize,
     ) -> Result<CompoundDigest<MODE>, Error> {
-        self.parts(mix(self.kind(10), self.tag(index, variant)))
+        self.named(name).parts(mix(self.kind(10), self.tag(index, variant)))
     }
 
     fn serialize_map(self, _length: Option<usize>) -> Result<CompoundDigest<MODE>, Error> {
-        self.parts(self.kind(11))
+        self.container(|name| name.ends_with("Map")).parts(self.kind(11))
     }
 
-    fn serialize_struct(self, _: &str, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
-        self.parts(self.kind(9))
+    fn serialize_struct(self, name: &str, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
+        self.named(name).parts(self.kind(9))
     }
 
     fn serialize_struct_variant(
         self,
-        _: &str,
+        name: &str,
         index: u32,
         variant: &str,
         _length: usize,
     ) -> Result<CompoundDigest<MODE>, Error> {
-        self.parts(mix(self.kind(10), self.tag(index, variant)))
+        self.named(name).parts(mix(self.kind(10), self.tag(index, variant)))
     }
 
     fn is_human_readable(&self) -> bool {
@@ -268,7 +302,9 @@ impl<const MODE: u8> CompoundDigest<MODE> {
         let hash = match MODE {
             KEYED => mix_bytes(self.hash, name.as_bytes()),
             // Two untagged variants may differ only in their names. The compiler can reduce a name to a constant here.
-            QUICK => self.hash ^ name.bytes().fold(0, |sum: u64, byte| sum.rotate_left(7) ^ u64::from(byte)),
+            QUICK | REQUEST => {
+                self.hash ^ name.bytes().fold(0, |sum: u64, byte| sum.rotate_left(7) ^ u64::from(byte))
+            }
             _ => self.hash,
         };
         self.hash = self.inner.after(hash).digest(value)?;

@@ -520,7 +520,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
             reason
         } else {
             match apply(at, command, is_awaited) {
-                Ok(answer) => match types.map(|types| types.after_apply(command, &answer)) {
+                Ok(mut answer) => match types.map(|types| types.after_apply(command, &mut answer)) {
                     Some(Err(reason)) => reason,
                     _ => return Ok(answer),
                 },

@@ -4,13 +4,16 @@
 //! *tagged* reply: the [number of an encoding](Encoding::number) or one of the tags below, and then the content. So a retry can decode the
 //! stored reply, also if the cluster version has risen since the first copy.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::error::{NotAccepted, ProposeError};
-use crate::state::cluster_version::{AppliedVersion, ClusterVersion};
-use crate::state::command::{ApplyReply, Encoding, Format, decode, unpanicked, warn_rarely, with_fallback};
+use crate::state::cluster_version::{AppliedVersion, ClusterVersion, RAISE_REMEDY};
+use crate::state::command::{ApplyReply, Encoding, Format, decode, unpanicked, with_fallback};
+use crate::state::command_types::CommandTypes;
 use crate::state::fingerprint::quick_digest;
 use crate::state::state_machine::StateMachine;
 
@@ -26,7 +29,7 @@ const TAG_FAILED: u8 = 0;
 /// The tag of postcard after a digest of the value with its names. A caller whose type has other positions notices that.
 const TAG_BY_POSITION: u8 = 4;
 
-/// Replaces each byte of a response of cluster version 3 that does not read back. Members of 0.1.3 keep that response, and count its size.
+/// Replaces each byte of a response of cluster version 3 that may be misread. Members of 0.1.3 keep that response, and count its size.
 const WITHHELD: &str = "?";
 
 /// A response on its way to the caller.
@@ -48,6 +51,21 @@ impl EncodedResponse {
     /// The response to a command with an idempotency key is tagged in every cluster version.
     pub(crate) fn keyed(self) -> Self {
         Self::tagged(self.bytes)
+    }
+
+    /// As [`decode`](Self::decode), for a response that a leader with 0.1.3 may have written.
+    pub(crate) fn for_caller<S: StateMachine>(
+        &self,
+        types: Option<&Arc<CommandTypes>>,
+    ) -> Result<S::Response, String> {
+        let by_position = match self.is_tagged {
+            true => self.bytes.strip_prefix(&[Encoding::Postcard.number()]),
+            false => (S::FORMAT == Format::Postcard).then_some(&*self.bytes),
+        };
+        if let Some((types, bytes)) = types.zip(by_position) {
+            types.check_response(bytes)?;
+        }
+        self.decode(S::FORMAT.into())
     }
 
     /// Decodes the response whole. `untagged` is the encoding if there is no tag.
@@ -93,15 +111,15 @@ impl ApplyReply {
             .unwrap_or_else(Err)
         {
             // Without bytes, there is no other value that the caller could decode.
-            Err(cause) if !bytes.is_empty() => {
-                warn_rarely(
-                    "a response does not read back from StateMachine::FORMAT, so its caller gets an error",
-                    &cause,
-                );
-                Self::NoResponse(WITHHELD.repeat(bytes.len()))
-            }
+            Err(cause) if !bytes.is_empty() => Self::withheld(&bytes, &cause),
             _ => Self::Response(bytes),
         }
+    }
+
+    /// The reply in place of a response that its caller may misread. It has the same replicated size.
+    pub(crate) fn withheld(bytes: &[u8], cause: &str) -> Self {
+        tracing::debug!(cause, "withholding a response");
+        Self::NoResponse(WITHHELD.repeat(bytes.len()))
     }
 
     /// Puts the encoding before the response to an idempotency key, because a retry may reach a node that uses another one.
@@ -173,19 +191,18 @@ impl ApplyReply {
     }
 }
 
-/// Turns the cause in a [`ApplyReply::NoResponse`] into one for the caller. A withheld response asks for the named encoding.
+/// Turns the cause in a [`ApplyReply::NoResponse`] into one for the caller.
 pub(crate) fn explain<S: StateMachine>(cause: String, version: &AppliedVersion) -> String {
-    match (is_withheld(&cause), S::BY_POSITION || version.has_names()) {
-        (false, true) => cause,
-        (false, false) => format!("{cause}; if its type needs the named encoding, raise the cluster version"),
-        (true, true) => format!("it does not read back from Format::{:?}; {}", S::FORMAT, S::FORMAT.advice()),
-        (true, false) => {
-            version.needs_names.notify_one();
-            format!(
-                "it does not read back from Format::{:?}; cluster version 4 begins now if all members read it",
-                S::FORMAT
-            )
-        }
+    let cause = match (is_withheld(&cause), S::FORMAT) {
+        (false, _) => cause,
+        (true, Format::Json) => format!("it does not read back from Format::Json; {}", S::FORMAT.advice()),
+        (true, Format::Postcard) => "it does not read back from Format::Postcard, or has other names or positions than in release 0.1.3; \
+            the leader logs the cause at the level debug".to_owned(),
+    };
+    if S::BY_POSITION || version.has_names() {
+        cause
+    } else {
+        format!("{cause}; if its type needs the named encoding, {RAISE_REMEDY}")
     }
 }
 

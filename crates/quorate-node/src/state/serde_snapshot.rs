@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use self::borrowing::{BorrowingJson, JsonContext, PostcardInput};
 use crate::api::error::UNSAVABLE;
-use crate::state::cluster_version::AppliedVersion;
+use crate::state::cluster_version::{AppliedVersion, RAISE_REMEDY};
 use crate::state::command::{Encoding, invalid};
 use crate::state::stream::{read_checked, write_checked};
 
@@ -146,10 +146,9 @@ fn write_first_layout(
     for layout in LAYOUTS.into_iter().filter(|layout| layout.has_header || !has_names) {
         match attempt(layout.encoding).map_err(|error| io::Error::new(error.kind(), ScratchError(error)))? {
             Ok(mut bytes) => {
-                if let Some(version) = version.filter(|_| layout.has_header && !has_names) {
-                    version.needs_names.notify_one();
+                if version.is_some() && layout.has_header && !has_names {
                     return Err(invalid(format!(
-                        "{UNSAVABLE} in cluster version 3: {cause}. Upgrade all members, and raise the cluster version"
+                        "{UNSAVABLE} in cluster version 3: {cause}; {RAISE_REMEDY}"
                     )));
                 }
                 if layout.encoding == Encoding::Postcard && version.is_some() {
@@ -270,7 +269,6 @@ fn text(error: impl std::fmt::Display) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
-    use futures_util::FutureExt as _;
     use quorate_log::golden;
     use serde::Deserialize;
     use serde_json::Value;
@@ -295,11 +293,9 @@ mod tests {
         let mut hall = Hall { seats: BTreeMap::new(), note: None };
         assert_eq!(written(&hall, &old).unwrap(), b"\x02{\"seats\":{},\"note\":null}");
         assert_eq!(written(&hall, &new).unwrap()[0], 3);
-        assert_eq!(old.needs_names.notified().now_or_never(), None);
 
         hall.seats.insert((1, 2), "sold".into());
         assert!(written(&hall, &old).unwrap_err().to_string().contains("raise the cluster version"));
-        assert_eq!(old.needs_names.notified().now_or_never(), Some(()));
         let bytes = written(&hall, &new).unwrap();
         assert_eq!(read::<Hall>(&mut &bytes[..], &[]).unwrap(), hall);
         golden::check(&crate::golden_tests::folder("state-3"), &[("state".to_owned(), bytes)].into())

@@ -63,6 +63,7 @@ use crate::state::serde_snapshot::{self, Scratch};
 ///
 /// The first use of a variant or field also gets `TooNew` while all members with some other executable are down. If a refusal of a start is
 /// wrong, for example because no log holds a removed variant any more, use [`accept_command_type`](crate::Builder::accept_command_type).
+/// For a backup, restore it with the program that wrote it, and then start the other one with that option.
 ///
 /// No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or a list that becomes a set.
 /// A new value of an enum that is written as a string is found only when an old member applies it.
@@ -71,7 +72,8 @@ use crate::state::serde_snapshot::{self, Scratch};
 ///
 /// With [`BY_POSITION`](Self::BY_POSITION), and in a cluster from 0.1.3 until its version is raised, commands and responses have
 /// [`FORMAT`](Self::FORMAT). In postcard, the only legal change is a new variant at the end of an enum. Other changes are refused as above,
-/// except in a response that no member has given yet, and in data from before 0.1.3.
+/// except in a response that no member has given yet, and in data from before 0.1.3. During the upgrade from 0.1.3, a response with other
+/// names or positions gives `NoResponse`.
 ///
 /// # Example
 ///
@@ -243,7 +245,7 @@ pub trait StateMachine: Snapshot {
     /// can differ between copies, such as a time, return only the part that the client has given, or `None` to compare nothing.
     ///
     /// For request ids, this finds most mistakes, but not all: snapshots and states on disk do not hold what was asked for. A leader
-    /// that loaded the first request from one answers the second with the old response. Nor does the order of a list count.
+    /// that loaded the first request from one answers the second with the old response. Nor does the order within a set or a converted type count.
     /// The comparison for an [idempotency key](crate::Node::propose_with_key) has neither gap.
     fn requested(command: &Self::Command) -> Option<&Self::Command> {
         Some(command)

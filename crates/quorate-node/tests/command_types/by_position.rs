@@ -1,12 +1,12 @@
 //! Data by position, and the data and members of release 0.1.3.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::marker::PhantomData;
 use std::net::IpAddr;
 
 use quorate_host::fs;
 use quorate_node::testing::{Program, TestCluster, World};
-use quorate_node::{Format, Node, StateMachine};
+use quorate_node::{Format, Node, NotAccepted, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -71,6 +71,15 @@ async fn released(place: &Place, orders: &[Order], takes_snapshot: bool) {
     fs::write(place.dir(1).join("commands"), COMMANDS).unwrap();
 }
 
+/// Leaves node 1 of a fleet with the record of 0.1.3.
+fn leave_released_fleet(place: &Place) {
+    let json = str::from_utf8(COMMANDS).unwrap().lines().nth(1).unwrap();
+    let json = json.replace(r#""has_groups":false"#, r#""has_groups":true"#);
+    let file = format!("{:08x}\n{json}\n", crc32c::crc32c(json.as_bytes()));
+    fs::write(place.dir(1).join("commands"), file.as_bytes()).unwrap();
+    fs::remove_file(place.dir(1).join("examples")).unwrap();
+}
+
 /// Two voters, beside one with 0.1.3 that is down.
 async fn beside_released<S: StateMachine + Clone>(place: &Place, state: S) -> [Node<S>; 2] {
     released(place, &[], false).await;
@@ -122,7 +131,6 @@ async fn a_released_log_is_not_misread() {
         (Place::new(), || Silent::<Changed>(PhantomData), "where release 0.1.3 had `Sub`");
     released(&place, &[Order::Sub(1)], false).await;
     assert_refused(quorate_node::recover(place.dir(1), &[], 0, changed()), cause);
-    assert_refused(place.builder(1).start(SwappedBank::default()).await, "had `Granted`");
     let text = assert_refused(place.builder(1).start(changed()).await, cause);
     place.builder(1).accept_command_type(code_in(&text)).start(changed()).await.unwrap().shutdown().await;
     place.builder(1).start(changed()).await.unwrap().propose(Changed::Add(1)).await.unwrap();
@@ -270,10 +278,109 @@ async fn the_replay_of_a_fleet_checks_released_positions() {
     let fleet = Fleet::start(builder, |_| Silent::<Order>(PhantomData)).await.unwrap();
     fleet.create(1, Placement::voters([1])).await.unwrap().propose(Order::Sub(1)).await.unwrap();
     fleet.shutdown().await;
-    let json = str::from_utf8(COMMANDS).unwrap().lines().nth(1).unwrap();
-    let json = json.replace(r#""has_groups":false"#, r#""has_groups":true"#);
-    let file = format!("{:08x}\n{json}\n", crc32c::crc32c(json.as_bytes()));
-    fs::write(place.dir(1).join("commands"), file.as_bytes()).unwrap();
-    fs::remove_file(place.dir(1).join("examples")).unwrap();
+    leave_released_fleet(&place);
     assert_refused(replay(place.dir(1), |_| Silent::<Changed>(PhantomData)), "had `Sub`");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_renamed_response_does_not_stop_a_majority_that_has_started() {
+    types! { enum Renamed { Granted, #[serde(rename = "Refused")] Denied } #[derive(Default)] struct Polite { pairs: BTreeMap<(u8, u8), u8> } }
+    bank!(Polite Renamed);
+    let place = Place::new();
+    let [two, three] = beside_released(&place, Polite::default()).await;
+    assert_refused(two.propose(Order::Add(1)).await, "other names or positions");
+    World::pass(SECONDS).await;
+    assert_eq!((two.read(|_| ()).await, three.read(|_| ()).await), (Ok(()), Ok(())));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_released_member_gets_no_json_of_another_type() {
+    types! { enum Texts { Add(String), Sub(u64), Move(u8), Many(bool), At } }
+    let place = Place::new();
+    let [node, _other] = beside_released(&place, Silent::<Texts, true>(PhantomData)).await;
+    for command in
+        [Texts::Add("1.50".into()), Texts::Sub(1 << 63), Texts::Move(1), Texts::Many(true), Texts::At]
+    {
+        assert_too_new(node.propose(command).await);
+    }
+    node.propose(Texts::Sub(1)).await.unwrap();
+}
+
+#[tokio::test(crate = "world")]
+async fn a_request_id_with_other_bytes_is_refused_and_a_retry_is_not() {
+    types! { #[serde(from = "Listed", into = "Listed")] struct Tags(HashSet<u8>); struct Listed(Vec<u8>); }
+    types! { struct Pay(Vec<u8>, HashSet<u8>, HashMap<u8, u8>, Tags); }
+    impl From<Listed> for Tags {
+        fn from(list: Listed) -> Self {
+            Self(list.0.into_iter().collect())
+        }
+    }
+    impl From<Tags> for Listed {
+        fn from(tags: Tags) -> Self {
+            Self(tags.0.into_iter().collect())
+        }
+    }
+    let pay =
+        |text: &str| Pay(text.into(), (0..50).collect(), (0..50).zip(0..).collect(), Tags((0..50).collect()));
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start(Count::<Pay>::new()).await.unwrap();
+    let id = Some(quorate_node::sessions::RequestId { client: 1, session: 0, number: 1, after: 1 });
+    for (text, result) in [("pay 19", Ok(1)), ("pay 19", Ok(1)), ("pay 91", Err(NotAccepted::Reused.into()))]
+    {
+        assert_eq!(node.propose_for_client(id, pay(text)).await, result);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_response_that_normalizes_does_not_end_the_way_back() {
+    types! { #[serde(from = "String")] struct Mail(String); struct Mails; }
+    impl From<String> for Mail {
+        fn from(text: String) -> Self {
+            Self(text.to_lowercase())
+        }
+    }
+    impl StateMachine for Mails {
+        type Command = String;
+        type Response = Mail;
+
+        fn apply(&mut self, _: u64, text: String) -> Mail {
+            Mail(text)
+        }
+    }
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().begin_as_upgraded().start(Mails).await.unwrap();
+    assert_refused(node.propose("Ann".into()).await, "does not read back");
+    World::pass(SECONDS).await;
+    assert_eq!(node.cluster_version(), 3);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_caller_does_not_misread_the_response_of_a_released_leader() {
+    let place = Place::new();
+    released(&place, &[], false).await;
+    let _old = place.builder(1).report_cluster_version(3).start(Bank::default()).await.unwrap();
+    let new = place.builder(2).join(place.addr(1)).start(Lenient::default()).await.unwrap();
+    assert_refused(new.propose(Order::Add(1)).await, "had `Denied`");
+    assert_eq!(new.read(|bank| bank.pairs.len()).await, Ok(1));
+}
+
+#[tokio::test(crate = "world")]
+async fn the_recovery_of_a_fleet_checks_released_positions() {
+    use quorate_node::fleet::{Fleet, Placement, recover};
+    let (place, state) = (Place::new(), |_| Silent::<Order>(PhantomData));
+    let one = Fleet::start(place.builder(1).bootstrap().begin_as_upgraded(), state).await.unwrap();
+    let two = Fleet::start(place.builder(2).join(place.addr(1)), state).await.unwrap();
+    for group in 1..=4 {
+        one.create(group, Placement::voters([1, 2])).await.unwrap();
+    }
+    World::pass(SECONDS).await;
+    two.abort().await;
+    // The groups that node 1 leads get an entry that no start applies.
+    let propose = async |group| one.group(group).propose(Order::Sub(1)).await.unwrap_err();
+    futures_util::future::join_all((1..=4).map(propose)).await;
+    one.shutdown().await;
+    leave_released_fleet(&place);
+    recover::<Silent<Changed>>(place.dir(1), &[], 0).unwrap();
+    let one = Fleet::start(place.builder(1), |_| Silent::<Changed>(PhantomData)).await.unwrap();
+    assert_refused(one.recover(place.path("saved")).await, "had `Sub`");
 }

@@ -18,6 +18,7 @@ use crate::fleet::entry::{EntryHeader, EntryKind, GroupMembership, Key, LogId, V
 use crate::fleet::replica_state::{FrozenReplica, NewState, ReplicaHeader, ReplicaState};
 use crate::fleet::types::GroupId;
 use crate::state::command::decode;
+use crate::state::command_types::{CommandTypes, MOVED};
 use crate::state::serde_snapshot::is_scratch_error;
 use crate::state::stream::{read_checked, write_checked};
 use crate::storage::spool::Spool;
@@ -66,6 +67,7 @@ pub(crate) struct Rebuilt {
 /// Builds a state of a group from a snapshot and entries.
 pub(crate) struct StateReplay {
     pub(crate) new_state: NewState,
+    pub(crate) types: Option<Arc<CommandTypes>>,
     pub(crate) group: GroupId,
     pub(crate) initial_members: GroupMembership,
 }
@@ -79,7 +81,8 @@ impl StateReplay {
         each_entry: impl Fn(Range<u64>, &mut dyn FnMut(&Bytes) -> bool) -> Result<(), String>,
     ) -> Result<ReplicaState, String> {
         loop {
-            let machine = ReplicaState::new(&self.new_state, self.group, self.initial_members.clone())?;
+            let machine = ReplicaState::new(&self.new_state, self.group, self.initial_members.clone())?
+                .with_command_types(self.types.as_ref().map(|types| types.detached()));
             if let Some(snapshot) = snapshot.cloned() {
                 read_checked(snapshot, |snapshot| machine.install_from(snapshot))
                     .map_err(|error| error.to_string())??;
@@ -90,6 +93,10 @@ impl StateReplay {
                 failure.is_none()
             })?;
             let Some(cause) = failure else { return Ok(machine) };
+            // The right program can apply this entry, so the state must not end here.
+            if cause.contains(MOVED) {
+                return Err(cause);
+            }
             // A panic leaves the state half changed. So build it again, and stop before this entry.
             tracing::warn!(group = self.group, cause, "the recovered state ends before this entry");
             end = next_index(machine.header().applied.as_ref());
@@ -122,6 +129,7 @@ impl StoredReplica {
             let end = next_index(log_end.last.as_ref());
             let replay = StateReplay {
                 new_state: self.setup.new_state.clone(),
+                types: self.setup.command_types.clone(),
                 group: self.group,
                 initial_members: self.initial_members.clone(),
             };

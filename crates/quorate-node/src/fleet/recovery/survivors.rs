@@ -165,7 +165,12 @@ impl Fleet<()> {
                 .collect::<Result<Vec<_>, _>>()?;
             let spool = setup.spool();
             merge::rebuild(
-                &StateReplay { new_state: setup.new_state, group, initial_members },
+                &StateReplay {
+                    new_state: setup.new_state,
+                    types: setup.command_types,
+                    group,
+                    initial_members,
+                },
                 &remains,
                 spool,
             )

@@ -8,6 +8,7 @@ use std::iter::successors;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::MOVED;
 use super::layout::{Scalar, Step, ValueLayout, path_text};
 use crate::api::member::NodeId;
 use crate::state::command::Format;
@@ -82,9 +83,7 @@ impl Schema {
     /// Checks that the positions of a value meant the same in this schema. With `may_extend`, the value may have further ones.
     pub(super) fn check(&self, layout: &ValueLayout, may_extend: bool) -> Result<(), String> {
         layout.paths.values().try_for_each(|path| match self.difference(path, may_extend) {
-            Some(former) => {
-                Err(format!("`{}` is stored by position, where release 0.1.3 had {former}", path_text(path)))
-            }
+            Some(former) => Err(format!("`{}` {MOVED} {former}", path_text(path))),
             None => Ok(()),
         })
     }
@@ -117,7 +116,7 @@ impl Schema {
         None
     }
 
-    /// Removes the fields of a JSON value that this schema ignores. Fails with a name that it rejects.
+    /// Removes the fields of a JSON value that this schema ignores. Fails with a name or a type that it rejects.
     pub(super) fn prune(&self, id: usize, value: &mut Value) -> Result<(), String> {
         let find = |all: &[NamedShape], name: &str| {
             let found = all.iter().find(|named| named.has(name));
@@ -127,6 +126,8 @@ impl Schema {
             |shape: &&Shape| if let Shape::Option(id) = shape { Some(self.resolve(*id)) } else { None };
         let shape = successors(Some(self.resolve(id)), content).take(self.shapes.len()).last();
         match (shape.unwrap_or(&Shape::Unknown), value) {
+            (_, Value::Null) if matches!(self.resolve(id), Shape::Option(_)) => Ok(()),
+            (Shape::Scalar(scalar), value) if reads_json(*scalar, value) => Ok(()),
             (Shape::List(id), Value::Array(all)) => {
                 all.iter_mut().try_for_each(|value| self.prune(*id, value))
             }
@@ -137,11 +138,16 @@ impl Schema {
                 ids.iter().zip(all).try_for_each(|(id, value)| self.prune(*id, value))
             }
             (Shape::Map(entry), Value::Object(all)) => all.iter_mut().try_for_each(|(key, value)| {
-                let mut pair = Value::from(vec![key.as_str().into(), value.take()]);
-                self.prune(*entry, &mut pair)
-                    .map(|()| *value = pair.get_mut(1).map(Value::take).unwrap_or_default())
+                let Shape::Tuple(ids) = self.resolve(*entry) else { return Ok(()) };
+                let [of_key, of_value] = ids[..] else { return Ok(()) };
+                // JSON writes a number as a string if it is a key.
+                self.prune(of_key, &mut key.as_str().into())
+                    .or_else(|error| self.prune(of_key, &mut key.parse().map_err(|_| error)?))?;
+                self.prune(of_value, value)
             }),
-            (Shape::Enum(variants), Value::String(name)) => find(variants, name).map(drop),
+            (Shape::Enum(variants), Value::String(name)) => {
+                self.prune(find(variants, name)?, &mut Value::Null)
+            }
             (Shape::Tagged(tag, variants), value) => {
                 value.get(tag).and_then(Value::as_str).map_or(Ok(()), |name| find(variants, name).map(drop))
             }
@@ -151,7 +157,9 @@ impl Schema {
                 }
                 all.iter_mut().try_for_each(|(name, value)| self.prune(find(named, name)?, value))
             }
-            _ => Ok(()),
+            (Shape::Tuple(ids), _) if ids.len() < 2 => Ok(()),
+            (Shape::Unknown, _) | (Shape::Struct { .. }, Value::Array(_)) => Ok(()),
+            _ => Err("a value has another type".to_owned()),
         }
     }
 
@@ -165,6 +173,20 @@ impl Schema {
 impl NamedShape {
     fn has(&self, name: &str) -> bool {
         self.names.iter().any(|own| own == name)
+    }
+}
+
+fn reads_json(scalar: Scalar, value: &Value) -> bool {
+    let fits = |number: u64, bits: u8| u64::BITS - number.leading_zeros() <= u32::from(bits);
+    match scalar {
+        Scalar::Bool => value.is_boolean(),
+        Scalar::Unsigned(bits @ ..=64) => value.as_u64().is_some_and(|it| fits(it, bits)),
+        Scalar::Signed(bits @ 1..=64) => {
+            value.as_i64().is_some_and(|it| fits(it.max(!it).unsigned_abs(), bits - 1))
+        }
+        Scalar::Unsigned(_) | Scalar::Signed(_) | Scalar::Float(_) => value.is_number(),
+        Scalar::Char | Scalar::String => value.is_string(),
+        Scalar::Bytes => value.is_string() || value.is_array(),
     }
 }
 
