@@ -127,10 +127,10 @@ async fn an_application_may_have_placements_in_its_commands() {
     }
 
     let place = Place::new();
-    for last in [None, Some(Placement::voters([5]))] {
+    for last in [None, Some(Placement::copies(3))] {
         let node = place.builder(1).bootstrap().start(Last::default()).await.unwrap();
         assert_eq!(node.propose(Placement::voters([5])).await.unwrap(), last);
-        fails!(node.propose(Placement::copies(3)), ProposeError::NotAccepted(_));
+        assert_eq!(node.propose(Placement::copies(3)).await.unwrap(), Some(Placement::voters([5])));
         node.shutdown().await;
     }
 }
