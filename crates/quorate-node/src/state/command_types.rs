@@ -104,7 +104,9 @@ pub(crate) type ProbeAnswer = (MemberProgram, Result<(), String>);
 impl ProgramCommands {
     pub(crate) fn of<S: StateMachine>(has_groups: bool, accepted: Option<String>) -> Self {
         let (command, response) = (ValueType::of::<S::Command>(false), ValueType::of::<S::Response>(true));
-        Self { id: program_id::<S>, version: S::COMMAND_VERSION, has_groups, command, response, accepted }
+        // Not the type of the state: one executable may run it in memory on one member, and on disk on another.
+        let id = || program_id::<(S::Command, S::Response)>() ^ u64::from(S::COMMAND_VERSION);
+        Self { id, version: S::COMMAND_VERSION, has_groups, command, response, accepted }
     }
 
     /// Checks this program against the record in a data directory, and returns what it reads of that record. Changes nothing. Blocks.
