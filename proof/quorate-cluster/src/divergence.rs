@@ -123,7 +123,7 @@ async fn deploy(nodes: &mut impl Replicas, machine: u64, release: u64) -> Played
     if release == REDUCED {
         // Only a variant in use keeps a program out.
         let Some((group, holders)) = nodes.fit_group().await? else { return Ok(false) };
-        if nodes.propose(holders.first().copied().unwrap_or(machine), group, Mark::Plain).await != Ok(true) {
+        if nodes.propose(holders.first().copied().unwrap_or(machine), group, Mark::Bait).await != Ok(true) {
             return Ok(false);
         }
         nodes.pass(Duration::from_secs(2)).await;
@@ -132,11 +132,8 @@ async fn deploy(nodes: &mut impl Replicas, machine: u64, release: u64) -> Played
     deployment(|all| all.releases.insert(machine, release));
     if release == REDUCED || release < deployment(|all| all.needed) {
         let (before, error) = (nodes.files(machine)?, nodes.refusal(machine).await?);
-        let causes: &[_] = if release == REDUCED {
-            &["Plain", "the newer program"]
-        } else {
-            &["Added", "the newer program"]
-        };
+        let causes: &[_] =
+            if release == REDUCED { &["Bait", "the newer program"] } else { &["Added", "the newer program"] };
         let is_refused = causes.iter().any(|cause| error.contains(cause));
         ensure(is_refused, Promise::Refuses, || format!("release {release} is not refused: {error}"))?;
         ensure(before == nodes.files(machine)?, Promise::Refuses, || "a refusal changes files".to_owned())?;
@@ -163,6 +160,10 @@ async fn use_added(nodes: &mut impl Replicas, machine: u64) -> Played<bool> {
         return Ok(false);
     }
     let is_readable = nodes.running().into_iter().all(|other| release_of(other) >= release);
+    // Only log-only members are older. They decode no command, so the model cannot tell the oldest release that starts.
+    if !is_readable && callers.iter().all(|other| release_of(*other) >= release) {
+        return Ok(false);
+    }
     if is_readable {
         deployment(|all| {
             all.needed = all.needed.max(release);

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::simulation::here;
 
 /// The releases of `deploy`. The second adds [`Mark::Added`] and changes the type of the state, the third raises the command version, and the fourth
-/// removes [`Mark::Plain`].
+/// removes [`Mark::Bait`].
 pub(crate) const FIRST: u64 = 1;
 pub(crate) const EXTENDED: u64 = 2;
 pub(crate) const VERSIONED: u64 = 3;
@@ -132,7 +132,7 @@ impl<'de> Deserialize<'de> for Mark {
         }
         match release() {
             FIRST => with_variants!(Plain Bait),
-            REDUCED => with_variants!(Bait Added),
+            REDUCED => with_variants!(Plain Added),
             _ => with_variants!(Plain Bait Added),
         }
     }

@@ -1,6 +1,8 @@
 //! The application of the workloads `service` and `service-fleet`: texts under keys, with nothing but what `quorate-service` gives to any state machine.
+//!
+//! Its types use the parts of serde that postcard or JSON cannot hold. A later release adds a field to the state and to the command.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use quorate_node::StateMachine;
 use quorate_node::fleet::{Fleet, GroupError, GroupId, Limits, Placement};
@@ -25,24 +27,42 @@ pub(crate) const REGISTERS: GroupId = GROUPS;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Notebook<const VERSION: u32 = 0> {
     group: GroupId,
-    /// The text of each key, and its revision.
-    notes: BTreeMap<String, (String, u64)>,
+    notes: HashMap<Title, Note>,
     applied: u64,
     spot: Spot,
 }
 
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Title {
+    pub(crate) key: String,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(tag = "kind")]
+enum Note {
+    Text { value: Value, revision: u64, seal: (f64, Option<Option<u8>>) },
+}
+
+/// JSON would write both parts as null. A note with another seal counts as lost.
+const SEAL: (f64, Option<Option<u8>>) = (f64::INFINITY, Some(None));
+
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Edit {
-    pub(crate) key: String,
+    #[serde(flatten)]
+    pub(crate) title: Title,
     /// `None` deletes the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) text: Option<String>,
     /// The revision that the key must have; 0 if it must not exist.
     pub(crate) expect: Option<u64>,
     #[serde(default)]
     pub(crate) mark: Mark,
+    #[serde(default)]
+    pub(crate) spot: Spot,
 }
 
 #[derive(Serialize, Deserialize)]
+#[serde(tag = "kind")]
 pub(crate) struct Edited {
     /// `None` if the condition was not met.
     pub(crate) revision: Option<u64>,
@@ -88,7 +108,7 @@ async fn edit(
     State(fleet): State<Fleet<Notebook>>,
     Json(edit): Json<Edit>,
 ) -> Result<Json<Edited>, ApiError> {
-    let group = edit.key.bytes().map(u64::from).sum::<u64>() % GROUPS;
+    let group = edit.title.key.bytes().map(u64::from).sum::<u64>() % GROUPS;
     Ok(Json(fleet.group(group).propose(edit).await?))
 }
 
@@ -109,10 +129,12 @@ async fn query(
 impl<const VERSION: u32> Notebook<VERSION> {
     /// The keys with a prefix, in the form of a range of the key-value server.
     fn range(&self, prefix: String) -> Value {
-        let notes = self.notes.iter().filter(|(key, _)| key.starts_with(&prefix));
-        let entries = notes.map(
-            |(key, (text, revision))| json!({"key": key, "revision": revision, "value": {"text": text}}),
-        );
+        let mut notes = Vec::from_iter(self.notes.iter().filter(|(title, _)| title.key.starts_with(&prefix)));
+        notes.sort_by_key(|(title, _)| &title.key);
+        let entries =
+            notes.into_iter().filter_map(|(Title { key }, Note::Text { value, revision, seal })| {
+                (*seal == SEAL).then(|| json!({"key": key, "revision": revision, "value": value}))
+            });
         json!({"entries": Value::from_iter(entries), "revision": self.applied, "spot": self.spot.0})
     }
 }
@@ -127,16 +149,20 @@ impl<const VERSION: u32> StateMachine for Notebook<VERSION> {
         if edit.mark == Mark::Added { VERSION } else { 0 }
     }
 
-    fn apply(&mut self, index: u64, Edit { key, text, expect, mark }: Edit) -> Edited {
+    fn apply(&mut self, index: u64, Edit { title, text, expect, mark, .. }: Edit) -> Edited {
         let is_wrong = self.spot.apply(self.group, index, mark);
-        if expect.is_some_and(|revision| revision != self.notes.get(&key).map_or(0, |note| note.1)) {
+        let present = self.notes.get(&title).map_or(0, |Note::Text { revision, .. }| *revision);
+        if expect.is_some_and(|revision| revision != present) {
             return Edited { revision: None, is_wrong };
         }
         // No two groups have the same revision.
         self.applied = index * GROUPS + self.group;
         match text {
-            Some(text) => self.notes.insert(key, (text, self.applied)),
-            None => self.notes.remove(&key),
+            Some(text) => self.notes.insert(
+                title,
+                Note::Text { value: json!({"text": text}), revision: self.applied, seal: SEAL },
+            ),
+            None => self.notes.remove(&title),
         };
         Edited { revision: Some(self.applied), is_wrong }
     }

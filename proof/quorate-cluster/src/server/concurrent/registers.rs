@@ -10,7 +10,7 @@ use quorate_server::machine::{Expect, Value};
 use super::{AnyClient, SharedHistory, Worker, body};
 use crate::server::http::{Request, Response, Silence};
 use crate::server::network::exchange;
-use crate::server::notebook::Edit;
+use crate::server::notebook::{Edit, Title};
 
 /// Number of keys. They are few, so that operations meet.
 const KEYS: u64 = 3;
@@ -133,10 +133,11 @@ impl AnyClient {
     /// Performs an [`Edit`]. Returns the revision of a value, or `None` if the condition was not met.
     async fn edit(&self, key: &str, value: Option<u64>, expect: Option<u64>) -> Result<Option<u64>, Failure> {
         let edit = Edit {
-            key: key.to_owned(),
+            title: Title { key: key.to_owned() },
             text: value.map(|value| String::from_utf8_lossy(&body(value)).into()),
             expect,
             mark: Default::default(),
+            spot: Default::default(),
         };
         let written = match (self, value.map(body), expect) {
             (Self::Service(client), ..) => return Ok(client.propose(&edit).await?.revision),
