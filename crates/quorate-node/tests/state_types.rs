@@ -255,9 +255,37 @@ fn released_json_of_any_size_is_checked_for_loss() {
         read(json(0), &[]).unwrap();
         assert_says(read(json(3), &["0[].Ok.fe"]).unwrap_err(), "at `[][].Ok.fee`");
         read(json(3), &["0[].Ok.fee"]).unwrap();
+        let flattened = format!(r#"[{{}},{{"assets":1,"debts":2,"limit":1,"seats":{{}}}},"{padding}"]"#);
+        assert_says(read(flattened, &[]).unwrap_err(), "at `[].debts`.");
     }
-    let flattened = r#"[{},{"assets":1,"debts":2,"limit":1.5,"seats":{}},""]"#;
-    assert_says(read(flattened.into(), &[]).unwrap_err(), "at `[].debts`");
+}
+
+#[test]
+fn released_json_loses_nothing_behind_a_tag_or_in_another_variant() {
+    #[derive(Debug, Clone, Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Entry {
+        Sale {
+            price: Decimal,
+        },
+        Gift {},
+        #[serde(other)]
+        Unknown,
+    }
+    #[derive(Debug, Clone, Serialize, Deserialize)]
+    enum Season {
+        Summer,
+        #[serde(other)]
+        Unknown,
+    }
+    let read = |entry: &str, season: &str| {
+        let json = format!(r#"[[{{"type":"Sale","price":"-0.00"}},{entry}],"{season}"]"#);
+        (Vec::<Entry>::new(), Season::Summer).read_snapshot_whole(&mut format!("\u{2}{json}").as_bytes(), &[])
+    };
+    read(r#"{"type":"Gift","note":""}"#, "Summer").unwrap();
+    assert_says(read(r#"{"type":"Gift","price":"1.00"}"#, "Summer").unwrap_err(), "`[][].price`");
+    assert_says(read(r#"{"type":"Loan"}"#, "Summer").unwrap_err(), "`[][].type`");
+    assert_says(read(r#"{"type":"Gift"}"#, "Winter").unwrap_err(), "`[].Winter`");
 }
 
 #[test]

@@ -12,19 +12,18 @@ use std::cell::RefCell;
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
 
 use bytes::Bytes;
-use quorate_codec::json::{self, Source};
 use quorate_codec::{Arena, StateHeader};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::borrowing::{BorrowingJson, JsonContext, PostcardInput};
+use self::borrowing::{BorrowingJson, JsonContext, PostcardInput, UntypedValues};
 use crate::api::error::UNSAVABLE;
 use crate::state::cluster_version::{AppliedVersion, RAISE_REMEDY};
 use crate::state::command::{Encoding, invalid};
 use crate::state::stream::{read_checked, write_checked};
 
-/// Size below which JSON is checked for loss as a tree, in bytes. The tree takes many times that memory.
-const JSON_TREE_BYTES_MAX: u64 = 1 << 20;
+/// The path of the whole state, as a dropped field.
+pub(super) const ALL_FIELDS: &[&str] = &[""];
 
 /// Begins each error about a state that this program does not read.
 pub(crate) const UNREADABLE: &str = "the state cannot be read";
@@ -70,7 +69,7 @@ pub(super) fn write<S: Serialize + DeserializeOwned>(
     // This comes first, because it rejects a nesting at which JSON and postcard would overflow the stack.
     let header = StateHeader::of(state).map_err(unsavable)?;
     let check = |encoding, input: &mut dyn Read| {
-        header.check_same(&decode::<S>(encoding, input, &[])?.0).map_err(text)
+        header.check_same(&decode::<S>(encoding, input, ALL_FIELDS)?.0).map_err(text)
     };
     write_first_layout(&header, &|encoding, out| encode(encoding, state, out), &check, out, scratch, version)
 }
@@ -81,11 +80,10 @@ pub(super) fn read<S: Serialize + DeserializeOwned>(input: &mut dyn Read, droppe
     let read = read_checked(input, |input| match layout {
         Layout { has_header: true, encoding, .. } => {
             let header = StateHeader::read(input).map_err(text)?;
-            let state = decode::<S>(encoding, input, dropped)?.0;
+            let state = decode::<S>(encoding, input, ALL_FIELDS)?.0;
             header.lost(&state).map(|lost| (state, lost)).map_err(text)
         }
-        Layout { encoding: Encoding::Json, .. } => decode_released_json(input, dropped),
-        Layout { encoding, .. } => decode(encoding, input, dropped),
+        Layout { encoding, .. } => decode_without_header(encoding, input, dropped),
     });
     let (state, mut lost) = read?.map_err(|cause| unreadable(layout, &cause))?;
     lost.retain(|path| !is_dropped(path, dropped));
@@ -189,17 +187,17 @@ fn read_layout(input: &mut dyn Read) -> io::Result<Layout> {
     layout.ok_or_else(|| invalid(format!("the state has format {number}, which this version does not read")))
 }
 
-/// Also returns the paths of the fields in JSON that the type ignores. Serde does not report those within `flatten`, `tag` and `untagged`.
+/// Also returns the untyped values of JSON, unless they are `dropped`.
 fn decode<S: DeserializeOwned>(
     encoding: Encoding,
     input: &mut dyn Read,
     dropped: &[&str],
-) -> Result<(S, Vec<String>), String> {
+) -> Result<(S, UntypedValues), String> {
     let mut chunks = Vec::new();
     // The decoders read byte by byte, which is fast only with a buffer whose type they know.
     let (arena, mut input) = (Arena::new(&mut chunks), BufReader::new(input));
     match encoding {
-        Encoding::Named => Ok((quorate_codec::read_stream(&mut input).map_err(text)?, Vec::new())),
+        Encoding::Named => Ok((quorate_codec::read_stream(&mut input).map_err(text)?, UntypedValues::new())),
         Encoding::Json => {
             let mut json = serde_json::Deserializer::from_reader(input);
             let context = RefCell::new(JsonContext::new(arena, dropped));
@@ -211,33 +209,28 @@ fn decode<S: DeserializeOwned>(
                 postcard::Deserializer::from_flavor(PostcardInput { input, arena, buffer: Vec::new() });
             let state = S::deserialize(&mut decoder).map_err(text)?;
             match decoder.finalize().map_err(text)? {
-                0 => Ok((state, Vec::new())),
+                0 => Ok((state, UntypedValues::new())),
                 rest => Err(format!("{rest} bytes are left over")),
             }
         }
     }
 }
 
-/// JSON without a header, and the paths that its type loses.
-fn decode_released_json<S: Serialize + DeserializeOwned>(
+/// A state of cluster version 3, and the paths of the values that its type does not write again.
+fn decode_without_header<S: Serialize + DeserializeOwned>(
+    encoding: Encoding,
     input: &mut dyn Read,
     dropped: &[&str],
 ) -> Result<(S, Vec<String>), String> {
-    let mut bytes = Vec::new();
-    let size = input.take(JSON_TREE_BYTES_MAX).read_to_end(&mut bytes).map_err(text)?;
-    let (state, mut lost) = decode(Encoding::Json, &mut bytes.chain(input), dropped)?;
+    let (state, mut lost) = decode(encoding, input, dropped)?;
     if !lost.is_empty() {
-        // A type may write a field that it never reads, such as the tag of a struct, or a sum.
-        let again = serde_json::to_vec(&state).unwrap_or_default();
-        if let Ok((_, rewritten)) = decode::<S>(Encoding::Json, &mut again.as_slice(), dropped) {
-            lost.retain(|path| !rewritten.contains(path));
-        }
+        let mut again = Vec::new();
+        encode(encoding, &state, &mut again)?;
+        let kept = decode::<S>(encoding, &mut again.as_slice(), dropped)?.1;
+        // There are more values at a path if another variant has gained a field of that name.
+        lost.retain(|path, stored| !kept.get(path).is_some_and(|kept| kept == stored || kept.0 > stored.0));
     }
-    if lost.is_empty() && (size as u64) < JSON_TREE_BYTES_MAX && !is_dropped("", dropped) {
-        // The comparison gives up if very many parts are spelled differently. That shows no loss.
-        lost = json::decode_lossy::<S>(&bytes, Source::Stored).map(|(_, lost)| lost).unwrap_or_default();
-    }
-    Ok((state, lost))
+    Ok((state, lost.into_keys().collect()))
 }
 
 fn unreadable(layout: Layout, cause: &str) -> io::Error {

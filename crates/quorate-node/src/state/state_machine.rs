@@ -65,6 +65,8 @@ use crate::state::serde_snapshot::{self, Scratch};
 /// wrong, for example because no log holds a removed variant any more, use [`accept_command_type`](crate::Builder::accept_command_type).
 /// For a backup, restore it with the program that wrote it, and then start the other one with that option.
 ///
+/// Only a named field can be added: a longer tuple is refused, and so is a unit variant that gets fields.
+///
 /// No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or a list that becomes a set.
 /// A new value of an enum that is written as a string is found only when an old member applies it.
 ///
@@ -114,6 +116,11 @@ pub trait StateMachine: Snapshot {
     /// That saves bytes and time. But [some types](Format::Postcard) are refused, and the only legal change of a type is a new variant at
     /// the end of an enum.
     const BY_POSITION: bool = false;
+
+    /// Whether the command version alone tells what a member reads, so that a first use never waits for a member that is down. For the
+    /// key-value server, whose tests pin the bytes of each version.
+    #[doc(hidden)]
+    const IS_VERSIONED: bool = false;
 
     /// The paths of the fields that this program drops from an older state on purpose, such as `&["cache", "jobs[].note"]`.
     ///
@@ -273,9 +280,9 @@ pub trait StateMachine: Snapshot {
 /// The decoder buffers one string at a time. It also keeps each string that a `Deserialize` may borrow: those of types other than
 /// `String`, and within `flatten`, `untagged` and `tag`. The sessions and keys of clients are encoded in one buffer.
 ///
-/// In cluster version 3, a state is written as JSON. Above 1 MiB, a lost field within `flatten`, `tag` or `untagged` is then not noticed. A
-/// state that JSON cannot hold is written in postcard, with a warning, and its fields cannot change. Moved fields are refused
-/// only if 0.1.3 has run on the data, so raise the cluster version at that warning.
+/// In cluster version 3, a state is written as JSON. A state that JSON cannot hold is written in postcard, with a warning, and its fields
+/// cannot change. Moved fields are refused if 0.1.3 has run on the data, and otherwise raise the alarm `diverged`. So raise the cluster
+/// version at that warning.
 ///
 /// Your own calls of `write_snapshot` prefer these two formats in every cluster version, and your own calls
 /// of `read_snapshot` accept any loss.
@@ -440,7 +447,7 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<S> {
-        serde_snapshot::read(input, &[""])
+        serde_snapshot::read(input, serde_snapshot::ALL_FIELDS)
     }
 
     fn read_snapshot_whole(&self, input: &mut dyn io::Read, dropped: &[&str]) -> io::Result<S> {

@@ -1,4 +1,4 @@
-//! Streams of JSON and postcard from which a `Deserialize` can borrow, as from a slice. That of JSON also notes the fields that are ignored.
+//! Streams of JSON and postcard from which a `Deserialize` can borrow, as from a slice. That of JSON also notes the [`UntypedValues`].
 //!
 //! An owned type may still ask for a `&str`, and parse it. The readers of serde's formats refuse that. A second attempt with a buffer would
 //! not be enough: an untagged enum hides the refusal, and silently takes its next variant. So each string that may be borrowed is copied
@@ -6,23 +6,25 @@
 
 use std::any::type_name;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::{fmt, mem, slice};
 
 use postcard::Error::DeserializeUnexpectedEnd;
 use quorate_codec::Arena;
-use serde::Deserialize as _;
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
-use serde_json::Value;
 
 use super::is_dropped;
 
 const HINTED_LENGTH_MAX: usize = 1 << 26;
-/// Maximum paths of ignored fields that are reported.
-const IGNORED_MAX: usize = 64;
+
+/// The values in JSON that a type may lose without an error: those that it ignores, buffers for `flatten`, `tag` and `untagged`, or takes
+/// for `serde(other)`. Each path has their number, and the sum of their digests.
+///
+/// Null, false, zero and empty values do not count. This JSON has no default marks, and a newer program may have added their field.
+pub(super) type UntypedValues = BTreeMap<String, (u64, u64)>;
 
 /// A stream for postcard, which itself tells borrowed bytes from others. The caller must watch the errors of `input`.
 pub(super) struct PostcardInput<'de, R> {
@@ -81,18 +83,30 @@ pub(super) struct JsonContext<'de> {
     is_name: bool,
     /// The length of `path` before the last key of a map.
     before_key: usize,
-    ignored: BTreeSet<String>,
+    /// The known variants, if the next string is a variant.
+    variants: Option<&'static [&'static str]>,
+    is_untyped: bool,
+    untyped: UntypedValues,
 }
 
 impl<'de> JsonContext<'de> {
     pub(super) fn new(arena: Arena<'de>, dropped: &'de [&'de str]) -> Self {
-        Self { arena, dropped, path: String::new(), is_name: false, before_key: 0, ignored: BTreeSet::new() }
+        Self {
+            arena,
+            dropped,
+            path: String::new(),
+            is_name: false,
+            before_key: 0,
+            variants: None,
+            is_untyped: false,
+            untyped: BTreeMap::new(),
+        }
     }
 
-    /// Adds the ignored paths to a state, and the path to an error.
-    pub(super) fn finish<S>(self, state: serde_json::Result<S>) -> Result<(S, Vec<String>), String> {
+    /// Adds the untyped values to a state, and the path to an error.
+    pub(super) fn finish<S>(self, state: serde_json::Result<S>) -> Result<(S, UntypedValues), String> {
         match (state, self.path.trim_start_matches('.')) {
-            (Ok(state), _) => Ok((state, Vec::from_iter(self.ignored))),
+            (Ok(state), _) => Ok((state, self.untyped)),
             (Err(error), "") => Err(error.to_string()),
             (Err(error), path) => Err(format!("{error}, at `{path:.200}`")),
         }
@@ -104,17 +118,30 @@ impl<'de> JsonContext<'de> {
             self.path.push_str("[]");
         }
     }
-}
 
-/// This JSON has no default marks. An empty value may be that of a field which a newer program has added, and has not used yet.
-fn is_empty(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(is_set) => !is_set,
-        Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(elements) => elements.is_empty(),
-        Value::Object(fields) => fields.values().all(is_empty),
+    fn note(&mut self, value: &impl serde::Serialize) {
+        if !is_dropped(&self.path, self.dropped) {
+            let (count, sum) = self.untyped.entry(self.path.trim_start_matches('.').to_owned()).or_default();
+            *count += 1;
+            *sum = sum.wrapping_add(quorate_codec::digest(value).unwrap_or_default().values);
+        }
+    }
+
+    fn note_number(&mut self, number: f64) {
+        if self.is_untyped && number != 0.0 {
+            self.note(&number);
+        }
+    }
+
+    fn note_text(&mut self, text: &str) {
+        let is_value = !mem::take(&mut self.is_name);
+        if !is_value {
+            self.path.extend([".", text]);
+        }
+        let is_other = self.variants.take().is_some_and(|known| !known.contains(&text));
+        if is_other || is_value && self.is_untyped && !text.is_empty() {
+            self.note(&text);
+        }
     }
 }
 
@@ -146,8 +173,9 @@ macro_rules! wrap_visitor {
 }
 
 macro_rules! forward_value {
-    ($($method:ident($($name:ident: $type:ty)?))*) => {$(
+    ($($method:ident($($name:ident: $type:ty)? $(=> $number:expr)?))*) => {$(
         fn $method<E: Error>(self, $($name: $type)?) -> Result<Self::Value, E> {
+            $(self.1.borrow_mut().note_number($number);)?
             self.0.$method($($name)?)
         }
     )*};
@@ -162,18 +190,28 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for BorrowingJson<'_, 'de, D> 
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        let JsonContext { dropped, path, ignored, .. } = &mut *self.1.borrow_mut();
-        if is_dropped(path, dropped) || ignored.len() >= IGNORED_MAX {
-            return self.0.deserialize_ignored_any(visitor);
-        }
-        if !is_empty(&Value::deserialize(self.0)?) {
-            ignored.insert(path.trim_start_matches('.').to_owned());
-        }
-        visitor.visit_unit()
+        self.deserialize_any(visitor)
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        let outer = mem::replace(&mut self.1.borrow_mut().is_untyped, true);
+        self.0
+            .deserialize_any(BorrowingJson(visitor, self.1))
+            .inspect(|_| self.1.borrow_mut().is_untyped = outer)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, D::Error> {
+        self.1.borrow_mut().variants = Some(variants);
+        self.0.deserialize_enum(name, variants, BorrowingJson(visitor, self.1))
     }
 
     wrap_visitor! {
-        deserialize_any() deserialize_bool() deserialize_char()
+        deserialize_bool() deserialize_char()
         deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128() deserialize_f32()
         deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128() deserialize_f64()
         deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
@@ -182,7 +220,6 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for BorrowingJson<'_, 'de, D> 
         deserialize_newtype_struct(name: &'static str)
         deserialize_tuple_struct(name: &'static str, len: usize)
         deserialize_struct(name: &'static str, fields: &'static [&'static str])
-        deserialize_enum(name: &'static str, variants: &'static [&'static str])
     }
 }
 
@@ -194,16 +231,14 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for BorrowingJson<'_, 'de, V> {
     }
 
     forward_value! {
-        visit_none() visit_unit() visit_bool(it: bool) visit_char(it: char) visit_f32(it: f32) visit_f64(it: f64)
-        visit_i8(it: i8) visit_i16(it: i16) visit_i32(it: i32) visit_i64(it: i64) visit_i128(it: i128)
-        visit_u8(it: u8) visit_u16(it: u16) visit_u32(it: u32) visit_u64(it: u64) visit_u128(it: u128)
+        visit_none() visit_unit() visit_bool(it: bool => it.into()) visit_char(it: char) visit_f32(it: f32) visit_f64(it: f64 => it)
+        visit_i8(it: i8) visit_i16(it: i16) visit_i32(it: i32) visit_i64(it: i64 => it as f64) visit_i128(it: i128)
+        visit_u8(it: u8) visit_u16(it: u16) visit_u32(it: u32) visit_u64(it: u64 => it as f64) visit_u128(it: u128)
         visit_borrowed_str(it: &'de str) visit_borrowed_bytes(it: &'de [u8])
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
-        if mem::take(&mut self.1.borrow_mut().is_name) {
-            self.1.borrow_mut().path.extend([".", text]);
-        }
+        self.1.borrow_mut().note_text(text);
         match self.copy(text.as_bytes(), is_verbatim).map(str::from_utf8) {
             Some(Ok(copy)) => self.0.visit_borrowed_str(copy),
             _ => self.0.visit_str(text),
@@ -270,8 +305,12 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for BorrowingJson<'_, 'de, A> {
     type Error = A::Error;
 
     fn next_key_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, A::Error> {
-        let length = self.1.borrow().path.len();
-        self.0.next_key_seed(BorrowingJson(seed, self.1)).inspect(|_| self.1.borrow_mut().before_key = length)
+        let (length, is_untyped) = (self.1.borrow().path.len(), self.1.borrow().is_untyped);
+        self.1.borrow_mut().is_name = is_untyped;
+        self.0.next_key_seed(BorrowingJson(seed, self.1)).inspect(|_| {
+            let context = &mut *self.1.borrow_mut();
+            (context.before_key, context.is_name) = (length, false);
+        })
     }
 
     fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, A::Error> {
