@@ -543,6 +543,7 @@ impl StateMachine for KeyValue {
     type Response = Response;
 
     const BY_POSITION: bool = true;
+    const IS_VERSIONED: bool = true;
     const COMMAND_VERSION: u32 = 4;
     const WAKE_VERSION: u32 = 3;
 

@@ -52,6 +52,7 @@ pub(crate) struct ProgramCommands {
     /// Its first call blocks.
     pub(crate) id: fn() -> u64,
     version: u32,
+    is_versioned: bool,
     has_groups: bool,
     command: ValueType,
     response: ValueType,
@@ -106,7 +107,15 @@ impl ProgramCommands {
         let (command, response) = (ValueType::of::<S::Command>(false), ValueType::of::<S::Response>(true));
         // Not the type of the state: one executable may run it in memory on one member, and on disk on another.
         let id = || program_id::<(S::Command, S::Response)>() ^ u64::from(S::COMMAND_VERSION);
-        Self { id, version: S::COMMAND_VERSION, has_groups, command, response, accepted }
+        Self {
+            id,
+            version: S::COMMAND_VERSION,
+            is_versioned: S::IS_VERSIONED,
+            has_groups,
+            command,
+            response,
+            accepted,
+        }
     }
 
     /// Checks this program against the record in a data directory, and returns what it reads of that record. Changes nothing. Blocks.
@@ -228,7 +237,8 @@ impl CommandTypes {
 
     /// Whether a command may need more than the check of its version.
     pub(crate) fn needs_admission(&self, command: &LogCommand) -> bool {
-        command.application_payload().is_some_and(|bytes| match command.format {
+        let payload = command.application_payload().filter(|_| !self.program.is_versioned);
+        payload.is_some_and(|bytes| match command.format {
             Encoding::Postcard => {
                 (self.program.command.signature)(bytes).is_some_and(|it| !self.has_seen(it))
             }

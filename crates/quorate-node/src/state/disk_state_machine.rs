@@ -92,6 +92,10 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     /// As [`StateMachine::BY_POSITION`].
     const BY_POSITION: bool = false;
 
+    /// As [`StateMachine::IS_VERSIONED`].
+    #[doc(hidden)]
+    const IS_VERSIONED: bool = false;
+
     /// As [`StateMachine::COMMAND_VERSION`].
     const COMMAND_VERSION: u32 = 0;
 
@@ -357,6 +361,7 @@ impl<S: DiskStateMachine> StateMachine for Disk<S> {
 
     const FORMAT: Format = S::FORMAT;
     const BY_POSITION: bool = S::BY_POSITION;
+    const IS_VERSIONED: bool = S::IS_VERSIONED;
     const COMMAND_VERSION: u32 = S::COMMAND_VERSION;
     const WAKE_VERSION: u32 = S::WAKE_VERSION;
 

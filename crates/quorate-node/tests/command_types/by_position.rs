@@ -384,3 +384,37 @@ async fn the_recovery_of_a_fleet_checks_released_positions() {
     let one = Fleet::start(place.builder(1), |_| Silent::<Changed>(PhantomData)).await.unwrap();
     assert_refused(one.recover(place.path("saved")).await, "had `Sub`");
 }
+
+#[test]
+fn a_versioned_program_does_not_wait_for_a_member_that_is_down() {
+    types! { struct Versioned<C>(PhantomData<C>); }
+    impl<C: Data> StateMachine for Versioned<C> {
+        type Command = C;
+        type Response = ();
+        const BY_POSITION: bool = true;
+        const IS_VERSIONED: bool = true;
+
+        fn apply(&mut self, _: u64, _: C) {}
+    }
+    let cluster = TestCluster::start(1, 3, || Versioned::<First>(PhantomData));
+    let mut cluster = cluster.deploy(|| Versioned::<Extended>(PhantomData));
+    for id in [1, 2] {
+        cluster.shutdown(id);
+        cluster.restart(id);
+    }
+    cluster.shutdown(3);
+    cluster.propose(Extended::Sub(1)).unwrap();
+}
+
+#[tokio::test(crate = "world")]
+async fn moved_fields_of_a_state_without_a_released_record_raise_an_alarm() {
+    let place = Place::new();
+    let bank = Bank { assets: 100, debts: 7, pairs: [((1, 2), 3)].into() };
+    let node = place.builder(1).bootstrap().begin_as_upgraded().start(bank).await.unwrap();
+    node.ready(SECONDS).await.unwrap();
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+    let node = place.builder(1).start(SwappedBank::default()).await.unwrap();
+    World::pass(SECONDS).await;
+    assert_eq!(node.divergences().len(), 1);
+}
