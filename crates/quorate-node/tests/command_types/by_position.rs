@@ -408,13 +408,15 @@ fn a_versioned_program_does_not_wait_for_a_member_that_is_down() {
 
 #[tokio::test(crate = "world")]
 async fn moved_fields_of_a_state_without_a_released_record_raise_an_alarm() {
+    types! { #[derive(Default)] struct Reordered { debts: u64, assets: u64, pairs: BTreeMap<(u8, u8), u8> } }
+    bank!(Reordered Verdict);
     let place = Place::new();
     let bank = Bank { assets: 100, debts: 7, pairs: [((1, 2), 3)].into() };
     let node = place.builder(1).bootstrap().begin_as_upgraded().start(bank).await.unwrap();
-    node.ready(SECONDS).await.unwrap();
+    node.propose(Order::Add(1)).await.unwrap();
     node.snapshot().await.unwrap();
     node.shutdown().await;
-    let node = place.builder(1).start(SwappedBank::default()).await.unwrap();
+    let node = place.builder(1).start(Reordered::default()).await.unwrap();
     World::pass(SECONDS).await;
     assert_eq!(node.divergences().len(), 1);
 }

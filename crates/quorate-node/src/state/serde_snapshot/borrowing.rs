@@ -185,7 +185,9 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for BorrowingJson<'_, 'de, D> 
     type Error = D::Error;
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.1.borrow_mut().is_name = true;
+        // Within an untyped value, this may be a tag, which counts as a value.
+        let is_typed = !self.1.borrow().is_untyped;
+        self.1.borrow_mut().is_name |= is_typed;
         self.0.deserialize_identifier(BorrowingJson(visitor, self.1))
     }
 
