@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::cbor::{Scalar, mix, part};
+use crate::cbor::{Scalar, part};
 use crate::loss::Tree;
 use crate::{Digest, Error, Result, digest};
 
@@ -27,23 +27,10 @@ pub enum Source {
 ///
 /// If the bytes are no such value, or the value has [lost](Error::lost) a part.
 pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8], source: Source) -> Result<T> {
-    let (value, lost) = decode_lossy(bytes, source)?;
-    Error::refuse_lost(lost).map(|()| value)
-}
-
-/// As [`decode`], but returns the lost paths with the value, sorted.
-///
-/// # Errors
-///
-/// If the bytes are no such value.
-pub fn decode_lossy<T: Serialize + DeserializeOwned>(
-    bytes: &[u8],
-    source: Source,
-) -> Result<(T, Vec<String>)> {
     let value = serde_json::from_slice(bytes).map_err(Error::new)?;
     let again = serde_json::to_vec(&value).map_err(Error::new)?;
     let lost = if again == bytes { Vec::new() } else { lost(bytes, &again, source, decoded_digest::<T>)? };
-    Ok((value, lost))
+    Error::refuse_lost(lost).map(|()| value)
 }
 
 fn decoded_digest<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Digest> {
@@ -107,11 +94,7 @@ fn parse(bytes: &[u8]) -> Result<Tree<'_>> {
                 if part(bytes, offset..bytes.len()).trim_ascii_start().starts_with(b":") {
                     name = Some((start, normalize(text)));
                 } else {
-                    tree.begin(
-                        name.take(),
-                        start,
-                        mix((first == b'"').into(), Scalar::Text(&normalize(text)).digest()),
-                    )?;
+                    tree.begin(name.take(), start, Scalar::Text(&normalize(text)).digest())?;
                     tree.end(offset);
                 }
             }

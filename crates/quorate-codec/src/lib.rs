@@ -65,7 +65,7 @@ mod walker;
 
 pub use decoder::{Arena, read_stream};
 pub use error::Error;
-pub use loss::{decode, decode_lossy};
+pub use loss::{decode, default_marks};
 pub use outline::{Outline, check_same};
 pub use state::StateHeader;
 pub use value::{Encoded, Name, encode, example};

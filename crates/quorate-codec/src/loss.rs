@@ -22,6 +22,8 @@ pub(crate) const UNEXPECTED: &[u8] = &[ARRAY, ARRAY, 0x61, b'?', END, 0xf5, END]
 /// Maximum lost paths that are reported, and maximum bytes of a name in them. The keys of a map can give each entry its own path.
 const PATHS_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 100;
+/// Maximum names that a reader writes in a struct. More of them are the keys of a map, which share their trials.
+const FIELDS_MAX: usize = 128;
 
 /// Maximum number of times that a check decodes a changed copy of `bytes`.
 pub(crate) fn trials_max(bytes: &[u8]) -> usize {
@@ -34,19 +36,15 @@ pub(crate) fn trials_max(bytes: &[u8]) -> usize {
 ///
 /// If the bytes are no such value, or the value has [lost](Error::lost) more than fields with the writer's default.
 pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T> {
-    let (value, lost) = decode_lossy(bytes)?;
-    Error::refuse_lost(lost).map(|()| value)
+    let value: T = read(bytes).or_else(|error| read(&without_denied(bytes, error, recode::<T>)?))?;
+    Error::refuse_lost(lost(bytes, &write(&&value, None)?, recode::<T>)?).map(|()| value)
 }
 
-/// As [`decode`], but returns the lost paths with the value, sorted.
-///
-/// # Errors
-///
-/// If the bytes are no such value.
-pub fn decode_lossy<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<(T, Vec<String>)> {
-    let value: T = read(bytes).or_else(|error| read(&without_denied(bytes, error, recode::<T>)?))?;
-    let lost = lost(bytes, &write(&&value, None)?, recode::<T>)?;
-    Ok((value, lost))
+/// The bytes of the default marks in what [`encode`](crate::encode) wrote.
+pub fn default_marks(bytes: &[u8]) -> &[u8] {
+    let mut input = Input::new(bytes);
+    drop(unordered(&mut input, Depth::default()));
+    part(bytes, input.offset..bytes.len())
 }
 
 /// Removes the marked fields that a type with `deny_unknown_fields` rejects.
@@ -135,6 +133,7 @@ pub(crate) struct Node<'a> {
     /// Digest of the content without the children.
     own: u64,
     is_marked: bool,
+    is_map: bool,
     parent: usize,
     /// Index after the last descendant.
     end: usize,
@@ -299,6 +298,7 @@ impl<'a> Tree<'a> {
         let (mut missing, mut changed, mut pairs) = (Vec::new(), Vec::new(), vec![(0, 0)]);
         while let Some((index, twin)) = pairs.pop() {
             let (ours, theirs) = (sorted(self, index), sorted(&other, twin));
+            self.nodes[index].is_map = theirs.len() > FIELDS_MAX;
             let unnamed = |children: &[(u64, u64, usize)]| children.partition_point(|child| child.0 == 0);
             if self.nodes[index].own != other.nodes[twin].own || unnamed(&ours) != unnamed(&theirs) {
                 changed.push(index);
@@ -332,7 +332,11 @@ impl<'a> Tree<'a> {
             let is_grouped = suspects.len() > trials / 2;
             let group = |index: &usize| {
                 let node = &self.nodes[*index];
-                (&node.name, self.nodes[node.parent].fields, replace(part(bytes, node.value.clone())))
+                let parent = &self.nodes[node.parent];
+                (
+                    (!parent.is_map).then_some((&node.name, parent.fields)),
+                    replace(part(bytes, node.value.clone())),
+                )
             };
             suspects.sort_unstable_by_key(|index| (group(index), *index));
             let mut inner = Vec::new();

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_codec::json::{Source, decode_lossy};
+use quorate_codec::json::{Source, decode};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -26,7 +26,9 @@ enum Kind {
 }
 
 fn lost(text: &str, source: Source) -> Vec<String> {
-    decode_lossy::<Order>(text.as_bytes(), source).unwrap().1
+    let Err(error) = decode::<Order>(text.as_bytes(), source) else { return Vec::new() };
+    assert!(!error.lost().is_empty(), "{error}");
+    error.lost().to_vec()
 }
 
 #[test]
@@ -52,8 +54,13 @@ fn unknown_fields_and_variants_are_lost_unless_stored_and_empty() {
 fn a_large_map_may_have_escapes_and_other_spellings_of_numbers() {
     let entries = Vec::from_iter((0..2000).map(|key| format!(r#""caf\u00e9 {key}": {{"a\/{key}": 1.50}}"#)));
     let text = format!("{{{}}}", entries.join(","));
-    let decoded = decode_lossy::<BTreeMap<String, BTreeMap<String, f64>>>(text.as_bytes(), Source::Request);
-    assert_eq!(decoded.unwrap().1, [""; 0]);
+    let decoded = decode::<BTreeMap<String, BTreeMap<String, f64>>>(text.as_bytes(), Source::Request);
+    assert_eq!(decoded.unwrap().len(), 2000);
+
+    let ids = (0..2000).map(|id| Uuid::from_u128(!id).to_string().to_uppercase());
+    let text = format!("{:?}", BTreeMap::from_iter(ids.map(|id| (id.clone(), id))));
+    assert_eq!(decode::<BTreeMap<Uuid, Uuid>>(text.as_bytes(), Source::Request).unwrap().len(), 2000);
+    assert_eq!(decode::<BTreeMap<String, Uuid>>(text.as_bytes(), Source::Request).unwrap().len(), 2000);
 }
 
 #[test]
@@ -64,5 +71,5 @@ fn many_explicit_nulls_do_not_hide_an_unknown_field_of_the_same_name() {
         Sell {},
     }
     let text = format!(r#"[{}{{"Sell":{{"kind":5}}}}]"#, r#"{"Buy":{"kind":null}},"#.repeat(1000));
-    assert_eq!(decode_lossy::<Vec<Step>>(text.as_bytes(), Source::Request).unwrap().1, ["[].Sell.kind"]);
+    assert_eq!(decode::<Vec<Step>>(text.as_bytes(), Source::Request).err().unwrap().lost(), ["[].Sell.kind"]);
 }
