@@ -289,3 +289,22 @@ fn a_default_or_a_skipped_field_waits_for_a_member_that_cannot_read_it() {
         assert_too_new(result);
     }
 }
+
+#[tokio::test(crate = "world")]
+async fn a_used_field_keeps_out_the_former_program_also_at_the_size_of_its_default() {
+    types! {
+        struct Sale {}
+        struct ReducedSale { #[serde(default = "zero")] discount: String }
+    }
+    fn zero() -> String {
+        "0".to_owned()
+    }
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start(Count::<ReducedSale>::new()).await.unwrap();
+    for discount in ["0", "30"] {
+        node.propose(ReducedSale { discount: discount.into() }).await.unwrap();
+    }
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+    assert_refused(place.builder(1).start(Count::<Sale>::new()).await, "`discount`");
+}

@@ -269,6 +269,10 @@ fn released_json_loses_nothing_behind_a_tag_or_in_another_variant() {
             price: Decimal,
         },
         Gift {},
+        Voucher {
+            #[serde(default = "one")]
+            price: u8,
+        },
         #[serde(other)]
         Unknown,
     }
@@ -278,12 +282,17 @@ fn released_json_loses_nothing_behind_a_tag_or_in_another_variant() {
         #[serde(other)]
         Unknown,
     }
+    fn one() -> u8 {
+        1
+    }
     let read = |entry: &str, season: &str| {
         let json = format!(r#"[[{{"type":"Sale","price":"-0.00"}},{entry}],"{season}"]"#);
         (Vec::<Entry>::new(), Season::Summer).read_snapshot_whole(&mut format!("\u{2}{json}").as_bytes(), &[])
     };
     read(r#"{"type":"Gift","note":""}"#, "Summer").unwrap();
     assert_says(read(r#"{"type":"Gift","price":"1.00"}"#, "Summer").unwrap_err(), "`[][].price`");
+    let masked = r#"{"type":"Gift","price":5},{"type":"Voucher"},{"type":"Voucher"}"#;
+    assert_says(read(masked, "Summer").unwrap_err(), "`[][].price`");
     assert_says(read(r#"{"type":"Loan"}"#, "Summer").unwrap_err(), "`[][].type`");
     assert_says(read(r#"{"type":"Gift"}"#, "Winter").unwrap_err(), "`[].Winter`");
 }

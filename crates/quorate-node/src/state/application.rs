@@ -17,7 +17,7 @@ use crate::api::time::Time;
 use crate::state::audit::{Schemes, response_checksum};
 use crate::state::cluster_version::{AppliedVersion, needs_no_names};
 use crate::state::command::{ApplyReply, Encoding, LogCommand, SessionReply, encode, unpanicked};
-use crate::state::command_types::layout::{ValueLayout, signature};
+use crate::state::command_types::layout::{ValueLayout, defaults_hash, signature};
 use crate::state::fingerprint::request_digest;
 use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::ApplyPoint;
@@ -420,17 +420,17 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
     apply: impl FnOnce(Option<S::Command>) -> Result<Option<S::Response>, E>,
 ) -> Result<SessionReply, E> {
     let (format, has_request) = (command.format, command.request.is_some());
-    let named_bytes = (format != Encoding::Postcard).then_some(command.payload.len());
+    let defaults = defaults_hash(command);
     let command = (!command.is_wake()).then(|| command.decode()).transpose();
     let command = command.map_err(|cause| format!("its command cannot be read: {cause}"))?;
     let requested = command.as_ref().filter(|_| has_request).and_then(digest_of_request::<S>);
-    let of_command = command.as_ref().map_or(0, |command| signature(command, named_bytes));
+    let of_command = command.as_ref().map_or(0, |command| signature(command, defaults));
     let response = unpanicked(|| apply(command));
     let response = response.map_err(|panic| format!("the state machine panicked: {panic}"))??;
     let checksum = unpanicked(|| response_checksum::<S>(response.as_ref())).unwrap_or(0);
     let of_response = response
         .as_ref()
-        .filter(|_| named_bytes.is_none() && is_awaited)
+        .filter(|_| defaults.is_none() && is_awaited)
         .map_or(0, |response| signature(response, None));
     let reply = response
         .filter(|_| is_awaited)

@@ -26,6 +26,10 @@ use crate::state::state_machine::StateMachine;
 pub(crate) const RAISE_REMEDY: &str =
     "upgrade all members, and raise the cluster version with `Node::raise_cluster_version`";
 
+/// Ends an error about data of version 3 that a changed type does not read.
+pub(crate) const RAISE_FIRST: &str = ". In a cluster from 0.1.3, raise the cluster version before you change types; \
+    `quorate::docs::upgrading` has the steps";
+
 /// The version of a cluster, or the newest one that a program reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ClusterVersion(pub(crate) u32);

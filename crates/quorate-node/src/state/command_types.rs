@@ -27,6 +27,7 @@ use self::record::{MemberProgram, TypeRecord};
 use crate::api::error::{StartError, StopReason};
 use crate::api::member::NodeId;
 use crate::state::audit::program_id;
+use crate::state::cluster_version::RAISE_FIRST;
 use crate::state::command::{ApplyReply, Encoding, LogCommand, SessionReply};
 use crate::state::idempotency::IdempotencyTable;
 use crate::state::state_machine::StateMachine;
@@ -175,7 +176,9 @@ impl ProgramCommands {
         record.applied_version = version.min(reads);
         record.examples.retain(|example| {
             let Err(mismatch) = self.check_example(example) else { return true };
-            causes.extend(is_needed(example, &mismatch).then(|| format!("{}; {REMEDY}", mismatch.cause)));
+            let advice = if matches!(example.forms[..], [(Encoding::Named, _)]) { "" } else { RAISE_FIRST };
+            let cause = format!("{}; {REMEDY}{advice}", mismatch.cause);
+            causes.extend(is_needed(example, &mismatch).then_some(cause));
             false
         });
         // A code names its cause, so an option that is left in a configuration does not accept the next mistake.

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 
 use self::borrowing::{BorrowingJson, JsonContext, PostcardInput, UntypedValues};
 use crate::api::error::UNSAVABLE;
-use crate::state::cluster_version::{AppliedVersion, RAISE_REMEDY};
+use crate::state::cluster_version::{AppliedVersion, RAISE_FIRST, RAISE_REMEDY};
 use crate::state::command::{Encoding, invalid};
 use crate::state::stream::{read_checked, write_checked};
 
@@ -87,10 +87,11 @@ pub(super) fn read<S: Serialize + DeserializeOwned>(input: &mut dyn Read, droppe
     });
     let (state, mut lost) = read?.map_err(|cause| unreadable(layout, &cause))?;
     lost.retain(|path| !is_dropped(path, dropped));
+    let advice = if layout.has_header { "" } else { RAISE_FIRST };
     quorate_codec::Error::refuse_lost(lost).map(|()| state).map_err(|cause| {
         invalid(format!(
             "{UNREADABLE}: {cause}. Use the program that wrote it, or a newer one. Keep the name of a renamed field with `serde(rename)`. \
-             To drop a field on purpose, add its path to StateMachine::DROPPED_FIELDS"
+             To drop or convert a field on purpose, add its path to StateMachine::DROPPED_FIELDS{advice}"
         ))
     })
 }
@@ -227,8 +228,7 @@ fn decode_without_header<S: Serialize + DeserializeOwned>(
         let mut again = Vec::new();
         encode(encoding, &state, &mut again)?;
         let kept = decode::<S>(encoding, &mut again.as_slice(), dropped)?.1;
-        // There are more values at a path if another variant has gained a field of that name.
-        lost.retain(|path, stored| !kept.get(path).is_some_and(|kept| kept == stored || kept.0 > stored.0));
+        lost.retain(|path, stored| kept.get(path) != Some(stored));
     }
     Ok((state, lost.into_keys().collect()))
 }

@@ -44,6 +44,9 @@ use crate::state::serde_snapshot::{self, Scratch};
 /// [`TooNew`](crate::ProposeError::TooNew), which names an old member. Other commands work. The old program can come back until a new command
 /// is applied.
 ///
+/// These rules hold from cluster version 4 on. If 0.1.3 or an earlier release has created your cluster,
+/// [raise its version](quorate::docs::upgrading#the-cluster-version) before you change a type.
+///
 /// Old commands must keep their effect and their response, because each member replays the log from its own last snapshot. To rename a variant
 /// or a field, keep its stored name with `#[serde(rename = "old")]`. To remove a field of the state, list it in
 /// [`DROPPED_FIELDS`](Self::DROPPED_FIELDS). If an old program would decode a new command but apply it differently, raise
@@ -68,6 +71,8 @@ use crate::state::serde_snapshot::{self, Scratch};
 /// Only a named field can be added: a longer tuple is refused, and so is a unit variant that gets fields.
 ///
 /// No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or a list that becomes a set.
+/// An old program collects a new field beside a flattened map in that map, so raise the command version for it. A state with
+/// `deny_unknown_fields` refuses the snapshots of a program with a further field.
 /// A new value of an enum that is written as a string is found only when an old member applies it.
 ///
 /// # Data by position

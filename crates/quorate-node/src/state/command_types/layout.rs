@@ -7,7 +7,7 @@ use std::fmt::Error;
 
 use serde::{Deserialize, Serialize, Serializer, ser};
 
-use crate::state::command::unpanicked;
+use crate::state::command::{Encoding, LogCommand, unpanicked};
 
 /// The paths to the innermost parts of a value, by a hash of their last steps. So a recursive type has a limited number of them.
 #[derive(Debug, Default)]
@@ -42,12 +42,25 @@ pub(super) enum Scalar {
 
 /// A cheap hash, by which one program recognizes values with a layout that it has seen. It is computed for each command.
 ///
-/// For a value that is stored by name, `length` is its size in bytes. The hash then also covers the width of numbers, tags and flattened
-/// names. The size stands for the default marks. That can miss a first use, and so leave a refusal to the check at apply.
-pub(crate) fn signature<T: Serialize>(value: &T, length: Option<usize>) -> u32 {
-    let mut signature = Signature { hash: length.unwrap_or(0) as u64, is_named: length.is_some() };
+/// For a value that is stored by name, `defaults` is its [`defaults_hash`]. The hash then also covers the width of numbers, tags and
+/// flattened names.
+pub(crate) fn signature<T: Serialize>(value: &T, defaults: Option<u64>) -> u32 {
+    let mut signature = Signature { hash: defaults.unwrap_or(0), is_named: defaults.is_some() };
     drop(unpanicked(|| value.serialize(Walk::new(&mut signature))));
     (mix(signature.hash, 0) >> 32) as u32
+}
+
+/// Tells apart commands in which other fields hold their default. `None` by position.
+///
+/// JSON has no default marks, so its size takes their place. That can miss a first use, and so leave a refusal to the check at apply.
+pub(crate) fn defaults_hash(command: &LogCommand) -> Option<u64> {
+    match command.format {
+        Encoding::Postcard => None,
+        Encoding::Json => Some(command.payload.len() as u64),
+        Encoding::Named => {
+            Some(crc32c::crc32c(quorate_codec::default_marks(command.application_payload()?)).into())
+        }
+    }
 }
 
 impl ValueLayout {

@@ -21,10 +21,10 @@ use super::is_dropped;
 const HINTED_LENGTH_MAX: usize = 1 << 26;
 
 /// The values in JSON that a type may lose without an error: those that it ignores, buffers for `flatten`, `tag` and `untagged`, or takes
-/// for `serde(other)`. Each path has their number, and the sum of their digests.
+/// for `serde(other)`. Each path has the sum of their digests.
 ///
 /// Null, false, zero and empty values do not count. This JSON has no default marks, and a newer program may have added their field.
-pub(super) type UntypedValues = BTreeMap<String, (u64, u64)>;
+pub(super) type UntypedValues = BTreeMap<String, u64>;
 
 /// A stream for postcard, which itself tells borrowed bytes from others. The caller must watch the errors of `input`.
 pub(super) struct PostcardInput<'de, R> {
@@ -121,8 +121,7 @@ impl<'de> JsonContext<'de> {
 
     fn note(&mut self, value: &impl serde::Serialize) {
         if !is_dropped(&self.path, self.dropped) {
-            let (count, sum) = self.untyped.entry(self.path.trim_start_matches('.').to_owned()).or_default();
-            *count += 1;
+            let sum = self.untyped.entry(self.path.trim_start_matches('.').to_owned()).or_default();
             *sum = sum.wrapping_add(quorate_codec::digest(value).unwrap_or_default().values);
         }
     }
