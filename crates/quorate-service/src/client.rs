@@ -6,7 +6,6 @@ pub(crate) mod call;
 mod connect;
 mod failover;
 pub(crate) mod http;
-mod once;
 mod request_ids;
 mod route;
 #[cfg(test)]
@@ -17,6 +16,7 @@ mod verify;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io::ErrorKind;
 use std::marker::PhantomData;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -140,6 +140,8 @@ enum AttemptFailure {
 /// How far an attempt got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AttemptStage {
+    /// The name of the server is still being looked up.
+    Resolving,
     /// No connection was established.
     Unreachable,
     /// The request was sent, but no response arrived.
@@ -152,15 +154,16 @@ enum AttemptStage {
 #[derive(Debug, Default)]
 struct AttemptResults {
     count: u32,
-    /// The servers that were tried.
-    tried: Vec<String>,
-    /// Those of them at which another program responds, and what was wrong with its response.
+    /// How often all known servers were tried, and those that were tried since.
+    rounds: u32,
+    round: Vec<String>,
+    /// The servers at which another program responds, and what was wrong with its response.
     foreign: BTreeMap<String, String>,
     /// Number of consecutive servers that belong to no cluster.
     uninitialized: usize,
     /// Why the outcome of an attempt is unknown, if it is.
     doubt: Option<String>,
-    /// Whether a server was reached.
+    /// Whether a server was reached, or may be once its name is looked up.
     reached: bool,
     /// Error of the server that tried the longest. It is more useful than the missing response of another.
     longest_error: Option<(Duration, String)>,
@@ -345,11 +348,9 @@ impl<S> Client<S> {
         name: &str,
         body: &impl Serialize,
     ) -> Result<T, ClientError> {
-        self.send_once_until(
-            &Call::post(&format!("/v1/admin/{name}"), body, CallKind::Change)?,
-            self.deadline(),
-        )
-        .await
+        let path = format!("/v1/admin/{name}");
+        self.json(&Call { once_until: Some(self.deadline()), ..Call::post(&path, body, CallKind::Change)? })
+            .await
     }
 
     pub(crate) async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
@@ -396,37 +397,38 @@ impl<S> Client<S> {
         let mut write = (call.kind == CallKind::Write).then(|| ids.begin());
         let mut server = self.route().next(call.group, &[]);
         loop {
-            let begun = Instant::now();
-            let id = write.as_ref().map(sessions::Request::id);
-            if !attempts.tried.contains(&server) {
-                attempts.tried.push(server.clone());
+            if !attempts.round.contains(&server) {
+                attempts.round.push(server.clone());
             }
-            let end = self.end_of_attempt(call, deadline, &attempts);
-            let attempt = Attempt { id, server: server.clone(), deadline: end };
-            let delivered = match call.kind {
-                CallKind::Change => Box::pin(self.unless_silent(&server, deliver(attempt))).await,
-                _ => deliver(attempt).await,
+            let checked = match call.once_until {
+                Some(_) => Box::pin(self.check_responsive(call.kind, &server, deadline, &attempts)).await,
+                None => Ok(()),
             };
-            let mut is_final = false;
-            let (stage, cause) = match self.answered(call, &server, delivered, &read).await {
-                Ok(value) => return Ok(value),
-                Err(AttemptFailure::Unreadable { stage, cause, is_from_node }) => {
+            let (begun, id) = (Instant::now(), write.as_ref().map(sessions::Request::id));
+            let end = call.once_until.unwrap_or_else(|| self.end_of_attempt(call.kind, deadline, &attempts));
+            let attempt = Attempt { id, server: server.clone(), deadline: end };
+            let failure = match checked {
+                Ok(()) => match self.answered(call, &server, deliver(attempt).await, &read).await {
+                    Ok(value) => return Ok(value),
+                    Err(failure) => failure,
+                },
+                Err(failure) => failure,
+            };
+            let (stage, cause, is_final) = match failure {
+                AttemptFailure::Unreadable { stage, cause, is_from_node } => {
                     attempts.foreign.insert(server.clone(), cause.clone());
-                    is_final = is_from_node
-                        || self.servers().iter().all(|known| attempts.foreign.contains_key(known));
-                    (stage, cause)
+                    (stage, cause, is_from_node || self.first_node(&attempts).is_none())
                 }
                 // The change in progress may be this one, from an attempt without a response. A refusal would promise that it is not made.
-                Err(AttemptFailure::Final(ClientError::Refused(body)))
+                AttemptFailure::Final(ClientError::Refused(body))
                     if body.code == "change_in_progress" && attempts.doubt.is_some() =>
                 {
-                    let stage = AttemptStage::Answered { in_doubt: false, uninitialized: false, pause: None };
-                    (stage, body.error)
+                    (AttemptStage::REJECTED, body.error, false)
                 }
-                Err(AttemptFailure::Final(error)) => {
+                AttemptFailure::Final(error) => {
                     return Err(attempts.qualify(call.kind, error).after(write.as_ref(), self.final_codes));
                 }
-                Err(AttemptFailure::Expired { index, cause }) => {
+                AttemptFailure::Expired { index, cause } => {
                     ids.note_applied(index);
                     if write.as_mut().is_some_and(|write| write.expired(index)) && begun < deadline {
                         // Stay at this server. The leader that it names may be silent, and it learns first of the next one.
@@ -434,32 +436,67 @@ impl<S> Client<S> {
                     }
                     return Err(ClientError::OutcomeUnknown { cause });
                 }
-                Err(AttemptFailure::Retry { stage, cause }) => (stage, cause),
+                AttemptFailure::Retry { stage, cause } => (stage, cause, false),
             };
-            let took = begun.elapsed();
-            attempts.note(call.kind, &server, stage, took, &cause);
+            let (took, is_spent) = (begun.elapsed(), call.once_until.is_some() && stage.is_in_doubt());
+            attempts.note(call, &server, stage, took, &cause);
             // Servers do not propose a write whose id names no log index, except to a group.
             let is_proposed = call.group.is_some() || id.is_some_and(|id| id.after > 0);
             if let Some(write) = write.as_mut().filter(|_| stage.is_in_doubt() && is_proposed) {
                 write.unanswered();
             }
-            if is_final {
+            if is_final && !is_spent {
                 return Err(protocol(&server, cause).after(write.as_ref(), self.final_codes));
             }
             let is_in_doubt =
                 write.as_ref().map_or(call.kind == CallKind::Change, sessions::Request::is_in_doubt);
-            let (pause, waited) = (self.move_on(&server, stage, &attempts), started.elapsed());
-            let needed = if self.needs_whole_attempt(call.kind, is_in_doubt, &attempts) {
-                pause + took
-            } else {
-                pause
-            };
-            if Instant::now() + needed >= deadline || self.is_hopeless(&attempts, waited) {
-                return Err(attempts.error(is_in_doubt, server, waited, cause));
+            let (pause, waited) = (self.move_on(&server, stage, &mut attempts), started.elapsed());
+            let next = Instant::now() + pause;
+            let is_late = self.needs_whole_attempt(call.kind, is_in_doubt, &attempts)
+                && next + took >= call.once_until.unwrap_or(deadline);
+            if is_spent || is_late || next >= deadline || self.is_hopeless(&attempts, waited) {
+                let silent = self.first_node(&attempts).filter(|_| !attempts.foreign.is_empty());
+                return Err(attempts.error(is_in_doubt, silent.unwrap_or(server), waited, cause));
             }
             tokio::time::sleep(pause).await;
-            server = self.route().next(call.group, &attempts.tried);
+            server = self.route().next(call.group, &attempts.round);
         }
+    }
+
+    /// Asks a server for its status before a request that is sent only once. A server that hangs would leave its outcome unknown.
+    async fn check_responsive(
+        &self,
+        kind: CallKind,
+        server: &str,
+        deadline: Instant,
+        attempts: &AttemptResults,
+    ) -> Result<(), AttemptFailure> {
+        let call = backup::get("/v1/status", CallKind::Read);
+        let deadline = self.end_of_attempt(call.kind, deadline, attempts);
+        let delivered = self.deliver(&call, Attempt { id: None, server: server.to_owned(), deadline }).await;
+        let mut result = self.answered(&call, server, delivered, |_, it| decode::<StatusReply>(&it)).await;
+        if let Err(AttemptFailure::Retry { stage, .. } | AttemptFailure::Unreadable { stage, .. }) =
+            &mut result
+            && stage.is_in_doubt()
+        {
+            *stage = AttemptStage::Unreachable;
+        }
+        // A node that is cut off would take all of the time.
+        if result?.node.leader.is_none() && kind == CallKind::Change && self.untried(attempts) > 0 {
+            let cause = format!("{server} knows no leader");
+            return Err(AttemptFailure::Retry { stage: AttemptStage::REJECTED, cause });
+        }
+        Ok(())
+    }
+
+    /// A known server at which no other program has responded.
+    fn first_node(&self, attempts: &AttemptResults) -> Option<String> {
+        self.servers().into_iter().find(|known| !attempts.foreign.contains_key(known))
+    }
+
+    /// The number of the user's servers that a request has never tried.
+    fn untried(&self, attempts: &AttemptResults) -> usize {
+        if attempts.rounds > 0 { 0 } else { self.route().untried(&attempts.round) }
     }
 
     /// Whether to stop if the time left is shorter than the last attempt took.
@@ -467,90 +504,57 @@ impl<S> Client<S> {
     /// Reads check this from the second round on. Writes check it before every retry: a response that came too late would leave the
     /// outcome unknown. If it is unknown already, they use all of the time.
     fn needs_whole_attempt(&self, kind: CallKind, is_in_doubt: bool, attempts: &AttemptResults) -> bool {
-        let route = self.route();
-        let is_repeated =
-            attempts.rounds(route.len()) > 0 || !matches!(kind, CallKind::Read | CallKind::Stream);
+        let is_repeated = attempts.rounds > 0 || !matches!(kind, CallKind::Read | CallKind::Stream);
         let is_open = kind == CallKind::Write && is_in_doubt;
-        is_repeated && attempts.reached && !is_open && route.untried(&attempts.tried) == 0
+        is_repeated && attempts.reached && !is_open && self.untried(attempts) == 0
     }
 
     /// Whether no server belongs to a cluster, or none could be reached for too long.
     fn is_hopeless(&self, attempts: &AttemptResults, waited: Duration) -> bool {
-        let route = self.route();
-        attempts.uninitialized >= route.len()
-            || (!attempts.reached && route.untried(&attempts.tried) == 0 && waited >= self.unreachable_max)
+        let is_unreachable =
+            !attempts.reached && self.untried(attempts) == 0 && waited >= self.unreachable_max;
+        is_unreachable || attempts.uninitialized >= self.route().len()
     }
 
-    /// Leaves a server that has failed, and returns the pause before the next attempt.
-    fn move_on(&self, server: &str, stage: AttemptStage, attempts: &AttemptResults) -> Duration {
+    /// Leaves a server that has failed, and returns the pause before the next attempt. Each round tries each known server once.
+    fn move_on(&self, server: &str, stage: AttemptStage, attempts: &mut AttemptResults) -> Duration {
         let mut route = self.route();
-        let moved = match stage {
-            AttemptStage::Answered { .. } => route.leave(server),
-            AttemptStage::Unreachable | AttemptStage::Silent => route.leave_silent(server, &attempts.tried),
-        };
-        // Back off once every known server was tried, or at once if there is only one.
-        let rounds = attempts.rounds(route.len());
+        if !matches!(stage, AttemptStage::Answered { .. }) {
+            route.leave(server);
+        }
+        if route.servers().iter().all(|known| attempts.round.contains(known)) {
+            attempts.round.clear();
+            attempts.rounds = attempts.rounds.saturating_add(1);
+        }
+        route.next(None, &[server.to_owned()]);
         match stage {
             AttemptStage::Answered { pause: Some(pause), .. } => pause,
-            _ if moved && rounds == 0 => Duration::ZERO,
-            _ => backoff(rounds).min(self.attempt_max / 4),
+            _ if attempts.rounds == 0 => Duration::ZERO,
+            _ => jitter(BACKOFF.after(attempts.rounds)).min(self.attempt_max / 4),
         }
     }
 
     /// Each server that the user has named gets a part of the time, also if all before it are silent.
-    fn end_of_attempt(&self, call: &Call<'_>, deadline: Instant, attempts: &AttemptResults) -> Instant {
-        let (now, route) = (Instant::now(), self.route());
+    fn end_of_attempt(&self, kind: CallKind, deadline: Instant, attempts: &AttemptResults) -> Instant {
+        let now = Instant::now();
         let left = deadline.saturating_duration_since(now).max(Duration::from_millis(1));
-        if call.kind == CallKind::Change || route.len() == 1 {
+        if kind == CallKind::Change || self.route().len() == 1 {
             return now + left;
         }
-        let limit = self.attempt_max.saturating_mul(1 << attempts.rounds(route.len()).min(16));
-        now + limit.min(left / (route.untried(&attempts.tried) as u32 + 1))
+        let limit = self.attempt_max.saturating_mul(1 << attempts.rounds.min(16));
+        now + limit.min(left / (self.untried(attempts) as u32 + 1))
     }
 
-    /// Waits for the response to a request that may take long, while its server passes health checks, or is the only one.
-    async fn unless_silent(
-        &self,
-        server: &str,
-        response: impl Future<Output = Result<HttpResponse, NoResponse>>,
-    ) -> Result<HttpResponse, NoResponse> {
-        let silence = async {
-            loop {
-                tokio::time::sleep(self.attempt_max).await;
-                let check = Attempt {
-                    id: None,
-                    server: server.to_owned(),
-                    deadline: Instant::now() + self.attempt_max,
-                };
-                // A server that stops refuses connections, but still completes its requests. So does one that has lost its
-                // leadership, hence this kind of call.
-                if self.route().len() > 1
-                    && let Err(failure) =
-                        self.deliver(&backup::get("/healthz", CallKind::Change), check).await
-                    && !failure.is_unseen
-                {
-                    return failure;
-                }
-            }
-        };
-        tokio::select! {
-            biased;
-            response = response => response,
-            failure = silence => Err(failure),
-        }
-    }
-
-    /// Sends the request once. Gives up early at a silent leader that the cluster has replaced.
+    /// Sends the request once. Gives up early at a silent leader that the cluster has replaced, or for a change at a server that fails a health check.
     pub async fn deliver(&self, call: &Call<'_>, attempt: Attempt) -> Result<HttpResponse, NoResponse> {
         let (request, server) = (call.request_for(&attempt)?, &attempt.server);
-        let replaced = move |since| async move {
-            match call.kind {
-                // The change itself may move the leadership, and go on for long.
-                CallKind::Change => std::future::pending().await,
-                _ => self.until_replaced(server, since, call.is_long_poll).await,
+        let abandon = move |since| async move {
+            match call.kind == CallKind::Change || call.once_until.is_some() {
+                true => self.until_unhealthy(server).await,
+                false => self.until_replaced(server, since, call.is_long_poll).await,
             }
         };
-        self.http.send_unless(request, attempt.deadline, call.kind == CallKind::Stream, replaced).await
+        self.http.send_unless(request, attempt.deadline, call.kind == CallKind::Stream, abandon).await
     }
 
     async fn answered<T>(
@@ -560,18 +564,20 @@ impl<S> Client<S> {
         delivered: Result<HttpResponse, NoResponse>,
         read: impl Fn(&str, HttpResponse) -> Result<T, String>,
     ) -> Result<T, AttemptFailure> {
-        let response = delivered.map_err(|NoResponse { is_unseen, cause }| AttemptFailure::Retry {
-            stage: if is_unseen { AttemptStage::Unreachable } else { AttemptStage::Silent },
-            cause,
-        })?;
+        let response =
+            delivered.map_err(|NoResponse { is_unseen, cause, connect_error }| AttemptFailure::Retry {
+                stage: match connect_error {
+                    Some(ErrorKind::WouldBlock) => AttemptStage::Resolving,
+                    _ if is_unseen => AttemptStage::Unreachable,
+                    _ => AttemptStage::Silent,
+                },
+                cause,
+            })?;
         if self.http.is_foreign(server, &response) {
             self.forget_foreign(server);
             if response.status == StatusCode::UNAUTHORIZED {
-                let stage = AttemptStage::Answered { in_doubt: false, uninitialized: false, pause: None };
-                return Err(AttemptFailure::Retry {
-                    stage,
-                    cause: format!("{server} belongs to another cluster"),
-                });
+                let cause = format!("{server} belongs to another cluster");
+                return Err(AttemptFailure::Retry { stage: AttemptStage::REJECTED, cause });
             }
         } else {
             self.update_route(call, server, &response);
@@ -691,6 +697,8 @@ impl ClientError {
 }
 
 impl AttemptStage {
+    const REJECTED: Self = Self::Answered { in_doubt: false, uninitialized: false, pause: None };
+
     /// Whether the request may have had an effect.
     fn is_in_doubt(self) -> bool {
         matches!(self, Self::Silent | Self::Answered { in_doubt: true, .. })
@@ -712,7 +720,10 @@ impl AttemptResults {
         }
     }
 
-    fn note(&mut self, kind: CallKind, server: &str, stage: AttemptStage, took: Duration, cause: &str) {
+    fn note(&mut self, call: &Call<'_>, server: &str, stage: AttemptStage, took: Duration, cause: &str) {
+        // The error of a change would say that a retry is safe.
+        let kind = if call.once_until.is_some() { CallKind::Write } else { call.kind };
+        self.longest_error.take_if(|_| call.once_until.is_some() && stage.is_in_doubt());
         self.count = self.count.saturating_add(1);
         self.reached |= stage != AttemptStage::Unreachable;
         let is_uninitialized = matches!(stage, AttemptStage::Answered { uninitialized: true, .. });
@@ -729,11 +740,6 @@ impl AttemptResults {
         }
     }
 
-    /// How often each of the known servers was tried.
-    fn rounds(&self, known: usize) -> u32 {
-        self.count / u32::try_from(known.max(1)).unwrap_or(u32::MAX)
-    }
-
     /// Returns the error to report if there is no time for another attempt.
     fn error(self, is_in_doubt: bool, server: String, waited: Duration, cause: String) -> ClientError {
         match (self.doubt, self.longest_error) {
@@ -742,11 +748,7 @@ impl AttemptResults {
             (_, None) => match self.foreign.first_key_value() {
                 None => ClientError::Unavailable { server, waited, cause },
                 Some((other, response)) => ClientError::Unavailable {
-                    server: self
-                        .tried
-                        .into_iter()
-                        .find(|tried| !self.foreign.contains_key(tried))
-                        .unwrap_or(server),
+                    server,
                     waited,
                     cause: format!("{other} has responded instead, but not as a node does ({response})"),
                 },
@@ -786,6 +788,16 @@ fn failed(response: &HttpResponse) -> AttemptFailure {
     let status = response.status;
     let body: ErrorBody = match decode(response) {
         Ok(body) => body,
+        Err(_) if status == StatusCode::TOO_MANY_REQUESTS => {
+            let seconds = response.header("retry-after").and_then(|seconds| seconds.parse::<u32>().ok());
+            let pause =
+                seconds.filter(|seconds| *seconds > 0).map(|seconds| Duration::from_secs(seconds.into()));
+            let stage = AttemptStage::Answered { in_doubt: false, uninitialized: false, pause };
+            return AttemptFailure::Retry {
+                stage,
+                cause: format!("a proxy limits the rate ({status}); try again later"),
+            };
+        }
         // A proxy that cannot reach the server.
         Err(cause) if status.is_server_error() => {
             return AttemptFailure::Retry {
@@ -794,6 +806,11 @@ fn failed(response: &HttpResponse) -> AttemptFailure {
             };
         }
         Err(cause) => {
+            let cause = match status.as_u16() {
+                300..400 => "a redirect; for HTTPS, give the certificate authority with --ca",
+                413 | 414 => "a proxy may limit the size of requests",
+                _ => &cause,
+            };
             return AttemptFailure::Unreadable {
                 is_from_node: false,
                 stage: AttemptStage::Unreachable,
@@ -816,11 +833,7 @@ fn failed(response: &HttpResponse) -> AttemptFailure {
     AttemptFailure::Final(ClientError::Refused(Box::new(body)))
 }
 
-/// Pause after this number of rounds: doubles up to a limit. Random jitter keeps clients from retrying in step.
-fn backoff(rounds: u32) -> Duration {
-    jitter(BACKOFF.after(rounds))
-}
-
+/// Keeps clients from retrying in step.
 fn jitter(pause: Duration) -> Duration {
     pause.mul_f64(rand::rng().random_range(0.5..=1.0))
 }

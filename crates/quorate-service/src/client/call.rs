@@ -36,6 +36,8 @@ pub struct Call<'a> {
     pub(crate) group: Option<GroupId>,
     /// Whether the server delays its response until it has events.
     pub(crate) is_long_poll: bool,
+    /// For a request that is not sent again once a server may have begun it: the end of the wait for its response.
+    pub(crate) once_until: Option<Instant>,
 }
 
 /// One attempt to send a request.
@@ -67,7 +69,16 @@ impl<'a> Call<'a> {
     /// A request without parameters or a body.
     #[inline]
     pub fn new(method: Method, path: &'a str, kind: CallKind) -> Self {
-        Self { method, path, query: Vec::new(), body: None, kind, group: None, is_long_poll: false }
+        Self {
+            method,
+            path,
+            query: Vec::new(),
+            body: None,
+            kind,
+            group: None,
+            is_long_poll: false,
+            once_until: None,
+        }
     }
 
     /// Sets the query parameters.

@@ -6,6 +6,7 @@
 //! Leaders are compared by their advertised addresses. A server that the client knows by another name is never taken for a former leader.
 //! A probe may go to the silent server under that name, and then costs its timeout.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -148,7 +149,7 @@ impl<S> Client<S> {
     }
 
     /// `may_idle`: the server is also silent if it has no events.
-    pub(super) async fn until_replaced(&self, server: &str, silent_since: Instant, may_idle: bool) {
+    pub(super) async fn until_replaced(&self, server: &str, silent_since: Instant, may_idle: bool) -> String {
         if self.route().is_pinned() {
             return std::future::pending().await;
         }
@@ -161,6 +162,27 @@ impl<S> Client<S> {
                 None => sleep(PROBE_PAUSE_MIN.max(pause / 4)).await,
             }
         }
+        "it did not respond, and another node leads now".to_owned()
+    }
+
+    /// Completes once `server` fails a health check, unless it is the only one. For a request that may itself move the leadership.
+    pub(super) async fn until_unhealthy(&self, server: &str) -> String {
+        loop {
+            sleep(self.attempt_max.saturating_sub(SLOW_AFTER).max(PROBE_PAUSE_MIN)).await;
+            // A server that stops refuses connections, but still completes its requests.
+            if self.route().len() > 1
+                && let Err(failure) = self.ask(server, "/healthz", self.attempt_max).await
+                && failure.connect_error != Some(ErrorKind::ConnectionRefused)
+            {
+                return failure.cause;
+            }
+        }
+    }
+
+    async fn ask(&self, server: &str, path: &str, within: Duration) -> Result<HttpResponse, NoResponse> {
+        let request =
+            backup::get(path, CallKind::Read).request(None, server, within).map_err(NoResponse::unsent)?;
+        self.http.send(request, Instant::now() + within, false).await
     }
 
     /// Returns the member to ask, if a probe is due.
@@ -180,8 +202,7 @@ impl<S> Client<S> {
 
     /// Returns the leader with which this member has contact. The member responds without asking others.
     async fn probe(&self, member: &str) -> Option<LeaderReport> {
-        let request = backup::get("/v1/status", CallKind::Read).request(None, member, PROBE_TIMEOUT).ok()?;
-        let response = self.http.send(request, Instant::now() + PROBE_TIMEOUT, false).await.ok()?;
+        let response = self.ask(member, "/v1/status", PROBE_TIMEOUT).await.ok()?;
         if self.http.is_foreign(member, &response) {
             // Its cluster id stays even if the user has named it, so that the next request tries the other servers first.
             self.route().forget(member);

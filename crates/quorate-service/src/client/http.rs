@@ -1,6 +1,8 @@
 //! HTTP requests over connections that are kept open.
 
 use std::collections::HashMap;
+use std::error::Error;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,6 +71,8 @@ pub struct NoResponse {
     pub is_unseen: bool,
     /// What failed, for the error message.
     pub cause: String,
+    /// Why no connection was made.
+    pub(super) connect_error: Option<io::ErrorKind>,
 }
 
 impl Http {
@@ -134,14 +138,14 @@ impl Http {
         self.send_unless(request, deadline, is_endless, |_| std::future::pending()).await
     }
 
-    /// As [`send`](Self::send), until `replaced` completes, which gets the start of the request. It is only called for a slow request, so
+    /// As [`send`](Self::send), until `abandon` gives a reason. That gets the start of the request. It is only called for a slow request, so
     /// the others need no second timer, and no space for its future.
-    pub(super) fn send_unless<F: Future<Output = ()>>(
+    pub(super) fn send_unless<F: Future<Output = String>>(
         &self,
         mut request: Request<Full<Bytes>>,
         deadline: Instant,
         is_endless: bool,
-        replaced: impl FnOnce(Instant) -> F,
+        abandon: impl FnOnce(Instant) -> F,
     ) -> impl Future<Output = Result<HttpResponse, NoResponse>> {
         if let Some(token) = &self.token {
             request.headers_mut().insert(header::AUTHORIZATION, token.clone());
@@ -149,18 +153,25 @@ impl Http {
         let server = request.uri().authority().map_or("", |server| server.as_str());
         let cluster = self.cluster_of(server);
         request.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
+        let connection = legacy::connect::capture_connection(&mut request);
         let (mut response, sent) = (self.connections.request(request), Instant::now());
         async move {
             if let Ok(result) = timeout_at(deadline.min(sent + SLOW_AFTER), &mut response).await {
                 return received(result, (!is_endless).then_some(deadline));
             }
             Box::pin(async move {
-                tokio::select! {
+                let cause = tokio::select! {
                     biased;
-                    result = response => received(result, (!is_endless).then_some(deadline)),
-                    () = sleep_until(deadline) => Err(NoResponse::timed_out()),
-                    () = replaced(sent) => Err(NoResponse::lost("it did not respond, and another node leads now")),
-                }
+                    result = response => return received(result, (!is_endless).then_some(deadline)),
+                    () = sleep_until(deadline) => NO_RESPONSE.to_owned(),
+                    cause = abandon(sent) => cause,
+                };
+                let is_connected = connection.connection_metadata().is_some();
+                Err(if is_connected {
+                    NoResponse::lost(cause)
+                } else {
+                    NoResponse::unsent("cannot connect in time")
+                })
             })
             .await
         }
@@ -180,7 +191,11 @@ fn received(
             deadline,
         }),
         Err(error) if error.is_connect() => {
-            Err(NoResponse::unsent(format!("cannot connect: {}", root_cause(&error))))
+            let connect_error = error.source().and_then(|cause| cause.downcast_ref()).map(io::Error::kind);
+            Err(NoResponse {
+                connect_error,
+                ..NoResponse::unsent(format!("cannot connect: {}", root_cause(&error)))
+            })
         }
         Err(error) => Err(NoResponse::lost(root_cause(&error))),
     }
@@ -246,12 +261,12 @@ impl HttpResponse {
 impl NoResponse {
     /// The request has certainly not reached the server.
     pub fn unsent(cause: impl ToString) -> Self {
-        Self { is_unseen: true, cause: cause.to_string() }
+        Self { is_unseen: true, cause: cause.to_string(), connect_error: None }
     }
 
     /// The request may have reached the server.
     pub fn lost(cause: impl ToString) -> Self {
-        Self { is_unseen: false, cause: cause.to_string() }
+        Self { is_unseen: false, cause: cause.to_string(), connect_error: None }
     }
 
     /// The request may have reached the server, and its deadline has passed.
@@ -261,7 +276,7 @@ impl NoResponse {
 }
 
 /// The root cause of an error, which its `Display` output omits.
-fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+fn root_cause(error: &(dyn Error + 'static)) -> String {
     let mut root = error;
     while let Some(source) = root.source() {
         root = source;

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use super::failover::LeaderReports;
 use super::request_ids::GROUPS_MAX;
 
-/// Time for which a leader is not followed after its advertised address has failed. It may be unreachable from here, for example
-/// through a tunnel.
-const AVOIDED_FOR: Duration = Duration::from_secs(60);
+/// Time for which a server that has not responded is not followed. A healthy leader may be unreachable from here, and each attempt there
+/// would cost its timeout, while the followers forward requests.
+const PENALTY: Duration = Duration::from_secs(30);
 
 /// Interval at which a long-lived client learns the members again.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(4);
@@ -20,40 +20,32 @@ const MEMBERS_INTERVAL: Duration = Duration::from_secs(4);
 pub(super) const SERVERS_MAX: usize = 64;
 
 /// Known servers, and the one to use next.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Route {
-    servers: Vec<String>,
-    /// Number of servers that the user has named. They come first, and stay.
-    given: usize,
-    current: usize,
+    /// Those that the user has named come first.
+    servers: Vec<KnownServer>,
+    current: String,
     follows: bool,
-    /// The server that has responded last.
-    responding: Option<String>,
-    /// When each server that the user has not named failed to respond, unless it has responded since.
-    failed: Vec<(String, Instant)>,
     members_due: Option<Instant>,
     /// The server to try first for each group of a fleet. Otherwise all requests would go through the leader of the catalog.
     preferred: BTreeMap<GroupId, String>,
     pub(super) reports: LeaderReports,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct KnownServer {
+    address: String,
+    /// Whether the user has named it. It is then never forgotten.
+    is_given: bool,
+    /// The end of its last penalty, unless it has responded since.
+    penalty_end: Option<Instant>,
+}
+
 impl Route {
     pub(super) fn new(servers: impl IntoIterator<Item = String>) -> Self {
-        let mut route = Self {
-            servers: Vec::new(),
-            given: 0,
-            current: 0,
-            follows: true,
-            responding: None,
-            failed: Vec::new(),
-            members_due: None,
-            preferred: BTreeMap::new(),
-            reports: LeaderReports::default(),
-        };
-        for server in servers {
-            route.add(&server);
-        }
-        route.given = route.servers.len();
+        let mut route = Self { follows: true, ..Self::default() };
+        servers.into_iter().for_each(|server| route.add(&server));
+        route.servers.iter_mut().for_each(|server| server.is_given = true);
         route
     }
 
@@ -64,7 +56,9 @@ impl Route {
 
     /// As [`pinned`](Self::pinned), for a server that the user has not chosen. If that belongs to another cluster, the route becomes empty.
     pub(super) fn pinned_to_member(server: &str) -> Self {
-        Self { given: 0, ..Self::pinned(server) }
+        let mut route = Self::default();
+        route.add(server);
+        route
     }
 
     pub(super) fn is_pinned(&self) -> bool {
@@ -76,21 +70,32 @@ impl Route {
     }
 
     pub(super) fn contains(&self, server: &str) -> bool {
-        self.servers.iter().any(|known| known == server)
+        self.servers.iter().any(|known| known.address == server)
     }
 
     /// Returns the server to use next; empty if none is known.
     pub(super) fn current(&self) -> String {
-        self.servers.get(self.current).cloned().unwrap_or_default()
+        self.current.clone()
     }
 
-    /// Returns the server for the next attempt of a request.
-    pub(super) fn next(&self, group: Option<GroupId>, tried: &[String]) -> String {
+    /// Returns the server for the next attempt of a request that has failed at the servers in `round`.
+    pub(super) fn next(&mut self, group: Option<GroupId>, round: &[String]) -> String {
+        let is_open = |server: &String| self.contains(server) && !round.contains(server);
         let preferred = group.and_then(|group| self.preferred.get(&group));
-        preferred
-            .filter(|server| self.servers.contains(server) && !tried.contains(server))
-            .cloned()
-            .unwrap_or_else(|| self.current())
+        if let Some(server) = preferred.filter(|server| is_open(server) && self.may_follow(server)) {
+            return server.clone();
+        }
+        if !is_open(&self.current) {
+            self.switch(round);
+        }
+        self.current()
+    }
+
+    /// Selects the first server without a penalty, or else that with the oldest one. Those in `last` come after all others.
+    fn switch(&mut self, last: &[String]) {
+        let best =
+            self.servers.iter().min_by_key(|server| (last.contains(&server.address), server.penalty_end));
+        self.current = best.map(|server| server.address.clone()).unwrap_or_default();
     }
 
     /// Sets or removes the first server for a group.
@@ -106,19 +111,24 @@ impl Route {
     }
 
     fn may_follow(&self, server: &str) -> bool {
-        self.follows && !self.failed.iter().any(|(failed, at)| failed == server && at.elapsed() < AVOIDED_FOR)
+        let has_penalty = |known: &KnownServer| known.penalty_end.is_some_and(|end| Instant::now() < end);
+        self.follows && !self.servers.iter().any(|known| known.address == server && has_penalty(known))
     }
 
     /// Returns all servers, starting with the one to use next.
     pub(super) fn servers(&self) -> Vec<String> {
-        let mut servers = self.servers.clone();
-        servers.rotate_left(self.current.min(self.servers.len()));
+        let mut servers = Vec::from_iter(self.servers.iter().map(|server| server.address.clone()));
+        servers
+            .rotate_left(self.servers.iter().position(|server| server.address == self.current).unwrap_or(0));
         servers
     }
 
     pub(super) fn add(&mut self, server: &str) {
         if !server.is_empty() && self.servers.len() < SERVERS_MAX && !self.contains(server) {
-            self.servers.push(server.to_owned());
+            self.servers.push(KnownServer { address: server.to_owned(), is_given: false, penalty_end: None });
+        }
+        if self.current.is_empty() {
+            self.switch(&[]);
         }
     }
 
@@ -126,9 +136,7 @@ impl Route {
     pub(super) fn follow(&mut self, leader: &str) {
         if self.may_follow(leader) {
             self.add(leader);
-            if let Some(at) = self.servers.iter().position(|known| known == leader) {
-                self.current = at;
-            }
+            leader.clone_into(&mut self.current);
         }
     }
 
@@ -158,53 +166,32 @@ impl Route {
     }
 
     fn retain(&mut self, is_kept: impl Fn(&str) -> bool) {
-        let (given, current) = (self.given, self.current());
-        let mut number = 0_usize;
-        self.servers.retain(|known| {
-            number = number.saturating_add(1);
-            number <= given || is_kept(known)
-        });
-        self.current = self.servers.iter().position(|known| *known == current).unwrap_or(0);
+        self.servers.retain(|known| known.is_given || is_kept(&known.address));
+        self.next(None, &[]);
     }
 
     /// Records that a server has responded.
     pub(super) fn note_response(&mut self, server: &str) {
-        if self.responding.as_deref() != Some(server) {
-            self.responding = Some(server.to_owned());
-        }
-        self.failed.retain(|(failed, _)| failed != server);
+        self.set_penalty(server, None);
         self.reports.note_response(server);
     }
 
-    /// Leaves a server that has not responded, for one that the request has not `tried`: the one that has responded last, or else
-    /// the first of the user's. Returns whether there is another one.
-    pub(super) fn leave_silent(&mut self, server: &str, tried: &[String]) -> bool {
-        self.preferred.retain(|_, preferred| preferred != server);
-        self.failed.retain(|(failed, at)| failed != server && at.elapsed() < AVOIDED_FOR);
-        if self.servers.iter().skip(self.given).any(|learned| learned == server) {
-            self.failed.push((server.to_owned(), Instant::now()));
-        }
-        let untried = self.responding.iter().chain(&self.servers).find(|next| !tried.contains(next));
-        match self.servers.iter().position(|known| Some(known) == untried) {
-            Some(next) if self.current() == server => {
-                self.current = next;
-                true
-            }
-            _ => self.leave(server),
-        }
+    /// Gives a server that has not responded a penalty, and leaves it, unless another request already did.
+    pub(super) fn leave(&mut self, server: &str) {
+        self.set_penalty(server, Some(Instant::now() + PENALTY));
+        self.next(None, &[server.to_owned()]);
     }
 
-    /// The number of the user's servers that a request has not `tried`.
-    pub(super) fn untried(&self, tried: &[String]) -> usize {
-        self.servers.iter().take(self.given).filter(|given| !tried.contains(given)).count()
+    fn set_penalty(&mut self, server: &str, end: Option<Instant>) {
+        self.servers
+            .iter_mut()
+            .filter(|known| known.address == server)
+            .for_each(|known| known.penalty_end = end);
     }
 
-    /// Switches to the next server, unless another request already did. Returns whether there is another one.
-    pub(super) fn leave(&mut self, server: &str) -> bool {
-        if self.current() == server {
-            self.current = self.current.saturating_add(1).checked_rem(self.servers.len()).unwrap_or(0);
-        }
-        self.current() != server
+    /// The number of the user's servers that are not in `round`.
+    pub(super) fn untried(&self, round: &[String]) -> usize {
+        self.servers.iter().filter(|known| known.is_given && !round.contains(&known.address)).count()
     }
 }
 
@@ -221,9 +208,9 @@ mod tests {
         let mut route = route(&["a", "b"]);
         route.follow("c");
         assert_eq!(route.servers(), ["c", "a", "b"]);
-        assert!(route.leave("c"));
+        route.leave("c");
         assert_eq!(route.current(), "a");
-        assert!(route.leave("c"), "another request has left it already");
+        route.leave("c");
         assert_eq!(route.current(), "a");
     }
 
@@ -240,13 +227,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_that_cannot_be_reached_is_not_followed_for_a_while() {
-        let mut route = route(&["off", "tunnel"]);
-        route.note_response("tunnel");
-        route.follow("leader");
-        assert!(route.leave_silent("leader", &["leader".to_owned()]));
+        let mut route = route(&["off", "leader", "tunnel"]);
+        route.leave("off");
+        route.leave("leader");
         route.follow("leader");
         assert_eq!(route.current(), "tunnel");
-        tokio::time::advance(AVOIDED_FOR).await;
+        tokio::time::advance(PENALTY).await;
         route.follow("leader");
         assert_eq!(route.current(), "leader");
     }
@@ -265,7 +251,7 @@ mod tests {
         let mut route = Route::pinned("a");
         route.follow("b");
         route.set_members(&["b"]);
-        assert!(!route.leave("a"));
+        route.leave("a");
         assert_eq!(route.servers(), ["a"]);
     }
 

@@ -238,3 +238,45 @@ async fn a_change_that_is_sent_once_recognizes_another_program() {
     let error = client.admin_once::<()>("move-group", &()).await.unwrap_err();
     assert!(matches!(error, ClientError::Protocol { .. }), "{error}");
 }
+
+/// Sends a request to servers that `respond`, or are silent. Returns those that were tried.
+async fn tried(client: &Client, respond: impl Fn(&str, usize) -> Option<Response>) -> Vec<String> {
+    let tried = Mutex::new(Vec::new());
+    let deliver = |attempt: Attempt| {
+        let response = respond(&attempt.server, tried.lock().len());
+        tried.lock().push(attempt.server);
+        async move {
+            let (head, body) = response.ok_or_else(NoResponse::timed_out)?.into_parts();
+            Ok(HttpResponse::whole(
+                head.status,
+                head.headers,
+                axum::body::to_bytes(body, 1000).await.unwrap(),
+            ))
+        }
+    };
+    client.send_with(&read(), deliver, |_, _| Ok(())).await.unwrap();
+    tried.lock().clone()
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unreachable_leader_costs_one_attempt_and_a_log_only_node_hides_no_server() {
+    let client = Client::new(["leader", "log-only", "late"].map(str::to_owned), LONG);
+    let respond = |server: &str, count| match server {
+        "late" if count != 2 => Some(naming("leader", 1)),
+        "log-only" => Some(
+            (naming("leader", 1).headers().clone(), rejection(StatusCode::SERVICE_UNAVAILABLE, "log_only"))
+                .into_response(),
+        ),
+        _ => None,
+    };
+    assert_eq!(tried(&client, respond).await.len(), 6);
+    assert_eq!(tried(&client, respond).await, ["late"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_rate_limit_of_a_proxy_is_waited_out() {
+    let (client, begun) = (Client::new(["proxy".to_owned()], LONG), Instant::now());
+    let status = |count| if count == 0 { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
+    tried(&client, |_, count| Some((status(count), [("retry-after", "7")]).into_response())).await;
+    assert_eq!(begun.elapsed().as_secs(), 7);
+}

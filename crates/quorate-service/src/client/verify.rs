@@ -15,7 +15,7 @@ impl<S> Client<S> {
     ///
     /// As [`admin`](Self::admin). A request that a server may have begun is not sent again.
     pub async fn verify(&self, group: Option<GroupId>) -> Result<Verification, ClientError> {
-        self.send_once(&Call::post("/v1/admin/verify", &VerifyRequest { group }, CallKind::Read)?).await
+        self.send_once(Call::post("/v1/admin/verify", &VerifyRequest { group }, CallKind::Read)?).await
     }
 
     /// As [`verify`](Self::verify), for a page of the groups with ids from `from` on. It is empty if the application has no groups.
@@ -24,7 +24,7 @@ impl<S> Client<S> {
     ///
     /// As [`verify`](Self::verify).
     pub async fn verify_groups(&self, from: GroupId) -> Result<VerificationPage, ClientError> {
-        self.send_once(&Call::post("/v1/admin/verify-groups", &VerifyGroupsRequest { from }, CallKind::Read)?)
+        self.send_once(Call::post("/v1/admin/verify-groups", &VerifyGroupsRequest { from }, CallKind::Read)?)
             .await
     }
 
@@ -47,15 +47,15 @@ impl<S> Client<S> {
     }
 
     async fn send_refill(&self, request: RefillRequest) -> Result<Refilled, ClientError> {
-        self.send_once(&Call::post("/v1/admin/refill", &request, CallKind::Change)?).await
+        self.send_once(Call::post("/v1/admin/refill", &request, CallKind::Change)?).await
     }
 
-    /// As [`send_once_until`](Self::send_once_until), for a response that may take a day.
-    async fn send_once<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, ClientError> {
+    /// Sends a request whose response may take a day.
+    async fn send_once<T: DeserializeOwned>(&self, call: Call<'_>) -> Result<T, ClientError> {
         let deadline = self.deadline();
         // This finds the leader.
         self.status(false).await?;
         let client = self.with_timeout(deadline.saturating_duration_since(Instant::now()));
-        client.send_once_until(call, Instant::now() + TIMEOUT_MAX).await
+        client.json(&Call { once_until: Some(Instant::now() + TIMEOUT_MAX), ..call }).await
     }
 }
