@@ -13,11 +13,12 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::task::AtomicWaker;
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::metrics::Traffic;
+use crate::resolver::Resolver;
 
 /// Maximum amount of data to read and discard before a connection is closed, in bytes.
 const DRAIN_MAX: u64 = 64 * 1024;
@@ -94,15 +95,14 @@ pub trait Connector: Send + Sync + 'static {
 }
 
 /// Plain TCP. If a name has several addresses, each gets a quarter of a second before the next one is tried as well, and the
-/// first that answers is used (RFC 8305).
+/// first that answers is used (RFC 8305). If a lookup fails or is slow, the last good addresses are used.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TcpConnector;
 
 impl Connector for TcpConnector {
     fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Connection>> {
         Box::pin(async move {
-            let addresses = alternate(lookup_host(address).await?);
-            let stream = connect_first(addresses, TcpStream::connect).await?;
+            let stream = Resolver::system().connect(&address, TcpStream::connect).await?;
             stream.set_nodelay(true)?;
             Ok(Connection::unsecured(stream))
         })
@@ -110,7 +110,7 @@ impl Connector for TcpConnector {
 }
 
 /// Sorts addresses so that IPv4 and IPv6 take turns, beginning with the first one. Often, only one of them works.
-fn alternate(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+pub(crate) fn alternate(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let (mut v4, mut v6) = (0_usize, 0_usize);
     let rank = |address: SocketAddr| {
         let count = if address.is_ipv4() { &mut v4 } else { &mut v6 };
@@ -123,7 +123,10 @@ fn alternate(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
 }
 
 /// Connects to the first address that answers. Returns the last error if none does.
-async fn connect_first<T, F>(addresses: Vec<SocketAddr>, connect: impl Fn(SocketAddr) -> F) -> io::Result<T>
+pub(crate) async fn connect_first<T, F>(
+    addresses: Vec<SocketAddr>,
+    connect: impl Fn(SocketAddr) -> F,
+) -> io::Result<T>
 where
     F: Future<Output = io::Result<T>>,
 {

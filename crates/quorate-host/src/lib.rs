@@ -156,7 +156,13 @@ impl Host {
 
     /// Connects a client to a server, without TLS.
     pub fn connect_to_server(&self, server: Uri, timeout: Duration) -> Connecting {
-        self.0.connect_to_server(server, timeout)
+        let address = format!("{}:{}", server.host().unwrap_or_default(), server.port_u16().unwrap_or(80));
+        self.0.connect_to_server(address, timeout)
+    }
+
+    /// The addresses of `host:port`. If the lookup fails or is slow, these are the last good ones. Takes at most a second.
+    pub async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        self.0.resolver().resolve(name).await
     }
 
     /// Connects to members, without TLS.

@@ -10,8 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
-use hyper::Uri;
-use quorate_grpc::{Connector, TcpConnector, tcp_incoming};
+use quorate_grpc::{Connector, Resolver, TcpConnector, tcp_incoming};
 use quorate_log::Writer;
 use rustix::fs::{FlockOperation, flock, fstatvfs};
 use rustix::io::Errno;
@@ -119,8 +118,12 @@ impl System for Real {
         Box::pin(async move { TcpListener::bind(addr).await.map(Listener::for_clients) })
     }
 
-    fn connect_to_server(&self, server: Uri, timeout: Duration) -> Connecting {
+    fn connect_to_server(&self, server: String, timeout: Duration) -> Connecting {
         clients::connect(server, timeout)
+    }
+
+    fn resolver(&self) -> &Resolver {
+        Resolver::system()
     }
 
     fn connector(&self) -> Arc<dyn Connector> {

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
-use hyper::Uri;
-use quorate_grpc::Connector;
+use quorate_grpc::{Connector, Resolver};
 use quorate_log::{StoredFile, Writer};
 
 use super::fs::{DirEntry, Metadata, OpenOptions};
@@ -36,7 +35,8 @@ pub(super) trait System: Send + Sync + RefUnwindSafe {
 
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>>;
     fn listen_for_clients(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>>;
-    fn connect_to_server(&self, server: Uri, timeout: Duration) -> Connecting;
+    fn connect_to_server(&self, server: String, timeout: Duration) -> Connecting;
+    fn resolver(&self) -> &Resolver;
     fn connector(&self) -> Arc<dyn Connector>;
 
     fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<Arc<dyn Handle>>;

@@ -12,6 +12,7 @@
 
 mod announce;
 mod bootstrap;
+pub(crate) mod seeds;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -151,7 +152,7 @@ impl Joining {
         let started = Instant::now();
         let deadline = started + within;
         let had_cluster = self.local.cluster_id().is_some();
-        let mut failed_seeds = FailedSeeds { members, errors: BTreeMap::new() };
+        let mut failed_seeds = FailedSeeds::default();
         let mut backoff = BACKOFF;
         let mut turn = 0usize;
         let (mut leader, mut logged) = (None, String::new());
@@ -159,6 +160,7 @@ impl Joining {
             if let Some(reason) = self.local.lifecycle().stop_reason() {
                 return Err(JoinError::Stopped(reason));
             }
+            let members = seeds::expand(members).await;
             // The list may name this node in another way, which must not be reported as a member that is missing.
             let others: Vec<&String> = members.iter().filter(|addr| !failed_seeds.is_own(addr)).collect();
             let member = others.get(turn.checked_rem(others.len()).unwrap_or(0)).copied();
@@ -191,7 +193,7 @@ impl Joining {
                 }
                 Ok(Err(error)) => return Err(JoinError::Refused(error)),
                 Err(failure) => match self.final_refusal(&addr, &failure, asked.elapsed()) {
-                    Some(error) => failed_seeds.add(&addr, error)?,
+                    Some(error) => failed_seeds.add(&members, &addr, error)?,
                     None => failure.to_string(),
                 },
             };
@@ -230,7 +232,9 @@ impl Joining {
         }
         let PeerCallError::Refused(refusal, _) = failure else { return None };
         match HandshakeError::clone(refusal) {
-            HandshakeError::SelfConnection { .. } => Some(JoinError::SelfConnection { addr }),
+            HandshakeError::SelfConnection { .. } => {
+                (!seeds::may_grow(&addr)).then_some(JoinError::SelfConnection { addr })
+            }
             HandshakeError::WrongCluster { expected, found } => {
                 Some(JoinError::WrongCluster { addr, ours: ClusterId(expected), theirs: ClusterId(found) })
             }
@@ -336,12 +340,12 @@ fn is_transient(error: &MembershipError) -> bool {
 }
 
 /// The seed addresses that have failed permanently. The join fails only when all have, because another one may still accept this node.
-struct FailedSeeds<'a> {
-    members: &'a [String],
+#[derive(Default)]
+struct FailedSeeds {
     errors: BTreeMap<String, JoinError>,
 }
 
-impl FailedSeeds<'_> {
+impl FailedSeeds {
     fn is_own(&self, addr: &str) -> bool {
         matches!(self.errors.get(addr), Some(JoinError::SelfConnection { .. }))
     }
@@ -351,7 +355,7 @@ impl FailedSeeds<'_> {
     /// # Errors
     ///
     /// The cluster has rejected this node, or no member is left to ask.
-    fn add(&mut self, addr: &str, error: JoinError) -> Result<String, JoinError> {
+    fn add(&mut self, members: &[String], addr: &str, error: JoinError) -> Result<String, JoinError> {
         if !matches!(
             error,
             JoinError::SelfConnection { .. }
@@ -363,7 +367,7 @@ impl FailedSeeds<'_> {
         }
         let cause = error.to_string();
         self.errors.insert(addr.to_owned(), error);
-        if self.members.iter().any(|member| !self.errors.contains_key(member)) {
+        if members.iter().any(|member| !self.errors.contains_key(member)) {
             return Ok(cause);
         }
         // The list may be the same on all nodes, and then it includes this node. The other errors say more.
@@ -380,17 +384,17 @@ mod tests {
     #[test]
     fn one_member_that_cannot_be_joined_does_not_decide_for_the_others() {
         let members = ["self:1", "web:80", "old:1"].map(str::to_owned);
-        let mut failed_seeds = FailedSeeds { members: &members, errors: BTreeMap::new() };
+        let mut failed_seeds = FailedSeeds::default();
         let [own, web, old] = members.clone();
         let wrong = JoinError::WrongCluster { addr: old.clone(), ours: ClusterId(1), theirs: ClusterId(2) };
         let http =
             JoinError::Unreachable { addr: web.clone(), waited: Duration::ZERO, cause: "HTTP".to_owned() };
-        assert!(failed_seeds.add(&own, JoinError::SelfConnection { addr: own.clone() }).is_ok());
-        assert!(failed_seeds.add(&old, wrong.clone()).is_ok());
+        assert!(failed_seeds.add(&members, &own, JoinError::SelfConnection { addr: own.clone() }).is_ok());
+        assert!(failed_seeds.add(&members, &old, wrong.clone()).is_ok());
         assert!(failed_seeds.is_own(&own) && !failed_seeds.is_own(&old));
-        assert!(failed_seeds.add(&old, wrong.clone()).is_ok(), "the same one again");
-        assert_eq!(failed_seeds.add(&web, http), Err(wrong));
+        assert!(failed_seeds.add(&members, &old, wrong.clone()).is_ok(), "the same one again");
+        assert_eq!(failed_seeds.add(&members, &web, http), Err(wrong));
         let removed = JoinError::Stopped(StopReason::Removed { index: 7 });
-        assert_eq!(failed_seeds.add(&own, removed.clone()), Err(removed));
+        assert_eq!(failed_seeds.add(&members, &own, removed.clone()), Err(removed));
     }
 }

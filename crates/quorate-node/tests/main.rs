@@ -28,6 +28,7 @@ mod identity;
 mod lifecycle;
 mod members;
 mod metrics;
+mod names;
 mod on_disk;
 mod operators;
 mod quorums;

@@ -1,7 +1,7 @@
 //! The simulated network: connections that behave as those of TCP do.
 //!
 //! Packets of one connection and direction arrive in order. While a link is cut, or the receiver has no power, they wait, as if they
-//! were sent again and again. A packet for a connection that the receiver does not know resets it. Addresses are `IP:port`.
+//! were sent again and again. A packet for a connection that the receiver does not know resets it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{poll_fn, ready};
@@ -14,12 +14,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream;
-use quorate_grpc::{Connection, Connector, Incoming};
+use quorate_grpc::{Connection, Connector, Duplex, Incoming, Lookup};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::process::Kernel;
+use super::process::{Kernel, current};
 use crate::Listener;
 
 /// Maximum bytes that one end has written and the other has not read. Further writes wait.
@@ -39,6 +39,8 @@ pub(super) struct Network {
     cuts: BTreeSet<(IpAddr, IpAddr)>,
     /// The routes on which no connection can be opened.
     refused: BTreeSet<(IpAddr, IpAddr)>,
+    /// The addresses of each name, and the time that its lookup takes.
+    pub(super) names: BTreeMap<String, (Vec<IpAddr>, Duration)>,
     ports: BTreeMap<SocketAddr, ListeningPort>,
     /// The open ends of connections. The other end of `id` is `id ^ 1`.
     ends: BTreeMap<u64, SocketEnd>,
@@ -97,6 +99,7 @@ impl Network {
             machines,
             cuts,
             refused: BTreeSet::new(),
+            names: BTreeMap::new(),
             ports,
             ends,
             connections: 0,
@@ -275,15 +278,34 @@ fn wait<T>(waker: &mut Option<Waker>, context: &Context<'_>) -> Poll<T> {
     Poll::Pending
 }
 
-pub(super) fn parse(addr: &str) -> io::Result<SocketAddr> {
-    addr.parse().map_err(|_| io::Error::new(ErrorKind::NotFound, "the simulated network has no names"))
+pub(super) fn look_up(name: String) -> Lookup {
+    let find = || {
+        let (host, port) = name.rsplit_once(':')?;
+        let (machines, delay) = current()?.state().ok()?.network.names.get(host)?.clone();
+        let port = port.parse().ok()?;
+        Some((Vec::from_iter(machines.into_iter().map(|ip| SocketAddr::new(ip, port))), delay))
+    };
+    let (addresses, delay) = find().unwrap_or_default();
+    let answered = tokio::time::Instant::now() + delay;
+    Box::pin(async move {
+        tokio::time::sleep_until(answered).await;
+        if addresses.is_empty() { Err("the name is unknown".to_owned()) } else { Ok(addresses) }
+    })
+}
+
+pub(super) async fn connect(kernel: Kernel, to: SocketAddr) -> io::Result<impl Duplex> {
+    let socket = Socket::open(kernel, to)?;
+    poll_fn(|context| socket.poll_open(context)).await?;
+    Ok(socket)
 }
 
 /// An open port.
 struct Listening(Kernel, SocketAddr);
 
 pub(super) fn listen(kernel: &Kernel, addr: &str) -> io::Result<Listener> {
-    let mut address = parse(addr)?;
+    let mut address: SocketAddr = addr.parse().map_err(|_| {
+        io::Error::new(ErrorKind::NotFound, "a simulated machine listens only on an IP address")
+    })?;
     if address.ip() != kernel.address && !address.ip().is_unspecified() {
         return Err(ErrorKind::AddrNotAvailable.into());
     }
@@ -328,9 +350,11 @@ impl Connector for Kernel {
     fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Connection>> {
         let kernel = self.clone();
         Box::pin(async move {
-            let socket = Socket::open(kernel, parse(&address)?)?;
-            poll_fn(|context| socket.poll_open(context)).await?;
-            Ok(Connection::unsecured(socket))
+            kernel
+                .resolver
+                .connect(&address, |to| connect(kernel.clone(), to))
+                .await
+                .map(Connection::unsecured)
         })
     }
 }

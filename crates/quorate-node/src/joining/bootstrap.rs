@@ -24,7 +24,7 @@ use crate::api::error::{BootstrapError, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::peers::{BootstrapObjection, PeerCallError};
 use crate::cluster::roster::adopt;
-use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining};
+use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining, seeds};
 use crate::state::cluster_version::ClusterVersion;
 use crate::state::settings::ClusterCommand;
 
@@ -143,7 +143,7 @@ impl Joining {
 
     /// Waits until all other members agree: none of them belongs to a cluster or is bootstrapping one.
     async fn agree_with_others(&self, waited: Duration) -> Result<(), BootstrapError> {
-        let mut others = self.seed_addrs.clone();
+        let others = &self.seed_addrs;
         if others.is_empty() {
             return self.listen_for_members().await;
         }
@@ -154,7 +154,7 @@ impl Joining {
                 return Err(BootstrapError::Stopped(reason));
             }
             self.set_bootstrapping(Bootstrapping::Asking);
-            let (missing, causes): (Vec<_>, Vec<_>) = self.ask_all(&mut others).await?.into_iter().unzip();
+            let (missing, causes): (Vec<_>, Vec<_>) = self.ask_all().await?.into_iter().unzip();
             let (addr, cause) = match missing.is_empty() {
                 true if self.decide() => return self.refuse_claimed(),
                 true => (others.join(", "), "another node is bootstrapping a cluster".to_owned()),
@@ -177,17 +177,21 @@ impl Joining {
         })
     }
 
-    /// Asks all other members at the same time. Returns those that did not agree but may agree later, with the reasons. Removes
-    /// addresses that turn out to be this node's own.
+    /// Asks all other members at the same time. Returns those that did not agree but may agree later, with the reasons.
     ///
     /// One that belongs to a cluster decides, even if others do not answer: then there is nothing to bootstrap.
-    async fn ask_all(&self, others: &mut Vec<String>) -> Result<BTreeMap<String, String>, BootstrapError> {
+    async fn ask_all(&self) -> Result<BTreeMap<String, String>, BootstrapError> {
         let ask = |addr: String| async move {
             let answer = self.peers.may_bootstrap(&addr, self.local.id(), ATTEMPT_MAX).await;
             (addr, answer)
         };
-        let mut answers: FuturesUnordered<_> = others.iter().cloned().map(ask).collect();
-        let mut objections = BTreeMap::new();
+        let (mut answers, mut objections) = (FuturesUnordered::new(), BTreeMap::new());
+        for seed in &self.seed_addrs {
+            match seeds::nodes_at(seed).await {
+                Ok(nodes) => answers.extend(nodes.into_iter().map(ask)),
+                Err(error) => drop(objections.insert(seed.clone(), error.to_string())),
+            }
+        }
         while let Some((addr, answer)) = answers.next().await {
             let cause = match answer {
                 Ok(Ok(())) => continue,
@@ -201,7 +205,6 @@ impl Joining {
                 Err(PeerCallError::Refused(refusal, _))
                     if matches!(*refusal, HandshakeError::SelfConnection { .. }) =>
                 {
-                    others.retain(|other| *other != addr);
                     continue;
                 }
                 Err(failure) => failure.to_string(),
