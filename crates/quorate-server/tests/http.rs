@@ -366,8 +366,10 @@ async fn a_fresh_node_answers_with_uninitialized_until_it_is_founded() {
     server
         .refused(Method::POST, "/v1/admin/promote", json!({"id": 2}).to_string(), 503, "uninitialized")
         .await;
-    assert_eq!(server.get("/healthz").await.status(), StatusCode::OK);
-    assert_eq!(server.get("/readyz").await.status(), StatusCode::SERVICE_UNAVAILABLE);
+    for method in [Method::GET, Method::HEAD, Method::OPTIONS] {
+        assert_eq!(server.ask(method.clone(), "/healthz", "").await.status(), StatusCode::OK);
+        assert_eq!(server.ask(method, "/readyz", "").await.status(), StatusCode::SERVICE_UNAVAILABLE);
+    }
     let (_, status) = server.json(Method::GET, "/v1/status", "").await;
     assert_eq!(
         (&status["node"]["role"], &status["node"]["cluster_id"]),

@@ -37,7 +37,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::middleware::from_fn;
-use axum::routing::get;
+use axum::routing::{get, on};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_host::Listener;
@@ -207,8 +207,11 @@ impl Server {
 impl Routes {
     fn new(profile: &'static Profile) -> Self {
         let starting = routes::files(profile)
-            .route("/healthz", get(async || "starting\n"))
-            .route("/readyz", get(async || (StatusCode::SERVICE_UNAVAILABLE, "starting\n")))
+            .route("/healthz", on(routes::PROBE_METHODS, async || "starting\n"))
+            .route(
+                "/readyz",
+                on(routes::PROBE_METHODS, async || (StatusCode::SERVICE_UNAVAILABLE, "starting\n")),
+            )
             .route("/metrics", get(metrics::render_starting))
             .fallback(async || ApiError::starting());
         let full = Router::new().fallback(async || ApiError::full());

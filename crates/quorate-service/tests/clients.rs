@@ -124,6 +124,7 @@ async fn a_node_without_a_command_line_is_served_and_refuses_bad_requests() {
     let address = listener.local_addr().unwrap().to_string();
     let server = Server::start(listener);
     assert_eq!(curl(&address, "GET /healthz", &[], "").await, (200, "starting\n".into()));
+    assert_eq!(curl(&address, "OPTIONS /healthz", &[], "").await, (200, "starting\n".into()));
     let builder =
         Node::builder(1, dir.path(), "127.0.0.1:0").client_addr(&address).request_timeout(LONG).bootstrap();
     let node = builder.start(Sum::default()).await.unwrap();

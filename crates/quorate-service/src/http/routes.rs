@@ -8,7 +8,7 @@ use axum::handler::Handler as _;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+use axum::routing::{MethodFilter, get, on};
 use quorate_node::show::escaped;
 use quorate_node::{Alarm, Role};
 
@@ -26,6 +26,9 @@ pub const JSON_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Time that a readiness check waits for the leader. Probes often give up after a second.
 const READY_WITHIN: Duration = Duration::from_millis(800);
+
+/// The methods of health checks. HAProxy sends `OPTIONS` by default.
+pub(super) const PROBE_METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 
 /// What health checks say in place of a reason, to a client without a token.
 const NO_DETAILS: &str = "send an access token for the details";
@@ -131,8 +134,8 @@ pub(super) fn router(app: App) -> Router {
     guard(admitted, &app, Terms::of_operators)
         .merge(metrics)
         .merge(files(app.profile))
-        .route("/healthz", get(healthz))
-        .route("/readyz", get(readyz))
+        .route("/healthz", on(PROBE_METHODS, healthz))
+        .route("/readyz", on(PROBE_METHODS, readyz))
         .merge(app.hosted.routes(&app).with_state(()))
         .fallback(no_route.layer(from_fn_with_state(unknown, authorize)))
         .method_not_allowed_fallback(no_method)
