@@ -47,7 +47,7 @@ impl HeadSize {
         None
     }
 
-    pub(super) fn is_too_large(&self) -> bool {
+    fn is_too_large(&self) -> bool {
         self.bytes > HEAD_BYTES_MAX || self.lines > HEADERS_MAX + 1
     }
 
@@ -64,11 +64,15 @@ impl HeadSize {
             );
             (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, error)
         };
-        let body =
-            serde_json::to_string(&ApiError::new(status, "too_large", error).body()).unwrap_or_default();
-        let headers = "content-type: application/json\r\ncache-control: no-store\r\nconnection: close";
-        format!("HTTP/1.1 {status}\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes()
+        raw_error(status, "too_large", &error)
     }
+}
+
+/// A whole response, for a request that does not reach hyper.
+pub(super) fn raw_error(status: StatusCode, code: &'static str, error: &str) -> Vec<u8> {
+    let body = serde_json::to_string(&ApiError::new(status, code, error).body()).unwrap_or_default();
+    let headers = "content-type: application/json\r\ncache-control: no-store\r\nconnection: close";
+    format!("HTTP/1.1 {status}\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes()
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures_util::StreamExt as _;
 use hyper::body::Incoming;
@@ -29,7 +29,7 @@ use tokio::time::{Sleep, sleep, timeout};
 
 use super::body::{BodyTimeouts, TimedBody};
 use super::error::ApiError;
-use super::head::HeadSize;
+use super::head::{HeadSize, raw_error};
 use super::memory::Memory;
 use super::pace::ClientPace;
 use super::{Routes, closed};
@@ -67,6 +67,12 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 /// Response to an HTTP/2 connection.
 const WRONG_PROTOCOL: &[u8] =
     b"WrongProtocol: this is a client port, which speaks HTTP/1.1; members of the cluster use the peer port\n";
+
+/// First bytes of versions 1 and 2 of the PROXY protocol.
+const PROXY_PREFACES: [&[u8; PROXY_PREFACE_BYTES]; 2] = [b"PROXY ", b"\r\n\r\n\0\r"];
+const PROXY_PREFACE_BYTES: usize = 6;
+
+const PROXY_REFUSAL: &str = "the PROXY protocol is not supported: turn it off in the load balancer (send-proxy in HAProxy, proxy_protocol in nginx)";
 
 /// Limits on client connections.
 #[derive(Debug, Clone, Copy)]
@@ -182,10 +188,11 @@ async fn secure(
     let tcp = tcp.inspect_err(|error| tracing::debug!(%error, "cannot serve a connection")).ok()?;
     let Some(tls) = tls else { return Some((tcp, routes)) };
     let accept = async {
-        // Looks at the first byte. Later reads bypass so small a buffer.
-        let mut tcp = BufReader::with_capacity(1, tcp);
-        let is_plain_http = tcp.fill_buf().await?.first().is_some_and(u8::is_ascii_uppercase);
-        let accepted: (Box<dyn Duplex>, _) = if is_plain_http {
+        // Looks at the first bytes. Later reads bypass so small a buffer.
+        let mut tcp = BufReader::with_capacity(PROXY_PREFACE_BYTES, tcp);
+        let start = tcp.fill_buf().await?;
+        let is_plain = start.first().is_some_and(u8::is_ascii_uppercase) || is_proxy_header(start);
+        let accepted: (Box<dyn Duplex>, _) = if is_plain {
             (Box::new(tcp), Arc::new(Routes::refusing(ApiError::needs_https)))
         } else {
             (Box::new(tls.accept(tcp).await?), routes)
@@ -205,6 +212,10 @@ async fn secure(
     }
 }
 
+fn is_proxy_header(start: &[u8]) -> bool {
+    PROXY_PREFACES.iter().any(|preface| start.starts_with(*preface))
+}
+
 /// Serves the requests of a connection. One that is not served is beyond the limit and gets a single response.
 async fn converse(
     mut stream: ClientConnection,
@@ -216,7 +227,7 @@ async fn converse(
     let has_rest = Arc::new(AtomicBool::new(false));
     let ended = answer(&mut stream, routes, limits, is_served, &has_rest, closing.clone()).await;
     // A request that cannot be parsed has no known end.
-    let is_unparsed = ended.as_ref().is_err_and(hyper::Error::is_parse) || stream.head_size.is_too_large();
+    let is_unparsed = ended.as_ref().is_err_and(hyper::Error::is_parse) || stream.is_refused;
     if let Err(error) = ended {
         tracing::debug!(%error, "a client connection failed");
     }
@@ -300,6 +311,8 @@ struct ClientConnection {
     stream: Box<dyn Duplex>,
     client: IpAddr,
     first: bool,
+    /// Whether a request got an error before it reached hyper.
+    is_refused: bool,
     /// Grows when a request is passed on, and when its response begins. So it is odd in between, and else the client sends the
     /// head of a request.
     turn: Arc<AtomicU64>,
@@ -324,6 +337,7 @@ impl ClientConnection {
             stream,
             client,
             first: true,
+            is_refused: false,
             turn,
             head_max: limits.head_max,
             head: None,
@@ -358,9 +372,13 @@ impl AsyncRead for ClientConnection {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(context, buf);
+        let (read, mut refusal) = (buf.filled().get(before..).unwrap_or_default(), None);
         if self.first && result.is_ready() {
             self.first = false;
-            if buf.filled().get(before..).is_some_and(|read| read.starts_with(HTTP2_PREFACE)) {
+            if is_proxy_header(read) {
+                tracing::warn!(client = %self.client, "{PROXY_REFUSAL}");
+                refusal = Some(raw_error(StatusCode::BAD_REQUEST, "invalid", PROXY_REFUSAL));
+            } else if read.starts_with(HTTP2_PREFACE) {
                 // Ignore errors: the connection is closed in any case.
                 let _ = Pin::new(&mut self.stream).poll_write(context, WRONG_PROTOCOL);
                 tracing::warn!("rejected HTTP/2 on the client port; members must use the peer port");
@@ -370,16 +388,16 @@ impl AsyncRead for ClientConnection {
                 )));
             }
         }
-        let (turn, read) =
-            (self.turn.load(Ordering::Relaxed), buf.filled().get(before..).unwrap_or_default());
-        let url_advice = self.url_advice;
-        if let Some(refusal) = self.head_size.add(turn, if turn % 2 == 0 { read } else { &[] }, url_advice) {
+        let (turn, url_advice) = (self.turn.load(Ordering::Relaxed), self.url_advice);
+        let head = if turn % 2 == 0 { read } else { &[] };
+        if let Some(refusal) = refusal.or_else(|| self.head_size.add(turn, head, url_advice)) {
+            self.is_refused = true;
             // While an earlier response waits for the client, this one would land in the middle of it.
             if !self.pace.is_waiting() {
                 let _ = Pin::new(&mut self.stream).poll_write(context, &refusal);
             }
             buf.set_filled(before);
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the head is too large")));
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the head was refused")));
         }
         self.arrived(context, result)
     }
@@ -603,17 +621,35 @@ mod tests {
         assert!(answer.contains("took longer than 0 s"), "after {sent} bytes: {answer}");
     }
 
-    /// etcd had no limit for the time of a handshake (GHSA-6vch).
-    #[tokio::test]
-    async fn a_client_that_does_not_complete_its_handshake_loses_its_connection() {
-        let dir = tempfile::tempdir().unwrap();
+    fn certificate(dir: &tempfile::TempDir) -> ServerTls {
         let issued = Authority::create().unwrap().issue(1, "main", &[], 1).unwrap();
         let [cert, key] = ["cert", "key"].map(|name| dir.path().join(name));
         std::fs::write(&cert, issued.certificate).unwrap();
         std::fs::write(&key, issued.key).unwrap();
+        ServerTls::open(&cert, &key).unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_proxy_protocol_is_refused_by_name() {
+        let dir = tempfile::tempdir().unwrap();
+        for tls in [None, Some(certificate(&dir))] {
+            let (address, _closing) = start_with(NO_TIMEOUTS, tls).await;
+            for header in ["PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", "\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"] {
+                let mut tcp = TcpStream::connect(address).await.unwrap();
+                tcp.write_all(header.as_bytes()).await.unwrap();
+                let answer = ask(&mut tcp, "/healthz").await;
+                assert!(answer.starts_with("HTTP/1.1 400") && answer.contains(PROXY_REFUSAL), "{answer}");
+            }
+        }
+    }
+
+    /// etcd had no limit for the time of a handshake (GHSA-6vch).
+    #[tokio::test]
+    async fn a_client_that_does_not_complete_its_handshake_loses_its_connection() {
+        let dir = tempfile::tempdir().unwrap();
         let connections = Connections { served: 1, refused: 1 };
         let limits = ConnectionLimits { connections, handshake_max: BRIEF, ..NO_TIMEOUTS };
-        let (address, _closing) = start_with(limits, Some(ServerTls::open(&cert, &key).unwrap())).await;
+        let (address, _closing) = start_with(limits, Some(certificate(&dir))).await;
         // More than the limit: each gives its place back.
         for _ in 0..4 {
             let mut silent = TcpStream::connect(address).await.unwrap();
