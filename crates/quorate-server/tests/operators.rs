@@ -80,6 +80,15 @@ fn without_a_majority_nothing_is_accepted_and_each_command_says_so() {
     cluster.ok(3, "put k x", "");
 }
 
+#[test]
+fn an_interface_is_given_by_its_number() {
+    for option in ["listen", "peer-listen"] {
+        let line = format!("serve --id 1 --data /data --{option} [fe80::1%eth0]:7000");
+        let (exit, text) = World::new(1).block_on(crate::simulated::quorate(&line));
+        assert!(exit == 2 && text.contains("the number of the interface"), "{text}");
+    }
+}
+
 /// A write without a response is not reported as failed, because it may still be applied.
 #[test]
 fn an_answer_that_never_came() {

@@ -71,9 +71,21 @@ impl ServeArgs {
             None => self.options,
         };
         let settings = self.verify.add_to(options.clone().settings()?)?;
+        options.listen.iter().chain(&options.peer_listen).try_for_each(|address| check_interface(address))?;
         settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
         Ok(((options, self.verify), settings))
     }
+}
+
+/// Rejects an address such as `[fe80::1%eth0]:7400`, which the standard library would look up as a name.
+fn check_interface(address: &str) -> Result<(), Failure> {
+    if address.contains('%') && address.parse::<SocketAddr>().is_err() {
+        let error = format!(
+            "cannot listen on {address}: after %, give the number of the interface (`ip link` shows it)"
+        );
+        return Err(Failure::new(Exit::Usage, "config", error));
+    }
+    Ok(())
 }
 
 pub(crate) async fn run(application: &dyn Application, args: ServeArgs) -> Result<(), Failure> {
@@ -362,9 +374,10 @@ async fn bind(address: &str) -> Result<Listener, Failure> {
         };
         attempt = attempt.saturating_add(1);
         if attempt >= BIND_ATTEMPTS || error.kind() == ErrorKind::PermissionDenied {
+            let advice = if error.kind() == ErrorKind::AddrInUse { "free the port, or " } else { "" };
             let message = format!(
-                "cannot listen on {address} for clients after {attempt} attempts ({error}): free the \
-                 port, or give another address with --listen"
+                "cannot listen on {address} for clients after {attempt} attempts ({error}): \
+                 {advice}give another address with --listen"
             );
             return Err(Failure::new(Exit::Failed, "bind", message));
         }
