@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::stream::{Stream, StreamExt as _, poll_fn};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use quorate_host::Listener;
+use quorate_host::{Host, Listener};
 use quorate_node::show::quoted;
 use quorate_node::tls::ServerTls;
 use quorate_node::{AlarmKind, Builder, JoinError, Node, StartError, StopReason};
@@ -34,6 +34,10 @@ use crate::threads::ProtocolThread;
 /// Number of attempts to listen on a port that is in use or a name that does not resolve, and the pause between them.
 const BIND_ATTEMPTS: u32 = 20;
 const BIND_PAUSE: Duration = Duration::from_millis(250);
+
+/// Number of lookups of an advertised name, and the pause between them. The name of a new pod resolves only after a while.
+const LOOKUP_ATTEMPTS: u32 = 12;
+const LOOKUP_PAUSE: Duration = Duration::from_secs(5);
 
 /// Minimum time between the beginnings of two attempts to join. An attempt at a wrong port fails at once.
 const JOIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -207,6 +211,7 @@ async fn serve(
 
     let outcome = tokio::select! {
         () = reload_on_signal(node, thread, hangup) => Ok(None),
+        () = check_advertised(options) => Ok(None),
         failure = begin(settings, node) => Err(failure),
         () = provide_token(settings, &*hosted, &server) => Ok(None),
         cause = hosted.work() => Err(Failure::new(Exit::Failed, "task", cause)),
@@ -359,6 +364,36 @@ fn announce(name: &str, settings: &Settings, node: &Node<()>, client_addr: &str)
     }
 }
 
+/// Warns of advertised addresses at which the node does not listen. No error, because a proxy may listen there. Never returns.
+async fn check_advertised(options: &Options) {
+    for (option, listen, advertised) in [
+        ("--listen", &options.listen, &options.advertise),
+        ("--peer-listen", &options.peer_listen, &options.peer_advertise),
+    ] {
+        if let (Some(listen), Some(advertised)) = (listen, advertised)
+            && lacks_ipv6(listen, advertised).await
+        {
+            warn!(
+                "{advertised} has only IPv6 addresses, and {option} {listen} accepts only IPv4: replace 0.0.0.0 with [::]"
+            );
+        }
+    }
+    std::future::pending().await
+}
+
+/// Whether a node listens on all IPv4 addresses, and advertises only IPv6 ones.
+async fn lacks_ipv6(listen: &str, advertised: &str) -> bool {
+    if listen.starts_with("0.0.0.0:") {
+        for _ in 0..LOOKUP_ATTEMPTS {
+            match Host::default().resolve(advertised).await {
+                Ok(found) if !found.is_empty() => return found.iter().all(SocketAddr::is_ipv6),
+                _ => tokio::time::sleep(LOOKUP_PAUSE).await,
+            }
+        }
+    }
+    false
+}
+
 /// Returns the address for clients: the advertised one, or the host of `listen` with the actual port.
 fn client_addr(settings: &Settings, local: SocketAddr) -> String {
     let host = settings.listen.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
@@ -368,7 +403,7 @@ fn client_addr(settings: &Settings, local: SocketAddr) -> String {
 async fn bind(address: &str) -> Result<Listener, Failure> {
     let mut attempt = 0_u32;
     loop {
-        let error = match quorate_host::Host::default().listen_for_clients(address).await {
+        let error = match Host::default().listen_for_clients(address).await {
             Ok(listener) => return Ok(listener),
             Err(error) => error,
         };
@@ -409,4 +444,16 @@ fn end(with_stdin: bool) -> Result<impl Future<Output = ()>, Failure> {
             _ = input_ended, if with_stdin => {}
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_ipv6_address_needs_a_listener_for_ipv6() {
+        assert!(lacks_ipv6("0.0.0.0:1", "[::1]:1").await);
+        assert!(!lacks_ipv6("[::]:1", "[::1]:1").await);
+        assert!(!lacks_ipv6("0.0.0.0:1", "127.0.0.1:1").await);
+    }
 }
