@@ -142,7 +142,7 @@ async fn a_node_does_not_start_with_files_that_its_peers_would_reject() {
         error
     };
     let error = start(certificates.files(2)).await;
-    assert!(error.cause.contains("n1.CLUSTER.quorate"), "{error}");
+    assert!(error.cause.contains("n1.CLUSTER.quorate and node.quorate"), "{error}");
 
     certificates.issue(&certificates.authority, 1, "main");
     let good = || certificates.files(1);

@@ -208,7 +208,7 @@ fn check(
     let cluster = cluster.ok_or_else(|| {
         let wanted = certificate_name(&id.to_string(), "CLUSTER");
         let found = if names.is_empty() { "no name".to_owned() } else { names.join(", ") };
-        format!("node {id} needs a certificate for {wanted}, and this one is for {found}")
+        format!("node {id} needs a certificate with the DNS names {wanted} and {ANY_NODE}, for TLS servers and clients; this one is for {found}")
     })?;
     let now = super::now();
     let wrong = |error| format!("other nodes would reject it: {}", describe(&error));
