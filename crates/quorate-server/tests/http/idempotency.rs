@@ -46,11 +46,15 @@ async fn each_writing_route_applies_a_request_with_a_key_once() {
 #[tokio::test]
 async fn a_malformed_key_is_refused() {
     let (server, key) = (Server::founded().await, ("idempotency-key", "k"));
-    for bad in ["", "\"\"", "\"a", "\"a\"b", "\"\\a\"", "é", &"k".repeat(256)] {
+    for bad in
+        ["", "\"\"", "\"a", "\"a\"b", "\"\\a\"", "é", "k, k", "k,k", "\"k\";v=1, \"k\"", &"k".repeat(256)]
+    {
         assert_eq!(send(&server, "PUT /v1/kv/a", &[(key.0, bad)], "1").await.0, 400, "{bad}");
     }
     assert_eq!(send(&server, "PUT /v1/kv/a", &[key, key], "1").await.0, 400);
     assert_eq!(server.get("/v1/kv/a").await.status(), 404);
+    let first = send(&server, "PUT /v1/kv/a", &[(key.0, "\"k,k\"")], "1").await;
+    assert_eq!(send(&server, "PUT /v1/kv/a", &[(key.0, "\"k,k\";v=1")], "1").await, (200, first.1));
 }
 
 #[tokio::test]

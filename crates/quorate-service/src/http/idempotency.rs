@@ -32,7 +32,7 @@ impl<S: Sync> FromRequestParts<S> for Keyed {
         }
         let text = value.to_str().ok().and_then(unquoted).ok_or_else(|| {
             ApiError::invalid(format!(
-                "{HEADER} is malformed: give printable ASCII such as a UUID, bare or in double quotes"
+                "{HEADER} is malformed: give one key of printable ASCII such as a UUID, in double quotes if it has a comma"
             ))
         })?;
         let client = parts.extensions.get().and_then(Grant::id).map(|token| token.0);
@@ -40,13 +40,20 @@ impl<S: Sync> FromRequestParts<S> for Keyed {
     }
 }
 
-/// The content of a string in quotes (RFC 8941, section 3.3.3), or a bare one as it is.
+/// The content of a string in quotes (RFC 8941, section 3.3.3) without its parameters, or a bare one as it is.
+///
+/// A proxy may join several headers with commas. If `k, k` were a new key, a write with the key `k` would be applied again.
 fn unquoted(value: &str) -> Option<String> {
-    let Some(quoted) = value.strip_prefix('"') else { return Some(value.to_owned()) };
+    let Some(quoted) = value.strip_prefix('"') else {
+        return (!value.contains(',')).then(|| value.to_owned());
+    };
     let (mut rest, mut text) = (quoted.chars(), String::new());
     loop {
         match rest.next()? {
-            '"' => return rest.next().is_none().then_some(text),
+            '"' => {
+                return (matches!(rest.next(), None | Some(';')) && !rest.as_str().contains(','))
+                    .then_some(text);
+            }
             '\\' => text.push(rest.next().filter(|escaped| matches!(escaped, '"' | '\\'))?),
             other => text.push(other),
         }
