@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 
 use axum::Json;
 use axum::http::Uri;
-use quorate_node::{Node, Time};
-use quorate_service::extension::http::JsonBody;
+use quorate_node::{Node, Role, Time};
+use quorate_service::extension::http::{self as service, JsonBody};
 
 use super::app::{KvCaller, Requested};
 use super::authorize::KvGrant;
@@ -17,6 +17,7 @@ use crate::api::{Done, RANGE_BYTES_MAX, RANGE_LIMIT_MAX};
 use crate::machine::{
     Command, EXPIRING_BYTES_MAX, EXPIRING_MAX, Expiry, Readable, Rejection, Response as Applied, check_key,
 };
+use crate::node::WriteId;
 use crate::requests::{
     LeaseGranted, LeaseInfo, LeasePage, LeaseRequest, LeaseSummary, LeaseUsage, TTL_MS_MAX, TokenUsage,
 };
@@ -44,13 +45,27 @@ pub(super) async fn grant(
     }
 }
 
+/// Ignores an idempotency key: a second renewal is harmless, and a stored response would renew nothing.
 pub(super) async fn renew(
     KvCaller(node): KvCaller,
     grant: KvGrant,
-    Requested(id): Requested,
+    service::Requested(id): service::Requested,
     uri: Uri,
 ) -> Result<Json<Done>, ApiError> {
-    done(node.propose_for_client(id, grant.command(Command::RenewLease(lease_of(&uri)?))?).await?)
+    let lease = lease_of(&uri)?;
+    let command = grant.command(Command::RenewLease(lease))?;
+    let renewed = done(node.propose_for_client(WriteId::Request(id), command).await?)?;
+    // A copy with a request id gets the first response, and the lease may have ended since. The leader's own state shows that.
+    let exists = |is_stale| node.query(is_stale, move |state| state.leases().get(lease).is_some());
+    if id.is_none() || node.role() == Role::Leader && matches!(exists(true).await, Ok(true)) {
+        return Ok(renewed);
+    }
+    match exists(false).await {
+        Ok(true) => Ok(renewed),
+        Ok(false) => Err(refusal(Rejection::NoLease)),
+        // The error of the read would say that nothing has changed.
+        Err(_) => Err(ApiError::no_result()),
+    }
 }
 
 pub(super) async fn revoke(

@@ -30,7 +30,6 @@ async fn each_writing_route_applies_a_request_with_a_key_once() {
         ("POST /v1/transaction", writes),
         ("POST /v1/delete-prefix", r#"{"prefix": "b"}"#),
         ("POST /v1/leases", r#"{"ttl_ms": 600000}"#),
-        (&format!("POST /v1/leases/{lease}/renew"), ""),
         (&format!("DELETE /v1/leases/{lease}"), ""),
     ] {
         let first = send(&server, line, &[("idempotency-key", line)], body).await;
@@ -40,7 +39,7 @@ async fn each_writing_route_applies_a_request_with_a_key_once() {
         assert_eq!((status, &other["code"]), (422, &json!("request_reused")), "{line}");
     }
     let metrics = server.get("/metrics").await.text().await.unwrap();
-    assert!(metrics.contains("quorate_limit_used{limit=\"idempotency_keys\"} 10\n"), "{metrics}");
+    assert!(metrics.contains("quorate_limit_used{limit=\"idempotency_keys\"} 9\n"), "{metrics}");
 }
 
 #[tokio::test]
@@ -87,4 +86,18 @@ async fn each_access_token_has_its_own_keys() {
         responses.push(first);
     }
     assert_ne!(responses[0], responses[1]);
+}
+
+#[tokio::test]
+async fn a_repeated_renewal_fails_once_its_lease_has_ended() {
+    let server = Server::founded().await;
+    for header in [("idempotency-key", "k"), ("quorate-request", "ab-0-1-1")] {
+        let lease = server.post("/v1/leases", json!({"ttl_ms": 600_000})).await.1["id"].clone();
+        let renew = format!("POST /v1/leases/{lease}/renew");
+        for _ in 0..2 {
+            assert_eq!(send(&server, &renew, &[header], "").await.0, 200);
+        }
+        assert_eq!(send(&server, &format!("DELETE /v1/leases/{lease}"), &[], "").await.0, 200);
+        assert_eq!(send(&server, &renew, &[header], "").await.1["code"], "no_lease", "{header:?}");
+    }
 }
