@@ -78,6 +78,11 @@ impl Host {
         }
     }
 
+    /// A monotonic clock that also counts the time in which the machine is suspended. Tokio's clock and timers stand still then.
+    pub fn boot_time(&self) -> Duration {
+        self.0.boot_time()
+    }
+
     /// A random number. Not for secrets: in a simulation, it follows from the seed.
     pub fn random(&self) -> u64 {
         self.0.random()

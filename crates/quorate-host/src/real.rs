@@ -90,6 +90,15 @@ impl System for Real {
         (self.boot, self.monotonic.saturating_add(elapsed))
     }
 
+    fn boot_time(&self) -> Duration {
+        #[cfg(target_os = "linux")]
+        let clock = ClockId::Boottime;
+        // On macOS, this clock counts a suspend, and `Instant` uses another one.
+        #[cfg(not(target_os = "linux"))]
+        let clock = ClockId::Monotonic;
+        clock_gettime(clock).try_into().unwrap_or_default()
+    }
+
     fn random(&self) -> u64 {
         rand::random()
     }

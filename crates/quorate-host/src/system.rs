@@ -24,6 +24,9 @@ pub(super) trait System: Send + Sync + RefUnwindSafe {
     fn uptime(&self) -> Duration;
     /// A number that changes at each reboot, and the monotonic clock. All processes of the machine read the same.
     fn monotonic(&self) -> (u64, Duration);
+    fn boot_time(&self) -> Duration {
+        self.monotonic().1
+    }
     fn random(&self) -> u64;
     fn build_id(&self) -> u64;
     fn process_id(&self) -> u32;

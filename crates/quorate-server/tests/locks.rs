@@ -106,6 +106,20 @@ fn a_holder_learns_of_its_loss_before_another_client_gets_the_lock() {
 }
 
 #[test]
+fn a_holder_counts_the_time_in_which_its_machine_was_suspended() {
+    let cluster = start(2);
+    let (Cluster { world, .. }, (holder, lock)) = (&cluster, cluster.hold());
+    world.machine(HOLDER).set_wall_clock_offset(3_600_000);
+    world.machine(HOLDER).advance_monotonic_clock(TTL / 2);
+    cluster.pass(TTL);
+    assert!(!world.block_on(async { lock.lease().is_lost() }), "after a short suspend, and a new date");
+    world.machine(HOLDER).advance_monotonic_clock(TTL);
+    let lost =
+        holder.run(async move { (lock.lease().is_lost(), tokio::time::timeout(SOON, lock.lost()).await) });
+    assert_eq!(world.block_on(lost), Some((true, Ok(()))));
+}
+
+#[test]
 fn keys_expire_on_time_after_a_power_failure_of_all_nodes() {
     let cluster = start(3);
     let run = |line: &str| cluster.world.block_on(command(&format!("-s 127.0.1.2:7400 {line}")));

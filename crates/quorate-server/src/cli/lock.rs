@@ -229,7 +229,7 @@ async fn run_program(
 ) -> Result<(ExitStatus, Option<Interruption>), Failure> {
     signals.listen_as_holder().map_err(|error| args.with_status(error.into(), FAILED))?;
     // This process may have been paused since it got the lock.
-    let deadline = *lock.lease().deadline().borrow();
+    let deadline = lock.lease().deadline().borrow().instant();
     if lock.lease().is_lost() || Instant::now() + args.ttl() / WARNING_PARTS >= deadline {
         return Err(args.lost("was not started"));
     }
@@ -280,7 +280,7 @@ async fn supervise(
     deadline.mark_changed();
     loop {
         let is_held = !matches!(interruption, Some(Interruption::Lost | Interruption::NotRenewed));
-        let warn_at = *deadline.borrow() - args.ttl() / WARNING_PARTS;
+        let warn_at = deadline.borrow().instant() - args.ttl() / WARNING_PARTS;
         let mut interrupt = |group: &mut ProcessGroup, signal, cause| {
             group.signal(signal);
             kill_at.get_or_insert(Instant::now() + args.kill_after);
@@ -289,7 +289,7 @@ async fn supervise(
         tokio::select! {
             biased;
             () = &mut lost, if interruption != Some(Interruption::Lost) => interruption = interrupt(&mut group, Signal::KILL, Interruption::Lost),
-            Ok(()) = deadline.changed() => group.extend(*deadline.borrow()),
+            Ok(()) = deadline.changed() => group.extend(deadline.borrow().instant()),
             () = sleep_until(warn_at), if is_held => interruption = interrupt(&mut group, Signal::TERM, Interruption::NotRenewed),
             signal = signals.next() => match signal {
                 Signal::CHILD | Signal::TTIN | Signal::TTOU => {}

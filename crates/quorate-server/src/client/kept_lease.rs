@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_host::Host;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use super::{Client, ClientError};
 
@@ -18,22 +19,33 @@ const RENEWALS: u32 = 5;
 /// Maximum number of renewals before a lease is returned. Each follows one that took too long.
 const FIRST_RENEWALS_MAX: usize = 3;
 
+/// Interval at which a wait for a [`Moment`] checks whether the machine was suspended.
+const SUSPEND_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// A lease that a task renews five times in its time to live. After a drop, the lease expires by itself.
 #[derive(Debug)]
 pub struct KeptLease {
     pub(super) client: Client,
     id: u64,
     /// The time until which the lease lasts. The task drops the sender when the lease is lost.
-    until: watch::Receiver<Instant>,
+    until: watch::Receiver<Moment>,
 }
 
 /// A lease that was granted.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(super) struct GrantedLease {
     pub(super) id: u64,
     ttl: Duration,
     /// When the grant or the last confirmed renewal was first sent. The cluster counts from a later moment.
-    sent: Instant,
+    sent: Moment,
+}
+
+/// A point in time that also comes closer while this machine is suspended, as the end of a lease does.
+#[derive(Debug, Clone)]
+pub(crate) struct Moment {
+    host: Host,
+    instant: Instant,
+    boot_time: Duration,
 }
 
 impl Client {
@@ -50,15 +62,15 @@ impl Client {
     }
 
     pub(super) async fn grant(&self, ttl: Duration) -> Result<GrantedLease, ClientError> {
-        let sent = Instant::now();
+        let sent = Moment::now();
         Ok(GrantedLease { id: self.grant_renewable_lease(ttl).await?, ttl, sent })
     }
 
     /// Renews a lease if slow requests have used much of its time. Returns whether it has enough left then.
     pub(super) async fn refresh(&self, lease: &mut GrantedLease) -> Result<bool, ClientError> {
-        let is_fresh = |lease: &GrantedLease| lease.sent.elapsed() <= lease.ttl / 3;
+        let is_fresh = |lease: &GrantedLease| !lease.sent.plus(lease.ttl / 3).has_passed();
         for _ in 0..FIRST_RENEWALS_MAX {
-            let begun = Instant::now();
+            let begun = Moment::now();
             if is_fresh(lease) || !self.for_renewal(lease).renew_lease(lease.id).await? {
                 break;
             }
@@ -74,13 +86,21 @@ impl Client {
             let renewals = async {
                 loop {
                     let end = lease.trusted_until();
-                    match timeout_at(end, client.renew_when_due(&mut lease)).await {
-                        _ if Instant::now() >= end => return,
-                        Ok(Ok(true)) => drop(sender.send_replace(lease.trusted_until())),
-                        // A refusal, such as of a revoked token, does not end the lease. Its holder has the rest of the time to stop.
-                        Ok(Err(_)) => sleep_until(end.min(Instant::now() + lease.ttl / RENEWALS)).await,
-                        Ok(Ok(false)) | Err(_) => return,
+                    let renewal = async {
+                        loop {
+                            match client.renew_when_due(&mut lease).await {
+                                Ok(is_renewed) => return is_renewed,
+                                // A refusal, such as of a revoked token, does not end the lease. Its holder has the rest of the time to stop.
+                                Err(_) => sleep(lease.ttl / RENEWALS).await,
+                            }
+                        }
+                    };
+                    tokio::select! {
+                        biased;
+                        () = end.wait() => return,
+                        is_renewed = renewal => if !is_renewed || end.has_passed() { return },
                     }
+                    sender.send_replace(lease.trusted_until());
                 }
             };
             tokio::select! {
@@ -94,12 +114,12 @@ impl Client {
 
     /// Waits until a renewal is due, and repeats it until the cluster responds. Returns `false` if the lease has ended.
     pub(super) async fn renew_when_due(&self, lease: &mut GrantedLease) -> Result<bool, ClientError> {
-        sleep_until(lease.sent + lease.ttl / RENEWALS).await;
+        lease.sent.plus(lease.ttl / RENEWALS).wait().await;
         self.refresh_members();
         // One request for all of the time: each attempt has the same id, and so keeps the place of the first one in the log.
         let client = self.for_renewal(lease).with_timeout(lease.ttl).with_unreachable_max(Duration::MAX);
         loop {
-            let begun = Instant::now();
+            let begun = Moment::now();
             match client.renew_lease(lease.id).await {
                 Ok(true) => {
                     lease.sent = begun;
@@ -119,8 +139,39 @@ impl Client {
 
 impl GrantedLease {
     /// The cluster's time may run 9.3 % fast, and the clock of this machine 8.3 % slow. The rest allows for the reading of clocks.
-    fn trusted_until(&self) -> Instant {
-        self.sent + (self.ttl - self.ttl / 5)
+    fn trusted_until(&self) -> Moment {
+        self.sent.plus(self.ttl - self.ttl / 5)
+    }
+}
+
+impl Moment {
+    /// The moment on Tokio's clock, unless the machine is suspended before it. The present if the moment has passed.
+    pub(crate) fn instant(&self) -> Instant {
+        Instant::now() + self.remaining()
+    }
+
+    fn now() -> Self {
+        let host = Host::default();
+        Self { instant: Instant::now(), boot_time: host.boot_time(), host }
+    }
+
+    fn plus(&self, time: Duration) -> Self {
+        Self { host: self.host.clone(), instant: self.instant + time, boot_time: self.boot_time + time }
+    }
+
+    fn remaining(&self) -> Duration {
+        let awake = self.instant.saturating_duration_since(Instant::now());
+        awake.min(self.boot_time.saturating_sub(self.host.boot_time()))
+    }
+
+    fn has_passed(&self) -> bool {
+        self.remaining().is_zero()
+    }
+
+    async fn wait(&self) {
+        while !self.has_passed() {
+            sleep(self.remaining().min(SUSPEND_CHECK_INTERVAL)).await;
+        }
     }
 }
 
@@ -134,9 +185,9 @@ impl KeptLease {
     ///
     /// The time is over at four fifths of the time to live, counted from when the last confirmed renewal was sent. So the holder
     /// knows before the cluster deletes its keys, also while clocks are slewed. A revocation by another client shows only at the next
-    /// renewal.
+    /// renewal. The time in which this machine is suspended counts, on Linux and macOS.
     pub fn is_lost(&self) -> bool {
-        self.until.has_changed().is_err() || *self.until.borrow() <= Instant::now()
+        self.until.has_changed().is_err() || self.until.borrow().has_passed()
     }
 
     /// Waits until the lease [is lost](Self::is_lost). Cancellation safe.
@@ -146,7 +197,7 @@ impl KeptLease {
     }
 
     /// The time at which the lease is lost unless it is renewed.
-    pub(crate) fn deadline(&self) -> watch::Receiver<Instant> {
+    pub(crate) fn deadline(&self) -> watch::Receiver<Moment> {
         self.until.clone()
     }
 
