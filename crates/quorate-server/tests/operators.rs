@@ -39,6 +39,16 @@ fn members_are_added_replaced_and_removed_and_the_number_of_copies_stays() {
     }
 }
 
+#[test]
+fn the_status_notices_addresses_of_different_clusters() {
+    let cluster = Cluster::of(&[""; 2]);
+    cluster.serve(3, "");
+    cluster.ok(3, "init", "");
+    assert!(!cluster.ok(2, "status -s 127.0.1.1:7400,127.0.1.4:7400", "").contains("different clusters"));
+    cluster.ok(3, "status -s 127.0.1.1:7400", "different clusters");
+    cluster.exits(3, "status --check -s 127.0.1.1:7400", 1, "127.0.1.3:7400 to ");
+}
+
 /// With a third voter that is down, the loss of any other voter would stop the cluster.
 #[test]
 fn a_member_that_is_down_is_not_promoted_and_does_not_count_in_a_removal() {

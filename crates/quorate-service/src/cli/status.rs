@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use quorate_node::{AlarmKind, MemberKind, MemberStatus, Members, QuorumRule, QuorumStatus, Role};
 use serde::Serialize;
 use tokio::time::timeout;
@@ -22,8 +22,8 @@ const GROUPS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub struct StatusArgs {
-    /// Exit with 1 if a member cannot be reached or has an alarm, if a group is unhealthy or lacks a quorum or a copy, or if there
-    /// is no cluster yet
+    /// Exit with 1 if a member cannot be reached or has an alarm, if a group is unhealthy or lacks a quorum or a copy, if there
+    /// is no cluster yet, or if the addresses of --server belong to different clusters
     #[arg(long)]
     check: bool,
 }
@@ -38,6 +38,9 @@ struct ClusterOverview {
     /// Only of an application with many groups.
     #[serde(skip_serializing_if = "Option::is_none")]
     groups: Option<GroupsReply>,
+    /// Says which of the given addresses belongs to which cluster, if they differ.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    different_clusters: Option<String>,
 }
 
 /// A member, and its own status if it responds.
@@ -76,15 +79,15 @@ pub(crate) async fn run(
             return Seen { member: member.clone(), answer: Some(asked.clone()), error: None };
         }
         ask(&client, member, is_log_only(member.id)).await
-    }))
-    .await;
+    }));
+    let (nodes, different_clusters) = join(nodes, different_clusters(global)).await;
     // The command of another application, such as `quorate`, learns from the alarm that this cluster has groups.
     let mut alarms = nodes.iter().flat_map(|seen| &seen.answer).flat_map(|answer| &answer.node.alarms);
     let has_groups = application.has_groups() || alarms.any(|alarm| alarm.kind == AlarmKind::IllGroups);
     let groups = if has_groups { Some(global.client(GROUPS_TIMEOUT).groups().await) } else { None };
     let (groups, no_groups) =
         groups.transpose().map_or_else(|error| (None, Some(error)), |groups| (groups, None));
-    let cluster = ClusterOverview { members, nodes, quorum, groups };
+    let cluster = ClusterOverview { members, nodes, quorum, groups, different_clusters };
     if global.json {
         output::json(&cluster)?
     } else {
@@ -146,13 +149,19 @@ pub(crate) async fn list(global: &Global) -> Result<(), Failure> {
 }
 
 /// Fails unless every member responds, none has an alarm, and each group is healthy.
-fn check_all(ClusterOverview { nodes, groups, .. }: &ClusterOverview) -> Result<(), Failure> {
+fn check_all(
+    ClusterOverview { nodes, groups, different_clusters, .. }: &ClusterOverview,
+) -> Result<(), Failure> {
     let group = groups
         .as_ref()
         .and_then(|groups| groups.ill.first())
         .map(|group| format!("group {} is unhealthy", group.id));
     let counts = groups.iter().flat_map(GroupsReply::problems);
-    let problems: Vec<String> = counts.chain(nodes.iter().filter_map(problem)).chain(group).collect();
+    let problems: Vec<String> = counts
+        .chain(nodes.iter().filter_map(problem))
+        .chain(group)
+        .chain(different_clusters.clone())
+        .collect();
     if problems.is_empty() { Ok(()) } else { Err(unhealthy(&problems.join("; "))) }
 }
 
@@ -181,6 +190,25 @@ fn uninitialized(global: &Global, name: &str, asked: &StatusReply) -> Result<(),
     ))
 }
 
+/// Describes the clusters at the given addresses, if there are several. Each may be healthy, but a client would write to any of them.
+async fn different_clusters(global: &Global) -> Option<String> {
+    if global.server.len() < 2 {
+        return None;
+    }
+    let client = global.client(TIMEOUT).with_timeout(TIMEOUT).with_unreachable_max(Duration::ZERO);
+    let asked = global
+        .server
+        .iter()
+        .map(async |server| Some((server, client.pinned(server).status(false).await.ok()?.node.cluster_id?)));
+    let found: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+    let (_, first) = found.first()?;
+    let list = Vec::from_iter(found.iter().map(|(server, id)| format!("{server} to {id}"))).join(", ");
+    found.iter().any(|(_, id)| id != first).then(|| format!(
+        "the addresses belong to different clusters ({list}): correct --server, or keep one cluster, and let the other \
+         nodes join it with empty data directories"
+    ))
+}
+
 async fn ask(client: &Client, member: &MemberStatus, is_log_only: bool) -> Seen {
     // Try only once: the table shows whether a member is reachable now.
     let member_client = client.pinned(&member.member.client_addr).with_unreachable_max(Duration::ZERO);
@@ -206,6 +234,7 @@ fn print(cluster: &ClusterOverview, size_heading: Option<&str>, has_groups: bool
     head.extend(size_heading);
     output::bytes(output::table(&head, &rows).as_bytes())?;
     output::lines(cluster.groups.iter().flat_map(GroupsReply::problems))?;
+    output::lines(cluster.different_clusters.clone())?;
     let is_plain =
         |quorum: &QuorumStatus| quorum.rule == QuorumRule::Majority && quorum.attributes.is_empty();
     match &cluster.quorum {
