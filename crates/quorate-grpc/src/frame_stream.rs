@@ -59,6 +59,9 @@ pub struct FrameSender {
 ///
 /// While it is not polled, frames queue up at the sender, after about 2 MiB. After it is dropped, they are discarded. A frame
 /// may share its memory with its neighbours; copy a small part that is kept for long.
+///
+/// Keep polling a stream of small frames. The HTTP/2 library takes more than about 16,000 unread frames of under 256 bytes on one
+/// connection for an attack. It then closes the connection, which breaks all its frame streams and fails its requests.
 pub struct FrameReceiver {
     /// The frames, and where they go when this half has ended.
     open: Option<(Frames, oneshot::Sender<Frames>)>,

@@ -188,3 +188,16 @@ async fn an_unknown_kind_and_a_removed_member_are_refused() {
         "{refused}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_documented_number_of_small_frames_waits_for_a_receiver() {
+    let (a, mut b) = pair();
+    let (near, far) = open(&a, &mut b, Lane::Control).await;
+    for _ in 0..16_000 {
+        near.sender.send(frame(1, 1));
+        // Each gets a DATA frame of its own.
+        sleep(Duration::from_millis(1)).await;
+    }
+    drop(near);
+    assert_eq!(far.receiver.count().await, 16_000);
+}
