@@ -15,7 +15,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "a:80", job: "quorate"}
             exp_annotations:
-              summary: "a:80 does not run; its log says why"
+              summary: "a:80 does not run (see its log), or its scrape fails, for example without an access token"
       - eval_time: 11m
         alertname: QuorateNodeDown
   - name: a process whose node has stopped
@@ -31,7 +31,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "a:80", job: "quorate"}
             exp_annotations:
-              summary: "a:80 does not run; its log says why"
+              summary: "a:80 does not run (see its log), or its scrape fails, for example without an access token"
       - eval_time: 11m
         alertname: QuorateNodeDown
   - name: an election that does not end

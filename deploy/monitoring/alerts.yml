@@ -7,7 +7,7 @@ groups:
         expr: up{job="quorate"} == 0 or quorate_up == 0
         for: 1m
         annotations:
-          summary: "{{ $labels.instance }} does not run; its log says why"
+          summary: "{{ $labels.instance }} does not run (see its log), or its scrape fails, for example without an access token"
 
       - alert: QuorateNoLeader
         expr: quorate_leader == 0

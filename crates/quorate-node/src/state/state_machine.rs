@@ -18,7 +18,8 @@ use crate::state::serde_snapshot::{self, Scratch};
 /// A state that is replicated by applying the same commands in the same order on every node.
 ///
 /// [`apply`](Self::apply) must depend on the state and the command alone: no clocks, no random numbers, no iteration
-/// order of a hash map, no external input. Members that differ raise an [alarm](crate::docs::divergence).
+/// order of a hash map, no external input. Avoid floating-point functions such as `powf`, `exp` and `ln`, whose results depend on the
+/// platform and the version of Rust. Members that differ raise an [alarm](crate::docs::divergence).
 /// For leases, retries and schedules,
 /// the cluster has a [time](Self::clock) and [timers](Self::next_wake).
 ///
