@@ -8,6 +8,16 @@
 #
 # Applications reach the nodes that are ready at quorate-clients:7400. Keep tls/ca.key outside the cluster. To renew certificates, replace the secret:
 # the nodes read it again.
+#
+# To update the nodes, apply the changed file, and evict each pod. Kubernetes refuses an eviction while another pod is not ready, so this
+# loop waits. Replace `default` by your namespace. If a pod is down and needs the update to start, `kubectl delete` that pod first.
+#
+#     for pod in quorate-1 quorate-2 quorate-3; do
+#       until echo '{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "'$pod'"}}' |
+#         kubectl create --raw /api/v1/namespaces/default/pods/$pod/eviction -f -; do sleep 5; done
+#     done
+#
+# For the alerts in monitoring/, let Prometheus scrape the port `clients` of each pod, in a job as in monitoring/prometheus.yml.
 apiVersion: v1
 kind: Service
 metadata:
@@ -54,14 +64,14 @@ spec:
   ordinals: {start: 1}
   # A node is ready when it can reach a leader. So after an outage, all nodes must start at the same time.
   podManagementPolicy: Parallel
-  # An update waits this long after each node is ready.
-  minReadySeconds: 10
+  # A rolling update ignores the disruption budget. With `Parallel`, it deletes a pod while another one is down, and the quorum is lost.
+  # The null removes the defaults of a StatefulSet that had rolling updates.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {app: quorate}
   template:
     metadata:
       labels: {app: quorate}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7400"}
     spec:
       # A leader transfers leadership before it stops.
       terminationGracePeriodSeconds: 30

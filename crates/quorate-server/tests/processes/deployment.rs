@@ -93,6 +93,7 @@ async fn the_compose_file_makes_a_cluster() {
 
 #[tokio::test]
 async fn the_stateful_set_makes_a_cluster() {
+    assert!(KUBERNETES.contains("type: OnDelete"), "a rolling update deletes a second pod while one is down");
     let place = Place::new().await;
     let arguments = |id: usize| {
         let list = KUBERNETES.split("args:\n").nth(1).unwrap().split("env:").next().unwrap();
