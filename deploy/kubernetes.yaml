@@ -98,9 +98,10 @@ spec:
             - --machine=$(ID)
             - --data=/data/node
             - --join=quorate-1.quorate:7500,quorate-2.quorate:7500,quorate-3.quorate:7500
-            - --listen=0.0.0.0:7400
+            # [::] accepts IPv4 too. On machines that were booted with ipv6.disable=1, use 0.0.0.0.
+            - --listen=[::]:7400
             - --advertise=quorate-$(ID).quorate:7400
-            - --peer-listen=0.0.0.0:7500
+            - --peer-listen=[::]:7500
             - --peer-advertise=quorate-$(ID).quorate:7500
             - --peer-cert=/tls/node-$(ID).pem
             - --peer-key=/tls/node-$(ID).key

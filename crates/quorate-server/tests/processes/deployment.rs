@@ -47,7 +47,7 @@ impl Place {
         let members = hosts.map(|host| format!("{host}:7500")).join(",");
         assert!(text.contains(&members), "no {members} in {text}");
         let mut text = text.replace(&members, &self.members.join(","));
-        for host in hosts.into_iter().chain(["0.0.0.0"]) {
+        for host in hosts.into_iter().chain(["0.0.0.0", "[::]"]) {
             text = text.replace(&format!("{host}:7500"), &self.members[id - 1]);
             text = text.replace(&format!("{host}:7400"), &self.clients[id - 1]);
         }
