@@ -21,6 +21,9 @@ pub struct Hello {
     /// Maximum message size that the sender accepts, in bytes.
     #[prost(uint64, tag = "8")]
     pub message_size_max: u64,
+    /// Earlier starts on the same data directory: for each, 8 bytes of `incarnation` (big-endian) and 16 of `boot`.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub earlier_starts: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeIdentity {

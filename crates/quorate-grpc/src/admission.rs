@@ -14,11 +14,11 @@
 use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard};
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use quorate::rt::nonpoison::Mutex;
 
 use crate::error::{DialFailure, HandshakeError, TransportError, VersionRange};
-use crate::identity::{Identity, NodeTag, PeerIdentity};
+use crate::identity::{Identity, NodeStart, NodeTag, PeerIdentity};
 use crate::io::{Certificate, CloseHandle, Guarded, certificate_name, machine_name};
 use crate::pace::Pacer;
 use crate::roster::{PeerStatus, Roster};
@@ -60,6 +60,7 @@ pub(crate) struct AcceptedConnection {
 pub(crate) struct Admission {
     identity: Identity,
     boot: u128,
+    earlier_starts: Vec<NodeStart>,
     roster: Arc<dyn Roster>,
     protocol: VersionRange,
     message_size_max: usize,
@@ -76,9 +77,12 @@ impl Admission {
         protocol: VersionRange,
         message_size_max: usize,
     ) -> Self {
+        let (present, earlier_starts): (Vec<_>, _) =
+            roster.own_starts().into_iter().partition(|start| start.incarnation == identity.incarnation);
         Self {
             identity,
-            boot: crate::backoff::random_id(),
+            boot: present.first().map_or_else(crate::backoff::random_id, |start| start.boot),
+            earlier_starts,
             roster,
             protocol,
             message_size_max,
@@ -108,6 +112,7 @@ impl Admission {
             purpose,
             message_size_max: self.message_size_max,
             is_established: self.roster.is_established(),
+            earlier_starts: self.earlier_starts.clone(),
         };
         introduction.write()
     }
@@ -342,7 +347,7 @@ impl Admission {
                 (error, _) => error,
             }
         })?;
-        self.refuse_older_start(&peer, is_established)?;
+        self.refuse_older_start(&peer, &other.earlier_starts, is_established)?;
         // The leader connects to a new member before it has applied the membership that adds it.
         if purpose == ConnectionPurpose::Raft || self.is_member(&peer) {
             let noted = self.roster.note_start(&peer, is_established).await;
@@ -351,7 +356,7 @@ impl Admission {
                 message: error.to_string(),
             })?;
             // A later start may have been noted during the wait.
-            self.refuse_older_start(&peer, is_established)?;
+            self.refuse_older_start(&peer, &other.earlier_starts, is_established)?;
         }
         let message_size_max = message_size_max.min(self.message_size_max);
         let protocol = other.protocol.max.min(self.protocol.max);
@@ -378,15 +383,24 @@ impl Admission {
     }
 
     /// Refuses a node whose data directory was restored from an older copy: the number of its start is not greater than
-    /// that of an earlier one. Such a node may lack votes and entries that others rely on.
+    /// that of an earlier one, or it has used that number for another process. Such a node may lack votes and entries that others rely on.
     ///
     /// If a majority has gone on with the copy, before a member ran that has met the later start, it is too late: now this
     /// start has acknowledged entries too. So an established start is refused only while this process has met a later one.
-    fn refuse_older_start(&self, peer: &PeerIdentity, is_established: bool) -> Result<(), HandshakeError> {
+    fn refuse_older_start(
+        &self,
+        peer: &PeerIdentity,
+        earlier: &[NodeStart],
+        is_established: bool,
+    ) -> Result<(), HandshakeError> {
         let met = self.introductions.lock().get(&peer.uid).map(PeerIdentity::start);
         let noted = self.roster.latest_start(peer.uid).filter(|_| !is_established);
+        let has_forked =
+            |last: NodeStart| earlier.iter().any(|own| own.incarnation == last.incarnation && *own != last);
         match met.into_iter().chain(noted).max_by_key(|start| start.incarnation) {
-            Some(last) if last.boot != peer.boot && last.incarnation >= peer.incarnation => {
+            Some(last)
+                if last.boot != peer.boot && (last.incarnation >= peer.incarnation || has_forked(last)) =>
+            {
                 // While the later start is still running, report a copy instead.
                 refuse_copy(&self.lock_live_sessions(), peer)?;
                 Err(HandshakeError::Outdated {
@@ -505,6 +519,8 @@ pub(crate) struct Introduction {
     pub(crate) message_size_max: usize,
     /// See [`Roster::is_established`].
     pub(crate) is_established: bool,
+    /// See [`Roster::own_starts`].
+    pub(crate) earlier_starts: Vec<NodeStart>,
 }
 
 /// The bit of an established start among the features in a Hello.
@@ -533,6 +549,7 @@ impl Introduction {
             to,
             purpose: if self.purpose == ConnectionPurpose::Raft { 1 } else { 0 },
             message_size_max: u64::try_from(self.message_size_max).unwrap_or(u64::MAX),
+            earlier_starts: self.earlier_starts.iter().flat_map(start_to_wire).collect(),
         }
     }
 
@@ -563,8 +580,19 @@ impl Introduction {
             purpose,
             message_size_max: usize::try_from(hello.message_size_max).unwrap_or(usize::MAX),
             is_established: hello.features & ESTABLISHED != 0,
+            earlier_starts: starts_from_wire(hello.earlier_starts).collect(),
         })
     }
+}
+
+fn start_to_wire(start: &NodeStart) -> impl Iterator<Item = u8> {
+    start.incarnation.to_be_bytes().into_iter().chain(start.boot.to_be_bytes())
+}
+
+fn starts_from_wire(mut bytes: Bytes) -> impl Iterator<Item = NodeStart> {
+    std::iter::from_fn(move || {
+        Some(NodeStart { incarnation: bytes.try_get_u64().ok()?, boot: bytes.try_get_u128().ok()? })
+    })
 }
 
 fn id_to_wire(id: Option<u128>) -> Bytes {

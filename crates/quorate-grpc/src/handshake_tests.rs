@@ -479,6 +479,7 @@ fn hello(id: u64, cluster: Option<u128>) -> wire::Hello {
         purpose: ConnectionPurpose::Raft,
         message_size_max: 1024,
         is_established: false,
+        earlier_starts: Vec::new(),
     };
     introduction.write()
 }

@@ -70,6 +70,13 @@ pub trait Roster: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Up to 256 starts on this node's own data directory. Called once. If the present start is among them, the transport uses its `boot`.
+    ///
+    /// The handshake carries the earlier ones. A member that has met another process with one of their numbers refuses this node as a copy.
+    fn own_starts(&self) -> Vec<NodeStart> {
+        Vec::new()
+    }
+
     /// Whether this node has taken part in an election since it started. The members that elected a leader then rely on what this
     /// start has acknowledged, so it cannot be refused any more for running on an older copy of a data directory.
     fn is_established(&self) -> bool {

@@ -279,6 +279,7 @@ impl From<Hello> for Introduction {
             purpose: purpose(hello.carries_raft),
             message_size_max: hello.message_size_max,
             is_established: false,
+            earlier_starts: Vec::new(),
         }
     }
 }

@@ -8,6 +8,7 @@
 //! | `parts`, `log/owner` | what the last start found, and to which directory the log belongs |
 //! | `vote` | a copy of the vote in the log |
 //! | `voters`, `starts` | the other voters; the latest incarnation of each other member |
+//! | `own-starts` | the incarnations of this node, until a majority of the voters has accepted one |
 //! | `clock`, `clock.copy` | the cluster's time at a recent reading of this machine's clocks |
 //! | `checksums`, `diverged` | what the replicas have computed; which differ from other members |
 //! | `diverged-*.backup` | disputed states that were replaced; only an operator removes them |

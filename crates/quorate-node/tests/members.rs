@@ -3,18 +3,19 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_grpc::{Identity, PeerStatus, Roster, Transport, TransportOptions};
 use quorate_host::{Host, fs};
 use quorate_node::{
-    AlarmKind, AttributesChange, ClusterId, Member, MemberKind, MembershipError, Node, NodeId, StopReason,
-    Uid, restore,
+    AlarmKind, AttributesChange, ClusterId, Member, MemberKind, MembershipError, Node, NodeId, StartError,
+    StopReason, Uid, restore,
 };
 
 use crate::common::{
-    DEADLINE, Place, Words, add, copy, leader_of, numbered, text_of, until, within, words, world,
+    DEADLINE, Place, Words, add, copy, leader_of, numbered, refused, text_of, until, within, words, world,
 };
 
 quorate::declare_raft_types!(
@@ -188,6 +189,58 @@ async fn an_old_member_does_not_stop_a_restored_cluster() {
 
 #[tokio::test(crate = "world")]
 async fn an_older_copy_is_refused_by_members_that_were_restarted_too() {
+    refuses_an_older_copy(async |_| {}).await;
+}
+
+#[tokio::test(crate = "world")]
+async fn an_older_copy_is_refused_after_more_starts_than_the_original_had() {
+    refuses_an_older_copy(start_third_alone).await;
+    // A service manager repeats a start that fails, more often than a node lists.
+    refuses_an_older_copy(async |place| {
+        let _port = Host::default().listen(&place.addr(3)).await.unwrap();
+        for _ in 0..300 {
+            let error = refused(place.builder(3).bind_timeout(Duration::ZERO)).await;
+            assert!(matches!(error, StartError::Bind { .. }), "{error}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(crate = "world")]
+async fn starts_that_no_member_has_met_or_that_are_not_listed_are_accepted() {
+    let place = Place::new();
+    let (mut nodes, file) = (place.cluster(3).await, place.dir(3).join("own-starts"));
+    let mut lists: Vec<String> = Vec::new();
+    for round in 0..4 {
+        for node in &nodes {
+            within(node.abort()).await;
+        }
+        match round {
+            // A power failure undoes the removal of the list, which has the start that the others know.
+            // In the next round, the same list lacks that start, as if 0.1.3 had made it.
+            1 | 2 => fs::write(&file, &lists[0]).unwrap(),
+            3 => fs::write(&file, lists[2].replace('a', "b")).unwrap(),
+            _ => {}
+        }
+        start_third_alone(&place).await;
+        let third = place.restart(3).await;
+        lists.push(text_of(&file));
+        nodes = vec![third, place.restart(2).await];
+        assert_eq!(within(nodes[0].propose(round.to_string())).await.unwrap(), round + 1);
+        until(|| !fs::exists(&file)).await;
+    }
+}
+
+async fn start_third_alone(place: &Place) {
+    for _ in 0..2 {
+        let node = place.restart(3).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        within(node.abort()).await;
+    }
+}
+
+/// Puts an older copy of node 3 back while all nodes are down, and calls `before_others` before they start.
+async fn refuses_an_older_copy(before_others: impl AsyncFn(&Place)) {
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
     within(nodes[0].transfer_leader(1)).await.unwrap();
@@ -203,6 +256,7 @@ async fn an_older_copy_is_refused_by_members_that_were_restarted_too() {
     }
     fs::remove_dir_all(place.dir(3)).unwrap();
     copy(&place.dir(7), &place.dir(3));
+    before_others(&place).await;
 
     let (second, copied) = tokio::join!(place.restart(2), place.restart(3));
     let reason = within(copied.stopped()).await;

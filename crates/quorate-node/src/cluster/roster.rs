@@ -146,6 +146,10 @@ impl Roster for NodeRoster {
         self.starts.latest(Uid(uid))
     }
 
+    fn own_starts(&self) -> Vec<NodeStart> {
+        self.identity.own_starts.clone()
+    }
+
     fn note_start(&self, member: &PeerIdentity, is_established: bool) -> BoxFuture<'_, io::Result<()>> {
         let (uid, start) = (Uid(member.uid), member.start());
         if let Some(latest) = self.starts.latest(uid)

@@ -20,6 +20,7 @@ use crate::cluster::peers::{PeerCallError, Redirect};
 use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining, PAUSE_MAX, PAUSE_MIN, is_transient};
 use crate::leadership::{RequestAttempts, RequestEffect};
 use crate::state::raft_types::StoredMembership;
+use crate::storage::incarnations::forget_own_starts;
 
 /// Pauses before a member that did not answer is greeted again.
 const GREETING_BACKOFF: Backoff = Backoff::new(PAUSE_MIN, Duration::from_secs(10));
@@ -149,6 +150,7 @@ impl Joining {
     pub(crate) async fn greet_members(&self) {
         let mut server = self.local.raft().server_metrics();
         let (mut greeted, mut backoff) = (BTreeSet::from([self.local.member().uid]), GREETING_BACKOFF);
+        let mut lists_starts = !self.local.identity().own_starts.is_empty();
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
             let new = membership.nodes().filter(|(_, member)| !greeted.contains(&member.uid));
@@ -156,6 +158,12 @@ impl Joining {
                 join_all(new.map(async |(id, member)| (member.uid, self.greet(*id, member).await))).await;
             let is_done = answers.iter().all(|(_, has_answered)| *has_answered);
             greeted.extend(answers.into_iter().filter(|(_, has_answered)| *has_answered).map(|(uid, _)| uid));
+            let voters = membership.voter_ids().filter_map(|id| membership.get_node(&id));
+            let accepting = voters.filter(|voter| greeted.contains(&voter.uid)).count();
+            if lists_starts && accepting >= majority(membership.voter_ids().count()) {
+                let dir = self.data_dir.clone();
+                lists_starts = self.local.change_directory(move || forget_own_starts(&dir)).await.is_err();
+            }
             if backoff.peek() >= PAUSE_MAX && greeted.len() < majority(membership.nodes().count()) {
                 // The others may have moved while this node was down. They would call a member, but not a node that they have removed
                 // or replaced since. Such a node learns that only from a handshake at the addresses that it was started with.

@@ -28,6 +28,7 @@ use std::path::{Path, PathBuf};
 use std::sync::MutexGuard;
 
 use quorate::rt::nonpoison::{Mutex, RwLock};
+use quorate_grpc::NodeStart;
 use serde::{Deserialize, Serialize};
 
 use crate::api::error::StartError;
@@ -36,6 +37,7 @@ use crate::atomic_files::{
     create_private_dir, parent, read_text, replace_file, replace_file_in_place, sync_parent,
 };
 use crate::storage::folders::{self, FolderOwner};
+use crate::storage::incarnations::add_own_start;
 use crate::storage::join_file;
 use crate::storage::quarantine;
 use crate::storage::quarantine::create_first_log;
@@ -64,6 +66,8 @@ pub(crate) struct DirectoryIdentity {
     node_id: NodeId,
     uid: Uid,
     incarnation: u64,
+    /// The starts since a majority of the voters has last accepted one (`incarnations.rs`).
+    pub(crate) own_starts: Vec<NodeStart>,
     /// The stored cluster id. It has a lock of its own, because each request reads it and must not wait for a write.
     cluster_id: RwLock<Option<ClusterId>>,
     file: Mutex<IdentityFile>,
@@ -195,6 +199,7 @@ impl DirectoryIdentity {
             node_id,
             uid,
             incarnation,
+            own_starts: if is_new { Vec::new() } else { add_own_start(dir, uid, incarnation) },
             cluster_id: RwLock::new(cluster_id),
             file: Mutex::new(file),
             changing: Mutex::default(),

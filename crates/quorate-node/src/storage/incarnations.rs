@@ -8,10 +8,14 @@
 //! Followers exchange no messages of the protocol, and yet one of them may have to recognize the copy of another. So each node
 //! connects to all members when it starts. A copy is accepted only if no running member has seen a later start: they were all
 //! down, or cut off, while it ran. If a majority has gone on with such a copy, members that come later accept it too, and log
-//! an error. A copy that was made since the latest start presents itself as the next one, and cannot be recognized at all. Nor can one
-//! that restarts without contact to any member until its number has passed the stored one.
+//! an error. A copy that was made since the latest start presents itself as the next one, and cannot be recognized at all.
 //!
-//! The file has a line for each member: the uid of its data directory, the number of the start, and the random id of the
+//! A service manager may restart the copy without contact to any member, until it presents incarnation 7. So a node also lists its own
+//! starts, until a majority of the voters has accepted one, and presents that list. The others then see that its start 5 is not the one
+//! that they have met. Only such a contradiction counts. A start may be missing from the list after a crash, on a full disk, or because
+//! 0.1.3 has made it, and that never causes a refusal.
+//!
+//! Both files have a line for each start: the uid of its data directory, the number of the start, and the random id of the
 //! process. A checksum of these lines follows. Later versions may add fields at the end of a line.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,12 +26,18 @@ use std::sync::OnceLock;
 
 use quorate::rt::nonpoison::RwLock;
 use quorate_grpc::NodeStart;
+use quorate_host::Host;
 
 use crate::api::member::Uid;
-use crate::atomic_files::{read_text, replace_file_in_place, with_checksum, without_checksum};
+use crate::atomic_files::{
+    read_text, remove_file, replace_file, replace_file_in_place, with_checksum, without_checksum,
+};
 
 const FILE: &str = "starts";
 const FILE_NEW: &str = "starts.new";
+const OWN_FILE: &str = "own-starts";
+/// Maximum length of the list of own starts. A full list keeps its first starts, because the original of a copy has used those numbers.
+const OWN_STARTS_MAX: usize = 256;
 const HEAD: &str = "quorate starts 1\n";
 
 /// The latest start of each other member that this node has seen.
@@ -96,16 +106,36 @@ impl Incarnations {
         let mut latest = self.latest.read().clone();
         latest.retain(|uid, _| members.contains(uid));
         latest.insert(uid, start);
-        let text = encode(&latest);
+        let text = encode(latest.clone());
         replace_file_in_place(&self.dir, FILE, text.as_bytes())?;
         *self.latest.write() = latest;
         Ok(())
     }
 }
 
-pub(crate) fn encode(latest: &BTreeMap<Uid, NodeStart>) -> String {
+/// Adds a start to the list of own starts, and returns the list. Blocks.
+///
+/// The identity must have stored the number before. Otherwise 0.1.3 could use it again after a crash, and contradict the list.
+pub(crate) fn add_own_start(dir: &Path, uid: Uid, incarnation: u64) -> Vec<NodeStart> {
+    let mut starts: Vec<_> =
+        read_text(&dir.join(OWN_FILE)).ok().and_then(|text| decode(&text)).unwrap_or_default();
+    starts.retain(|(owner, start)| *owner == uid && start.incarnation < incarnation);
+    starts.push((uid, NodeStart { incarnation, boot: Host::default().random_id() }));
+    starts.truncate(OWN_STARTS_MAX);
+    if let Err(error) = replace_file(dir, OWN_FILE, encode(starts.clone()).as_bytes()) {
+        tracing::debug!(%error, "cannot add this start to the list of own starts");
+    }
+    starts.into_iter().map(|(_, start)| start).collect()
+}
+
+/// Empties the list of own starts. Blocks.
+pub(crate) fn forget_own_starts(dir: &Path) -> io::Result<()> {
+    remove_file(&dir.join(OWN_FILE))
+}
+
+fn encode(starts: impl IntoIterator<Item = (Uid, NodeStart)>) -> String {
     let mut text = HEAD.to_owned();
-    for (uid, NodeStart { incarnation, boot }) in latest {
+    for (uid, NodeStart { incarnation, boot }) in starts {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{uid} {incarnation} {boot:032x}");
     }
@@ -113,7 +143,7 @@ pub(crate) fn encode(latest: &BTreeMap<Uid, NodeStart>) -> String {
 }
 
 /// Returns `None` if the text is damaged, or of a later format.
-fn decode(text: &str) -> Option<BTreeMap<Uid, NodeStart>> {
+fn decode<T: FromIterator<(Uid, NodeStart)>>(text: &str) -> Option<T> {
     let member = |line: &str| {
         let mut fields = line.split(' ');
         let (uid, incarnation, boot) = (fields.next()?, fields.next()?, fields.next()?);
@@ -159,6 +189,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         Incarnations::open(dir.path()).note(Uid(1), start(3), false, &[Uid(1)].into()).unwrap();
         let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
+        let decode = decode::<Vec<_>>;
         assert_eq!(decode(&text), Some([(Uid(1), start(3))].into()));
         for at in 0..text.len() {
             let mut flipped = text.clone().into_bytes();

@@ -14,7 +14,7 @@
 //! **Undetectable copies.** An older copy looks like the directory did at that time. Only a member that has met a later
 //! start of it can tell. If a majority runs that needs the copy, and none of it has met a later start, then it goes on from
 //! the old state, so nothing is promised for this cluster either. The same holds if the copy has counted more starts than they have
-//! met, without being refused: the product compares only these numbers.
+//! met, without being refused: 0.1.3, a full disk or a power failure can leave only these numbers to compare.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
