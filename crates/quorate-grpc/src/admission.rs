@@ -114,7 +114,9 @@ impl Admission {
             is_established: self.roster.is_established(),
             earlier_starts: self.earlier_starts.clone(),
         };
-        introduction.write()
+        let mut hello = introduction.write();
+        hello.features |= if self.roster.is_restored_alone() { RESTORED_ALONE } else { 0 };
+        hello
     }
 
     /// Judges a node that dialed this one. If this node has no cluster, it may join the dialer's cluster here.
@@ -194,6 +196,15 @@ impl Admission {
             (Some(_), Ok(None) | Err(_)) => DialFailure::Outsider(error),
             _ => DialFailure::Theirs(error),
         }
+    }
+
+    /// Fails if this node and the sender of `hello` are the only members of two restored clusters.
+    pub(crate) fn refuse_second_restore(&self, hello: &wire::Hello) -> Result<(), HandshakeError> {
+        let is_foreign = hello.cluster_id != id_to_wire(self.roster.cluster_id());
+        if is_foreign && hello.features & RESTORED_ALONE != 0 && self.roster.is_restored_alone() {
+            return Err(HandshakeError::RestoredTwice);
+        }
+        Ok(())
     }
 
     /// Judges a decoded request on an accepted connection.
@@ -525,6 +536,8 @@ pub(crate) struct Introduction {
 
 /// The bit of an established start among the features in a Hello.
 const ESTABLISHED: u64 = 1;
+/// The bit of [`Roster::is_restored_alone`].
+const RESTORED_ALONE: u64 = 2;
 
 impl Introduction {
     pub(crate) fn write(self) -> wire::Hello {

@@ -208,6 +208,10 @@ pub enum HandshakeError {
         /// The id of the member that has its place.
         successor: String,
     },
+    /// As [`WrongCluster`](Self::WrongCluster), and with the same code, if both nodes were
+    /// [restored alone](crate::Roster::is_restored_alone). Only the dialer gets it.
+    #[error("wrong cluster: each of the two nodes was restored or recovered into a cluster of its own")]
+    RestoredTwice,
 }
 
 /// Number of kinds of [`HandshakeError`], each counted separately.
@@ -219,7 +223,7 @@ impl HandshakeError {
         match self {
             Self::WrongProtocol { .. } => 1,
             Self::VersionSkew { .. } => 2,
-            Self::WrongCluster { .. } => 3,
+            Self::WrongCluster { .. } | Self::RestoredTwice => 3,
             Self::WrongNode { .. } => 4,
             Self::SelfConnection { .. } => 5,
             Self::UnknownNode { .. } => 6,

@@ -49,6 +49,7 @@ pub(crate) async fn dial(
     if let Some(refusal) = &reply.refusal {
         // A refusal can stop this node, so it counts only from a node that proves who it is.
         refuse_wrong_certificate(reply.hello.as_ref(), connection.certificate())?;
+        reply.hello.iter().try_for_each(|hello| admission.refuse_second_restore(hello))?;
         let theirs = reply.hello.as_ref().map_or(&[][..], |hello| &hello.cluster_id);
         return Err(admission.judge_refusal(theirs, refusal));
     }

@@ -83,6 +83,12 @@ pub trait Roster: Send + Sync + 'static {
         false
     }
 
+    /// Whether this node is the only member of a cluster that was restored or recovered. If one such node dials another, it gets
+    /// [`RestoredTwice`](HandshakeError::RestoredTwice).
+    fn is_restored_alone(&self) -> bool {
+        false
+    }
+
     /// Called for each connection that the node at `address` refused, as listener or as dialer. This node can then
     /// react, for example if it was removed.
     ///

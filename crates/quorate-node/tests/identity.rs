@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_host::fs;
 use quorate_node::{
     BootstrapError, Builder, JoinError, MembershipError, Node, NodeId, ReadError, StartError, StopReason,
-    create_cluster,
+    create_cluster, recover, restore,
 };
 
 use crate::common::{Place, Words, add, copy, numbered, refused, until, within, words, world};
@@ -149,6 +149,68 @@ async fn a_node_whose_cluster_went_on_without_it_says_so() {
     let left = place.restart(3).await;
     assert_eq!(within(left.stopped()).await, StopReason::LeftBehind { cluster });
     assert!(within(others[0].propose("on".into())).await.is_ok(), "the new cluster keeps running");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_backup_that_is_restored_on_each_machine_is_served_by_one_node_at_most() {
+    let (old, place) = (Place::new(), Place::new());
+    let source = old.cluster(1).await.remove(0);
+    let mut expected = add(&source, numbered("old", 3)).await;
+    within(source.backup_to(old.path("backup"))).await.unwrap();
+    for id in 1..=4 {
+        restore(old.path("backup"), place.dir(id), id, Words::default()).unwrap();
+    }
+    // The only member of the old cluster still runs.
+    let usual =
+        |id| (1..=4).fold(place.builder(id).join(old.addr(1)), |builder, id| builder.join(place.addr(id)));
+    let twice = |id| StopReason::RestoredTwice { addr: place.addr(id) };
+    let first = place.start(usual(1)).await;
+    for error in <[_; 2]>::from(tokio::join!(refused(usual(2)), refused(usual(3)))) {
+        assert!(matches!(error, StartError::Stopped(StopReason::RestoredTwice { .. })), "{error}");
+    }
+    expected.extend(add(&first, numbered("new", 3)).await);
+
+    // A node without addresses cannot notice, so the running one does.
+    let fourth = place.restart(4).await;
+    assert_eq!(within(first.stopped()).await, twice(4));
+    within(fourth.abort()).await;
+    let error = refused(usual(2)).await;
+    assert!(
+        matches!(error, StartError::Retired { .. }),
+        "it must not serve while the others are down: {error}"
+    );
+
+    fs::remove_dir_all(place.dir(2)).unwrap();
+    fs::remove_file(place.dir(1).join("retired")).unwrap();
+    let (_first, second) =
+        tokio::join!(place.start(usual(1)), place.start(place.builder(2).join(place.addr(1))));
+    assert_eq!(words(&second).await, expected);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_recovered_node_runs_beside_old_members_but_not_beside_another_recovered_one() {
+    let place = Place::new();
+    let mut nodes = place.cluster(1).await;
+    let usual = |id| (1..=3).fold(place.builder(id), |builder, id| builder.join(place.addr(id)));
+    // The old cluster is a recovered one too.
+    within(nodes.remove(0).shutdown()).await;
+    recover(place.dir(1), &[], 0, Words::default()).unwrap();
+    for id in 1..=3 {
+        nodes.push(place.start(usual(id)).await);
+    }
+    let expected = add(&nodes[0], numbered("w", 3)).await;
+    within(nodes[0].abort()).await;
+    recover(place.dir(1), &[], 0, Words::default()).unwrap();
+    let first = place.start(usual(1)).await;
+    tokio::time::sleep(Duration::from_secs(6)).await;
+
+    within(nodes[1].abort()).await;
+    recover(place.dir(2), &[], 0, Words::default()).unwrap();
+    assert_eq!(
+        refused(usual(2)).await,
+        StartError::Stopped(StopReason::RestoredTwice { addr: place.addr(1) })
+    );
+    assert_eq!(words(&first).await, expected);
 }
 
 #[tokio::test(crate = "world")]

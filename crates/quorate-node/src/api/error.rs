@@ -431,6 +431,15 @@ pub enum StopReason {
         /// For [`Builder::accept_command_type`](crate::Builder::accept_command_type).
         code: String,
     },
+    /// This node and one that it was told to [join](crate::Builder::join) are the only members of two restored or recovered clusters.
+    /// Later starts with this directory fail.
+    #[error(
+        "this node and the node at {addr} were each restored or recovered, which gives two separate clusters. Continue with one node: the one that has served clients, if any. Stop the others, move their data aside, and let them join with empty directories. If the chosen node has stopped, remove the file `retired` from its data directory, and start it again"
+    )]
+    RestoredTwice {
+        /// The address of the other node.
+        addr: String,
+    },
 }
 
 /// Begins each error about a value that no snapshot can hold. Such an error has its own remedy.
@@ -452,14 +461,14 @@ impl StopReason {
     /// |---|---|
     /// | 0 | the node was shut down |
     /// | 1 | it failed |
-    /// | 3 | another process has its identity, or its data is an outdated copy |
+    /// | 3 | another process has its identity, or its data is an outdated copy or was restored twice |
     /// | 8 | it is no longer a member |
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Shutdown => 0,
             Self::CannotApply { .. } | Self::TooOld { .. } | Self::Fatal { .. } => 1,
             Self::IncompatibleCommands { .. } => 1,
-            Self::Fenced { .. } | Self::Outdated { .. } => 3,
+            Self::Fenced { .. } | Self::Outdated { .. } | Self::RestoredTwice { .. } => 3,
             Self::Removed { .. }
             | Self::Replaced { .. }
             | Self::UnknownNode { .. }

@@ -3,21 +3,30 @@
 //! A restore or a recovery creates a cluster with a new id, usually at the old addresses. A member of the old cluster that returns
 //! finds *foreign nodes* there: its handshakes fail with another cluster id, which the [roster](super::roster) records. If that happens
 //! at the addresses of most voters, the node stops, instead of serving stale reads indefinitely.
+//!
+//! An operator may also restore a backup on each machine, as etcd requires. Each node would then accept writes in a cluster of its own.
+//! So a restored node dials its seed addresses until another member has joined, and stops if it finds a second node in that state. Other
+//! foreign nodes prove nothing: after a correct restore, members of the old cluster may still run there.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_core::quorum::majority;
+use quorate_grpc::HandshakeError;
 
 use crate::api::error::StopReason;
 use crate::api::member::ClusterId;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::Peers;
+use crate::cluster::peers::{PeerCallError, Peers};
 use crate::cluster::roster::ForeignHandshakes;
+use crate::state::raft_types::is_restored_alone;
 
 /// Maximum time until a member connects to this node, in addition to an election: the longest pause of the transport before
 /// it reconnects.
 const RECONNECT_MAX: Duration = Duration::from_secs(1);
+/// Pause between two searches for a second restored node, and the timeout of each.
+const RESTORE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Compares the addresses of foreign nodes with those of the voters.
 pub(crate) struct ForeignNodes {
@@ -64,6 +73,35 @@ impl ForeignNodes {
         };
         let foreign_node = |addr: String| self.reports.cluster_at(&addr).map(|cluster| (addr, cluster));
         addresses.into_iter().filter_map(foreign_node).collect()
+    }
+
+    /// Stops this node if it is the only member of a restored cluster, and so is a node at a seed address.
+    pub(crate) async fn refuse_second_restore(&self, within: Duration) -> Result<(), StopReason> {
+        let check = async |addr: &String| {
+            if self.is_restored_alone()
+                && let Err(PeerCallError::Refused(refusal, _)) = self.peers.version_at(addr, within).await
+                && *refusal == HandshakeError::RestoredTwice
+            {
+                let reason = StopReason::RestoredTwice { addr: addr.clone() };
+                self.local.lifecycle().stop(reason.clone());
+                return Err(reason);
+            }
+            Ok(())
+        };
+        join_all(self.seed_addrs.iter().map(check)).await.into_iter().collect()
+    }
+
+    /// Repeats that check until a member joins, because the other node may be unreachable at first.
+    pub(crate) async fn keep_refusing_second_restore(&self) {
+        while self.is_restored_alone() {
+            tokio::time::sleep(RESTORE_CHECK_INTERVAL).await;
+            // After an error, the stop of the node ends this task.
+            drop(self.refuse_second_restore(RESTORE_CHECK_INTERVAL).await);
+        }
+    }
+
+    fn is_restored_alone(&self) -> bool {
+        is_restored_alone(&self.local.metrics().membership_config, self.local.id())
     }
 
     /// Waits until this node is left behind, and returns the reason to stop.

@@ -153,8 +153,11 @@ impl LocalMember {
     /// Closes the state and the data directory of a node that has stopped. Another process may open them after that.
     pub(crate) async fn close(&self) {
         // Make later starts with this directory fail. A restarted node could otherwise serve requests until a member rejects it again.
-        if let Some(reason @ (StopReason::Outdated { .. } | StopReason::UnknownNode { .. })) =
-            self.lifecycle.stop_reason()
+        if let Some(
+            reason @ (StopReason::Outdated { .. }
+            | StopReason::UnknownNode { .. }
+            | StopReason::RestoredTwice { .. }),
+        ) = self.lifecycle.stop_reason()
         {
             let identity = self.identity.clone();
             let retired = Host::default().blocking(move || identity.retire(&reason.to_string())).await;

@@ -21,7 +21,7 @@ use crate::state::command_types::ProgramCommands;
 use crate::state::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::header::read_header;
 use crate::state::on_disk::{StoreLocation, StoreOpener, UntypedStoreOpener, read_all};
-use crate::state::raft_types::{AppliedPosition, KnownMembers, LogId, NodeConfig, StoredMembership};
+use crate::state::raft_types::{AppliedPosition, GAP_MIN, KnownMembers, LogId, NodeConfig, StoredMembership};
 use crate::state::replicated::ReplicatedState;
 use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::state_machine::StateMachine;
@@ -34,9 +34,6 @@ use crate::storage::log::{create_log, encoded_vote, write_snapshot};
 use crate::storage::state_folders::StateFolders;
 use quorate_host::{Host, HostDirectory};
 
-/// Minimum distance between the indexes and terms of a new cluster and those of the old one: more than it can have used
-/// since.
-const GAP_MIN: u64 = 1_000_000_000;
 /// Limit of the random part of that distance. It separates clusters that continue the same state, for example two that
 /// were restored from one backup. After hundreds of restores, indexes are still below 2^53, up to which JSON numbers are
 /// exact in every language.

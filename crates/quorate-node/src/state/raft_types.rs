@@ -149,6 +149,16 @@ pub struct KnownMembers<C: NodeTypes = NodeConfig> {
     pub(crate) settings: ClusterSettings,
 }
 
+/// Minimum distance between the indexes and terms of a restored cluster and those of the old one: more than it can have used
+/// since.
+pub(crate) const GAP_MIN: u64 = 1_000_000_000;
+
+/// Whether a node is the only member of a restored or recovered cluster. Elections alone do not reach the terms of such a cluster.
+pub(crate) fn is_restored_alone(membership: &StoredMembership, node: NodeId) -> bool {
+    membership.log_id().is_some_and(|log_id| log_id.leader_id.term >= GAP_MIN)
+        && membership.nodes().map(|(id, _)| *id).eq([node])
+}
+
 impl<C: NodeTypes> KnownMembers<C> {
     /// The members after a new membership. Members that are no longer in it become tombstones.
     pub(crate) fn followed_by(&self, membership: StoredMembership<C>) -> Self {

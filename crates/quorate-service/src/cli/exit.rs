@@ -186,6 +186,7 @@ impl From<StopReason> for Failure {
             StopReason::UnknownNode { .. } => "unknown_node",
             StopReason::Fenced { .. } => "fenced",
             StopReason::Outdated { .. } => "outdated",
+            StopReason::RestoredTwice { .. } => "restored_twice",
             StopReason::LeftBehind { .. } => "left_behind",
             StopReason::SkipsAlone { .. } => "skips_alone",
             StopReason::CannotApply { .. } => "cannot_apply",

@@ -343,6 +343,16 @@ impl Model {
         directory.damage.as_deref() == Some(ROTTEN) && directory.out.is_none() && self.voted.iter().eq([uid])
     }
 
+    /// Whether a node may be the only voter of a restored or recovered cluster.
+    pub(crate) fn is_restored_alone(&self, uid: &str) -> bool {
+        let is_own = |other: &Uid| other == uid;
+        let cluster = self
+            .directory(uid)
+            .cluster
+            .and_then(|id| self.clusters.get(&id).filter(|cluster| cluster.family != id));
+        cluster.is_some_and(|cluster| cluster.voters.iter().any(|voters| voters.can_elect(&is_own)))
+    }
+
     /// A node showed what it has, maybe not everything.
     pub(crate) fn holds(&mut self, uid: &str, found: &Writes) {
         self.directories.entry(uid.to_owned()).or_default().holds = found.clone();

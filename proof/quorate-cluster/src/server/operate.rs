@@ -121,7 +121,7 @@ impl World {
         self.tokens.insert(cluster.to_owned(), tokens);
         self.store.ledgers.insert(cluster.to_owned(), ledger);
         self.renew_certificate(number)?;
-        self.start_as_usual(number)?;
+        self.start(number, &[])?;
         let deadline = self.deadline();
         while self.disk(number).uid.is_none() && self.backend.now() < deadline {
             self.observe()?;

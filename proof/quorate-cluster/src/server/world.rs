@@ -276,6 +276,11 @@ impl World {
     /// The flag with the addresses of all machines that have or had a node, or `None` if there is no other one.
     pub(crate) fn join_flag(&self, number: u8) -> Vec<String> {
         let others = self.machines.iter().zip(&self.disks);
+        // As in the manual, a restored node gets no addresses. It would stop if a later act restored another node there.
+        let own = others.clone().find(|(machine, _)| machine.number == number);
+        if own.and_then(|(_, disk)| disk.uid.as_ref()).is_some_and(|uid| self.model.is_restored_alone(uid)) {
+            return Vec::new();
+        }
         let known = others.filter(|(machine, disk)| {
             machine.number != number && (disk.uid.is_some() || machine.has_data() || machine.runs())
         });
