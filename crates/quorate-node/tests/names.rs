@@ -19,9 +19,12 @@ fn builder(id: u8) -> Builder {
     Node::builder(id.into(), "/data", format!("10.0.0.{id}:7001")).insecure_peers()
 }
 
-fn start(world: &World, id: u8, builder: Builder) -> (Process, Node<Words>) {
+fn start(world: &World, id: u8, options: impl FnOnce(Builder) -> Builder) -> (Process, Node<Words>) {
     let process = world.machine(address(id)).start();
-    let node = world.block_in(&process, builder.start(Words::default())).unwrap().unwrap();
+    let node = world
+        .block_in(&process, async { options(builder(id)).start(Words::default()).await })
+        .unwrap()
+        .unwrap();
     (process, node)
 }
 
@@ -46,8 +49,10 @@ fn no_election_waits_for_a_slow_name_server() {
     let world = World::new(1);
     let [one, two, _three] = [1, 2, 3].map(|id| {
         world.set_name(&format!("n{id}"), vec![address(id)], SLOW);
-        let builder = builder(id).advertise_addr(format!("n{id}:7001"));
-        start(&world, id, if id == 1 { builder.bootstrap() } else { builder.join("n1:7001") })
+        start(&world, id, |builder| {
+            let builder = builder.advertise_addr(format!("n{id}:7001"));
+            if id == 1 { builder.bootstrap() } else { builder.join("n1:7001") }
+        })
     });
     world.block_on(World::pass(4 * SLOW));
     one.0.kill();
@@ -59,7 +64,7 @@ fn no_election_waits_for_a_slow_name_server() {
 #[test]
 fn one_name_for_all_nodes_leads_to_their_cluster() {
     let world = World::new(1);
-    let _one = start(&world, 1, builder(1).bootstrap());
+    let _one = start(&world, 1, Builder::bootstrap);
     world.set_name("all", vec![address(2)], Duration::ZERO);
     let process = world.machine(address(2)).start();
     let joining = process.run(async { builder(2).join("all:7001").start(Words::default()).await });
@@ -69,6 +74,6 @@ fn one_name_for_all_nodes_leads_to_their_cluster() {
 
     // Its own address comes first, and must not count as the agreement of all nodes to a second cluster.
     world.set_name("all", [3, 2, 1].map(address).into(), Duration::ZERO);
-    let (process, three) = start(&world, 3, builder(3).join("all:7001").uninitialized());
+    let (process, three) = start(&world, 3, |builder| builder.join("all:7001").uninitialized());
     world.block_in(&process, three.bootstrap()).unwrap().unwrap_err();
 }

@@ -175,11 +175,11 @@ pub(crate) async fn program<F: Future<Output = u8>>(
 #[test]
 fn a_client_outlasts_a_slow_lookup_and_names_the_stage_that_failed() {
     let cluster = Cluster::of(&[""]);
-    for (name, seconds) in [("slow", 5), ("dead", 500)] {
+    for (name, seconds) in [("localhost", 5), ("dead", 500)] {
         cluster.world.set_name(name, vec![[127, 0, 1, 1].into()], Duration::from_secs(seconds));
     }
     let put = |options: &str| cluster.world.block_on(quorate(&format!("put a 1 -s {options}")));
-    assert_eq!(put("slow:7400").0, 0);
+    assert_eq!(put("localhost:7400").0, 0);
     cluster.world.cut([127, 0, 0, 1], [127, 0, 1, 1]);
     for (options, stage) in
         [("dead:7400", "name servers"), ("127.0.1.1:7400 --timeout 0.5", "cannot connect")]
