@@ -9,5 +9,6 @@ pub(crate) mod history_store;
 pub(crate) mod local_member;
 pub(crate) mod peers;
 pub(crate) mod roster;
+pub(crate) mod seeds;
 pub(crate) mod type_exchange;
 pub(crate) mod wire;

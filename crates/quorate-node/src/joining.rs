@@ -12,7 +12,6 @@
 
 mod announce;
 mod bootstrap;
-pub(crate) mod seeds;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,7 +34,7 @@ use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Joined, PeerCallError, Peers, Redirect};
 use crate::cluster::roster::{adopt, stop_reason};
-use crate::cluster::type_exchange;
+use crate::cluster::{seeds, type_exchange};
 use crate::leadership::Leadership;
 use crate::members::MembershipChanger;
 use crate::secret::HIDDEN;

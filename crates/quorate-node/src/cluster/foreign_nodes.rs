@@ -20,6 +20,7 @@ use crate::api::member::ClusterId;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers};
 use crate::cluster::roster::ForeignHandshakes;
+use crate::cluster::seeds;
 use crate::state::raft_types::is_restored_alone;
 
 /// Maximum time until a member connects to this node, in addition to an election: the longest pause of the transport before
@@ -77,9 +78,11 @@ impl ForeignNodes {
 
     /// Stops this node if it is the only member of a restored cluster, and so is a node at a seed address.
     pub(crate) async fn refuse_second_restore(&self, within: Duration) -> Result<(), StopReason> {
+        if !self.is_restored_alone() {
+            return Ok(());
+        }
         let check = async |addr: &String| {
-            if self.is_restored_alone()
-                && let Err(PeerCallError::Refused(refusal, _)) = self.peers.version_at(addr, within).await
+            if let Err(PeerCallError::Refused(refusal, _)) = self.peers.version_at(addr, within).await
                 && *refusal == HandshakeError::RestoredTwice
             {
                 let reason = StopReason::RestoredTwice { addr: addr.clone() };
@@ -88,7 +91,7 @@ impl ForeignNodes {
             }
             Ok(())
         };
-        join_all(self.seed_addrs.iter().map(check)).await.into_iter().collect()
+        join_all(seeds::expand(&self.seed_addrs).await.iter().map(check)).await.into_iter().collect()
     }
 
     /// Repeats that check until a member joins, because the other node may be unreachable at first.

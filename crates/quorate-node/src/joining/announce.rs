@@ -17,6 +17,7 @@ use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::backoff::Backoff;
 use crate::cluster::peers::{PeerCallError, Redirect};
+use crate::cluster::seeds;
 use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining, PAUSE_MAX, PAUSE_MIN, is_transient};
 use crate::leadership::{RequestAttempts, RequestEffect};
 use crate::state::raft_types::StoredMembership;
@@ -99,7 +100,7 @@ impl Joining {
             .filter(|member| member.uid != self.local.member().uid)
             .map(|member| member.peer_addr.clone());
         let mut result = Announcement::NoLeader;
-        for addr in self.seed_addrs.iter().cloned().chain(known) {
+        for addr in seeds::expand(&self.seed_addrs).await.into_iter().chain(known) {
             let mut asked = self.join_at(&addr, ATTEMPT_MAX).await;
             if let Err(PeerCallError::Redirect(Redirect { leader: Some(leader), .. })) = asked {
                 asked = self.join_at(&leader.1.peer_addr, ATTEMPT_MAX).await;
@@ -169,8 +170,8 @@ impl Joining {
                 // or replaced since. Such a node learns that only from a handshake at the addresses that it was started with.
                 let is_new =
                     |addr: &&String| membership.nodes().all(|(_, member)| member.peer_addr != **addr);
-                join_all(self.seed_addrs.iter().filter(is_new).map(|addr| self.join_at(addr, ATTEMPT_MAX)))
-                    .await;
+                let seeds = seeds::expand(&self.seed_addrs).await;
+                join_all(seeds.iter().filter(is_new).map(|addr| self.join_at(addr, ATTEMPT_MAX))).await;
             }
             tokio::select! {
                 biased;

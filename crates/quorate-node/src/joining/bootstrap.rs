@@ -24,7 +24,8 @@ use crate::api::error::{BootstrapError, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::peers::{BootstrapObjection, PeerCallError};
 use crate::cluster::roster::adopt;
-use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining, seeds};
+use crate::cluster::seeds;
+use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining};
 use crate::state::cluster_version::ClusterVersion;
 use crate::state::settings::ClusterCommand;
 

@@ -9,7 +9,7 @@ use quorate_host::Host;
 /// One address for each node behind a seed, or the seed itself if there is only one.
 ///
 /// A node with both IPv4 and IPv6 must count once. It gets its IPv4 address, which both `0.0.0.0` and `[::]` serve.
-pub(super) async fn nodes_at(seed: &str) -> io::Result<Vec<String>> {
+pub(crate) async fn nodes_at(seed: &str) -> io::Result<Vec<String>> {
     let mut addresses = Host::default().resolve(seed).await?;
     if addresses.iter().any(SocketAddr::is_ipv4) {
         addresses.retain(SocketAddr::is_ipv4);
@@ -34,6 +34,6 @@ pub(crate) async fn expand(seeds: &[String]) -> Vec<String> {
 }
 
 /// Whether other nodes may appear behind a seed that leads only to this node now.
-pub(super) fn may_grow(seed: &str) -> bool {
+pub(crate) fn may_grow(seed: &str) -> bool {
     seed.parse::<SocketAddr>().is_err() && !seed.starts_with("localhost:")
 }
