@@ -52,6 +52,7 @@ async fn a_malformed_key_is_refused() {
     }
     assert_eq!(send(&server, "PUT /v1/kv/a", &[key, key], "1").await.0, 400);
     assert_eq!(server.get("/v1/kv/a").await.status(), 404);
+    assert_eq!(send(&server, "PUT /v1/kv/a", &[(key.0, "order,7")], "1").await.0, 200);
     let first = send(&server, "PUT /v1/kv/a", &[(key.0, "\"k,k\"")], "1").await;
     assert_eq!(send(&server, "PUT /v1/kv/a", &[(key.0, "\"k,k\";v=1")], "1").await, (200, first.1));
 }

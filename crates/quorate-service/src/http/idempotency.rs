@@ -45,7 +45,10 @@ impl<S: Sync> FromRequestParts<S> for Keyed {
 /// A proxy may join several headers with commas. If `k, k` were a new key, a write with the key `k` would be applied again.
 fn unquoted(value: &str) -> Option<String> {
     let Some(quoted) = value.strip_prefix('"') else {
-        return (!value.contains(',')).then(|| value.to_owned());
+        let is_repeated = value
+            .split_once(',')
+            .is_some_and(|(first, rest)| rest.split(',').all(|part| part.trim() == first));
+        return (!is_repeated).then(|| value.to_owned());
     };
     let (mut rest, mut text) = (quoted.chars(), String::new());
     loop {
