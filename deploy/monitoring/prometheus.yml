@@ -5,8 +5,8 @@ scrape_configs:
     scrape_interval: 5s
     static_configs:
       - targets: ["127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.1:7402"]
-    # Once the cluster has access tokens:
-    # authorization: {credentials_file: quorate.token}
+    # Once the cluster has access tokens, each scrape fails without one: quorate token create --role read --to read.token
+    # authorization: {credentials_file: read.token}
     # With HTTPS:
     # scheme: https
     # tls_config: {ca_file: tls/ca.pem}

@@ -1,7 +1,7 @@
 //! Expands the seed addresses (`Builder::join`). One name may have the addresses of all nodes, as a headless service of Kubernetes does.
 
+use core::net::SocketAddr;
 use std::io;
-use std::net::SocketAddr;
 
 use futures_util::future::join_all;
 use quorate_host::Host;

@@ -1,6 +1,5 @@
 //! A fleet places the groups that have a number of copies, and moves them as its members change.
 
-use quorate_node::ProposeError;
 use quorate_node::fleet::BalancingChange::{AbsenceMax, Drain, MovesMax, Paused, Undrain};
 use quorate_node::fleet::ListedGroup;
 use tokio::time::sleep;

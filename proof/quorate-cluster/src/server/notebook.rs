@@ -131,10 +131,8 @@ impl<const VERSION: u32> Notebook<VERSION> {
     fn range(&self, prefix: String) -> Value {
         let mut notes = Vec::from_iter(self.notes.iter().filter(|(title, _)| title.key.starts_with(&prefix)));
         notes.sort_by_key(|(title, _)| &title.key);
-        let entries =
-            notes.into_iter().filter_map(|(Title { key }, Note::Text { value, revision, seal })| {
-                (*seal == SEAL).then(|| json!({"key": key, "revision": revision, "value": value}))
-            });
+        notes.retain(|(_, Note::Text { seal, .. })| *seal == SEAL);
+        let entries = notes.into_iter().map(|(Title { key }, Note::Text { value, revision, .. })| json!({"key": key, "revision": revision, "value": value}));
         json!({"entries": Value::from_iter(entries), "revision": self.applied, "spot": self.spot.0})
     }
 }
