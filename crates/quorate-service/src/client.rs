@@ -38,7 +38,7 @@ pub use self::backup::BackupStream;
 pub(crate) use self::call::{Attempt, Call, CallKind, decode};
 use self::http::{Http, HttpResponse, NoResponse};
 use self::request_ids::RequestIds;
-use self::route::Route;
+use self::route::{PENALTY_FACTOR, Route};
 use self::state::ChosenGroup;
 use crate::api::{
     CLUSTER_HEADER, ErrorBody, GroupsReply, LEADER_HEADER, Outcome, REPLICA_HEADER, StatusReply,
@@ -146,6 +146,8 @@ enum AttemptStage {
     Unreachable,
     /// The request was sent, but no response arrived.
     Silent,
+    /// A proxy limits the rate of requests to this server, and asks for this pause.
+    Limited(Duration),
     /// The server responded that the request had no effect, or that its outcome is unknown (`in_doubt`).
     Answered { in_doubt: bool, uninitialized: bool, pause: Option<Duration> },
 }
@@ -157,6 +159,8 @@ struct AttemptResults {
     /// How often all known servers were tried, and those that were tried since.
     rounds: u32,
     round: Vec<String>,
+    /// The pause before the next round for which a proxy has asked.
+    retry_after: Duration,
     /// The servers at which another program responds, and what was wrong with its response.
     foreign: BTreeMap<String, String>,
     /// Number of consecutive servers that belong to no cluster.
@@ -450,9 +454,10 @@ impl<S> Client<S> {
             }
             let is_in_doubt =
                 write.as_ref().map_or(call.kind == CallKind::Change, sessions::Request::is_in_doubt);
-            let (pause, waited) = (self.move_on(&server, stage, &mut attempts), started.elapsed());
+            let (pause, waited) = (self.move_on(&server, stage, took, &mut attempts), started.elapsed());
             let next = Instant::now() + pause;
-            let is_late = self.needs_whole_attempt(call.kind, is_in_doubt, &attempts)
+            let is_late = stage != AttemptStage::Resolving
+                && self.needs_whole_attempt(call.kind, is_in_doubt, &attempts)
                 && next + took >= call.once_until.unwrap_or(deadline);
             if is_spent || is_late || next >= deadline || self.is_hopeless(&attempts, waited) {
                 let silent = self.first_node(&attempts).filter(|_| !attempts.foreign.is_empty());
@@ -517,20 +522,33 @@ impl<S> Client<S> {
     }
 
     /// Leaves a server that has failed, and returns the pause before the next attempt. Each round tries each known server once.
-    fn move_on(&self, server: &str, stage: AttemptStage, attempts: &mut AttemptResults) -> Duration {
+    fn move_on(
+        &self,
+        server: &str,
+        stage: AttemptStage,
+        took: Duration,
+        attempts: &mut AttemptResults,
+    ) -> Duration {
         let mut route = self.route();
-        if !matches!(stage, AttemptStage::Answered { .. }) {
-            route.leave(server);
+        match stage {
+            AttemptStage::Answered { .. } => {}
+            AttemptStage::Limited(pause) => {
+                route.leave(server, pause);
+                attempts.retry_after = attempts.retry_after.max(pause);
+            }
+            _ => route.leave(server, took.min(ATTEMPT_MAX) * PENALTY_FACTOR),
         }
+        let mut least = Duration::ZERO;
         if route.servers().iter().all(|known| attempts.round.contains(known)) {
+            least = std::mem::take(&mut attempts.retry_after);
             attempts.round.clear();
             attempts.rounds = attempts.rounds.saturating_add(1);
         }
         route.next(None, &[server.to_owned()]);
         match stage {
-            AttemptStage::Answered { pause: Some(pause), .. } => pause,
+            AttemptStage::Answered { pause: Some(pause), .. } => pause.max(least),
             _ if attempts.rounds == 0 => Duration::ZERO,
-            _ => jitter(BACKOFF.after(attempts.rounds)).min(self.attempt_max / 4),
+            _ => jitter(BACKOFF.after(attempts.rounds)).min(self.attempt_max / 4).max(least),
         }
     }
 
@@ -639,7 +657,7 @@ impl<S> Client<S> {
 
     /// Switches from this server to the next one, unless another request already did. Call it when a stream falls silent.
     pub fn leave(&self, server: &str) {
-        self.route().leave(server);
+        self.route().leave(server, ATTEMPT_MAX * PENALTY_FACTOR);
     }
 
     /// Whether a long-lived client should [learn the members](Self::bound_to_cluster) again. True for one caller in each interval.
@@ -733,7 +751,7 @@ impl AttemptResults {
             AttemptStage::Answered { in_doubt: true, .. } => self.doubt = Some(cause.to_owned()),
             _ => {}
         }
-        if matches!(stage, AttemptStage::Answered { .. })
+        if matches!(stage, AttemptStage::Answered { .. } | AttemptStage::Limited(_))
             && self.longest_error.as_ref().is_none_or(|(longest, _)| took >= *longest)
         {
             self.longest_error = Some((took, cause.to_owned()));
@@ -790,9 +808,7 @@ fn failed(response: &HttpResponse) -> AttemptFailure {
         Ok(body) => body,
         Err(_) if status == StatusCode::TOO_MANY_REQUESTS => {
             let seconds = response.header("retry-after").and_then(|seconds| seconds.parse::<u32>().ok());
-            let pause =
-                seconds.filter(|seconds| *seconds > 0).map(|seconds| Duration::from_secs(seconds.into()));
-            let stage = AttemptStage::Answered { in_doubt: false, uninitialized: false, pause };
+            let stage = AttemptStage::Limited(Duration::from_secs(seconds.unwrap_or(0).into()));
             return AttemptFailure::Retry {
                 stage,
                 cause: format!("a proxy limits the rate ({status}); try again later"),

@@ -170,7 +170,7 @@ impl Http {
                 Err(if is_connected {
                     NoResponse::lost(cause)
                 } else {
-                    NoResponse::unsent("cannot connect in time")
+                    NoResponse::unsent("cannot connect: the lookup or the connection takes too long")
                 })
             })
             .await

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use super::failover::LeaderReports;
 use super::request_ids::GROUPS_MAX;
 
-/// Time for which a server that has not responded is not followed. A healthy leader may be unreachable from here, and each attempt there
-/// would cost its timeout, while the followers forward requests.
-const PENALTY: Duration = Duration::from_secs(30);
+/// A server that has not responded is not followed for this many times the duration of the attempt. A healthy leader may be unreachable
+/// from here, while the followers forward requests. A server that restarts refuses at once, and so is followed again soon.
+pub(super) const PENALTY_FACTOR: u32 = 10;
 
 /// Interval at which a long-lived client learns the members again.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(4);
@@ -176,9 +176,9 @@ impl Route {
         self.reports.note_response(server);
     }
 
-    /// Gives a server that has not responded a penalty, and leaves it, unless another request already did.
-    pub(super) fn leave(&mut self, server: &str) {
-        self.set_penalty(server, Some(Instant::now() + PENALTY));
+    /// Gives a server a penalty, and leaves it, unless another request already did.
+    pub(super) fn leave(&mut self, server: &str, penalty: Duration) {
+        self.set_penalty(server, Some(Instant::now() + penalty));
         self.next(None, &[server.to_owned()]);
     }
 
@@ -199,6 +199,8 @@ impl Route {
 mod tests {
     use super::*;
 
+    const PENALTY: Duration = Duration::from_secs(30);
+
     fn route(servers: &[&str]) -> Route {
         Route::new(servers.iter().map(|server| (*server).to_owned()))
     }
@@ -208,9 +210,9 @@ mod tests {
         let mut route = route(&["a", "b"]);
         route.follow("c");
         assert_eq!(route.servers(), ["c", "a", "b"]);
-        route.leave("c");
+        route.leave("c", PENALTY);
         assert_eq!(route.current(), "a");
-        route.leave("c");
+        route.leave("c", PENALTY);
         assert_eq!(route.current(), "a");
     }
 
@@ -228,8 +230,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_leader_that_cannot_be_reached_is_not_followed_for_a_while() {
         let mut route = route(&["off", "leader", "tunnel"]);
-        route.leave("off");
-        route.leave("leader");
+        route.leave("off", PENALTY);
+        route.leave("leader", PENALTY);
         route.follow("leader");
         assert_eq!(route.current(), "tunnel");
         tokio::time::advance(PENALTY).await;
@@ -251,7 +253,7 @@ mod tests {
         let mut route = Route::pinned("a");
         route.follow("b");
         route.set_members(&["b"]);
-        route.leave("a");
+        route.leave("a", PENALTY);
         assert_eq!(route.servers(), ["a"]);
     }
 

@@ -246,6 +246,9 @@ async fn tried(client: &Client, respond: impl Fn(&str, usize) -> Option<Response
         let response = respond(&attempt.server, tried.lock().len());
         tried.lock().push(attempt.server);
         async move {
+            if response.is_none() {
+                tokio::time::sleep(ATTEMPT_MAX).await;
+            }
             let (head, body) = response.ok_or_else(NoResponse::timed_out)?.into_parts();
             Ok(HttpResponse::whole(
                 head.status,
@@ -279,4 +282,23 @@ async fn the_rate_limit_of_a_proxy_is_waited_out() {
     let status = |count| if count == 0 { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
     tried(&client, |_, count| Some((status(count), [("retry-after", "7")]).into_response())).await;
     assert_eq!(begun.elapsed().as_secs(), 7);
+
+    let client = Client::new(["proxy", "direct"].map(str::to_owned), LONG);
+    tried(&client, |_, count| Some((status(count), [("retry-after", "600")]).into_response())).await;
+    assert_eq!(begun.elapsed().as_secs(), 7, "another server needs no pause");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_has_refused_at_once_is_followed_again() {
+    let client = Client::new(["restarted", "follower"].map(str::to_owned), LONG);
+    client.move_on(
+        "restarted",
+        AttemptStage::Unreachable,
+        Duration::from_millis(1),
+        &mut AttemptResults::default(),
+    );
+    assert_eq!(client.route().current(), "follower");
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    learn_leader(&client, "restarted", 2);
+    assert_eq!(client.route().current(), "restarted");
 }
