@@ -81,6 +81,7 @@ impl ForeignNodes {
         if !self.is_restored_alone() {
             return Ok(());
         }
+        seeds::await_lookups(&self.seed_addrs).await;
         let check = async |addr: &String| {
             if let Err(PeerCallError::Refused(refusal, _)) = self.peers.version_at(addr, within).await
                 && *refusal == HandshakeError::RestoredTwice

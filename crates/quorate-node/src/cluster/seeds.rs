@@ -1,26 +1,24 @@
 //! Expands the seed addresses (`Builder::join`). One name may have the addresses of all nodes, as a headless service of Kubernetes does.
 
 use core::net::SocketAddr;
+use std::collections::BTreeSet;
 use std::io;
 
 use futures_util::future::join_all;
 use quorate_host::Host;
 
-/// One address for each node behind a seed, or the seed itself if there is only one.
-///
-/// A node with both IPv4 and IPv6 must count once. It gets its IPv4 address, which both `0.0.0.0` and `[::]` serve.
+/// The addresses behind a seed, or the seed itself if it has at most one of IPv4 and one of IPv6, as the name of a single node does.
 pub(crate) async fn nodes_at(seed: &str) -> io::Result<Vec<String>> {
-    let mut addresses = Host::default().resolve(seed).await?;
-    if addresses.iter().any(SocketAddr::is_ipv4) {
-        addresses.retain(SocketAddr::is_ipv4);
-    }
-    addresses.sort_unstable();
-    addresses.dedup();
-    Ok(if addresses.len() > 1 {
-        addresses.iter().map(SocketAddr::to_string).collect()
-    } else {
-        vec![seed.to_owned()]
-    })
+    let all = BTreeSet::from_iter(Host::default().resolve(seed).await?);
+    let is_single = all.len() == BTreeSet::from_iter(all.iter().map(SocketAddr::is_ipv4)).len();
+    Ok(if is_single { vec![seed.to_owned()] } else { all.iter().map(SocketAddr::to_string).collect() })
+}
+
+/// Waits until the first lookup of each seed has ended. The system limits the time of a lookup.
+pub(crate) async fn await_lookups(seeds: &[String]) {
+    let is_pending = |error: io::Error| error.kind() == io::ErrorKind::WouldBlock;
+    let wait = |seed| async move { while nodes_at(seed).await.is_err_and(is_pending) {} };
+    join_all(Vec::from_iter(seeds.iter().map(String::as_str).map(wait))).await;
 }
 
 /// The nodes behind all seeds. A name that does not resolve stays, so that the attempt to connect reports the cause.

@@ -208,6 +208,11 @@ impl Joining {
                 {
                     continue;
                 }
+                Err(failure) if !self.seed_addrs.contains(&addr) => {
+                    format!(
+                        "{failure}; if no node listens at this address of a name, list the address of each node instead"
+                    )
+                }
                 Err(failure) => failure.to_string(),
             };
             objections.insert(addr, cause);
