@@ -134,8 +134,10 @@ impl World {
     fn watch_key(&mut self, number: u8, key: &str) -> Option<Pending<Option<Instant>>> {
         let (address, token) = (self.machine(number).addresses[0], self.token_header(number));
         let request = Request::stream(address, &format!("/v1/watch?prefix={key}"), &token, REQUEST_MAX);
-        (self.terms.workload == Workload::Server)
-            .then(|| self.backend.network().await_text(&request, format!("\"{key}\"")))
+        // A leader that purges its log after every second entry may send a snapshot instead. The watch must then end in time with `dropped`.
+        let texts = [key].into_iter().chain(self.setup.snapshots_often.then_some("dropped"));
+        let texts = texts.map(|text| format!("\"{text}\"")).collect();
+        (self.terms.workload == Workload::Server).then(|| self.backend.network().await_text(&request, texts))
     }
 
     fn probing_write(&mut self, number: u8, key: &str, is_keyed: bool) -> Request {

@@ -70,12 +70,12 @@ impl Network {
         }))
     }
 
-    /// Opens a stream, and reads it beside the acts. The result is the moment at which `text` has arrived, if it did in time.
-    pub(crate) fn await_text(&self, request: &Request, text: String) -> Pending<Option<Instant>> {
+    /// Opens a stream, and reads it beside the acts. The result is the moment at which one of `texts` has arrived, if it did in time.
+    pub(crate) fn await_text(&self, request: &Request, texts: Vec<String>) -> Pending<Option<Instant>> {
         let (stream, network, within) = (self.block_on(open(request)), self.clone(), request.within + GRACE);
         let read = async move {
             let (mut stream, mut received) = (stream?.take(RESPONSE_BYTES_MAX), Vec::new());
-            while !String::from_utf8_lossy(&received).contains(&text) {
+            while !texts.iter().any(|text| String::from_utf8_lossy(&received).contains(text)) {
                 stream.read_buf(&mut received).await.ok().filter(|bytes| *bytes > 0)?;
             }
             Some(Instant::now())
