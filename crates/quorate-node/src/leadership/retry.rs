@@ -19,6 +19,9 @@ use crate::cluster::peers::{PeerCallError, Redirect};
 use crate::leadership::Leadership;
 use quorate_host::Host;
 
+/// Minimum time for another attempt at the same leader.
+const ATTEMPT_MIN: Duration = Duration::from_millis(20);
+
 /// Pauses between the attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
@@ -206,7 +209,8 @@ impl RequestAttempts {
     fn next_pause(&mut self) -> Duration {
         // Random jitter, so that callers that failed together do not retry together.
         let pause = self.backoff.advance().mul_f64(0.5 + (Host::default().random() % 500) as f64 / 1000.0);
-        pause.min(self.remaining())
+        // An attempt in the last moment would get no response, and so turn a certain refusal into an unknown outcome.
+        if pause + ATTEMPT_MIN <= self.remaining() { pause } else { self.remaining() }
     }
 }
 
