@@ -10,12 +10,14 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::client::legacy;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use quorate::rt::nonpoison::Mutex;
+use quorate_host::Host;
 use quorate_node::tls::ClientTls;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::connect::Connect;
 use super::route::{Route, SERVERS_MAX};
@@ -34,6 +36,9 @@ pub(super) const SLOW_AFTER: Duration = Duration::from_millis(300);
 
 /// Maximum number of servers whose cluster is known. It includes some that the route has forgotten, since requests may be queued for them.
 const CLUSTERS_MAX: usize = 2 * SERVERS_MAX;
+
+/// Time within which a name resolves if a lookup of it has ever succeeded.
+const KNOWN_NAME_TIME: Duration = Duration::from_millis(50);
 
 /// Error text for a server that accepted the connection but did not respond.
 pub(crate) const NO_RESPONSE: &str = "it accepts connections, but did not respond in time";
@@ -150,8 +155,8 @@ impl Http {
         if let Some(token) = &self.token {
             request.headers_mut().insert(header::AUTHORIZATION, token.clone());
         }
-        let server = request.uri().authority().map_or("", |server| server.as_str());
-        let cluster = self.cluster_of(server);
+        let server = request.uri().authority().cloned();
+        let cluster = self.cluster_of(server.as_ref().map_or("", Authority::as_str));
         request.headers_mut().extend(cluster.map(|id| (HeaderName::from_static(CLUSTER_HEADER), id)));
         let connection = legacy::connect::capture_connection(&mut request);
         let (mut response, sent) = (self.connections.request(request), Instant::now());
@@ -167,14 +172,22 @@ impl Http {
                     cause = abandon(sent) => cause,
                 };
                 let is_connected = connection.connection_metadata().is_some();
-                Err(if is_connected {
-                    NoResponse::lost(cause)
-                } else {
-                    NoResponse::unsent("cannot connect: the lookup or the connection takes too long")
-                })
+                Err(if is_connected { NoResponse::lost(cause) } else { unconnected(server).await })
             })
             .await
         }
+    }
+}
+
+/// The error for a request whose time has ended before it had a connection.
+async fn unconnected(server: Option<Authority>) -> NoResponse {
+    let (host, name) = (Host::default(), server.as_ref().map_or("", Authority::as_str));
+    match timeout(KNOWN_NAME_TIME, host.resolve(name)).await {
+        Ok(_) => NoResponse::unsent("cannot connect in time"),
+        Err(_) => NoResponse {
+            connect_error: Some(io::ErrorKind::WouldBlock),
+            ..NoResponse::unsent("cannot look up its name in time; check the name servers")
+        },
     }
 }
 
