@@ -182,7 +182,7 @@ fn a_client_outlasts_a_slow_lookup_and_names_the_stage_that_failed() {
     assert_eq!(put("localhost:7400").0, 0);
     cluster.world.cut([127, 0, 0, 1], [127, 0, 1, 1]);
     for (options, stage) in
-        [("dead:7400", "name servers"), ("127.0.1.1:7400 --timeout 0.5", "cannot connect")]
+        [("dead:7400", "name servers"), ("127.0.1.1:7400,127.0.1.1:7401 --timeout 1", "cannot connect")]
     {
         let text = put(options).1;
         assert!(text.contains(stage) && !text.contains("unknown"), "{text}");
