@@ -76,8 +76,8 @@ pub struct NoResponse {
     pub is_unseen: bool,
     /// What failed, for the error message.
     pub cause: String,
-    /// Why no connection was made.
-    pub(super) connect_error: Option<io::ErrorKind>,
+    /// Why no connection was made, if that is known. `WouldBlock` means that the lookup of the name has not ended.
+    pub connect_error: Option<io::ErrorKind>,
 }
 
 impl Http {
