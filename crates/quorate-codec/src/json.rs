@@ -15,7 +15,7 @@ use crate::{Digest, Error, Result, digest};
 /// Where JSON comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// A request, of which nothing may be lost.
+    /// A request. No part of it may be lost.
     Request,
     /// Stored data, which has no default marks. An unknown field may be lost if it is null, false, zero or empty.
     Stored,
@@ -103,7 +103,7 @@ fn parse(bytes: &[u8]) -> Result<Tree<'_>> {
     Ok(tree)
 }
 
-/// A string without quotes and escapes, or the shortest form of a fraction. These need no trials, of which a large map would take too many.
+/// A string without quotes and escapes, or the shortest form of a fraction. These need no trials. A large map would take too many.
 fn normalize(text: &[u8]) -> Cow<'_, [u8]> {
     let normal = match text {
         [b'"', content @ .., b'"'] if !content.contains(&b'\\') => return content.into(),

@@ -131,8 +131,8 @@ pub trait StateMachine: Snapshot {
     /// The paths of the fields that this program drops from an older state on purpose, such as `&["cache", "jobs[].note"]`.
     ///
     /// A program that would lose a value of a snapshot or a backup is refused, with the path of that value. To remove the field, or to
-    /// convert it in `Deserialize`, list the path here. It covers all that the field contains, `[]` stands for each element or key, and the
-    /// empty path for the whole state. Keep it for as long as you keep older backups.
+    /// convert it in `Deserialize`, list the path here. It covers all that the field contains, `[]` means each element or key, and the
+    /// empty path means the whole state. Keep it for as long as you keep older backups.
     ///
     /// The former program reads the new snapshots only if it has a default for the field.
     const DROPPED_FIELDS: &'static [&'static str] = &[];

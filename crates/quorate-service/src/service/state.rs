@@ -158,7 +158,7 @@ async fn command<S: StateMachine>(
     }
 }
 
-/// Refuses a command of which this program would lose a part. Serde alone would drop a field that a newer client has set.
+/// Refuses a command if this program would lose a part of it. Serde alone would drop a field that a newer client has set.
 async fn read_command<S: StateMachine>(request: Request, is_named: bool) -> Result<S::Command, ApiError> {
     let body = if is_named {
         whole_body(request, &()).await?
