@@ -260,7 +260,8 @@ impl Peer {
         Ok(dial)
     }
 
-    async fn dial(self: &Arc<Self>, kind: Lane) -> Result<PeerConnection, TransportError> {
+    /// Opens a connection, which no other request shares.
+    pub(crate) async fn dial(self: &Arc<Self>, kind: Lane) -> Result<PeerConnection, TransportError> {
         let Some(inner) = self.inner.upgrade() else {
             return Err(self.connect_error("the transport was dropped"));
         };

@@ -136,9 +136,41 @@ impl Transport {
         body: Bytes,
         ttl: Duration,
     ) -> Result<Bytes, CallError> {
-        let connected =
-            timeout(ttl, peer::connect(&self.inner, address, None, ConnectionPurpose::Calls, || {})).await;
-        let link = connected.unwrap_or_else(|_| {
+        let connecting = peer::connect(&self.inner, address, None, ConnectionPurpose::Calls, || {});
+        self.call_once(address, connecting, kind, body, ttl).await
+    }
+
+    /// As [`call`](Self::call), but uses a new connection for this call only. This tests the link, and a call that gets stuck delays no other.
+    ///
+    /// # Errors
+    /// See [`call`](Self::call). The connection and the response each have `ttl`.
+    pub async fn call_on_new_connection<C>(
+        &self,
+        target: &C::NodeId,
+        node: &C::Node,
+        kind: u32,
+        body: Bytes,
+        ttl: Duration,
+    ) -> Result<Bytes, CallError>
+    where
+        C: RaftTypeConfig,
+        C::Node: PeerAddress,
+    {
+        let (tag, address) = (NodeTag { node_id: target.to_string(), uid: node.uid() }, node.peer_address());
+        // Not the shared peer, which would log the end of this connection as an outage.
+        let peer = Arc::new(Peer::new(tag, address.clone(), Arc::downgrade(&self.inner)));
+        self.call_once(&address, async move { peer.dial(Lane::Bulk).await }, kind, body, ttl).await
+    }
+
+    async fn call_once(
+        &self,
+        address: &str,
+        connecting: impl Future<Output = Result<PeerConnection, TransportError>>,
+        kind: u32,
+        body: Bytes,
+        ttl: Duration,
+    ) -> Result<Bytes, CallError> {
+        let link = timeout(ttl, connecting).await.unwrap_or_else(|_| {
             let message = format!("no connection within {ttl:?}");
             Err(TransportError::Connect { address: address.to_string(), message })
         })?;

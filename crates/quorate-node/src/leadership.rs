@@ -4,15 +4,17 @@
 //! *confirmed* while this node has had [`contact`] with it within an election timeout; the leader itself needs responses of a quorum.
 //! A log-only leader can be confirmed too, although it is not the known one.
 //! [`progress`] is a leader's view of its followers, [`connection`] notices a leader's crash, and [`transfer`] gives leadership away.
-//! [`eligibility`] decides which members should lead.
+//! [`eligibility`] decides which members should lead. [`links`] finds links that only half work, and moves leadership away from them.
 
 pub(crate) mod connection;
 mod contact;
 pub(crate) mod eligibility;
+pub(crate) mod links;
 mod progress;
 mod retry;
 pub(crate) mod transfer;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -27,13 +29,14 @@ use quorate::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::Instant;
 
 use self::contact::Contact;
+use self::progress::LagPosition;
 pub(crate) use self::progress::MemberProgress;
 pub(crate) use self::retry::{RequestAttempts, RequestEffect};
 use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
 use crate::api::status::Role;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::Redirect;
+use crate::cluster::peers::{Peers, Redirect};
 use crate::state::raft_types::{NodeConfig, StoredMembership, Vote};
 
 /// Why a leader rejects reads and membership changes while too few voters answer.
@@ -44,10 +47,13 @@ pub(crate) const LOST_QUORUM: &str = "it has lost contact with a quorum of the v
 /// The leader that this node knows.
 pub(crate) struct Leadership {
     local: Arc<LocalMember>,
+    peers: Arc<Peers>,
     leader: watch::Sender<Option<Leader>>,
     /// When that changed.
     since: Mutex<Instant>,
     contact: Contact,
+    /// On a leader: the members that lack entries, and since when each has had its position.
+    lagging: Mutex<BTreeMap<LagPosition, Instant>>,
     /// The term of the first leader that this node knew.
     first_term: OnceLock<u64>,
     retries: AtomicU64,
@@ -56,9 +62,11 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
-    pub(crate) fn new(local: Arc<LocalMember>, lag_max: u64) -> Self {
+    pub(crate) fn new(local: Arc<LocalMember>, peers: Arc<Peers>, lag_max: u64) -> Self {
         Self {
             local,
+            peers,
+            lagging: Mutex::default(),
             leader: watch::Sender::new(None),
             since: Mutex::new(Instant::now()),
             contact: Contact::default(),

@@ -39,6 +39,7 @@ use crate::joining::Joining;
 use crate::leadership::Leadership;
 use crate::leadership::connection::LeaderConnection;
 use crate::leadership::eligibility::Eligibility;
+use crate::leadership::links::Links;
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::members::MembershipChanger;
 use crate::network::certificates::Certificates;
@@ -81,6 +82,7 @@ pub(crate) struct MainGroup {
     pub(crate) leadership: Arc<Leadership>,
     pub(crate) foreign_nodes: Arc<ForeignNodes>,
     pub(crate) eligibility: Arc<Eligibility>,
+    pub(crate) links: Arc<Links>,
     pub(crate) transfer: Arc<LeadershipTransfer>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) time: Arc<ClusterTime>,
@@ -109,7 +111,7 @@ impl MainGroup {
             || options.members.iter().filter(|addr| **addr != local.member().peer_addr).cloned().collect();
 
         let peers = Arc::new(Peers::new(transport, local.timeouts().election_max, options.reported_version));
-        let leadership = Arc::new(Leadership::new(local.clone(), limits.learner_lag));
+        let leadership = Arc::new(Leadership::new(local.clone(), peers.clone(), limits.learner_lag));
         let (me, leader, others) = (|| local.clone(), || leadership.clone(), || peers.clone());
         let foreign_nodes = Arc::new(ForeignNodes::new(me(), others(), parts.reports, seed_addrs()));
         let history_store = Arc::new(HistoryStore::new(me(), others(), space.clone()));
@@ -147,6 +149,7 @@ impl MainGroup {
         local.raft().run();
         Arc::new(Self {
             joining: Arc::new(joining),
+            links: Arc::new(Links::new(me(), leader(), others(), eligibility.clone())),
             space,
             verifier,
             state_repair,
@@ -220,6 +223,9 @@ impl MainGroup {
         self.spawn(|group| async move { group.eligibility.keep_current().await });
         self.spawn(|group| async move { group.transfer.keep_leader_healthy().await });
         self.spawn(|group| async move { group.leader_connection().keep_watching().await });
+        self.spawn(|group| async move { group.leadership.keep_sampling_lag().await });
+        self.spawn(|group| async move { group.links.keep_probing().await });
+        self.spawn(|group| async move { group.links.keep_leader_linked().await });
         self.spawn(|group| async move { group.members.keep_rule().await });
         self.spawn(|group| async move { group.watermarks.keep_current().await });
         self.spawn(|group| async move { group.joining.greet_members().await });

@@ -292,6 +292,12 @@ impl<S: StateMachine> Node<S> {
         self.inner.local.state().metadata()
     }
 
+    /// Whether this node has no link with the leader, and another member confirms that its [`metadata`](Self::metadata) is current.
+    #[doc(hidden)]
+    pub async fn relay_confirms_metadata(&self) -> bool {
+        self.inner.relay_confirms_metadata(self.request_timeout()).await
+    }
+
     /// Former name of [`metadata`](Self::metadata).
     #[deprecated(note = "renamed to `metadata`")]
     pub fn annex(&self) -> ReplicatedMetadata {
@@ -318,7 +324,7 @@ impl<S: StateMachine> Node<S> {
         node_status::status(&self.inner)
     }
 
-    /// Waits until this node does its part: it has caught up with a leader, and none of its disks hangs. For readiness
+    /// Waits until this node does its part: it has caught up with a leader that can commit, and none of its disks hangs. For readiness
     /// checks, also of [log-only](Builder::log_only) nodes. Cancellation safe.
     ///
     /// A node that is new, upgraded or rebooted also waits up to five seconds until it has stored the cluster's [time](crate::Time).

@@ -25,7 +25,7 @@ use crate::api::builder::REQUEST_MAX;
 use crate::api::error::{NotAccepted, ReadError, Unanswered};
 use crate::api::metrics::Meter;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{Peers, Redirect};
+use crate::cluster::peers::{Peers, Redirect, Topic};
 use crate::leadership::{LOST_QUORUM, Leadership, RequestAttempts, RequestEffect, UNCONFIRMED, forward_to};
 use crate::reads::shared_rounds::SharedRounds;
 use crate::state::divergences::MAIN;
@@ -97,6 +97,27 @@ impl Reads {
                 Err(ReadError::Lagging { wanted: wanted.index, applied: self.local.state().applied(), waited: within })
             }
         }
+    }
+
+    /// Whether the relay confirms that the replicated metadata on this node is current. A node that gets no entries cannot read, but may
+    /// still admit a write if the access tokens have not changed.
+    pub(crate) async fn relay_confirms_metadata(&self, within: Duration) -> bool {
+        let Some((id, relay)) = self.peers.relay() else { return false };
+        let within = within.min(self.local.timeouts().election_max.saturating_mul(2));
+        let current =
+            self.peers.ask_about::<Option<u64>>((id, &relay), Topic::MetadataRevision, within).await;
+        current == Ok(Some(self.local.state().metadata().revision))
+    }
+
+    /// The relay's side of [`relay_confirms_metadata`](Self::relay_confirms_metadata).
+    pub(crate) async fn metadata_revision(&self) -> Option<u64> {
+        let within = self.local.timeouts().election_max;
+        if self.local.is_log_only() {
+            let (id, leader) = self.leadership.known()?;
+            return self.peers.ask_about((id, &leader), Topic::MetadataRevision, within).await.ok()?;
+        }
+        self.catch_up(within).await.ok()?;
+        Some(self.local.state().metadata().revision)
     }
 
     /// The entry that must be applied before a read that begins now.

@@ -26,6 +26,7 @@ mod idempotency;
 mod idempotency_upgrades;
 mod identity;
 mod lifecycle;
+mod links;
 mod members;
 mod metrics;
 mod names;

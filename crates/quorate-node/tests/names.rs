@@ -11,7 +11,7 @@ use crate::common::Words;
 
 const SLOW: Duration = Duration::from_secs(5);
 
-fn address(id: u8) -> IpAddr {
+pub(crate) fn address(id: u8) -> IpAddr {
     [10, 0, 0, id].into()
 }
 
@@ -19,7 +19,11 @@ fn builder(id: u8) -> Builder {
     Node::builder(id.into(), "/data", format!("10.0.0.{id}:7001")).insecure_peers()
 }
 
-fn start(world: &World, id: u8, options: impl FnOnce(Builder) -> Builder) -> (Process, Node<Words>) {
+pub(crate) fn start(
+    world: &World,
+    id: u8,
+    options: impl FnOnce(Builder) -> Builder,
+) -> (Process, Node<Words>) {
     let process = world.machine(address(id)).start();
     let node = world
         .block_in(&process, async { options(builder(id)).start(Words::default()).await })

@@ -83,6 +83,11 @@ pub trait Hosted: Send + Sync + 'static {
     /// [`MetadataTokens`](crate::extension::MetadataTokens) implements this method and [`change_tokens`](Self::change_tokens).
     fn tokens(&self) -> TokenSource;
 
+    /// Whether the tokens change only with the node's replicated metadata. A node then admits writes even while it gets no entries.
+    fn has_tokens_in_metadata(&self) -> bool {
+        false
+    }
+
     /// Whether the application enforces the [prefix](Token::prefix) of a token. The service does not, so without this it accepts none.
     fn checks_prefixes(&self) -> bool {
         false

@@ -23,7 +23,7 @@ pub struct Alarm {
 pub enum AlarmKind {
     /// This node has no contact with a leader.
     NoLeader,
-    /// This node leads, but too few voters respond, or the disks of too many hang.
+    /// This node leads, but too few voters respond, or too few acknowledge entries.
     LostMajority,
     /// If the leader fails, no other node can be elected.
     NoSuccessor,
@@ -59,6 +59,8 @@ pub enum AlarmKind {
     NearLimit,
     /// This node has [computed something else](crate::docs::divergence) from the log than other members, or than before its restart.
     Diverged,
+    /// Heartbeats pass between the leader and a member, but large packets do not, or one of the two cannot connect to the other.
+    BrokenLink,
     /// A condition that the application checks and no other kind fits, or a kind that this version does not know.
     #[serde(other)]
     Other,
@@ -66,7 +68,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds.
-    pub(crate) const ALL: [Self; 19] = [
+    pub(crate) const ALL: [Self; 20] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -85,6 +87,7 @@ impl AlarmKind {
         Self::IllGroups,
         Self::NearLimit,
         Self::Diverged,
+        Self::BrokenLink,
         Self::Other,
     ];
 }

@@ -4,7 +4,9 @@
 //! side](crate::main_group::call_handler) know the [wire format](super::wire). The error of a failed request says whether the peer may have
 //! handled it. This module also opens and accepts the frame streams of a fleet.
 
-use std::collections::BTreeMap;
+mod links;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -20,12 +22,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+pub(crate) use self::links::ProbeReply;
 use crate::api::error::{MembershipError, ProposeError};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
 use crate::api::time::Time;
-use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse};
+use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse, RELAY_KIND};
 use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{LogCommand, decode, encode};
 use crate::state::command_types::record::TypeRecord;
@@ -88,6 +91,14 @@ pub(crate) enum Topic {
     Examples = 112,
     /// Whether it reads the example in the request.
     Probe = 113,
+    /// A probe of the link. The request may name its sender, for a probe in return.
+    Link = 114,
+    /// As `Reach`, by probes.
+    LinkedVoters = 115,
+    /// Why the leader cannot commit, if it cannot.
+    CommitObstacle = 116,
+    /// The revision of the replicated metadata, by a linearizable read.
+    MetadataRevision = 117,
 }
 
 /// The kind of a frame stream.
@@ -183,6 +194,10 @@ pub(crate) struct Peers {
     streams: Mutex<BTreeMap<u32, mpsc::Sender<AcceptedStream>>>,
     /// The receiver of the snapshots of groups.
     snapshots: Mutex<Option<mpsc::Sender<IncomingSnapshot>>>,
+    /// The members to which a call has failed, until their links are probed.
+    failed: Mutex<BTreeSet<NodeId>>,
+    /// The member that passes requests on to the leader, while this node has no working link with a leader.
+    relay: Mutex<Option<(NodeId, Member)>>,
 }
 
 impl Peers {
@@ -196,6 +211,8 @@ impl Peers {
             own_version: reported_version.map_or(ClusterVersion::NEWEST, ClusterVersion),
             streams: Mutex::default(),
             snapshots: Mutex::default(),
+            failed: Mutex::default(),
+            relay: Mutex::default(),
         }
     }
 
@@ -443,7 +460,7 @@ impl Peers {
         within: Duration,
     ) -> Result<Outcomes, PeerCallError> {
         let number = commands.len();
-        match self.ask(leader, PeerRequest::ProposeMany(commands), within).await {
+        match self.call_leader(leader, body(PeerRequest::ProposeMany(commands), within)?, within).await {
             Ok(PeerResponse::Many(outcomes)) if outcomes.len() == number => {
                 Ok(outcomes.into_iter().map(Into::into).collect())
             }
@@ -580,7 +597,19 @@ impl Peers {
     ) -> Result<PeerResponse, PeerCallError> {
         let within = within.min(self.silence_max);
         let body = body(request, within.mul_f64(LEADER_TIMEOUT_SHARE))?;
-        response(&self.call(leader, CALL_KIND, body, within).await?)
+        self.call_leader(leader, body, within).await
+    }
+
+    /// `leader` may also be the relay.
+    async fn call_leader(
+        &self,
+        leader: Recipient<'_>,
+        body: Bytes,
+        within: Duration,
+    ) -> Result<PeerResponse, PeerCallError> {
+        let is_relay = self.relay().is_some_and(|(id, _)| id == leader.0);
+        let kind = if is_relay { RELAY_KIND } else { CALL_KIND };
+        response(&self.call(leader, kind, body, within).await?)
     }
 
     async fn ask(
@@ -608,7 +637,8 @@ impl Peers {
         body: Bytes,
         within: Duration,
     ) -> Result<Bytes, PeerCallError> {
-        Ok(self.transport.call::<NodeConfig>(&id, member, kind, body, within).await?)
+        let answer = self.transport.call::<NodeConfig>(&id, member, kind, body, within).await;
+        Ok(answer.inspect_err(|error| self.note_failure(id, error))?)
     }
 }
 

@@ -22,6 +22,8 @@ use crate::state::response::EncodedResponse;
 
 /// The transport's kind of call for a [`PeerCall`]. Each [`Topic`](super::peers::Topic) is a further kind, with its own encoding.
 pub(crate) const CALL_KIND: u32 = 2;
+/// The kind for a [`PeerCall`] that a follower passes on to its leader. The leader gets it as [`CALL_KIND`], so it takes one hop at most.
+pub(crate) const RELAY_KIND: u32 = 99;
 
 /// A request, and how long the caller waits for the response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

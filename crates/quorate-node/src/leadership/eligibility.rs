@@ -24,6 +24,7 @@ use crate::leadership::Leadership;
 use crate::network::certificates::Certificates;
 use crate::state::audit::Audited as _;
 use crate::state::divergences::MAIN;
+use crate::state::quorums::Quorums;
 use crate::state::settings::ClusterSettings;
 use crate::storage::quarantine::RepairMarker;
 use crate::storage::space::Space;
@@ -32,6 +33,8 @@ use quorate_host::probe::Probes;
 
 /// Maximum interval at which a leader polls the health of the others, and at which changes of attributes take effect.
 pub(crate) const ASK_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// Election timeouts after which a voter that acknowledges no entries does not count for commits.
+const STALL_TIMEOUTS: u32 = 5;
 
 /// The health conditions of this node, and on a leader those of the other members.
 pub(crate) struct Eligibility {
@@ -46,6 +49,8 @@ pub(crate) struct Eligibility {
     marks: Mutex<HealthConditions>,
     /// The last answer of each member.
     others: Mutex<BTreeMap<NodeId, HealthConditions>>,
+    /// Whether each preferred voter could win an election, by its last probes.
+    could_win: Mutex<BTreeMap<NodeId, bool>>,
 }
 
 impl Eligibility {
@@ -71,6 +76,7 @@ impl Eligibility {
             history_store,
             marks: Mutex::default(),
             others: Mutex::default(),
+            could_win: Mutex::default(),
         }
     }
 
@@ -114,8 +120,9 @@ impl Eligibility {
 
     /// The conditions that this node reports to the leader. A disk without free space is reported as full at once: disks often fill up
     /// together, and a leader with a full disk would otherwise choose a successor that has the same problem a second later.
-    pub(crate) fn reported(&self) -> HealthConditions {
+    pub(crate) fn reported(&self, has_broken_link: bool) -> HealthConditions {
         let mut conditions = self.own();
+        conditions.set(HealthCondition::BrokenLink, has_broken_link);
         conditions.set(
             HealthCondition::DiskFull,
             conditions.has(HealthCondition::DiskFull) || !self.space.has_free_space(),
@@ -129,6 +136,7 @@ impl Eligibility {
         let mut conditions = self.others.lock().get(&id).cloned().unwrap_or_default();
         conditions.set(HealthCondition::LogOnly, settings.of(id).log_only);
         conditions.set(HealthCondition::UnsupportedRelease, self.local.is_unsupported(id));
+        conditions.set(HealthCondition::CannotWin, self.could_win.lock().get(&id) == Some(&false));
         conditions
     }
 
@@ -138,6 +146,28 @@ impl Eligibility {
             true => self.own(),
             false => self.of(id, &self.local.state().members().settings),
         }
+    }
+
+    /// Sets whether each preferred voter could win an election. This leader hands over to no other one.
+    pub(super) fn set_could_win(&self, verdicts: BTreeMap<NodeId, bool>) {
+        *self.could_win.lock() = verdicts;
+        self.update_voter_attributes();
+    }
+
+    /// On a leader: why the voters that respond cannot commit, although they are a quorum.
+    pub(crate) fn commit_obstacle(&self) -> Option<String> {
+        let metrics = Some(self.local.metrics()).filter(|metrics| metrics.state.is_leader())?;
+        let quorums = Quorums::of(metrics.membership_config.membership());
+        let (silent, stalled) =
+            (self.leadership.silent(&metrics), self.leadership.stalled(&metrics, STALL_TIMEOUTS));
+        let responding = &quorums.voters() - &silent;
+        let cause = |id: &NodeId| match self.conditions_of(*id) {
+            conditions if !conditions.stores() => Some(format!("node {id}: {conditions}")),
+            _ => stalled.contains(id).then(|| format!("node {id} acknowledges no entries")),
+        };
+        let is_blocked = quorums.can_commit(|id| responding.contains(id))
+            && !quorums.can_commit(|id| responding.contains(id) && cause(id).is_none());
+        is_blocked.then(|| responding.iter().filter_map(cause).collect::<Vec<_>>().join("; "))
     }
 
     /// Background task: polls the other members, and passes the resulting voter attributes to the library.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate::{Instant as _, RaftMetrics};
+use tokio::time::{Instant, sleep};
 
 use crate::api::member::NodeId;
 use crate::api::status::{MemberKind, MemberStatus, Members};
@@ -59,6 +60,26 @@ impl Leadership {
         heard.filter(|(id, age)| is_silent(*id, *age)).map(|(id, _)| id).collect()
     }
 
+    /// The members that lack entries, and have acknowledged none to this leader for this number of election timeouts.
+    pub(crate) fn stalled(&self, metrics: &RaftMetrics<NodeConfig>, timeouts: u32) -> BTreeSet<NodeId> {
+        let (lagging, time) =
+            (self.lagging.lock(), self.local.timeouts().election_max.saturating_mul(timeouts));
+        let is_old =
+            |position: &LagPosition| lagging.get(position).is_some_and(|since| since.elapsed() >= time);
+        LagPosition::all(metrics).filter(is_old).map(|position| position.id).collect()
+    }
+
+    /// Background task: samples the positions for [`stalled`](Self::stalled).
+    pub(crate) async fn keep_sampling_lag(&self) {
+        loop {
+            sleep(self.local.timeouts().election_max).await;
+            let (metrics, now) = (self.local.metrics(), Instant::now());
+            let mut lagging = self.lagging.lock();
+            let since = |position| (position, lagging.get(&position).copied().unwrap_or(now));
+            *lagging = LagPosition::all(&metrics).map(since).collect();
+        }
+    }
+
     /// How long this leader has waited for the first response of a member.
     pub(crate) fn awaited(&self, id: NodeId) -> Duration {
         self.leader_age().min(self.contact.age_of(id))
@@ -77,6 +98,23 @@ impl Leadership {
         // A member that was added under this leader counts as empty until an entry matches.
         let is_new = self.contact.age_of(id) < leader_age;
         (is_new || is_compared).then(|| metrics.last_log_index.map_or(0, |last| last.saturating_add(1)))
+    }
+}
+
+/// The match index of a member that lacks entries of the leader of this term.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LagPosition {
+    id: NodeId,
+    term: u64,
+    matched: Option<u64>,
+}
+
+impl LagPosition {
+    fn all(metrics: &RaftMetrics<NodeConfig>) -> impl Iterator<Item = Self> {
+        let term = metrics.current_term;
+        let all = metrics.replication.iter().flatten();
+        all.map(move |(id, log_id)| Self { id: *id, term, matched: log_id.map(|log_id| log_id.index) })
+            .filter(|position| position.matched < metrics.last_log_index)
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) enum RequestEffect {
 
 impl Leadership {
     /// Does `here` if this node leads, and otherwise asks the leader `there`. Both get the time that is left. Follows leader
-    /// changes.
+    /// changes. A [relay](super::links) takes the place of the leader.
     pub(crate) async fn ask<T, H, E>(
         &self,
         attempts: &mut RequestAttempts,
@@ -65,8 +65,9 @@ impl Leadership {
             if self.local.cluster_id().is_none() {
                 return Err(Unanswered::Uninitialized);
             }
-            let Some((leader, member)) = hint.take().or_else(|| self.known()) else {
-                self.wait_for_leader(attempts.remaining()).await;
+            let Some((leader, member)) = self.peers.relay().or(hint.take()).or_else(|| self.known()) else {
+                // A relay may be found before a leader is.
+                self.wait_for_leader(attempts.remaining().min(self.local.timeouts().election_max)).await;
                 attempts.check()?;
                 continue;
             };

@@ -13,7 +13,7 @@ use quorate_grpc::{CallHandler, CallRefusal, Caller, FrameStream, IncomingSnapsh
 
 use crate::cluster::peers::{PurgeWatermark, Redirect, Topic};
 use crate::cluster::type_exchange;
-use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse};
+use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse, RELAY_KIND};
 use crate::main_group::MainGroup;
 use crate::state::cluster_version::{ClusterVersion, unsupported};
 use crate::state::command::{decode, encode};
@@ -47,7 +47,7 @@ impl PeerCallHandler {
             Topic::Report => (self.report)(group),
             Topic::Health => {
                 group.history_store.hear(body);
-                serde_json::to_vec(&group.eligibility.reported())
+                serde_json::to_vec(&group.eligibility.reported(group.links.is_broken_to_leader()))
             }
             Topic::Clocks => match serde_json::from_slice(body) {
                 Ok(record) => serde_json::to_vec(&group.time.receive(record).await),
@@ -65,6 +65,13 @@ impl PeerCallHandler {
             Topic::History => group.history_store.answer(body),
             Topic::Verify => group.verifier.respond(body).await,
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),
+            Topic::Link => match serde_json::from_slice(body) {
+                Ok(back) => serde_json::to_vec(&group.links.answer_probe(back).await),
+                Err(error) => Err(error),
+            },
+            Topic::LinkedVoters => serde_json::to_vec(&group.links.linked_voters().await),
+            Topic::CommitObstacle => serde_json::to_vec(&group.eligibility.commit_obstacle()),
+            Topic::MetadataRevision => serde_json::to_vec(&group.reads.metadata_revision().await),
             Topic::Version => serde_json::to_vec(&group.peers.own_version),
             Topic::IdempotencyKeys => serde_json::to_vec(&true),
             Topic::Application => {
@@ -87,6 +94,10 @@ impl CallHandler for PeerCallHandler {
                 Topic::Verify,
                 Topic::Clocks,
                 Topic::History,
+                Topic::Link,
+                Topic::LinkedVoters,
+                Topic::CommitObstacle,
+                Topic::MetadataRevision,
             ];
             if let Some(topic) = topics.into_iter().find(|topic| *topic as u32 == kind && caller.is_member) {
                 return self.respond_to_topic(&*self.group()?, topic, &body).await;
@@ -105,7 +116,8 @@ impl CallHandler for PeerCallHandler {
                 return self.respond_to_topic(&*self.group()?, topic, &body).await;
             }
             // A request that cannot be decoded comes from a newer version.
-            let asked = (kind == CALL_KIND).then(|| decode::<PeerCall>(&body).ok());
+            let asked = (kind == CALL_KIND || kind == RELAY_KIND && caller.is_member)
+                .then(|| decode::<PeerCall>(&body).ok());
             let asked = asked.flatten().ok_or(CallRefusal::UnknownKind { kind })?;
             match &asked.request {
                 PeerRequest::Join { id, member } => {
@@ -122,6 +134,11 @@ impl CallHandler for PeerCallHandler {
             if caller.is_member && caller.peer.node_id.parse().is_ok_and(|id| group.local.is_unsupported(id))
             {
                 return Err(refusal(&unsupported(format_args!("node {}", caller.peer.node_id))));
+            }
+            if kind == RELAY_KIND
+                && let Some((id, leader)) = group.leadership.known().filter(|(id, _)| *id != group.local.id())
+            {
+                return Box::pin(group.peers.pass_on((id, &leader), body, asked.within)).await;
             }
             let response = respond(&group, asked).await.unwrap_or_else(PeerResponse::from);
             encode(&response).map_err(|message| refusal(&message))

@@ -97,6 +97,10 @@ impl UntypedNode {
         Box::pin(self.0.proposals.set_metadata(replaced, bytes, within))
     }
 
+    pub(crate) fn relay_confirms_metadata(&self, within: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(self.0.reads.relay_confirms_metadata(within))
+    }
+
     pub(crate) fn wait_linearizable(&self, within: Duration) -> BoxFuture<'_, Result<(), ReadError>> {
         Box::pin(self.0.reads.wait_linearizable(within))
     }

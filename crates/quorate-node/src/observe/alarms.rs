@@ -10,7 +10,7 @@ use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
 use crate::leadership::eligibility::{HealthCondition, HealthConditions};
 use crate::main_group::MainGroup;
 use crate::members::MEMBERS_MAX;
-use crate::observe::quorum::{can_commit, has_successor};
+use crate::observe::quorum::has_successor;
 use crate::state::cluster_version::unsupported;
 use crate::state::quorums::Quorums;
 use crate::state::raft_types::NodeConfig;
@@ -27,15 +27,7 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
         );
         raise(AlarmKind::DiskHangs, text);
     }
-    let is_cut_off =
-        group.local.lifecycle().stop_reason().is_none() && group.leadership.confirmed(metrics).is_none();
-    if is_cut_off && metrics.state.is_leader() {
-        let advice = advice(group, "start them, or check the network");
-        raise(AlarmKind::LostMajority, format!("too few voters respond to this leader: {advice}"));
-    } else if is_cut_off && group.local.cluster_id().is_some() {
-        let advice = advice(group, "check that a quorum of the voters runs, and the network between them");
-        raise(AlarmKind::NoLeader, format!("no leader responds: {advice}"));
-    }
+    link_alarms(group, metrics, &mut raise);
     for (addr, cluster) in group.foreign_nodes.at_members() {
         let remedy = match group.local.fleet().has_groups() {
             true => {
@@ -83,6 +75,40 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     alarms.extend(group.checks.alarms());
     alarms.extend(limits(group).into_iter().filter_map(LimitUsage::alarm));
     alarms
+}
+
+/// The alarms about the links between the leader and the other members.
+fn link_alarms(
+    group: &MainGroup,
+    metrics: &RaftMetrics<NodeConfig>,
+    raise: &mut impl FnMut(AlarmKind, String),
+) {
+    let broken = group.links.broken();
+    let is_cut_off =
+        group.local.lifecycle().stop_reason().is_none() && group.leadership.confirmed(metrics).is_none();
+    if is_cut_off && metrics.state.is_leader() {
+        let advice = advice(group, "start them, or check the network");
+        raise(AlarmKind::LostMajority, format!("too few voters respond to this leader: {advice}"));
+    } else if is_cut_off && group.local.cluster_id().is_some() {
+        let advice = advice(group, "check that a quorum of the voters runs, and the network between them");
+        let links = broken.iter().map(|(id, cause)| format!("; no link with node {id} ({cause})"));
+        let links = links.collect::<Vec<_>>().concat();
+        raise(AlarmKind::NoLeader, format!("no leader responds: {advice}{links}"));
+    } else {
+        // A follower probes the other voters only to find a relay. They may just be down.
+        let silent = group.leadership.silent(metrics);
+        let matters =
+            |id| !silent.contains(id) && (metrics.state.is_leader() || metrics.current_leader == Some(*id));
+        for (id, cause) in broken.iter().filter(|(id, _)| matters(*id)) {
+            let advice =
+                advice(group, "check the MTU, the firewall and the name resolution of both machines");
+            let text = format!(
+                "the link between node {} and node {id} carries heartbeats, but a probe fails ({cause}): {advice}",
+                group.local.id()
+            );
+            raise(AlarmKind::BrokenLink, text);
+        }
+    }
 }
 
 /// Names the first replica that differs.
@@ -168,9 +194,10 @@ fn leader_alarms(
             .filter(|(_, conditions)| is_named(conditions));
         named.map(|(id, conditions)| format!("node {id}: {conditions}")).collect()
     };
-    if quorums.can_commit(|id| !silent.contains(id)) && !can_commit(group, &quorums, &silent) {
-        let causes = unhealthy(|conditions| !conditions.stores()).join("; ");
-        let text = format!("nothing can be committed ({causes}): repair or replace these disks");
+    if let Some(causes) = group.eligibility.commit_obstacle() {
+        let text = format!(
+            "nothing can be committed ({causes}): repair the disks of these nodes, or the links to them"
+        );
         raise(AlarmKind::LostMajority, text);
     }
     // One or two voters never have a successor. That is the operator's choice.

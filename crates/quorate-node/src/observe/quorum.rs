@@ -1,7 +1,7 @@
 //! Whether the cluster can commit, and whether it could elect another leader. In a fleet, that is about the catalog.
 //!
 //! The status and the alarms use this. It applies the quorum rule to the voters that respond, and considers their health: a voter whose
-//! disk hangs may answer heartbeats, but stores no entry.
+//! disk hangs, or whose link loses large packets, may answer heartbeats, but stores no entry.
 
 use std::collections::BTreeSet;
 
@@ -28,15 +28,14 @@ pub(crate) fn status(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Qu
     if metrics.state.is_leader() {
         let (quorums, silent) = (Quorums::of(membership), group.leadership.silent(metrics));
         let is_confirmed = group.leadership.confirmed(metrics).is_some();
-        status.can_commit = Some(is_confirmed && can_commit(group, &quorums, &silent));
+        status.can_commit = Some(
+            is_confirmed
+                && quorums.can_commit(|id| !silent.contains(id))
+                && group.eligibility.commit_obstacle().is_none(),
+        );
         status.could_elect = Some(has_successor(group, &quorums, &silent));
     }
     status
-}
-
-/// Whether the voters that respond to this leader and store entries are enough for a commit.
-pub(super) fn can_commit(group: &MainGroup, quorums: &Quorums, silent: &BTreeSet<NodeId>) -> bool {
-    quorums.can_commit(|id| !silent.contains(id) && group.eligibility.conditions_of(*id).stores())
 }
 
 /// Whether the voters without this leader and the silent ones could elect another leader.

@@ -185,7 +185,11 @@ impl Authorizer {
             }
         };
         if !is_current {
-            app.node.with_timeout(time_limit(headers)?.unwrap_or(Duration::MAX)).read(|()| ()).await?;
+            let node = app.node.with_timeout(time_limit(headers)?.unwrap_or(Duration::MAX));
+            if !is_read && app.hosted.has_tokens_in_metadata() && node.relay_confirms_metadata().await {
+                return Ok(self.check(grant)?);
+            }
+            node.read(|()| ()).await?;
             self.led.fetch_max(term.unwrap_or(0), Ordering::Release);
             self.has_caught_up.store(true, Ordering::Release);
         }

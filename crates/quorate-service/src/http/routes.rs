@@ -208,7 +208,7 @@ async fn healthz(State(app): State<App>, headers: HeaderMap) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 
-/// Readiness check: the node has caught up with a leader, so have the replicas of its groups, and its disks work. Lists the alarms;
+/// Readiness check: the node has caught up with a leader that can commit, so have the replicas of its groups, and its disks work. Lists the alarms;
 /// most do not make it fail.
 async fn readyz(State(app): State<App>, headers: HeaderMap) -> Response {
     let role = app.node.role();

@@ -88,6 +88,10 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
             .merge(public(merged(&service.public_routes, Router::new()), app))
     }
 
+    fn has_tokens_in_metadata(&self) -> bool {
+        true
+    }
+
     fn tokens(&self) -> TokenSource {
         self.tokens.source()
     }

@@ -217,6 +217,12 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
         self.engine.step(|state, now| state.replica.set_leader_reachable(now, leader, is_reachable));
     }
 
+    /// With `true`, this node stops leading, and starts no campaign until a call with `false`. It still votes.
+    #[doc(hidden)]
+    pub fn stand_aside(&self, stands_aside: bool) {
+        self.engine.step(|state, _| state.replica.stand_aside(stands_aside));
+    }
+
     /// The time until silence alone loses the leader. After that, [`leader_reachable`](Self::leader_reachable) changes no vote.
     #[doc(hidden)]
     pub fn leader_silence_left(&self) -> Duration {

@@ -30,6 +30,10 @@ pub(crate) enum HealthCondition {
     ReplayMismatch,
     /// It gets no votes. Only other members set this.
     UnsupportedRelease,
+    /// Its link with the leader is broken. Either end may be at fault, so the member reports this only to that leader.
+    BrokenLink,
+    /// It is preferred, but has no working links to a quorum. Only the leader sets this.
+    CannotWin,
     /// A reason of a later version.
     #[serde(other)]
     Other,
@@ -75,6 +79,8 @@ impl HealthConditions {
             | HealthCondition::DiskFull
             | HealthCondition::Diverged
             | HealthCondition::ReplayMismatch
+            | HealthCondition::BrokenLink
+            | HealthCondition::CannotWin
             | HealthCondition::Other => HealthGrade::Impaired,
         };
         self.0.iter().map(grade).min().unwrap_or(HealthGrade::Healthy)
@@ -115,6 +121,8 @@ impl fmt::Display for HealthConditions {
             HealthCondition::Diverged => "its state differs from that of the majority",
             HealthCondition::ReplayMismatch => "its state differs from its own past",
             HealthCondition::UnsupportedRelease => "it runs a release that is no longer supported",
+            HealthCondition::BrokenLink => "its link with the leader is broken",
+            HealthCondition::CannotWin => "it reaches too few voters",
             HealthCondition::Other => "see its alarms",
         };
         f.write_str(&self.0.iter().map(text).collect::<Vec<_>>().join(", "))

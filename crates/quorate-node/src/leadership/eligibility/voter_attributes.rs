@@ -41,6 +41,13 @@ impl Eligibility {
         if raft.is_leader() && !own.has(HealthCondition::LogOnly) {
             // `LeadershipTransfer` decides for an unhealthy leader, because it first checks that the others can elect a successor.
             own = HealthConditions::default();
+            // A preferred voter must first show that it reaches a quorum.
+            let (priority, could_win) = (|id| known.settings.of(id).priority, self.could_win.lock());
+            for (id, conditions) in
+                members.iter_mut().filter(|(id, _)| priority(**id) > priority(self.local.id()))
+            {
+                conditions.set(HealthCondition::CannotWin, could_win.get(id) != Some(&true));
+            }
         }
         members.insert(self.local.id(), own);
         raft.runtime_config().voter_attributes(voter_attributes(&known.settings, &members));

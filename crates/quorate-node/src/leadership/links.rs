@@ -1,0 +1,190 @@
+//! Finds links between members that carry heartbeats, but not entries or forwarded requests.
+//!
+//! Heartbeats are small, and use a connection that the leader has opened long ago. They still arrive if large packets are lost, or if one
+//! end cannot open connections. A **probe** tests both: it opens a new connection and sends a large request, and the other member does
+//! the same in return. A link is **broken** if all probes fail for [`BROKEN_TIMEOUTS`].
+//!
+//! Probes begin only after a lack of progress, and go on until one passes. A leader probes a member whose log stands still, and both
+//! ends probe after a failed call. A node without a working link to a leader probes all voters, and chooses one of them as the **relay**
+//! for its requests. One hop is enough: a quorum around this node has a voter in common with the leader's quorum.
+
+mod quorum;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use quorate::rt::nonpoison::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::member::{Member, NodeId};
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::peers::{Peers, ProbeReply};
+use crate::leadership::Leadership;
+use crate::leadership::eligibility::Eligibility;
+
+/// Election timeouts for a probe in both directions. The way back gets one less, so that its error arrives in time.
+const PROBE_TIMEOUTS: u32 = 3;
+/// Election timeouts after which a link is broken. The restart of a proxy, or one lost probe, takes less.
+const BROKEN_TIMEOUTS: u32 = 4;
+
+/// The links of this node that matter for commits.
+pub(crate) struct Links {
+    local: Arc<LocalMember>,
+    leadership: Arc<Leadership>,
+    peers: Arc<Peers>,
+    eligibility: Arc<Eligibility>,
+    failures: Mutex<LinkFailures>,
+}
+
+/// The links whose last probe has failed. They count only while the confirmed leader is the same.
+#[derive(Default)]
+struct LinkFailures {
+    leader: Option<NodeId>,
+    links: BTreeMap<NodeId, LinkFailure>,
+}
+
+struct LinkFailure {
+    /// The start of the first failed probe.
+    since: Instant,
+    /// The last error, once the link is broken.
+    cause: Option<String>,
+}
+
+impl Links {
+    pub(crate) fn new(
+        local: Arc<LocalMember>,
+        leadership: Arc<Leadership>,
+        peers: Arc<Peers>,
+        eligibility: Arc<Eligibility>,
+    ) -> Self {
+        Self { local, leadership, peers, eligibility, failures: Mutex::default() }
+    }
+
+    /// The members to which the link is broken, with the last error.
+    pub(crate) fn broken(&self) -> BTreeMap<NodeId, String> {
+        let leader = self.leader();
+        let failures = self.failures.lock();
+        let links = failures.links.iter().filter(|_| failures.leader == leader);
+        links.filter_map(|(id, failure)| Some((*id, failure.cause.clone()?))).collect()
+    }
+
+    /// Whether this node leads, or hears a leader to which its link is not broken.
+    pub(crate) fn reaches_leader(&self) -> bool {
+        self.leader().is_some() && !self.is_broken_to_leader()
+    }
+
+    pub(crate) fn is_broken_to_leader(&self) -> bool {
+        self.leader().is_some_and(|leader| self.broken().contains_key(&leader))
+    }
+
+    /// Probes all other voters once. Returns those that have a working link with this node, and would vote.
+    pub(crate) async fn linked_voters(&self) -> BTreeSet<NodeId> {
+        let probes =
+            self.other_voters().into_iter().map(async |id| self.probe(id).await.ok()?.votes.then_some(id));
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// Responds to a probe. With `back`, it first probes that member in return.
+    pub(crate) async fn answer_probe(&self, back: Option<(NodeId, Member)>) -> Result<ProbeReply, String> {
+        if let Some((id, member)) = back {
+            let within = self.local.timeouts().election_max.saturating_mul(PROBE_TIMEOUTS - 1);
+            let probed = self.peers.probe((id, &member), None, within).await;
+            probed.map_err(|cause| format!("node {} cannot call back: {cause}", self.local.id()))?;
+        }
+        Ok(ProbeReply { votes: self.eligibility.own().votes(), reaches_leader: self.reaches_leader() })
+    }
+
+    /// Background task: probes the suspect links, and begins again with each leader.
+    pub(crate) async fn keep_probing(&self) {
+        let (mut leaders, interval) = (self.leadership.watch(), self.local.timeouts().election_max);
+        loop {
+            let leader = self.leader();
+            *self.failures.lock() = LinkFailures { leader, links: BTreeMap::new() };
+            self.peers.set_relay(None);
+            let replaced = async {
+                while self.leader() == leader {
+                    let _ = timeout(interval, leaders.changed()).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = replaced => {}
+                never = self.probe_under(leader) => match never {},
+            }
+        }
+    }
+
+    async fn probe_under(&self, leader: Option<NodeId>) -> Infallible {
+        let (began, interval) = (Instant::now(), self.local.timeouts().election_max);
+        loop {
+            sleep(interval).await;
+            let suspects = self.suspects(leader);
+            self.failures.lock().links.retain(|id, _| suspects.contains(id));
+            let relays = join_all(suspects.into_iter().map(async |id| {
+                let started = Instant::now();
+                let reply = self.probe(id).await;
+                self.record(id, started, reply.as_ref().err());
+                reply.ok()?.reaches_leader.then_some(id)
+            }));
+            let relay = relays.await.into_iter().flatten().next();
+            // An election takes less, and a relay would only delay the requests that wait for its winner.
+            let is_cut_off =
+                !self.reaches_leader() && began.elapsed() >= interval.saturating_mul(BROKEN_TIMEOUTS);
+            self.peers.set_relay(relay.filter(|_| is_cut_off).and_then(|id| Some((id, self.member(id)?))));
+        }
+    }
+
+    /// The members to probe next.
+    fn suspects(&self, leader: Option<NodeId>) -> BTreeSet<NodeId> {
+        let failing: BTreeSet<NodeId> = self.failures.lock().links.keys().copied().collect();
+        let mut suspects = &self.peers.take_failed() | &failing;
+        match leader {
+            Some(leader) if leader == self.local.id() => {
+                let metrics = self.local.metrics();
+                suspects.extend(self.leadership.stalled(&metrics, 1));
+                // A member that is down has its own alarm.
+                let silent = self.leadership.silent(&metrics);
+                suspects.retain(|id| *id != leader && !silent.contains(id) && self.member(*id).is_some());
+            }
+            Some(leader) if !failing.contains(&leader) => suspects.retain(|id| *id == leader),
+            _ => suspects = self.other_voters().into_iter().chain(leader).collect(),
+        }
+        suspects
+    }
+
+    async fn probe(&self, id: NodeId) -> Result<ProbeReply, String> {
+        let member = self.member(id).ok_or("this node has not received its address")?;
+        let within = self.local.timeouts().election_max.saturating_mul(PROBE_TIMEOUTS);
+        self.peers.probe((id, &member), Some((self.local.id(), self.local.member())), within).await
+    }
+
+    fn record(&self, id: NodeId, started: Instant, error: Option<&String>) {
+        let links = &mut self.failures.lock().links;
+        let Some(cause) = error else {
+            if links.remove(&id).is_some_and(|failure| failure.cause.is_some()) {
+                tracing::info!(peer = id, "the link to a member works again");
+            }
+            return;
+        };
+        let failure = links.entry(id).or_insert(LinkFailure { since: started, cause: None });
+        if failure.since.elapsed() >= self.local.timeouts().election_max.saturating_mul(BROKEN_TIMEOUTS)
+            && failure.cause.replace(cause.clone()).is_none()
+        {
+            tracing::warn!(peer = id, %cause, "the link to a member is broken");
+        }
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        self.leadership.confirmed(&self.local.metrics())
+    }
+
+    fn member(&self, id: NodeId) -> Option<Member> {
+        self.local.metrics().membership_config.get_node(&id).cloned()
+    }
+
+    fn other_voters(&self) -> BTreeSet<NodeId> {
+        self.local.metrics().membership_config.voter_ids().filter(|id| *id != self.local.id()).collect()
+    }
+}

@@ -1,0 +1,129 @@
+//! Links that carry heartbeats, but lose large packets or work in one direction only. The cluster checker combines them with other faults.
+
+use std::time::Duration;
+
+use quorate_node::testing::{Process, World};
+use quorate_node::{AlarmKind, AttributesChange, Node, NotReady};
+
+use crate::common::Words;
+use crate::names::{address, start};
+
+/// The default of the maximum election timeout.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Three voters. Node 1 leads.
+struct Voters {
+    nodes: [(Process, Node<Words>); 3],
+    world: World,
+}
+
+impl Voters {
+    fn new() -> Self {
+        let world = World::new(1);
+        let nodes = [1, 2, 3].map(|id| {
+            start(
+                &world,
+                id,
+                |builder| if id == 1 { builder.bootstrap() } else { builder.join("10.0.0.1:7001") },
+            )
+        });
+        let voters = Self { nodes, world };
+        assert!(voters.writes(2, 5));
+        voters.pass(2);
+        voters
+    }
+
+    fn run<T>(&self, id: usize, work: impl AsyncFnOnce(&Node<Words>) -> T) -> T {
+        let (process, node) = &self.nodes[id - 1];
+        self.world.block_in(process, work(node)).unwrap()
+    }
+
+    fn pass(&self, timeouts: u32) {
+        self.world.block_on(World::pass(TIMEOUT * timeouts));
+    }
+
+    fn writes(&self, id: usize, timeouts: u32) -> bool {
+        self.run(id, async |node| {
+            node.with_timeout(TIMEOUT * timeouts).propose("x".repeat(5000)).await.is_ok()
+        })
+    }
+
+    fn limit_packets(&self, links: &[(u8, u8)], bytes_max: Option<usize>) {
+        for (from, to) in links.iter().flat_map(|(one, other)| [(*one, *other), (*other, *one)]) {
+            self.world.set_packet_max(address(from), address(to), bytes_max);
+        }
+    }
+
+    /// The leader and the term that node 2 knows.
+    fn leader(&self) -> (Option<u64>, u64) {
+        self.run(2, async |node| (node.status().leader, node.status().term))
+    }
+
+    fn ready(&self, id: usize) -> Result<(), NotReady> {
+        self.run(id, async |node| node.ready(TIMEOUT).await)
+    }
+
+    #[track_caller]
+    fn assert_alarm(&self, id: usize, kind: AlarmKind, text: &str) {
+        let alarms = self.run(id, async |node| node.status().alarms);
+        assert!(alarms.iter().any(|alarm| alarm.kind == kind && alarm.text.contains(text)), "{alarms:?}");
+    }
+}
+
+#[test]
+fn a_leader_that_loses_large_packets_gives_way_and_may_lead_again_later() {
+    let voters = Voters::new();
+    voters.limit_packets(&[(1, 2), (1, 3)], Some(1400));
+    assert!(!voters.writes(1, 1));
+    assert!(voters.writes(2, 30) && voters.writes(3, 1));
+    voters.limit_packets(&[(1, 2), (1, 3)], None);
+    voters.pass(5);
+    voters.run(2, async |node| node.transfer_leader(1).await).unwrap();
+}
+
+#[test]
+fn a_leader_stays_and_says_why_if_all_links_lose_large_packets() {
+    let (voters, all) = (Voters::new(), [(1, 2), (1, 3), (2, 3)]);
+    let before = voters.leader();
+    voters.limit_packets(&all, Some(1400));
+    assert!(!voters.writes(1, 15));
+    voters.assert_alarm(1, AlarmKind::LostMajority, "node 2 acknowledges no entries; node 3");
+    voters.assert_alarm(1, AlarmKind::BrokenLink, "between node 1 and node 3");
+    assert!((1..=3).all(|id| matches!(voters.ready(id), Err(NotReady::CannotCommit { .. }))));
+    voters.limit_packets(&all, None);
+    voters.pass(6);
+    assert!((1..=3).all(|id| voters.writes(id, 1) && voters.ready(id).is_ok()));
+    assert_eq!((voters.leader(), voters.run(1, async |node| node.status().alarms)), (before, Vec::new()));
+}
+
+#[test]
+fn a_follower_without_a_link_to_the_leader_writes_through_another_one() {
+    let voters = Voters::new();
+    let before = voters.leader();
+    voters.world.cut(address(1), address(3));
+    assert!(voters.writes(3, 20) && voters.writes(3, 1));
+    assert!(voters.ready(3).is_err());
+    voters.pass(5);
+    voters.assert_alarm(3, AlarmKind::NoLeader, "no link with node 1");
+    assert!(voters.run(3, async |node| node.relay_confirms_metadata().await));
+    assert!(voters.run(1, async |node| node.set_metadata(0, "new").await).unwrap());
+    assert!(!voters.run(3, async |node| node.relay_confirms_metadata().await));
+    assert_eq!(voters.leader(), before);
+}
+
+#[test]
+fn a_preferred_voter_leads_only_once_it_can_open_connections() {
+    let voters = Voters::new();
+    let refuse =
+        |is_refused| (1..=2).for_each(|to| voters.world.set_refused(address(3), address(to), is_refused));
+    let (before, mut change) = (voters.leader(), AttributesChange::default());
+    change.priority = Some(1);
+    refuse(true);
+    voters.run(1, async |node| node.set_attributes(3, change).await).unwrap();
+    voters.pass(12);
+    assert_eq!(voters.leader(), before);
+    voters.assert_alarm(3, AlarmKind::BrokenLink, "between node 3 and node 1");
+    refuse(false);
+    voters.pass(6);
+    assert_eq!(voters.leader().0, Some(3));
+}
