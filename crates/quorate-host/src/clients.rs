@@ -18,7 +18,7 @@ use crate::Listener;
 const UNSENT_BYTES_MAX: u32 = 64 * 1024;
 
 /// Time after which a connection ends if the other machine acknowledges nothing.
-const VANISHED_AFTER: Duration = Duration::from_secs(60);
+pub(super) const VANISHED_AFTER: Duration = Duration::from_secs(60);
 
 /// An attempt to connect to a server. It yields the connection, and the address that the server's name resolved to.
 pub type Connecting = BoxFuture<'static, io::Result<(Box<dyn Duplex>, IpAddr)>>;

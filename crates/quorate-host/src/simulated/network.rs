@@ -2,6 +2,8 @@
 //!
 //! Packets of one connection and direction arrive in order. While a link is cut, or the receiver has no power, they wait, as if they
 //! were sent again and again. A packet for a connection that the receiver does not know resets it.
+//!
+//! As with real sockets, only the connections of clients have keepalive and a user timeout. Members send pings of their own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{poll_fn, ready};
@@ -39,6 +41,8 @@ pub(super) struct Network {
     cuts: BTreeSet<(IpAddr, IpAddr)>,
     /// The routes on which no connection can be opened.
     refused: BTreeSet<(IpAddr, IpAddr)>,
+    /// The largest write that passes, on the routes that have a limit.
+    packet_max: BTreeMap<(IpAddr, IpAddr), usize>,
     /// The addresses of each name, and the time that its lookup takes.
     pub(super) names: BTreeMap<String, (Vec<IpAddr>, Duration)>,
     ports: BTreeMap<SocketAddr, ListeningPort>,
@@ -54,6 +58,7 @@ pub(super) struct Network {
 
 struct ListeningPort {
     process: u32,
+    user_timeout: Option<Duration>,
     /// Ends that were not accepted yet.
     backlog: VecDeque<u64>,
     waker: Option<Waker>,
@@ -63,6 +68,9 @@ struct SocketEnd {
     process: u32,
     /// This machine, and that of the other end.
     route: (IpAddr, IpAddr),
+    /// Time without an acknowledgement after which this end gives up.
+    user_timeout: Option<Duration>,
+    unacknowledged_since: Option<Duration>,
     is_open: bool,
     inbox: VecDeque<Bytes>,
     /// Whether the other end has finished writing.
@@ -99,6 +107,7 @@ impl Network {
             machines,
             cuts,
             refused: BTreeSet::new(),
+            packet_max: BTreeMap::new(),
             names: BTreeMap::new(),
             ports,
             ends,
@@ -123,6 +132,11 @@ impl Network {
         } else if self.refused.insert(route) {
             self.opened_on(route).into_iter().for_each(|id| self.reset(id));
         }
+    }
+
+    pub(super) fn set_packet_max(&mut self, route: (IpAddr, IpAddr), bytes: Option<usize>) {
+        self.packet_max.remove(&route);
+        self.packet_max.extend(bytes.map(|bytes| (route, bytes)));
     }
 
     pub(super) fn reset_one(&mut self, one: IpAddr, other: IpAddr) -> bool {
@@ -170,12 +184,18 @@ impl Network {
 
     /// Delivers the packets that are due, and returns whether there were any. Answers wait for the next call.
     pub(super) fn deliver(&mut self, now: Duration) -> bool {
-        self.now = now;
+        if std::mem::replace(&mut self.now, now).as_secs() < now.as_secs() {
+            self.time_out();
+        }
         let is_due = |(_, flight): &(_, &PacketInFlight)| self.due(flight).is_some_and(|due| due <= now);
         let due: Vec<u64> = self.flights.iter().filter(is_due).map(|(id, _)| *id).collect();
         for id in &due {
             let Some(mut flight) = self.flights.remove(id) else { continue };
-            let count = flight.packets.iter().take_while(|(due, _)| *due <= now).count();
+            let count = flight
+                .packets
+                .iter()
+                .take_while(|(due, packet)| *due <= now && self.fits(flight.route, packet))
+                .count();
             flight.packets.drain(..count).for_each(|(_, packet)| self.receive(*id, flight.route, packet));
             if !flight.packets.is_empty() {
                 self.flights.insert(*id, flight);
@@ -201,8 +221,40 @@ impl Network {
     }
 
     fn due(&self, flight: &PacketInFlight) -> Option<Duration> {
-        let is_passable = !self.cuts.contains(&flight.route) && self.is_on(flight.route.1);
-        flight.packets.front().filter(|_| is_passable).map(|(due, _)| *due)
+        let (due, packet) = flight.packets.front()?;
+        (self.is_passable(flight.route) && self.fits(flight.route, packet)).then_some(*due)
+    }
+
+    fn is_passable(&self, route: (IpAddr, IpAddr)) -> bool {
+        !self.cuts.contains(&route) && self.is_on(route.1)
+    }
+
+    fn fits(&self, route: (IpAddr, IpAddr), packet: &Packet) -> bool {
+        !matches!((packet, self.packet_max.get(&route)), (Packet::Data(bytes), Some(max)) if bytes.len() > *max)
+    }
+
+    /// Fails the ends whose data or keepalive probes have had no acknowledgement for their user timeout.
+    fn time_out(&mut self) {
+        let is_acknowledged = |id: u64, &SocketEnd { route: (from, to), has_ended, .. }: &SocketEnd| {
+            self.is_passable((from, to))
+                && self.is_passable((to, from))
+                && (has_ended || self.ends.contains_key(&(id ^ 1)))
+                && self.flights.get(&(id ^ 1)).is_none_or(|flight| self.due(flight).is_some())
+        };
+        let acknowledged = Vec::from_iter(self.ends.iter().map(|(id, end)| is_acknowledged(*id, end)));
+        for ((id, end), is_acknowledged) in self.ends.iter_mut().zip(acknowledged) {
+            let since = end.unacknowledged_since.unwrap_or(self.now);
+            end.unacknowledged_since = (end.is_open && !end.is_reset && !is_acknowledged).then_some(since);
+            if !is_acknowledged && end.user_timeout.is_some_and(|timeout| self.now >= since + timeout) {
+                // The other end must not take a later `Finish` for the end of complete data.
+                if let Some(flight) = self.flights.get_mut(&(id ^ 1)) {
+                    flight.packets = [(self.now, Packet::Reset)].into();
+                }
+                end.is_reset = true;
+                wake(&mut end.reader);
+                wake(&mut end.writer);
+            }
+        }
     }
 
     fn receive(&mut self, id: u64, (from, to): (IpAddr, IpAddr), packet: Packet) {
@@ -212,7 +264,10 @@ impl Network {
         {
             port.backlog.push_back(id);
             wake(&mut port.waker);
-            self.ends.insert(id, SocketEnd { is_open: true, ..SocketEnd::new(port.process, (to, from)) });
+            self.ends.insert(
+                id,
+                SocketEnd { is_open: true, ..SocketEnd::new(port.process, (to, from), port.user_timeout) },
+            );
             return self.send(id, (to, from), Packet::Accept);
         }
         let end = match (self.ends.get_mut(&id), &packet) {
@@ -263,9 +318,21 @@ impl Network {
 }
 
 impl SocketEnd {
-    fn new(process: u32, route: (IpAddr, IpAddr)) -> Self {
+    fn new(process: u32, route: (IpAddr, IpAddr), user_timeout: Option<Duration>) -> Self {
         let (is_open, inbox, has_ended, is_reset, unread, reader, writer) = Default::default();
-        Self { process, route, is_open, inbox, has_ended, is_reset, unread, reader, writer }
+        Self {
+            process,
+            route,
+            user_timeout,
+            unacknowledged_since: None,
+            is_open,
+            inbox,
+            has_ended,
+            is_reset,
+            unread,
+            reader,
+            writer,
+        }
     }
 }
 
@@ -293,8 +360,12 @@ pub(super) fn look_up(name: String) -> Lookup {
     })
 }
 
-pub(super) async fn connect(kernel: Kernel, to: SocketAddr) -> io::Result<impl Duplex> {
-    let socket = Socket::open(kernel, to)?;
+pub(super) async fn connect(
+    kernel: Kernel,
+    to: SocketAddr,
+    user_timeout: Option<Duration>,
+) -> io::Result<impl Duplex> {
+    let socket = Socket::open(kernel, to, user_timeout)?;
     poll_fn(|context| socket.poll_open(context)).await?;
     Ok(socket)
 }
@@ -302,7 +373,7 @@ pub(super) async fn connect(kernel: Kernel, to: SocketAddr) -> io::Result<impl D
 /// An open port.
 struct Listening(Kernel, SocketAddr);
 
-pub(super) fn listen(kernel: &Kernel, addr: &str) -> io::Result<Listener> {
+pub(super) fn listen(kernel: &Kernel, addr: &str, user_timeout: Option<Duration>) -> io::Result<Listener> {
     let mut address: SocketAddr = addr.parse().map_err(|_| {
         io::Error::new(ErrorKind::NotFound, "a simulated machine listens only on an IP address")
     })?;
@@ -314,7 +385,10 @@ pub(super) fn listen(kernel: &Kernel, addr: &str) -> io::Result<Listener> {
     let free =
         ports.map(|port| SocketAddr::new(kernel.address, port)).find(|at| !network.ports.contains_key(at));
     let free = free.ok_or(ErrorKind::AddrInUse)?;
-    network.ports.insert(free, ListeningPort { process: kernel.id, backlog: VecDeque::new(), waker: None });
+    network.ports.insert(
+        free,
+        ListeningPort { process: kernel.id, user_timeout, backlog: VecDeque::new(), waker: None },
+    );
     address.set_port(free.port());
     let listening = Listening(kernel.clone(), free);
     let incoming =
@@ -352,7 +426,7 @@ impl Connector for Kernel {
         Box::pin(async move {
             kernel
                 .resolver
-                .connect(&address, |to| connect(kernel.clone(), to))
+                .connect(&address, |to| connect(kernel.clone(), to, None))
                 .await
                 .map(Connection::unsecured)
         })
@@ -363,11 +437,11 @@ impl Connector for Kernel {
 struct Socket(Kernel, u64);
 
 impl Socket {
-    fn open(kernel: Kernel, to: SocketAddr) -> io::Result<Self> {
+    fn open(kernel: Kernel, to: SocketAddr, user_timeout: Option<Duration>) -> io::Result<Self> {
         let network = &mut kernel.state()?.network;
         network.connections += 1;
         let (id, route) = (network.connections * 2, (kernel.address, to.ip()));
-        network.ends.insert(id, SocketEnd::new(kernel.id, route));
+        network.ends.insert(id, SocketEnd::new(kernel.id, route, user_timeout));
         network.send(id, route, Packet::Open { port: to.port() });
         Ok(Self(kernel.clone(), id))
     }
