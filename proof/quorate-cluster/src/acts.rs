@@ -44,6 +44,11 @@ verbs! {
     ClockAhead "clock-ahead <target>" ALL,
     ClockBack "clock-back <target>" ALL,
     ClockRight "clock-right [<node>]" ALL,
+    DropLarge "drop-large <target> [to=<node>]" ONE_GROUP,
+    DropLargeAll "drop-large-all" ONE_GROUP,
+    NoDial "no-dial <target>" ONE_GROUP,
+    NoAccept "no-accept <target>" ONE_GROUP,
+    Lookups "lookups slow|failing|several|wrong" ONE_GROUP,
     Reset "reset <target> <node>" ALL,
     RestartProxy "restart-proxy <target> for=<0..10000>ms" ALL,
     RestartProxies "restart-proxies for=<0..1000000>ms" ALL,
@@ -59,7 +64,7 @@ verbs! {
     Mend "mend" ALL,
 
     // Other basic acts.
-    Form "form <1..6>" SERVICES,
+    Form "form <1..7>" SERVICES,
     Start "start <node>" ALL,
     Stop "stop <target>" ALL,
     Kill "kill <target>" ALL,
@@ -116,6 +121,7 @@ verbs! {
     Prefer "prefer <node>" ONE_GROUP,
     ByMachine "by-machine" ONE_GROUP,
     Zones "zones" SERVICES,
+    Names "names [shared]" ONE_GROUP,
     Tls "tls" SERVICES,
     SnapshotOften "snapshot-often" SERVICES,
     Rule "rule majority|even|two-copies|zones" ONE_GROUP,
@@ -129,6 +135,8 @@ verbs! {
     TokenRevoke "token-revoke <node>" ONE_GROUP,
     Sleep "sleep <1..255>s" ONE_GROUP,
     Busy "busy" ONE_GROUP,
+    Progress "progress" ONE_GROUP,
+    CutClient "cut-client <target>" ONE_GROUP,
     DelayResponses "delay-responses <target> for=<0..10000>ms" SERVICES,
     Failover "failover crash|freeze [proxies-down=<0..1000>ms] [idempotency-keys]" ONE_GROUP,
 
@@ -142,6 +150,7 @@ verbs! {
     LoseState "lose-state <node>" &[Server],
     Touch "touch <node>" &[Server],
     Watch "watch <node>" &[Server],
+    VanishClient "vanish-client <node>" &[Server],
     WriteIf "write-if <node>" &[Server],
     Transact "transact <node>" &[Server],
     DeletePrefix "delete-prefix <node>" &[Server],
@@ -328,7 +337,7 @@ impl Verb {
         self.usage().contains("<target")
     }
 
-    /// Whether the act is one of the [faults](crate::faults) that all workloads have.
+    /// Whether the act is one of the [faults](crate::faults) under nodes that go on running.
     pub(crate) fn is_fault(self) -> bool {
         self <= Self::Mend
     }
@@ -340,8 +349,8 @@ impl Verb {
 
     /// Whether the act may come before `form`.
     pub(crate) fn is_setup(self) -> bool {
-        use Verb::{ByMachine, LogOnly, OnDisk, Prefer, SnapshotOften, Tls, Zones};
-        matches!(self, OnDisk | LogOnly | Prefer | ByMachine | Zones | Tls | SnapshotOften)
+        use Verb::{ByMachine, LogOnly, Names, OnDisk, Prefer, SnapshotOften, Tls, Zones};
+        matches!(self, OnDisk | LogOnly | Prefer | ByMachine | Zones | Names | Tls | SnapshotOften)
     }
 }
 
@@ -365,6 +374,16 @@ impl Act {
     pub(crate) fn has(self, argument: &str) -> bool {
         debug_assert!(self.verb.parameters().any(|it| it.parse(argument, 0).is_some()), "{self}: {argument}");
         self.arguments().any(|it| it == argument)
+    }
+
+    /// The highest number of a machine that it uses.
+    pub(crate) fn last_machine(self) -> u64 {
+        let sets = self
+            .verb
+            .parameters()
+            .zip(self.numbers)
+            .filter(|(it, _)| self.verb == Verb::Form || matches!(it.kind, Kind::Machines { .. }));
+        sets.flat_map(|(_, set)| digits(set)).max().unwrap_or(0)
     }
 
     fn arguments(self) -> impl Iterator<Item = String> {
@@ -483,7 +502,7 @@ mod tests {
             (Server, "form 3, create 1", "no act `create`"),
             (Server, "form 3, stop 1 2", "`2` is unexpected; write `stop <target>`"),
             (Server, "form 3, stop x", "`<target>` is missing or invalid"),
-            (Server, "form 3, stop 7", "1 to 6"),
+            (Server, "form 3, stop 8", "1 to 7"),
             (Server, "form 3, stop 1+2", "`<target>`"),
             (Server, "form 3, start leader", "`<node>`"),
             (Server, "form 3, isolate 12", "a set is `1+2`, and a target may be `leader`"),

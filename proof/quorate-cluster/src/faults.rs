@@ -24,11 +24,36 @@ pub(crate) struct Faults {
     cuts: BTreeMap<(u64, u64), u64>,
     /// Those of them that reset and refuse connections, instead of holding up their packets.
     refused: BTreeSet<(u64, u64)>,
+    pub(crate) partial: PartialFaults,
+    /// Number of machines behind the name that they share. `None` if members have no names.
+    pub(crate) shared_name: Option<u8>,
     /// Maximum delay of a packet, beyond the usual one.
     pub(crate) lag: Duration,
     /// How far the wall clocks of all machines are ahead.
     pub(crate) days_ahead: u16,
     pub(crate) has_certificates: bool,
+}
+
+/// The faults of links that still carry something.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PartialFaults {
+    /// The directions in which large packets are lost.
+    pub(crate) drops_large: BTreeSet<(u64, u64)>,
+    /// The directions in which no connection can be opened.
+    pub(crate) undialable: BTreeSet<(u64, u64)>,
+    pub(crate) lookups: Option<LookupFault>,
+    /// The machines that may lack the address of another one for that reason, or whose address another one may lack.
+    pub(crate) unresolved: BTreeSet<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LookupFault {
+    Slow,
+    Failing,
+    /// A dead address comes before the right one.
+    Several,
+    /// There is only a dead address.
+    Wrong,
 }
 
 /// The faults of one machine.
@@ -129,15 +154,15 @@ impl Faults {
             Verb::Deafen => all.iter().for_each(|other| self.block(*other, first, first)),
             Verb::Chain => self.cut(all, true, |one, other| one > other + 1),
             Verb::Lag => self.lag = Duration::from_millis(first),
-            Verb::Mend => (self.cuts, self.refused, self.lag) = Default::default(),
-            _ => {}
+            Verb::Mend => (self.cuts, self.refused, self.partial, self.lag) = Default::default(),
+            _ => self.partial.apply(verb, first, second, all),
         }
         *self != before
     }
 
     /// Ends all faults.
     pub(crate) fn heal(&mut self) {
-        (self.machines, self.cuts, self.refused, self.lag) = Default::default();
+        (self.machines, self.cuts, self.refused, self.partial, self.lag) = Default::default();
     }
 
     pub(crate) fn of(&self, machine: impl Into<u64>) -> Condition {
@@ -149,9 +174,19 @@ impl Faults {
         self.cuts.contains_key(&(from.into(), to.into()))
     }
 
-    /// Whether that is so in either direction.
+    /// Whether a link is broken, or one of its ends may lack the address of the other.
     pub(crate) fn is_cut<T: Into<u64> + Copy>(&self, one: T, other: T) -> bool {
-        self.is_blocked(one, other) || self.is_blocked(other, one)
+        let is_unresolved = [one, other].into_iter().any(|it| self.partial.unresolved.contains(&it.into()));
+        self.is_broken(one, other) || is_unresolved && one.into() != other.into()
+    }
+
+    /// Whether one of two machines cannot open a connection to the other that carries large packets.
+    pub(crate) fn is_broken<T: Into<u64> + Copy>(&self, one: T, other: T) -> bool {
+        let PartialFaults { drops_large, undialable, .. } = &self.partial;
+        let routes = [(one.into(), other.into()), (other.into(), one.into())];
+        routes
+            .iter()
+            .any(|it| self.cuts.contains_key(it) || drops_large.contains(it) || undialable.contains(it))
     }
 
     pub(crate) fn is_refused(&self, from: u64, to: u64) -> bool {
@@ -165,7 +200,9 @@ impl Faults {
 
     /// Whether a disk or the network is slower than usual, so that no short time limit applies.
     pub(crate) fn is_slow(&self) -> bool {
-        !self.lag.is_zero() || self.machines.values().any(|condition| !condition.sync_time.is_zero())
+        !self.lag.is_zero()
+            || matches!(self.partial.lookups, Some(LookupFault::Slow | LookupFault::Several))
+            || self.machines.values().any(|condition| !condition.sync_time.is_zero())
     }
 
     /// Cuts the link from each faulty machine to each other one that is chosen, and maybe back.
@@ -184,6 +221,34 @@ impl Faults {
             // One faulty machine explains both directions of a link.
             let victim = self.cuts.get(&(to, from)).copied().unwrap_or(victim);
             self.cuts.entry((from, to)).or_insert(victim);
+        }
+    }
+}
+
+impl PartialFaults {
+    fn apply(&mut self, verb: Verb, first: u64, second: u64, all: &[u64]) {
+        use LookupFault::{Failing, Several, Slow, Wrong};
+        let routes = all
+            .iter()
+            .flat_map(|from| all.iter().map(move |to| (*from, *to)))
+            .filter(|(from, to)| from != to);
+        match verb {
+            Verb::DropLarge if second > 0 => {
+                self.drops_large.extend(routes.filter(|it| *it == (first, second)))
+            }
+            Verb::DropLarge => self.drops_large.extend(routes.filter(|it| it.0 == first || it.1 == first)),
+            Verb::DropLargeAll => self.drops_large.extend(routes),
+            Verb::NoDial => self.undialable.extend(routes.filter(|(from, _)| *from == first)),
+            Verb::NoAccept => self.undialable.extend(routes.filter(|(_, to)| *to == first)),
+            Verb::Lookups => self.lookups = [Slow, Failing, Several, Wrong].get(first as usize - 1).copied(),
+            _ => {}
+        }
+    }
+
+    /// Notes that the process of a machine may have no addresses from earlier lookups.
+    pub(crate) fn forget_addresses(&mut self, machine: u8) {
+        if self.lookups.is_some_and(|fault| fault != LookupFault::Several) {
+            self.unresolved.insert(machine.into());
         }
     }
 }

@@ -6,6 +6,7 @@ mod check;
 mod clients;
 mod concurrent;
 mod damage;
+mod dead_paths;
 mod draw;
 mod elections;
 mod failover;
@@ -22,6 +23,7 @@ mod observe;
 mod operate;
 mod play;
 mod processes;
+mod progress;
 mod quorum;
 mod replicas;
 mod setup;
@@ -35,8 +37,11 @@ pub(crate) use self::features::pairs_met;
 pub(crate) use self::processes::Programs;
 pub(crate) use self::simulated::simulate;
 
-/// Number of machines. Some are spare at first.
-pub(crate) const MACHINES: u8 = 6;
+/// Maximum number of machines. Some are spare at first.
+pub(crate) const MACHINES: u8 = 7;
+
+/// Their number in a sequence that does not name the last one.
+const USUAL_MACHINES: u8 = 6;
 
 /// The basic situations, which a search with `--floor` must reach.
 pub(crate) const FLOOR: &[(&str, u64)] = &[
@@ -47,6 +52,8 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("failovers after a crash", 1),
     ("failovers after a freeze", 1),
     ("handovers while a client wrote", 1),
+    ("progress: nodes that committed beside a fault", 2),
+    ("progress: nodes that explained a stall", 1),
     ("repairs", 2),
     ("snapshots sent by a leader with its state on disk", 2),
     ("states that a verification confirmed", 20),
@@ -61,6 +68,8 @@ pub(crate) const SERVICE_FLOOR: &[(&str, u64)] = &[
     ("concurrent operations checked", 100),
     ("defects outvoted", 2),
     ("programs refused", 2),
+    ("progress: nodes that committed beside a fault", 2),
+    ("progress: nodes that explained a stall", 1),
     ("replicas refilled", 2),
     ("states that a replay confirmed", 1),
     ("writes refused without a token", 2),

@@ -5,7 +5,7 @@
 
 pub(crate) mod events;
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -18,7 +18,7 @@ use quorate_node::testing::World;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::acts::{Act, Verb};
-use crate::faults::{Faults, outage_ms};
+use crate::faults::{Faults, LookupFault, outage_ms};
 use crate::preload::Library;
 use crate::promise::{Promise, Trouble, Violation, broken};
 
@@ -34,6 +34,17 @@ const JOB_MAX: Duration = Duration::from_secs(900);
 /// Maximum memory of a sequence. A leak then ends its own process as a violation, before the system kills any process that it likes.
 const MEMORY_BYTES_MAX: u64 = 6 << 30;
 
+/// The largest write that passes a link with a wrong MTU.
+const PACKET_BYTES_MAX: usize = 1400;
+
+const SLOW_LOOKUP: Duration = Duration::from_secs(3);
+
+/// An address at which no machine responds.
+const DEAD_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
+
+/// The name with the addresses of all first members.
+pub(crate) const SHARED_NAME: &str = "all.test";
+
 const DAY_MS: i64 = 24 * 60 * 60 * 1000;
 
 /// The times of a simulation without faults.
@@ -47,6 +58,10 @@ pub(crate) struct Timing {
 /// The address of a machine. Without TLS, clients send access tokens only to loopback addresses.
 pub(crate) fn address(machine: impl Into<u64>) -> IpAddr {
     Ipv4Addr::new(127, 0, 1, machine.into() as u8).into()
+}
+
+pub(crate) fn name(machine: impl Into<u64>) -> String {
+    format!("machine-{}.test", machine.into())
 }
 
 /// The machine whose code runs; 0 for the operator. `None` in a process that is dead.
@@ -70,6 +85,13 @@ pub(crate) fn below(path: &Path) -> Vec<PathBuf> {
 /// Gives these machines their faults. Each comes with a folder on the disk of its node.
 pub(crate) fn impose(world: &World, faults: &Faults, usual: Timing, machines: &[(u64, impl AsRef<Path>)]) {
     world.set_delay(usual.delay + faults.lag);
+    if let Some(count) = faults.shared_name {
+        set_name(world, faults, SHARED_NAME, (1..=count).map(address).collect());
+        for (number, _) in machines {
+            set_name(world, faults, &name(*number), vec![address(*number)]);
+            world.cut(address(*number), DEAD_ADDRESS);
+        }
+    }
     for (number, folder) in machines {
         let (machine, condition) = (world.machine(address(*number)), faults.of(*number));
         machine.set_sync_time(
@@ -80,14 +102,31 @@ pub(crate) fn impose(world: &World, faults: &Faults, usual: Timing, machines: &[
         machine.set_step_time(condition.step_time);
         machine.set_wall_clock_offset(i64::from(faults.days_ahead) * DAY_MS + condition.clock_error_ms);
         for (other, _) in machines {
-            let is_refused = faults.is_refused(*number, *other);
-            world.set_refused(machine.address(), address(*other), is_refused);
+            let (route, is_refused) = ((*number, *other), faults.is_refused(*number, *other));
+            world.set_refused(
+                machine.address(),
+                address(*other),
+                is_refused || faults.partial.undialable.contains(&route),
+            );
+            let packet_max = faults.partial.drops_large.contains(&route).then_some(PACKET_BYTES_MAX);
+            world.set_packet_max(machine.address(), address(*other), packet_max);
             match faults.is_blocked(*number, *other) && !is_refused {
                 true => world.cut(machine.address(), address(*other)),
                 false => world.mend(machine.address(), address(*other)),
             }
         }
     }
+}
+
+fn set_name(world: &World, faults: &Faults, name: &str, right: Vec<IpAddr>) {
+    let (addresses, delay) = match faults.partial.lookups {
+        None => (right, Duration::ZERO),
+        Some(LookupFault::Slow) => (right, SLOW_LOOKUP),
+        Some(LookupFault::Failing) => (Vec::new(), Duration::ZERO),
+        Some(LookupFault::Several) => ([vec![DEAD_ADDRESS], right].concat(), Duration::ZERO),
+        Some(LookupFault::Wrong) => (vec![DEAD_ADDRESS], Duration::ZERO),
+    };
+    world.set_name(name, addresses, delay);
 }
 
 /// Performs an [interruption](Verb::is_interruption) among these machines, and returns whether it had an effect. Call [`impose`] next,

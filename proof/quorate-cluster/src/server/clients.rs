@@ -74,9 +74,13 @@ impl World {
     }
 
     pub(crate) fn put_request(&self, key: &str) -> Wire {
+        self.put_value_request(key, value_of(key))
+    }
+
+    pub(crate) fn put_value_request(&self, key: &str, value: String) -> Wire {
         match self.terms.workload != Workload::Server {
-            true => ("POST", self.route("command"), json!({"key": key, "text": value_of(key)}).to_string()),
-            false => ("PUT", format!("/v1/kv/{key}"), value_of(key)),
+            true => ("POST", self.route("command"), json!({"key": key, "text": value}).to_string()),
+            false => ("PUT", format!("/v1/kv/{key}"), value),
         }
     }
 

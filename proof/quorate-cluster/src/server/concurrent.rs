@@ -76,7 +76,7 @@ struct History {
 }
 
 /// A client of the sequence's workload.
-enum AnyClient {
+pub(super) enum AnyClient {
     Server(Client),
     Service(quorate_service::Client<Notebook>),
 }
@@ -236,7 +236,7 @@ impl World {
     }
 
     /// A client with the token for the cluster of a machine. That of one server stays with it.
-    fn any_client(
+    pub(super) fn any_client(
         &mut self,
         number: u8,
         servers: &[SocketAddr],

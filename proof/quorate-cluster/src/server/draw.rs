@@ -5,9 +5,9 @@ use quorate_check::rng::SeededRng;
 use crate::acts::{Act, Acts, Verb, Workload};
 use crate::divergence::{self, application::VERSIONED};
 use crate::faults;
-use crate::server::MACHINES;
 use crate::server::elections::STABLE_AFTER;
 use crate::server::play::{ENDS_CLIENTS, HANDOVERS, SUDDEN};
+use crate::server::{MACHINES, USUAL_MACHINES};
 
 /// Acts, and how often each is drawn.
 type Weights = &'static [(Verb, u64)];
@@ -154,6 +154,34 @@ const SCENARIOS: &[(&[Verb], &[u8], &str)] = &[
     (&[], &[3, 4], "token, token, write same, deafen same|hang same, token-revoke leader, write same, heal"),
 ];
 
+/// An older copy has counted more starts than the original when it meets a voter that has missed a write.
+const RESTARTED_COPY: &str = "stop 2, copy 2, start 2, check, stop 3, write 1, stop-all, older 2, start 2, stop 2, start 2, start 3, check";
+
+/// Faults that `progress` follows, with their weights. `N` and `M` are two of the first members, and `FAULT` is one of [`faults::draw`].
+const HALF_BROKEN: &[(&str, u64)] = &[
+    ("drop-large leader", 5),
+    ("drop-large N", 2),
+    ("drop-large leader to=N", 2),
+    ("drop-large N to=M", 2),
+    ("drop-large-all", 3),
+    ("no-dial 2, prefer 2", 3),
+    ("no-dial leader", 1),
+    ("no-dial N", 1),
+    ("no-accept leader", 2),
+    ("no-accept N", 1),
+    ("cut leader N", 4),
+    ("hang leader", 1),
+    ("hang N, hang M", 1),
+    ("FAULT", 5),
+    ("lookups failing, restart-proxies for=20ms", 2),
+    ("lookups several, restart-proxies for=20ms", 2),
+    ("lookups slow, kill leader, start-all", 2),
+    ("lookups wrong, kill N, start N, progress, mend", 2),
+    ("cut-client leader", 3),
+    ("cut-client N", 1),
+    ("vanish-client N", 1),
+];
+
 /// Acts of clients with transactions and leases. Half of the sequences with a setup have some of them between their other acts.
 const CLIENTS: Weights = &[
     (Verb::Transact, 6),
@@ -213,7 +241,7 @@ struct Sketch {
 struct Draft {
     rng: SeededRng,
     acts: Vec<Act>,
-    machines: [Sketch; MACHINES as usize],
+    machines: Vec<Sketch>,
     weights: Vec<(Verb, u64)>,
     /// Whether it has a setup, and the acts that need one. Only others can have nodes of an older build.
     is_rich: bool,
@@ -231,7 +259,7 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
     let (is_busy, is_calm) = (is_rich && rng.chance(1, 2), is_rich && rng.chance(2, 3));
     let weights = if is_calm { CALM } else { STORMY }.to_vec();
     let common = weights.len();
-    let (acts, machines, megabytes) = Default::default();
+    let (acts, machines, megabytes) = (Vec::new(), vec![Sketch::default(); USUAL_MACHINES.into()], 0);
     let mut draft = Draft { rng, acts, machines, weights, is_rich, is_busy, megabytes };
     for _ in 0..=draft.rng.below(KINDS_MAX) {
         let kinds = if is_rich && draft.rng.chance(3, 5) { FAULTS } else { SOMETIMES };
@@ -247,6 +275,15 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
     let sizes: &[u8] = if needs_more { &[3, 4, 5, 5] } else { &[3, 3, 3, 3, 3, 3, 3, 3, 4, 5, 1, 1, 2, 2] };
     let (required, sizes, first) = scenario.copied().unwrap_or((&[], sizes, ""));
     let nodes = draft.rng.pick(sizes).copied().unwrap_or(3);
+    let (mut network, is_one_group) = (SeededRng::of(seed, 0, 3), workload != Workload::ServiceFleet);
+    let (nodes, first) = match network.below(40) {
+        _ if scenario.is_some() || !is_one_group => (nodes, first),
+        0 if is_rich => (USUAL_MACHINES, first),
+        1 if is_rich => (MACHINES, first),
+        2 => (3, RESTARTED_COPY),
+        _ => (nodes, first),
+    };
+    draft.machines.resize(nodes.max(USUAL_MACHINES).into(), Sketch::default());
     draft.form(nodes, required);
     if !first.is_empty() {
         draft.push_all(first, 2);
@@ -269,6 +306,9 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
         draft.add_faults(nodes, if workload == Workload::ServiceFleet { 1 } else { 6 });
         draft.test_leader(&mut SeededRng::of(seed, 0, 2), nodes);
     }
+    if is_rich && is_one_group && nodes > 2 {
+        draft.half_break(&mut network, nodes);
+    }
     draft.acts.retain(|act| workload.verbs().any(|verb| verb == act.verb));
     Acts(draft.acts)
 }
@@ -285,9 +325,9 @@ impl Draft {
                 self.weights.extend(self.rng.pick(kinds).copied().unwrap_or_default());
             }
             let on: Vec<u8> = match verb {
-                Verb::OnDisk => {
-                    (1..=MACHINES).filter(|number| *number == 1 || self.rng.chance(1, 2)).collect()
-                }
+                Verb::OnDisk => (1..=nodes.max(USUAL_MACHINES))
+                    .filter(|number| *number == 1 || self.rng.chance(1, 2))
+                    .collect(),
                 Verb::LogOnly => (nodes > 1).then_some(nodes).into_iter().collect(),
                 Verb::Prefer => vec![if nodes > 1 && self.rng.chance(1, 2) { 2 } else { 1 }],
                 _ => vec![0],
@@ -383,7 +423,7 @@ impl Draft {
             } else {
                 act.machines()[0]
             };
-            let is_own = (1..=MACHINES).contains(&own) && self.rng.chance(3, 4);
+            let is_own = (1..=self.machines.len()).contains(&own.into()) && self.rng.chance(3, 4);
             let number = if is_own { own } else { 1 + self.rng.below(3) as u8 };
             let changes = self.rng.pick(&POWER_CHANGES).copied().unwrap_or(1);
             if before.verb != Verb::Busy {
@@ -399,7 +439,7 @@ impl Draft {
             return;
         }
         let clocks = if self.rng.chance(1, 3) { CLOCKS } else { &[] };
-        let (mut machines, mut has_lease) = (<[Sketch; MACHINES as usize]>::default(), false);
+        let (mut machines, mut has_lease) = (vec![Sketch::default(); self.machines.len()], false);
         for act in std::mem::take(&mut self.acts) {
             change(act.verb, act.machines(), &mut machines);
             self.acts.push(act);
@@ -483,6 +523,32 @@ impl Draft {
         }
     }
 
+    /// Adds names, and one or two faults of [`HALF_BROKEN`]. Mostly they end after `progress`.
+    fn half_break(&mut self, rng: &mut SeededRng, nodes: u8) {
+        let formed = self.acts.iter().position(|act| act.verb == Verb::Form).unwrap_or(0) + 1;
+        let at =
+            formed + if rng.chance(1, 2) { 0 } else { rng.below((self.acts.len() - formed) as u64) as usize };
+        if (nodes > 5 || rng.chance(2, 5)) && self.acts.get(at - 1).is_some_and(|it| it.verb != Verb::Busy) {
+            let (mut acts, nodes) = (Vec::new(), u64::from(nodes));
+            for _ in 0..=u8::from(rng.chance(nodes, 12)) {
+                let one = 1 + rng.below(nodes);
+                let other = 1 + (one + rng.below(nodes - 1)) % nodes;
+                let victim = if rng.chance(1, 2) { 0 } else { one };
+                let [fault, _] = faults::draw(rng, victim, other);
+                let text = weighted(rng, HALF_BROKEN.iter().copied(), 0).unwrap_or_default();
+                acts.extend(fill_in(text, [one, other], fault).unwrap_or_default());
+            }
+            acts.push(Act::new(Verb::Progress, &[]));
+            if rng.chance(5, 6) {
+                acts.extend([Verb::Mend, Verb::Fix].map(|verb| Act::new(verb, &[])));
+            }
+            self.acts.splice(at..at, acts);
+        }
+        if rng.chance(1, 6) || self.acts.iter().any(|act| act.verb == Verb::Lookups) {
+            self.acts.insert(0, Act::new(Verb::Names, &[rng.below(2)]));
+        }
+    }
+
     fn push(&mut self, mut act: Act) {
         let (verb, [number, other]) = (act.verb, act.machines());
         if verb == Verb::Load {
@@ -501,6 +567,14 @@ impl Draft {
         change(verb, act.machines(), &mut self.machines);
         self.acts.push(act);
     }
+}
+
+/// The acts of an entry of [`HALF_BROKEN`].
+fn fill_in(text: &str, [one, other]: [u64; 2], fault: Act) -> Result<Vec<Act>, String> {
+    let text = text.replace('N', &one.to_string()).replace('M', &other.to_string());
+    text.split(", ")
+        .map(|act| if act == "FAULT" { Ok(fault) } else { Workload::Server.parse_act(act) })
+        .collect()
 }
 
 /// One of these choices, by their weights. If they add up to less than `whole`, the rest is the chance of none.
@@ -701,6 +775,9 @@ mod tests {
 
     #[test]
     fn sequels_have_known_words() {
+        for (text, _) in HALF_BROKEN {
+            fill_in(text, [1, 2], Act::new(Verb::Chain, &[])).unwrap();
+        }
         let sequels = SEQUELS.iter().map(|it| &it.2).chain(SCENARIOS.iter().map(|it| &it.2));
         for act in sequels.chain(LAST_COPIES).flat_map(|it| it.split_terminator([',', '|'])).map(str::trim) {
             let (name, whom) = act.split_once(' ').unwrap_or((act, "same"));

@@ -17,6 +17,9 @@ use crate::server::world::World;
 /// Time after which an earlier fault explains no election. It exceeds the longest pause between two attempts to connect.
 pub(crate) const STABLE_AFTER: Duration = Duration::from_millis(1500);
 
+/// Maximum election timeouts after which a leader may give way if it accepts no connections.
+const BROKEN_TIMEOUTS: u32 = 4;
+
 #[derive(Default)]
 pub(crate) struct Elections {
     leadership: Option<Leadership>,
@@ -69,9 +72,10 @@ impl World {
         if has_effect && is_stable && (act.verb.is_interruption() || act.verb == Verb::Refuse) {
             self.tally.add("connection faults under a stable leader", 1);
         }
+        let is_broken = Duration::from_millis(outage_ms(act)) > self.election_max() * BROKEN_TIMEOUTS;
         let (elections, now, [number, _]) = (&mut self.elections, self.backend.now(), act.machines());
         match (act.verb, &mut elections.leadership) {
-            (Verb::RestartProxy, Some(known)) if number != known.machine => {
+            (Verb::RestartProxy, Some(known)) if number != known.machine || is_broken => {
                 _ = known.supporters.remove(&number)
             }
             (Verb::RestartProxies, _) => {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crate::acts::{Act, Verb};
 use crate::promise::Trouble;
-use crate::server::MACHINES;
 use crate::server::backend::{PLENTY_BYTES, Signal};
 use crate::server::machine::FreeSpace;
 use crate::server::network::Network;
@@ -31,7 +30,7 @@ impl World {
         let Disk { uid, unproven, .. } = self.disk(number).clone();
         let is_member = uid.is_some_and(|uid| self.model.directory(&uid).cluster.is_some());
         let runs = self.machine(number).runs();
-        let all = Vec::from_iter(1..=u64::from(MACHINES));
+        let all = Vec::from_iter(1..=self.machines.len() as u64);
         if act.verb.is_interruption() {
             let Network::Simulated(world) = self.backend.network() else { return Ok(false) };
             let has_effect = world.block_on(simulation::interrupt(&world, act, &all));
@@ -48,6 +47,22 @@ impl World {
         }
         self.note_running();
         self.switch().map(|()| true)
+    }
+
+    /// Performs `lookups`. The members of a calm cluster have greeted each other, so they must go on with the addresses that they know.
+    pub(crate) fn disturb_lookups(&mut self, act: Act) -> Result<bool, Trouble> {
+        if self.faults.borrow().shared_name.is_none() {
+            return Ok(false);
+        }
+        self.check()?;
+        self.settle()?;
+        let uids = Vec::from_iter(self.numbers().into_iter().map(|number| (number, self.uid(number))));
+        let lacking = Vec::from_iter(uids.iter().filter(|(_, uid)| act.has("wrong") || !self.is_calm(uid)));
+        let has_effect = self.inflict(act)?;
+        lacking
+            .into_iter()
+            .for_each(|(number, _)| self.faults.borrow_mut().partial.forget_addresses(*number));
+        Ok(has_effect)
     }
 
     /// Ends the faults of a disk that does not work. A slow one stays slow.

@@ -24,6 +24,8 @@ const FEATURES: &[(&str, &[Verb])] = &[
     ("cut links", &[Verb::Cut, Verb::Bridge, Verb::Isolate, Verb::Chain]),
     ("closed connections", &[Verb::Reset, Verb::Refuse, Verb::RestartProxy, Verb::RestartProxies]),
     ("one-way links", &[Verb::Block, Verb::Deafen, Verb::Mute]),
+    ("half-broken links", &[Verb::DropLarge, Verb::DropLargeAll, Verb::NoDial, Verb::NoAccept]),
+    ("names", &[Verb::Names]),
     ("slow disks and links", &[Verb::Slow, Verb::Lag]),
     ("no file descriptors", &[Verb::NoFiles]),
     ("concurrent clients", &[Verb::Clients]),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::faults::{Condition, Faults};
 use crate::server::backend::{Backend, Outcome, Process, Signal};
+use crate::simulation;
 
 /// Maximum time for a process to shut down. The server's own limits are shorter.
 const END_MAX: Duration = Duration::from_secs(30);
@@ -111,8 +112,12 @@ impl Machine {
         self.backend.log_bytes(self)
     }
 
+    /// The address at which members reach it.
     pub(crate) fn peer(&self) -> String {
-        self.addresses[1].to_string()
+        match self.faults.borrow().shared_name {
+            Some(_) => format!("{}:{}", simulation::name(self.number), self.addresses[1].port()),
+            None => self.addresses[1].to_string(),
+        }
     }
 
     pub(crate) fn client(&self) -> String {
@@ -140,10 +145,12 @@ impl Machine {
     pub(crate) fn start(&mut self, flags: &[String]) -> io::Result<()> {
         let mut all = vec![
             format!("--listen={}", self.client()),
-            format!("--peer-listen={}", self.peer()),
+            format!("--peer-listen={}", self.addresses[1]),
             format!("--data={}", self.data().display()),
         ];
+        all.extend(self.faults.borrow().shared_name.map(|_| format!("--peer-advertise={}", self.peer())));
         all.extend_from_slice(flags);
+        self.faults.borrow_mut().partial.forget_addresses(self.number);
         self.process = Some(self.backend.serve(self, &all)?);
         self.is_halted = false;
         Ok(())

@@ -14,7 +14,7 @@
 //! **Undetectable copies.** An older copy looks like the directory did at that time. Only a member that has met a later
 //! start of it can tell. If a majority runs that needs the copy, and none of it has met a later start, then it goes on from
 //! the old state, so nothing is promised for this cluster either. The same holds if the copy has counted more starts than they have
-//! met, without being refused: 0.1.3, a full disk or a power failure can leave only these numbers to compare.
+//! met, without being refused, and 0.1.3, a full disk or a power failure may have left only these numbers to compare.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -85,6 +85,8 @@ pub(crate) struct Model {
     met: BTreeMap<Uid, BTreeMap<Uid, u64>>,
     /// The version with which each start of a directory began.
     pub(crate) starts: BTreeSet<(Uid, u64)>,
+    /// Whether each directory lists all of its starts, so that a copy gains nothing by many of them.
+    pub(crate) lists_starts: bool,
     /// The leader of each term of a family.
     leaders: BTreeMap<(ClusterId, u64), (ClusterId, Uid)>,
     /// All directories that have ever been seen as voters.
@@ -423,7 +425,9 @@ impl Model {
             let has_met = |other: &Uid| {
                 let later = |met| self.starts.range((uid.clone(), version + 1)..=(uid.clone(), met)).count();
                 let met = self.met.get(other).and_then(|met| met.get(uid));
-                met.is_some_and(|met| met > version && later(*met).max(1) >= *starts_as_copy)
+                met.is_some_and(|met| {
+                    met > version && (self.lists_starts || later(*met).max(1) >= *starts_as_copy)
+                })
             };
             let Some(cluster) = self.clusters.get_mut(cluster) else { continue };
             let is_needed = cluster.voters.iter().any(|voters| {

@@ -4,6 +4,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_host::{Duplex, Host};
 use quorate_node::testing::World;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -44,16 +45,12 @@ impl Network {
     }
 
     pub(crate) fn exchange(&self, request: &Request) -> Result<Response, Silence> {
-        self.block_on(async {
-            let (answer, line) = (exchange(request).await, request.text.lines().next().unwrap_or_default());
-            events::hash(&answer);
-            events::note(format_args!(
-                "{} {line}: {:.400?}",
-                request.address,
-                answer.as_deref().map(String::from_utf8_lossy)
-            ));
-            Response::of(answer)
-        })
+        self.block_on(noted_exchange(request))
+    }
+
+    /// Sends requests at the same time.
+    pub(crate) fn exchange_all(&self, requests: &[Request]) -> Vec<Result<Response, Silence>> {
+        self.block_on(join_all(requests.iter().map(noted_exchange)))
     }
 
     /// Requests a stream, and returns when it has begun with the status 200.
@@ -105,7 +102,7 @@ impl Network {
     }
 }
 
-async fn open(request: &Request) -> Option<Box<dyn Duplex>> {
+pub(crate) async fn open(request: &Request) -> Option<Box<dyn Duplex>> {
     let (mut stream, mut status) = (connect(request).await.ok()?, [0; STREAM_BEGINS.len()]);
     stream.write_all(request.text.as_bytes()).await.ok()?;
     timeout(request.within, stream.read_exact(&mut status)).await.ok()?.ok()?;
@@ -127,4 +124,15 @@ pub(crate) async fn exchange(request: &Request) -> Answer {
         Ok(Ok(_)) => Ok(answer),
         _ => Err(Silence::Unanswered),
     }
+}
+
+async fn noted_exchange(request: &Request) -> Result<Response, Silence> {
+    let (answer, line) = (exchange(request).await, request.text.lines().next().unwrap_or_default());
+    events::hash(&answer);
+    events::note(format_args!(
+        "{} {line}: {:.400?}",
+        request.address,
+        answer.as_deref().map(String::from_utf8_lossy)
+    ));
+    Response::of(answer)
 }

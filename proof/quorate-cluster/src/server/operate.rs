@@ -20,8 +20,11 @@ impl World {
         // A log-only node cannot begin a cluster.
         self.machine(1).wants_log_only = false;
         let all: Vec<u8> = (1..=nodes).collect();
-        let peers: Vec<String> = all.iter().map(|number| self.machine(*number).peer()).collect();
-        let join = if nodes > 1 { vec![format!("--join={}", peers.join(","))] } else { Vec::new() };
+        if self.faults.borrow().shared_name.is_some() {
+            self.faults.borrow_mut().shared_name = Some(nodes);
+            self.switch()?;
+        }
+        let join = self.seeds_flag(self.machines.iter().filter(|it| nodes > 1 && it.number <= nodes));
         for number in &all {
             self.start(*number, &join)?;
         }

@@ -40,9 +40,13 @@ pub(crate) const SUDDEN: [Verb; 8] = [
     Verb::Snapshot,
 ];
 
+/// Acts after which a start may be missing from the list in a directory, or only a part of the directory is older.
+const HIDES_STARTS: [Verb; 4] = [Verb::Fill, Verb::PowerFailAt, Verb::Upgrade, Verb::Return];
+
 impl World {
     /// Plays all acts, ends all faults, starts what is down, and checks everything at the end.
     pub(crate) fn play(&mut self, acts: &Acts) -> Result<(), Trouble> {
+        self.choose_machines(acts);
         self.backend.equip(&self.machines, acts)?;
         self.switch()?;
         // Another build may lack the features of other acts, or have known faults in them.
@@ -52,6 +56,7 @@ impl World {
         };
         self.terms.has_older &= acts.0.iter().all(is_released);
         self.faults.borrow_mut().has_certificates = acts.has(&[Verb::Tls]);
+        self.model.lists_starts = !acts.has(&HIDES_STARTS);
         self.store.is_used = acts.has(&[Verb::Transact, Verb::DeletePrefix, Verb::Lock]);
         self.setup.verifies_often = acts.has(&divergence::VERBS);
         for act in &acts.0 {
@@ -197,6 +202,7 @@ impl World {
             Verb::Prefer => self.prefer(number),
             Verb::ByMachine => Ok(self.set_up(|setup| &mut setup.is_by_machine)),
             Verb::Zones => Ok(self.set_up(|setup| &mut setup.has_zones)),
+            Verb::Names => Ok(self.use_names(act.has("shared"))),
             Verb::Tls => Ok(self.set_up(|setup| &mut setup.has_tls)),
             Verb::SnapshotOften => Ok(self.set_up(|setup| &mut setup.snapshots_often)),
             Verb::Rule => self.set_rule(number),
@@ -228,6 +234,9 @@ impl World {
             }
             Verb::Clients => self.start_clients(),
             Verb::DelayResponses => Ok(self.delay_responses(number, Duration::from_millis(act.numbers[1]))),
+            Verb::Progress => self.check_progress(),
+            Verb::CutClient => self.cut_client(number),
+            Verb::VanishClient => self.vanish_client(number),
             Verb::Rest => self.stop_clients(),
             Verb::Busy => Ok(!std::mem::replace(&mut self.is_busy, true)),
             _ => self.befall(act),
@@ -264,6 +273,7 @@ impl World {
             Verb::Expire => self.expire(number),
             Verb::Renew => self.renew_certificate(number),
             Verb::Failover => self.fail_over(act.has("freeze"), act.numbers[1], act.has("idempotency-keys")),
+            Verb::Lookups => self.disturb_lookups(act),
             Verb::Heal => self.heal().map(|()| true),
             verb if divergence::VERBS.contains(&verb) => {
                 Ok(self.backend.is_virtual() && at_once(divergence::perform(self, act))?)

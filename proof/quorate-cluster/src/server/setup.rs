@@ -1,17 +1,21 @@
 //! How nodes are set up: where their state is, their zones, priorities and certificates, and the flags that follow from it.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use crate::divergence::VERIFY_EVERY;
 use crate::divergence::application::deployment;
 use crate::promise::Trouble;
 use crate::server::faults::YEAR;
+use crate::server::machine::Machine;
 use crate::server::world::World;
-use crate::simulation::MACHINE_IDS;
+use crate::simulation::{MACHINE_IDS, SHARED_NAME};
 
 /// Minimum election timeout in milliseconds. It is short, so that a sequence is too.
 const ELECTION_MS: u32 = 300;
 
-/// The zone of each machine. The rule of zones does not name the last one.
-const ZONES: [&str; 6] = ["a", "b", "c", "a", "b", "d"];
+/// The zone of each machine. The rule of zones does not name the zone d.
+const ZONES: [&str; 7] = ["a", "b", "c", "a", "b", "d", "c"];
 
 /// The quorum rules of the act `rule`, from 1.
 const RULES: [&str; 4] = ["majority", "even", "copies=2", "zones=a,b,c"];
@@ -22,6 +26,8 @@ pub(crate) struct Setup {
     pub(crate) is_by_machine: bool,
     pub(crate) has_zones: bool,
     pub(crate) has_tls: bool,
+    /// The port for members, if `--join` has one name for all first members.
+    pub(crate) shared_port: Option<u16>,
     pub(crate) snapshots_often: bool,
     pub(crate) verifies_often: bool,
     /// Whether another rule than a majority may be in force.
@@ -32,6 +38,34 @@ impl World {
     /// The minimum election timeout in milliseconds.
     pub(crate) fn election_ms(&self) -> u32 {
         ELECTION_MS * self.terms.slowness
+    }
+
+    /// The maximum election timeout, in which the promises about progress are stated.
+    pub(crate) fn election_max(&self) -> Duration {
+        Duration::from_millis(2 * u64::from(self.election_ms()))
+    }
+
+    /// Members advertise names instead of addresses.
+    pub(crate) fn use_names(&mut self, is_shared: bool) -> bool {
+        let is_possible = self.backend.is_virtual() && self.model.clusters() == 0;
+        if is_possible {
+            self.faults.borrow_mut().shared_name = Some(0);
+            self.setup.shared_port = is_shared.then_some(self.machine(1).addresses[1].port());
+        }
+        is_possible
+    }
+
+    /// The flag with the addresses of these machines, if there are any.
+    pub(crate) fn seeds_flag<'a>(&self, machines: impl Iterator<Item = &'a Machine>) -> Vec<String> {
+        let seed = |machine: &Machine| match self.setup.shared_port.zip(self.faults.borrow().shared_name) {
+            Some((port, count)) if machine.number <= count && machine.addresses[1].port() == port => {
+                format!("{SHARED_NAME}:{port}")
+            }
+            _ => machine.peer(),
+        };
+        let mut seen = BTreeSet::new();
+        let seeds = Vec::from_iter(machines.map(seed).filter(|seed| seen.insert(seed.clone())));
+        if seeds.is_empty() { Vec::new() } else { vec![format!("--join={}", seeds.join(","))] }
     }
 
     /// Changes the setup of all nodes, which is possible only before the first start.

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use quorate_check::runner::is_interrupted;
 
-use crate::acts::Workload;
-use crate::faults::Faults;
+use crate::acts::{Acts, Workload};
+use crate::faults::{Faults, PartialFaults};
 use crate::promise::{Trouble, fail};
-use crate::server::MACHINES;
 use crate::server::backend::{Backend, Outcome, Process};
 use crate::server::clients::Watch;
 use crate::server::concurrent::Concurrent;
@@ -22,6 +21,7 @@ use crate::server::model::{ClusterId, Directory, Model, Uid, Writes};
 use crate::server::quorum::Quorum;
 use crate::server::setup::Setup;
 use crate::server::store::Store;
+use crate::server::{MACHINES, USUAL_MACHINES};
 use quorate_check::Tally;
 
 /// Time for a node to answer a request.
@@ -37,7 +37,7 @@ const COMMAND_PAUSE: Duration = Duration::from_millis(10);
 const START_MAX: Duration = Duration::from_secs(4);
 
 /// Number of large values for which nodes get as much time again.
-const BULK_PER_TIMEOUT: u32 = 64;
+pub(crate) const BULK_PER_TIMEOUT: u32 = 64;
 
 /// After this time, two nodes that run know each other.
 const MEET_MAX: Duration = Duration::from_secs(1);
@@ -193,16 +193,25 @@ impl World {
         })
     }
 
+    /// Leaves out the last machine, unless an act names it.
+    pub(crate) fn choose_machines(&mut self, acts: &Acts) {
+        self.next_id = acts.0.iter().map(|act| act.last_machine()).fold(USUAL_MACHINES.into(), u64::max);
+        self.machines.truncate(self.next_id as usize);
+        self.disks.truncate(self.machines.len());
+    }
+
     /// The machine with this number, which is in range: the acts are parsed.
     pub(crate) fn machine(&mut self, number: u8) -> &mut Machine {
+        let place = usize::from(number).clamp(1, self.machines.len()) - 1;
         #[expect(clippy::indexing_slicing, reason = "the place is limited, and there are machines")]
-        &mut self.machines[usize::from(number.clamp(1, MACHINES) - 1)]
+        &mut self.machines[place]
     }
 
     /// The directory of this machine.
     pub(crate) fn disk(&mut self, number: u8) -> &mut Disk {
+        let place = usize::from(number).clamp(1, self.disks.len()) - 1;
         #[expect(clippy::indexing_slicing, reason = "the place is limited, and there are machines")]
-        &mut self.disks[usize::from(number.clamp(1, MACHINES) - 1)]
+        &mut self.disks[place]
     }
 
     /// The id of that directory. It is empty, and so unknown to the model, until a node has answered.
@@ -263,6 +272,8 @@ impl World {
     pub(crate) fn deadline(&self) -> Duration {
         // A large state takes time to reach a member.
         let factor = self.terms.slowness + self.bulk / BULK_PER_TIMEOUT;
+        // A leader that still has contact gives way only after its probes have failed.
+        let factor = factor + u32::from(self.faults.borrow().partial != PartialFaults::default());
         self.backend.now() + self.backend.serve_timeout() * factor
     }
 
@@ -284,8 +295,7 @@ impl World {
         let known = others.filter(|(machine, disk)| {
             machine.number != number && (disk.uid.is_some() || machine.has_data() || machine.runs())
         });
-        let peers: Vec<String> = known.map(|(machine, _)| machine.peer()).collect();
-        if peers.is_empty() { Vec::new() } else { vec![format!("--join={}", peers.join(","))] }
+        self.seeds_flag(known.map(|(machine, _)| machine))
     }
 
     /// Starts a node, and waits until it answers, ends, or takes too long.

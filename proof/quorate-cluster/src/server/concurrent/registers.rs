@@ -120,6 +120,11 @@ impl From<ClientError> for Failure {
 }
 
 impl AnyClient {
+    /// Writes a value that no history has. Returns whether it was acknowledged.
+    pub(crate) async fn put(&self, key: &str) -> bool {
+        self.edit(key, Some(1), None).await.is_ok()
+    }
+
     async fn get(&self, key: &str) -> Result<Option<Value>, Failure> {
         let range: serde_json::Value = match self {
             Self::Server(client) => return Ok(client.get(key, Consistency::Linearizable).await?),

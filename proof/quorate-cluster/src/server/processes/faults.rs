@@ -88,7 +88,8 @@ impl Hardware for Processes {
     }
 
     fn supports(&self, verb: Verb) -> bool {
-        let needs_simulation = matches!(verb, Verb::Throttle | Verb::ClockAhead | Verb::ClockBack);
+        let needs_simulation = matches!(verb, Verb::Throttle | Verb::ClockAhead | Verb::ClockBack)
+            || (Verb::DropLarge..=Verb::Lookups).contains(&verb);
         is_of_links(verb) || !needs_simulation && self.equipment.borrow().library.is_some()
     }
 
