@@ -71,7 +71,7 @@ fn lost(
     let original = decode(bytes).filter(|first| decode(bytes) == Some(*first));
     let is_same =
         |bytes: &[u8]| decode(bytes).is_some_and(|other| original.is_none_or(|original| original == other));
-    Ok(tree.paths(&tree.ignored(bytes, suspects, replace, &is_same)?))
+    Ok(tree.paths(&tree.ignored(bytes, suspects, &[], replace, &is_same)?))
 }
 
 /// Finds the parts in the text. A `serde_json::Value` would round large numbers and drop repeated keys.

@@ -88,7 +88,9 @@ fn lost(bytes: &[u8], again: &Walked, recode: Recode) -> Result<Vec<String>> {
     // A skipped field holds the reader's default. One that was renamed with an alias does not.
     if missing.iter().any(|node| !tree.node(*node).is_marked) {
         if is_same(&without(bytes, missing.iter().map(|node| tree.node(*node).range()))) {
-            lost.extend(tree.ignored(bytes, missing, |_| UNEXPECTED, &is_same)?);
+            // A marked field that the reader rejects or collects would make a difference in every trial.
+            let marked = Vec::from_iter(missing.iter().copied().filter(|node| tree.node(*node).is_marked));
+            lost.extend(tree.ignored(bytes, missing, &marked, |_| UNEXPECTED, &is_same)?);
         } else {
             lost.extend(missing.into_iter().filter(|node| !tree.node(*node).is_marked));
         }
@@ -317,11 +319,12 @@ impl<'a> Tree<'a> {
         (missing, changed)
     }
 
-    /// The unmarked suspects, or parts of them, whose replacement makes no difference to the reader.
+    /// The unmarked suspects, or parts of them, whose replacement makes no difference to the reader. No trial has the `omitted` nodes.
     pub(crate) fn ignored(
         &self,
         bytes: &[u8],
         mut suspects: Vec<usize>,
+        omitted: &[usize],
         replace: fn(&[u8]) -> &'static [u8],
         is_same: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Vec<usize>> {
@@ -346,7 +349,11 @@ impl<'a> Tree<'a> {
                         .at(&self.path(group[0]))
                 })?;
                 let values = group.iter().map(|index| self.nodes[*index].value.clone());
-                if is_same(&splice(bytes, values.map(|range| (range.clone(), replace(part(bytes, range)))))) {
+                let mut edits =
+                    Vec::from_iter(values.map(|range| (range.clone(), replace(part(bytes, range)))));
+                edits.extend(omitted.iter().map(|index| (self.nodes[*index].range(), &[][..])));
+                edits.sort_by_key(|(range, _)| range.start);
+                if is_same(&splice(bytes, edits)) {
                     ignored.extend(group);
                 } else {
                     inner.extend(group.iter().flat_map(|index| self.children(*index)));

@@ -163,6 +163,8 @@ fn a_type_that_denies_unknown_fields_accepts_defaults() {
     }
     assert_eq!(as_command::<Strict>(&New { price: 7, ..New::default() }).unwrap().price, 7);
     assert_eq!(as_command::<Strict>(&New { discount: 7, ..New::default() }).unwrap_err().path(), "discount");
+    let both = (New::default(), New { discount: 7, ..New::default() });
+    assert_eq!(as_command::<(Strict, Old)>(&both).unwrap_err().lost(), ["[].discount"]);
 }
 
 #[test]
