@@ -43,13 +43,13 @@
 //! | variant | its name, or a map from its name to its content |
 //!
 //! [`encode`] appends the *default marks*: for each field that holds its default, the offset of its name, as an integer.
+//! The *key marks* follow: for each text key of a flattened map, the complement of its offset. They tell such a key from a field.
 //!
 //! # Undetected changes
 //!
-//! No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, a list that becomes a set,
-//! or a new field that an older type collects in a flattened map.
+//! No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or a list that becomes a set.
 //!
-//! A type with `deny_unknown_fields` refuses a state with a new field, even if the field holds its default.
+//! A type with `deny_unknown_fields` or a flattened map refuses a state with a new field, even if the field holds its default.
 //! Only named fields can be added: a longer tuple is refused, and so is a unit variant that gets fields.
 //! A default is recognized by its bytes, so an older type may refuse a new field whose default is a hash map with several entries.
 

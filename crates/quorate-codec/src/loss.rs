@@ -36,11 +36,16 @@ pub(crate) fn trials_max(bytes: &[u8]) -> usize {
 ///
 /// If the bytes are no such value, or the value has [lost](Error::lost) more than fields with the writer's default.
 pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T> {
-    let value: T = read(bytes).or_else(|error| read(&without_denied(bytes, error, recode::<T>)?))?;
-    Error::refuse_lost(lost(bytes, &write(&&value, None)?, recode::<T>)?).map(|()| value)
+    let mut value: T = read(bytes).or_else(|error| read(&without_denied(bytes, error, recode::<T>)?))?;
+    let mut found = loss(bytes, &write(&&value, None)?, recode::<T>)?;
+    if !found.collected_defaults.is_empty() {
+        value = read(&without(bytes, found.collected_defaults))?;
+        found = loss(bytes, &write(&&value, None)?, recode::<T>)?;
+    }
+    Error::refuse_lost(found.paths).map(|()| value)
 }
 
-/// The bytes of the default marks in what [`encode`](crate::encode) wrote.
+/// The bytes of the default marks and key marks in what [`encode`](crate::encode) wrote.
 pub fn default_marks(bytes: &[u8]) -> &[u8] {
     let mut input = Input::new(bytes);
     drop(unordered(&mut input, Depth::default()));
@@ -73,17 +78,33 @@ fn without_denied(bytes: &[u8], mut error: Error, recode: Recode) -> Result<Vec<
     Err(error)
 }
 
-fn lost(bytes: &[u8], again: &Walked, recode: Recode) -> Result<Vec<String>> {
-    if let Some(marks) = bytes.strip_prefix(again.bytes.as_slice()) {
-        return read_marks(Input::new(marks), |_| ()).map(|()| Vec::new());
-    }
+/// What a decoded value has made of the bytes.
+#[derive(Default)]
+struct Loss {
+    paths: Vec<String>,
+    /// The fields with the writer's default that a flattened map has collected, sorted. They are among the `paths`.
+    collected_defaults: Vec<Range<usize>>,
+}
+
+fn loss(bytes: &[u8], again: &Walked, recode: Recode) -> Result<Loss> {
     let mut input = Input::new(bytes);
-    if unordered(&mut input, Depth::default())? == unordered(&mut Input::new(&again.bytes), Depth::default())?
-    {
-        return read_marks(input, |_| ()).map(|()| Vec::new());
+    let is_equal = if bytes.starts_with(&again.bytes) {
+        input.offset = again.bytes.len();
+        true
+    } else {
+        unordered(&mut input, Depth::default())?
+            == unordered(&mut Input::new(&again.bytes), Depth::default())?
+    };
+    let collected = read_marks(input, |_| ())?;
+    if is_equal && keys_hash(bytes, &collected)? == keys_hash(&again.bytes, &again.collected)? {
+        return Ok(Loss::default());
     }
-    let mut tree = Tree::parse(bytes)?;
-    let (missing, mut lost) = tree.compare(Tree::parse(&again.bytes)?);
+    let (mut tree, mut other) = (Tree::parse(bytes)?, Tree::parse(&again.bytes)?);
+    tree.mark_collected(&collected);
+    other.mark_collected(&again.collected);
+    let (missing, mut lost) = tree.compare(other);
+    let defaults = tree.nodes.iter().filter(|node| node.is_marked && node.has_other_role);
+    let collected_defaults = defaults.map(Node::range).collect();
     let is_same = |bytes: &[u8]| recode(bytes, None).is_ok_and(|other| other.digest == again.digest);
     // A skipped field holds the reader's default. One that was renamed with an alias does not.
     if missing.iter().any(|node| !tree.node(*node).is_marked) {
@@ -95,7 +116,14 @@ fn lost(bytes: &[u8], again: &Walked, recode: Recode) -> Result<Vec<String>> {
             lost.extend(missing.into_iter().filter(|node| !tree.node(*node).is_marked));
         }
     }
-    Ok(tree.paths(&lost))
+    Ok(Loss { paths: tree.paths(&lost), collected_defaults })
+}
+
+/// A hash of the keys at these offsets, in any order.
+fn keys_hash(bytes: &[u8], offsets: &[usize]) -> Result<u64> {
+    offsets.iter().try_fold(0_u64, |sum, offset| {
+        Ok(sum.wrapping_add(Input::new(part(bytes, *offset..bytes.len())).scalar()?.digest()))
+    })
 }
 
 /// A hash that sees no order of elements and entries. It saves the trees for a hash map, which never gives the same bytes again.
@@ -111,11 +139,16 @@ fn unordered(input: &mut Input, mut depth: Depth) -> Result<u64> {
     Ok(mix(first.into(), sum))
 }
 
-fn read_marks(mut input: Input, mut mark: impl FnMut(usize)) -> Result<()> {
+/// Passes on the default marks, and returns the key marks.
+fn read_marks(mut input: Input, mut mark: impl FnMut(usize)) -> Result<Vec<usize>> {
+    let mut collected = Vec::new();
     while input.fill(1)? {
-        mark(input.integer()?.try_into().map_err(Error::new)?);
+        match input.integer()? {
+            offset @ 0.. => mark(offset.try_into().map_err(Error::new)?),
+            complement => collected.push((!complement).try_into().map_err(Error::new)?),
+        }
     }
-    Ok(())
+    Ok(collected)
 }
 
 /// The parts of encoded bytes, in their order. No operation on it is recursive.
@@ -135,6 +168,9 @@ pub(crate) struct Node<'a> {
     /// Digest of the content without the children.
     own: u64,
     is_marked: bool,
+    /// Whether the name is a key of a flattened map, and whether that differs in the other tree.
+    is_collected: bool,
+    has_other_role: bool,
     is_map: bool,
     parent: usize,
     /// Index after the last descendant.
@@ -246,6 +282,12 @@ impl<'a> Tree<'a> {
         Ok(tree)
     }
 
+    fn mark_collected(&mut self, offsets: &[usize]) {
+        for node in &mut self.nodes {
+            node.is_collected = offsets.binary_search(&node.start).is_ok();
+        }
+    }
+
     /// Marks the fields that are empty, and have only such fields.
     pub(crate) fn mark_empty(&mut self, is_empty: impl Fn(&Node) -> bool) {
         for index in (0..self.nodes.len()).rev() {
@@ -302,7 +344,12 @@ impl<'a> Tree<'a> {
             let (ours, theirs) = (sorted(self, index), sorted(&other, twin));
             self.nodes[index].is_map = theirs.len() > FIELDS_MAX;
             let unnamed = |children: &[(u64, u64, usize)]| children.partition_point(|child| child.0 == 0);
-            if self.nodes[index].own != other.nodes[twin].own || unnamed(&ours) != unnamed(&theirs) {
+            self.nodes[index].has_other_role =
+                self.nodes[index].is_collected != other.nodes[twin].is_collected;
+            if self.nodes[index].has_other_role
+                || self.nodes[index].own != other.nodes[twin].own
+                || unnamed(&ours) != unnamed(&theirs)
+            {
                 changed.push(index);
                 continue;
             }

@@ -112,6 +112,13 @@ impl Outline {
         Vec::from_iter(paths)
     }
 
+    /// The paths at which this outline has other map keys than `written`.
+    pub(crate) fn with_other_keys(&self, written: &Self) -> BTreeSet<PathId> {
+        let (label, ours, theirs) = (Step::Key.label(), self.totals(), written.totals());
+        let keys = self.rows.iter().filter(|row| row.label == label);
+        keys.filter(|row| ours.get(&row.id.0) != theirs.get(&row.id.0)).map(|row| row.parent).collect()
+    }
+
     fn by_id(&self) -> BTreeMap<PathId, &Row> {
         self.rows.iter().map(|row| (row.id, row)).collect()
     }
@@ -142,7 +149,7 @@ type PathId = (u64, u64);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Row {
     id: PathId,
-    parent: PathId,
+    pub(crate) parent: PathId,
     depth: u16,
     label: String,
     /// Sum of the digests of the values. An empty field adds nothing, because another version may skip it.

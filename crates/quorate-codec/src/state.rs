@@ -132,7 +132,10 @@ impl StateHeader {
         // The reader's type may have more fields.
         let (outliner, _) = Outliner::run(decoded, Purpose::Readable, self.outline.folding, 64 * PATHS_MAX)?;
         let mut trials = Trials::new(&self.sample, recode);
-        Ok(self.outline.judge(&outliner.finish().0, &mut |index, written, read, outer| {
+        let outline = outliner.finish().0;
+        // A flattened map collects the fields that its struct does not know.
+        let collecting = outline.with_other_keys(&self.outline);
+        Ok(self.outline.judge(&outline, &mut |index, written, read, outer| {
             let Some(sampled) = self.sampled.get(index) else { return Verdict::Differs };
             let is_partial = outer == Verdict::Partial;
             match read {
@@ -145,6 +148,7 @@ impl StateHeader {
                 }
                 Some(read) if written.is_partial(read) => Verdict::Partial,
                 Some(read) if written.sum == read.sum => Verdict::Same,
+                None if sampled.is_default && collecting.contains(&written.parent) => Verdict::Differs,
                 None if sampled.is_default || sampled.range.is_empty() => Verdict::Dropped,
                 None if is_partial && written.count == 0 => Verdict::Partial,
                 // The reader skips the field everywhere.

@@ -15,7 +15,7 @@ use crate::decoder::{Recode, read, recode};
 use crate::error::Cause;
 use crate::loss::trials_max;
 use crate::outline::difference;
-use crate::walker::{Container, Content, Observer, Step, Walk, Walked, compact_digest, write};
+use crate::walker::{Container, Content, Observer, Step, Walk, Walked, Walker, write};
 
 /// Maximum size of [`DEFAULTS`].
 const DEFAULTS_MAX: usize = 1 << 14;
@@ -78,7 +78,10 @@ pub fn example<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Result<T
 }
 
 fn check(value: &dyn Walk, walked: &Walked, decoded: &dyn Walk) -> Result<()> {
-    if walked.compact_digest(value)? == compact_digest(decoded)? {
+    let again = Walker::default().run(decoded)?;
+    if walked.collected_count == again.collected_count
+        && walked.compact_digest(value)? == again.compact_digest(decoded)?
+    {
         Ok(())
     } else {
         Err(difference(value, decoded))
@@ -118,7 +121,7 @@ impl Encoded {
 
     /// A field holds its default if the value decodes the same without it. One trial proves that for all fields that equal a known default.
     fn marked(walked: Walked, mut items: Vec<Item>, type_id: TypeId, recode: Recode) -> Self {
-        let Walked { mut bytes, digest, .. } = walked;
+        let Walked { mut bytes, digest, collected, .. } = walked;
         let pruned = |fields: &[&Item]| without(&bytes, fields.iter().map(|item| item.range.clone()));
         let (mut trials, mut futile_trials) =
             (8 * trials_max(&bytes), FUTILE_TRIALS_MAX.min(trials_max(&bytes)));
@@ -174,6 +177,9 @@ impl Encoded {
         for item in items.iter_mut().filter(|item| marks.binary_search(&item.range.start).is_ok()) {
             item.is_default = true;
             Scalar::Unsigned(item.range.start as u128).write(&mut bytes);
+        }
+        for offset in collected {
+            Scalar::Negative(offset as u128).write(&mut bytes);
         }
         Self { bytes, items }
     }

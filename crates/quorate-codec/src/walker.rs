@@ -64,6 +64,9 @@ impl<T: Serialize + ?Sized> Walk for &T {
 pub(crate) struct Walked {
     pub(crate) bytes: Vec<u8>,
     pub(crate) digest: Digest,
+    /// The offsets of the *collected keys*: the text keys of flattened maps. Empty if no bytes are kept.
+    pub(crate) collected: Vec<usize>,
+    pub(crate) collected_count: usize,
     has_two_forms: bool,
 }
 
@@ -156,6 +159,8 @@ pub(crate) struct Walker<'a> {
     outer: Vec<Frame>,
     depth: Depth,
     fields: u64,
+    collected: Vec<usize>,
+    collected_count: usize,
     packed: Vec<u8>,
     /// Number of `Some` around the next value.
     somes: usize,
@@ -175,6 +180,8 @@ struct Frame {
     /// The digest of the key or name whose value comes next.
     key: Option<u64>,
     is_named: bool,
+    /// Serde passes a struct with `flatten` as a map of unknown length.
+    has_flatten: bool,
     fields_before_key: u64,
 }
 
@@ -190,7 +197,13 @@ impl<'a> Walker<'a> {
             return Err(error.at(&path.concat()));
         }
         let digest = Digest { values: self.frame.sum, fields: self.fields };
-        Ok(Walked { bytes: self.out, digest, has_two_forms: self.has_two_forms.get() })
+        Ok(Walked {
+            bytes: self.out,
+            digest,
+            collected: self.collected,
+            collected_count: self.collected_count,
+            has_two_forms: self.has_two_forms.get(),
+        })
     }
 
     /// A stream needs no digest.
@@ -267,6 +280,10 @@ impl<'a> Walker<'a> {
     #[inline(always)]
     fn leaf(&mut self, scalar: Scalar, content: &Content) -> Result<()> {
         self.begin()?;
+        if matches!(scalar, Scalar::Text(_)) && self.frame.has_flatten && self.frame.key.is_none() {
+            self.collected_count += 1;
+            self.collected.extend((self.writes && self.stream.is_none()).then_some(self.out.len()));
+        }
         if self.writes {
             scalar.write(&mut self.out);
         }
@@ -440,8 +457,9 @@ impl Serializer for &mut Walker<'_> {
         self.open_variant(name)?.open(Container::Tuple)
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Self> {
-        self.open(Container::Map)
+    fn serialize_map(self, length: Option<usize>) -> Result<Self> {
+        self.open(Container::Map)?.frame.has_flatten = length.is_none();
+        Ok(self)
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Self> {

@@ -62,6 +62,7 @@ fn a_drawn_change_gives_equal_data_or_is_refused_and_a_legal_one_works() {
         write::<Flattening>,
         write::<Renamed>,
         write::<Ignoring>,
+        write::<Collecting>,
     ];
     let readers = [
         read::<First>,
@@ -70,6 +71,7 @@ fn a_drawn_change_gives_equal_data_or_is_refused_and_a_legal_one_works() {
         read::<Flattening>,
         read::<Renamed>,
         read::<Ignoring>,
+        read::<Collecting>,
     ];
     let mut refusals = 0;
     for seed in 0..crate::seeds(200) {
@@ -306,4 +308,30 @@ fn only_named_fields_can_be_added() {
     }
     assert_eq!(as_command::<Command>(&json!("Cancel")).unwrap_err().path(), "Cancel");
     assert_eq!(as_command::<Command>(&json!({"Pay": [1]})).unwrap_err().path(), "Pay");
+}
+
+#[test]
+fn a_field_and_a_key_of_a_flattened_map_are_not_taken_for_each_other() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Open<T> {
+        #[serde(flatten)]
+        known: T,
+        #[serde(flatten)]
+        rest: std::collections::HashMap<String, Option<u32>>,
+    }
+    fn open<T>(known: T, keys: &[&str]) -> Open<T> {
+        Open { known, rest: keys.iter().map(|key| (key.to_string(), Some(5))).collect() }
+    }
+    for keys in [&[][..], &["a", "b", "c"]] {
+        let [unused, used] = [0, 30].map(|discount| open(New { discount, ..New::default() }, keys));
+        assert_eq!(as_command(&unused), Ok(open(Old::default(), keys)));
+        assert_eq!(as_command::<Open<Old>>(&used).unwrap_err().lost(), ["discount"]);
+        for state in [unused, used] {
+            assert!(as_state::<Open<Old>>(&state).unwrap_err().to_string().contains("`discount`"));
+        }
+        assert_loses::<Open<New>>(&open(Old::default(), keys), &[]);
+    }
+    let old = open(Old::default(), &["discount"]);
+    assert_eq!(as_command::<Open<New>>(&old).unwrap_err().lost(), ["discount"]);
+    assert_eq!(as_state::<Open<New>>(&old).unwrap_err().lost(), ["[]", "[key]"]);
 }

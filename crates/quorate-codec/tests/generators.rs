@@ -222,6 +222,7 @@ pub(crate) struct Meaning {
     id: u64,
     limit: u8,
     extra: u8,
+    /// The variant, or from 2 on the content of a flattened map.
     kind: u8,
 }
 
@@ -258,7 +259,7 @@ versions! {
         |m| Self { id: m.id as u8, limit: m.limit, kind: Kind::Old },
         |v| Meaning { id: v.id.into(), limit: v.limit, extra: 3, kind: 0 };
     Extended, true, { #[serde(default = "three")] extra: u8, kind: MoreKinds, limit: Box<u8>, id: u64 },
-        |m| Self { id: m.id, limit: m.limit.into(), extra: m.extra, kind: [MoreKinds::Old, MoreKinds::New][m.kind as usize] },
+        |m| Self { id: m.id, limit: m.limit.into(), extra: m.extra, kind: [MoreKinds::Old, MoreKinds::New][usize::from(m.kind == 1)] },
         |v| Meaning { id: v.id, limit: *v.limit, extra: v.extra, kind: (v.kind == MoreKinds::New).into() };
     Skipping, true, { id: u8, limit: u8, kind: Kind, #[serde(default = "three", skip_serializing_if = "is_three")] extra: u8 },
         |m| Self { id: m.id as u8, limit: m.limit, extra: m.extra, kind: Kind::Old },
@@ -267,6 +268,10 @@ versions! {
     Renamed, false, { id: u8, #[serde(default = "three")] maximum: u8, kind: Kind },
         |m| Self { id: m.id as u8, maximum: m.limit, kind: Kind::Old },
         |v| Meaning { id: v.id.into(), limit: v.maximum, extra: 3, kind: 0 };
+    Collecting, false, { id: u8, limit: u8, kind: Kind, #[serde(flatten)] rest: BTreeMap<String, u8> },
+        |m| Self { id: m.id as u8, limit: m.limit, kind: Kind::Old,
+            rest: (m.extra != 3).then(|| ("extra".to_owned(), m.extra)).into_iter().collect() },
+        |v| Meaning { id: v.id.into(), limit: v.limit, extra: 3, kind: v.rest.values().map(|value| value + 2).sum() };
     Ignoring, false, { id: u8, #[serde(skip_deserializing, default = "three")] limit: u8, kind: Kind },
         |m| Self { id: m.id as u8, limit: 3, kind: Kind::Old },
         |v| Meaning { id: v.id.into(), limit: v.limit, extra: 3, kind: 0 };

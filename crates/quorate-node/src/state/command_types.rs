@@ -595,6 +595,29 @@ mod tests {
     }
 
     #[test]
+    fn a_probe_finds_a_field_that_a_flattened_map_would_collect() {
+        #[derive(serde::Serialize, serde::Deserialize)]
+        struct Old {
+            #[serde(flatten)]
+            rest: BTreeMap<String, u8>,
+        }
+        #[derive(serde::Serialize, serde::Deserialize)]
+        struct New {
+            #[serde(default)]
+            discount: u8,
+            #[serde(flatten)]
+            rest: BTreeMap<String, u8>,
+        }
+        let is_read = |encoding: Encoding, discount| {
+            let bytes = encoding.encode(&New { discount, rest: BTreeMap::new() }).unwrap();
+            let example = ValueType::of::<New>(false).read(encoding, &bytes).unwrap().example();
+            ValueType::of::<Old>(false).check(&example).is_ok()
+        };
+        assert_eq!([0, 30].map(|discount| is_read(Encoding::Named, discount)), [true, false]);
+        assert_eq!([0, 30].map(|discount| is_read(Encoding::Json, discount)), [false, false]);
+    }
+
+    #[test]
     fn names_that_are_data_leave_room_and_all_examples_have_a_limit() {
         let (mut known, example) = (KnownTypes::default(), example(Encoding::Named));
         for name in 0..300 {

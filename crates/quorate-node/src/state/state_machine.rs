@@ -72,9 +72,9 @@ use crate::state::serde_snapshot::{self, Scratch};
 /// Only a named field can be added: a longer tuple is refused, and so is a unit variant that gets fields.
 ///
 /// No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or a list that becomes a set.
-/// An old program collects a new field beside a flattened map in that map, so raise the command version for it. A state with
-/// `deny_unknown_fields` refuses the snapshots of a program with a further field.
-/// A new value of an enum that is written as a string is found only when an old member applies it.
+/// A state with `deny_unknown_fields` or a flattened map refuses the snapshots of a program with a further field.
+/// Two mistakes are found only when a member applies the command: a new value of an enum that is written as a string, and a key of a
+/// flattened map that the member reads as a field.
 ///
 /// # Data by position
 ///

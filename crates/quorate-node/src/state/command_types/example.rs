@@ -32,6 +32,8 @@ pub(crate) struct Example {
 pub(super) struct ValueType {
     pub(super) is_response: bool,
     decode: fn(Encoding, &[u8]) -> Result<Box<dyn AnyValue>, String>,
+    /// Checks that JSON and the named encoding give the same value. In JSON, a flattened map also collects fields with their default.
+    check_same: fn(&[u8], &[u8]) -> Result<(), String>,
     /// The [`signature`] of a value by position.
     pub(super) signature: fn(&[u8]) -> Option<u32>,
 }
@@ -92,6 +94,10 @@ impl ValueType {
         Self {
             is_response,
             decode: |encoding, bytes| Ok(Box::new(encoding.decode::<T>(bytes)?)),
+            check_same: |json, named| {
+                let (json, named) = (Encoding::Json.decode::<T>(json)?, Encoding::Named.decode::<T>(named)?);
+                unpanicked(|| quorate_codec::check_same(&named, &json))?.map_err(|error| error.to_string())
+            },
             signature: |bytes| {
                 unpanicked(|| Some(signature(&postcard::from_bytes::<T>(bytes).ok()?, None))).ok()?
             },
@@ -136,7 +142,11 @@ impl ValueType {
                 return Err(Mismatch { cause, misread_as: Some(reading.names) });
             }
         }
-        Ok(())
+        let [(Encoding::Json, json), (_, named)] = &example.forms[..] else { return Ok(()) };
+        (self.check_same)(json, named).map_err(|error| Mismatch {
+            cause: format!("a {noun} cannot be read: {error}"),
+            misread_as: None,
+        })
     }
 
     fn with<R>(
