@@ -17,7 +17,8 @@ use crate::{Digest, Error, Result, digest};
 pub enum Source {
     /// A request. No part of it may be lost.
     Request,
-    /// Stored data, which has no default marks. An unknown field may be lost if it is null, false, zero or empty.
+    /// Stored data, which has no default marks. An unknown field may be lost if it is null, false, zero or empty, unless its struct
+    /// also lacks a field, as after a rename.
     Stored,
 }
 

@@ -172,6 +172,8 @@ pub(crate) struct Node<'a> {
     is_collected: bool,
     has_other_role: bool,
     is_map: bool,
+    /// Whether it has a further field in the other tree.
+    has_gained: bool,
     parent: usize,
     /// Index after the last descendant.
     end: usize,
@@ -288,11 +290,12 @@ impl<'a> Tree<'a> {
         }
     }
 
-    /// Marks the fields that are empty, and have only such fields.
+    /// Marks the fields that are empty, and have only such fields. A field beside a gained one may be its former name, and gets no mark.
     pub(crate) fn mark_empty(&mut self, is_empty: impl Fn(&Node) -> bool) {
         for index in (0..self.nodes.len()).rev() {
             let node = &self.nodes[index];
             let is_marked = node.name.is_some()
+                && !self.nodes[node.parent].has_gained
                 && is_empty(node)
                 && self.children(index).all(|child| self.nodes[child].is_marked);
             self.nodes[index].is_marked = is_marked;
@@ -353,6 +356,8 @@ impl<'a> Tree<'a> {
                 changed.push(index);
                 continue;
             }
+            self.nodes[index].has_gained =
+                theirs.iter().any(|twin| ours.binary_search_by_key(&twin.0, |child| child.0).is_err());
             let mut theirs = theirs.into_iter().peekable();
             for (name, _, child) in ours {
                 while theirs.next_if(|twin| twin.0 < name).is_some() {}

@@ -47,7 +47,13 @@ fn another_spelling_is_no_loss() {
 fn unknown_fields_and_variants_are_lost_unless_stored_and_empty() {
     let text = r#"{"a": 0, "b": {"c": null}, "kind": "New", "more": [{"d": {"e": 1}}]}"#;
     assert_eq!(lost(text, Source::Request), ["a", "b", "kind", "more[].d"]);
-    assert_eq!(lost(text, Source::Stored), ["kind", "more[].d"]);
+    assert_eq!(
+        lost(text, Source::Stored),
+        ["a", "b", "kind", "more[].d"],
+        "`a` may be the former name of `price`"
+    );
+    let complete = text.replace(r#""more""#, r#""price": 1, "wide": 1, "ids": [], "parts""#);
+    assert_eq!(lost(&complete, Source::Stored), ["kind", "parts[].d"]);
 }
 
 #[test]

@@ -261,6 +261,23 @@ fn released_json_of_any_size_is_checked_for_loss() {
 }
 
 #[test]
+fn released_json_does_not_lose_an_empty_value_in_a_rename() {
+    #[derive(Debug, Clone, Serialize, Deserialize)]
+    struct Door {
+        open: Option<bool>,
+    }
+    let read = |json: &str, dropped: &[&str]| {
+        Door { open: None }.read_snapshot_whole(&mut format!("\u{2}{json}").as_bytes(), dropped)
+    };
+    for empty in ["null", "false", "0", r#""""#, "[]", "{}"] {
+        let renamed = format!(r#"{{"unlocked":{empty}}}"#);
+        assert_says(read(&renamed, &[]).unwrap_err(), "at `unlocked`.");
+        read(&renamed, &["unlocked"]).unwrap();
+        read(&format!(r#"{{"open":true,"added":{empty}}}"#), &[]).unwrap();
+    }
+}
+
+#[test]
 fn released_json_loses_nothing_behind_a_tag_or_in_another_variant() {
     #[derive(Debug, Clone, Serialize, Deserialize)]
     #[serde(tag = "type")]
@@ -291,6 +308,7 @@ fn released_json_loses_nothing_behind_a_tag_or_in_another_variant() {
     };
     read(r#"{"type":"Gift","note":""}"#, "Summer").unwrap();
     assert_says(read(r#"{"type":"Gift","price":"1.00"}"#, "Summer").unwrap_err(), "`[][].price`");
+    assert_says(read(r#"{"type":"Voucher","cost":0}"#, "Summer").unwrap_err(), "`[][].cost`");
     let masked = r#"{"type":"Gift","price":5},{"type":"Voucher"},{"type":"Voucher"}"#;
     assert_says(read(masked, "Summer").unwrap_err(), "`[][].price`");
     assert_says(read(r#"{"type":"Loan"}"#, "Summer").unwrap_err(), "`[][].type`");

@@ -198,7 +198,9 @@ fn decode<S: DeserializeOwned>(
     // The decoders read byte by byte, which is fast only with a buffer whose type they know.
     let (arena, mut input) = (Arena::new(&mut chunks), BufReader::new(input));
     match encoding {
-        Encoding::Named => Ok((quorate_codec::read_stream(&mut input).map_err(text)?, UntypedValues::new())),
+        Encoding::Named => {
+            Ok((quorate_codec::read_stream(&mut input).map_err(text)?, UntypedValues::default()))
+        }
         Encoding::Json => {
             let mut json = serde_json::Deserializer::from_reader(input);
             let context = RefCell::new(JsonContext::new(arena, dropped));
@@ -210,7 +212,7 @@ fn decode<S: DeserializeOwned>(
                 postcard::Deserializer::from_flavor(PostcardInput { input, arena, buffer: Vec::new() });
             let state = S::deserialize(&mut decoder).map_err(text)?;
             match decoder.finalize().map_err(text)? {
-                0 => Ok((state, UntypedValues::new())),
+                0 => Ok((state, UntypedValues::default())),
                 rest => Err(format!("{rest} bytes are left over")),
             }
         }
@@ -223,14 +225,13 @@ fn decode_without_header<S: Serialize + DeserializeOwned>(
     input: &mut dyn Read,
     dropped: &[&str],
 ) -> Result<(S, Vec<String>), String> {
-    let (state, mut lost) = decode(encoding, input, dropped)?;
-    if !lost.is_empty() {
-        let mut again = Vec::new();
-        encode(encoding, &state, &mut again)?;
-        let kept = decode::<S>(encoding, &mut again.as_slice(), dropped)?.1;
-        lost.retain(|path, stored| kept.get(path) != Some(stored));
+    let (state, stored) = decode(encoding, input, dropped)?;
+    if stored.is_empty() {
+        return Ok((state, Vec::new()));
     }
-    Ok((state, lost.into_keys().collect()))
+    let mut again = Vec::new();
+    encode(encoding, &state, &mut again)?;
+    Ok((state, stored.lost(&decode::<S>(encoding, &mut again.as_slice(), dropped)?.1)))
 }
 
 fn unreadable(layout: Layout, cause: &str) -> io::Error {

@@ -6,7 +6,7 @@
 
 use std::any::type_name;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::{fmt, mem, slice};
 
@@ -21,10 +21,46 @@ use super::is_dropped;
 const HINTED_LENGTH_MAX: usize = 1 << 26;
 
 /// The values in JSON that a type may lose without an error: those that it ignores, buffers for `flatten`, `tag` and `untagged`, or takes
-/// for `serde(other)`. Each path has the sum of their digests.
-///
-/// Null, false, zero and empty values do not count. This JSON has no default marks, and a newer program may have added their field.
-pub(super) type UntypedValues = BTreeMap<String, u64>;
+/// for `serde(other)`.
+#[derive(Default)]
+pub(super) struct UntypedValues(BTreeMap<String, PathValues>);
+
+#[derive(Clone, Copy, Default)]
+struct PathValues {
+    is_untyped: bool,
+    /// The sum of the digests of the untyped values, except null, false, zero and empty ones.
+    sum: u64,
+    /// Occurrences as a field, typed or not.
+    count: u64,
+}
+
+impl UntypedValues {
+    pub(super) fn is_empty(&self) -> bool {
+        !self.0.values().any(|values| values.is_untyped)
+    }
+
+    /// The paths whose values are not `kept`.
+    ///
+    /// This JSON has no default marks, and a newer program may have added a field. So a field with only empty values may vanish, unless
+    /// another appears beside it, as after a rename.
+    pub(super) fn lost(&self, kept: &Self) -> Vec<String> {
+        fn parent(path: &str) -> &str {
+            path.rsplit_once('.').map_or("", |(parent, _)| parent)
+        }
+        let gained = kept.0.iter().filter(|(path, kept)| kept.count > self.at(path).count);
+        let gaining: BTreeSet<_> = gained.map(|(path, _)| parent(path)).collect();
+        let lost = self.0.iter().filter(|(path, stored)| {
+            let kept = kept.at(path);
+            let is_changed = kept.sum != stored.sum && (stored.sum != 0 || kept.count <= stored.count);
+            stored.is_untyped && (is_changed || kept.count < stored.count && gaining.contains(parent(path)))
+        });
+        lost.map(|(path, _)| path.clone()).collect()
+    }
+
+    fn at(&self, path: &str) -> PathValues {
+        self.0.get(path).copied().unwrap_or_default()
+    }
+}
 
 /// A stream for postcard, which itself tells borrowed bytes from others. The caller must watch the errors of `input`.
 pub(super) struct PostcardInput<'de, R> {
@@ -99,7 +135,7 @@ impl<'de> JsonContext<'de> {
             before_key: 0,
             variants: None,
             is_untyped: false,
-            untyped: BTreeMap::new(),
+            untyped: UntypedValues::default(),
         }
     }
 
@@ -119,11 +155,22 @@ impl<'de> JsonContext<'de> {
         }
     }
 
-    fn note(&mut self, value: &impl serde::Serialize) {
+    /// Changes what is known of the present path.
+    fn update(&mut self, change: impl FnOnce(&mut PathValues)) {
         if !is_dropped(&self.path, self.dropped) {
-            let sum = self.untyped.entry(self.path.trim_start_matches('.').to_owned()).or_default();
-            *sum = sum.wrapping_add(quorate_codec::digest(value).unwrap_or_default().values);
+            let path = self.path.trim_start_matches('.');
+            match self.untyped.0.get_mut(path) {
+                Some(values) => change(values),
+                None => change(self.untyped.0.entry(path.to_owned()).or_default()),
+            }
         }
+    }
+
+    fn note(&mut self, value: &impl serde::Serialize) {
+        self.update(|values| {
+            values.is_untyped = true;
+            values.sum = values.sum.wrapping_add(quorate_codec::digest(value).unwrap_or_default().values);
+        });
     }
 
     fn note_number(&mut self, number: f64) {
@@ -136,6 +183,7 @@ impl<'de> JsonContext<'de> {
         let is_value = !mem::take(&mut self.is_name);
         if !is_value {
             self.path.extend([".", text]);
+            self.update(|values| values.count += 1);
         }
         let is_other = self.variants.take().is_some_and(|known| !known.contains(&text));
         if is_other || is_value && self.is_untyped && !text.is_empty() {
@@ -195,6 +243,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for BorrowingJson<'_, 'de, D> 
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.1.borrow_mut().update(|values| values.is_untyped |= values.count > 0);
         let outer = mem::replace(&mut self.1.borrow_mut().is_untyped, true);
         self.0
             .deserialize_any(BorrowingJson(visitor, self.1))
