@@ -275,3 +275,17 @@ fn a_writer_that_finds_the_disk_full_spares_a_snapshot_that_is_being_published()
     writer.join().unwrap();
     assert_eq!(store.newest().unwrap().snapshot.unwrap().meta(), b"new");
 }
+
+#[test]
+fn a_slightly_larger_one_fits_into_the_blocks_of_the_older_one() {
+    let disk = SimDisk::new(1);
+    disk.allocate_blocks();
+    disk.set_capacity(Some(4 * 4096));
+    let store = SnapshotStore::open(disk.clone(), 2).unwrap();
+    write(&store, 1, 260).unwrap();
+    write(&store, 2, 280).unwrap();
+    assert_eq!(disk.free().unwrap(), 0);
+    write(&store, 3, 300).unwrap();
+    assert!(write(&store, 4, 5000).is_err());
+    assert_eq!(newest(&store, 300).unwrap(), (Some(3), 0));
+}

@@ -92,7 +92,7 @@ fn a_mounted_disk_has_its_own_files_and_its_own_size() {
     let world = World::new(1);
     let machine = world.machine(SERVER);
     machine.mount("/log").unwrap();
-    machine.disk("/log").set_capacity(Some(3));
+    machine.disk("/log").set_capacity(Some(4096));
     let written =
         machine.with(|| [fs::write("/log/a", "123"), fs::write("/log/b", "4"), fs::write("/c", "4")]);
     assert_eq!(

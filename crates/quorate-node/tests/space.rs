@@ -40,16 +40,27 @@ async fn a_few_large_entries_are_compacted_like_many_small_ones() {
     assert!(node.status().purged.is_some() && node.status().snapshot >= node.status().purged);
 }
 
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Account(u64);
+
+impl quorate_node::StateMachine for Account {
+    type Command = u64;
+    type Response = ();
+    fn apply(&mut self, _: u64, add: u64) {
+        self.0 += add;
+    }
+}
+
 #[test]
 fn a_node_without_a_free_byte_removes_its_older_snapshot() {
     let world = World::new(1);
     let machine = world.machine([10, 0, 0, 1]);
     let taken = world.block_in(&machine.start(), async {
         let builder = Node::builder(1, "/data", "10.0.0.1:7001").insecure_peers().bootstrap();
-        let node = builder.start(Words::default()).await.unwrap();
-        for _ in 0..3 {
+        let node = builder.start(Account::default()).await.unwrap();
+        for _ in 0..2 {
             node.snapshot().await.unwrap();
-            node.propose("word".to_owned()).await.unwrap();
+            node.propose(1).await.unwrap();
         }
         let free = fs::File::open("/data/identity").unwrap().free().unwrap();
         machine.disk("/data").set_capacity(Some(64 * MIB - free));
