@@ -211,6 +211,9 @@ pub struct CallReply {
 pub struct Frame {
     #[prost(bytes = "bytes", tag = "1")]
     pub data: ::prost::bytes::Bytes,
+    /// Ignored by the receiver.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// Generated client implementations.
 pub mod peer_client {

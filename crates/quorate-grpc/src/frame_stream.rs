@@ -32,6 +32,12 @@ use crate::wire;
 /// Maximum bytes in the queue of a [`FrameSender`]: 256 MiB. More break the frame stream.
 pub const FRAME_QUEUE_MAX: usize = 256 * 1024 * 1024;
 
+/// Minimum bytes of a batch: the frames that HTTP/2 takes from the queue at once, and sends in one DATA frame. Smaller ones are padded.
+///
+/// `h2` closes a connection that has too many unread DATA frames of under 256 bytes, long before flow control stops the sender. A
+/// buffer at the receiver would only delay that. The headers of a padded frame add at least 7 bytes.
+const BATCH_BYTES_MIN: usize = 249;
+
 /// The headers of the request that opens a frame stream.
 const KIND: &str = "pipe-kind";
 const LANE: &str = "pipe-lane";
@@ -59,9 +65,6 @@ pub struct FrameSender {
 ///
 /// While it is not polled, frames queue up at the sender, after about 2 MiB. After it is dropped, they are discarded. A frame
 /// may share its memory with its neighbours; copy a small part that is kept for long.
-///
-/// Keep polling a stream of small frames. The HTTP/2 library takes more than about 16,000 unread frames of under 256 bytes on one
-/// connection for an attack. It then closes the connection, which breaks all its frame streams and fails its requests.
 pub struct FrameReceiver {
     /// The frames, and where they go when this half has ended.
     open: Option<(Frames, oneshot::Sender<Frames>)>,
@@ -88,6 +91,8 @@ struct FrameStreamState {
 struct FrameQueue {
     frames: VecDeque<Bytes>,
     bytes: usize,
+    /// Bytes that were taken since the queue was last empty.
+    batch_bytes: usize,
     /// Whether further frames are discarded.
     is_closed: bool,
 }
@@ -337,7 +342,13 @@ impl Stream for OutboundFrames {
         match queue.frames.pop_front() {
             Some(data) => {
                 queue.bytes = queue.bytes.saturating_sub(data.len());
-                Poll::Ready(Some(wire::Frame { data }))
+                queue.batch_bytes = queue.batch_bytes.saturating_add(data.len());
+                let mut padding = Bytes::from_static(&[0; BATCH_BYTES_MIN]);
+                padding.truncate(match queue.frames.is_empty() {
+                    true => BATCH_BYTES_MIN.saturating_sub(std::mem::take(&mut queue.batch_bytes)),
+                    false => 0,
+                });
+                Poll::Ready(Some(wire::Frame { data, padding }))
             }
             None if queue.is_closed => Poll::Ready(None),
             None => Poll::Pending,

@@ -190,14 +190,16 @@ async fn an_unknown_kind_and_a_removed_member_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_documented_number_of_small_frames_waits_for_a_receiver() {
+async fn unread_small_frames_hold_back_their_sender() {
     let (a, mut b) = pair();
     let (near, far) = open(&a, &mut b, Lane::Control).await;
-    for _ in 0..16_000 {
+    for _ in 0..20_000 {
         near.sender.send(frame(1, 1));
+        far.sender.send(frame(2, 16));
         // Each gets a DATA frame of its own.
         sleep(Duration::from_millis(1)).await;
     }
-    drop(near);
-    assert_eq!(far.receiver.count().await, 16_000);
+    assert!(near.sender.queued_bytes() > 0 && far.sender.queued_bytes() > 0);
+    drop((near.sender, far.sender));
+    assert_eq!(tokio::join!(near.receiver.count(), far.receiver.count()), (20_000, 20_000));
 }
