@@ -563,15 +563,10 @@ impl<S> Client<S> {
         now + limit.min(left / (self.untried(attempts) as u32 + 1))
     }
 
-    /// Sends the request once. Gives up early at a silent leader that the cluster has replaced, or for a change at a server that fails a health check.
+    /// Sends the request once. Gives up early if probes show that the server is lost.
     pub async fn deliver(&self, call: &Call<'_>, attempt: Attempt) -> Result<HttpResponse, NoResponse> {
         let (request, server) = (call.request_for(&attempt)?, &attempt.server);
-        let abandon = move |since| async move {
-            match call.kind == CallKind::Change || call.once_until.is_some() {
-                true => self.until_unhealthy(server).await,
-                false => self.until_replaced(server, since, call.is_long_poll).await,
-            }
-        };
+        let abandon = |since| self.until_lost(call, server, since);
         self.http.send_unless(request, attempt.deadline, call.kind == CallKind::Stream, abandon).await
     }
 

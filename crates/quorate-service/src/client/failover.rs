@@ -1,4 +1,4 @@
-//! Ends the wait for a leader that has fallen silent, once the cluster has replaced it.
+//! Ends the wait for a silent server, once a probe shows that it is lost.
 //!
 //! Silence alone proves nothing: the server may be slow, and a retry would add to its load. So a request that waits sends **probes**: it
 //! asks another member for the leader. All clones of a client share the probes and their results.
@@ -17,7 +17,7 @@ use quorate_node::NodeId;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::http::{HttpResponse, NoResponse, SLOW_AFTER};
-use super::{CallKind, Client, backup, cluster_header, decode};
+use super::{Call, CallKind, Client, backup, cluster_header, decode};
 use crate::api::{CLUSTER_HEADER, LEADER_HEADER, LEADER_ID_HEADER, StatusReply};
 
 /// Minimum and maximum pause between two probes. It is an eighth of the silence, or the maximum where silence is normal.
@@ -135,9 +135,8 @@ impl<S> Client<S> {
         request: Request<Full<Bytes>>,
         deadline: Instant,
     ) -> Result<HttpResponse, NoResponse> {
-        self.http
-            .send_unless(request, deadline, false, |since| self.until_replaced(server, since, false))
-            .await
+        let call = backup::get("", CallKind::Read);
+        self.http.send_unless(request, deadline, false, |since| self.until_lost(&call, server, since)).await
     }
 
     /// Completes if `server` was the leader, and another member leads now. Poll it beside a stream that was last `heard` at that time.
@@ -145,36 +144,34 @@ impl<S> Client<S> {
     /// All streams of a client and its clones together cause at most one request a second. Cancellation safe.
     pub async fn replaced(&self, server: &str, heard: Instant) {
         sleep_until(heard + SLOW_AFTER).await;
-        Box::pin(self.until_replaced(server, heard, true)).await;
+        let call = Call { is_long_poll: true, ..backup::get("", CallKind::Read) };
+        Box::pin(self.until_lost(&call, server, heard)).await;
     }
 
-    /// `may_idle`: the server is also silent if it has no events.
-    pub(super) async fn until_replaced(&self, server: &str, silent_since: Instant, may_idle: bool) -> String {
+    /// Probes until a silent server is lost, and returns the cause. A change may itself replace the leader, so it probes its own server.
+    pub(super) async fn until_lost(&self, call: &Call<'_>, server: &str, silent_since: Instant) -> String {
         if self.route().is_pinned() {
             return std::future::pending().await;
         }
-        while !self.route().reports.is_replaced(server, silent_since) {
-            let pause = if may_idle { PROBE_PAUSE_MAX } else { silent_since.elapsed() / 8 };
-            let pause = pause.clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX);
-            match self.begin_probe(server, pause) {
-                Some(member) => self.end_probe(server, self.probe(&member).await),
-                // Shorter than the pause, because the probe of another request may bring the result.
-                None => sleep(PROBE_PAUSE_MIN.max(pause / 4)).await,
-            }
-        }
-        "it did not respond, and another node leads now".to_owned()
-    }
-
-    /// Completes once `server` fails a health check, unless it is the only one. For a request that may itself move the leadership.
-    pub(super) async fn until_unhealthy(&self, server: &str) -> String {
         loop {
-            sleep(self.attempt_max.saturating_sub(SLOW_AFTER).max(PROBE_PAUSE_MIN)).await;
-            // A server that stops refuses connections, but still completes its requests.
-            if self.route().len() > 1
-                && let Err(failure) = self.ask(server, "/healthz", self.attempt_max).await
-                && failure.connect_error != Some(ErrorKind::ConnectionRefused)
-            {
-                return failure.cause;
+            let pause = if call.is_long_poll { PROBE_PAUSE_MAX } else { silent_since.elapsed() / 8 };
+            let pause = pause.clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX);
+            if call.kind == CallKind::Change || call.once_until.is_some() {
+                sleep(self.attempt_max.saturating_sub(SLOW_AFTER).max(PROBE_PAUSE_MIN)).await;
+                // A server that stops refuses connections, but still completes its requests.
+                if self.route().len() > 1
+                    && let Err(failure) = self.ask(server, "/healthz", self.attempt_max).await
+                    && failure.connect_error != Some(ErrorKind::ConnectionRefused)
+                {
+                    return failure.cause;
+                }
+            } else if self.route().reports.is_replaced(server, silent_since) {
+                return "it did not respond, and another node leads now".to_owned();
+            } else if let Some(member) = self.begin_probe(server, pause) {
+                self.end_probe(server, self.probe(&member).await);
+            } else {
+                // Shorter than the pause, because the probe of another request may bring the result.
+                sleep(PROBE_PAUSE_MIN.max(pause / 4)).await;
             }
         }
     }

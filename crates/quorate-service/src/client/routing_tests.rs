@@ -71,7 +71,7 @@ fn learn_from_old_follower(client: &Client, leader: &str) {
 }
 
 async fn is_left(client: &Client, server: &str) -> bool {
-    tokio::time::timeout(LONG, client.until_replaced(server, Instant::now(), false)).await.is_ok()
+    tokio::time::timeout(LONG, client.until_lost(&read(), server, Instant::now())).await.is_ok()
 }
 
 async fn is_rejected(client: &Client, server: &str) -> bool {
@@ -201,7 +201,7 @@ async fn a_probe_does_not_open_an_address_to_another_cluster() {
     let client = Client::new([leader.clone(), foreign.clone()], LONG);
     learn_leader(&client, &foreign, 1);
     learn_leader(&client, &leader, 2);
-    let idle_feed = client.until_replaced(&leader, Instant::now(), true);
+    let idle_feed = client.replaced(&leader, Instant::now());
     assert!(tokio::time::timeout(Duration::from_secs(2), idle_feed).await.is_err());
     assert!(is_rejected(&client, &foreign).await);
 }

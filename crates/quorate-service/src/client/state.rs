@@ -48,8 +48,8 @@ impl<S: StateMachine> Client<S> {
 
     /// Proposes a command, and returns its response. The command is applied once, however often it has to be sent.
     ///
-    /// The members may run an older or newer program. A command of which they would lose a part is refused, and a response of which
-    /// this program would lose a part is an error. Fields that hold their default do not count.
+    /// The members may run an older or newer program. They refuse a command if they would lose a part of it. A response is an error
+    /// if this program would lose a part of it. Fields that hold their default do not count.
     ///
     /// # Errors
     ///
