@@ -98,7 +98,7 @@ spec:
             - --machine=$(ID)
             - --data=/data/node
             - --join=quorate-1.quorate:7500,quorate-2.quorate:7500,quorate-3.quorate:7500
-            # [::] accepts IPv4 too. On machines that were booted with ipv6.disable=1, use 0.0.0.0.
+            # [::] accepts IPv4 too, also on machines without IPv6.
             - --listen=[::]:7400
             - --advertise=quorate-$(ID).quorate:7400
             - --peer-listen=[::]:7500

@@ -118,13 +118,13 @@ impl System for Real {
 
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>> {
         Box::pin(async move {
-            let listener = TcpListener::bind(addr).await?;
+            let listener = bind(&addr).await?;
             Ok(Listener { address: listener.local_addr()?, incoming: tcp_incoming(listener).boxed() })
         })
     }
 
     fn listen_for_clients(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>> {
-        Box::pin(async move { TcpListener::bind(addr).await.map(Listener::for_clients) })
+        Box::pin(async move { bind(&addr).await.map(Listener::for_clients) })
     }
 
     fn connect_to_server(&self, server: String, timeout: Duration) -> Connecting {
@@ -246,6 +246,19 @@ impl Handle for File {
     }
 }
 
+async fn bind(addr: &str) -> io::Result<TcpListener> {
+    match TcpListener::bind(addr).await {
+        Err(error) => TcpListener::bind(ipv4_fallback(addr, &error).ok_or(error)?).await,
+        bound => bound,
+    }
+}
+
+/// `[::]` stands for all addresses, also on a kernel without IPv6.
+fn ipv4_fallback(addr: &str, error: &io::Error) -> Option<String> {
+    let port = addr.strip_prefix("[::]:")?;
+    (Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT)).then(|| format!("0.0.0.0:{port}"))
+}
+
 fn metadata(found: fs::Metadata) -> Metadata {
     let (is_dir, is_file, len, mode) = (found.is_dir(), found.is_file(), found.len(), found.mode());
     Metadata { is_dir, is_file, len, mode, device: found.dev(), inode: found.ino() }
@@ -259,6 +272,13 @@ pub fn lacks_descriptors(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_wildcard_falls_back_to_ipv4_and_only_without_ipv6() {
+        assert_eq!(ipv4_fallback("[::]:7", &Errno::AFNOSUPPORT.into()).as_deref(), Some("0.0.0.0:7"));
+        assert_eq!(ipv4_fallback("[::1]:7", &Errno::AFNOSUPPORT.into()), None);
+        assert_eq!(ipv4_fallback("[::]:7", &Errno::ADDRINUSE.into()), None);
+    }
 
     #[test]
     fn an_executable_is_read_to_its_end_unless_it_has_a_build_id() {
