@@ -45,9 +45,19 @@ async fn each_writing_route_applies_a_request_with_a_key_once() {
 #[tokio::test]
 async fn a_malformed_key_is_refused() {
     let (server, key) = (Server::founded().await, ("idempotency-key", "k"));
-    for bad in
-        ["", "\"\"", "\"a", "\"a\"b", "\"\\a\"", "é", "k, k", "k,k", "\"k\";v=1, \"k\"", &"k".repeat(256)]
-    {
+    for bad in [
+        "",
+        "\"\"",
+        "\"a",
+        "\"a\"b",
+        "\"\\a\"",
+        "é",
+        "k, k",
+        "a,7, a,7",
+        "k,k",
+        "\"k\";v=1, \"k\"",
+        &"k".repeat(256),
+    ] {
         assert_eq!(send(&server, "PUT /v1/kv/a", &[(key.0, bad)], "1").await.0, 400, "{bad}");
     }
     assert_eq!(send(&server, "PUT /v1/kv/a", &[key, key], "1").await.0, 400);

@@ -45,9 +45,10 @@ impl<S: Sync> FromRequestParts<S> for Keyed {
 /// A proxy may join several headers with commas. If `k, k` were a new key, a write with the key `k` would be applied again.
 fn unquoted(value: &str) -> Option<String> {
     let Some(quoted) = value.strip_prefix('"') else {
-        let is_repeated = value
-            .split_once(',')
-            .is_some_and(|(first, rest)| rest.split(',').all(|part| part.trim() == first));
+        let parts = Vec::from_iter(value.split(',').map(str::trim));
+        let repeats = |len| parts.chunks(len).all(|key| key.len() == len && parts.starts_with(key));
+        // The key itself may have commas, but no more than its 255 bytes.
+        let is_repeated = (1..parts.len()).take(256).any(repeats);
         return (!is_repeated).then(|| value.to_owned());
     };
     let (mut rest, mut text) = (quoted.chars(), String::new());
