@@ -205,6 +205,8 @@ macro_rules! service_methods {
 
             /// Runs the command that the arguments of this process name: `serve`, `status`, `member`, `backup` and the others of
             /// [`Command`]. It starts a runtime, so call it from a plain `main`.
+            ///
+            /// If the program has set a global `tracing` subscriber, `serve` logs to it, and `QUORATE_LOG` has no effect.
             pub fn main(self) -> ExitCode {
                 self.0.main()
             }

@@ -83,7 +83,10 @@ impl Logger {
         // A node keeps running when the reader of its log is gone.
         let log = LogWriter::new(|line| drop(io::stderr().write_all(line.as_bytes())));
         let layer = log.layer(!is_plain && io::stderr().is_terminal());
-        tracing_subscriber::registry().with(layer.with_filter(filter)).with(traces.map(Traces::layer)).init();
+        let subscriber = tracing_subscriber::registry().with(layer.with_filter(filter));
+        if subscriber.with(traces.map(Traces::layer)).try_init().is_err() && traces.is_some() {
+            tracing::warn!("the program has set its own tracing subscriber, so that must export the traces");
+        }
         drop(TokioRuntime::spawn(log_counts(log.clone())));
         Ok(Self(log))
     }
@@ -234,6 +237,13 @@ mod tests {
         };
         assert!(shows("info,quorate_server=debug") && shows("quorate_server::http=debug"));
         assert!(!shows("info,quorate_log=debug") && !shows("quorate_service=info,quorate_server=debug"));
+    }
+
+    #[tokio::test]
+    async fn a_subscriber_of_the_program_is_kept() {
+        tracing_subscriber::registry().init();
+        assert!(Logger::start(None).is_ok());
+        assert!(tracing::dispatcher::get_default(|current| !current.is::<Targets>()));
     }
 
     /// The lines that these events leave in the log of a process, without their time.
