@@ -115,7 +115,7 @@ impl Admission {
             earlier_starts: self.earlier_starts.clone(),
         };
         let mut hello = introduction.write();
-        hello.features |= if self.roster.is_restored_alone() { RESTORED_ALONE } else { 0 };
+        hello.features |= if self.roster.is_restored() { RESTORED } else { 0 };
         hello
     }
 
@@ -198,11 +198,14 @@ impl Admission {
         }
     }
 
-    /// Fails if this node and the sender of `hello` are the only members of two restored clusters.
+    /// Fails if this node is the only member of a restored cluster, and the sender of `hello` belongs to another restored one.
     pub(crate) fn refuse_second_restore(&self, hello: &wire::Hello) -> Result<(), HandshakeError> {
-        let is_foreign = hello.cluster_id != id_to_wire(self.roster.cluster_id());
-        if is_foreign && hello.features & RESTORED_ALONE != 0 && self.roster.is_restored_alone() {
-            return Err(HandshakeError::RestoredTwice);
+        if let Ok(Some(found)) = id_from_wire(&hello.cluster_id)
+            && Some(found) != self.roster.cluster_id()
+            && hello.features & RESTORED != 0
+            && self.roster.is_restored_alone()
+        {
+            return Err(HandshakeError::RestoredTwice { found });
         }
         Ok(())
     }
@@ -536,8 +539,8 @@ pub(crate) struct Introduction {
 
 /// The bit of an established start among the features in a Hello.
 const ESTABLISHED: u64 = 1;
-/// The bit of [`Roster::is_restored_alone`].
-const RESTORED_ALONE: u64 = 2;
+/// The bit of [`Roster::is_restored`].
+const RESTORED: u64 = 2;
 
 impl Introduction {
     pub(crate) fn write(self) -> wire::Hello {

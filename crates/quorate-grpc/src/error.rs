@@ -208,10 +208,13 @@ pub enum HandshakeError {
         /// The id of the member that has its place.
         successor: String,
     },
-    /// As [`WrongCluster`](Self::WrongCluster), and with the same code, if both nodes were
-    /// [restored alone](crate::Roster::is_restored_alone). Only the dialer gets it.
+    /// As [`WrongCluster`](Self::WrongCluster), and with the same code, if the dialer was
+    /// [restored alone](crate::Roster::is_restored_alone), and the other cluster was restored too. Only the dialer gets it.
     #[error("wrong cluster: each of the two nodes was restored or recovered into a cluster of its own")]
-    RestoredTwice,
+    RestoredTwice {
+        /// The cluster of the other node.
+        found: u128,
+    },
 }
 
 /// Number of kinds of [`HandshakeError`], each counted separately.
@@ -223,7 +226,7 @@ impl HandshakeError {
         match self {
             Self::WrongProtocol { .. } => 1,
             Self::VersionSkew { .. } => 2,
-            Self::WrongCluster { .. } | Self::RestoredTwice => 3,
+            Self::WrongCluster { .. } | Self::RestoredTwice { .. } => 3,
             Self::WrongNode { .. } => 4,
             Self::SelfConnection { .. } => 5,
             Self::UnknownNode { .. } => 6,

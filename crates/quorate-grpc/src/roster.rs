@@ -83,7 +83,12 @@ pub trait Roster: Send + Sync + 'static {
         false
     }
 
-    /// Whether this node is the only member of a cluster that was restored or recovered. If one such node dials another, it gets
+    /// Whether the cluster of this node began with a restore or a recovery.
+    fn is_restored(&self) -> bool {
+        false
+    }
+
+    /// Whether this node is the only member of such a cluster. If it dials a member of another one, it gets
     /// [`RestoredTwice`](HandshakeError::RestoredTwice).
     fn is_restored_alone(&self) -> bool {
         false

@@ -250,7 +250,7 @@ impl MainGroup {
     /// Starts the work of a node that has entered its cluster, or waits to be added. It announces `attributes` to the leader.
     pub(crate) fn start_work_of_member(self: &Arc<Self>, attributes: AttributesChange) {
         self.spawn(|group| async move { group.joining.announce().await });
-        self.spawn(|group| async move { group.foreign_nodes.keep_refusing_second_restore().await });
+        self.spawn(|group| async move { group.foreign_nodes.watch_for_second_restore().await });
         self.spawn(|group| async move { group.joining.announce_attributes(attributes).await });
         self.spawn(|group| async move { group.log_repair.keep_voters().await });
         self.spawn(|group| async move { group.verifier.keep_comparing().await });

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quorate_host::fs;
 use quorate_node::{
-    BootstrapError, Builder, JoinError, MembershipError, Node, NodeId, ReadError, StartError, StopReason,
-    create_cluster, recover, restore,
+    AlarmKind, BootstrapError, Builder, JoinError, MembershipError, Node, NodeId, ReadError, StartError,
+    StopReason, create_cluster, recover, restore,
 };
 
 use crate::common::{Place, Words, add, copy, numbered, refused, until, within, words, world};
@@ -157,12 +157,16 @@ async fn a_backup_that_is_restored_on_each_machine_is_served_by_one_node_at_most
     let source = old.cluster(1).await.remove(0);
     let mut expected = add(&source, numbered("old", 3)).await;
     within(source.backup_to(old.path("backup"))).await.unwrap();
-    for id in 1..=4 {
+    for id in 1..=5 {
         restore(old.path("backup"), place.dir(id), id, Words::default()).unwrap();
     }
-    // The only member of the old cluster still runs.
-    let usual =
-        |id| (1..=4).fold(place.builder(id).join(old.addr(1)), |builder, id| builder.join(place.addr(id)));
+    // The only member of the old cluster still runs, and so does an unrelated cluster.
+    let _unrelated = old.start(old.builder(2).bootstrap()).await;
+    let usual = |id| {
+        (1..=4).fold(place.builder(id).join(old.addr(1)).join(old.addr(2)), |builder, id| {
+            builder.join(place.addr(id))
+        })
+    };
     let twice = |id| StopReason::RestoredTwice { addr: place.addr(id) };
     let first = place.start(usual(1)).await;
     for error in <[_; 2]>::from(tokio::join!(refused(usual(2)), refused(usual(3)))) {
@@ -170,9 +174,12 @@ async fn a_backup_that_is_restored_on_each_machine_is_served_by_one_node_at_most
     }
     expected.extend(add(&first, numbered("new", 3)).await);
 
-    // A node without addresses cannot notice, so the running one does.
+    // A node without addresses cannot notice, so the one that has served raises an alarm, also after a restart.
     let fourth = place.restart(4).await;
-    assert_eq!(within(first.stopped()).await, twice(4));
+    within(first.shutdown()).await;
+    let first = place.start(usual(1)).await;
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    assert!(first.status().alarms.iter().any(|alarm| alarm.kind == AlarmKind::OtherCluster));
     within(fourth.abort()).await;
     let error = refused(usual(2)).await;
     assert!(
@@ -181,10 +188,9 @@ async fn a_backup_that_is_restored_on_each_machine_is_served_by_one_node_at_most
     );
 
     fs::remove_dir_all(place.dir(2)).unwrap();
-    fs::remove_file(place.dir(1).join("retired")).unwrap();
-    let (_first, second) =
-        tokio::join!(place.start(usual(1)), place.start(place.builder(2).join(place.addr(1))));
+    let second = place.start(place.builder(2).join(place.addr(1))).await;
     assert_eq!(words(&second).await, expected);
+    assert_eq!(refused(place.builder(5).join(place.addr(2))).await, StartError::Stopped(twice(2)));
 }
 
 #[tokio::test(crate = "world")]

@@ -431,10 +431,10 @@ pub enum StopReason {
         /// For [`Builder::accept_command_type`](crate::Builder::accept_command_type).
         code: String,
     },
-    /// This node and one that it was told to [join](crate::Builder::join) are the only members of two restored or recovered clusters.
-    /// Later starts with this directory fail.
+    /// This node and one that it was told to [join](crate::Builder::join) belong to two restored or recovered clusters.
+    /// This node has never served. Later starts with this directory fail.
     #[error(
-        "this node and the node at {addr} were each restored or recovered, which gives two separate clusters. Continue with one node: the one that has served clients, if any. Stop the others, move their data aside, and let them join with empty directories. If the chosen node has stopped, remove the file `retired` from its data directory, and start it again"
+        "this node and the node at {addr} were each restored or recovered, which gives two separate clusters. This node has not served clients. Move its data aside, and let it join with an empty directory. To continue with this node instead, stop the other nodes, remove the file `retired` from its data directory, and start it again"
     )]
     RestoredTwice {
         /// The address of the other node.

@@ -5,23 +5,27 @@
 //! at the addresses of most voters, the node stops, instead of serving stale reads indefinitely.
 //!
 //! An operator may also restore a backup on each machine, as etcd requires. Each node would then accept writes in a cluster of its own.
-//! So a restored node dials its seed addresses until another member has joined, and stops if it finds a second node in that state. Other
-//! foreign nodes prove nothing: after a correct restore, members of the old cluster may still run there.
+//! So a restored node dials its seed addresses before it first serves, and stops if it finds another restored cluster. The former cluster
+//! does not count: after a correct restore, its members may still run. A node that has served only raises an alarm.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate::rt::nonpoison::Mutex;
 use quorate_core::quorum::majority;
 use quorate_grpc::HandshakeError;
+use quorate_host::Host;
 
-use crate::api::error::StopReason;
+use crate::api::error::{StartError, StopReason};
 use crate::api::member::ClusterId;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers};
 use crate::cluster::roster::ForeignHandshakes;
 use crate::cluster::seeds;
-use crate::state::raft_types::is_restored_alone;
+use crate::state::raft_types::{is_restored, is_restored_alone};
+use crate::storage::join_file::{forget_restored, restored_from};
 
 /// Maximum time until a member connects to this node, in addition to an election: the longest pause of the transport before
 /// it reconnects.
@@ -36,6 +40,7 @@ pub(crate) struct ForeignNodes {
     reports: Arc<ForeignHandshakes>,
     /// The addresses of the other members that this node was started with.
     seed_addrs: Vec<String>,
+    other_restores: Mutex<Vec<(String, ClusterId)>>,
 }
 
 impl ForeignNodes {
@@ -45,7 +50,7 @@ impl ForeignNodes {
         reports: Arc<ForeignHandshakes>,
         seed_addrs: Vec<String>,
     ) -> Self {
-        Self { local, peers, reports, seed_addrs }
+        Self { local, peers, reports, seed_addrs, other_restores: Mutex::default() }
     }
 
     /// When each member that knows this node has had time to connect to it.
@@ -76,32 +81,61 @@ impl ForeignNodes {
         addresses.into_iter().filter_map(foreign_node).collect()
     }
 
-    /// Stops this node if it is the only member of a restored cluster, and so is a node at a seed address.
-    pub(crate) async fn refuse_second_restore(&self, within: Duration) -> Result<(), StopReason> {
-        if !self.is_restored_alone() {
+    /// Stops a restored node that has never served, if another restored cluster answers at a seed address.
+    pub(crate) async fn refuse_second_restore(&self, dir: &Path) -> Result<(), StartError> {
+        if !is_restored(&self.local.metrics().membership_config) {
             return Ok(());
+        }
+        let (failed, path) = (|error| StartError::io("change", dir, &error), dir.to_owned());
+        let former = Host::default().blocking(move || restored_from(&path)).await.map_err(failed)?;
+        let Some(former) = former else { return Ok(()) };
+        let found = self.find_other_restores(self.local.timeouts().election_max).await;
+        if let Some((addr, _)) = found.into_iter().find(|(_, cluster)| cluster.to_string() != former) {
+            let reason = StopReason::RestoredTwice { addr };
+            self.local.lifecycle().stop(reason.clone());
+            return Err(reason.into());
+        }
+        let path = dir.to_owned();
+        self.local.change_directory(move || forget_restored(&path)).await.map_err(failed)
+    }
+
+    /// Repeats the search until a member joins, because the other cluster may be unreachable at first.
+    pub(crate) async fn watch_for_second_restore(&self) {
+        while self.is_restored_alone() {
+            tokio::time::sleep(RESTORE_CHECK_INTERVAL).await;
+            let found = self.find_other_restores(RESTORE_CHECK_INTERVAL).await;
+            *self.other_restores.lock() = found;
+        }
+    }
+
+    /// An alarm for each seed address at which the last search has found another restored cluster.
+    pub(crate) fn restore_alarms(&self) -> Vec<String> {
+        let text = |(addr, cluster): &(String, ClusterId)| {
+            format!(
+                "the node at {addr} belongs to another restored or recovered cluster, {cluster}. Keep the cluster that clients use, and \
+                 let the nodes of the other one join it with empty directories"
+            )
+        };
+        self.other_restores.lock().iter().filter(|_| self.is_restored_alone()).map(text).collect()
+    }
+
+    async fn find_other_restores(&self, within: Duration) -> Vec<(String, ClusterId)> {
+        if !self.is_restored_alone() {
+            return Vec::new();
         }
         seeds::await_lookups(&self.seed_addrs).await;
         let check = async |addr: &String| {
-            if let Err(PeerCallError::Refused(refusal, _)) = self.peers.version_at(addr, within).await
-                && *refusal == HandshakeError::RestoredTwice
-            {
-                let reason = StopReason::RestoredTwice { addr: addr.clone() };
-                self.local.lifecycle().stop(reason.clone());
-                return Err(reason);
-            }
-            Ok(())
+            let Err(PeerCallError::Refused(refusal, _)) = self.peers.version_at(addr, within).await else {
+                return None;
+            };
+            let HandshakeError::RestoredTwice { found } = *refusal else { return None };
+            Some((addr.clone(), ClusterId(found)))
         };
-        join_all(seeds::expand(&self.seed_addrs).await.iter().map(check)).await.into_iter().collect()
-    }
-
-    /// Repeats that check until a member joins, because the other node may be unreachable at first.
-    pub(crate) async fn keep_refusing_second_restore(&self) {
-        while self.is_restored_alone() {
-            tokio::time::sleep(RESTORE_CHECK_INTERVAL).await;
-            // After an error, the stop of the node ends this task.
-            drop(self.refuse_second_restore(RESTORE_CHECK_INTERVAL).await);
-        }
+        join_all(seeds::expand(&self.seed_addrs).await.iter().map(check))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     fn is_restored_alone(&self) -> bool {

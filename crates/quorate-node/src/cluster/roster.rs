@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::api::error::StopReason;
 use crate::api::member::{ClusterId, Member, NodeId, Uid};
 use crate::lifecycle::Lifecycle;
-use crate::state::raft_types::is_restored_alone;
+use crate::state::raft_types::{is_restored, is_restored_alone};
 use crate::state::replicated::ReplicatedState;
 use crate::storage::identity::{DirectoryIdentity, is_same_machine};
 use crate::storage::incarnations::Incarnations;
@@ -185,6 +185,10 @@ impl Roster for NodeRoster {
     fn is_established(&self) -> bool {
         let applied = self.shared.position().applied;
         applied.zip(self.starts.first_term()).is_some_and(|(last, first)| last.leader_id.term > first)
+    }
+
+    fn is_restored(&self) -> bool {
+        is_restored(&self.shared.members().membership)
     }
 
     fn is_restored_alone(&self) -> bool {

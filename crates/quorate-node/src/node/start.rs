@@ -315,7 +315,7 @@ async fn enter(
         _ if has_bootstrapped && !group.log_repair.is_running() => joining.complete_bootstrap().await?,
         _ => {}
     }
-    group.foreign_nodes.refuse_second_restore(options.timeouts.election_max).await?;
+    group.foreign_nodes.refuse_second_restore(&options.data_dir).await?;
     type_exchange::finish_start(&group.local, &group.peers, is_program_changed).await?;
     group.start_work_of_member(options.attributes.clone());
     if options.votes && group.local.cluster_id().is_some() && joining.is_joining().await {

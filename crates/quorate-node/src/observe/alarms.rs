@@ -41,6 +41,7 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
         );
         raise(AlarmKind::OtherCluster, text);
     }
+    group.foreign_nodes.restore_alarms().into_iter().for_each(|text| raise(AlarmKind::OtherCluster, text));
     if metrics.state.is_leader() {
         leader_alarms(group, metrics, &mut raise);
     }

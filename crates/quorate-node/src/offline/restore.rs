@@ -30,6 +30,7 @@ use crate::storage::backup_file::{
 };
 use crate::storage::folders::{LOG, SNAPSHOTS};
 use crate::storage::identity::DirectoryIdentity;
+use crate::storage::join_file::record_restored;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
 use crate::storage::state_folders::StateFolders;
 use quorate_host::{Host, HostDirectory};
@@ -102,6 +103,7 @@ pub fn restore<S: StateMachine>(
             .map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         commands.iter().try_for_each(|record| record.write(dir)).map_err(failed)?;
+        record_restored(dir, info.cluster_id).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
         identity.adopt(identity.bootstrap_cluster_id(), false).map_err(failed)
     })?;
@@ -214,6 +216,7 @@ fn restore_state(
         HostDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         commands.iter().try_for_each(|record| record.write(dir)).map_err(failed)?;
+        record_restored(dir, info.cluster_id).map_err(failed)?;
         identity.mark_parts().map_err(failed)?;
         identity.adopt(identity.bootstrap_cluster_id(), false).map_err(failed)
     });

@@ -153,10 +153,14 @@ pub struct KnownMembers<C: NodeTypes = NodeConfig> {
 /// since.
 pub(crate) const GAP_MIN: u64 = 1_000_000_000;
 
-/// Whether a node is the only member of a restored or recovered cluster. Elections alone do not reach the terms of such a cluster.
-pub(crate) fn is_restored_alone(membership: &StoredMembership, node: NodeId) -> bool {
+/// Whether a cluster was restored or recovered. Elections alone do not reach the terms of such a cluster.
+pub(crate) fn is_restored(membership: &StoredMembership) -> bool {
     membership.log_id().is_some_and(|log_id| log_id.leader_id.term >= GAP_MIN)
-        && membership.nodes().map(|(id, _)| *id).eq([node])
+}
+
+/// Whether a node is the only member of a restored or recovered cluster.
+pub(crate) fn is_restored_alone(membership: &StoredMembership, node: NodeId) -> bool {
+    is_restored(membership) && membership.nodes().map(|(id, _)| *id).eq([node])
 }
 
 impl<C: NodeTypes> KnownMembers<C> {

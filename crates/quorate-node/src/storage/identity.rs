@@ -448,6 +448,12 @@ impl IdentityFile {
                 // The node leads alone from now on, with a log of its own.
                 quarantine::forget(&self.dir)?;
                 StateFolders::of(&self.dir).complete_recovery()?;
+                // A full disk must not prevent the recovery.
+                if recovery.begins > 0
+                    && let Err(error) = join_file::record_restored(&self.dir, recovery.from)
+                {
+                    tracing::warn!(%error, "the next start cannot check for a second recovered cluster");
+                }
                 let cluster_id = Some(recovery.result.cluster_id);
                 let (legacy_skipped, skipped) = (Vec::new(), Vec::new());
                 self.store(Body {

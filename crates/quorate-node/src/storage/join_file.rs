@@ -9,17 +9,21 @@
 //!
 //! The file `returning` exists from before a node with groups is recovered or joins with its old replicas, until it has saved those that
 //! the catalog does not list. They may hold the last copy of an acknowledged command (`fleet/recovery/superseded.rs`).
+//!
+//! The file `restored` exists from a restore or a recovery until the node first serves. It names the former cluster, if that is known
+//! (`cluster/foreign_nodes.rs`).
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::api::member::NodeId;
+use crate::api::member::{ClusterId, NodeId};
 use crate::atomic_files::{read_text, remove_file, replace_file, sync};
 use crate::storage::folders::GROUPS;
 use quorate_host::fs;
 
 const JOINING: &str = "joining";
 const REPLACED: &str = "replaced";
+const RESTORED: &str = "restored";
 const RETURNING: &str = "returning";
 
 /// Whether the node wants to become a voter, and is not known to be one.
@@ -46,6 +50,20 @@ pub(crate) fn record_replaced(dir: &Path, id: NodeId) -> io::Result<()> {
 /// Whether this node was replaced. The file means nothing once the directory has another id.
 pub(crate) fn is_replaced(dir: &Path, id: NodeId) -> bool {
     read_text(&dir.join(REPLACED)).is_ok_and(|stored| stored.trim().parse() == Ok(id))
+}
+
+/// Stores that the node continues the data of a former cluster, and has not served yet.
+pub(crate) fn record_restored(dir: &Path, former: Option<ClusterId>) -> io::Result<()> {
+    replace_file(dir, RESTORED, former.map(|id| id.to_string()).unwrap_or_default().as_bytes())
+}
+
+/// The id of the former cluster, or an empty text. `None` unless the node was restored, and has not served yet.
+pub(crate) fn restored_from(dir: &Path) -> Option<String> {
+    read_text(&dir.join(RESTORED)).ok()
+}
+
+pub(crate) fn forget_restored(dir: &Path) -> io::Result<()> {
+    remove_file(&dir.join(RESTORED)).and_then(|()| sync(dir))
 }
 
 /// Stores that a node is about to be recovered, or to join with its replicas, if it has groups.

@@ -65,7 +65,7 @@ pub(crate) struct Replacement {
 pub(crate) struct Recovery {
     /// The cluster before.
     pub(crate) from: Option<ClusterId>,
-    /// The index after which the new log begins; 0 for a rejoin. It is stored, but this version does not use it.
+    /// The index after which the new log begins; 0 for a rejoin.
     pub(crate) begins: u64,
     /// The result for the operator.
     pub(crate) result: Recovered,
