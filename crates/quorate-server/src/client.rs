@@ -19,6 +19,7 @@ use serde::de::DeserializeOwned;
 
 use self::gather::{BatchOperation, Lanes, Way};
 pub use self::kept_lease::KeptLease;
+pub(crate) use self::kept_lease::Moment;
 pub use self::lock::Lock;
 pub use self::watch::WatchStream;
 use crate::api::{

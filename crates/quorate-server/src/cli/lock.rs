@@ -229,8 +229,8 @@ async fn run_program(
 ) -> Result<(ExitStatus, Option<Interruption>), Failure> {
     signals.listen_as_holder().map_err(|error| args.with_status(error.into(), FAILED))?;
     // This process may have been paused since it got the lock.
-    let deadline = lock.lease().deadline().borrow().instant();
-    if lock.lease().is_lost() || Instant::now() + args.ttl() / WARNING_PARTS >= deadline {
+    let deadline = lock.lease().deadline().borrow().clone();
+    if lock.lease().is_lost() || deadline.remaining() <= args.ttl() / WARNING_PARTS {
         return Err(args.lost("was not started"));
     }
     let group = ProcessGroup::start(&args.program, lock.revision(), guard, deadline).map_err(|error| {
@@ -289,7 +289,7 @@ async fn supervise(
         tokio::select! {
             biased;
             () = &mut lost, if interruption != Some(Interruption::Lost) => interruption = interrupt(&mut group, Signal::KILL, Interruption::Lost),
-            Ok(()) = deadline.changed() => group.extend(deadline.borrow().instant()),
+            Ok(()) = deadline.changed() => group.extend(deadline.borrow().clone()),
             () = sleep_until(warn_at), if is_held => interruption = interrupt(&mut group, Signal::TERM, Interruption::NotRenewed),
             signal = signals.next() => match signal {
                 Signal::CHILD | Signal::TTIN | Signal::TTOU => {}

@@ -18,11 +18,11 @@ use nix::unistd::{getpgrp, getppid, tcgetpgrp, tcsetpgrp};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process_group, test_kill_process_group, wait};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::time::{Instant, timeout};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 
 use crate::cli::descendants::{Descendants, HOLDER_VARIABLE, has_other_child};
 use crate::cli::signals::Signals;
+use crate::client::Moment;
 
 /// The running guard process. Each line of its input is an [`GuardOrder`].
 pub(super) struct Guard(Child);
@@ -43,7 +43,7 @@ pub(super) struct ProcessGroup {
     groups: BTreeSet<i32>,
     descendants: Descendants,
     guard: Guard,
-    deadline: Instant,
+    deadline: Moment,
     /// That of the program itself, once it has ended.
     status: Option<ExitStatus>,
     /// Whether the group is stopped because it has used the terminal.
@@ -82,7 +82,7 @@ impl ProcessGroup {
         program: &[OsString],
         revision: u64,
         guard: Guard,
-        deadline: Instant,
+        deadline: Moment,
     ) -> io::Result<Self> {
         // Orphans become children of this process, where they can be found. In a container without an init, they would otherwise stay
         // in the group as zombies.
@@ -114,7 +114,7 @@ impl ProcessGroup {
     }
 
     /// Lets the processes run until a later deadline.
-    pub(super) fn extend(&mut self, deadline: Instant) {
+    pub(super) fn extend(&mut self, deadline: Moment) {
         self.deadline = deadline;
         self.tell_guard();
         self.discover();
@@ -188,7 +188,7 @@ impl ProcessGroup {
     }
 
     fn tell_guard(&mut self) {
-        let kill_after = self.deadline.saturating_duration_since(Instant::now());
+        let kill_after = self.deadline.remaining();
         self.guard.send(&GuardOrder {
             kill_after,
             groups: self.groups.clone(),
@@ -201,12 +201,7 @@ impl ProcessGroup {
 pub(super) async fn guard() -> io::Result<()> {
     // `pkill quorate` and service managers signal the guard too. It must outlast the time that the program has to end.
     let _ignored = Signals::listen()?;
-    let mut lines = BufReader::new(tokio::io::stdin()).lines();
-    let mut order = GuardOrder { kill_after: Duration::MAX, ..GuardOrder::default() };
-    while let Ok(Ok(Some(line))) = timeout(order.kill_after, lines.next_line()).await {
-        order = serde_json::from_str(&line)?;
-    }
-    let GuardOrder { groups, mut descendants, .. } = order;
+    let GuardOrder { groups, mut descendants, .. } = due_order(tokio::io::stdin()).await?;
     if groups.is_empty() {
         return Ok(());
     }
@@ -219,6 +214,23 @@ pub(super) async fn guard() -> io::Result<()> {
     descendants.adopter = None;
     kill(descendants.groups(&groups));
     Ok(())
+}
+
+/// Returns the last order once its time is over, or the input ends. The time in which the machine is suspended counts.
+async fn due_order(input: impl AsyncRead + Unpin) -> io::Result<GuardOrder> {
+    let (mut lines, mut order) = (BufReader::new(input).lines(), GuardOrder::default());
+    let mut next = lines.next_line().await;
+    while let Ok(Some(line)) = next {
+        order = serde_json::from_str(&line)?;
+        // The limit prevents an overflow.
+        let end = Moment::now().plus(order.kill_after.min(Duration::from_secs(u32::MAX.into())));
+        next = tokio::select! {
+            biased;
+            line = lines.next_line() => line,
+            () = end.wait() => break,
+        };
+    }
+    Ok(order)
 }
 
 /// The ids that name one group. The id 1 would mean all processes.
@@ -239,4 +251,30 @@ fn pass_terminal(from: i32, to: i32) -> bool {
     };
     let passed = tcsetpgrp(&terminal, to);
     before.thread_set_mask().is_ok() && passed.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_node::testing::World;
+    use tokio::io::AsyncReadExt as _;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[test]
+    fn the_guard_counts_the_time_in_which_its_machine_was_suspended() {
+        let (world, kill_after) = (World::new(1), Duration::from_secs(60));
+        let machine = world.machine([127, 0, 1, 1]);
+        let process = machine.start();
+        let is_due = process.run(async move {
+            let line =
+                serde_json::to_string(&GuardOrder { kill_after, ..GuardOrder::default() }).unwrap() + "\n";
+            let (_stopped_parent, input) = tokio::io::duplex(1);
+            let mut due = std::pin::pin!(due_order(line.as_bytes().chain(input)));
+            let is_early = timeout(Duration::from_secs(1), &mut due).await.is_ok();
+            machine.advance_monotonic_clock(kill_after);
+            (is_early, timeout(Duration::from_secs(1), due).await.is_ok())
+        });
+        assert_eq!(world.block_on(is_due), Some((false, true)));
+    }
 }

@@ -150,16 +150,16 @@ impl Moment {
         Instant::now() + self.remaining()
     }
 
-    fn now() -> Self {
+    pub(crate) fn now() -> Self {
         let host = Host::default();
         Self { instant: Instant::now(), boot_time: host.boot_time(), host }
     }
 
-    fn plus(&self, time: Duration) -> Self {
+    pub(crate) fn plus(&self, time: Duration) -> Self {
         Self { host: self.host.clone(), instant: self.instant + time, boot_time: self.boot_time + time }
     }
 
-    fn remaining(&self) -> Duration {
+    pub(crate) fn remaining(&self) -> Duration {
         let awake = self.instant.saturating_duration_since(Instant::now());
         awake.min(self.boot_time.saturating_sub(self.host.boot_time()))
     }
@@ -168,7 +168,7 @@ impl Moment {
         self.remaining().is_zero()
     }
 
-    async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         while !self.has_passed() {
             sleep(self.remaining().min(SUSPEND_CHECK_INTERVAL)).await;
         }
