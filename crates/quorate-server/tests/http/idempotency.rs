@@ -43,6 +43,16 @@ async fn each_writing_route_applies_a_request_with_a_key_once() {
 }
 
 #[tokio::test]
+async fn an_admin_route_says_that_it_ignores_a_key() {
+    let server = Server::founded().await;
+    let request =
+        || server.http.post(format!("http://{}/v1/admin/snapshot", server.address)).json(&json!({}));
+    let keyed = request().header("idempotency-key", "k").send().await.unwrap();
+    assert_eq!(keyed.headers()["quorate-idempotency"], "ignored");
+    assert!(!request().send().await.unwrap().headers().contains_key("quorate-idempotency"));
+}
+
+#[tokio::test]
 async fn a_malformed_key_is_refused() {
     let (server, key) = (Server::founded().await, ("idempotency-key", "k"));
     for bad in [

@@ -1,8 +1,10 @@
 //! The header `Idempotency-Key` (draft-ietf-httpapi-idempotency-key-header).
 
-use axum::extract::FromRequestParts;
-use axum::http::HeaderName;
+use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue};
+use axum::middleware::Next;
+use axum::response::Response;
 use quorate_node::IdempotencyKey;
 
 use super::authorize::Grant;
@@ -38,6 +40,16 @@ impl<S: Sync> FromRequestParts<S> for Keyed {
         let client = parts.extensions.get().and_then(Grant::id).map(|token| token.0);
         Ok(Self(Some(IdempotencyKey::new(client, &text).map_err(ApiError::invalid)?)))
     }
+}
+
+/// For routes that take no key: tells a client that has sent one.
+pub(super) async fn report_ignored(request: Request, next: Next) -> Response {
+    let has_key = request.headers().contains_key(&HEADER);
+    let mut response = next.run(request).await;
+    if has_key {
+        response.headers_mut().insert("quorate-idempotency", HeaderValue::from_static("ignored"));
+    }
+    response
 }
 
 /// The content of a string in quotes (RFC 8941, section 3.3.3) without its parameters, or a bare one as it is.

@@ -6,7 +6,7 @@ use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::handler::Handler as _;
 use axum::http::{HeaderMap, Method, StatusCode, header};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodFilter, get, on};
 use quorate_node::show::escaped;
@@ -17,7 +17,7 @@ use super::app::App;
 use super::authorize::{authorize, may_see_details};
 use super::error::ApiError;
 use super::query::Params;
-use super::{admin, backup, groups, metrics, page};
+use super::{admin, backup, groups, idempotency, metrics, page};
 use crate::access::TokenRole;
 use crate::application::Profile;
 
@@ -113,6 +113,7 @@ pub(super) fn router(app: App) -> Router {
     let without_parameters = Router::new()
         .nest("/v1/admin", admin::routes())
         .merge(groups::routes(&app))
+        .route_layer(from_fn(idempotency::report_ignored))
         .route("/v1/backup", get(backup::backup))
         .route("/v1/live", get(page::live).options(page::preflight));
     let admitted = Router::new()
