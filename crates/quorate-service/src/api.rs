@@ -25,7 +25,8 @@ pub const CLUSTER_HEADER: &str = "quorate-cluster";
 pub const TIMEOUT_HEADER: &str = "quorate-timeout-ms";
 
 /// Request header of a write: the id of the request, as [`RequestId`](quorate_node::sessions::RequestId) displays it. A
-/// write that is sent several times with the same id is applied once. Another write with that id is rejected (`request_reused`).
+/// write that is sent several times with the same id is applied once. Another write with that id is not applied, and may get the
+/// response to the first one.
 pub const REQUEST_HEADER: &str = "quorate-request";
 
 /// Request header with any string that names a write, such as a UUID. Copies with the same key and access token are applied once within an
