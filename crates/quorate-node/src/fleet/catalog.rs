@@ -27,6 +27,7 @@ use super::error::GroupError;
 use super::types::{GroupId, Placement};
 use crate::api::member::NodeId;
 use crate::state::command::{Format, invalid};
+use crate::state::serde_snapshot::UNREADABLE;
 use crate::state::state_machine::{Snapshot, StateMachine};
 
 /// Maximum groups in a cluster. Each node holds the plans of all.
@@ -516,7 +517,9 @@ impl<S: StateMachine> Snapshot for CatalogMachine<S> {
         let ([first, second], mut head) = (SNAPSHOT_HEADS, Vec::new());
         input.take(first.len() as u64).read_to_end(&mut head)?;
         if head != first && head != second {
-            return Err(invalid("it is no catalog of groups, or that of a later version"));
+            return Err(invalid(format!(
+                "{UNREADABLE}: it is no catalog of groups, or that of a later version"
+            )));
         }
         let read =
             Plans { is_version_2: head == second, ..serde_json::from_reader(io::BufReader::new(input))? };

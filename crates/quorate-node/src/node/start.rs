@@ -33,6 +33,7 @@ use crate::state::entry::NodeEntry;
 use crate::state::on_disk::StoreFactory;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated::ReplicatedState;
+use crate::state::serde_snapshot::UNREADABLE;
 use crate::storage::audit_files::{CHECKSUMS, DIVERGED};
 use crate::storage::folders::FOLDERS;
 use crate::storage::identity::DirectoryIdentity;
@@ -77,6 +78,9 @@ pub(crate) async fn start(
     let is_other_kind = types.is_none() && options.has_groups;
     let explain = |error| match error {
         StartError::Stopped(StopReason::CannotApply { .. }) if is_other_kind => commands.other_kind(),
+        StartError::Storage { cause } if is_other_kind && cause.starts_with(UNREADABLE) => {
+            commands.other_kind()
+        }
         error => error,
     };
     let (options, machines) = keep_log_only(options, machines, &identity).await?;

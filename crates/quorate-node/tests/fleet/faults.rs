@@ -163,6 +163,12 @@ async fn a_fleet_and_a_single_node_refuse_each_others_data() {
     fails!(Fleet::start(place.builder(2), |_| Lines::default()), error if error.to_string().contains("Fleet::import"));
     assert_eq!(lines(&start(place.builder(1)).await, 1).await, ["a"]);
     assert_eq!(place.restart(2).await.propose("other".to_owned()).await, Ok(2));
+
+    // A snapshot, and no record of a command, as in a directory of 0.1.3.
+    let node = place.start(place.builder(3).bootstrap()).await;
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+    fails!(Fleet::start(place.builder(3), |_| Lines::default()), error if error.to_string().contains("Fleet::import"));
 }
 
 #[tokio::test(crate = "world")]
