@@ -21,11 +21,10 @@ impl Voters {
     fn new() -> Self {
         let world = World::new(1);
         let nodes = [1, 2, 3].map(|id| {
-            start(
-                &world,
-                id,
-                |builder| if id == 1 { builder.bootstrap() } else { builder.join("10.0.0.1:7001") },
-            )
+            start(&world, id, |builder| {
+                let builder = builder.request_timeout(TIMEOUT * 40);
+                if id == 1 { builder.bootstrap() } else { builder.join("10.0.0.1:7001") }
+            })
         });
         let voters = Self { nodes, world };
         assert!(voters.writes(2, 5));

@@ -203,6 +203,7 @@ impl Disks {
 impl Volume {
     fn new(seed: u64, device: u64) -> Self {
         let disk = SimDisk::new(seed);
+        disk.allocate_blocks();
         disk.set_capacity(Some(CAPACITY));
         Self { disk, device, folders: BTreeSet::new() }
     }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-pub(crate) use self::links::ProbeReply;
+pub(crate) use self::links::{ProbeReply, padded_json};
 use crate::api::error::{MembershipError, ProposeError};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::membership_change::MembershipChange;

@@ -35,14 +35,8 @@ pub(crate) struct Links {
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
     eligibility: Arc<Eligibility>,
-    failures: Mutex<LinkFailures>,
-}
-
-/// The links whose last probe has failed. They count only while the confirmed leader is the same.
-#[derive(Default)]
-struct LinkFailures {
-    leader: Option<NodeId>,
-    links: BTreeMap<NodeId, LinkFailure>,
+    /// The links whose last probe has failed.
+    failures: Mutex<BTreeMap<NodeId, LinkFailure>>,
 }
 
 struct LinkFailure {
@@ -64,10 +58,7 @@ impl Links {
 
     /// The members to which the link is broken, with the last error.
     pub(crate) fn broken(&self) -> BTreeMap<NodeId, String> {
-        let leader = self.leader();
-        let failures = self.failures.lock();
-        let links = failures.links.iter().filter(|_| failures.leader == leader);
-        links.filter_map(|(id, failure)| Some((*id, failure.cause.clone()?))).collect()
+        self.failures.lock().iter().filter_map(|(id, failure)| Some((*id, failure.cause.clone()?))).collect()
     }
 
     /// Whether this node leads, or hears a leader to which its link is not broken.
@@ -82,7 +73,7 @@ impl Links {
     /// Probes all other voters once. Returns those that have a working link with this node, and would vote.
     pub(crate) async fn linked_voters(&self) -> BTreeSet<NodeId> {
         let probes =
-            self.other_voters().into_iter().map(async |id| self.probe(id).await.ok()?.votes.then_some(id));
+            self.other_voters().into_iter().map(async |id| self.probe(id).await?.votes.then_some(id));
         join_all(probes).await.into_iter().flatten().collect()
     }
 
@@ -96,13 +87,13 @@ impl Links {
         Ok(ProbeReply { votes: self.eligibility.own().votes(), reaches_leader: self.reaches_leader() })
     }
 
-    /// Background task: probes the suspect links, and begins again with each leader.
+    /// Background task: probes the suspect links, and at once for each new leader. Its link may have failed only because it was down.
     pub(crate) async fn keep_probing(&self) {
-        let (mut leaders, interval) = (self.leadership.watch(), self.local.timeouts().election_max);
+        let (mut leaders, timeouts) = (self.leadership.watch(), self.local.timeouts());
         loop {
             let leader = self.leader();
-            *self.failures.lock() = LinkFailures { leader, links: BTreeMap::new() };
             self.peers.set_relay(None);
+            let interval = if leader.is_some() { timeouts.election_max } else { timeouts.heartbeat };
             let replaced = async {
                 while self.leader() == leader {
                     let _ = timeout(interval, leaders.changed()).await;
@@ -118,50 +109,52 @@ impl Links {
 
     async fn probe_under(&self, leader: Option<NodeId>) -> Infallible {
         let (began, interval) = (Instant::now(), self.local.timeouts().election_max);
+        let mut suspects = self.failing();
         loop {
-            sleep(interval).await;
-            let suspects = self.suspects(leader);
-            self.failures.lock().links.retain(|id, _| suspects.contains(id));
-            let relays = join_all(suspects.into_iter().map(async |id| {
-                let started = Instant::now();
-                let reply = self.probe(id).await;
-                self.record(id, started, reply.as_ref().err());
-                reply.ok()?.reaches_leader.then_some(id)
-            }));
+            let relays = join_all(
+                suspects.into_iter().map(async |id| self.probe(id).await?.reaches_leader.then_some(id)),
+            );
             let relay = relays.await.into_iter().flatten().next();
             // An election takes less, and a relay would only delay the requests that wait for its winner.
             let is_cut_off =
                 !self.reaches_leader() && began.elapsed() >= interval.saturating_mul(BROKEN_TIMEOUTS);
             self.peers.set_relay(relay.filter(|_| is_cut_off).and_then(|id| Some((id, self.member(id)?))));
+            sleep(interval).await;
+            suspects = self.suspects(leader);
+            self.failures.lock().retain(|id, _| suspects.contains(id));
         }
     }
 
     /// The members to probe next.
     fn suspects(&self, leader: Option<NodeId>) -> BTreeSet<NodeId> {
-        let failing: BTreeSet<NodeId> = self.failures.lock().links.keys().copied().collect();
-        let mut suspects = &self.peers.take_failed() | &failing;
-        match leader {
-            Some(leader) if leader == self.local.id() => {
-                let metrics = self.local.metrics();
-                suspects.extend(self.leadership.stalled(&metrics, 1));
-                // A member that is down has its own alarm.
-                let silent = self.leadership.silent(&metrics);
-                suspects.retain(|id| *id != leader && !silent.contains(id) && self.member(*id).is_some());
-            }
-            Some(leader) if !failing.contains(&leader) => suspects.retain(|id| *id == leader),
-            _ => suspects = self.other_voters().into_iter().chain(leader).collect(),
-        }
+        let (metrics, failed, mut suspects) =
+            (self.local.metrics(), self.peers.take_failed(), self.failing());
+        suspects.extend(match leader {
+            Some(leader) if leader == self.local.id() => &failed | &self.leadership.stalled(&metrics, 1),
+            Some(leader) if !suspects.contains(&leader) => &failed & &[leader].into(),
+            _ => self.other_voters(),
+        });
+        // On a leader, a member that is down has its own alarm.
+        let silent = if leader.is_some() { self.leadership.silent(&metrics) } else { BTreeSet::new() };
+        suspects.retain(|id| *id != self.local.id() && !silent.contains(id) && self.member(*id).is_some());
         suspects
     }
 
-    async fn probe(&self, id: NodeId) -> Result<ProbeReply, String> {
-        let member = self.member(id).ok_or("this node has not received its address")?;
+    fn failing(&self) -> BTreeSet<NodeId> {
+        self.failures.lock().keys().copied().collect()
+    }
+
+    async fn probe(&self, id: NodeId) -> Option<ProbeReply> {
+        let (member, started) = (self.member(id)?, Instant::now());
         let within = self.local.timeouts().election_max.saturating_mul(PROBE_TIMEOUTS);
-        self.peers.probe((id, &member), Some((self.local.id(), self.local.member())), within).await
+        let reply =
+            self.peers.probe((id, &member), Some((self.local.id(), self.local.member())), within).await;
+        self.record(id, started, reply.as_ref().err());
+        reply.ok()
     }
 
     fn record(&self, id: NodeId, started: Instant, error: Option<&String>) {
-        let links = &mut self.failures.lock().links;
+        let mut links = self.failures.lock();
         let Some(cause) = error else {
             if links.remove(&id).is_some_and(|failure| failure.cause.is_some()) {
                 tracing::info!(peer = id, "the link to a member works again");

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_grpc::{CallHandler, CallRefusal, Caller, FrameStream, IncomingSnapshot, Lane};
 
-use crate::cluster::peers::{PurgeWatermark, Redirect, Topic};
+use crate::cluster::peers::{PurgeWatermark, Redirect, Topic, padded_json};
 use crate::cluster::type_exchange;
 use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse, RELAY_KIND};
 use crate::main_group::MainGroup;
@@ -66,7 +66,7 @@ impl PeerCallHandler {
             Topic::Verify => group.verifier.respond(body).await,
             Topic::Reach => serde_json::to_vec(&group.eligibility.voters_in_reach().await),
             Topic::Link => match serde_json::from_slice(body) {
-                Ok(back) => serde_json::to_vec(&group.links.answer_probe(back).await),
+                Ok(back) => padded_json(&group.links.answer_probe(back).await),
                 Err(error) => Err(error),
             },
             Topic::LinkedVoters => serde_json::to_vec(&group.links.linked_voters().await),

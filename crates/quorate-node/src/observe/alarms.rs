@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use quorate::RaftMetrics;
 
 use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
+use crate::leadership::MemberProgress;
 use crate::leadership::eligibility::{HealthCondition, HealthConditions};
 use crate::main_group::MainGroup;
 use crate::members::MEMBERS_MAX;
@@ -96,10 +97,11 @@ fn link_alarms(
         let links = links.collect::<Vec<_>>().concat();
         raise(AlarmKind::NoLeader, format!("no leader responds: {advice}{links}"));
     } else {
-        // A follower probes the other voters only to find a relay. They may just be down.
-        let silent = group.leadership.silent(metrics);
-        let matters =
-            |id| !silent.contains(id) && (metrics.state.is_leader() || metrics.current_leader == Some(*id));
+        // Without heartbeats between the two, the other member may just be down.
+        let (contact, timeout) = (MemberProgress::of(metrics).contact, group.local.timeouts().election_max);
+        let matters = |id| {
+            metrics.current_leader.as_ref() == Some(id) || contact.get(id).is_some_and(|age| *age < timeout)
+        };
         for (id, cause) in broken.iter().filter(|(id, _)| matters(*id)) {
             let advice =
                 advice(group, "check the MTU, the firewall and the name resolution of both machines");

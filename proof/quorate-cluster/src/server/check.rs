@@ -29,8 +29,16 @@ const PREFERRED_PAUSE: Duration = Duration::from_millis(50);
 const FULL_BYTES: u64 = 1024 * 1024;
 
 /// Alarms that a node must not have while all members are healthy.
-const FALSE_ALARMS: [&str; 7] =
-    ["no_leader", "lost_majority", "silent_member", "no_space", "disk_hangs", "repairing", "certificate"];
+const FALSE_ALARMS: [&str; 8] = [
+    "no_leader",
+    "lost_majority",
+    "silent_member",
+    "no_space",
+    "disk_hangs",
+    "repairing",
+    "certificate",
+    "broken_link",
+];
 
 /// A promise that does not hold yet, the machine, and what it does.
 pub(super) type Late = Option<(Promise, u8, String)>;

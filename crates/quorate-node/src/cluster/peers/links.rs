@@ -33,8 +33,7 @@ impl Peers {
         back: Option<Recipient<'_>>,
         within: Duration,
     ) -> Result<ProbeReply, String> {
-        let mut body = serde_json::to_vec(&back).map_err(|error| error.to_string())?;
-        body.resize(PROBE_BYTES.max(body.len()), b' ');
+        let body = padded_json(&back).map_err(|error| error.to_string())?;
         let call = self.transport.call_on_new_connection::<NodeConfig>(
             &id,
             member,
@@ -43,10 +42,8 @@ impl Peers {
             within,
         );
         let Ok(answer) = timeout(within, Box::pin(call)).await else {
-            self.failed.lock().insert(id);
             return Err(format!("no response to {PROBE_BYTES} bytes within {within:?}"));
         };
-        let answer = answer.inspect_err(|error| self.note_failure(id, error));
         match answer.map_err(PeerCallError::from).and_then(|answer| from_json(&answer)) {
             // 0.1.3 has received the request, which proves one direction.
             Err(PeerCallError::Unsupported(_)) => Ok(ProbeReply { votes: true, reaches_leader: false }),
@@ -112,4 +109,11 @@ impl Peers {
             self.failed.lock().insert(id);
         }
     }
+}
+
+/// The request or the response of a probe. Both are large, because the transport sends the first requests of a connection in small pieces.
+pub(crate) fn padded_json(value: &impl Serialize) -> serde_json::Result<Vec<u8>> {
+    let mut body = serde_json::to_vec(value)?;
+    body.resize(PROBE_BYTES.max(body.len()), b' ');
+    Ok(body)
 }
