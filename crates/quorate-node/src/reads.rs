@@ -94,6 +94,8 @@ impl Reads {
             () = applied => Ok(()),
             reason = self.local.lifecycle().stopping() => Err(ReadError::Stopped(reason)),
             () = tokio::time::sleep(remaining()) => {
+                // Small calls may pass a link on which the entries are stuck.
+                self.leadership.known().into_iter().for_each(|(leader, _)| self.peers.suspect(leader));
                 Err(ReadError::Lagging { wanted: wanted.index, applied: self.local.state().applied(), waited: within })
             }
         }

@@ -135,7 +135,7 @@ verbs! {
     TokenRevoke "token-revoke <node>" ONE_GROUP,
     Sleep "sleep <1..255>s" ONE_GROUP,
     Busy "busy" ONE_GROUP,
-    Progress "progress" ONE_GROUP,
+    Progress "progress [via=<node>]" ONE_GROUP,
     CutClient "cut-client <target>" ONE_GROUP,
     DelayResponses "delay-responses <target> for=<0..10000>ms" SERVICES,
     Failover "failover crash|freeze [proxies-down=<0..1000>ms] [idempotency-keys]" ONE_GROUP,

@@ -609,7 +609,12 @@ impl Peers {
     ) -> Result<PeerResponse, PeerCallError> {
         let is_relay = self.relay().is_some_and(|(id, _)| id == leader.0);
         let kind = if is_relay { RELAY_KIND } else { CALL_KIND };
-        response(&self.call(leader, kind, body, within).await?)
+        match self.call(leader, kind, body, within).await? {
+            answer if is_relay && answer.is_empty() => Err(PeerCallError::Unanswered(
+                "that node only relays, and got no response from the leader".to_owned(),
+            )),
+            answer => response(&answer),
+        }
     }
 
     async fn ask(

@@ -22,7 +22,7 @@ use crate::api::member::{Member, NodeId};
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, ProbeReply};
 use crate::leadership::Leadership;
-use crate::leadership::eligibility::Eligibility;
+use crate::leadership::eligibility::{Eligibility, HealthCondition};
 
 /// Election timeouts for a probe in both directions. The way back gets one less, so that its error arrives in time.
 const PROBE_TIMEOUTS: u32 = 3;
@@ -59,6 +59,11 @@ impl Links {
     /// The members to which the link is broken, with the last error.
     pub(crate) fn broken(&self) -> BTreeMap<NodeId, String> {
         self.failures.lock().iter().filter_map(|(id, failure)| Some((*id, failure.cause.clone()?))).collect()
+    }
+
+    /// On a leader: whether either end has found the link with this member broken.
+    pub(crate) fn is_broken(&self, id: NodeId) -> bool {
+        self.broken().contains_key(&id) || self.eligibility.conditions_of(id).has(HealthCondition::BrokenLink)
     }
 
     /// Whether this node leads, or hears a leader to which its link is not broken.
@@ -130,7 +135,12 @@ impl Links {
         let (metrics, failed, mut suspects) =
             (self.local.metrics(), self.peers.take_failed(), self.failing());
         suspects.extend(match leader {
-            Some(leader) if leader == self.local.id() => &failed | &self.leadership.stalled(&metrics, 1),
+            Some(leader) if leader == self.local.id() => {
+                // One broken link may be the fault of this leader. Its other links would show that only when a large request uses them.
+                let is_suspect = self.other_voters().into_iter().any(|id| self.is_broken(id));
+                let voters = self.other_voters().into_iter().filter(|_| is_suspect);
+                voters.chain(failed).chain(self.leadership.stalled(&metrics, 1)).collect()
+            }
             Some(leader) if !suspects.contains(&leader) => &failed & &[leader].into(),
             _ => self.other_voters(),
         });

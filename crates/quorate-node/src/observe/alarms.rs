@@ -211,6 +211,9 @@ fn leader_alarms(
                 || conditions.has(HealthCondition::StateHangs)
                 || conditions.has(HealthCondition::StateHalted)
         });
+        let unlinked =
+            quorums.voters().into_iter().filter(|id| !silent.contains(id) && group.links.is_broken(*id));
+        causes.extend(unlinked.map(|id| format!("node {id} has a broken link")));
         if !silent.is_empty() {
             causes.push(advice(group, "start or replace the voters that do not respond").to_owned());
         }

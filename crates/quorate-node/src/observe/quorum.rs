@@ -38,10 +38,11 @@ pub(crate) fn status(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Qu
     status
 }
 
-/// Whether the voters without this leader and the silent ones could elect another leader.
+/// Whether the voters without this leader, the silent ones and those with a broken link could elect another leader.
 pub(super) fn has_successor(group: &MainGroup, quorums: &Quorums, silent: &BTreeSet<NodeId>) -> bool {
     could_elect(quorums, |id| {
-        (id != group.local.id() && !silent.contains(&id)).then(|| group.eligibility.conditions_of(id))
+        (id != group.local.id() && !silent.contains(&id) && !group.links.is_broken(id))
+            .then(|| group.eligibility.conditions_of(id))
     })
 }
 

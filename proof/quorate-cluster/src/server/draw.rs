@@ -538,7 +538,7 @@ impl Draft {
                 let text = weighted(rng, HALF_BROKEN.iter().copied(), 0).unwrap_or_default();
                 acts.extend(fill_in(text, [one, other], fault).unwrap_or_default());
             }
-            acts.push(Act::new(Verb::Progress, &[]));
+            acts.push(Act::new(Verb::Progress, &[if rng.chance(1, 2) { 0 } else { 1 + rng.below(nodes) }]));
             if rng.chance(5, 6) {
                 acts.extend([Verb::Mend, Verb::Fix].map(|verb| Act::new(verb, &[])));
             }

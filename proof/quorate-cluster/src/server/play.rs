@@ -73,6 +73,11 @@ impl World {
             let has_effect = if is_busy { self.perform_busily(act)? } else { self.perform(act)? };
             self.tally.add(act.verb.name(), has_effect.into());
             self.note_causes(act, has_effect);
+            if acts.has(&[Verb::Progress])
+                && matches!(act.verb, Verb::Token | Verb::TokenWrong | Verb::TokenLost | Verb::TokenRevoke)
+            {
+                self.note_token_index()?;
+            }
             self.count_snapshots();
             self.check_histories()?;
         }
@@ -234,7 +239,7 @@ impl World {
             }
             Verb::Clients => self.start_clients(),
             Verb::DelayResponses => Ok(self.delay_responses(number, Duration::from_millis(act.numbers[1]))),
-            Verb::Progress => self.check_progress(),
+            Verb::Progress => self.check_progress(number),
             Verb::CutClient => self.cut_client(number),
             Verb::VanishClient => self.vanish_client(number),
             Verb::Rest => self.stop_clients(),

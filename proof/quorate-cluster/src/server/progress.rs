@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::acts::Workload;
 use crate::faults::LookupFault;
 use crate::promise::{Trouble, fail};
 use crate::server::http::{Request, Response, Silence};
@@ -52,7 +51,8 @@ impl World {
             && self.machines.iter().all(|machine| !machine.loses_power)
     }
 
-    pub(crate) fn check_progress(&mut self) -> Result<bool, Trouble> {
+    /// With `via`, only this machine gets writes. No other node then notices a fault by its own requests.
+    pub(crate) fn check_progress(&mut self, via: u8) -> Result<bool, Trouble> {
         if !self.is_predictable() {
             return Ok(false);
         }
@@ -62,9 +62,11 @@ impl World {
         loop {
             let (working, is_late) =
                 (self.working_voters(), self.backend.now() - begun > timeout * COMMIT_TIMEOUTS);
-            let due = Vec::from_iter(working.iter().copied().filter(|number| self.admits_writes(*number)));
-            let answers = self.write_through_voters();
+            let answers = self.write_through_voters(via);
             let (now, reports) = (self.backend.now() - begun, self.observe()?);
+            let due = Vec::from_iter(
+                working.iter().copied().filter(|number| self.admits_writes(*number, &reports)),
+            );
             writers.retain(|number, _| answers.contains_key(number));
             for (number, answer) in answers {
                 let writer = writers.entry(number).or_default();
@@ -166,16 +168,25 @@ impl World {
         working
     }
 
-    /// A node of a service checks tokens in its own state. So it admits no write while it gets no entries.
-    fn admits_writes(&mut self, number: u8) -> bool {
+    /// A node that gets no entries admits no write if it has missed a change of the tokens.
+    fn admits_writes(&mut self, number: u8, reports: &[Report]) -> bool {
         let may_lag = self.awake().into_iter().any(|other| self.faults.borrow().is_cut(number, other));
-        !(may_lag && self.terms.workload == Workload::Service && self.token_of(number).is_some())
+        let uid = self.uid(number);
+        let applied = reports.iter().find(|it| it.uid == uid).and_then(|it| it.number("/node/applied"));
+        !may_lag || applied >= self.setup.token_index
+    }
+
+    /// Records an index at or after the last change of the tokens.
+    pub(crate) fn note_token_index(&mut self) -> Result<(), Trouble> {
+        let last = self.observe()?.iter().filter_map(|it| it.number("/node/last_log")).max();
+        self.setup.token_index = last.or(Some(u64::MAX));
+        Ok(())
     }
 
     /// Sends a large write to each voter with a state. The model does not follow the key.
-    fn write_through_voters(&mut self) -> BTreeMap<u8, Result<Response, Silence>> {
+    fn write_through_voters(&mut self, via: u8) -> BTreeMap<u8, Result<Response, Silence>> {
         let mut voters = self.running_voters();
-        voters.retain(|number| !self.disk(*number).is_log_only);
+        voters.retain(|number| !self.disk(*number).is_log_only && [0, *number].contains(&via));
         let (method, path, body) = self.put_value_request("progress", "p".repeat(VALUE_BYTES));
         let requests = Vec::from_iter(voters.iter().map(|number| {
             let (address, headers) = (self.machine(*number).addresses[0], self.token_header(*number) + JSON);

@@ -23,6 +23,8 @@ const RULES: [&str; 4] = ["majority", "even", "copies=2", "zones=a,b,c"];
 /// What all nodes of a sequence have in common.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Setup {
+    /// See `note_token_index`.
+    pub(crate) token_index: Option<u64>,
     pub(crate) is_by_machine: bool,
     pub(crate) has_zones: bool,
     pub(crate) has_tls: bool,

@@ -57,20 +57,13 @@ impl Peers {
         (id, member): Recipient<'_>,
         within: Duration,
     ) -> Result<BTreeSet<NodeId>, PeerCallError> {
-        let ask = |topic: Topic| {
-            self.transport.call_on::<NodeConfig>(
-                Lane::Control,
-                &id,
-                member,
-                topic as u32,
-                Bytes::new(),
-                within,
-            )
-        };
-        match ask(Topic::LinkedVoters).await.map_err(PeerCallError::from) {
-            Err(PeerCallError::Unsupported(_)) => from_json(&ask(Topic::Reach).await?),
-            answer => from_json(&answer?),
-        }
+        let kind = Topic::LinkedVoters as u32;
+        from_json(
+            &self
+                .transport
+                .call_on::<NodeConfig>(Lane::Control, &id, member, kind, Bytes::new(), within)
+                .await?,
+        )
     }
 
     /// Passes the encoded call of another member on to the leader, and returns the encoded response.
@@ -82,7 +75,7 @@ impl Peers {
     ) -> Result<Bytes, CallRefusal> {
         match self.call(leader, CALL_KIND, call, within).await {
             Ok(response) => Ok(response),
-            // A refusal would promise that the request had no effect. A response that does not decode leaves its outcome unknown.
+            // A refusal would promise that the request had no effect. An empty response leaves its outcome unknown.
             Err(failure) if failure.is_in_doubt() => Ok(Bytes::new()),
             Err(failure) => Err(CallRefusal::NotPermitted {
                 message: format!("cannot relay the request to node {}: {failure}", leader.0),
@@ -103,10 +96,15 @@ impl Peers {
         std::mem::take(&mut self.failed.lock())
     }
 
+    /// Has the link to a member probed, as after a failed call.
+    pub(crate) fn suspect(&self, id: NodeId) {
+        self.failed.lock().insert(id);
+    }
+
     pub(super) fn note_failure(&self, id: NodeId, error: &CallError) {
         // A refusal has passed the link in both directions.
         if !matches!(error.reason(), TransportError::Refused(_)) {
-            self.failed.lock().insert(id);
+            self.suspect(id);
         }
     }
 }
