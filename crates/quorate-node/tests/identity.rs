@@ -179,7 +179,14 @@ async fn a_backup_that_is_restored_on_each_machine_is_served_by_one_node_at_most
     within(first.shutdown()).await;
     let first = place.start(usual(1)).await;
     tokio::time::sleep(Duration::from_secs(15)).await;
-    assert!(first.status().alarms.iter().any(|alarm| alarm.kind == AlarmKind::OtherCluster));
+    let alarms = first.status().alarms;
+    for addr in [place.addr(4), old.addr(1)] {
+        assert!(
+            alarms.iter().any(|alarm| alarm.kind == AlarmKind::OtherCluster && alarm.text.contains(&addr)),
+            "{alarms:?}"
+        );
+    }
+    assert_eq!(first.ready(Duration::from_secs(1)).await, Err(quorate_node::NotReady::OtherCluster));
     within(fourth.abort()).await;
     let error = refused(usual(2)).await;
     assert!(

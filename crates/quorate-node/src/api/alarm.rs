@@ -46,7 +46,7 @@ pub enum AlarmKind {
     MembershipChange,
     /// A scheduled backup failed, or is overdue.
     Backup,
-    /// A node of another cluster answers at the address of a member, or a second restored cluster at an address to join.
+    /// A node of another cluster answers at the address of a member, or at an address that a restored node was told to join.
     OtherCluster,
     /// A sync on a disk of this node takes seconds. The node is not ready, and transfers leadership.
     DiskHangs,

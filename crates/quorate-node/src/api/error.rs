@@ -434,7 +434,7 @@ pub enum StopReason {
     /// This node and one that it was told to [join](crate::Builder::join) belong to two restored or recovered clusters.
     /// This node has never served. Later starts with this directory fail.
     #[error(
-        "this node and the node at {addr} were each restored or recovered, which gives two separate clusters. This node has not served clients. Move its data aside, and let it join with an empty directory. To continue with this node instead, stop the other nodes, remove the file `retired` from its data directory, and start it again"
+        "this node and the node at {addr} were each restored or recovered, which gives two separate clusters. Keep the one that has the newest writes. To keep the other cluster, move the data of this node aside, and let it join with an empty directory. To keep this node, stop the other nodes, remove the file `retired` from its data directory, and start it again"
     )]
     RestoredTwice {
         /// The address of the other node.

@@ -6,7 +6,8 @@
 //!
 //! An operator may also restore a backup on each machine, as etcd requires. Each node would then accept writes in a cluster of its own.
 //! So a restored node dials its seed addresses before it first serves, and stops if it finds another restored cluster. The former cluster
-//! does not count: after a correct restore, its members may still run. A node that has served only raises an alarm.
+//! does not count: after a correct restore, its members may still run. A node that has served keeps running. While it is the only member,
+//! any other cluster at a seed address raises an alarm, and makes the node unready.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ pub(crate) struct ForeignNodes {
     reports: Arc<ForeignHandshakes>,
     /// The addresses of the other members that this node was started with.
     seed_addrs: Vec<String>,
-    other_restores: Mutex<Vec<(String, ClusterId)>>,
+    other_clusters: Mutex<Vec<(String, HandshakeError)>>,
 }
 
 impl ForeignNodes {
@@ -50,7 +51,7 @@ impl ForeignNodes {
         reports: Arc<ForeignHandshakes>,
         seed_addrs: Vec<String>,
     ) -> Self {
-        Self { local, peers, reports, seed_addrs, other_restores: Mutex::default() }
+        Self { local, peers, reports, seed_addrs, other_clusters: Mutex::default() }
     }
 
     /// When each member that knows this node has had time to connect to it.
@@ -89,8 +90,9 @@ impl ForeignNodes {
         let (failed, path) = (|error| StartError::io("change", dir, &error), dir.to_owned());
         let former = Host::default().blocking(move || restored_from(&path)).await.map_err(failed)?;
         let Some(former) = former else { return Ok(()) };
-        let found = self.find_other_restores(self.local.timeouts().election_max).await;
-        if let Some((addr, _)) = found.into_iter().find(|(_, cluster)| cluster.to_string() != former) {
+        let found = self.find_other_clusters(self.local.timeouts().election_max).await;
+        let is_second = |refusal: &HandshakeError| matches!(refusal, HandshakeError::RestoredTwice { found } if ClusterId(*found).to_string() != former);
+        if let Some((addr, _)) = found.into_iter().find(|(_, refusal)| is_second(refusal)) {
             let reason = StopReason::RestoredTwice { addr };
             self.local.lifecycle().stop(reason.clone());
             return Err(reason.into());
@@ -103,23 +105,23 @@ impl ForeignNodes {
     pub(crate) async fn watch_for_second_restore(&self) {
         while self.is_restored_alone() {
             tokio::time::sleep(RESTORE_CHECK_INTERVAL).await;
-            let found = self.find_other_restores(RESTORE_CHECK_INTERVAL).await;
-            *self.other_restores.lock() = found;
+            let found = self.find_other_clusters(RESTORE_CHECK_INTERVAL).await;
+            *self.other_clusters.lock() = found;
         }
     }
 
-    /// An alarm for each seed address at which the last search has found another restored cluster.
+    /// An alarm for each seed address at which the last search has found another cluster.
     pub(crate) fn restore_alarms(&self) -> Vec<String> {
-        let text = |(addr, cluster): &(String, ClusterId)| {
+        let text = |(addr, _): &(String, _)| {
             format!(
-                "the node at {addr} belongs to another restored or recovered cluster, {cluster}. Keep the cluster that clients use, and \
+                "this node was restored or recovered, and the node at {addr} belongs to another cluster. Keep the cluster that clients use, and \
                  let the nodes of the other one join it with empty directories"
             )
         };
-        self.other_restores.lock().iter().filter(|_| self.is_restored_alone()).map(text).collect()
+        self.other_clusters.lock().iter().filter(|_| self.is_restored_alone()).map(text).collect()
     }
 
-    async fn find_other_restores(&self, within: Duration) -> Vec<(String, ClusterId)> {
+    async fn find_other_clusters(&self, within: Duration) -> Vec<(String, HandshakeError)> {
         if !self.is_restored_alone() {
             return Vec::new();
         }
@@ -128,8 +130,8 @@ impl ForeignNodes {
             let Err(PeerCallError::Refused(refusal, _)) = self.peers.version_at(addr, within).await else {
                 return None;
             };
-            let HandshakeError::RestoredTwice { found } = *refusal else { return None };
-            Some((addr.clone(), ClusterId(found)))
+            matches!(*refusal, HandshakeError::RestoredTwice { .. } | HandshakeError::WrongCluster { .. })
+                .then(|| (addr.clone(), *refusal))
         };
         join_all(seeds::expand(&self.seed_addrs).await.iter().map(check))
             .await
