@@ -370,6 +370,7 @@ async fn a_fresh_node_answers_with_uninitialized_until_it_is_founded() {
         assert_eq!(server.ask(method.clone(), "/healthz", "").await.status(), StatusCode::OK);
         assert_eq!(server.ask(method, "/readyz", "").await.status(), StatusCode::SERVICE_UNAVAILABLE);
     }
+    assert_eq!(server.ask(Method::OPTIONS, "/", "").await.status(), StatusCode::SERVICE_UNAVAILABLE);
     let (_, status) = server.json(Method::GET, "/v1/status", "").await;
     assert_eq!(
         (&status["node"]["role"], &status["node"]["cluster_id"]),

@@ -159,8 +159,8 @@ struct AttemptResults {
     /// How often all known servers were tried, and those that were tried since.
     rounds: u32,
     round: Vec<String>,
-    /// The pause before the next round for which a proxy has asked.
-    retry_after: Duration,
+    /// Until when a proxy has asked to leave each server alone.
+    retry_at: BTreeMap<String, Instant>,
     /// The servers at which another program responds, and what was wrong with its response.
     foreign: BTreeMap<String, String>,
     /// Number of consecutive servers that belong to no cluster.
@@ -534,14 +534,16 @@ impl<S> Client<S> {
             AttemptStage::Answered { .. } => {}
             AttemptStage::Limited(pause) => {
                 route.leave(server, pause);
-                attempts.retry_after = attempts.retry_after.max(pause);
+                attempts.retry_at.insert(server.to_owned(), Instant::now() + pause);
             }
             _ => route.leave(server, took.min(ATTEMPT_MAX) * PENALTY_FACTOR),
         }
         let mut least = Duration::ZERO;
         if route.servers().iter().all(|known| attempts.round.contains(known)) {
-            least = std::mem::take(&mut attempts.retry_after);
-            attempts.round.clear();
+            let now = Instant::now();
+            let wait = |known: &String| attempts.retry_at.get(known).map_or(Duration::ZERO, |at| *at - now);
+            least = route.servers().iter().map(wait).min().unwrap_or_default();
+            attempts.round.retain(|known| wait(known) > least);
             attempts.rounds = attempts.rounds.saturating_add(1);
         }
         route.next(None, &[server.to_owned()]);

@@ -243,7 +243,7 @@ mod tests {
     async fn a_subscriber_of_the_program_is_kept() {
         tracing_subscriber::registry().init();
         assert!(Logger::start(None).is_ok());
-        assert!(tracing::dispatcher::get_default(|current| !current.is::<Targets>()));
+        assert!(tracing::enabled!(tracing::Level::TRACE), "our own subscriber would filter this level");
     }
 
     /// The lines that these events leave in the log of a process, without their time.

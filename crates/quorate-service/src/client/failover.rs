@@ -163,7 +163,7 @@ impl<S> Client<S> {
                     && let Err(failure) = self.ask(server, "/healthz", self.attempt_max).await
                     && failure.connect_error != Some(ErrorKind::ConnectionRefused)
                 {
-                    return failure.cause;
+                    return format!("it did not respond, and its health check failed ({})", failure.cause);
                 }
             } else if self.route().reports.is_replaced(server, silent_since) {
                 return "it did not respond, and another node leads now".to_owned();

@@ -286,6 +286,13 @@ async fn the_rate_limit_of_a_proxy_is_waited_out() {
     let client = Client::new(["proxy", "direct"].map(str::to_owned), LONG);
     tried(&client, |_, count| Some((status(count), [("retry-after", "600")]).into_response())).await;
     assert_eq!(begun.elapsed().as_secs(), 7, "another server needs no pause");
+
+    let client = Client::new(["proxy", "late"].map(str::to_owned), LONG);
+    let servers = tried(&client, |_, count| {
+        (count != 1).then(|| (status(count), [("retry-after", "600")]).into_response())
+    })
+    .await;
+    assert_eq!(servers, ["proxy", "late", "late"]);
 }
 
 #[tokio::test(start_paused = true)]

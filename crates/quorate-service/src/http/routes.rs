@@ -137,6 +137,8 @@ pub(super) fn router(app: App) -> Router {
         .merge(files(app.profile))
         .route("/healthz", on(PROBE_METHODS, healthz))
         .route("/readyz", on(PROBE_METHODS, readyz))
+        // The request of HAProxy's `option httpchk` without arguments.
+        .route("/", axum::routing::options(readyz))
         .merge(app.hosted.routes(&app).with_state(()))
         .fallback(no_route.layer(from_fn_with_state(unknown, authorize)))
         .method_not_allowed_fallback(no_method)
