@@ -43,11 +43,13 @@
 //! | variant | its name, or a map from its name to its content |
 //!
 //! [`encode`] appends the *default marks*: for each field that holds its default, the offset of its name, as an integer.
-//! The *key marks* follow: for each text key of a flattened map, the complement of its offset. They tell such a key from a field.
+//! The *key marks* follow, and tell keys from fields: the complement of the offset of each text key in a map of unknown length, such as a
+//! flattened one, and of each other map whose first key is text.
 //!
 //! # Undetected changes
 //!
-//! No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or a list that becomes a set.
+//! No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or the order of a list that
+//! becomes a set.
 //!
 //! A type with `deny_unknown_fields` or a flattened map refuses a state with a new field, even if the field holds its default.
 //! Only named fields can be added: a longer tuple is refused, and so is a unit variant that gets fields.

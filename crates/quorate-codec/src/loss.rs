@@ -45,11 +45,15 @@ pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     Error::refuse_lost(found.paths).map(|()| value)
 }
 
-/// The bytes of the default marks and key marks in what [`encode`](crate::encode) wrote.
+/// The bytes of the default marks in what [`encode`](crate::encode) wrote.
 pub fn default_marks(bytes: &[u8]) -> &[u8] {
     let mut input = Input::new(bytes);
     drop(unordered(&mut input, Depth::default()));
-    part(bytes, input.offset..bytes.len())
+    let mut marks = input.offset..input.offset;
+    while input.offset < bytes.len() && matches!(input.integer(), Ok(0..)) {
+        marks.end = input.offset;
+    }
+    part(bytes, marks)
 }
 
 /// Removes the marked fields that a type with `deny_unknown_fields` rejects.
@@ -95,16 +99,18 @@ fn loss(bytes: &[u8], again: &Walked, recode: Recode) -> Result<Loss> {
         unordered(&mut input, Depth::default())?
             == unordered(&mut Input::new(&again.bytes), Depth::default())?
     };
-    let collected = read_marks(input, |_| ())?;
-    if is_equal && keys_hash(bytes, &collected)? == keys_hash(&again.bytes, &again.collected)? {
+    let key_marks = read_marks(input, |_| ())?;
+    if is_equal && keys_hash(bytes, &key_marks)? == keys_hash(&again.bytes, &again.key_marks)? {
         return Ok(Loss::default());
     }
     let (mut tree, mut other) = (Tree::parse(bytes)?, Tree::parse(&again.bytes)?);
-    tree.mark_collected(&collected);
-    other.mark_collected(&again.collected);
+    tree.assign_roles(&key_marks);
+    other.assign_roles(&again.key_marks);
     let (missing, mut lost) = tree.compare(other);
     let defaults = tree.nodes.iter().filter(|node| node.is_marked && node.has_other_role);
     let collected_defaults = defaults.map(Node::range).collect();
+    // A key is data, even if the reader has a field of that name and skips its value.
+    lost.extend(missing.iter().filter(|node| tree.node(**node).role == Role::Collected));
     let is_same = |bytes: &[u8]| recode(bytes, None).is_ok_and(|other| other.digest == again.digest);
     // A skipped field holds the reader's default. One that was renamed with an alias does not.
     if missing.iter().any(|node| !tree.node(*node).is_marked) {
@@ -119,9 +125,9 @@ fn loss(bytes: &[u8], again: &Walked, recode: Recode) -> Result<Loss> {
     Ok(Loss { paths: tree.paths(&lost), collected_defaults })
 }
 
-/// A hash of the keys at these offsets, in any order.
+/// A hash of the collected keys among these key marks, in any order.
 fn keys_hash(bytes: &[u8], offsets: &[usize]) -> Result<u64> {
-    offsets.iter().try_fold(0_u64, |sum, offset| {
+    offsets.iter().filter(|offset| bytes.get(**offset) != Some(&MAP)).try_fold(0_u64, |sum, offset| {
         Ok(sum.wrapping_add(Input::new(part(bytes, *offset..bytes.len())).scalar()?.digest()))
     })
 }
@@ -141,14 +147,14 @@ fn unordered(input: &mut Input, mut depth: Depth) -> Result<u64> {
 
 /// Passes on the default marks, and returns the key marks.
 fn read_marks(mut input: Input, mut mark: impl FnMut(usize)) -> Result<Vec<usize>> {
-    let mut collected = Vec::new();
+    let mut key_marks = Vec::new();
     while input.fill(1)? {
         match input.integer()? {
             offset @ 0.. => mark(offset.try_into().map_err(Error::new)?),
-            complement => collected.push((!complement).try_into().map_err(Error::new)?),
+            complement => key_marks.push((!complement).try_into().map_err(Error::new)?),
         }
     }
-    Ok(collected)
+    Ok(key_marks)
 }
 
 /// The parts of encoded bytes, in their order. No operation on it is recursive.
@@ -156,6 +162,17 @@ fn read_marks(mut input: Input, mut mark: impl FnMut(usize)) -> Result<Vec<usize
 pub(crate) struct Tree<'a> {
     nodes: Vec<Node<'a>>,
     open: Vec<usize>,
+}
+
+/// The meaning of a name.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Role {
+    /// A key of a plain map, which may stand for either of the others, as in `serde_json::Value`.
+    #[default]
+    Key,
+    Field,
+    /// A key of a flattened map.
+    Collected,
 }
 
 /// A scalar, a container, or a map entry whose key is no text. Such an entry has the key and the value as its children.
@@ -168,8 +185,8 @@ pub(crate) struct Node<'a> {
     /// Digest of the content without the children.
     own: u64,
     is_marked: bool,
-    /// Whether the name is a key of a flattened map, and whether that differs in the other tree.
-    is_collected: bool,
+    role: Role,
+    /// Whether it is a field in one tree, and collected in the other.
     has_other_role: bool,
     is_map: bool,
     /// Whether it has a further field in the other tree.
@@ -284,9 +301,13 @@ impl<'a> Tree<'a> {
         Ok(tree)
     }
 
-    fn mark_collected(&mut self, offsets: &[usize]) {
-        for node in &mut self.nodes {
-            node.is_collected = offsets.binary_search(&node.start).is_ok();
+    fn assign_roles(&mut self, key_marks: &[usize]) {
+        let has_mark = |offset| key_marks.binary_search(&offset).is_ok();
+        for index in 0..self.nodes.len() {
+            let node = &self.nodes[index];
+            if node.name.is_some() && !has_mark(self.nodes[node.parent].value.start) {
+                self.nodes[index].role = if has_mark(node.start) { Role::Collected } else { Role::Field };
+            }
         }
     }
 
@@ -347,8 +368,10 @@ impl<'a> Tree<'a> {
             let (ours, theirs) = (sorted(self, index), sorted(&other, twin));
             self.nodes[index].is_map = theirs.len() > FIELDS_MAX;
             let unnamed = |children: &[(u64, u64, usize)]| children.partition_point(|child| child.0 == 0);
-            self.nodes[index].has_other_role =
-                self.nodes[index].is_collected != other.nodes[twin].is_collected;
+            self.nodes[index].has_other_role = matches!(
+                (self.nodes[index].role, other.nodes[twin].role),
+                (Role::Field, Role::Collected) | (Role::Collected, Role::Field)
+            );
             if self.nodes[index].has_other_role
                 || self.nodes[index].own != other.nodes[twin].own
                 || unnamed(&ours) != unnamed(&theirs)

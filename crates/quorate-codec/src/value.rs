@@ -121,7 +121,7 @@ impl Encoded {
 
     /// A field holds its default if the value decodes the same without it. One trial proves that for all fields that equal a known default.
     fn marked(walked: Walked, mut items: Vec<Item>, type_id: TypeId, recode: Recode) -> Self {
-        let Walked { mut bytes, digest, collected, .. } = walked;
+        let Walked { mut bytes, digest, key_marks, .. } = walked;
         let pruned = |fields: &[&Item]| without(&bytes, fields.iter().map(|item| item.range.clone()));
         let (mut trials, mut futile_trials) =
             (8 * trials_max(&bytes), FUTILE_TRIALS_MAX.min(trials_max(&bytes)));
@@ -178,7 +178,7 @@ impl Encoded {
             item.is_default = true;
             Scalar::Unsigned(item.range.start as u128).write(&mut bytes);
         }
-        for offset in collected {
+        for offset in key_marks {
             Scalar::Negative(offset as u128).write(&mut bytes);
         }
         Self { bytes, items }

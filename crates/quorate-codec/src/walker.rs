@@ -64,8 +64,9 @@ impl<T: Serialize + ?Sized> Walk for &T {
 pub(crate) struct Walked {
     pub(crate) bytes: Vec<u8>,
     pub(crate) digest: Digest,
-    /// The offsets of the *collected keys*: the text keys of flattened maps. Empty if no bytes are kept.
-    pub(crate) collected: Vec<usize>,
+    /// The offsets of the *collected keys*, which are the text keys of flattened maps, and of the other maps with text keys.
+    /// Empty if no bytes are kept.
+    pub(crate) key_marks: Vec<usize>,
     pub(crate) collected_count: usize,
     has_two_forms: bool,
 }
@@ -159,7 +160,7 @@ pub(crate) struct Walker<'a> {
     outer: Vec<Frame>,
     depth: Depth,
     fields: u64,
-    collected: Vec<usize>,
+    key_marks: Vec<usize>,
     collected_count: usize,
     packed: Vec<u8>,
     /// Number of `Some` around the next value.
@@ -200,7 +201,7 @@ impl<'a> Walker<'a> {
         Ok(Walked {
             bytes: self.out,
             digest,
-            collected: self.collected,
+            key_marks: self.key_marks,
             collected_count: self.collected_count,
             has_two_forms: self.has_two_forms.get(),
         })
@@ -280,9 +281,13 @@ impl<'a> Walker<'a> {
     #[inline(always)]
     fn leaf(&mut self, scalar: Scalar, content: &Content) -> Result<()> {
         self.begin()?;
-        if matches!(scalar, Scalar::Text(_)) && self.frame.has_flatten && self.frame.key.is_none() {
-            self.collected_count += 1;
-            self.collected.extend((self.writes && self.stream.is_none()).then_some(self.out.len()));
+        let Frame { container, key, has_flatten, count, .. } = self.frame;
+        if matches!((scalar, container, key), (Scalar::Text(_), Container::Map, None)) {
+            self.collected_count += usize::from(has_flatten);
+            if self.writes && self.stream.is_none() && (has_flatten || count == 0) {
+                // A map begins one byte before its first key.
+                self.key_marks.push(self.out.len().saturating_sub(usize::from(!has_flatten)));
+            }
         }
         if self.writes {
             scalar.write(&mut self.out);

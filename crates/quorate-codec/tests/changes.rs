@@ -319,6 +319,11 @@ fn a_field_and_a_key_of_a_flattened_map_are_not_taken_for_each_other() {
         #[serde(flatten)]
         rest: std::collections::HashMap<String, Option<u32>>,
     }
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Sparse {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        note: Option<u32>,
+    }
     fn open<T>(known: T, keys: &[&str]) -> Open<T> {
         Open { known, rest: keys.iter().map(|key| (key.to_string(), Some(5))).collect() }
     }
@@ -334,4 +339,26 @@ fn a_field_and_a_key_of_a_flattened_map_are_not_taken_for_each_other() {
     let old = open(Old::default(), &["discount"]);
     assert_eq!(as_command::<Open<New>>(&old).unwrap_err().lost(), ["discount"]);
     assert_eq!(as_state::<Open<New>>(&old).unwrap_err().lost(), ["[]", "[key]"]);
+    assert_eq!(as_command(&old), Ok(json!(old)));
+    assert_eq!(as_command(&json!(old)), Ok(old));
+    let empty = Open { known: (), rest: [("note".to_owned(), None)].into() };
+    assert_eq!(as_command::<Open<Sparse>>(&empty).unwrap_err().lost(), ["note"]);
+    assert!(as_state::<Open<Sparse>>(&empty).is_err());
+    let plain = Sparse { note: Some(1) };
+    assert_eq!(as_command::<Open<()>>(&plain).unwrap_err().lost(), ["note"]);
+}
+
+#[test]
+fn maps_of_known_and_unknown_length_read_each_other() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    struct Filtered(BTreeMap<String, u8>);
+    impl Serialize for Filtered {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            serializer.collect_map(self.0.iter().filter(|(_, count)| **count > 0))
+        }
+    }
+    let map = BTreeMap::from([("a".to_owned(), 1), ("b".to_owned(), 2)]);
+    assert_eq!(quorate_codec::default_marks(&encode(&map).unwrap().bytes), [0; 0]);
+    assert_eq!(as_command(&vec![map.clone()]), Ok(vec![Filtered(map.clone())]));
+    assert_eq!(as_command(&Filtered(map.clone())), Ok(map));
 }
