@@ -18,7 +18,7 @@ pub enum Source {
     /// A request. No part of it may be lost.
     Request,
     /// Stored data, which has no default marks. An unknown field may be lost if it is null, false, zero or empty, unless its struct
-    /// also lacks a field, as after a rename.
+    /// also lacks a field that the reader writes, as after a rename.
     Stored,
 }
 

@@ -54,6 +54,8 @@ fn unknown_fields_and_variants_are_lost_unless_stored_and_empty() {
     );
     let complete = text.replace(r#""more""#, r#""price": 1, "wide": 1, "ids": [], "parts""#);
     assert_eq!(lost(&complete, Source::Stored), ["kind", "parts[].d"]);
+    let added = r#"{"price": 1, "wide": 1, "ids": [], "parts": [], "added": false}"#;
+    assert_eq!(lost(added, Source::Stored), [""; 0], "both versions skip `kind`");
 }
 
 #[test]

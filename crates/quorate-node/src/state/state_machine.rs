@@ -71,10 +71,15 @@ use crate::state::serde_snapshot::{self, Scratch};
 ///
 /// Only a named field can be added: a longer tuple is refused, and so is a unit variant that gets fields.
 ///
-/// No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or a list that becomes a set.
+/// Do not change a default. The node starts, but reads the new default from data that lacks the field, because the data is older or the field
+/// was skipped. Only the comparison of states finds that, and raises the alarm [`diverged`](crate::docs::divergence).
+///
+/// Do not add a field beside a flattened map. If a client uses its name as a key, the upgraded members stop at that command. Only the
+/// encoding by name tells a key from a field: with [`Format::Json`] and data by position, those members read the key as the field.
+///
+/// No check sees `untagged` variants of equal shape, swapped tuple fields of one type, or the lost order of a list that becomes a set.
 /// A state with `deny_unknown_fields` or a flattened map refuses the snapshots of a program with a further field.
-/// Two mistakes are found only when a member applies the command: a new value of an enum that is written as a string, and a key of a
-/// flattened map that the member reads as a field.
+/// A new value of an enum that is written as a string is found only when a member applies the command.
 ///
 /// # Data by position
 ///
