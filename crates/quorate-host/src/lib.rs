@@ -170,6 +170,13 @@ impl Host {
         self.0.resolver().resolve(name).await
     }
 
+    /// Waits until the first lookup of each `host:port` has ended. The system limits the time of a lookup.
+    pub async fn await_lookups(&self, names: &[String]) {
+        let is_pending = |error: io::Error| error.kind() == io::ErrorKind::WouldBlock;
+        let wait = |name| async move { while self.resolve(name).await.is_err_and(is_pending) {} };
+        futures_util::future::join_all(Vec::from_iter(names.iter().map(String::as_str).map(wait))).await;
+    }
+
     /// Connects to members, without TLS.
     pub fn connector(&self) -> Arc<dyn Connector> {
         self.0.connector()

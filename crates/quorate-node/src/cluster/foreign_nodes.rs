@@ -125,7 +125,7 @@ impl ForeignNodes {
         if !self.is_restored_alone() {
             return Vec::new();
         }
-        seeds::await_lookups(&self.seed_addrs).await;
+        Host::default().await_lookups(&self.seed_addrs).await;
         let check = async |addr: &String| {
             let Err(PeerCallError::Refused(refusal, _)) = self.peers.version_at(addr, within).await else {
                 return None;

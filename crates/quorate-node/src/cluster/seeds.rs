@@ -14,13 +14,6 @@ pub(crate) async fn nodes_at(seed: &str) -> io::Result<Vec<String>> {
     Ok(if is_single { vec![seed.to_owned()] } else { all.iter().map(SocketAddr::to_string).collect() })
 }
 
-/// Waits until the first lookup of each seed has ended. The system limits the time of a lookup.
-pub(crate) async fn await_lookups(seeds: &[String]) {
-    let is_pending = |error: io::Error| error.kind() == io::ErrorKind::WouldBlock;
-    let wait = |seed| async move { while nodes_at(seed).await.is_err_and(is_pending) {} };
-    join_all(Vec::from_iter(seeds.iter().map(String::as_str).map(wait))).await;
-}
-
 /// The nodes behind all seeds. A name that does not resolve stays, so that the attempt to connect reports the cause.
 pub(crate) async fn expand(seeds: &[String]) -> Vec<String> {
     let found = join_all(seeds.iter().map(|seed| nodes_at(seed))).await;

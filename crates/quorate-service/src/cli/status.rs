@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use quorate_host::Host;
 use quorate_node::{AlarmKind, MemberKind, MemberStatus, Members, QuorumRule, QuorumStatus, Role};
 use serde::Serialize;
 use tokio::time::timeout;
@@ -16,6 +17,8 @@ use crate::client::{Client, ClientError};
 
 /// Timeout for the response of a member. Short, so that a dead member does not delay the table.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the lookups. A resolver usually waits 5 s for its first name server.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Timeout for the status of many groups. The node that is asked waits for the others.
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,6 +59,7 @@ pub(crate) async fn run(
     application: &dyn Application,
     StatusArgs { check }: StatusArgs,
 ) -> Result<(), Failure> {
+    await_lookups(global, &global.server).await;
     let client = global.client(TIMEOUT);
     let asked = client.status(false).await?;
     if asked.node.role == Role::Uninitialized {
@@ -73,6 +77,8 @@ pub(crate) async fn run(
         let attributes = quorum.as_ref().and_then(|quorum| quorum.attributes.get(&id));
         attributes.is_some_and(|attributes| attributes.log_only)
     };
+    await_lookups(global, &Vec::from_iter(members.members.iter().map(|it| it.member.client_addr.clone())))
+        .await;
     let nodes = join_all(members.members.iter().map(async |member| {
         // Its address may not be known to the others yet, for example after a restore.
         if member.id == asked.node.id {
@@ -106,8 +112,14 @@ pub(crate) async fn run(
     }
 }
 
+/// Keeps a slow name server from using up [`TIMEOUT`]. If a lookup fails, the request reports that.
+async fn await_lookups(global: &Global, servers: &[String]) {
+    let _ = timeout(global.timeout(LOOKUP_TIMEOUT), Host::default().await_lookups(servers)).await;
+}
+
 /// `member list`: what the members are, whether or not they run.
 pub(crate) async fn list(global: &Global) -> Result<(), Failure> {
+    await_lookups(global, &global.server).await;
     let client = global.client(TIMEOUT);
     let asked = client.status(false).await?;
     if asked.node.role == Role::Uninitialized {
