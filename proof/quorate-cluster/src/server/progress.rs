@@ -73,12 +73,8 @@ impl World {
                 let answer = answer.map(|it| (it.status, it.text));
                 if matches!(answer, Ok((200, _))) {
                     let first_commit = if writer.streak == 0 { now } else { writer.first_commit };
-                    *writer = Writer {
-                        streak: writer.streak + 1,
-                        first_commit,
-                        last_commit: now,
-                        ..Writer::default()
-                    };
+                    let streak = writer.streak + 1;
+                    *writer = Writer { streak, first_commit, last_commit: now, ..Writer::default() };
                 } else if is_late && due.contains(&number) {
                     fail!(
                         Commits,
