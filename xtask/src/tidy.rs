@@ -7,14 +7,22 @@ mod determinism;
 mod files;
 mod imports;
 mod limits;
+mod pages;
 mod text;
 
 use std::collections::BTreeSet;
 
 use crate::repo::Repo;
 
-const TABLES: &[&[Rule]] =
-    &[files::RULES, text::RULES, crates::RULES, imports::RULES, determinism::RULES, limits::RULES];
+const TABLES: &[&[Rule]] = &[
+    files::RULES,
+    text::RULES,
+    pages::RULES,
+    crates::RULES,
+    imports::RULES,
+    determinism::RULES,
+    limits::RULES,
+];
 
 struct Rule {
     name: &'static str,

@@ -34,7 +34,7 @@
 //!
 //! The main group holds the catalog: which groups exist, and where. To create, move or remove a group takes a quorum of the
 //! cluster. Commands and reads take only that of their group, once their node knows the group, unless they need the
-//! [time](crate::docs::groups#time-and-timers).
+//! time (`docs/reference/groups.md#time-and-timers`).
 
 mod backup;
 mod balance;

@@ -714,12 +714,12 @@ impl<S: StateMachine> Node<S> {
         self.inner.change(MembershipChange::SetRule(rule), self.request_timeout()).await
     }
 
-    /// The [cluster version](quorate::docs::upgrading#the-cluster-version), as far as this node has applied the log.
+    /// The cluster version (`docs/how-to/upgrade.md#the-cluster-version`), as far as this node has applied the log.
     pub fn cluster_version(&self) -> u32 {
         self.inner.local.state().cluster_version().0
     }
 
-    /// Raises the [cluster version](quorate::docs::upgrading#the-cluster-version) to the newest one of this release. No member can go
+    /// Raises the cluster version (`docs/how-to/upgrade.md#the-cluster-version`) to the newest one of this release. No member can go
     /// back to an earlier release afterwards.
     ///
     /// # Errors
@@ -755,7 +755,7 @@ impl<S: StateMachine> Node<S> {
     /// [`ReadError::SnapshotUnfinished`] if the snapshot takes longer than the builder's `request_timeout`; it
     /// continues in the background. [`ReadError::Uninitialized`] if the node has applied nothing yet.
     /// [`ReadError::Stopped`] if the node has stopped. [`ReadError::SnapshotFailed`] if the snapshot cannot be written, or would prevent
-    /// the [rollback of a changed `apply`](crate::docs::divergence#the-way-out).
+    /// the rollback of a changed `apply` (`docs/how-to/divergence.md#after-a-changed-apply`).
     pub async fn snapshot(&self) -> Result<u64, ReadError> {
         self.inner.snapshot(self.request_timeout()).await
     }

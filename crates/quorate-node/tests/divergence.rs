@@ -1,4 +1,4 @@
-//! The mistakes of `docs/divergence.md` that make replicas differ, their alarms, and the way out.
+//! The mistakes of `docs/how-to/divergence.md` that make replicas differ, their alarms, and the way out.
 
 mod good_states;
 mod ways_out;

@@ -81,7 +81,10 @@ async fn any_node_finds_the_unhealthy_groups_of_the_cluster() {
     for (name, help) in text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' ')) {
         let is_row =
             |row: &str| row.starts_with(&format!("| `{name}` |")) && row.ends_with(&format!("| {help} |"));
-        assert!(include_str!("../docs/metrics.md").lines().any(is_row), "docs/metrics.md lacks {name}");
+        assert!(
+            include_str!("../../../docs/reference/metrics.md").lines().any(is_row),
+            "docs/reference/metrics.md lacks {name}"
+        );
     }
 
     let _c = start(place.builder(3)).await;

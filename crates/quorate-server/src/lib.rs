@@ -2,9 +2,10 @@
 //!
 //! The command `quorate` is in this crate too. Each server node is a [`machine::KeyValue`], or the same
 //! state on disk, behind a [`quorate_node::Node`], served over [`http`]. What is not about keys and values comes from [`quorate_service`].
-//! The [`client`] sends requests to a cluster of such nodes, and
-//! [a page](docs::http) describes them for programs in other languages. The manual for operators is [`quorate_service::docs`].
-//! [`docs::production`] and [`docs::trouble`] add what concerns keys.
+//! The [`client`] sends requests to a cluster of such nodes.
+//!
+//! The manual is in the repository. `docs/tutorials/cluster.md` starts a cluster, and `docs/reference/http.md` describes the requests for
+//! programs in other languages.
 // `cli::output` escapes what is printed.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
@@ -29,25 +30,27 @@ pub mod descriptors {
 }
 #[cfg(feature = "disk")]
 pub mod disk;
-/// Guides.
+/// Where to find each topic in the manual, which is the folder `docs` of the repository.
 #[cfg(feature = "http")]
 pub mod docs {
     /// The HTTP interface, for programs in any language.
-    #[doc = include_str!("../docs/http.md")]
+    ///
+    /// Read `docs/reference/http.md` in the repository.
     pub mod http {}
 
     /// All limits: of keys, requests, clients, members and files.
-    #[doc = include_str!("../docs/limits.md")]
+    ///
+    /// Read `docs/reference/limits.md` in the repository.
     pub mod limits {}
 
-    /// Keys and leases in production.
+    /// Running the key-value server in production.
     ///
-    #[doc = include_str!("../docs/production.md")]
+    /// Read `docs/how-to/deploy.md` in the repository. The details are in `docs/reference/operations.md`.
     pub mod production {}
 
-    /// When things go wrong with keys and locks.
+    /// Backups and recovery, and their effect on keys, watches and locks.
     ///
-    #[doc = include_str!("../docs/trouble.md")]
+    /// Read `docs/how-to/recover.md` in the repository. The details are in `docs/reference/operations.md`.
     pub mod trouble {}
 }
 mod encoding;

@@ -614,10 +614,10 @@ async fn metrics_are_documented_and_those_of_dashboard_and_alerts_exist() {
     for name in helps.iter().filter_map(|(name, _)| name.strip_suffix("_ms")) {
         assert!(text.contains(&format!("# TYPE {name}_seconds ")), "Prometheus expects {name} in seconds");
     }
-    let page = include_str!("../../quorate-node/docs/metrics.md");
+    let page = include_str!("../../../docs/reference/metrics.md");
     assert!(
         page.contains(&format!("|---|---|---|\n{table}\n")),
-        "docs/metrics.md needs this table:\n{table}"
+        "docs/reference/metrics.md needs this table:\n{table}"
     );
 
     for file in [

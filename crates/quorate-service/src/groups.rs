@@ -157,7 +157,7 @@ impl From<FleetSurvey> for GroupsReply {
         }
         has_more |= unhealthy.len() > UNHEALTHY_MAX;
         let unhealthy = unhealthy.into_iter().take(UNHEALTHY_MAX).map(|((problem, id), nodes)| {
-            let unseen = || "no node with a replica responds; start one, or if all are lost, see \"Recovery\" in the guide".to_owned();
+            let unseen = || "no node with a replica responds; start one, or if all are lost, see Quorate's docs/how-to/groups.md#recover-groups-without-a-quorum".to_owned();
             UnhealthyGroup { id, nodes, text: problem.map_or_else(unseen, |problem| problem.to_string()) }
         });
         Self { groups, without_quorum, under_replicated, nodes, ill: unhealthy.collect(), has_more }

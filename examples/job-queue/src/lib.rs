@@ -1,4 +1,4 @@
-//! A replicated job queue with workers, retries, schedules and a page. `quorate_node::docs::application` explains it.
+//! A replicated job queue with workers, retries, schedules and a page. `docs/tutorials/application.md` explains it.
 #![allow(missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! The guide quotes this example, and promises its size.
 
-const GUIDE: &str = include_str!("../../../crates/quorate-node/docs/application.md");
+const GUIDE: &str = include_str!("../../../docs/tutorials/application.md");
 const EXAMPLE: &str = concat!(include_str!("../src/lib.rs"), include_str!("../src/main.rs"));
 const FLEET: &str = include_str!("../src/bin/job-fleet.rs");
 

@@ -1,5 +1,5 @@
-//! Runs the examples of the guide "Your data in an engine" as doctests. They need SQLite and redb, which only this workspace builds.
+//! Runs the examples of `docs/how-to/storage-engine.md` as doctests. They need SQLite and redb, which only this workspace builds.
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../crates/quorate-node/docs/engine.md")]
+#[doc = include_str!("../../../docs/how-to/storage-engine.md")]
 struct Guide;

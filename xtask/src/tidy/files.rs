@@ -120,7 +120,7 @@ fn disabled_test(repo: &Repo, findings: &mut Findings) {
 }
 
 /// Lines on which an example begins that rustdoc tests. Every second fence closes an example.
-fn doctests(text: &str, fences: &[&str]) -> Vec<usize> {
+pub(super) fn doctests(text: &str, fences: &[&str]) -> Vec<usize> {
     let marks = |text| fences.iter().find_map(|fence| str::trim_start(text).strip_prefix(fence));
     let opening = (1..).zip(text.lines()).filter_map(|(line, text)| Some((line, marks(text)?))).step_by(2);
     let is_rust = |marks: &str| marks.is_empty() || DOCTEST_MARKS.iter().any(|mark| marks.starts_with(mark));

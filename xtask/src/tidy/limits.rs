@@ -11,7 +11,7 @@ use super::{Findings, Rule};
 use crate::repo::Repo;
 use crate::source::line;
 
-const TABLE: &str = "crates/quorate-server/docs/limits.md";
+const TABLE: &str = "docs/reference/limits.md";
 
 /// Beginnings of the paths of files whose maximum sizes and numbers need a row.
 const FACING_USERS: &[&str] =
@@ -42,7 +42,7 @@ const UNITS: &[(&str, u64)] = &[("bytes", 1), ("KiB", 1 << 10), ("MiB", 1 << 20)
 
 pub(super) const RULES: &[Rule] = &[Rule {
     name: "limit-table",
-    why: "users look up limits in `docs/limits.md` of the server; list one that they never meet in `INTERNAL`",
+    why: "users look up limits in `docs/reference/limits.md`; list one that they never meet in `INTERNAL`",
     check: limit_table,
 }];
 
@@ -141,7 +141,7 @@ mod tests {
         let gone = format!("{TABLE}:1: there is no constant `server/a.rs OLD_MAX`");
         assert_eq!(
             found(&row("2 MiB", "OLD_MAX")),
-            [gone, format!("{file}:1: `server/a.rs KEY_MAX` has no row")]
+            [format!("{file}:1: `server/a.rs KEY_MAX` has no row"), gone]
         );
     }
 }

@@ -1,9 +1,9 @@
-//! Rules for every text file: links, machine paths, and examples that are not compiled.
+//! Rules for every text file: machine paths, and examples that are not compiled.
 
 use std::path::{Component, Path, PathBuf};
 
 use super::{Findings, Rule};
-use crate::repo::{OUTSIDE, Repo};
+use crate::repo::Repo;
 
 const MACHINE_FOLDERS: &[&str] = &["/home/", "/root/", "/work/", "/Users/", "/mnt/"];
 
@@ -14,7 +14,6 @@ pub(super) const RULES: &[Rule] = &[
         check: ignored_example,
     },
     Rule { name: "machine-path", why: "the path exists on one machine only", check: machine_path },
-    Rule { name: "dead-link", why: "a relative link must name a tracked file or folder", check: dead_link },
 ];
 
 /// Path, number and text of each line in the repository, except in this file, which spells out what is forbidden.
@@ -48,24 +47,6 @@ fn machine_path(repo: &Repo, findings: &mut Findings) {
     }
 }
 
-fn dead_link(repo: &Repo, findings: &mut Findings) {
-    let exists = |target: &Path| {
-        OUTSIDE.iter().any(|outside| target.starts_with(outside))
-            || repo.texts.keys().any(|path| Path::new(path).starts_with(target))
-    };
-    // Pages in `docs` are chapters of rustdoc, which checks their links.
-    for (path, line, text) in
-        lines(repo).filter(|(path, ..)| path.ends_with(".md") && !path.contains("/docs/"))
-    {
-        let targets = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
-        for target in targets.filter(|target| !target.is_empty() && !target.contains(':')) {
-            if !exists(&resolve(path, target)) {
-                findings.add(path, line, format!("`{target}` does not exist"));
-            }
-        }
-    }
-}
-
 /// The target of a link in `file`, from the top of the repository.
 pub(super) fn resolve(file: &str, target: &str) -> PathBuf {
     let mut path = Path::new(file).with_file_name("");
@@ -92,6 +73,5 @@ mod tests {
             "cd /home/a",
             "../home/a https://example.com/home/a {dir}/root/a",
         );
-        assert_rule("dead-link", "a/b.md", "[a](c.md)", "[a](../a/) [b](b.md#top) [c](https://example.com)");
     }
 }

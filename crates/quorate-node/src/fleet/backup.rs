@@ -80,7 +80,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// Each group is consistent by itself, and holds every command that was acknowledged before this call. **The backup is no snapshot
     /// across groups**: they are read one after the other, in the order of their creation, and those that are created during the backup
-    /// are added at its end. A large state passes through a [temporary file](crate::docs::groups#snapshots).
+    /// are added at its end. A large state passes through a temporary file (`docs/reference/groups.md#snapshots`).
     ///
     /// Data that moves between groups during the backup is in the file at least once, if its target stores it before its source drops it,
     /// and one of these holds:

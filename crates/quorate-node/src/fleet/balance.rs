@@ -36,7 +36,7 @@ pub struct Balancing {
     /// Whether the fleet begins no moves, not even to replace a lost copy. Moves in flight go on.
     pub is_paused: bool,
     /// Maximum moves in flight in the cluster. The default is 256. Those that wait for a failed node do not count, nor do
-    /// [stalled](crate::docs::groups#let-the-fleet-place-groups) ones.
+    /// stalled ones.
     pub moves_max: usize,
     /// Time after which a member that does not respond loses its replicas. The default is five minutes.
     pub absence_max: Duration,

@@ -32,7 +32,7 @@ impl<S: StateMachine> Fleet<S> {
     /// Gives up a command that no replica of a group can apply. The status of the stopped replicas names the index of the `entry`.
     ///
     /// Afterwards, restart their nodes one by one, **with the same program**. The other groups go on. See the
-    /// [guide](crate::docs::groups#when-a-command-stops-a-group).
+    /// manual (`docs/how-to/groups.md#when-a-command-stops-a-group`).
     ///
     /// # Errors
     ///

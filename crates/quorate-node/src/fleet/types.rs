@@ -47,7 +47,7 @@ impl Placement {
         }
     }
 
-    /// This number of voters, on nodes that the fleet [chooses and changes](crate::docs::groups#let-the-fleet-place-groups).
+    /// This number of voters, on nodes that the fleet chooses and changes (`docs/how-to/groups.md#let-the-fleet-place-groups`).
     pub fn copies(copies: usize) -> Self {
         Self { copies: Some(copies), ..Self::voters([]) }
     }

@@ -28,7 +28,7 @@ pub(crate) const RAISE_REMEDY: &str =
 
 /// Ends an error about data of version 3 that a changed type does not read.
 pub(crate) const RAISE_FIRST: &str = ". In a cluster from 0.1.3, raise the cluster version before you change types; \
-    `quorate::docs::upgrading` has the steps";
+    Quorate's docs/how-to/upgrade.md has the steps";
 
 /// The version of a cluster, or the newest one that a program reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -46,7 +46,7 @@ use crate::state::serde_snapshot::{self, Scratch};
 /// is applied.
 ///
 /// These rules hold from cluster version 4 on. If 0.1.3 or an earlier release has created your cluster,
-/// [raise its version](quorate::docs::upgrading#the-cluster-version) before you change a type.
+/// raise its version before you change a type (`docs/how-to/upgrade.md#the-cluster-version`).
 ///
 /// Old commands must keep their effect and their response, because each member replays the log from its own last snapshot. To rename a variant
 /// or a field, keep its stored name with `#[serde(rename = "old")]`. To remove a field of the state, list it in
@@ -119,7 +119,7 @@ pub trait StateMachine: Snapshot {
     type Response: Serialize + DeserializeOwned + Send + 'static;
 
     /// The format of commands and responses in a cluster that 0.1.3 or an earlier release has created, until its
-    /// [version](quorate::docs::upgrading#the-cluster-version) rises. A new application does not set it.
+    /// version rises (`docs/how-to/upgrade.md#the-cluster-version`). A new application does not set it.
     const FORMAT: Format = Format::Postcard;
 
     /// Keeps [`FORMAT`](Self::FORMAT) in every cluster version: commands and responses are stored by position, without names.
@@ -164,7 +164,7 @@ pub trait StateMachine: Snapshot {
     /// It must not panic. A command that one member cannot apply most likely fails on the others too, and each stops at
     /// this index with [`StopReason::CannotApply`](crate::StopReason::CannotApply). To continue, start them with a
     /// program that can apply the command, or with [`Builder::skip_entry`](crate::Builder::skip_entry). In a fleet,
-    /// [only its group stops](crate::docs::groups#when-a-command-stops-a-group).
+    /// only its group stops (`docs/how-to/groups.md#when-a-command-stops-a-group`).
     fn apply(&mut self, index: u64, command: Self::Command) -> Self::Response;
 
     /// The field in which the state wants the cluster's [`Time`]. By default there is none, and no entry is stamped.
@@ -277,7 +277,7 @@ pub trait StateMachine: Snapshot {
 /// program that would lose a value is refused, unless it [drops that field](StateMachine::DROPPED_FIELDS).
 ///
 /// The state must decode to the same state, and have at most 576 levels of structs and collections. Otherwise it
-/// [cannot be saved](crate::docs::divergence#a-state-that-cannot-be-saved), and the log is kept instead.
+/// cannot be saved (`docs/how-to/divergence.md#a-state-that-cannot-be-saved`), and the log is kept instead.
 ///
 /// That check takes time, and memory for two more copies of the state. The [checks for divergence](crate::docs::divergence) may hold further
 /// copies at the same time.

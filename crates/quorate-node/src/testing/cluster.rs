@@ -160,7 +160,7 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
     }
 
     /// A digest of the run so far, with the time of each packet. Two runs with the same seed and the same calls have the same digest,
-    /// unless the application [draws from the system](crate::docs::testing#what-a-seed-repeats).
+    /// unless the application draws from the system (`docs/tutorials/testing.md#what-a-seed-repeats`).
     pub fn digest(&self) -> u64 {
         self.machines.world.digest()
     }

@@ -17,7 +17,7 @@ const SHRINK_RUNS_MAX: usize = 200;
 /// Average number of commands between the starts of two faults.
 const COMMANDS_PER_FAULT: u64 = 6;
 
-/// A search for commands and faults that break an application. See [`docs::testing`](crate::docs::testing#a-search).
+/// A search for commands and faults that break an application. See `docs/tutorials/testing.md#a-search`.
 ///
 /// Each seed starts a [`TestCluster`], and submits commands to its members while [faults](TestCluster::pass_with_faults) come and go.
 /// Then it ends all faults, and [settles](TestCluster::settle) the cluster. A seed fails if that fails, if a rule is broken, or if a task

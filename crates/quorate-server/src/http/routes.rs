@@ -23,7 +23,7 @@ pub(crate) static PROFILE: Profile = {
     profile.condition_advice =
         "write one key with PUT or DELETE, or give the condition to /v1/cas as \"expect\"";
     profile.header = Some((BATCH_HEADER, BATCH_FORMAT));
-    profile.description = Some(include_str!("../../docs/openapi.json"));
+    profile.description = Some(include_str!("openapi.json"));
     profile
 };
 

@@ -1,4 +1,4 @@
-//! The document `docs/openapi.json`, compared with the server.
+//! The document `src/http/openapi.json`, compared with the server.
 
 use std::collections::BTreeSet;
 
@@ -125,7 +125,7 @@ fn objects(value: &Value) -> Vec<&Value> {
 
 #[test]
 fn generators_can_make_a_client_of_the_description() {
-    let document: Value = serde_json::from_str(include_str!("../../docs/openapi.json")).unwrap();
+    let document: Value = serde_json::from_str(include_str!("../../src/http/openapi.json")).unwrap();
     let resolved = |value: &Value| match value["$ref"].as_str() {
         Some(name) => document.pointer(&name[1..]).unwrap_or_else(|| panic!("no {name}")).clone(),
         None => value.clone(),

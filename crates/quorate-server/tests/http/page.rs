@@ -1,8 +1,8 @@
-//! The page `docs/http.md`, followed as written.
+//! The page `docs/reference/http.md`, followed as written.
 
 use super::*;
 
-const PAGE: &str = include_str!("../../docs/http.md");
+const PAGE: &str = include_str!("../../../../docs/reference/http.md");
 
 /// A `curl` command of the page.
 #[derive(Debug, Default)]
@@ -96,7 +96,7 @@ async fn the_page_describes_every_route() {
     let routes: Vec<&str> = routes.collect();
     assert!(routes.len() > 10, "{routes:?}");
     for route in routes {
-        assert!(PAGE.contains(&format!(" {route}")), "{route} is not in docs/http.md");
+        assert!(PAGE.contains(&format!(" {route}")), "{route} is not in docs/reference/http.md");
     }
     server.stop().await;
 }

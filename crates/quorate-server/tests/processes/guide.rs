@@ -1,4 +1,4 @@
-//! The manual's page on disasters, `docs/trouble.md` of `quorate-service`, followed as written.
+//! Pages of the manual, followed as written.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -10,9 +10,12 @@ use quorate_server::client::{Client, Consistency, RangeQuery};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
-use crate::cluster::{LONG, PROGRAM, free_address, until};
+use crate::cluster::{LONG, PROGRAM, found, free_address, until};
 
-const PAGE: &str = include_str!("../../../quorate-service/docs/trouble.md");
+const CLUSTER: &str = include_str!("../../../../docs/tutorials/cluster.md");
+const RECOVER: &str = include_str!("../../../../docs/how-to/recover.md");
+const TLS: &str = include_str!("../../../../docs/how-to/tls.md");
+const TOKENS: &str = include_str!("../../../../docs/how-to/tokens.md");
 
 /// A shell session in which the commands of the page run. Its servers are killed when it is dropped.
 struct Session {
@@ -43,23 +46,26 @@ impl Session {
         Self { dir, addresses, variables: String::new(), servers: BTreeMap::new() }
     }
 
-    /// Runs all commands of a section in order. Those that end with `&` keep running.
-    async fn follow(&mut self, section: &str) {
-        let start = PAGE.find(&format!("# {section}\n")).unwrap_or_else(|| panic!("no section {section:?}"));
-        let text = PAGE[start + 2..].split("\n# ").next().unwrap();
-        let blocks = text.split("```console\n").skip(1).map(|block| block.split("```").next().unwrap());
-        for line in blocks.flat_map(str::lines) {
-            let mut command = line.to_owned();
-            for (address, free) in &self.addresses {
-                command = command.replace(address, free);
-            }
-            self.run(&command).await;
+    /// Runs the `console` blocks between a heading and the next one, and returns the output of each line.
+    async fn follow(&mut self, page: &str, section: &str) -> Vec<String> {
+        let (_, rest) =
+            page.split_once(&format!("# {section}\n")).unwrap_or_else(|| panic!("no section {section:?}"));
+        let mut text = rest.split("\n## ").next().unwrap().replace("\\\n", "");
+        for (address, free) in &self.addresses {
+            text = text.replace(address, free);
         }
+        let blocks = text.split("```console\n").skip(1).map(|block| block.split("```").next().unwrap());
+        let mut outputs = Vec::new();
+        for line in blocks.flat_map(|block| block.trim().lines()) {
+            outputs.push(self.run(line.trim()).await.trim().to_owned());
+        }
+        assert!(!outputs.is_empty(), "no commands in {section:?}");
+        outputs
     }
 
-    /// Starts the cluster of the page, and waits until all three nodes vote.
-    async fn begin(&mut self) {
-        self.follow("The cluster of this page").await;
+    /// Follows a section that starts a cluster, and waits until all three nodes vote.
+    async fn begin(&mut self, page: &str, section: &str) {
+        self.follow(page, section).await;
         let client = self.client("127.0.0.1:7400");
         until("three voters", async || {
             let members = client.status(true).await.unwrap().members.members;
@@ -68,38 +74,43 @@ impl Session {
         .await;
     }
 
-    async fn run(&mut self, line: &str) {
-        if !line.starts_with("quorate ") {
+    /// Runs a line, and returns its output. A command that is followed by `&` keeps running.
+    async fn run(&mut self, line: &str) -> String {
+        let (program, arguments) = line.split_once(' ').unwrap_or((line, ""));
+        if program == "export" || program.contains('=') {
             self.variables.push_str(&format!("{line}\n"));
-            return;
+            return String::new();
         }
-        let (command, is_server) = match line.strip_suffix(" &") {
-            Some(command) => (command, true),
-            None => (line, false),
+        if let Some((command, assignment)) = line.split_once(" &") {
+            let server = self.shell(&format!("exec {command}")).stdout(Stdio::null()).spawn().unwrap();
+            self.variables
+                .push_str(&format!("{}\n", assignment.replace("$!", &server.id().unwrap().to_string())));
+            let data = command.split("--data ").nth(1).unwrap().split(' ').next().unwrap();
+            self.servers.insert(data.to_owned(), server);
+            return String::new();
+        }
+        let mut shell = match program {
+            "curl" => return get(arguments).await,
+            "quorate" => self.shell(&format!("exec {line} --timeout {}", LONG.as_secs())),
+            _ => self.shell(line),
         };
+        let output = tokio::time::timeout(LONG, shell.output()).await.expect("it does not end").unwrap();
+        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn shell(&self, command: &str) -> Command {
         let mut shell = Command::new("/bin/sh");
-        // The client port of node 1 is the default of the command line.
-        let command = match is_server {
-            true => command.to_owned(),
-            false => {
-                let server = &self.addresses["127.0.0.1:7400"];
-                format!("{command} --server {server} --timeout {}", LONG.as_secs())
-            }
-        };
         shell
-            .args(["-c", &format!("{}exec {command}", self.variables)])
+            .args(["-c", &format!("{}{command}", self.variables)])
             .current_dir(self.dir.path())
-            .env("PATH", self.dir.path())
+            .env("PATH", format!("{}:{}", self.dir.path().display(), std::env::var("PATH").unwrap()))
+            // The client port of node 1 is the default of the command line.
+            .env("QUORATE_SERVER", &self.addresses["127.0.0.1:7400"])
             .env("QUORATE_LOG", "warn")
             .stdin(Stdio::null())
             .kill_on_drop(true);
-        if is_server {
-            let data = command.split("--data ").nth(1).unwrap().split(' ').next().unwrap();
-            self.servers.insert(data.to_owned(), shell.stdout(Stdio::null()).spawn().unwrap());
-            return;
-        }
-        let output = tokio::time::timeout(LONG, shell.output()).await.expect("it does not end").unwrap();
-        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        shell
     }
 
     /// Kills the server on this data directory, and deletes the directory if it `is_lost`.
@@ -117,6 +128,12 @@ impl Session {
     fn path(&self, name: &str) -> std::path::PathBuf {
         Path::join(self.dir.path(), name)
     }
+}
+
+/// Does what `curl URL` does, but waits for a node that is still starting.
+async fn get(url: &str) -> String {
+    let client = reqwest::Client::builder().no_proxy().timeout(LONG).build().unwrap();
+    found(url, async || client.get(url).send().await.ok()?.error_for_status().ok()?.text().await.ok()).await
 }
 
 /// Writes numbered keys. Returns the last revision.
@@ -152,12 +169,12 @@ async fn read(client: &Client) -> Vec<u64> {
 #[tokio::test]
 async fn a_cluster_that_is_destroyed_is_restored_from_a_backup_that_was_taken_under_load() {
     let mut session = Session::new();
-    session.begin().await;
+    session.begin(RECOVER, "The cluster of this page").await;
     let client = session.client("127.0.0.1:7401");
     write(&client, 0..50).await;
     let is_taken = Cell::new(false);
     let backup = async {
-        session.follow("Take backups").await;
+        session.follow(RECOVER, "Take backups").await;
         is_taken.set(true);
     };
     tokio::join!(backup, write(&client, (50..10_000).take_while(|_| !is_taken.get())));
@@ -166,7 +183,7 @@ async fn a_cluster_that_is_destroyed_is_restored_from_a_backup_that_was_taken_un
         session.kill(data, true).await;
     }
 
-    session.follow("Everything is lost").await;
+    session.follow(RECOVER, "Everything is lost").await;
     for address in ["127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.1:7402"] {
         let found = read(&session.client(address)).await;
         // All that was acknowledged before the backup, and no gap in what came during it.
@@ -181,14 +198,14 @@ async fn a_cluster_that_is_destroyed_is_restored_from_a_backup_that_was_taken_un
 #[tokio::test]
 async fn a_cluster_that_lost_two_disks_is_recovered() {
     let mut session = Session::new();
-    session.begin().await;
+    session.begin(RECOVER, "The cluster of this page").await;
     let client = session.client("127.0.0.1:7400");
     let last_seen = write(&client, 0..50).await;
     assert_eq!(read(&client).await.len(), 50);
     session.kill("data-2", true).await;
     session.kill("data-3", true).await;
     session.kill("data-1", false).await;
-    session.follow("A majority is lost").await;
+    session.follow(RECOVER, "A majority is lost").await;
     assert!(session.path("new-3").exists());
     for address in ["127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.1:7402"] {
         assert_eq!(read(&session.client(address)).await, (0..50).collect::<Vec<_>>());
@@ -199,10 +216,30 @@ async fn a_cluster_that_lost_two_disks_is_recovered() {
 #[tokio::test]
 async fn a_lost_node_is_replaced() {
     let mut session = Session::new();
-    session.begin().await;
+    session.begin(RECOVER, "The cluster of this page").await;
     let client = session.client("127.0.0.1:7400");
     write(&client, 0..10).await;
     session.kill("data-3", true).await;
-    session.follow("One node is lost").await;
+    session.follow(RECOVER, "One node is lost").await;
     assert_eq!(read(&session.client("127.0.0.1:7403")).await, (0..10).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn the_first_cluster_outlives_its_leader() {
+    let mut session = Session::new();
+    session.begin(CLUSTER, "Start three nodes").await;
+    assert_eq!(session.follow(CLUSTER, "Write and read").await[1..], ["hello", "hello"]);
+    let outputs = session.follow(CLUSTER, "Kill the leader").await;
+    assert!(outputs.iter().any(|output| output.contains("unreachable")), "{outputs:?}");
+    assert_eq!(outputs.last().unwrap(), "again");
+}
+
+#[tokio::test]
+async fn a_cluster_gets_certificates_and_tokens() {
+    let mut session = Session::new();
+    session.begin(TLS, "Between members").await;
+    session.follow(TOKENS, "Require access tokens").await;
+    session.run("quorate put greeting hello").await;
+    let refused = session.client("127.0.0.1:7400").put("greeting", "again".into()).await.unwrap_err();
+    assert!(refused.to_string().contains("needs a token"), "{refused}");
 }

@@ -224,7 +224,7 @@ async fn take_picture(page: &str) {
     let is_down = format!("{ends_now} && bar.getAttribute('width') > 7");
     browser.until(&format!("[...document.querySelectorAll('rect.silent')].some(bar => {is_down})")).await;
     for scheme in ["light", "dark"] {
-        let file = format!("{}/docs/page-{scheme}.png", env!("CARGO_MANIFEST_DIR"));
+        let file = format!("{}/../../docs/page-{scheme}.png", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(file, browser.picture(PICTURE_WIDTH, scheme).await).unwrap();
     }
 }

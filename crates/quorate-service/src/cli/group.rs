@@ -263,7 +263,7 @@ fn check_complete(restored: &Restored, is_whole_file: bool) -> Result<(), Failur
     }
     if !restored.lost.is_empty() {
         let error = format!(
-            "groups without a surviving replica: {}; `group show` names their nodes. If the directory of one still exists, also below a disk that was mounted later, \"Recovery\" in the guide tells how to save its groups. Otherwise use `group remove --abandon` for each, and restore them from a backup",
+            "groups without a surviving replica: {}; `group show` names their nodes. If the directory of one still exists, also below a disk that was mounted later, Quorate's docs/reference/groups.md#late-survivors tells how to save its groups. Otherwise use `group remove --abandon` for each, and restore them from a backup",
             named(&restored.lost)
         );
         return Err(Failure::new(Exit::Failed, "groups_lost", error));

@@ -150,7 +150,7 @@ async fn run_until(
             }
             Ok(Some(reason @ StopReason::Removed { .. })) if application.has_groups() => {
                 let note = "if it was removed by force, keep this directory: it may hold the last copy of a group. \
-                            \"Recovery\" in the guide tells how to save it";
+                            Quorate's docs/reference/groups.md#late-survivors tells how to save it";
                 break Err(Failure::from(reason).with_note(note));
             }
             Ok(reason) => break reason.map_or(Ok(()), |reason| Err(reason.into())),

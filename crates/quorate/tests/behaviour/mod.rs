@@ -1,4 +1,8 @@
 //! The behaviour of a node, with in-memory stores and a network of function calls, on a paused clock.
+//!
+//! The tests run against `quorate` and `quorate-v010`, and `interface.rs` hides the signatures that differ. They follow openraft
+//! 0.10.0-alpha.37 and 0.10.2, except for the deliberate differences in `docs/reference/openraft-differences.md`.
+//! Random numbers are seeded. A test can cut, delay, hang, misroute, break and observe the network.
 
 #[cfg(not(v010))]
 mod alpha37;
@@ -38,7 +42,6 @@ mod stepping_down;
 mod stopping;
 pub mod stores;
 mod suite;
-mod table;
 mod threads;
 mod triggers;
 #[cfg(v010)]

@@ -34,11 +34,11 @@ struct DividedBackup {
 
 impl<S: StateMachine> Fleet<S> {
     /// Takes over the data of a single [`Node`](crate::Node): reads its [backup](crate::Node::backup_to) into `empty`, and creates the
-    /// groups that `divide` makes of it. Returns once all are placed. The [guide](crate::docs::groups#from-one-group-to-many) has the steps.
+    /// groups that `divide` makes of it. Returns once all are placed. `docs/how-to/groups.md#from-one-group-to-many` has the steps.
     ///
     /// After an error or a crash, call it again with the same backup. Groups that it has created are left as they are, so `divide` must
     /// return the same each time; after changing it, import into a new cluster. It runs on a thread that may block, and
-    /// all its parts are in memory at once. Their snapshots pass through a [temporary file](crate::docs::groups#snapshots).
+    /// all its parts are in memory at once. Their snapshots pass through a temporary file (`docs/reference/groups.md#snapshots`).
     /// After a success, a further call in this cluster changes nothing.
     ///
     /// No group repeats a log index or a time of the backup. The [replicated metadata](crate::Node::metadata), which has the tokens of a

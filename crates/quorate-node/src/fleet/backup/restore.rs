@@ -173,7 +173,7 @@ impl<S: StateMachine> Fleet<S> {
 
 /// As [`quorate_node::recover`](crate::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
 ///
-/// The node keeps its replicas, and [saves](crate::docs::groups#when-a-group-is-unhealthy) those that its catalog does not list. Start it,
+/// The node keeps its replicas, and saves those that its catalog does not list (`docs/reference/groups.md#late-survivors`). Start it,
 /// let the other survivors [`rejoin`](crate::fleet::rejoin) with theirs, let new nodes join, and call
 /// [`Fleet::recover`]. While the node is the only member, a further call returns the same result.
 ///
@@ -192,7 +192,7 @@ pub fn recover<S: StateMachine>(
 ///
 /// `cluster_id` and `last_log` are from the result of that call. The node keeps its id and its replicas. Start it with
 /// [`join`](crate::Builder::join), and call [`Fleet::recover`](crate::fleet::Fleet::recover) only when all survivors are members:
-/// that call replaces each group that lacks a quorum. A node that joins later [saves](crate::docs::groups#when-a-group-is-unhealthy) its
+/// that call replaces each group that lacks a quorum. A node that joins later saves its
 /// replicas of these groups in a file, and raises an alarm.
 ///
 /// After an error or a crash, call this again. It does nothing if the directory belongs to the new cluster already.

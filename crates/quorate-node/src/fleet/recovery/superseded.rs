@@ -381,7 +381,7 @@ fn saved_text(file: &Path, groups: &[GroupId]) -> String {
     format!(
         "the cluster has recovered, removed or moved {groups} without this node. Its copies are in {file}, and may hold writes that the \
          cluster lacks. `group restore --from {file} ID` brings back one that the cluster has removed. Going back in a group that runs \
-         loses its newer writes, and does not fit to later splits: see \"Recovery\" in the guide. Move or delete the file to end this alarm"
+         loses its newer writes, and does not fit to later splits: see Quorate's docs/reference/groups.md#late-survivors. Move or delete the file to end this alarm"
     )
 }
 
