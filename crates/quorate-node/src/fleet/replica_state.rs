@@ -51,6 +51,7 @@ pub(crate) type Typed = (Arc<dyn UntypedStateMachine>, Arc<dyn Any + Send + Sync
 pub(crate) type NewState = Arc<dyn Fn(GroupId) -> Typed + Send + Sync>;
 
 pub(crate) struct ReplicaState {
+    group: GroupId,
     application: Arc<dyn UntypedStateMachine>,
     command_types: Option<Arc<CommandTypes>>,
     pub(crate) typed: Arc<dyn Any + Send + Sync>,
@@ -142,6 +143,7 @@ impl ReplicaState {
             extras: None,
         };
         Ok(Self {
+            group,
             application,
             command_types: None,
             typed,
@@ -315,6 +317,8 @@ impl ReplicaState {
         command: &LogCommand,
         applying: &mut Applying<'_>,
     ) -> io::Result<SessionReply> {
+        let _span =
+            tracing::debug_span!(parent: None, "apply", group = self.group, index = at.index).entered();
         let (version, reads) = (command.version, self.application.command_version());
         if version > reads {
             return Err(invalid(format!(

@@ -477,11 +477,12 @@ impl<C: NodeTypes> ReplicatedState<C> {
         is_awaited: bool,
         apply: ApplyCommand<'_>,
     ) -> io::Result<ApplyReply> {
+        let index = entry.log_id.index;
+        let request = command.request.as_ref().map(|request| tracing::field::display(&request.id));
+        let _span = tracing::debug_span!(parent: None, "apply", request, index).entered();
         let Some(request) = &command.request else {
             return Ok(self.apply_command(entry, at, command, is_awaited, apply)?.reply);
         };
-        let index = entry.log_id.index;
-        let _span = tracing::debug_span!(parent: None, "apply", request = %request.id, index);
         let repeat = |first: &_| {
             if is_awaited {
                 reply_to_duplicate(&*self.application, first, command)

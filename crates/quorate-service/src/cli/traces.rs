@@ -94,6 +94,10 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for SpanRecorder {
         let Some(span) = context.span(id) else { return };
         let mut new = TraceSpan::new(span.name());
         attributes.record(&mut new);
+        // Without a request, it belongs to no trace.
+        if new.name == "apply" && new.request.is_none() {
+            return;
+        }
         if let Some(request) = new.request {
             let origin = origin_of(request);
             if new.name == "propose" { new.id = origin } else { new.parent = Some(origin) }
