@@ -1,12 +1,12 @@
 //! What the command line and the HTTP server need from an application. A `Service` provides it for most programs.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use futures_util::future::BoxFuture;
-use quorate_node::fleet::Fleet;
+use quorate_node::fleet::{Fleet, Restored};
 use quorate_node::sessions::RequestId;
 use quorate_node::{
     BackupError, BackupInfo, Builder, ClusterId, Node, NodeId, RecoverError, Recovered, Replay, ReplayError,
@@ -118,10 +118,25 @@ pub trait Hosted: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Whole lines in the text format of Prometheus, which are appended to `/metrics`. Must not block.
+    fn metrics(&self) -> String {
+        String::new()
+    }
+
+    /// Calls [`Fleet::import`] with this timeout, for `group import`.
+    fn import(&self, backup: PathBuf, _timeout: Duration) -> BoxFuture<'_, Result<Restored, BackupError>> {
+        no_import(backup)
+    }
+
     /// Runs the background work of the application. Returns only if that fails, with the cause.
     fn work(&self) -> BoxFuture<'_, String> {
         Box::pin(std::future::pending())
     }
+}
+
+pub(crate) fn no_import(file: PathBuf) -> BoxFuture<'static, Result<Restored, BackupError>> {
+    let cause = "this program cannot divide it among groups; it must call `Fleet::import` itself".to_owned();
+    Box::pin(async { Err(BackupError::Damaged { file, cause }) })
 }
 
 /// A metric of the application, with its current value.

@@ -15,7 +15,7 @@ pub(crate) mod parse;
 pub(crate) mod progress;
 mod recover;
 mod replay;
-mod serve;
+pub(crate) mod serve;
 #[cfg(feature = "testing")]
 pub mod simulated;
 mod status;
@@ -26,24 +26,32 @@ mod verify;
 mod waiting;
 
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
 use quorate_node::input;
 use quorate_node::secret::may_be_secret;
 use quorate_node::tls::{ClientTls, TlsError};
+use tokio::runtime::{Handle, Runtime};
 
 use crate::application::Application;
 use crate::cli::exit::{Exit, Failure};
 use crate::client::Client;
-use crate::config::{AddressError, LISTEN, StatePlace, server_address};
+use crate::config::{AddressError, LISTEN, StatePlace};
 use crate::descriptors;
+use crate::path_prefix::client_address;
 use crate::secret::Secret;
 
 /// Time after which a command gives up if no server can be reached, unless `--timeout` is given.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(2);
+
+/// Interval at which [`block_on`] polls without a wake-up. `yield_now` leaves its wake-up to the scheduler that is blocked.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The beginning of an address that needs `--ca`.
 const HTTPS: &str = "https://";
@@ -291,8 +299,8 @@ fn variable<T, E: ToString>(name: &str, parse: fn(&str) -> Result<T, E>) -> Resu
 /// Checks the addresses between two commas, which spaces or semicolons may separate. Returns them with spaces between them.
 fn server_in_list(text: &str) -> Result<String, AddressError> {
     let checked = input::list(text).map(|text| match text.strip_prefix(HTTPS) {
-        Some(rest) => server_address(rest).map(|address| format!("{HTTPS}{address}")),
-        None => server_address(text),
+        Some(rest) => client_address(rest).map(|address| format!("{HTTPS}{address}")),
+        None => client_address(text),
     });
     Ok(checked.collect::<Result<Vec<_>, _>>()?.join(" "))
 }
@@ -326,13 +334,13 @@ fn place(
 }
 
 /// Runs a command as the whole work of this process, and reports its failure.
-/// It starts a runtime, so call it from a plain `main`. `json` is [`Global::json`].
+/// It starts a runtime, and blocks this thread. `json` is [`Global::json`].
 pub fn finish(json: bool, command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
     descriptors::raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let result = match runtime {
         Ok(runtime) => {
-            let result = runtime.block_on(command);
+            let result = block_on(&runtime, command);
             // Do not wait for the remaining tasks: their results are not needed, and they may wait for their peers.
             runtime.shutdown_background();
             result
@@ -342,6 +350,30 @@ pub fn finish(json: bool, command: impl Future<Output = Result<(), Failure>>) ->
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(json).into(),
+    }
+}
+
+/// As [`Runtime::block_on`], which panics under `#[tokio::main]`. The future need not be `Send`, so it cannot move to another thread, and
+/// `block_in_place` panics on a runtime with one thread.
+fn block_on<T>(runtime: &Runtime, future: impl Future<Output = T>) -> T {
+    struct Unpark(Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+
+    if Handle::try_current().is_err() {
+        return runtime.block_on(future);
+    }
+    let (_entered, waker) = (runtime.enter(), Waker::from(Arc::new(Unpark(thread::current()))));
+    // The caller's task does not yield, so Tokio would never renew its budget.
+    let mut future = pin!(tokio::task::unconstrained(future));
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => return output,
+            Poll::Pending => thread::park_timeout(POLL_INTERVAL),
+        }
     }
 }
 
@@ -387,6 +419,22 @@ mod tests {
         global: Global,
         #[command(subcommand)]
         command: Command,
+    }
+
+    #[test]
+    fn a_command_runs_inside_another_runtime() {
+        use tokio::runtime::Builder;
+        for mut outer in [Builder::new_current_thread(), Builder::new_multi_thread()] {
+            let command = async {
+                tokio::task::yield_now().await;
+                // More than the budget of a task.
+                for _ in 0..200 {
+                    tokio::spawn(tokio::time::sleep(Duration::ZERO)).await.unwrap();
+                }
+                Err(Failure::other("").with_status(42))
+            };
+            assert_eq!(outer.build().unwrap().block_on(async { finish(false, command) }), ExitCode::from(42));
+        }
     }
 
     #[test]

@@ -174,7 +174,8 @@ struct AttemptResults {
 }
 
 impl<S> Client<S> {
-    /// Creates a client for these servers, each `host:port`. `timeout` limits each request, including retries.
+    /// Creates a client for these servers, each `host:port`, or `host:port/prefix` for an [embedded](crate::Embedded) service.
+    /// `timeout` limits each request, including retries.
     pub fn new(servers: impl IntoIterator<Item = String>, timeout: Duration) -> Self {
         let route = Arc::new(Mutex::new(Route::new(servers)));
         Self {

@@ -1,8 +1,8 @@
 //! HTTP server of a node: the routes of its application, admin API, metrics and health checks, all usable with `curl`, and a page for
 //! browsers.
 //!
-//! A request passes `listener`, `websites`, `authorize` and `admit`, and then reaches its handler, which `routes` names. `error` has
-//! all error responses.
+//! A request passes `listener` or `nested`, then `websites`, `authorize` and `admit`, and reaches its handler, which `routes` names.
+//! `error` has all error responses.
 
 mod admin;
 mod admit;
@@ -20,6 +20,7 @@ pub(crate) mod json;
 mod listener;
 pub(crate) mod memory;
 mod metrics;
+mod nested;
 mod pace;
 mod page;
 pub(crate) mod query;
@@ -55,6 +56,7 @@ use self::memory::Memory;
 use self::websites::OriginGuard;
 use crate::application::{Hosted, Profile};
 use crate::backups::Backups;
+use crate::path_prefix::without_prefix;
 use crate::threads::ProtocolThread;
 
 /// Delay before a retry that an overloaded server suggests.
@@ -71,7 +73,8 @@ pub const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 pub struct Server {
     routes: Arc<Routes>,
     closing: Sender<bool>,
-    serving: JoinHandle<()>,
+    /// `None` if the application accepts the connections.
+    serving: Option<JoinHandle<()>>,
     memory: Arc<Memory>,
     backups: Arc<Backups>,
     /// Whether clients wait for the first access token.
@@ -117,7 +120,7 @@ impl Server {
         let memory = Memory::allowed();
         let serving =
             listener::serve(listener, tls, routes.clone(), limits, memory.clone(), closing.subscribe());
-        let serving = TokioRuntime::spawn(serving);
+        let serving = Some(TokioRuntime::spawn(serving));
         let (backups, is_locked) = Default::default();
         Self { routes, closing, serving, memory, backups, is_locked, is_local }
     }
@@ -126,7 +129,7 @@ impl Server {
     /// The caller runs [`Hosted::work`].
     pub fn host(&self, hosted: Arc<dyn Hosted>) {
         self.routes.node.get_or_init(|| {
-            let guard = OriginGuard::new(&hosted.node().member().client_addr, self.is_local);
+            let guard = OriginGuard::new(without_prefix(&hosted.node().member().client_addr), self.is_local);
             let authorizer = Authorizer::new(hosted.tokens(), self.is_locked.clone());
             let app = App::new(
                 hosted,
@@ -142,10 +145,12 @@ impl Server {
     }
 
     fn show_limits(&self, app: &App) {
-        let (places, max) =
-            self.routes.connections.get_or_init(|| ConnectionLimits::default().places()).clone();
-        let advice = "let clients share connections, or raise the limit of open files";
-        app.node.watch_limit("connections", advice, move || (max - places.available_permits(), max));
+        if self.serving.is_some() {
+            let (places, max) =
+                self.routes.connections.get_or_init(|| ConnectionLimits::default().places()).clone();
+            let advice = "let clients share connections, or raise the limit of open files";
+            app.node.watch_limit("connections", advice, move || (max - places.available_permits(), max));
+        }
         let memory = self.memory.clone();
         app.node.watch_limit(
             "request_bytes",
@@ -198,7 +203,9 @@ impl Server {
     /// Stops accepting connections, ends streams and tasks, and waits for the requests in progress.
     pub async fn close(self) {
         self.closing.send_replace(true);
-        if let Err(error) = self.serving.await {
+        if let Some(serving) = self.serving
+            && let Err(error) = serving.await
+        {
             tracing::warn!(%error, "the HTTP server failed while shutting down");
         }
     }

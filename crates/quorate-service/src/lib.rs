@@ -74,6 +74,8 @@ mod groups;
 #[cfg(feature = "http")]
 mod http;
 #[cfg(feature = "http")]
+mod path_prefix;
+#[cfg(feature = "http")]
 pub mod secret;
 #[cfg(feature = "http")]
 mod service;
@@ -86,6 +88,8 @@ pub use {axum, clap};
 #[cfg(feature = "http")]
 pub use self::{
     cli::exit::Failure,
+    cli::group::GroupArgs,
+    cli::serve::{ServeArgs, embedded::Embedded},
     cli::{Command, Global},
     client::{Client, ClientError},
     http::Server,

@@ -9,30 +9,39 @@ mod storage;
 pub(crate) mod tokens;
 
 use std::fmt;
-use std::path::Path;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use clap::Subcommand;
 use futures_util::future::BoxFuture;
-use quorate_node::fleet::{Fleet, Group, GroupId, Limits};
-use quorate_node::{Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
+use quorate_node::fleet::{Fleet, Group, GroupId, Limits, Placement, Restored};
+use quorate_node::{BackupError, Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::reads::ReadHandlers;
 use self::storage::{DiskStorage, InGroups, InMemory, ServiceStorage, WithOwnRoutes};
 pub(crate) use self::tokens::TOKENS_MAX as METADATA_TOKENS_MAX;
+use crate::application::no_import;
 use crate::cli::exit::Failure;
+use crate::cli::serve::ServeArgs;
+use crate::cli::serve::embedded::Embedded;
 use crate::cli::{Command, Global};
 use crate::client::Client;
 
 /// Creates a part of a service for a node that has started.
 type ForNode<H, T> = Arc<dyn Fn(H) -> T + Send + Sync>;
 
-/// A state machine with its routes and tasks. [`main`](Self::main) makes it a program, and
-/// [`Server::open`](crate::Server::open) serves it for a node that you have started yourself.
+/// As [`Hosted::import`](crate::application::Hosted::import).
+type Import<H> =
+    Arc<dyn Fn(&H, PathBuf, Duration) -> BoxFuture<'static, Result<Restored, BackupError>> + Send + Sync>;
+
+/// A state machine with its routes and tasks. [`main`](Self::main) makes it a program, [`embed`](Self::embed) a part of your own
+/// axum server, and [`Server::open`](crate::Server::open) serves it for a node that you have started yourself.
 #[must_use = "a service does nothing until it is run"]
 pub struct Service<S: StateMachine>(ServiceParts<S, Node<S>>);
 
@@ -52,6 +61,8 @@ struct ServiceParts<S: StateMachine, H> {
     routes: Vec<ForNode<H, Router>>,
     public_routes: Vec<ForNode<H, Router>>,
     tasks: Vec<ForNode<H, BoxFuture<'static, ()>>>,
+    metrics: Vec<ForNode<H, String>>,
+    import: Import<H>,
 }
 
 impl<S: DiskStateMachine> Service<Disk<S>> {
@@ -76,6 +87,23 @@ impl<S: StateMachine> FleetService<S> {
             let task = task.clone();
             async move { drop(fleet.run_on_replicas(move |group| task(group)).await) }
         })
+    }
+
+    /// Sets how `group import --from FILE` divides the backup of a single group. `empty` and `divide` are as for [`Fleet::import`].
+    /// By default, the whole state becomes group 0, with three copies.
+    ///
+    /// The command sends the file, of up to 4 GiB, to one node. During the import, that node keeps a copy in its `TMPDIR`.
+    pub fn import<Old: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)> + 'static>(
+        mut self,
+        empty: impl Fn() -> Old + Send + Sync + 'static,
+        divide: impl Fn(Old) -> Parts + Send + Sync + 'static,
+    ) -> Self {
+        let divide = Arc::new(divide);
+        self.0.import = Arc::new(move |fleet, backup, timeout| {
+            let (fleet, empty, divide) = (fleet.with_timeout(timeout), empty(), divide.clone());
+            Box::pin(async move { fleet.import(backup, empty, move |old| divide(old)).await })
+        });
+        self
     }
 }
 
@@ -117,7 +145,9 @@ impl<S: StateMachine> Service<S> {
         limits: Limits,
         new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
     ) -> FleetService<S> {
-        FleetService::with_storage(name, Arc::new(InGroups { limits, new_state: Arc::new(new_state) }))
+        let new_state = Arc::new(new_state);
+        FleetService::with_storage(name, Arc::new(InGroups { limits, new_state: new_state.clone() }))
+            .import(move || new_state(0), |whole| [(0, Placement::copies(3), whole)])
     }
 }
 
@@ -194,6 +224,13 @@ macro_rules! service_methods {
                 self
             }
 
+            /// Appends your own metrics to `/metrics`. `render` returns the text format of Prometheus, and must not block. The names that
+            /// begin with `quorate_` are taken.
+            pub fn metrics(mut self, render: impl Fn($handle<S>) -> String + Send + Sync + 'static) -> Self {
+                self.0.metrics.push(Arc::new(render));
+                self
+            }
+
             /// Changes the builder of the node, after the options of `serve` were applied to it.
             pub fn configure(self, configure: impl Fn(Builder) -> Builder + Send + Sync + 'static) -> Self {
                 let before = self.0.configure.clone();
@@ -204,7 +241,7 @@ macro_rules! service_methods {
             }
 
             /// Runs the command that the arguments of this process name: `serve`, `status`, `member`, `backup` and the others of
-            /// [`Command`]. It starts a runtime, so call it from a plain `main`.
+            /// [`Command`]. It starts a runtime, and blocks this thread. To use your own runtime, call [`execute`](Self::execute).
             ///
             /// If the program has set a global `tracing` subscriber, `serve` logs to it, and `QUORATE_LOG` has no effect.
             pub fn main(self) -> ExitCode {
@@ -224,6 +261,32 @@ macro_rules! service_methods {
             /// [`parse`](crate::parse).
             pub fn run(self, global: Global, command: Command) -> ExitCode {
                 self.0.run(global, command)
+            }
+
+            /// As [`run`](Self::run), on the caller's runtime. For the command `group`, see [`GroupArgs`](crate::GroupArgs).
+            ///
+            /// # Errors
+            ///
+            /// If the command fails. [`Failure::report`] prints the error, and returns its exit code.
+            pub async fn execute(self, global: Global, command: Command) -> Result<(), Failure> {
+                self.0.carry_out(global, command).await
+            }
+
+            /// Starts a node as the command `serve` does, for your own HTTP server, which listens on `address`. The routes are under
+            /// `prefix`, such as `/quorate`. Returns once the node has read its log. See [`Embedded`] for an example.
+            ///
+            /// # Errors
+            ///
+            /// If the prefix or an option is invalid, or the node cannot start. `--cert` and `--trace-to` are invalid here, because the
+            /// program owns the connections and the `tracing` subscriber.
+            pub async fn embed(
+                self,
+                arguments: impl Into<ServeArgs>,
+                address: SocketAddr,
+                prefix: &str,
+            ) -> Result<Embedded<$handle<S>>, Failure> {
+                let start = |builder| self.0.start_with_handle(builder);
+                Embedded::start(&self.0, arguments.into(), address, prefix, start).await
             }
 
             /// As [`main`](Self::main), with this console in place of the process. For tests.
@@ -246,6 +309,8 @@ macro_rules! service_methods {
                     routes: Vec::new(),
                     public_routes: Vec::new(),
                     tasks: Vec::new(),
+                    metrics: Vec::new(),
+                    import: Arc::new(|_, backup, _| no_import(backup)),
                 })
             }
         }
@@ -278,6 +343,8 @@ impl<S: StateMachine, H> Clone for ServiceParts<S, H> {
             routes: self.routes.clone(),
             public_routes: self.public_routes.clone(),
             tasks: self.tasks.clone(),
+            metrics: self.metrics.clone(),
+            import: self.import.clone(),
         }
     }
 }

@@ -3,6 +3,7 @@
 
 mod clients;
 mod common;
+mod embedded;
 mod extension;
 mod group_clients;
 mod groups;

@@ -154,7 +154,7 @@ async fn the_page_lists_each_event_once() {
 async fn prints(cases: &str, expected: &str) {
     let page =
         include_str!("../../../quorate-service/src/http/page/page.js").strip_suffix("main();\n").unwrap();
-    let script = format!("const location = {{}};\n{page}{cases}");
+    let script = format!("const location = {{ pathname: '/' }};\n{page}{cases}");
     if !has_program("node") {
         return;
     }

@@ -16,6 +16,7 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::{Global, balance, output, status, verify};
 use crate::client::{Client, ClientError};
 use crate::config::server_address;
+use crate::path_prefix::client_address;
 
 /// Longer than the default request timeout of the nodes, so that their error response still arrives.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(12);
@@ -68,7 +69,7 @@ pub enum MemberCommand {
     /// Add a running node as a learner; it must not belong to a cluster
     Add {
         /// Client address of the new node
-        #[arg(value_name = "HOST:PORT", value_parser = server_address)]
+        #[arg(value_name = "HOST:PORT", value_parser = client_address)]
         node: String,
         /// Promote the node to a voter once it has caught up
         #[arg(long)]
@@ -108,7 +109,7 @@ pub enum MemberCommand {
         /// Id of the member to remove
         old: NodeId,
         /// Client address of the new node
-        #[arg(value_name = "HOST:PORT", value_parser = server_address)]
+        #[arg(value_name = "HOST:PORT", value_parser = client_address)]
         node: String,
     },
     /// Replace the state of a member that differs by that of the majority; the member first saves its own as a backup

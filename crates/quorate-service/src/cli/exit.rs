@@ -25,7 +25,8 @@ Exit codes:
   8  serve: this node is no longer a member";
 
 /// Why a command failed: a message, and an exit code.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", show::message(message))]
 pub struct Failure {
     exit: Exit,
     code: String,
@@ -97,8 +98,8 @@ impl Failure {
         Self { details: details.into_iter().map(|line| line.to_string()).collect(), ..self }
     }
 
-    /// Prints the failure, and returns the exit code.
-    pub(crate) fn report(&self, json: bool) -> u8 {
+    /// Prints the failure, and returns the exit code. `json` is [`Global::json`](crate::Global::json).
+    pub fn report(&self, json: bool) -> u8 {
         let (message, status) = (show::message(&self.message), self.status.unwrap_or(self.exit as u8));
         if message.is_empty() && self.status.is_some() {
             return status;

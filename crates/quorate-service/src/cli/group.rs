@@ -1,17 +1,21 @@
 //! `group`: the commands of an application with many groups.
 
 use std::collections::BTreeSet;
+use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use quorate::rt::nonpoison::Mutex;
+use quorate_host::Host;
+use quorate_host::fs::File;
 use quorate_node::fleet::{
     EncodedState, FleetStatus, GroupId, GroupStatus, GroupSurvey, Origin, Placement, Restored, SavedGroup,
     SavedGroups,
 };
+use quorate_node::secret::shown_file;
 use quorate_node::{BackupFile, NodeId};
 
 use crate::api::Done;
@@ -19,7 +23,7 @@ use crate::cli::admin::{OTHERS_TIMEOUT, TIMEOUT, done, this_node};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{self, thousands};
 use crate::cli::progress::ProgressLine;
-use crate::cli::{Global, backup, balance};
+use crate::cli::{self, Global, Reach, backup, balance};
 use crate::client::Client;
 use crate::groups::scope::GroupSet;
 use crate::groups::{
@@ -33,8 +37,27 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum groups that an error names.
 const NAMED_MAX: usize = 100;
 
+/// The command `group` of a fleet, for a program with its own parser: add the variant `Group(GroupArgs)` to its subcommands.
+#[derive(Debug, Args)]
+#[command(about = "Create, show, move, remove, restore and recover groups", long_about = None)]
+pub struct GroupArgs {
+    #[command(subcommand)]
+    command: GroupCommand,
+}
+
+impl GroupArgs {
+    /// Runs the command on the caller's runtime.
+    ///
+    /// # Errors
+    ///
+    /// If the command fails.
+    pub async fn execute(self, global: Global) -> Result<(), Failure> {
+        cli::run(global, Reach::Long, |global| async move { run(&global, self.command).await }).await
+    }
+}
+
 #[derive(Debug, Subcommand)]
-pub(crate) enum GroupCommand {
+enum GroupCommand {
     /// Create empty groups that the cluster places itself; those that exist stay as they are
     Create {
         /// Ids of the groups, such as 1-100,200
@@ -97,6 +120,12 @@ pub(crate) enum GroupCommand {
         #[arg(value_name = "ID")]
         ids: Vec<GroupId>,
     },
+    /// Divide the backup of a single group among new groups; repeat it after an interruption
+    Import {
+        /// The file of `backup`, from the cluster with one group
+        #[arg(long, value_name = "FILE")]
+        from: PathBuf,
+    },
     /// Continue the groups whose majority is removed or damaged, from the newest logs on the members; first take all survivors in with `recover --into`, because writes that no member has are lost
     Recover {
         /// New file for the states of these replicas; after an interruption, continue with `group restore --from FILE`
@@ -105,7 +134,7 @@ pub(crate) enum GroupCommand {
     },
 }
 
-pub(crate) async fn run(global: &Global, command: GroupCommand) -> Result<(), Failure> {
+async fn run(global: &Global, command: GroupCommand) -> Result<(), Failure> {
     let client = global.client(TIMEOUT);
     match command {
         GroupCommand::Create { ids, copies } => {
@@ -137,6 +166,7 @@ pub(crate) async fn run(global: &Global, command: GroupCommand) -> Result<(), Fa
             done(global, &format!("group {id} is removed"))
         }
         GroupCommand::Restore { from, ids } => restore(global, from, ids.into_iter().collect()).await,
+        GroupCommand::Import { from } => import(global, from).await,
         GroupCommand::Recover { to } => {
             SavedGroups::refuse_existing(to.clone()).await?;
             backup::download_from(global, "/v1/admin/survivors", &to, BackupFile::finish).await?;
@@ -240,7 +270,8 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
     if global.json {
         output::json(&restored)?
     } else {
-        output::lines(report(&restored, origin, has_tokens))?
+        let verb = if origin.is_stale { "recovered" } else { "restored" };
+        output::lines(report(&restored, verb, origin.is_stale, has_tokens))?
     }
     if !missing.is_empty() {
         return Err(Failure::new(
@@ -250,6 +281,40 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
         ));
     }
     check_complete(&restored, ids.is_empty())
+}
+
+/// Sends the file to one node, which divides it.
+async fn import(global: &Global, from: PathBuf) -> Result<(), Failure> {
+    let name = shown_file(&from).display().to_string();
+    let unread = |error: io::Error| Failure::new(Exit::Failed, "io", format!("cannot read {name}: {error}"));
+    let mut file = Host::default().blocking(move || File::open(from)).await?.map_err(unread)?;
+    let client = this_node(global)?.with_timeout(global.timeout(RESTORE_TIMEOUT));
+    let mut line = ProgressLine::new(global);
+    line.step("sending the file");
+    let (upload, mut number) = (rand::random(), 0_usize);
+    let last = loop {
+        let read = move || {
+            let mut bytes = Vec::new();
+            (&mut file).take(PIECE_BYTES as u64).read_to_end(&mut bytes).map(|_| (file, bytes))
+        };
+        let bytes;
+        (file, bytes) = Host::default().blocking(read).await?.map_err(unread)?;
+        let piece = StatePiece { upload, number, data: BASE64_STANDARD.encode(&bytes) };
+        if bytes.len() < PIECE_BYTES {
+            break piece;
+        }
+        let Done { .. } = client.admin("upload-state", &piece).await?;
+        number = number.saturating_add(1);
+    };
+    line.step("creating groups");
+    let again = "repeat the command, with an admin token of the backup if it has tokens".to_owned();
+    let imported = client.admin_once("import-groups", &last).await;
+    let imported: Restored = imported.map_err(|error| Failure::from(error).with_hint(Some(again)))?;
+    drop(line);
+    if global.json {
+        return output::json(&imported);
+    }
+    output::lines(report(&imported, "imported", false, imported.kept_metadata.then_some(false)))
 }
 
 /// Fails if the result names groups that do not run. `is_whole_file` tells that no ids were given.
@@ -318,8 +383,7 @@ async fn send(
     }
 }
 
-fn report(restored: &Restored, origin: Origin, has_tokens: Option<bool>) -> Vec<String> {
-    let verb = if origin.is_stale { "recovered" } else { "restored" };
+fn report(restored: &Restored, verb: &str, is_recovery: bool, has_tokens: Option<bool>) -> Vec<String> {
     let mut lines = vec![format!("groups {verb}: {}", thousands(restored.created))];
     if restored.existing > 0 {
         lines.push(format!("groups that exist already, and are unchanged: {}", thousands(restored.existing)));
@@ -340,7 +404,7 @@ fn report(restored: &Restored, origin: Origin, has_tokens: Option<bool>) -> Vec<
             "groups whose removal had begun: {groups}; finish it with `group remove --abandon`"
         ));
     }
-    if origin.is_stale && restored.created == 0 && restored.existing == 0 {
+    if is_recovery && restored.created == 0 && restored.existing == 0 {
         lines.push(
             "a group is recovered only if a majority of its voters is damaged, or removed with `member remove --force`".to_owned(),
         );

@@ -1,5 +1,7 @@
 //! `serve`: runs a node until it is asked to stop.
 
+pub(crate) mod embedded;
+
 use std::future::Future;
 use std::io::{ErrorKind, Read as _};
 use std::net::SocketAddr;
@@ -27,7 +29,7 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
 use crate::cli::{first_token, ignored, output, place};
-use crate::config::{Options, Settings, VerifyOptions};
+use crate::config::{LISTEN, Options, Settings, StatePlace, VerifyOptions};
 use crate::http::Server;
 use crate::threads::ProtocolThread;
 
@@ -52,8 +54,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const PROPOSALS_MAX: usize = 16_384;
 const PROPOSALS_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Flags of `serve`.
-#[derive(Debug, clap::Args)]
+/// Flags of `serve`. A program with its own configuration creates them from [`Options`].
+#[derive(Debug, Clone, clap::Args)]
+#[command(about = None, long_about = None)]
 pub struct ServeArgs {
     /// TOML file with the same options as these flags
     #[arg(long, value_name = "FILE")]
@@ -67,17 +70,36 @@ pub struct ServeArgs {
     exit_with_stdin: bool,
 }
 
+impl From<Options> for ServeArgs {
+    fn from(options: Options) -> Self {
+        Self { config: None, options, verify: VerifyOptions::default(), exit_with_stdin: false }
+    }
+}
+
 impl ServeArgs {
+    /// Returns `--listen`, the same option of the configuration file, or their default.
+    ///
+    /// # Errors
+    ///
+    /// If the configuration file is unreadable or invalid.
+    pub fn listen(&self) -> Result<String, Failure> {
+        Ok(self.clone().with_file()?.options.listen.unwrap_or_else(|| LISTEN.to_owned()))
+    }
+
+    fn with_file(mut self) -> Result<Self, Failure> {
+        if let Some(path) = self.config.take() {
+            self.options = self.verify.read_with(self.options, &path)?;
+        }
+        Ok(self)
+    }
+
     /// Adds the options in the file, and checks all.
-    fn checked(mut self) -> Result<((Options, VerifyOptions), Settings), Failure> {
-        let options = match &self.config {
-            Some(path) => self.verify.read_with(self.options, path)?,
-            None => self.options,
-        };
-        let settings = self.verify.add_to(options.clone().settings()?)?;
+    fn checked(self) -> Result<((Options, VerifyOptions), Settings), Failure> {
+        let Self { options, verify, .. } = self.with_file()?;
+        let settings = verify.add_to(options.clone().settings()?)?;
         options.listen.iter().chain(&options.peer_listen).try_for_each(|address| check_interface(address))?;
         settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
-        Ok(((options, self.verify), settings))
+        Ok(((options, verify), settings))
     }
 }
 
@@ -148,15 +170,22 @@ async fn run_until(
                 );
                 settings = verify.add_to(renewed)?;
             }
-            Ok(Some(reason @ StopReason::Removed { .. })) if application.has_groups() => {
-                let note = "if it was removed by force, keep this directory: it may hold the last copy of a group. \
-                            Quorate's docs/reference/groups.md#late-survivors tells how to save it";
-                break Err(Failure::from(reason).with_note(note));
+            Ok(reason) => {
+                break reason.map_or(Ok(()), |reason| Err(stopped(reason, application.has_groups())));
             }
-            Ok(reason) => break reason.map_or(Ok(()), |reason| Err(reason.into())),
             Err(failure) => break Err(failure),
         }
     }
+}
+
+/// The failure of a node that has stopped for a reason of its own.
+fn stopped(reason: StopReason, has_groups: bool) -> Failure {
+    if has_groups && matches!(reason, StopReason::Removed { .. }) {
+        let note = "if it was removed by force, keep this directory: it may hold the last copy of a group. \
+                    Quorate's docs/reference/groups.md#late-survivors tells how to save it";
+        return Failure::from(reason).with_note(note);
+    }
+    reason.into()
 }
 
 /// Runs one node until `end`, or until it stops for a reason of its own, which is returned.
@@ -191,6 +220,31 @@ async fn serve(
         },
         () = &mut end => return Ok(None),
     };
+    if let Some(thread) = thread.filter(|_| application.is_short()) {
+        server.share(thread.clone());
+    }
+    open(&server, &hosted, options, settings, state);
+    announce(application.name(), settings, hosted.node(), &client_addr);
+
+    let outcome = tokio::select! {
+        () = reload_on_signal(hosted.node(), thread, hangup) => Ok(None),
+        outcome = supervise(&server, &*hosted, options, settings) => outcome,
+        () = &mut end => Ok(None),
+    };
+    info!("stopping: finishing requests, transferring leadership");
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.close()).await;
+    shut_down(&*hosted).await;
+    outcome
+}
+
+/// Lets the server pass requests to a node that has started.
+fn open(
+    server: &Server,
+    hosted: &Arc<dyn Hosted>,
+    options: &Options,
+    settings: &Settings,
+    state: StatePlace,
+) {
     let node = hosted.node();
     for warning in ignored::of_node(options, state, node.is_log_only()) {
         warn!("{warning}");
@@ -198,33 +252,33 @@ async fn serve(
     if settings.admin_token.is_some() && !node.is_log_only() {
         server.lock();
     }
-    if let Some(thread) = thread.filter(|_| application.is_short()) {
-        server.share(thread.clone());
-    }
     server.host(hosted.clone());
     let backups = server.backups();
-    node.raise_while(AlarmKind::Backup, {
-        let backups = backups.clone();
-        move || backups.alarm()
-    });
-    announce(application.name(), settings, node, &client_addr);
+    node.raise_while(AlarmKind::Backup, move || backups.alarm());
+    let started = settings.clone();
+    drop(TokioRuntime::spawn(TokioRuntime::spawn_blocking(move || {
+        if let Err(error) = started.keep_peer_address() {
+            warn!(%error, "cannot store the default address for members");
+        }
+    })));
+}
 
-    let outcome = tokio::select! {
-        () = reload_on_signal(node, thread, hangup) => Ok(None),
+/// Does the background work of a node, until that fails or the node stops.
+async fn supervise(
+    server: &Server,
+    hosted: &dyn Hosted,
+    options: &Options,
+    settings: &Settings,
+) -> Result<Option<StopReason>, Failure> {
+    let (node, backups) = (hosted.node(), server.backups());
+    tokio::select! {
         () = check_advertised(options) => Ok(None),
         failure = begin(settings, node) => Err(failure),
-        () = provide_token(settings, &*hosted, &server) => Ok(None),
+        () = provide_token(settings, hosted, server) => Ok(None),
         cause = hosted.work() => Err(Failure::new(Exit::Failed, "task", cause)),
         reason = node.stopped() => Ok(Some(reason)),
-        () = back_up(settings, &*hosted, &backups) => Ok(None),
-        () = &mut end => Ok(None),
-    };
-    info!("stopping: finishing requests, transferring leadership");
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.close()).await;
-    if tokio::time::timeout(STOP_TIMEOUT, shut_down(&*hosted)).await.is_err() {
-        warn!("the node did not stop within {} s; its data is safe", STOP_TIMEOUT.as_secs());
+        () = back_up(settings, hosted, &backups) => Ok(None),
     }
-    outcome
 }
 
 fn builder(settings: &Settings, client_addr: &str, https: Option<ServerTls>, may_block: bool) -> Builder {
@@ -246,9 +300,14 @@ fn spawn<T: Send + 'static>(
 }
 
 async fn shut_down(hosted: &dyn Hosted) {
-    match hosted.fleet() {
-        Some(fleet) => fleet.shutdown().await,
-        None => hosted.node().shutdown().await,
+    let stopping = async {
+        match hosted.fleet() {
+            Some(fleet) => fleet.shutdown().await,
+            None => hosted.node().shutdown().await,
+        }
+    };
+    if tokio::time::timeout(STOP_TIMEOUT, stopping).await.is_err() {
+        warn!("the node did not stop within {} s; its data is safe", STOP_TIMEOUT.as_secs());
     }
 }
 
@@ -339,12 +398,6 @@ async fn back_up(settings: &Settings, hosted: &dyn Hosted, backups: &Backups) {
 }
 
 fn announce(name: &str, settings: &Settings, node: &Node<()>, client_addr: &str) {
-    let started = settings.clone();
-    drop(TokioRuntime::spawn(TokioRuntime::spawn_blocking(move || {
-        if let Err(error) = started.keep_peer_address() {
-            warn!(%error, "cannot store the default address for members");
-        }
-    })));
     let status = node.status();
     output::announce([format!(
         "node {} serves clients on {client_addr} and members on {}, data in {}",

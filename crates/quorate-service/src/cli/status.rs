@@ -14,6 +14,7 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{self, thousands};
 use crate::cli::{Global, group};
 use crate::client::{Client, ClientError};
+use crate::path_prefix::without_prefix;
 
 /// Timeout for the response of a member. Short, so that a dead member does not delay the table.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -114,7 +115,8 @@ pub(crate) async fn run(
 
 /// Keeps a slow name server from using up [`TIMEOUT`]. If a lookup fails, the request reports that.
 async fn await_lookups(global: &Global, servers: &[String]) {
-    let _ = timeout(global.timeout(LOOKUP_TIMEOUT), Host::default().await_lookups(servers)).await;
+    let servers = Vec::from_iter(servers.iter().map(|server| without_prefix(server).to_owned()));
+    let _ = timeout(global.timeout(LOOKUP_TIMEOUT), Host::default().await_lookups(&servers)).await;
 }
 
 /// `member list`: what the members are, whether or not they run.

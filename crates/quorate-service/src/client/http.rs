@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use super::connect::Connect;
 use super::route::{Route, SERVERS_MAX};
 use crate::api::CLUSTER_HEADER;
+use crate::path_prefix::without_prefix;
 use crate::secret::Secret;
 
 /// Maximum time to establish a connection.
@@ -50,7 +51,7 @@ pub struct Http {
     tls: Option<ClientTls>,
     /// The header with the access token. Its `Debug` output does not show it.
     token: Option<HeaderValue>,
-    /// The cluster of each server that a member has named. Clients that share a route share this too.
+    /// The cluster of each server that a member has named, by `host:port`. Clients that share a route share this too.
     clusters: Arc<Mutex<HashMap<String, HeaderValue>>>,
     /// The only cluster that may serve the requests, if there is such a restriction.
     pub(super) only_cluster: Option<HeaderValue>,
@@ -106,15 +107,17 @@ impl Http {
 
     /// The same connections for a pinned route. What that learns about clusters does not affect this one.
     pub(super) fn pinned(&self, server: &str) -> Self {
+        let server = without_prefix(server);
         let known = self.clusters.lock().get(server).map(|cluster| (server.to_owned(), cluster.clone()));
         Self { clusters: Arc::new(Mutex::new(known.into_iter().collect())), ..self.clone() }
     }
 
     /// Sets the cluster that a server belongs to; `None` if it is unknown.
     pub(super) fn assign(&self, route: &Route, server: &str, cluster: Option<HeaderValue>) {
-        let mut clusters = self.clusters.lock();
+        let (server, mut clusters) = (without_prefix(server), self.clusters.lock());
         if clusters.len() >= CLUSTERS_MAX {
-            clusters.retain(|known, _| route.contains(known));
+            let servers = route.servers();
+            clusters.retain(|known, _| servers.iter().any(|server| without_prefix(server) == known));
         }
         match cluster {
             Some(cluster) => clusters.insert(server.to_owned(), cluster),
@@ -123,7 +126,7 @@ impl Http {
     }
 
     fn cluster_of(&self, server: &str) -> Option<HeaderValue> {
-        self.only_cluster.clone().or_else(|| self.clusters.lock().get(server).cloned())
+        self.only_cluster.clone().or_else(|| self.clusters.lock().get(without_prefix(server)).cloned())
     }
 
     /// Whether a response comes from another cluster than the expected one. Log-only nodes of older versions only name theirs.

@@ -11,7 +11,7 @@ use super::{ConfigError, Options, Settings, interval, read_file, without_text};
 const EVERY: &str = "verify-every";
 const STOP: &str = "stop-serving-if-diverged";
 
-#[derive(Debug, Default, Deserialize, clap::Args)]
+#[derive(Debug, Clone, Default, Deserialize, clap::Args)]
 #[serde(rename_all = "kebab-case", default)]
 pub(crate) struct VerifyOptions {
     /// Compare the states of the members at this interval, such as 30m or 1d; with `never`, this node starts no comparison, also none of

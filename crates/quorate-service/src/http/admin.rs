@@ -24,6 +24,7 @@ use crate::api::{
 };
 use crate::application::{TokenChange, TokenRequest};
 use crate::groups::scope::GroupSet;
+use crate::path_prefix::without_prefix;
 
 type Answer<T> = Result<Json<T>, ApiError>;
 
@@ -243,7 +244,7 @@ fn described(new: NewMember) -> Result<(NodeId, Member), ApiError> {
     let NewMember { id, uid, peer_addr, client_addr } = new;
     // The node checks the other address. It does not know what clients connect to.
     if !client_addr.is_empty() {
-        check_address("client_addr", &client_addr).map_err(ApiError::invalid)?;
+        check_address("client_addr", without_prefix(&client_addr)).map_err(ApiError::invalid)?;
     }
     Ok((id, Member { client_addr, ..Member::new(uid, peer_addr) }))
 }

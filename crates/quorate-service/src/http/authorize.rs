@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use axum::extract::{FromRequestParts, MatchedPath, Request, State};
+use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
@@ -21,6 +21,7 @@ use super::RETRY_AFTER_MS;
 use super::admit::check_cluster;
 use super::app::{App, TimedNode, time_limit};
 use super::error::ApiError;
+use super::nested::route_of;
 use super::revocable::RevocableBody;
 use super::routes::MiddlewareState;
 use crate::access::{AccessError, Digest, Token, TokenId, TokenRole, Tokens};
@@ -115,7 +116,7 @@ fn check_prefix(app: &App, grant: &Grant, request: &Request) -> Result<(), Strin
     if app.hosted.fleet().is_none() {
         return Err("this application does not enforce prefixes: use a token without one".to_owned());
     }
-    let route = request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str);
+    let route = route_of(request);
     scope::check_token(&token.prefix, route, request.uri().path())
 }
 

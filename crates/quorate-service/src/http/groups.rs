@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::io::{self, Write as _};
+use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
@@ -15,10 +17,13 @@ use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_host::Host;
 use quorate_node::fleet::{
-    BalancingChange, Fleet, GroupError, GroupSurvey, ListedGroup, Placement, Restored,
+    BalancingChange, EncodedState, Fleet, GroupError, GroupSurvey, ListedGroup, Placement, Restored,
 };
 use quorate_node::{BackupError, ProposeError};
+use tempfile::NamedTempFile;
+use tokio::sync::Mutex;
 
 use super::app::{App, time_limit};
 use super::authorize::Admin;
@@ -29,7 +34,7 @@ use super::{RETRY_AFTER_MS, UNBUFFERED};
 use crate::api::Done;
 use crate::groups::scope::GroupSet;
 use crate::groups::{
-    BalancingReply, CreateGroups, GroupsReply, MoveGroup, Remaining, RemoveGroup, RestoreGroup,
+    BalancingReply, CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, Remaining, RemoveGroup, RestoreGroup,
     RestoreTokens, SkipGroupEntry, StatePiece,
 };
 use crate::service::tokens;
@@ -38,6 +43,9 @@ use crate::service::tokens;
 const LISTED_MAX: usize = 1000;
 
 type Answer<T> = Result<Json<T>, ApiError>;
+
+/// Makes a repeated import wait for the one whose client has gone away. Each holds the whole state in memory.
+type ImportTurn = Arc<Mutex<()>>;
 
 const DONE: Json<Done> = Json(Done { ok: true });
 
@@ -58,6 +66,7 @@ pub(super) fn routes(app: &App) -> Router<App> {
         .route("/v1/admin/upload-state", post(upload))
         .route("/v1/admin/restore-group", post(restore))
         .route("/v1/admin/restore-tokens", post(restore_tokens))
+        .route("/v1/admin/import-groups", post(import).layer(Extension(ImportTurn::default())))
         .layer(Extension(fleet.clone()))
         .layer(Extension(StateUpload::default()))
 }
@@ -214,6 +223,47 @@ async fn restore(
     // After an error, the client may repeat this request.
     upload.discard(piece).await;
     Ok(Json(restored))
+}
+
+/// Takes the last piece of the backup of a single group, and creates groups from that backup.
+async fn import(
+    _: Admin,
+    State(app): State<App>,
+    Extension(fleet): Extension<Fleet<()>>,
+    Extension(upload): Extension<StateUpload>,
+    Extension(turn): Extension<ImportTurn>,
+    headers: HeaderMap,
+    JsonBody(last): JsonBody<StatePiece>,
+) -> Answer<Restored> {
+    let (piece, timeout) = ((last.upload, last.number), limited(&fleet, &headers)?.timeout());
+    let turn = turn.lock_owned().await;
+    uncancelled(async move {
+        let _turn = turn;
+        upload.add(&fleet, piece, decode(&last.data)?).await?;
+        let backup = upload.finish(last.upload).await?;
+        upload.discard(piece).await;
+        let refused = |error| ApiError::conflict("not_imported", error);
+        let file = named_copy(backup).await.map_err(|error| {
+            refused(format!("the node cannot copy the backup: {error}; its TMPDIR can name another folder"))
+        })?;
+        app.hosted.import(file.path().to_owned(), timeout).await.map(Json).map_err(|error| match error {
+            BackupError::Damaged { cause, .. } => refused(format!("the file cannot be imported: {cause}")),
+            BackupError::Io(_) => refused(error.to_string()),
+            error => ApiError::overtaken("import_incomplete", error),
+        })
+    })
+    .await
+}
+
+/// An upload has no name, and [`Fleet::import`] needs one.
+async fn named_copy(mut rest: EncodedState) -> io::Result<NamedTempFile> {
+    let mut file = Host::default().blocking(NamedTempFile::new).await??;
+    while rest.size() > 0 {
+        let piece;
+        (piece, rest) = rest.split(PIECE_BYTES).await?;
+        file = Host::default().blocking(move || file.write_all(&piece).map(|()| file)).await??;
+    }
+    Ok(file)
 }
 
 /// Completes the work even if the client goes away, which drops its handler. That would lose the pieces of an upload. Between the removal

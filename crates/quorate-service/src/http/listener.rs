@@ -80,7 +80,7 @@ pub(super) struct ConnectionLimits {
     connections: Connections,
     idle_max: Duration,
     head_max: Duration,
-    timeouts: BodyTimeouts,
+    pub(super) timeouts: BodyTimeouts,
     handshake_max: Duration,
 }
 
@@ -283,7 +283,7 @@ async fn answer(
 }
 
 /// Adds the headers that all responses have.
-fn complete_head(response: &mut Response, has_rest: bool) {
+pub(super) fn complete_head(response: &mut Response, has_rest: bool) {
     let headers = response.headers_mut();
     // Some caches keep responses that do not forbid it, and would return old values for linearizable reads.
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));

@@ -29,19 +29,19 @@ pub(super) async fn render(State(app): State<App>) -> impl IntoResponse {
         ),
         ("backup_failures_total", "counter", "Failed scheduled backups.", Some(app.backups.failures())),
     ];
-    respond(text, [starting(0)].into_iter().chain(gauges).chain(backups))
+    respond(text, [starting(0)].into_iter().chain(gauges).chain(backups), app.hosted.metrics())
 }
 
 /// The metrics before there is a node. The tokens are not known yet, so they say no more than the health checks.
 pub(super) async fn render_starting() -> impl IntoResponse {
-    respond(String::new(), [("up", "gauge", "1 while the node runs.", Some(0)), starting(1)])
+    respond(String::new(), [("up", "gauge", "1 while the node runs.", Some(0)), starting(1)], String::new())
 }
 
 fn starting(value: u64) -> Metric {
     ("starting", "gauge", "1 while the node reads its log at a start.", Some(value))
 }
 
-fn respond(mut text: String, metrics: impl IntoIterator<Item = Metric>) -> impl IntoResponse {
+fn respond(mut text: String, metrics: impl IntoIterator<Item = Metric>, own: String) -> impl IntoResponse {
     for (name, kind, help, value) in metrics {
         // Writing to a string does not fail.
         let _ = write!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}\n");
@@ -49,5 +49,6 @@ fn respond(mut text: String, metrics: impl IntoIterator<Item = Metric>) -> impl 
             let _ = writeln!(text, "quorate_{name} {value}");
         }
     }
+    text.push_str(&own);
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }

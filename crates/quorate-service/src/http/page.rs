@@ -28,6 +28,7 @@ use super::authorize::Grant;
 use super::error::ApiError;
 use super::{RETRY_AFTER_MS, UNBUFFERED, closed};
 use crate::groups::GroupsReply;
+use crate::path_prefix::without_prefix;
 
 /// Maximum number of concurrent event streams.
 const STREAMS_MAX: usize = 64;
@@ -138,7 +139,10 @@ fn share(response: &mut Response, asked: &HeaderMap, members: &Members) {
     let headers = response.headers_mut();
     headers.insert(header::VARY, HeaderValue::from_static("origin"));
     if let Some(origin) = asked.get(header::ORIGIN)
-        && members.members.iter().any(|member| is_served_at(origin, &member.member.client_addr))
+        && members
+            .members
+            .iter()
+            .any(|member| is_served_at(origin, without_prefix(&member.member.client_addr)))
     {
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
     }

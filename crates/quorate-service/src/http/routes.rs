@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{MatchedPath, Request, State};
+use axum::extract::{Request, State};
 use axum::handler::Handler as _;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
@@ -16,6 +16,7 @@ use super::admit::{admit, count};
 use super::app::App;
 use super::authorize::{authorize, may_see_details};
 use super::error::ApiError;
+use super::nested::route_of;
 use super::query::Params;
 use super::{admin, backup, groups, idempotency, metrics, page};
 use crate::access::TokenRole;
@@ -102,10 +103,7 @@ impl Terms {
 
 impl MiddlewareState {
     pub(super) fn terms(&self, request: &Request) -> Terms {
-        (self.table)(
-            request.method(),
-            request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str),
-        )
+        (self.table)(request.method(), route_of(request))
     }
 }
 

@@ -9,8 +9,8 @@ use quorate_node::StateMachine;
 use super::ServiceParts;
 use crate::application::Application as _;
 use crate::cli::exit::Failure;
-use crate::cli::group::{self, GroupCommand};
-use crate::cli::{self, Command, Global, Reach};
+use crate::cli::group::GroupArgs;
+use crate::cli::{self, Command, Global};
 use crate::client::Client;
 
 #[derive(Parser)]
@@ -33,9 +33,7 @@ enum Either<C: Subcommand> {
 enum WithGroups<C: Subcommand> {
     #[command(flatten)]
     Own(C),
-    /// Create, show, move, remove, restore and recover groups
-    #[command(subcommand)]
-    Group(GroupCommand),
+    Group(GroupArgs),
 }
 
 #[derive(Subcommand)]
@@ -49,10 +47,6 @@ impl<C: Subcommand> ServiceCli<C> {
         };
         ServiceCli { global: self.global, command }
     }
-}
-
-async fn run_group(global: Global, command: GroupCommand) -> Result<(), Failure> {
-    cli::run(global, Reach::Long, |global| async move { group::run(&global, command).await }).await
 }
 
 /// Parses the arguments of this process, as [`Parser::parse`] does. It also groups the commands in the help, adds the command
@@ -79,7 +73,7 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> ServiceParts<S, H> {
             Either::Own(WithGroups::Own(command)) => {
                 cli::finish(global.json, async { run(command, global.connect()?).await })
             }
-            Either::Own(WithGroups::Group(command)) => cli::finish(global.json, run_group(global, command)),
+            Either::Own(WithGroups::Group(command)) => cli::finish(global.json, command.execute(global)),
             Either::Shared(command) => self.run(global, command),
         }
     }
@@ -101,7 +95,7 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> ServiceParts<S, H> {
             let json = global.json;
             let work = async move {
                 match command {
-                    Either::Own(WithGroups::Group(command)) => run_group(global, command).await,
+                    Either::Own(WithGroups::Group(command)) => command.execute(global).await,
                     Either::Shared(command) => self.carry_out(global, command).await,
                 }
             };
@@ -127,7 +121,7 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> ServiceParts<S, H> {
             })
     }
 
-    async fn carry_out(self, global: Global, command: Command) -> Result<(), Failure> {
+    pub(super) async fn carry_out(self, global: Global, command: Command) -> Result<(), Failure> {
         cli::run(
             global,
             command.reach(),

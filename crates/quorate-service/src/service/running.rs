@@ -1,14 +1,16 @@
 //! A service with its node: the routes behind their checks, and the tasks.
 
 use std::future::pending;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::Method;
 use futures_util::future::BoxFuture;
-use quorate_node::fleet::Fleet;
-use quorate_node::{Node, StateMachine};
+use quorate_node::fleet::{Fleet, Restored};
+use quorate_node::{BackupError, Node, StateMachine};
 use tokio::task::JoinSet;
 
 use super::relay::GroupReads;
@@ -101,6 +103,18 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
         request: TokenRequest,
     ) -> BoxFuture<'_, Result<Result<(), AccessError>, ApiError>> {
         Box::pin(self.tokens.change(request))
+    }
+
+    fn metrics(&self) -> String {
+        let mut text = String::new();
+        for metrics in &self.service.metrics {
+            text.extend(metrics(self.handle.clone()).lines().flat_map(|line| [line, "\n"]));
+        }
+        text
+    }
+
+    fn import(&self, backup: PathBuf, timeout: Duration) -> BoxFuture<'_, Result<Restored, BackupError>> {
+        (self.service.import)(&self.handle, backup, timeout)
     }
 
     fn work(&self) -> BoxFuture<'_, String> {

@@ -199,6 +199,18 @@ impl<S: StateMachine> ServiceStorage<S, Fleet<S>> for InGroups<S> {
     }
 }
 
+impl<S: StateMachine, H: Clone + Send + Sync + 'static> ServiceParts<S, H> {
+    pub(super) fn start_with_handle(
+        &self,
+        builder: Builder,
+    ) -> BoxFuture<'static, Result<(H, Arc<dyn Hosted>), StartError>> {
+        let (service, starting) = (self.clone(), self.storage.start((self.configure)(builder)));
+        Box::pin(
+            starting.map_ok(|started| (started.handle.clone(), RunningService::hosted(service, started))),
+        )
+    }
+}
+
 impl<S: StateMachine, H: Clone + Send + Sync + 'static> Application for ServiceParts<S, H> {
     fn name(&self) -> &'static str {
         self.name
@@ -221,8 +233,7 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Application for ServiceP
         builder: Builder,
         _: StatePlace,
     ) -> BoxFuture<'static, Result<Arc<dyn Hosted>, StartError>> {
-        let (service, started) = (self.clone(), self.storage.start((self.configure)(builder)));
-        Box::pin(async move { Ok(RunningService::hosted(service, started.await?)) })
+        Box::pin(self.start_with_handle(builder).map_ok(|(_, hosted)| hosted))
     }
 
     fn restore(

@@ -29,8 +29,12 @@ let happened = [];
 /** The time of the slot that the reader points at; null for the present. */
 let pointed = null;
 let cluster = null;
+/** Where this page is served. An embedded service has a path prefix. */
+const home = location.origin + location.pathname.replace(/\/+$/, "");
+/** An embedded page shares the storage with the pages of its application. */
+const TOKEN_KEY = `quorate-token ${home}`;
 /** Where members serve clients. The page reads from the first; if that fails, from the next. */
-let origins = [location.origin];
+let origins = [home];
 let failures = 0;
 /** When the cluster lost its leader. */
 let leaderless = null;
@@ -68,7 +72,7 @@ async function main() {
 async function follow(origin) {
   const silence = new AbortController();
   let timer = setTimeout(() => silence.abort(), SILENCE_MAX);
-  const token = sessionStorage.getItem("token");
+  const token = sessionStorage.getItem(TOKEN_KEY);
   const headers = token ? { authorization: `Bearer ${token}` } : {};
   const response = await fetch(`${origin}/v1/live`, { headers, signal: silence.signal, cache: "no-store" });
   if (response.status === 401) {
@@ -113,7 +117,7 @@ function askForToken() {
         field.setCustomValidity("A token has only letters, digits and hyphens. Copy it again.");
         return field.reportValidity();
       }
-      sessionStorage.setItem("token", token);
+      sessionStorage.setItem(TOKEN_KEY, token);
       form.reset();
       form.hidden = true;
       resume();
@@ -146,7 +150,7 @@ function show({ members, nodes: reports, quorum = { rule: "majority", attributes
 
   const addresses = known.map((member) => member.member.client_addr).filter((address) => address !== "");
   const others = addresses.map((address) => `${location.protocol}//${address}`);
-  origins = [...new Set([origin, ...others, location.origin])];
+  origins = [...new Set([origin, ...others, home])];
   failures = 0;
 
   draw({ at, leader, term: newest.term, quorum, groups }, known, nodes, members.joint, origin);
