@@ -2,8 +2,6 @@
 
 use std::path::Path;
 
-#[cfg(target_os = "linux")]
-use super::Host;
 use super::fs;
 
 /// The permission bits for users other than the owner.
@@ -16,7 +14,7 @@ const BTRFS: u32 = 0x9123_683e;
 /// Warns if the data may be lost, or read by others. The node starts all the same: a test may use a directory in
 /// memory, and a directory may be shared on purpose.
 pub fn warn_of(dir: &Path) {
-    if let Some(hazard) = hazard(dir) {
+    if let Some(hazard) = name(dir).as_deref().and_then(hazard) {
         tracing::warn!(
             dir = %dir.display(),
             "the data directory is {hazard}"
@@ -50,6 +48,7 @@ pub fn write_in_place(dir: &Path) {
     }
 }
 
+/// Does nothing: only Linux has btrfs.
 #[cfg(not(target_os = "linux"))]
 pub fn write_in_place(_dir: &Path) {}
 
@@ -64,35 +63,51 @@ fn switch_off_copying(dir: &Path) -> rustix::io::Result<()> {
 /// The type of the file system of a directory, as a magic number of `statfs(2)`. A simulated disk has none.
 #[cfg(target_os = "linux")]
 fn kind(dir: &Path) -> Option<u32> {
-    let dir = Host::default().native_path(dir)?;
+    let dir = super::Host::default().native_path(dir)?;
     // The type of the number differs between architectures, but the lower 32 bits do not.
     rustix::fs::statfs(dir).ok().map(|found| found.f_type as u32)
 }
 
-/// What is wrong with the file system of a directory, and what to do.
+/// The name of the file system of a directory, as macOS and FreeBSD spell it. On Linux, only those with a [`hazard`] have one.
 #[cfg(target_os = "linux")]
-fn hazard(dir: &Path) -> Option<&'static str> {
-    kind_hazard(kind(dir)?)
+fn name(dir: &Path) -> Option<String> {
+    kind_name(kind(dir)?).map(str::to_owned)
 }
 
-#[cfg(not(target_os = "linux"))]
-fn hazard(_dir: &Path) -> Option<&'static str> {
+#[cfg(any(target_os = "macos", target_os = "freebsd"))]
+fn name(dir: &Path) -> Option<String> {
+    let found = rustix::fs::statfs(super::Host::default().native_path(dir)?).ok()?;
+    let bytes = found.f_fstypename.iter().flat_map(|byte| byte.to_ne_bytes());
+    String::from_utf8(bytes.take_while(|byte| *byte != 0).collect()).ok()
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "macos", target_os = "freebsd")))]
+fn name(_dir: &Path) -> Option<String> {
     None
 }
 
 #[cfg(target_os = "linux")]
-fn kind_hazard(kind: u32) -> Option<&'static str> {
+fn kind_name(kind: u32) -> Option<&'static str> {
     match kind {
-        0x0102_1994 | 0x8584_58f6 => Some(
+        0x0102_1994 | 0x8584_58f6 => Some("tmpfs"),
+        0x0000_6969 => Some("nfs"),
+        0xff53_4d42 | 0xfe53_4d42 => Some("smbfs"),
+        0x2fc1_2fc1 => Some("zfs"),
+        _ => None,
+    }
+}
+
+/// What is wrong with a file system, and what to do. APFS copies on write like ZFS, but a warning would appear on nearly every Mac.
+fn hazard(name: &str) -> Option<&'static str> {
+    match name {
+        "tmpfs" => Some(
             "in memory (tmpfs), and lost when the machine restarts; use a disk unless the data may be lost",
         ),
-        0x0000_6969 => {
-            Some("on NFS, where locks and syncs are less reliable than on a disk; use a local disk")
-        }
-        0xff53_4d42 | 0xfe53_4d42 => Some(
+        "nfs" => Some("on NFS, where locks and syncs are less reliable than on a disk; use a local disk"),
+        "smbfs" => Some(
             "on a network share (SMB), where locks and syncs are less reliable than on a disk; use a local disk",
         ),
-        0x2fc1_2fc1 => Some(
+        "zfs" => Some(
             "on ZFS, which needs free space to change a file; set a quota below the size of the pool, or the node may stop \
              when the disk is full",
         ),
@@ -113,9 +128,9 @@ mod tests {
             (0xff53_4d42, "SMB"),
             (0x2fc1_2fc1, "ZFS"),
         ] {
-            assert!(kind_hazard(kind).is_some_and(|hazard| hazard.contains(word)), "{word}");
+            assert!(kind_name(kind).and_then(hazard).is_some_and(|hazard| hazard.contains(word)), "{word}");
         }
-        assert_eq!((kind_hazard(0xef53), kind_hazard(BTRFS)), (None, None), "ext4 and btrfs");
-        assert!(hazard(Path::new("/proc")).is_none(), "what is neither is not warned of");
+        assert_eq!((kind_name(0xef53), kind_name(BTRFS)), (None, None), "ext4 and btrfs");
+        assert!(name(Path::new("/proc")).is_none(), "what is neither is not warned of");
     }
 }

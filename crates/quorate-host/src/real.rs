@@ -216,7 +216,13 @@ impl Handle for File {
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        File::sync_all(self)
+        let synced = File::sync_all(self);
+        // On macOS, the standard library syncs with `F_FULLFSYNC`, which most SMB shares reject. Without the weaker `fsync`, no backup
+        // could be written there. `sync_data`, on which the log and the vote rely, has no such fallback.
+        match synced.as_ref().err().and_then(Errno::from_io_error) {
+            Some(Errno::NOTSUP | Errno::NOTTY) if cfg!(target_os = "macos") => Ok(rustix::fs::fsync(self)?),
+            _ => synced,
+        }
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

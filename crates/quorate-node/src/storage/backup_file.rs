@@ -8,7 +8,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_log::{LogError, SnapshotExport, SnapshotReader, StoredFile as _, snapshot_head};
+use quorate_log::{LogError, SnapshotExport, SnapshotReader, snapshot_head};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -404,7 +404,8 @@ impl Write for BackupFile {
         let written = self.file.write(bytes)?;
         self.unsynced = self.unsynced.saturating_add(written);
         if self.unsynced >= SYNC_EVERY {
-            self.file.sync_data()?;
+            // On macOS, `sync_data` fails on most network shares.
+            self.file.sync_all()?;
             self.unsynced = 0;
         }
         Ok(written)

@@ -74,11 +74,12 @@ async fn a_backup_goes_to_a_pipe_a_link_or_standard_output_from_any_server() {
     let place = tempfile::tempdir().unwrap();
     let at = |name: &str| place.path().join(name).to_str().unwrap().to_owned();
     let [stdout, link, target, received] = ["stdout", "link", "target", "received"].map(at);
-    symlink("/proc/self/fd/1", &stdout).unwrap();
+    symlink("/dev/stdout", &stdout).unwrap();
     symlink(&target, &link).unwrap();
     // The first server is dead.
     let servers = format!("{},{}", free_address(), cluster.servers[0].client_addr);
-    for to in ["-", &stdout] {
+    // Only on Linux is `/dev/stdout` known to have the device and inode of the pipe, by which the command recognizes it.
+    for to in ["-"].into_iter().chain(cfg!(target_os = "linux").then_some(stdout.as_str())) {
         let output = quorate(&["backup", "--server", &servers, "--to", to]).await;
         assert!(output.status.success(), "{}", stderr(&output));
         fs::write(&received, &output.stdout).unwrap();

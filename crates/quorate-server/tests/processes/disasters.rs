@@ -83,7 +83,8 @@ async fn a_directory_that_cannot_be_used() {
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
     // Not even root can create these directories.
-    for place in [file.join("data"), Path::new("/sys/quorate-data").to_owned()] {
+    let in_sysfs = cfg!(target_os = "linux").then(|| Path::new("/sys/quorate-data").to_owned());
+    for place in [file.join("data")].into_iter().chain(in_sysfs) {
         let output = Server::new(1, place.clone()).run().await;
         assert_eq!(output.status.code(), Some(1));
         let said = stderr(&output);

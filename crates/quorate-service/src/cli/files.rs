@@ -6,7 +6,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use quorate_host::Host;
@@ -113,6 +113,12 @@ fn folder(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// Whether this is a pipe, a socket, or a character device such as a terminal.
+fn is_transient(file: &File) -> bool {
+    let kind = file.metadata().map(|found| found.file_type());
+    kind.is_ok_and(|kind| kind.is_fifo() || kind.is_socket() || kind.is_char_device())
+}
+
 /// Makes the name of a file durable.
 pub(crate) fn sync_folder(path: &Path) -> io::Result<()> {
     quorate_host::fs::sync(folder(path))
@@ -166,7 +172,8 @@ impl OutputFile {
     pub(crate) fn sync(&self) -> Result<(), Failure> {
         let synced = match &self.content {
             Content::New { file, .. } => file.file.sync_all(),
-            // Pipes and terminals cannot be synced.
+            // Pipes and terminals cannot be synced. Linux reports that as invalid input, but macOS has other errors for it.
+            Content::Stream { file, .. } if is_transient(file) => Ok(()),
             Content::Stream { file, .. } => match file.sync_all() {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
                 synced => synced,

@@ -30,9 +30,6 @@ fn has_open(pid: u32, socket: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
-    use std::net::TcpStream;
-
     use super::*;
 
     #[test]
@@ -48,9 +45,9 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn a_connection_of_this_process_is_known() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let gate = listener.local_addr().unwrap();
-        let stream = TcpStream::connect(gate).unwrap();
+        let stream = std::net::TcpStream::connect(gate).unwrap();
         let dialler = stream.local_addr().unwrap();
         let own = BTreeMap::from([(1, 1), (4, std::process::id())]);
         assert_eq!(of(dialler, gate, &own).filter(|place| *place != 1), Some(4));
