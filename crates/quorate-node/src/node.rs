@@ -4,7 +4,6 @@
 //! components of the [main group](crate::main_group).
 
 mod encoding;
-mod keyed;
 pub(crate) mod start;
 pub(crate) mod subscription;
 pub(crate) mod untyped;
@@ -22,9 +21,10 @@ use crate::api::alarm::{AlarmKind, LimitUsage};
 use crate::api::attributes::{Attributes, AttributesChange, QuorumRule};
 use crate::api::builder::Builder;
 use crate::api::error::{
-    BootstrapError, JoinError, MembershipError, ProposeError, ReadError, StartError, StopReason,
+    BootstrapError, JoinError, MembershipError, NotAccepted, ProposeError, ReadError, StartError, StopReason,
 };
 use crate::api::history::History;
+use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::leadership_watch::{Leader, LeadershipWatch};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::membership_change::MembershipChange;
@@ -45,14 +45,33 @@ use crate::state::command_types::ProgramCommands;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::divergences::MAIN;
 use crate::state::feed::Feed;
+use crate::state::idempotency::digest_of;
 use crate::state::on_disk::{StoreFactory, StoreOpener};
 use crate::state::replicated_metadata::ReplicatedMetadata;
+use crate::state::response::EncodedResponse;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{Backup, BackupError, BackupInfo};
 use quorate_host::Host;
 
 /// A running node. Clones are handles of the same node. When the last handle is dropped, the node stops at once, as in
 /// a crash. To stop it in order, call [`shutdown`](Self::shutdown).
+///
+/// Most applications need only [`builder`](Self::builder), [`propose`](Self::propose), [`read`](Self::read), [`status`](Self::status)
+/// and [`shutdown`](Self::shutdown). The methods are grouped by task:
+///
+/// - In the application: [writing and reading](#writing-and-reading), [timeouts](#timeouts), [clients that retry](#clients-that-retry),
+///   [events and time](#events-and-time), [tasks on the leader](#tasks-on-the-leader), and [stopping](#stopping).
+/// - For its operators: [monitoring](#monitoring), [membership](#membership), [maintenance](#maintenance),
+///   [snapshots and backups](#snapshots-and-backups), and [divergence](#divergence). `quorate-service` builds its commands on these.
+///
+/// # Ways to propose
+///
+/// | the command comes from | one command | several commands |
+/// |---|---|---|
+/// | this process | [`propose`](Self::propose) | [`propose_many`](Self::propose_many) |
+/// | a client that retries with a key, such as a UUID | [`propose_with_key`](Self::propose_with_key) | [`propose_many_with_key`](Self::propose_many_with_key) |
+/// | a client that retries within a [session](crate::sessions) | [`propose_for_client`](Self::propose_for_client) | [`propose_many_for_clients`](Self::propose_many_for_clients) |
+/// | a task that runs only on the leader | [`propose_as`](Self::propose_as) | |
 pub struct Node<S> {
     inner: UntypedNode,
     state: Arc<ApplicationState<S>>,
@@ -72,6 +91,7 @@ impl Node<()> {
     }
 }
 
+/// # Writing and reading
 impl<S: StateMachine> Node<S> {
     pub(crate) fn new(running: RunningNode, state: Arc<ApplicationState<S>>) -> Self {
         let RunningNode { group, handles, down } = running;
@@ -82,31 +102,8 @@ impl<S: StateMachine> Node<S> {
         &self.inner
     }
 
-    /// Returns a handle of the same node whose requests take at most `timeout`, and never longer than the builder's
-    /// timeouts allow. For callers that stop waiting earlier than the node does, but need the reason of a failure.
-    pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { timeout, ..self.clone() }
-    }
-
-    /// Returns a handle of the same node that does not know the types of the application. It can do everything but propose
-    /// commands and read the state. For code that serves nodes with different state machines.
-    pub fn untyped(&self) -> Node<()> {
-        Node {
-            inner: self.inner.clone(),
-            state: ApplicationState::new(()),
-            _handles: self._handles.clone(),
-            down: self.down.clone(),
-            timeout: self.timeout,
-        }
-    }
-
     fn request_timeout(&self) -> Duration {
         self.timeout.min(self.inner.local.timeouts().request)
-    }
-
-    /// The uid of this node and the addresses that it advertises, with the actual port.
-    pub fn member(&self) -> &Member {
-        self.inner.local.member()
     }
 
     /// Proposes a command, and returns the response of the state machine. By then, a quorum has stored the command on
@@ -122,46 +119,6 @@ impl<S: StateMachine> Node<S> {
     /// latter means that the time was over before a leader answered.
     pub async fn propose(&self, command: S::Command) -> Result<S::Response, ProposeError> {
         self.propose_within(command, self.request_timeout()).await
-    }
-
-    /// As [`propose`](Self::propose), within the given time.
-    ///
-    /// # Errors
-    ///
-    /// As [`propose`](Self::propose).
-    pub async fn propose_within(
-        &self,
-        command: S::Command,
-        within: Duration,
-    ) -> Result<S::Response, ProposeError> {
-        self.propose_encoded(command, None, within).await
-    }
-
-    /// As [`propose`](Self::propose), for a remote client that may send the same request to several nodes.
-    ///
-    /// The client creates the id with a [`sessions::Client`](crate::sessions::Client), and sends the request with it until
-    /// it gets an answer. Without an id, this is [`propose`](Self::propose): a request that the client repeats is applied
-    /// again.
-    ///
-    /// # Errors
-    ///
-    /// As [`propose`](Self::propose), and [`ProposeError::Expired`].
-    pub async fn propose_for_client(
-        &self,
-        id: Option<RequestId>,
-        command: S::Command,
-    ) -> Result<S::Response, ProposeError> {
-        self.propose_encoded(command, id, self.request_timeout()).await
-    }
-
-    async fn propose_encoded(
-        &self,
-        command: S::Command,
-        id: Option<RequestId>,
-        mut within: Duration,
-    ) -> Result<S::Response, ProposeError> {
-        let encoded = self.encode(command, 0, &mut within).await?;
-        self.decode(self.inner.propose(encoded, id, within).await)
     }
 
     /// Proposes several commands at once, and returns the result of each, in order. Much cheaper than as many calls of
@@ -182,6 +139,132 @@ impl<S: StateMachine> Node<S> {
         self.propose_many_for_clients(commands.into_iter().map(|command| (None, command)).collect()).await
     }
 
+    /// Linearizable read, on any node that holds the state: `read` sees the effect of every command that was acknowledged before this call.
+    ///
+    /// The leader confirms that it still leads, and returns the index that must be applied first. This node waits until
+    /// it has applied that index, and then calls `read` with the state. Keep `read` short: commands wait for it. Takes
+    /// at most the builder's `request_timeout`. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`ReadError`]. `read` was not called.
+    pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
+        self.read_within(read, self.request_timeout()).await
+    }
+
+    /// Reads the current state of this node, which may lack commands that other nodes have acknowledged.
+    ///
+    /// Never waits for the network, and works without a leader. Keep `read` short: commands wait for it.
+    pub fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> T {
+        read(&self.state.read())
+    }
+}
+
+/// # Timeouts
+///
+/// Requests take at most the builder's [`request_timeout`](Builder::request_timeout), unless you use one of these methods.
+impl<S: StateMachine> Node<S> {
+    /// Returns a handle of the same node whose requests take at most `timeout`, and never longer than the builder's
+    /// timeouts allow. For callers that stop waiting earlier than the node does, but need the reason of a failure.
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// As [`propose`](Self::propose), within the given time.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose).
+    pub async fn propose_within(
+        &self,
+        command: S::Command,
+        within: Duration,
+    ) -> Result<S::Response, ProposeError> {
+        self.propose_encoded(command, None, within).await
+    }
+
+    /// As [`read`](Self::read), within the given time.
+    ///
+    /// # Errors
+    ///
+    /// As [`read`](Self::read).
+    pub async fn read_within<T>(&self, read: impl FnOnce(&S) -> T, within: Duration) -> Result<T, ReadError> {
+        self.inner.wait_linearizable(within).await?;
+        match self.state.read_whole() {
+            Some(state) => Ok(read(&state)),
+            None => Err(ReadError::Stopped(self.inner.local.cause_of_stop("the state machine panicked"))),
+        }
+    }
+}
+
+/// # Clients that retry
+///
+/// A remote client that gets no response sends its request again, perhaps to another node. These methods apply such a request only once.
+impl<S: StateMachine> Node<S> {
+    /// As [`propose`](Self::propose), for a remote client that sends the same key with each copy of its request, to any node.
+    ///
+    /// The first copy is applied, and the others get its response, concurrent ones too. The cluster keeps the key for one hour of
+    /// [cluster time](crate::Time), also in snapshots and backups. **After that, a copy may be applied again.** It keeps up to 200,000
+    /// keys, and 64 MiB of keys and responses. [`propose_for_client`](Self::propose_for_client) is faster, and has no such limit.
+    ///
+    /// Copies are compared by their values, the names of their variants and fields, and the order of all sequences except a plain
+    /// `HashSet`. The order of a map does not count. So a true retry can be rejected as reused after an upgrade that adds a field, renames
+    /// something or changes a type, or if `transparent` or custom serde code writes a hash table as a list: prefer a `BTreeSet`. It was
+    /// applied once then.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose); an error says nothing about other copies. [`NotAccepted::KeyReused`] if the key came with
+    /// [another command](StateMachine::requested) before, [`NotAccepted::TooManyKeys`] and [`NotAccepted::TooManyKeyBytes`].
+    pub async fn propose_with_key(
+        &self,
+        key: IdempotencyKey,
+        command: S::Command,
+    ) -> Result<S::Response, ProposeError> {
+        let result = self.propose_many_with_key(key, vec![command]).await?.pop();
+        result.unwrap_or_else(|| Err(ProposeError::NoResponse { cause: "it is missing".to_owned() }))
+    }
+
+    /// As [`propose_many`](Self::propose_many), with one key as for [`propose_with_key`](Self::propose_with_key). Each command counts as
+    /// a key. A retry must have the same commands, and applies those that were not applied before. These then follow the later commands
+    /// of the batch: use one command for changes whose order matters. A batch must fit the limits on proposals in flight, or no retry
+    /// completes it.
+    ///
+    /// # Errors
+    ///
+    /// That of the first command, or of one that cannot be encoded. The others were not proposed then.
+    pub async fn propose_many_with_key(
+        &self,
+        key: IdempotencyKey,
+        commands: Vec<S::Command>,
+    ) -> Result<Vec<Result<S::Response, ProposeError>>, ProposeError> {
+        let digest = digest_of::<S>(&commands).map_err(|cause| NotAccepted::Invalid { cause })?;
+        let (mut encoded, mut within) = (Vec::with_capacity(commands.len()), self.request_timeout());
+        for command in commands {
+            encoded.push(self.encode(command, key.envelope_bytes(), &mut within).await?);
+        }
+        let results = self.inner.propose_with_key(key, digest, encoded, within).await;
+        let results = results.map_err(|error| self.explained(error))?;
+        Ok(results.into_iter().map(|result| self.decode(result.map(EncodedResponse::keyed))).collect())
+    }
+
+    /// As [`propose`](Self::propose), for a remote client that may send the same request to several nodes.
+    ///
+    /// The client creates the id with a [`sessions::Client`](crate::sessions::Client), and sends the request with it until
+    /// it gets an answer. Without an id, this is [`propose`](Self::propose): a request that the client repeats is applied
+    /// again.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose), and [`ProposeError::Expired`].
+    pub async fn propose_for_client(
+        &self,
+        id: Option<RequestId>,
+        command: S::Command,
+    ) -> Result<S::Response, ProposeError> {
+        self.propose_encoded(command, id, self.request_timeout()).await
+    }
+
     /// As [`propose_many`](Self::propose_many), with ids of remote clients as for
     /// [`propose_for_client`](Self::propose_for_client).
     ///
@@ -200,62 +283,19 @@ impl<S: StateMachine> Node<S> {
         results.into_iter().map(|result| self.decode(result)).collect()
     }
 
-    /// Proposes a command that is applied only if this node leads in the term of `leader`, as
-    /// [`leadership`](Self::leadership) or [`run_on_leader`](Self::run_on_leader) reported it.
-    ///
-    /// For tasks that run on the leader: a delayed command of a former leader is never applied after a command of its
-    /// successor. If the leader changes before the command is committed, the next one knows whether it was applied.
-    ///
-    /// To bind a command to a revision of your data instead, put the expected revision into the command, and let the state
-    /// machine compare it.
-    ///
-    /// # Errors
-    ///
-    /// As [`propose`](Self::propose); [`NotAccepted::NotLeader`](crate::NotAccepted::NotLeader) if the leader has changed, and the command was not and
-    /// will not be applied.
-    pub async fn propose_as(
+    async fn propose_encoded(
         &self,
-        leader: &Leader,
         command: S::Command,
+        id: Option<RequestId>,
+        mut within: Duration,
     ) -> Result<S::Response, ProposeError> {
-        let mut within = self.request_timeout();
         let encoded = self.encode(command, 0, &mut within).await?;
-        self.decode(self.inner.propose_as(leader, encoded, within).await)
+        self.decode(self.inner.propose(encoded, id, within).await)
     }
+}
 
-    /// Linearizable read, on any node that holds the state: `read` sees the effect of every command that was acknowledged before this call.
-    ///
-    /// The leader confirms that it still leads, and returns the index that must be applied first. This node waits until
-    /// it has applied that index, and then calls `read` with the state. Keep `read` short: commands wait for it. Takes
-    /// at most the builder's `request_timeout`. Cancellation safe.
-    ///
-    /// # Errors
-    ///
-    /// [`ReadError`]. `read` was not called.
-    pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
-        self.read_within(read, self.request_timeout()).await
-    }
-
-    /// As [`read`](Self::read), within the given time.
-    ///
-    /// # Errors
-    ///
-    /// As [`read`](Self::read).
-    pub async fn read_within<T>(&self, read: impl FnOnce(&S) -> T, within: Duration) -> Result<T, ReadError> {
-        self.inner.wait_linearizable(within).await?;
-        match self.state.read_whole() {
-            Some(state) => Ok(read(&state)),
-            None => Err(ReadError::Stopped(self.inner.local.cause_of_stop("the state machine panicked"))),
-        }
-    }
-
-    /// Reads the current state of this node, which may lack commands that other nodes have acknowledged.
-    ///
-    /// Never waits for the network, and works without a leader. Keep `read` short: commands wait for it.
-    pub fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> T {
-        read(&self.state.read())
-    }
-
+/// # Events and time
+impl<S: StateMachine> Node<S> {
     /// As [`read`](Self::read), and also returns the index of the state, after which to [`subscribe`](Self::subscribe).
     ///
     /// A state on disk goes on while it is read. So `read` may see the effects of later events there, too.
@@ -285,40 +325,59 @@ impl<S: StateMachine> Node<S> {
     pub fn time(&self) -> Option<Time> {
         self.inner.time.estimate()
     }
+}
 
-    /// The replicated metadata as applied on this node: a few bytes that all members hold beside the state, also in snapshots and
-    /// backups. Code that serves any application keeps its access tokens there.
-    pub fn metadata(&self) -> ReplicatedMetadata {
-        self.inner.local.state().metadata()
+/// # Tasks on the leader
+impl<S: StateMachine> Node<S> {
+    /// Runs a task on the leader only: starts `task` each time this node becomes the leader, and drops it when this
+    /// node no longer leads. Returns when the node stops.
+    ///
+    /// Another node may become the leader before this node notices. So propose with [`propose_as`](Self::propose_as),
+    /// and pass the [token](Leader::token) to every other system that the task controls.
+    pub async fn run_on_leader<F: Future<Output = ()>>(&self, task: impl FnMut(Leader) -> F) -> StopReason {
+        self.leadership().run_on_leader(task).await
     }
 
-    /// Whether this node has no link with the leader, and another member confirms that its [`metadata`](Self::metadata) is current.
-    #[doc(hidden)]
-    pub async fn relay_confirms_metadata(&self) -> bool {
-        self.inner.relay_confirms_metadata(self.request_timeout()).await
-    }
-
-    /// Former name of [`metadata`](Self::metadata).
-    #[deprecated(note = "renamed to `metadata`")]
-    pub fn annex(&self) -> ReplicatedMetadata {
-        self.metadata()
-    }
-
-    /// Replaces the [`metadata`](Self::metadata) if it still has this revision. Returns whether it has this content then.
+    /// Proposes a command that is applied only if this node leads in the term of `leader`, as
+    /// [`leadership`](Self::leadership) or [`run_on_leader`](Self::run_on_leader) reported it.
+    ///
+    /// For tasks that run on the leader: a delayed command of a former leader is never applied after a command of its
+    /// successor. If the leader changes before the command is committed, the next one knows whether it was applied.
+    ///
+    /// To bind a command to a revision of your data instead, put the expected revision into the command, and let the state
+    /// machine compare it.
     ///
     /// # Errors
     ///
-    /// As [`propose`](Self::propose).
-    pub async fn set_metadata(&self, revision: u64, bytes: impl Into<Bytes>) -> Result<bool, ProposeError> {
-        self.inner.set_metadata(revision, bytes.into(), self.request_timeout()).await
+    /// As [`propose`](Self::propose); [`NotAccepted::NotLeader`] if the leader has changed, and the command was not and
+    /// will not be applied.
+    pub async fn propose_as(
+        &self,
+        leader: &Leader,
+        command: S::Command,
+    ) -> Result<S::Response, ProposeError> {
+        let mut within = self.request_timeout();
+        let encoded = self.encode(command, 0, &mut within).await?;
+        self.decode(self.inner.propose_as(leader, encoded, within).await)
     }
 
-    /// Former name of [`set_metadata`](Self::set_metadata).
-    #[deprecated(note = "renamed to `set_metadata`")]
-    pub async fn set_annex(&self, revision: u64, bytes: impl Into<Bytes>) -> Result<bool, ProposeError> {
-        self.set_metadata(revision, bytes).await
+    /// The leader, if this node had contact with it within an election timeout.
+    ///
+    /// Send clients only to this one. [`leadership`](Self::leadership) keeps the last leader until there is another one, and at
+    /// its address there may be a node of another cluster by then.
+    pub fn leader(&self) -> Option<Leader> {
+        let leader = self.inner.leadership.confirmed(&self.inner.local.metrics())?;
+        self.leadership().current().filter(|known| known.id == leader)
     }
 
+    /// Watches which node leads. Each leader has a fencing token.
+    pub fn leadership(&self) -> LeadershipWatch {
+        LeadershipWatch::new(self.inner.leadership.watch(), self.inner.local.lifecycle().watch())
+    }
+}
+
+/// # Monitoring
+impl<S: StateMachine> Node<S> {
     /// The status of this node.
     pub fn status(&self) -> Status {
         node_status::status(&self.inner)
@@ -338,6 +397,25 @@ impl<S: StateMachine> Node<S> {
         self.inner.ready(within).await
     }
 
+    /// The status, metrics and counters of this node in the text format of Prometheus.
+    pub fn prometheus(&self) -> String {
+        let (status, quorum) = (self.status(), self.quorum());
+        prometheus::render(
+            &status,
+            &quorum,
+            &self.members(),
+            &self.metrics(),
+            &self.peer_counters(),
+            &limits(&self.inner),
+            self.cluster_version(),
+        ) + &prometheus::render_divergences(&self.divergences(), self.inner.verifier.undecided())
+    }
+
+    /// The uid of this node and the addresses that it advertises, with the actual port.
+    pub fn member(&self) -> &Member {
+        self.inner.local.member()
+    }
+
     /// The cluster of this node, if it belongs to one.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.inner.local.cluster_id()
@@ -354,30 +432,9 @@ impl<S: StateMachine> Node<S> {
         self.inner.local.is_log_only()
     }
 
-    /// Asks the other voters with a state, the leader first, until one [answers](Self::answer_with). Each has `within`
-    /// for that. `None` if none answers. Cancellation safe.
-    ///
-    /// For a log-only node that needs something from the state, such as whether a client may see its metrics. The answer
-    /// is as recent as a [stale read](Self::read_stale) on that voter.
-    pub async fn ask_voters(&self, question: &[u8], within: Duration) -> Option<Vec<u8>> {
-        self.inner.ask_voters(Bytes::copy_from_slice(question), within).await.map(Vec::from)
-    }
-
-    /// Sets how this node answers the [questions](Self::ask_voters) of other members.
-    ///
-    /// `answer` must not block. It must not own a handle of this node, which would then never be dropped.
-    pub fn answer_with(&self, answer: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
-        self.inner.queries.answer_with(Arc::new(answer));
-    }
-
     /// The index of the last log entry that is applied here.
     pub fn applied(&self) -> Option<u64> {
         self.inner.local.state().applied()
-    }
-
-    /// Why this node has stopped, if it has. [`stopped`](Self::stopped) waits for it.
-    pub fn stop_reason(&self) -> Option<StopReason> {
-        self.inner.local.lifecycle().stop_reason()
     }
 
     /// Raises an alarm of the application while `check` returns a text for it: what is wrong, and what to do.
@@ -428,16 +485,6 @@ impl<S: StateMachine> Node<S> {
         self.inner.fetch_members(self.request_timeout()).await
     }
 
-    /// Former name of [`fetch_members`](Self::fetch_members).
-    ///
-    /// # Errors
-    ///
-    /// The same.
-    #[deprecated(note = "renamed to `fetch_members`")]
-    pub async fn members_of_leader(&self) -> Result<Members, ReadError> {
-        self.fetch_members().await
-    }
-
     /// The status of all members, as they report it now.
     ///
     /// Works on any node, also without a leader. Takes at most half a second: members that do not respond until then are
@@ -458,12 +505,6 @@ impl<S: StateMachine> Node<S> {
         self.inner.history(span).await
     }
 
-    /// Tells this node that a [`backup`](Self::backup) was stored `age` ago, for its [`history`](Self::history).
-    /// [`backup_to`](Self::backup_to) does this itself.
-    pub fn note_backup(&self, age: Duration) {
-        self.inner.history_store.note_backup(age);
-    }
-
     /// Which voters must agree, as known to this node. Only the leader knows whether enough of them respond.
     pub fn quorum(&self) -> QuorumStatus {
         quorum::status(&self.inner, &self.inner.local.metrics())
@@ -478,56 +519,10 @@ impl<S: StateMachine> Node<S> {
     pub fn explain_quorum(&self) -> Vec<String> {
         quorum::explained(&self.inner)
     }
+}
 
-    /// The leader, if this node had contact with it within an election timeout.
-    ///
-    /// Send clients only to this one. [`leadership`](Self::leadership) keeps the last leader until there is another one, and at
-    /// its address there may be a node of another cluster by then.
-    pub fn leader(&self) -> Option<Leader> {
-        let leader = self.inner.leadership.confirmed(&self.inner.local.metrics())?;
-        self.leadership().current().filter(|known| known.id == leader)
-    }
-
-    /// Watches which node leads. Each leader has a fencing token.
-    pub fn leadership(&self) -> LeadershipWatch {
-        LeadershipWatch::new(self.inner.leadership.watch(), self.inner.local.lifecycle().watch())
-    }
-
-    /// Runs a task on the leader only: starts `task` each time this node becomes the leader, and drops it when this
-    /// node no longer leads. Returns when the node stops.
-    ///
-    /// Another node may become the leader before this node notices. So propose with [`propose_as`](Self::propose_as),
-    /// and pass the [token](Leader::token) to every other system that the task controls.
-    pub async fn run_on_leader<F: Future<Output = ()>>(&self, task: impl FnMut(Leader) -> F) -> StopReason {
-        self.leadership().run_on_leader(task).await
-    }
-
-    /// The status, metrics and counters of this node in the text format of Prometheus.
-    pub fn prometheus(&self) -> String {
-        let (status, quorum) = (self.status(), self.quorum());
-        prometheus::render(
-            &status,
-            &quorum,
-            &self.members(),
-            &self.metrics(),
-            &self.peer_counters(),
-            &limits(&self.inner),
-            self.cluster_version(),
-        ) + &prometheus::render_divergences(&self.divergences(), self.inner.verifier.undecided())
-    }
-
-    /// Reads the files for [TLS](crate::tls) again now, instead of within five seconds. Does nothing without TLS.
-    ///
-    /// Connections that the new files no longer allow are closed within ten seconds: requests in flight on them can finish.
-    ///
-    /// # Errors
-    ///
-    /// If the files cannot be used. The node then continues with the old ones.
-    #[cfg(feature = "tls")]
-    pub async fn reload_tls(&self) -> Result<(), crate::tls::TlsError> {
-        self.inner.eligibility.certificates().reload().await
-    }
-
+/// # Membership
+impl<S: StateMachine> Node<S> {
     /// Creates a cluster with this node as its only member, and returns when it leads.
     ///
     /// Asks the nodes named by the builder's [`join`](Builder::join) first, as [`Builder::bootstrap`] does. Idempotent:
@@ -539,16 +534,6 @@ impl<S: StateMachine> Node<S> {
     /// one of the asked nodes belongs to a cluster, and the other variants of [`BootstrapError`].
     pub async fn bootstrap(&self) -> Result<(), BootstrapError> {
         self.inner.bootstrap(self.timeout).await
-    }
-
-    /// Former name of [`bootstrap`](Self::bootstrap).
-    ///
-    /// # Errors
-    ///
-    /// The same.
-    #[deprecated(note = "renamed to `bootstrap`")]
-    pub async fn init(&self) -> Result<(), BootstrapError> {
-        self.bootstrap().await
     }
 
     /// Joins the cluster of the members at these addresses (`host:port`). One reachable member is enough. Retries for
@@ -713,6 +698,21 @@ impl<S: StateMachine> Node<S> {
     pub async fn set_quorum_rule(&self, rule: QuorumRule) -> Result<(), MembershipError> {
         self.inner.change(MembershipChange::SetRule(rule), self.request_timeout()).await
     }
+}
+
+/// # Maintenance
+impl<S: StateMachine> Node<S> {
+    /// Reads the files for [TLS](crate::tls) again now, instead of within five seconds. Does nothing without TLS.
+    ///
+    /// Connections that the new files no longer allow are closed within ten seconds: requests in flight on them can finish.
+    ///
+    /// # Errors
+    ///
+    /// If the files cannot be used. The node then continues with the old ones.
+    #[cfg(feature = "tls")]
+    pub async fn reload_tls(&self) -> Result<(), crate::tls::TlsError> {
+        self.inner.eligibility.certificates().reload().await
+    }
 
     /// The cluster version (`docs/how-to/upgrade.md#the-cluster-version`), as far as this node has applied the log.
     pub fn cluster_version(&self) -> u32 {
@@ -747,7 +747,10 @@ impl<S: StateMachine> Node<S> {
     pub async fn step_down(&self) -> bool {
         self.inner.step_down().await
     }
+}
 
+/// # Snapshots and backups
+impl<S: StateMachine> Node<S> {
     /// Takes a snapshot on this node. Returns the log index that it covers, once the snapshot is durable.
     ///
     /// # Errors
@@ -788,7 +791,10 @@ impl<S: StateMachine> Node<S> {
             written.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }.into()));
         info.inspect(|_| self.note_backup(Duration::ZERO))
     }
+}
 
+/// # Divergence
+impl<S: StateMachine> Node<S> {
     /// [Compares](crate::docs::divergence) the recent responses and the states of all members, while commands go on. A member that differs
     /// raises an alarm, and one that agrees again ends it. In a fleet, this covers the catalog; see [`Fleet::verify`](crate::fleet::Fleet::verify).
     ///
@@ -818,6 +824,14 @@ impl<S: StateMachine> Node<S> {
     pub fn is_serving(&self) -> bool {
         self.inner.local.state().divergences.serves(MAIN)
     }
+}
+
+/// # Stopping
+impl<S: StateMachine> Node<S> {
+    /// Why this node has stopped, if it has. [`stopped`](Self::stopped) waits for it.
+    pub fn stop_reason(&self) -> Option<StopReason> {
+        self.inner.local.lifecycle().stop_reason()
+    }
 
     /// Waits until the node has stopped, and returns the reason. Cancellation safe.
     pub async fn stopped(&self) -> StopReason {
@@ -843,6 +857,106 @@ impl<S: StateMachine> Node<S> {
     async fn wait_down(&self) {
         // An error means that the node's task has ended, and so has the node.
         let _ = self.down.clone().wait_for(|down| *down).await;
+    }
+}
+
+// Plumbing for `quorate-service`, and former names. The released methods must stay, so `cargo xtask contract` still sees them.
+#[cfg_attr(not(contract), doc(hidden))]
+impl<S: StateMachine> Node<S> {
+    /// Returns a handle of the same node that does not know the types of the application. It can do everything but propose
+    /// commands and read the state. For code that serves nodes with different state machines.
+    pub fn untyped(&self) -> Node<()> {
+        Node {
+            inner: self.inner.clone(),
+            state: ApplicationState::new(()),
+            _handles: self._handles.clone(),
+            down: self.down.clone(),
+            timeout: self.timeout,
+        }
+    }
+
+    /// The replicated metadata as applied on this node: a few bytes that all members hold beside the state, also in snapshots and
+    /// backups. Code that serves any application keeps its access tokens there.
+    pub fn metadata(&self) -> ReplicatedMetadata {
+        self.inner.local.state().metadata()
+    }
+
+    /// Replaces the [`metadata`](Self::metadata) if it still has this revision. Returns whether it has this content then.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose).
+    pub async fn set_metadata(&self, revision: u64, bytes: impl Into<Bytes>) -> Result<bool, ProposeError> {
+        self.inner.set_metadata(revision, bytes.into(), self.request_timeout()).await
+    }
+
+    /// Whether this node has no link with the leader, and another member confirms that its [`metadata`](Self::metadata) is current.
+    #[doc(hidden)]
+    pub async fn relay_confirms_metadata(&self) -> bool {
+        self.inner.relay_confirms_metadata(self.request_timeout()).await
+    }
+
+    /// Asks the other voters with a state, the leader first, until one [answers](Self::answer_with). Each has `within`
+    /// for that. `None` if none answers. Cancellation safe.
+    ///
+    /// For a log-only node that needs something from the state, such as whether a client may see its metrics. The answer
+    /// is as recent as a [stale read](Self::read_stale) on that voter.
+    pub async fn ask_voters(&self, question: &[u8], within: Duration) -> Option<Vec<u8>> {
+        self.inner.ask_voters(Bytes::copy_from_slice(question), within).await.map(Vec::from)
+    }
+
+    /// Sets how this node answers the [questions](Self::ask_voters) of other members.
+    ///
+    /// `answer` must not block. It must not own a handle of this node, which would then never be dropped.
+    pub fn answer_with(&self, answer: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
+        self.inner.queries.answer_with(Arc::new(answer));
+    }
+
+    /// Tells this node that a [`backup`](Self::backup) was stored `age` ago, for its [`history`](Self::history).
+    /// [`backup_to`](Self::backup_to) does this itself.
+    pub fn note_backup(&self, age: Duration) {
+        self.inner.history_store.note_backup(age);
+    }
+
+    /// Whether the cluster accepts [idempotency keys](Self::propose_with_key): always, because all supported releases read them.
+    ///
+    /// # Errors
+    ///
+    /// None.
+    pub async fn accepts_idempotency_keys(&self) -> Result<bool, ProposeError> {
+        Ok(true)
+    }
+
+    /// Former name of [`metadata`](Self::metadata).
+    #[deprecated(note = "renamed to `metadata`")]
+    pub fn annex(&self) -> ReplicatedMetadata {
+        self.metadata()
+    }
+
+    /// Former name of [`set_metadata`](Self::set_metadata).
+    #[deprecated(note = "renamed to `set_metadata`")]
+    pub async fn set_annex(&self, revision: u64, bytes: impl Into<Bytes>) -> Result<bool, ProposeError> {
+        self.set_metadata(revision, bytes).await
+    }
+
+    /// Former name of [`fetch_members`](Self::fetch_members).
+    ///
+    /// # Errors
+    ///
+    /// The same.
+    #[deprecated(note = "renamed to `fetch_members`")]
+    pub async fn members_of_leader(&self) -> Result<Members, ReadError> {
+        self.fetch_members().await
+    }
+
+    /// Former name of [`bootstrap`](Self::bootstrap).
+    ///
+    /// # Errors
+    ///
+    /// The same.
+    #[deprecated(note = "renamed to `bootstrap`")]
+    pub async fn init(&self) -> Result<(), BootstrapError> {
+        self.bootstrap().await
     }
 }
 

@@ -13,6 +13,7 @@ use quorate::sessions::RequestId;
 use crate::api::builder::Builder;
 use crate::api::error::{BootstrapError, JoinError, MembershipError, ProposeError, ReadError, StartError};
 use crate::api::history::History;
+use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
@@ -77,6 +78,16 @@ impl UntypedNode {
         within: Duration,
     ) -> BoxFuture<'_, Vec<Proposed>> {
         Box::pin(self.0.proposals.propose_many(commands, within))
+    }
+
+    pub(crate) fn propose_with_key(
+        &self,
+        key: IdempotencyKey,
+        digest: u64,
+        commands: Vec<LogCommand>,
+        within: Duration,
+    ) -> BoxFuture<'_, Result<Vec<Proposed>, ProposeError>> {
+        Box::pin(self.proposals.propose_with_key(key, digest, commands, within))
     }
 
     pub(crate) fn propose_as<'a>(

@@ -475,7 +475,7 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 }
 
-/// What an [untyped](crate::Node::untyped) handle of a node reads: nothing.
+/// The state of a `Node<()>`: a handle that does not know the application's types, and can neither propose commands nor read the state.
 impl StateMachine for () {
     type Command = NoCommand;
     type Response = ();

@@ -41,7 +41,7 @@ impl Server {
     /// has an effect.
     ///
     /// Start the node with [`Builder::client_addr`](quorate_node::Builder::client_addr), so that clients find the leader. The
-    /// service keeps its access tokens in the [replicated metadata](Node::metadata) of the node.
+    /// service keeps its access tokens in the replicated metadata of the node.
     pub fn open<S: StateMachine>(&self, service: &Service<S>, node: Node<S>) {
         self.host_and_work(RunningService::hosted(service.0.clone(), node.into()));
     }

@@ -41,7 +41,7 @@ impl<S: StateMachine> Fleet<S> {
     /// all its parts are in memory at once. Their snapshots pass through a temporary file (`docs/reference/groups.md#snapshots`).
     /// After a success, a further call in this cluster changes nothing.
     ///
-    /// No group repeats a log index or a time of the backup. The [replicated metadata](crate::Node::metadata), which has the tokens of a
+    /// No group repeats a log index or a time of the backup. The replicated metadata, which has the tokens of a
     /// service, comes along [unless this cluster has other metadata](Restored::kept_metadata). Old request ids are expired.
     /// **Idempotency keys do not come along.**
     ///

@@ -89,8 +89,8 @@ impl<S: StateMachine> Fleet<S> {
     /// and keep clients away until it is complete. After an error or a crash, call it again.
     ///
     /// A group keeps the nodes of its placement whose ids are members of this cluster. Members that respond take the places of missing
-    /// voters, spread over the zones, as far as there are any; missing learners are left out. The [replicated
-    /// metadata](crate::Node::metadata) is restored last, unless this cluster has one.
+    /// voters, spread over the zones, as far as there are any; missing learners are left out. The replicated
+    /// metadata is restored last, unless this cluster has one.
     ///
     /// A group continues with greater indexes than the file has. They may be lower than those of an earlier restore of the same file.
     ///
