@@ -178,7 +178,6 @@ async fn a_backup_that_is_restored_on_each_machine_is_served_by_one_node_at_most
     let fourth = place.restart(4).await;
     within(first.shutdown()).await;
     let first = place.start(usual(1)).await;
-    tokio::time::sleep(Duration::from_secs(15)).await;
     let alarms = first.status().alarms;
     for addr in [place.addr(4), old.addr(1)] {
         assert!(

@@ -87,10 +87,11 @@ impl ForeignNodes {
         if !is_restored(&self.local.metrics().membership_config) {
             return Ok(());
         }
+        let found = self.find_other_clusters(self.local.timeouts().election_max).await;
+        self.other_clusters.lock().clone_from(&found);
         let (failed, path) = (|error| StartError::io("change", dir, &error), dir.to_owned());
         let former = Host::default().blocking(move || restored_from(&path)).await.map_err(failed)?;
         let Some(former) = former else { return Ok(()) };
-        let found = self.find_other_clusters(self.local.timeouts().election_max).await;
         let is_second = |refusal: &HandshakeError| matches!(refusal, HandshakeError::RestoredTwice { found } if ClusterId(*found).to_string() != former);
         if let Some((addr, _)) = found.into_iter().find(|(_, refusal)| is_second(refusal)) {
             let reason = StopReason::RestoredTwice { addr };
