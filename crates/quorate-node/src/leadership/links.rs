@@ -85,6 +85,8 @@ impl Links {
     /// Responds to a probe. With `back`, it first probes that member in return.
     pub(crate) async fn answer_probe(&self, back: Option<(NodeId, Member)>) -> Result<ProbeReply, String> {
         if let Some((id, member)) = back {
+            // The caller may need a relay. Without this, each relay in turn would find its own broken link only by a request that is stuck.
+            self.leader().into_iter().for_each(|leader| self.peers.suspect(leader));
             let within = self.local.timeouts().election_max.saturating_mul(PROBE_TIMEOUTS - 1);
             let probed = self.peers.probe((id, &member), None, within).await;
             probed.map_err(|cause| format!("node {} cannot call back: {cause}", self.local.id()))?;

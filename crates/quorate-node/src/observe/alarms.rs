@@ -212,12 +212,15 @@ fn leader_alarms(
                 || conditions.has(HealthCondition::StateHalted)
         });
         let unlinked =
-            quorums.voters().into_iter().filter(|id| !silent.contains(id) && group.links.is_broken(*id));
-        causes.extend(unlinked.map(|id| format!("node {id} has a broken link")));
+            Vec::from_iter((&quorums.voters() - &silent).into_iter().filter(|id| group.links.is_broken(*id)));
+        causes.extend(unlinked.iter().map(|id| format!("node {id} has a broken link with it")));
+        // The leader's end of these links may be at fault.
+        let doubt = if unlinked.is_empty() { "" } else { "perhaps " };
         if !silent.is_empty() {
             causes.push(advice(group, "start or replace the voters that do not respond").to_owned());
         }
-        let text = format!("if this leader fails, no other node can be elected: {}", causes.join("; "));
+        let text =
+            format!("if this leader fails, {doubt}no other node can be elected: {}", causes.join("; "));
         raise(AlarmKind::NoSuccessor, text);
     }
     if let Some(error) = group.members.rule_refusal() {
