@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_host::Host;
 use quorate_node::{AlarmKind, MemberKind, MemberStatus, Members, QuorumRule, QuorumStatus, Role};
 use serde::Serialize;
@@ -60,7 +61,7 @@ pub(crate) async fn run(
     application: &dyn Application,
     StatusArgs { check }: StatusArgs,
 ) -> Result<(), Failure> {
-    await_lookups(global, &global.server).await;
+    await_first_lookup(global).await;
     let client = global.client(TIMEOUT);
     let asked = client.status(false).await?;
     if asked.node.role == Role::Uninitialized {
@@ -119,9 +120,16 @@ async fn await_lookups(global: &Global, servers: &[String]) {
     let _ = timeout(global.timeout(LOOKUP_TIMEOUT), Host::default().await_lookups(&servers)).await;
 }
 
+/// One of the given servers is enough to begin with.
+async fn await_first_lookup(global: &Global) {
+    let mut lookups =
+        FuturesUnordered::from_iter(global.server.chunks(1).map(|server| await_lookups(global, server)));
+    lookups.next().await;
+}
+
 /// `member list`: what the members are, whether or not they run.
 pub(crate) async fn list(global: &Global) -> Result<(), Failure> {
-    await_lookups(global, &global.server).await;
+    await_first_lookup(global).await;
     let client = global.client(TIMEOUT);
     let asked = client.status(false).await?;
     if asked.node.role == Role::Uninitialized {
