@@ -199,8 +199,10 @@ impl World {
         has_checked: bool,
     ) -> Result<Option<String>, Trouble> {
         let (uid, voters, faults) = (self.uid(number), self.running_voters(), self.faults.borrow().clone());
+        // A leader without a quorum reports the role of a candidate. Its followers hear it now and then, and have no alarm at those times.
+        let leads = |it: &Report| it.leads() || it.alarms.iter().any(|(kind, _)| kind == "lost_majority");
         let alarms =
-            Vec::from_iter(reports.iter().filter(|it| it.uid == uid || it.leads()).flat_map(|it| &it.alarms));
+            Vec::from_iter(reports.iter().filter(|it| it.uid == uid || leads(it)).flat_map(|it| &it.alarms));
         let has_broken_link = |one: u8| voters.iter().any(|other| faults.is_broken(one, *other));
         let faulty =
             self.machines.iter().filter(|it| has_broken_link(it.number) || !it.is_healthy(FreeSpace::Plenty));
