@@ -73,10 +73,6 @@ impl World {
             self.tally.add("connection faults under a stable leader", 1);
         }
         let is_broken = Duration::from_millis(outage_ms(act)) > self.election_max() * BROKEN_TIMEOUTS;
-        // A voter that is cut off has lost the leader already. It grants a pre-vote even if the proxy is back by then.
-        let has_cut = self.lasting_leader().is_some_and(|leader| {
-            self.awake().into_iter().any(|other| self.faults.borrow().is_cut(leader, other))
-        });
         let (elections, now, [number, _]) = (&mut self.elections, self.backend.now(), act.machines());
         match (act.verb, &mut elections.leadership) {
             (Verb::RestartProxy, Some(known)) if number != known.machine || is_broken => {
@@ -85,7 +81,7 @@ impl World {
             (Verb::RestartProxies, _) => {
                 let is_repeated =
                     elections.outage_end.replace(now).is_some_and(|end| now < end + STABLE_AFTER);
-                if is_repeated || has_cut || outage_ms(act) > SHORT_OUTAGE_MS {
+                if is_repeated || outage_ms(act) > SHORT_OUTAGE_MS {
                     // The nodes connect again first, and may wait for an election timeout then.
                     elections.tolerated_until = now + 2 * STABLE_AFTER;
                 }
