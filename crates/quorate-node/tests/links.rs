@@ -88,7 +88,12 @@ fn a_leader_stays_and_says_why_if_all_links_lose_large_packets() {
     assert!(!voters.writes(1, 15));
     voters.assert_alarm(1, AlarmKind::LostMajority, "node 2 acknowledges no entries; node 3");
     voters.assert_alarm(1, AlarmKind::BrokenLink, "between node 1 and node 3");
-    assert!((1..=3).all(|id| matches!(voters.ready(id), Err(NotReady::CannotCommit { .. }))));
+    assert!(matches!(voters.ready(1), Err(NotReady::CannotCommit { .. })));
+    // A follower may have found its own link broken by now.
+    assert!(
+        (2..=3)
+            .all(|id| matches!(voters.ready(id), Err(NotReady::CannotCommit { .. } | NotReady::BrokenLink)))
+    );
     voters.limit_packets(&all, None);
     voters.pass(6);
     assert!((1..=3).all(|id| voters.writes(id, 1) && voters.ready(id).is_ok()));
