@@ -150,6 +150,10 @@ async fn a_backup_in_several_pieces_is_divided_as_the_program_says() {
     says(&address, "group remove 2", 0, "removed").await;
     says(&address, &import, 0, "groups imported").await;
     assert_eq!(curl(&address, "POST /v1/groups/2/query", &[], "null").await.1, "600000");
+    for id in [1, 2] {
+        says(&address, &format!("group remove {id}"), 0, "removed").await;
+    }
+    says(&address, &import, 1, "has imported the backup before").await;
     embedded.shutdown().await.unwrap();
 }
 

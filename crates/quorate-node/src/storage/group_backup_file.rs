@@ -205,7 +205,9 @@ impl Decoder {
         let size = file.size().map_err(|error| BackupError::io("read", path, &error))?;
         let mut this = Self { path: path.to_owned(), file, size, offset: 0, checksum: 0 };
         if this.array()? != MAGIC {
-            return Err(this.damaged("it is no backup of many groups (`Fleet::import` reads that of one)"));
+            return Err(this.damaged(
+                "it is no backup of many groups (`group import` or `Fleet::import` reads that of one)",
+            ));
         }
         let found = u32::from_le_bytes(this.array()?);
         if found > VERSION {

@@ -307,14 +307,20 @@ async fn import(global: &Global, from: PathBuf) -> Result<(), Failure> {
         number = number.saturating_add(1);
     };
     line.step("creating groups");
-    let again = "repeat the command, with an admin token of the backup if it has tokens".to_owned();
-    let imported = client.admin_once("import-groups", &last).await;
-    let imported: Restored = imported.map_err(|error| Failure::from(error).with_hint(Some(again)))?;
+    let imported: Restored = client.admin_once("import-groups", &last).await?;
     drop(line);
+    if imported.created == 0 && imported.existing == 0 {
+        let error = "no group was imported: this cluster has imported the backup before, or the program makes no group of it; use a new backup or a new cluster";
+        return Err(Failure::new(Exit::Failed, "not_imported", error));
+    }
     if global.json {
         return output::json(&imported);
     }
-    output::lines(report(&imported, "imported", false, imported.kept_metadata.then_some(false)))
+    let mut lines = report(&imported, "imported", false, imported.kept_metadata.then_some(false));
+    if !imported.kept_metadata && imported.created > 0 {
+        lines.push("if the backup has access tokens, clients need them from now on".to_owned());
+    }
+    output::lines(lines)
 }
 
 /// Fails if the result names groups that do not run. `is_whole_file` tells that no ids were given.

@@ -120,6 +120,10 @@ impl Fleet<()> {
         }
         self.choose_nodes(&mut backup.groups).await.map_err(failed)?;
         let mut total = Restored::default();
+        // The existing groups come first, so that neither tokens nor groups are added to those of another import.
+        let (existing, new): (Vec<_>, Vec<_>) =
+            backup.groups.iter().partition(|(group, _)| self.catalog().plan(group.id).is_some());
+        self.import_all(&backup, &existing, &mut total).await?;
         // The tokens must guard the data from its first group on.
         if !backup.metadata.is_empty() {
             let restored = self.restore_metadata(backup.metadata.clone()).await;
@@ -131,20 +135,7 @@ impl Fleet<()> {
                 "the cluster keeps its own replicated metadata, such as tokens; that of the backup is not imported"
             );
         }
-        // The existing groups come first, so that no group is added to those of another import.
-        let (existing, new): (Vec<_>, Vec<_>) =
-            backup.groups.iter().partition(|(group, _)| self.catalog().plan(group.id).is_some());
-        for batch in batches(&existing).into_iter().chain(batches(&new)) {
-            let mut imports = Vec::new();
-            for (group, state) in &batch {
-                imports.push(self.import_group(&backup, group, state));
-            }
-            for (imported, (group, _)) in join_all(imports).await.into_iter().zip(batch) {
-                let one = imported.map_err(|error| not_restored(format!("group {}", group.id), &error))?;
-                (total.created, total.existing) =
-                    (total.created + one.created, total.existing + one.existing);
-            }
-        }
+        self.import_all(&backup, &new, &mut total).await?;
         // Each of these groups has extras, so no member runs a version that would stop at this command.
         if !backup.groups.is_empty() {
             self.client
@@ -153,6 +144,26 @@ impl Fleet<()> {
                 .map_err(failed)?;
         }
         Ok(total)
+    }
+
+    async fn import_all(
+        &self,
+        backup: &DividedBackup,
+        groups: &[&(SavedGroup, StateBytes)],
+        total: &mut Restored,
+    ) -> Result<(), BackupError> {
+        for batch in batches(groups) {
+            let mut imports = Vec::new();
+            for (group, state) in &batch {
+                imports.push(self.import_group(backup, group, state));
+            }
+            for (imported, (group, _)) in join_all(imports).await.into_iter().zip(batch) {
+                let one = imported.map_err(|error| not_restored(format!("group {}", group.id), &error))?;
+                (total.created, total.existing) =
+                    (total.created + one.created, total.existing + one.existing);
+            }
+        }
+        Ok(())
     }
 
     /// Chooses the nodes of all groups with the same number of copies together. One by one, concurrent groups would all get the same.
