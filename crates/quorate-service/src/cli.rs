@@ -26,18 +26,14 @@ mod verify;
 mod waiting;
 
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
 use quorate_node::input;
 use quorate_node::secret::may_be_secret;
 use quorate_node::tls::{ClientTls, TlsError};
-use tokio::runtime::{Handle, Runtime};
 
 use crate::application::Application;
 use crate::cli::exit::{Exit, Failure};
@@ -49,9 +45,6 @@ use crate::secret::Secret;
 
 /// Time after which a command gives up if no server can be reached, unless `--timeout` is given.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(2);
-
-/// Interval at which [`block_on`] polls without a wake-up. `yield_now` leaves its wake-up to the scheduler that is blocked.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The beginning of an address that needs `--ca`.
 const HTTPS: &str = "https://";
@@ -334,13 +327,18 @@ fn place(
 }
 
 /// Runs a command as the whole work of this process, and reports its failure.
-/// It starts a runtime, and blocks this thread. `json` is [`Global::json`].
+/// It starts a runtime, so call it from a plain `main`. `json` is [`Global::json`].
 pub fn finish(json: bool, command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
+    // A blocking task has an id, and may start another runtime.
+    if tokio::runtime::Handle::try_current().is_ok() && tokio::task::try_id().is_none() {
+        let error = "a Tokio runtime runs already: remove #[tokio::main], or call `Service::execute` instead";
+        return Failure::new(Exit::Usage, "config", error).report(json).into();
+    }
     descriptors::raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let result = match runtime {
         Ok(runtime) => {
-            let result = block_on(&runtime, command);
+            let result = runtime.block_on(command);
             // Do not wait for the remaining tasks: their results are not needed, and they may wait for their peers.
             runtime.shutdown_background();
             result
@@ -350,30 +348,6 @@ pub fn finish(json: bool, command: impl Future<Output = Result<(), Failure>>) ->
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(json).into(),
-    }
-}
-
-/// As [`Runtime::block_on`], which panics under `#[tokio::main]`. The future need not be `Send`, so it cannot move to another thread, and
-/// `block_in_place` panics on a runtime with one thread.
-fn block_on<T>(runtime: &Runtime, future: impl Future<Output = T>) -> T {
-    struct Unpark(Thread);
-    impl Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-
-    if Handle::try_current().is_err() {
-        return runtime.block_on(future);
-    }
-    let (_entered, waker) = (runtime.enter(), Waker::from(Arc::new(Unpark(thread::current()))));
-    // The caller's task does not yield, so Tokio would never renew its budget.
-    let mut future = pin!(tokio::task::unconstrained(future));
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(output) => return output,
-            Poll::Pending => thread::park_timeout(POLL_INTERVAL),
-        }
     }
 }
 
@@ -421,20 +395,11 @@ mod tests {
         command: Command,
     }
 
-    #[test]
-    fn a_command_runs_inside_another_runtime() {
-        use tokio::runtime::Builder;
-        for mut outer in [Builder::new_current_thread(), Builder::new_multi_thread()] {
-            let command = async {
-                tokio::task::yield_now().await;
-                // More than the budget of a task.
-                for _ in 0..200 {
-                    tokio::spawn(tokio::time::sleep(Duration::ZERO)).await.unwrap();
-                }
-                Err(Failure::other("").with_status(42))
-            };
-            assert_eq!(outer.build().unwrap().block_on(async { finish(false, command) }), ExitCode::from(42));
-        }
+    #[tokio::test]
+    async fn a_second_runtime_is_refused_where_it_would_panic() {
+        let run = || finish(false, async { Ok(()) });
+        assert_eq!(run(), ExitCode::from(2));
+        assert_eq!(tokio::task::spawn_blocking(run).await.unwrap(), ExitCode::SUCCESS);
     }
 
     #[test]

@@ -822,6 +822,7 @@ fn failed(response: &HttpResponse) -> AttemptFailure {
         Err(cause) => {
             let cause = match status.as_u16() {
                 300..400 => "a redirect; for HTTPS, give the certificate authority with --ca",
+                404 => "an embedded service needs its path prefix in the address",
                 413 | 414 => "a proxy may limit the size of requests",
                 _ => &cause,
             };

@@ -154,7 +154,9 @@ async fn a_backup_in_several_pieces_is_divided_as_the_program_says() {
         says(&address, &format!("group remove {id}"), 0, "removed").await;
     }
     says(&address, &import, 1, "has imported the backup before").await;
-    embedded.shutdown().await.unwrap();
+    // This server never ends, as if a client had stalled.
+    embedded.close_on(std::future::ready(())).await;
+    within(embedded.run(pending())).await.unwrap();
 }
 
 #[tokio::test]

@@ -45,8 +45,7 @@ async fn serve(arguments: ServeArgs) -> Result<(), Failure> {
 
     let mut terminate = signal(SignalKind::terminate())?;
     let closed = quorate.close_on(async move { terminate.recv().await });
-    axum::serve(listener, app).with_graceful_shutdown(closed).await?;
-    quorate.shutdown().await
+    quorate.run(axum::serve(listener, app).with_graceful_shutdown(closed)).await
 }
 
 async fn visit(State(node): State<Node<Visits>>) -> Result<Json<u64>, ApiError> {

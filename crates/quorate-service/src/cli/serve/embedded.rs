@@ -11,7 +11,8 @@ use tokio::sync::watch::Sender;
 use tokio::task::JoinHandle;
 
 use super::{
-    ServeArgs, builder, client_addr, follow_memory_limit, open, shut_down, spawn, stopped, supervise,
+    DRAIN_TIMEOUT, ServeArgs, builder, client_addr, follow_memory_limit, open, shut_down, spawn, stopped,
+    supervise,
 };
 use crate::application::{Application, Hosted};
 use crate::cli::exit::{Exit, Failure};
@@ -33,8 +34,8 @@ use crate::threads::ProtocolThread;
 ///     let options = Options { id: Some(1), data: Some("data".into()), ..Options::default() };
 ///     let quorate = service.embed(options, listener.local_addr()?, "/quorate").await?;
 ///     let closed = quorate.close_on(tokio::signal::ctrl_c());
-///     axum::serve(listener, own.merge(quorate.router())).with_graceful_shutdown(closed).await?;
-///     quorate.shutdown().await
+///     let server = axum::serve(listener, own.merge(quorate.router())).with_graceful_shutdown(closed);
+///     quorate.run(server).await
 /// }
 /// ```
 #[must_use = "dropping it ends the service"]
@@ -73,6 +74,28 @@ impl<H: Send + 'static> Embedded<H> {
                 _ = signal => closing.send_modify(|closing| *closing = true),
             }
         }
+    }
+
+    /// Runs your server until it has ended, and then calls [`shutdown`](Self::shutdown).
+    ///
+    /// After [`close_on`](Self::close_on), the server gets three seconds. Otherwise one stalled client would keep this node leading.
+    ///
+    /// # Errors
+    ///
+    /// If the server or the shutdown fails.
+    pub async fn run(self, server: impl IntoFuture<Output = std::io::Result<()>>) -> Result<(), Failure> {
+        let closed = closed(self.closing.subscribe());
+        let overdue = async {
+            closed.await;
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
+        };
+        let served = tokio::select! {
+            biased;
+            served = server.into_future() => served,
+            () = overdue => Ok(()),
+        };
+        self.shutdown().await?;
+        Ok(served?)
     }
 
     /// Transfers leadership, and stops the node.
