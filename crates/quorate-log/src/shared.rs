@@ -440,6 +440,11 @@ impl<D: Directory> SharedLog<D> {
         self.free_for_entries(&state) > state.queued
     }
 
+    /// Bytes that the disk has for further entries, without the space that [`has_space`](Self::has_space) keeps free.
+    pub fn bytes_for_entries(&self) -> u64 {
+        self.free_for_entries(&self.log.shared.lock())
+    }
+
     /// Whether entries of this size fit if they use the space that [`has_space`](Self::has_space) keeps free. Some is still left for
     /// votes and purges. Use this only for entries that stand before those that free space.
     pub fn has_reserve_for(&self, bytes: u64) -> bool {

@@ -39,6 +39,7 @@ use crate::leadership::Leadership;
 use crate::members::MembershipChanger;
 use crate::secret::HIDDEN;
 use crate::state::cluster_version::{ClusterVersion, unsupported};
+use crate::storage::identity::is_same_machine;
 use crate::storage::join_file;
 use quorate_host::Host;
 
@@ -269,7 +270,6 @@ impl Joining {
     }
 
     async fn become_voter(&self) {
-        let promote = || MembershipChange::Promote { id: self.local.id() };
         // The leader must know that this node holds no state before it counts its vote.
         if self.local.is_log_only() {
             self.local
@@ -277,18 +277,33 @@ impl Joining {
                 .wait_until(|state| state.members().settings.of(self.local.id()).log_only)
                 .await;
         }
-        while let Err(error) = self.members.change_when_ready(promote(), CATCH_UP_MAX, Duration::MAX).await {
-            match is_transient(&error) {
-                true => tracing::debug!(%error, "this node does not vote yet"),
-                false => self.set_promotion_refusal(Some(error)),
+        self.request_until_made(MembershipChange::Promote { id: self.local.id() }).await;
+        // The promotion has removed a voter whose place this node takes. A fleet may have demoted that voter before. It must go too,
+        // because its disk can join again only after that.
+        let members = self.local.state().members();
+        for (&id, member) in members.membership.nodes().filter(|_| self.local.fleet().has_groups()) {
+            let has_address = id != self.local.id() && member.peer_addr == self.local.member().peer_addr;
+            if has_address && is_same_machine(id, self.local.id()) {
+                self.request_until_made(MembershipChange::ForceRemove { id }).await;
             }
-            tokio::time::sleep(PAUSE_MAX).await;
         }
         self.set_promotion_refusal(None);
         if let Err(error) = self.set_joining(false).await {
             tracing::warn!(%error, "cannot store that the join is complete");
         }
         tracing::info!("this node is a voter");
+    }
+
+    async fn request_until_made(&self, change: MembershipChange) {
+        while let Err(error) =
+            self.members.change_when_ready(change.clone(), CATCH_UP_MAX, Duration::MAX).await
+        {
+            match is_transient(&error) {
+                true => tracing::debug!(%error, "this node does not vote yet"),
+                false => self.set_promotion_refusal(Some(error)),
+            }
+            tokio::time::sleep(PAUSE_MAX).await;
+        }
     }
 
     /// Keeps the reason for the alarm, and logs each new one.

@@ -9,12 +9,12 @@
 pub(crate) mod connection;
 mod contact;
 pub(crate) mod eligibility;
+mod lasting;
 pub(crate) mod links;
 mod progress;
 mod retry;
 pub(crate) mod transfer;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,8 +29,8 @@ use quorate::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::Instant;
 
 use self::contact::Contact;
-use self::progress::LagPosition;
-pub(crate) use self::progress::MemberProgress;
+pub(crate) use self::lasting::Lasting;
+pub(crate) use self::progress::{LagPosition, MemberProgress};
 pub(crate) use self::retry::{RequestAttempts, RequestEffect};
 use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
@@ -53,7 +53,7 @@ pub(crate) struct Leadership {
     since: Mutex<Instant>,
     contact: Contact,
     /// On a leader: the members that lack entries, and since when each has had its position.
-    lagging: Mutex<BTreeMap<LagPosition, Instant>>,
+    lagging: Mutex<Lasting<LagPosition>>,
     /// The term of the first leader that this node knew.
     first_term: OnceLock<u64>,
     retries: AtomicU64,

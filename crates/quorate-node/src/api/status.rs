@@ -162,6 +162,10 @@ pub struct QuorumStatus {
     /// Whether the voters that respond could elect another leader if the present one failed. `None` from a node that does not
     /// lead.
     pub could_elect: Option<bool>,
+    /// How many more voters may fail, besides those that are silent or sick now. `None` from a node that does not lead, and for
+    /// another rule than the majority.
+    #[serde(default)]
+    pub spare_voters: Option<usize>,
     /// Which losses the present voters survive, in sentences; see [`Node::explain_quorum`](crate::Node::explain_quorum).
     #[serde(default)]
     pub explanation: Vec<String>,

@@ -2,19 +2,22 @@
 //!
 //! The [`planner`] decides, and the [`task`] on the leader of the catalog stores its decisions. They are ordinary moves from there on.
 
+pub(crate) mod observations;
 pub(crate) mod planner;
+pub(crate) mod space;
 mod task;
+mod voters;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeFrom;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use self::planner::{Availability, Planner, Topology};
 use super::Fleet;
+use super::catalog::locations::may_be_hidden;
 use super::catalog::{CatalogCommand, GROUPS_MAX, too_many_groups};
 use super::client::RetryBudget;
 use super::error::GroupError;
@@ -22,23 +25,28 @@ use super::types::{GroupId, Placement};
 use crate::api::error::NotAccepted;
 use crate::api::member::NodeId;
 use crate::api::status::Members;
+use crate::leadership::eligibility::HealthCondition;
 use crate::state::state_machine::StateMachine;
 
 /// Groups in one entry of the catalog, and the bytes that the largest placement takes there.
 const BATCH_GROUPS: usize = 1024;
 const PLACEMENT_BYTES: usize = 512;
 
+/// Maximum time for which the placement of a group counts before that group is created.
+const CHOSEN_MAX: Duration = Duration::from_secs(60);
+
 /// How the fleet moves the groups that have a [number of copies](Placement::copies). The catalog stores this; backups do not.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Balancing {
-    /// Whether the fleet begins no moves, not even to replace a lost copy. Moves in flight go on.
+    /// Whether the fleet begins no moves, not even to replace a lost copy or a voter of the catalog. Moves in flight go on.
     pub is_paused: bool,
     /// Maximum moves in flight in the cluster. The default is 256. Those that wait for a failed node do not count, nor do
     /// stalled ones.
     pub moves_max: usize,
-    /// Time after which a member that does not respond loses its replicas. The default is five minutes.
+    /// Time after which a member that is silent, or whose disk hangs or is full, loses its replicas and its vote in the catalog. The
+    /// default is five minutes.
     pub absence_max: Duration,
     /// The nodes that give up their replicas, and get no new ones.
     pub drained: BTreeSet<NodeId>,
@@ -164,20 +172,33 @@ impl<S: StateMachine> Fleet<S> {
         self.client.refresh(budget).await?;
         let members = self.inner().fetch_members(budget.left()).await;
         let no_leader = |_| GroupError::Catalog(NotAccepted::NoLeader { waited: self.timeout }.into());
-        let mut topology = self.topology(&members.map_err(no_leader)?);
-        self.untyped().add_reports(&mut topology).await;
-        let plans = self.catalog().lock().plans.clone();
-        let mut planner = Planner::new(&plans, &topology);
-        let chosen = ids.iter().map(|id| {
-            let old = plans.groups.get(id).map_or(placement, |plan| &plan.placement);
-            Some((*id, planner.place(*id, old, copies)?))
+        let members = members.map_err(no_leader)?;
+        let (mut topology, within) =
+            (self.topology(&members), self.client.setup.options.election_timeout_min);
+        // Sick and leaving nodes tend to have the fewest replicas, and would get all new groups. Only the leader knows them.
+        if let Ok(Ok(nodes)) = timeout(within, self.untyped().availability_on(members.from)).await {
+            topology.nodes = nodes;
+        }
+        let (mut copy, now) = (self.catalog().lock(), Instant::now());
+        let (mut shares, deadline) = (copy.shares.clone(), now + budget.left().min(CHOSEN_MAX));
+        copy.chosen.retain(|_, (_, deadline)| now < *deadline);
+        copy.chosen.values().for_each(|(placement, _)| shares.add(placement, 1));
+        drop(copy);
+        let mut planner = Planner::new(shares, &topology);
+        let chosen = ids.iter().map(|&id| {
+            if let Some(plan) = self.catalog().plan(id) {
+                return Some((id, planner.place(id, &plan.placement, copies)?));
+            }
+            let new = planner.place(id, placement, copies)?;
+            self.catalog().lock().chosen.insert(id, (new.clone(), deadline));
+            Some((id, new))
         });
         chosen.collect::<Option<_>>().ok_or_else(|| GroupError::Invalid {
             cause: format!("{copies} copies need as many members that are not drained; let more nodes join"),
         })
     }
 
-    /// The members in a list of the leader, without what only the balancer knows: long absences, full disks and stopped replicas.
+    /// The members in a list of the leader, without the [`observations`] of the balancer. Only on the leader, this covers their disks.
     fn topology(&self, members: &Members) -> Topology {
         let (local, drained) = (&self.inner().local, self.balancing().drained);
         let (known, timeout) = (local.state().members(), self.client.setup.options.election_timeout_max);
@@ -186,7 +207,11 @@ impl<S: StateMachine> Fleet<S> {
             let responds = member.id == members.from
                 || member.last_contact_ms.is_some_and(|ms| Duration::from_millis(ms) < timeout);
             let is_leaving = drained.contains(&member.id) || local.fleet().is_draining(member.id);
-            let availability = match (responds, is_leaving) {
+            let conditions = self.inner().eligibility.conditions_of(member.id);
+            let hangs = !conditions.stores() || conditions.has(HealthCondition::StateHangs);
+            let is_full = conditions.has(HealthCondition::DiskFull);
+            let availability = match (responds && !hangs, is_leaving) {
+                (true, false) if is_full => Availability::Full,
                 (true, false) => Availability::Up,
                 (false, false) => Availability::Silent,
                 (true, true) => Availability::Draining,
@@ -194,6 +219,7 @@ impl<S: StateMachine> Fleet<S> {
             };
             topology.nodes.insert(member.id, availability);
             topology.zones.insert(member.id, known.settings.of(member.id).zone);
+            topology.may_be_hidden.extend(may_be_hidden(&known, member.id).then_some(member.id));
         }
         topology
     }
@@ -208,21 +234,13 @@ impl<S: StateMachine> Fleet<S> {
 }
 
 impl Fleet<()> {
-    /// Adds what only other members know: whose disk is full, and whom the leader is removing. Both kinds of node tend to have the fewest
-    /// replicas, and would get all new groups.
-    async fn add_reports(&self, topology: &mut Topology) {
-        let within = self.client.setup.options.election_timeout_min;
-        let asked =
-            Vec::from_iter(topology.nodes.iter().filter(|(_, it)| it.responds()).map(|(node, _)| *node));
-        let ask = |node| async move { Some((node, timeout(within, self.status_on(node)).await.ok()?.ok()?)) };
-        for (node, status) in join_all(asked.into_iter().map(ask)).await.into_iter().flatten() {
-            let full = status.is_full.then_some((node, Availability::Full));
-            for (node, reported) in
-                status.removing.into_iter().map(|node| (node, Availability::Draining)).chain(full)
-            {
-                topology.nodes.entry(node).and_modify(|known| *known = reported.max(*known));
-            }
+    /// On the leader of the catalog: whether each member should take a new group.
+    pub(crate) fn availability(&self) -> BTreeMap<NodeId, Availability> {
+        let mut nodes = self.topology(&self.node().members()).nodes;
+        for node in &self.catalog().lock().without_room {
+            nodes.entry(*node).and_modify(|known| *known = Availability::Full.max(*known));
         }
+        nodes
     }
 }
 

@@ -9,6 +9,7 @@
 
 pub(crate) mod locations;
 pub(crate) mod placements;
+pub(crate) mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -20,7 +21,9 @@ use std::task::Waker;
 use quorate::rt::nonpoison::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
+use self::shares::Shares;
 use super::balance::{Balancing, BalancingChange};
 use super::entry::{GroupMembership, Label, ReplicaId};
 use super::error::GroupError;
@@ -47,6 +50,12 @@ pub(crate) struct Catalog(Mutex<CatalogView>);
 #[derive(Debug, Default)]
 pub(crate) struct CatalogView {
     pub(crate) plans: Plans,
+    pub(crate) shares: Shares,
+    /// The placements that this node has chosen for groups that it is creating, with the deadlines of those calls. They count like the
+    /// shares, or concurrent creations would all choose the same nodes.
+    pub(crate) chosen: BTreeMap<GroupId, (Placement, Instant)>,
+    /// On the leader: the members that should take no further replicas, by the balancer's last survey of their disks.
+    pub(crate) without_room: BTreeSet<NodeId>,
     /// The groups that changed since the driver looked. `None` if any may have.
     pub(crate) changed: Option<BTreeSet<GroupId>>,
     /// Woken at the next change.
@@ -186,7 +195,7 @@ impl CatalogCommand {
     pub(crate) const BARRIER: Self = Self::Remove { group: 0, generation: 0 };
 
     /// The groups whose plans it may change.
-    fn groups(&self) -> Vec<GroupId> {
+    fn groups(&self) -> BTreeSet<GroupId> {
         match self {
             Self::Create { group, .. }
             | Self::Place { group, .. }
@@ -194,11 +203,11 @@ impl CatalogCommand {
             | Self::Remove { group, .. }
             | Self::Renew { group, .. }
             | Self::Skip { group, .. }
-            | Self::Replace { group, .. } => vec![*group],
+            | Self::Replace { group, .. } => [*group].into(),
             Self::CreateMany { groups } | Self::Balance { moves: groups, .. } => {
                 groups.iter().map(|(group, _)| *group).collect()
             }
-            Self::Configure(_) | Self::Imported(_) => Vec::new(),
+            Self::Configure(_) | Self::Imported(_) => BTreeSet::new(),
         }
     }
 
@@ -221,9 +230,20 @@ impl Catalog {
     }
 
     /// Changes some groups, or with `None` any, and tells the driver.
-    fn change<T>(&self, groups: Option<Vec<GroupId>>, change: impl FnOnce(&mut Plans) -> T) -> T {
+    fn change<T>(&self, groups: Option<BTreeSet<GroupId>>, change: impl FnOnce(&mut Plans) -> T) -> T {
         let mut copy = self.lock();
-        let result = change(&mut copy.plans);
+        let CatalogView { plans, shares, chosen, .. } = &mut *copy;
+        let mut count = |plans: &Plans, summand| {
+            let named = groups.iter().flatten().filter_map(|group| plans.groups.get(group));
+            named.for_each(|plan| shares.add(&plan.placement, summand));
+        };
+        count(plans, -1);
+        let result = change(plans);
+        count(plans, 1);
+        match &groups {
+            Some(groups) => groups.iter().for_each(|group| _ = chosen.remove(group)),
+            None => *shares = Shares::of(plans),
+        }
         match (groups, &mut copy.changed) {
             (Some(groups), Some(changed)) => changed.extend(groups),
             _ => copy.changed = None,

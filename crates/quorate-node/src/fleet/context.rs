@@ -27,6 +27,7 @@ use super::types::{Counters, GroupId, Limits};
 use super::wire::{CallOutcome, LinkResponse, ReplicaResponse};
 use crate::api::builder::Builder;
 use crate::api::member::NodeId;
+use crate::leadership::{LagPosition, Lasting};
 use crate::node::untyped::UntypedNode;
 use crate::state::audit::{Audited as _, Checkpoint};
 use crate::state::command::unpanicked;
@@ -98,6 +99,8 @@ pub(crate) struct DriverContext {
     /// last reference. So they are [disposed of](Self::dispose) only when no other reference is left.
     pub(crate) ended: Vec<(Key, Arc<ReplicaState>)>,
     pub(crate) counters: Counters,
+    /// The followers that lacked entries at the last status, by the keys of their leaders.
+    pub(crate) lagging: Lasting<(Key, LagPosition)>,
     /// The disk hangs. No group may keep its followers from electing another leader.
     pub(crate) is_stalled: bool,
     /// The node is about to stop, and takes no leadership over.

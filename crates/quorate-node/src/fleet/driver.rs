@@ -38,6 +38,7 @@ use self::incoming::Deferred;
 use self::receptions::Reception;
 use self::reconcile::CatalogWatermark;
 pub(crate) use self::reconcile::{InitialSnapshot, OpenedReplicas};
+use super::balance::observations::BalanceReport;
 use super::catalog::Catalog;
 use super::context::{CallOrigin, DriverContext, JobResult, Reader, Setup, SnapshotWriteError, Synced};
 use super::entry::{Key, ReplicaId};
@@ -51,6 +52,7 @@ use super::snapshot_files::InterruptedSpace;
 use super::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
 use super::wire::{CallOutcome, LeaderCall, ReplicaRequest};
 use crate::api::error::StopReason;
+use crate::leadership::eligibility::HealthCondition;
 use crate::node::untyped::UntypedNode;
 use crate::state::raft_types::KnownMembers;
 
@@ -94,6 +96,7 @@ pub(crate) enum DriverRequest {
     Status(oneshot::Sender<FleetStatus>),
     /// The groups whose replicas have failed or are damaged.
     Stopped(oneshot::Sender<Vec<GroupId>>),
+    BalanceReport(oneshot::Sender<BalanceReport>),
     GroupStatus(Key, oneshot::Sender<GroupStatus>),
     /// Transfers all leaderships. The response is whether some transfers are still in progress.
     Leave(oneshot::Sender<bool>),
@@ -210,6 +213,7 @@ impl FleetDriver {
             campaigning: ReplicaSemaphore::new(CAMPAIGNS_MAX),
             ended: Vec::new(),
             counters: Default::default(),
+            lagging: Default::default(),
             is_stalled: false,
             is_leaving: false,
             setup,
@@ -470,6 +474,7 @@ impl FleetDriver {
             DriverRequest::DeleteSuperseded(keys) => self.delete_superseded(keys)?,
             DriverRequest::Status(caller) => drop(caller.send(self.status())),
             DriverRequest::Stopped(caller) => drop(caller.send(self.stopped())),
+            DriverRequest::BalanceReport(caller) => drop(caller.send(self.balance_report())),
             DriverRequest::GroupStatus(key, caller) => {
                 if let Some(status) = self.group_status(key) {
                     let _ = caller.send(status);
@@ -558,6 +563,9 @@ impl FleetDriver {
             }
             self.wake_all(|replica, _| replica.leads());
         }
+        let eligibility = &self.context.inner.eligibility;
+        eligibility.mark(HealthCondition::DiskFull, !self.context.setup.log.has_space());
+        self.context.links.own_disk_hangs = is_stalled || !eligibility.probes().hanging().is_empty();
         if std::mem::take(&mut self.has_log_changed) {
             // These replicas keep old segments of the shared log from being deleted.
             for key in self.context.setup.log.pinning() {

@@ -69,6 +69,14 @@ pub(crate) struct Links {
     /// The last number of a request, a frame stream or a grant.
     numbers: u64,
     pub(crate) messages_sent: u64,
+    pub(crate) own_disk_hangs: bool,
+}
+
+/// What a node has said about its disk.
+#[derive(Default)]
+pub(crate) struct DiskHealth {
+    pub(crate) is_full: bool,
+    pub(crate) hangs: bool,
 }
 
 /// The state of the [`Link`] to one node.
@@ -98,9 +106,9 @@ pub(crate) struct Link {
     pub(crate) reconnected: Option<Time>,
     /// Ticks of the driver since the last frame arrived.
     silent_ticks: u32,
-    /// Whether the node's disk was full at the last coalesced heartbeat, and whether it has said so since.
-    is_full: bool,
-    has_reported_full: bool,
+    /// The node's disk at the last coalesced heartbeat, and what the node has said since.
+    disk: DiskHealth,
+    pub(crate) reported_disk: DiskHealth,
     pending: BTreeMap<u64, PendingRequest>,
     /// The snapshots among them. Each has a stream of its own.
     transfers: JoinSet<LinkResponse>,
@@ -188,6 +196,7 @@ impl Links {
             dialing: FuturesUnordered::new(),
             numbers: 0,
             messages_sent: 0,
+            own_disk_hangs: false,
         }
     }
 
@@ -297,7 +306,12 @@ impl Links {
 
     /// Whether the [hosting node](Self::hosting_node) has said that its disk is full.
     pub(crate) fn is_full(&self, node: NodeId) -> bool {
-        matches!(self.outbound.get(&self.hosting_node(node)), Some(OutboundStream::Up(link)) if link.is_full)
+        matches!(self.outbound.get(&self.hosting_node(node)), Some(OutboundStream::Up(link)) if link.disk.is_full)
+    }
+
+    /// The same for a disk that hangs.
+    pub(crate) fn hangs(&self, node: NodeId) -> bool {
+        matches!(self.outbound.get(&self.hosting_node(node)), Some(OutboundStream::Up(link)) if link.disk.hangs)
     }
 
     fn dial(&mut self, node: NodeId) {
@@ -491,6 +505,9 @@ impl Links {
         if let Some(inbound) = self.inbound.get_mut(&stream) {
             (inbound.heard, inbound.ticks_since_heartbeat) = (now, 0);
         }
+        if self.own_disk_hangs {
+            self.respond(stream, &LinkResponse::DISK_HANGS);
+        }
         if is_full {
             self.respond(stream, &LinkResponse::DISK_FULL);
         }
@@ -526,8 +543,8 @@ impl Link {
             acked: Time::ZERO,
             reconnected: None,
             silent_ticks: 0,
-            is_full: false,
-            has_reported_full: false,
+            disk: DiskHealth::default(),
+            reported_disk: DiskHealth::default(),
             pending: BTreeMap::new(),
             transfers: JoinSet::new(),
             large_snapshots: semaphore(LARGE_SNAPSHOTS_MAX),
@@ -569,14 +586,9 @@ impl Link {
         Some(pending)
     }
 
-    /// Records a [`LinkResponse::DISK_FULL`]. It holds until a coalesced heartbeat is acknowledged without one before it.
-    pub(crate) fn note_full(&mut self) {
-        self.has_reported_full = true;
-    }
-
     pub(crate) fn heartbeat_acknowledged(&mut self) {
         self.acked = self.unacked_heartbeats.pop_front().unwrap_or(self.acked);
-        self.is_full = std::mem::take(&mut self.has_reported_full);
+        self.disk = std::mem::take(&mut self.reported_disk);
     }
 
     /// The window in which a request counts, and for how much.

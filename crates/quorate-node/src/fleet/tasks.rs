@@ -38,7 +38,8 @@ impl<S: StateMachine> Fleet<S> {
         let (mut running, task) = (BTreeMap::<_, oneshot::Sender<()>>::new(), Arc::new(task));
         let local = &self.inner().local;
         loop {
-            let next = local.state().applied().map_or(0, |applied| applied.saturating_add(1));
+            let revision = || self.catalog().lock().plans.revision;
+            let scanned = revision();
             let replicas = self.local_replicas();
             running.retain(|replica, _| replicas.contains(replica));
             for (group, key) in replicas {
@@ -50,7 +51,8 @@ impl<S: StateMachine> Fleet<S> {
                 });
             }
             let changed = async {
-                local.state().wait_applied_index(next).await;
+                // Most entries are stamps, which change no plan.
+                local.state().wait_until(|_| revision() != scanned).await;
                 sleep(SCAN_PAUSE).await;
             };
             tokio::select! {

@@ -330,7 +330,7 @@ pub enum HealthProblem {
         /// Committed entries that are not applied.
         entries: u64,
     },
-    /// This node leads, and a member does not respond.
+    /// This node leads, and a member does not respond, or stores no entries.
     MemberAway {
         /// The member.
         node: NodeId,
@@ -372,7 +372,7 @@ impl fmt::Display for HealthProblem {
             Self::TimersOverdue => f.write_str("its timers are overdue; unless it is working off a backlog, check that the catalog has a quorum, and that all members run the same program"),
             Self::OverQuota => f.write_str("over its quota; delete data, or split the group"),
             Self::ApplyLags { entries } => write!(f, "the state machine is {entries} entries behind"),
-            Self::MemberAway { node } => write!(f, "its replica on node {node} does not respond"),
+            Self::MemberAway { node } => write!(f, "its replica on node {node} does not respond, or stores no entries"),
         }
     }
 }

@@ -134,6 +134,9 @@ impl LinkResponse {
     /// Precedes each [`CoalescedHeartbeat`](Self::CoalescedHeartbeat) of a node whose disk is full. No request has the number 0.
     pub(crate) const DISK_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::NO_SPACE };
 
+    /// The same for a disk that hangs. A node of 0.1.3 ignores it.
+    pub(crate) const DISK_HANGS: Self = Self::Replica { number: 0, response: ReplicaResponse::Refused };
+
     /// As [`LinkRequest::is_heartbeat`].
     pub(crate) fn is_heartbeat(&self) -> bool {
         matches!(
@@ -141,7 +144,8 @@ impl LinkResponse {
             Self::CoalescedHeartbeat
                 | Self::StopCoalescing { .. }
                 | Self::Replica { response: ReplicaResponse::Coalesced, .. }
-        ) || *self == Self::DISK_FULL
+                | Self::Replica { number: 0, .. }
+        )
     }
 }
 

@@ -34,7 +34,7 @@ use quorate_host::probe::Probes;
 /// Maximum interval at which a leader polls the health of the others, and at which changes of attributes take effect.
 pub(crate) const ASK_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Election timeouts after which a voter that acknowledges no entries does not count for commits.
-const STALL_TIMEOUTS: u32 = 5;
+pub(crate) const STALL_TIMEOUTS: u32 = 5;
 
 /// The health conditions of this node, and on a leader those of the other members.
 pub(crate) struct Eligibility {

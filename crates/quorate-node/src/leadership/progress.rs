@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate::{Instant as _, RaftMetrics};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::api::member::NodeId;
 use crate::api::status::{MemberKind, MemberStatus, Members};
@@ -64,8 +64,7 @@ impl Leadership {
     pub(crate) fn stalled(&self, metrics: &RaftMetrics<NodeConfig>, timeouts: u32) -> BTreeSet<NodeId> {
         let (lagging, time) =
             (self.lagging.lock(), self.local.timeouts().election_max.saturating_mul(timeouts));
-        let is_old =
-            |position: &LagPosition| lagging.get(position).is_some_and(|since| since.elapsed() >= time);
+        let is_old = |position: &LagPosition| lagging.has_lasted(position, time);
         LagPosition::all(metrics).filter(is_old).map(|position| position.id).collect()
     }
 
@@ -73,10 +72,8 @@ impl Leadership {
     pub(crate) async fn keep_sampling_lag(&self) {
         loop {
             sleep(self.local.timeouts().election_max).await;
-            let (metrics, now) = (self.local.metrics(), Instant::now());
-            let mut lagging = self.lagging.lock();
-            let since = |position| (position, lagging.get(&position).copied().unwrap_or(now));
-            *lagging = LagPosition::all(&metrics).map(since).collect();
+            let metrics = self.local.metrics();
+            self.lagging.lock().sample(LagPosition::all(&metrics));
         }
     }
 
@@ -103,10 +100,10 @@ impl Leadership {
 
 /// The match index of a member that lacks entries of the leader of this term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LagPosition {
-    id: NodeId,
-    term: u64,
-    matched: Option<u64>,
+pub(crate) struct LagPosition {
+    pub(crate) id: NodeId,
+    pub(crate) term: u64,
+    pub(crate) matched: Option<u64>,
 }
 
 impl LagPosition {

@@ -91,6 +91,22 @@ impl MembershipChanger {
         timeout_at(deadline, taken).await.unwrap_or_else(timed_out)
     }
 
+    /// Makes another voter a learner, if this node leads and the quorum rule is the majority. Returns whether that is committed.
+    ///
+    /// This takes one entry (thesis §4.1). A joint configuration would not do: if this leader failed, its successor would end that by
+    /// removing the voter, permanently and with all its replicas.
+    pub(crate) async fn demote_here(&self, id: NodeId, within: Duration) -> bool {
+        let demoted = timeout(within, async {
+            let _turn = self.turn.lock().await;
+            let view = self.current_view(within).await.ok()?;
+            let step = view.plan(&MembershipChange::Remove { id }).ok()??;
+            let MembershipStep::Voters(Rule::Majority(voters)) = step else { return None };
+            let membership = quorate::Membership::new(vec![voters], view.nodes).ok()?;
+            self.local.raft().append_membership(membership, quorate::EntryPayload::Blank, []).await.ok()
+        });
+        matches!(demoted.await, Ok(Some(_)))
+    }
+
     /// Waits for work that moves the replicas of a fleet. It can be repeated, so the caller tries again after a failure.
     async fn await_moves<T>(
         &self,

@@ -29,6 +29,8 @@ pub(crate) fn render(
     text.single("can_commit", "gauge", help, quorum.can_commit.map(u64::from));
     let help = "On the leader: 1 while the other voters could elect a leader if this one failed.";
     text.single("could_elect", "gauge", help, quorum.could_elect.map(u64::from));
+    let help = "On the leader: how many more voters may fail.";
+    text.single("spare_voters", "gauge", help, quorum.spare_voters);
     render_progress(&mut text, members);
     render_metrics(&mut text, metrics);
     let used = limits.iter().map(|limit| (limit.name, limit.used));

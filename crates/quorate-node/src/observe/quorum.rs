@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 
 use quorate::RaftMetrics;
+use quorate_core::quorum::majority;
 
 use crate::api::member::NodeId;
 use crate::api::status::QuorumStatus;
-use crate::leadership::eligibility::{HealthConditions, HealthGrade};
+use crate::leadership::eligibility::{HealthConditions, HealthGrade, STALL_TIMEOUTS};
 use crate::main_group::MainGroup;
 use crate::observe::explain::{explain, needs};
 use crate::state::quorums::{Quorums, Rule};
@@ -34,6 +35,18 @@ pub(crate) fn status(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Qu
                 && group.eligibility.commit_obstacle().is_none(),
         );
         status.could_elect = Some(has_successor(group, &quorums, &silent));
+        let stalled = group.leadership.stalled(metrics, STALL_TIMEOUTS);
+        let counts = |id| {
+            !silent.contains(&id)
+                && !stalled.contains(&id)
+                && !group.links.is_broken(id)
+                && group.eligibility.conditions_of(id).votes()
+        };
+        let spare = |rule| {
+            let Rule::Majority(voters) = rule else { return None };
+            Some(voters.iter().filter(|id| counts(**id)).count().saturating_sub(majority(voters.len())))
+        };
+        status.spare_voters = membership.rules().map(spare).min().flatten();
     }
     status
 }
@@ -54,11 +67,12 @@ pub(crate) fn explained(group: &MainGroup) -> Vec<String> {
             if metrics.state.is_leader() { group.leadership.silent(&metrics) } else { BTreeSet::new() };
         placements.explain(&group.local.state().members(), &silent)
     });
-    of_groups.into_iter().flatten().chain(explained_voters(group)).collect()
+    let spare_voters = status(group, &group.local.metrics()).spare_voters;
+    of_groups.into_iter().flatten().chain(explained_voters(group, spare_voters)).collect()
 }
 
 /// Says in words which losses the present voters survive. Takes some time with many voters.
-pub(crate) fn explained_voters(group: &MainGroup) -> Vec<String> {
+pub(crate) fn explained_voters(group: &MainGroup, spare_voters: Option<usize>) -> Vec<String> {
     let members = group.local.state().members();
     let (settings, voters) = (&members.settings, members.membership.voter_ids().collect());
     let rules: Vec<Rule> = members.membership.membership().rules().collect();
@@ -68,6 +82,7 @@ pub(crate) fn explained_voters(group: &MainGroup) -> Vec<String> {
     let mut lines = explain(if has_groups { "catalog" } else { "cluster" }, rules, |id| settings.of(id).zone);
     if has_groups {
         lines.insert(0, "The rest is about the catalog, which lists the groups and the members.".to_owned());
+        lines.extend(spare_voters.map(|count| format!("That holds while all voters are healthy. Further failures that the catalog survives now: {count}.")));
     }
     if is_unfinished {
         lines.push(format!(

@@ -6,12 +6,12 @@ use tokio::time::sleep;
 
 use super::*;
 
-fn listed(fleet: &Fleet<Lines>) -> Vec<ListedGroup> {
+pub(super) fn listed(fleet: &Fleet<Lines>) -> Vec<ListedGroup> {
     fleet.list_groups(0.., usize::MAX)
 }
 
 /// Waits until nothing moves, and nodes 1 to `N` have these numbers of replicas.
-async fn until_shares<const N: usize>(fleet: &Fleet<Lines>, shares: [usize; N]) {
+pub(super) async fn until_shares<const N: usize>(fleet: &Fleet<Lines>, shares: [usize; N]) {
     let look = async || {
         let groups = listed(fleet);
         let share = |at| groups.iter().filter(|group| group.nodes.contains(&(at as NodeId + 1))).count();
@@ -163,6 +163,8 @@ async fn a_full_node_gets_no_new_group() {
     world::machine().disk(place.dir(2)).set_capacity(Some(0));
     while group.propose("x".repeat(1 << 19)).await.is_ok() {}
     eventually(async || two.status().await.unwrap(), |status| status.is_full).await;
+    // The leader polls the health of the members twice a second.
+    sleep(Duration::from_secs(1)).await;
     one.create(5, Placement::copies(1)).await.unwrap();
     assert_eq!(one.placement(5).unwrap().voters, [1].into());
 }

@@ -11,6 +11,7 @@ mod disks;
 mod extras;
 mod faults;
 mod groups;
+mod healing;
 mod limits;
 mod members;
 mod overload;

@@ -292,6 +292,9 @@ pub(crate) fn quorum_lines(quorum: &QuorumStatus, has_groups: bool) -> Vec<Strin
         lines.push(format!("zones: {}", zones.join(", ")));
     }
     lines.extend(outlook(quorum, has_groups));
+    let spare_voters = quorum.spare_voters.filter(|_| has_groups);
+    lines
+        .extend(spare_voters.map(|count| format!("further failures that the catalog survives now: {count}")));
     lines
 }
 

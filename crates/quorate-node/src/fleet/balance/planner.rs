@@ -4,17 +4,22 @@
 //! (`replica/moves.rs`), so no move costs a healthy copy.
 //!
 //! The moves end while the members stay as they are. Each lowers one of these numbers, and raises none before it: missing copies, replicas
-//! on leaving nodes, pairs of a group's voters in one zone, the sum of the squared replicas of each node, leaders on leaving nodes, and the
-//! sum of the squared leaders.
+//! on leaving nodes, replicas on overfull nodes, pairs of a group's voters in one zone, the sum of the squared replicas of each node, leaders
+//! on leaving nodes, and the sum of the squared leaders.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
+use super::space::FleetSpace;
 use crate::api::member::NodeId;
+use crate::fleet::catalog::shares::Shares;
 use crate::fleet::catalog::{GroupPlan, Plans};
 use crate::fleet::types::{GroupId, Placement};
+use crate::state::fingerprint::mix;
 
 /// The members, as the leader of the catalog sees them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,17 +29,24 @@ pub(crate) struct Topology {
     pub(crate) zones: BTreeMap<NodeId, String>,
     /// Replicas that have stopped, although their node responds.
     pub(crate) stopped: BTreeSet<(GroupId, NodeId)>,
+    /// Replicas that have stored nothing for too long, although their node responds.
+    pub(crate) lost: BTreeSet<(GroupId, NodeId)>,
+    /// Nodes that have been full or nearly full for too long.
+    pub(crate) overfull: BTreeSet<NodeId>,
+    pub(crate) space: FleetSpace,
+    /// Nodes whose directory a late disk [may hide](crate::fleet::catalog::locations::may_be_hidden).
+    pub(crate) may_be_hidden: BTreeSet<NodeId>,
     /// Moves that do not end for an unknown reason, by their group and revision.
     pub(crate) stalled: BTreeSet<(GroupId, u64)>,
 }
 
 /// Whether a node takes replicas, keeps them, or gives them up. Ordered from best to worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Availability {
     Up,
-    /// It keeps its replicas, and has no space for more.
+    /// It has no space for more replicas.
     Full,
-    /// It does not respond, and keeps its replicas because it may be restarting.
+    /// It does not respond, or its disk hangs. It keeps its replicas because it may be restarting.
     Silent,
     /// It responds, and gives up its replicas.
     Draining,
@@ -45,13 +57,16 @@ pub(crate) enum Availability {
 /// Counts replicas and preferred leaders by node, including the decisions that it has made.
 pub(crate) struct Planner<'a> {
     topology: &'a Topology,
-    replicas: BTreeMap<NodeId, usize>,
-    leaders: BTreeMap<NodeId, usize>,
+    shares: Shares,
+    space: FleetSpace,
+    /// The replicas of the emptiest healthy node, before the first decision.
+    fewest: usize,
 }
 
 /// The moves to begin now, for the groups that have a number of copies.
 pub(crate) fn next_moves(plans: &Plans, topology: &Topology) -> BTreeMap<GroupId, Placement> {
-    let (mut planner, mut moves) = (Planner::new(plans, topology), BTreeMap::new());
+    let (mut planner, mut moves) = (Planner::new(Shares::of(plans), topology), BTreeMap::new());
+    plans.groups.iter().filter(|(_, plan)| plan.is_moving).for_each(|(id, plan)| planner.reserve(*id, plan));
     // A group without a quorum cannot move, and a move to a failed node transfers nothing. If these counted against the limit, they could
     // block the repair of all other groups.
     let movable =
@@ -62,7 +77,9 @@ pub(crate) fn next_moves(plans: &Plans, topology: &Topology) -> BTreeMap<GroupId
     let busy = in_flight.iter().filter(|(_, plan)| plan.move_began != Some(plan.generation));
     let busy = busy.filter(|(id, plan)| !topology.stalled.contains(&(**id, plan.revision))).count();
     let free = plans.balancing.moves_max.saturating_sub(busy);
-    for rule in [Planner::redirect, Planner::refill, Planner::even_replicas, Planner::even_leaders] {
+    for rule in
+        [Planner::redirect, Planner::refill, Planner::shed, Planner::even_replicas, Planner::even_leaders]
+    {
         for &(&id, plan) in &idle {
             if moves.len() >= free {
                 return moves;
@@ -89,10 +106,18 @@ pub(crate) fn choose_target(
 }
 
 impl<'a> Planner<'a> {
-    pub(crate) fn new(plans: &Plans, topology: &'a Topology) -> Self {
-        let mut planner = Self { topology, replicas: BTreeMap::new(), leaders: BTreeMap::new() };
-        plans.groups.values().for_each(|plan| planner.add(&plan.placement, 1));
-        planner
+    pub(crate) fn new(shares: Shares, topology: &'a Topology) -> Self {
+        let healthy = topology.nodes_where(|it| it == Availability::Up);
+        let fewest = healthy.map(|node| count(&shares.replicas, node)).min().unwrap_or(0);
+        Self { topology, shares, space: topology.space.clone(), fewest }
+    }
+
+    /// Accounts for the space that a move in flight will take and free.
+    fn reserve(&mut self, id: GroupId, plan: &GroupPlan) {
+        for replica_id in &plan.replica_ids {
+            let count = i128::from(plan.is_added(replica_id)) - i128::from(!plan.is_placed(*replica_id));
+            self.space.add(id, replica_id.node, count);
+        }
     }
 
     /// Chooses the nodes for a number of copies, and keeps the best of the `old` voters. `None` if there are too few members.
@@ -109,8 +134,12 @@ impl<'a> Planner<'a> {
             voters.remove(&worst);
         }
         while voters.len() < copies {
-            let choices = [Availability::Up, Availability::Full, Availability::Silent];
-            voters.insert(choices.into_iter().find_map(|choice| self.target(id, &voters, choice))?);
+            let candidates =
+                self.topology.nodes.iter().filter(|(node, it)| !it.is_leaving() && !voters.contains(node));
+            let is_at_risk = |node| copies == 1 && self.topology.may_be_hidden.contains(node);
+            let best =
+                candidates.min_by_key(|&(node, it)| (it, is_at_risk(node), self.rank(id, *node, &voters)));
+            voters.insert(*best?.0);
         }
         Some(Placement { copies: Some(copies), ..self.assign(id, old, voters) })
     }
@@ -123,7 +152,7 @@ impl<'a> Planner<'a> {
         let old =
             plan.replica_ids.iter().map(|it| it.node).find(|node| !plan.placement.voters.contains(node));
         let old = old.filter(|node| self.topology.of(id, *node) <= Availability::Full);
-        voters.insert(old.or_else(|| self.target(id, &voters, Availability::Up))?);
+        voters.insert(old.or_else(|| self.target(id, &voters))?);
         Some(voters)
     }
 
@@ -135,8 +164,21 @@ impl<'a> Planner<'a> {
             let worst = leaving.max_by_key(|node| self.topology.of(id, *node))?;
             voters.remove(&worst);
         }
-        voters.insert(self.target(id, &voters, Availability::Up)?);
+        voters.insert(self.target(id, &voters)?);
         Some(voters)
+    }
+
+    /// Moves a replica from an overfull node to one where it fits.
+    fn shed(&self, id: GroupId, plan: &GroupPlan) -> Option<BTreeSet<NodeId>> {
+        let voters = settled_voters(plan)?;
+        let has_excess = |node: &NodeId| {
+            self.topology.of(id, *node) == Availability::Full
+                || self.space.room.get(node).is_some_and(|room| *room < 0)
+        };
+        let old = voters.intersection(&self.topology.overfull).copied().find(has_excess)?;
+        let rest = voters - &[old].into();
+        let new = self.target(id, &rest).filter(|new| self.space.fits(id, *new))?;
+        Some(&rest | &[new].into())
     }
 
     /// Moves a replica of a healthy group to a zone with fewer of its voters, or to a node with at least two replicas fewer.
@@ -145,10 +187,12 @@ impl<'a> Planner<'a> {
         if voters.iter().any(|node| self.topology.of(id, *node) > Availability::Full) {
             return None;
         }
-        let swaps = voters.iter().filter_map(|&old| {
+        // The search for a target visits all nodes, so skip the replicas that cannot have a better one.
+        let crowded = voters.iter().filter(|old| self.cost(**old, voters) > (0, self.fewest + 1));
+        let swaps = crowded.filter_map(|&old| {
             let mut rest = voters.clone();
             rest.remove(&old);
-            let new = self.target(id, &rest, Availability::Up)?;
+            let new = self.target(id, &rest).filter(|new| self.space.fits(id, *new))?;
             let (before, (in_zone, replicas)) = (self.cost(old, &rest), self.cost(new, &rest));
             rest.insert(new);
             ((in_zone, replicas + 1) < before).then_some((before, rest))
@@ -165,42 +209,52 @@ impl<'a> Planner<'a> {
     /// The voter that should lead. The `old` one stays, unless it is leaving or leads at least two groups more than another.
     fn leader(&self, id: GroupId, old: Option<NodeId>, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
         let up = voters.iter().copied().filter(|node| self.topology.of(id, *node) == Availability::Up);
-        let best = up.min_by_key(|node| count(&self.leaders, *node));
+        let best = up.min_by_key(|node| count(&self.shares.leaders, *node));
         let Some(old) = old.filter(|old| voters.contains(old)) else { return best };
-        let is_better = |best: &NodeId| count(&self.leaders, *best) + 1 < count(&self.leaders, old);
+        let is_better =
+            |best: &NodeId| count(&self.shares.leaders, *best) + 1 < count(&self.shares.leaders, old);
         best.filter(|best| self.topology.of(id, old).is_leaving() || is_better(best)).or(Some(old))
     }
 
-    fn target(&self, id: GroupId, voters: &BTreeSet<NodeId>, wanted: Availability) -> Option<NodeId> {
-        let candidates =
-            self.topology.nodes.keys().copied().filter(|node| self.topology.of(id, *node) == wanted);
-        choose_target(candidates, voters, &self.topology.zones, &self.replicas)
+    /// The healthy node to which a replica should move, beside these voters. One that lacks the room is the last resort.
+    fn target(&self, id: GroupId, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let is_at_risk = |node: &NodeId| voters.is_empty() && self.topology.may_be_hidden.contains(node);
+        let unused =
+            self.topology.nodes.keys().copied().filter(|node| !voters.contains(node) && !is_at_risk(node));
+        let healthy = unused.filter(|node| self.topology.of(id, *node) == Availability::Up);
+        healthy.min_by_key(|node| (!self.space.fits(id, *node), self.rank(id, *node, voters)))
+    }
+
+    /// A hash decides among equal nodes. By their ids, the nodes would form fixed sets, and only two would repair the loss of a third.
+    fn rank(&self, id: GroupId, node: NodeId, voters: &BTreeSet<NodeId>) -> ((usize, usize), u64) {
+        (self.cost(node, voters), mix(mix(mix(1, id), node), 0))
     }
 
     fn cost(&self, node: NodeId, voters: &BTreeSet<NodeId>) -> (usize, usize) {
-        (others_in_zone(node, voters, &self.topology.zones), count(&self.replicas, node))
+        (others_in_zone(node, voters, &self.topology.zones), count(&self.shares.replicas, node))
     }
 
     /// Gives a group these voters and a preferred leader, and counts them instead of the old ones.
     fn assign(&mut self, id: GroupId, old: &Placement, voters: BTreeSet<NodeId>) -> Placement {
         let preferred = self.leader(id, old.preferred, &voters);
         let new = Placement { voters, learners: BTreeSet::new(), preferred, copies: old.copies };
-        self.add(old, -1);
-        self.add(&new, 1);
+        for (placement, summand) in [(old, -1), (&new, 1)] {
+            self.shares.add(placement, summand);
+            placement.nodes().for_each(|node| self.space.add(id, node, summand as i128));
+        }
         new
-    }
-
-    fn add(&mut self, placement: &Placement, summand: isize) {
-        let add = |count: &mut usize| *count = count.saturating_add_signed(summand);
-        placement.nodes().for_each(|node| add(self.replicas.entry(node).or_default()));
-        placement.preferred.into_iter().for_each(|node| add(self.leaders.entry(node).or_default()));
     }
 }
 
 impl Topology {
+    pub(super) fn nodes_where(&self, accept: impl Fn(Availability) -> bool) -> impl Iterator<Item = NodeId> {
+        self.nodes.iter().filter(move |(_, it)| accept(**it)).map(|(node, _)| *node)
+    }
+
     /// The availability of a node for one group.
     fn of(&self, id: GroupId, node: NodeId) -> Availability {
         match self.nodes.get(&node).copied().unwrap_or(Availability::Gone) {
+            _ if self.lost.contains(&(id, node)) => Availability::Gone,
             availability if !self.stopped.contains(&(id, node)) => availability,
             availability if availability.is_leaving() => Availability::Gone,
             _ => Availability::Silent,
@@ -244,7 +298,11 @@ fn settled_voters(plan: &GroupPlan) -> Option<&BTreeSet<NodeId>> {
 }
 
 /// The number of other voters that fail together with a node; 0 if it has no zone.
-fn others_in_zone(node: NodeId, voters: &BTreeSet<NodeId>, zones: &BTreeMap<NodeId, String>) -> usize {
+pub(super) fn others_in_zone(
+    node: NodeId,
+    voters: &BTreeSet<NodeId>,
+    zones: &BTreeMap<NodeId, String>,
+) -> usize {
     let Some(zone) = zones.get(&node).filter(|zone| !zone.is_empty()) else { return 0 };
     voters.iter().filter(|voter| **voter != node && zones.get(voter) == Some(zone)).count()
 }

@@ -6,18 +6,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::planner::{Availability, Topology, next_moves};
+use super::observations::Observations;
+use super::planner::{Topology, next_moves};
+use super::voters::CatalogVoters;
+use crate::api::attributes::QuorumRule;
 use crate::api::member::NodeId;
+use crate::api::membership_change::MembershipChange;
 use crate::fleet::catalog::CatalogCommand;
-use crate::fleet::types::{GroupId, HealthProblem};
+use crate::fleet::types::GroupId;
 use crate::fleet::{Fleet, WeakFleet};
+use crate::leadership::Lasting;
 
-/// Election timeouts for which a report of a full disk or a stopped replica holds. A move that is taken back also ends the report that
-/// its snapshot does not fit, and would otherwise begin again at once.
-const REPORT_TIMEOUTS: u32 = 20;
+/// Surveys within `absence_max` while nothing changes, and the maximum interval between two of them.
+const IDLE_SURVEYS: u32 = 5;
+const SURVEY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// Election timeouts after which a move is stalled if no move has ended in that time, and after which it is in any case.
 ///
@@ -31,11 +35,8 @@ const PAUSE_FACTOR: u32 = 4;
 
 #[derive(Default)]
 struct Balancer {
-    silent_since: BTreeMap<NodeId, Instant>,
-    /// When each node was last reported as full, and each replica as stopped.
-    full: BTreeMap<NodeId, Instant>,
-    stopped: BTreeMap<(GroupId, NodeId), Instant>,
-    surveyed: Option<Instant>,
+    observations: Observations,
+    unfit_voters: Lasting<NodeId>,
     /// The revision of the catalog and the members for which no move was to begin. While these stay, the planner does not run.
     planned: Option<(u64, Topology)>,
     /// The moves in flight, by their group and revision, and when each was first seen. Their targets are watched.
@@ -71,21 +72,24 @@ impl Balancer {
     /// Returns the pause until the next round, if that should follow soon.
     async fn round(&mut self, fleet: &Fleet<()>) -> Option<Duration> {
         let seen = self.observe(fleet)?;
-        if fleet.balancing().is_paused || self.moves.is_empty() && self.planned.as_ref() == Some(&seen) {
+        let (balancing, has_groups) = (fleet.balancing(), fleet.catalog().lock().shares.automatic > 0);
+        if balancing.is_paused || !has_groups {
+            fleet.catalog().lock().without_room.clear();
             return None;
         }
-        if !fleet.catalog().lock().plans.groups.values().any(|plan| plan.is_automatic()) {
-            self.planned = Some(seen);
-            self.note_moves(&BTreeSet::new());
+        self.replace_voter(fleet).await;
+        let is_idle = self.moves.is_empty() && self.planned.as_ref() == Some(&seen);
+        let idle_interval = (balancing.absence_max / IDLE_SURVEYS).min(SURVEY_INTERVAL_MAX);
+        let interval = if is_idle { idle_interval } else { fleet.timeout };
+        if self.observations.surveyed.is_none_or(|at| at.elapsed() >= interval) {
+            self.observations.survey(fleet, &seen.1).await;
+        } else if is_idle {
             return None;
-        }
-        if self.surveyed.is_none_or(|at| at.elapsed() >= fleet.timeout) {
-            self.survey(fleet, &seen.1).await;
         }
         self.find_stalled(fleet.timeout);
         let (seen, pause) = (self.observe(fleet)?, fleet.client.setup.options.heartbeat_interval);
         if self.planned.as_ref() == Some(&seen) {
-            return Some(pause);
+            return (!self.moves.is_empty()).then_some(pause);
         }
         let ((_, topology), began) = (seen, Instant::now());
         let plans = fleet.catalog().lock().plans.clone();
@@ -138,53 +142,40 @@ impl Balancer {
     /// The revision of the catalog, and the members. `None` while this leader has no quorum, and so cannot judge who is absent.
     fn observe(&mut self, fleet: &Fleet<()>) -> Option<(u64, Topology)> {
         if fleet.node().leader().is_none_or(|leader| leader.id != fleet.client.setup.node) {
-            self.silent_since.clear();
+            (self.observations, self.unfit_voters) = Default::default();
             return None;
         }
-        let (mut topology, now) = (fleet.topology(&fleet.node().members()), Instant::now());
-        let (absence_max, report_time) =
-            (fleet.balancing().absence_max, fleet.timeout.saturating_mul(REPORT_TIMEOUTS));
-        self.full.retain(|_, at| now - *at < report_time);
-        self.stopped.retain(|_, at| now - *at < report_time);
-        self.silent_since.retain(|node, _| topology.nodes.get(node).is_some_and(|it| !it.responds()));
-        for (node, availability) in &mut topology.nodes {
-            if !availability.responds() && now - *self.silent_since.entry(*node).or_insert(now) >= absence_max
-            {
-                *availability = Availability::Gone;
-            } else if *availability == Availability::Up && self.full.contains_key(node) {
-                *availability = Availability::Full;
-            }
-        }
-        topology.stalled.clone_from(&self.stalled);
-        topology.stopped = self.stopped.keys().copied().collect();
+        let topology = fleet.topology(&fleet.node().members());
+        let catalog = CatalogVoters::new(fleet.inner(), &topology);
+        let others = catalog.voters.iter().copied().filter(|voter| *voter != fleet.client.setup.node);
+        self.unfit_voters.sample(others.filter(|voter| catalog.is_unfit(*voter)));
+        let topology =
+            Topology { stalled: self.stalled.clone(), ..self.observations.add_to(fleet, topology) };
         Some((fleet.catalog().lock().plans.revision, topology))
     }
 
-    /// Asks the members that respond about full disks and stopped replicas.
-    async fn survey(&mut self, fleet: &Fleet<()>, topology: &Topology) {
-        let nodes = topology.nodes.iter().filter(|(_, it)| it.responds());
-        let queries = nodes.map(|(&node, _)| async move {
-            let status = timeout(fleet.timeout, fleet.status_on(node)).await.ok()?.ok()?;
-            let mut stopped = None;
-            if status.ill_count > status.ill.len() {
-                stopped = timeout(fleet.timeout, fleet.stopped_on(node)).await.ok().and_then(Result::ok);
-            }
-            Some((node, status, stopped.unwrap_or_default()))
-        });
-        let (statuses, now) = (join_all(queries).await, Instant::now());
-        for (node, status, stopped) in statuses.into_iter().flatten() {
-            self.stopped.extend(stopped.into_iter().map(|group| ((group, node), now)));
-            self.full.extend(status.is_full.then_some((node, now)));
-            for replica in status.ill {
-                match replica.illness {
-                    Some(HealthProblem::NoSpace { node }) => _ = self.full.insert(node, now),
-                    Some(problem) if problem.has_stopped() => {
-                        self.stopped.insert((replica.id, node), now);
-                    }
-                    _ => {}
-                }
-            }
+    /// Replaces a voter of the catalog that has been unfit for `absence_max`. If that fails, the next round tries again.
+    async fn replace_voter(&self, fleet: &Fleet<()>) -> Option<()> {
+        let unfit = Vec::from_iter(self.unfit_voters.older_than(fleet.balancing().absence_max).copied());
+        if unfit.is_empty() || fleet.inner().local.state().members().settings.rule != QuorumRule::Majority {
+            return None;
         }
-        self.surveyed = Some(now);
+        let (topology, changer) = (fleet.topology(&fleet.node().members()), &fleet.inner().members);
+        let catalog = CatalogVoters::new(fleet.inner(), &topology);
+        let old = unfit.into_iter().max_by_key(|voter| catalog.has_failed(*voter))?;
+        let widest =
+            fleet.catalog().lock().plans.groups.values().map(|plan| plan.placement.voters.len()).max();
+        let new = catalog.replacement(old, widest?)?;
+        if let Some(id) = new {
+            changer
+                .change_here(MembershipChange::Promote { id }, fleet.timeout.saturating_mul(2))
+                .await
+                .ok()?
+                .ok()?;
+        }
+        let is_demoted = changer.demote_here(old, fleet.timeout.saturating_mul(2)).await;
+        is_demoted.then(|| {
+            tracing::warn!(node = old, successor = new, "a voter of the catalog has become a learner")
+        })
     }
 }

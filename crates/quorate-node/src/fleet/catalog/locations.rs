@@ -36,3 +36,10 @@ pub(crate) fn directory_of(members: &KnownMembers, node: NodeId) -> Option<Uid> 
 pub(crate) fn renamed(members: &KnownMembers) -> BTreeMap<NodeId, NodeId> {
     members.tombstones.keys().filter_map(|old| Some((*old, hosting_node(members, *old)?))).collect()
 }
+
+/// Whether a member may run in the directory below a mount point: its machine had another directory before, which has not returned.
+pub(crate) fn may_be_hidden(members: &KnownMembers, node: NodeId) -> bool {
+    let known = members.tombstones.keys().chain(members.membership.nodes().map(|(id, _)| id));
+    let mut earlier = known.filter(|old| is_predecessor(members, **old, node)).peekable();
+    earlier.peek().is_some() && earlier.all(|old| directory_of(members, *old) != directory_of(members, node))
+}

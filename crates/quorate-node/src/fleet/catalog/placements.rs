@@ -30,9 +30,14 @@ pub(crate) struct CatalogPlacements {
 
 impl Placements for CatalogPlacements {
     fn nodes(&self) -> BTreeSet<NodeId> {
-        let mut nodes = BTreeSet::new();
-        self.catalog.lock().plans.groups.values().for_each(|plan| nodes.extend(plan.placement.nodes()));
-        nodes
+        self.catalog
+            .lock()
+            .shares
+            .replicas
+            .iter()
+            .filter(|(_, count)| **count > 0)
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     fn groups_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<GroupId> {

@@ -118,7 +118,8 @@ impl FleetDriver {
                     replica.follower_stopped_coalescing(&context.links, node, from)
                 });
             }
-            _ if response == LinkResponse::DISK_FULL => link.note_full(),
+            _ if response == LinkResponse::DISK_FULL => link.reported_disk.is_full = true,
+            _ if response == LinkResponse::DISK_HANGS => link.reported_disk.hangs = true,
             LinkResponse::Replica { number, response } => {
                 match link.take_response(number, &mut self.context.ready) {
                     Some(PendingRequest::Raft { key, peer, sent }) => {

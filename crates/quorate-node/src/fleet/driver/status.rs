@@ -1,25 +1,29 @@
 //! The status of all replicas of a node, in one pass.
 
 use super::FleetDriver;
+use crate::fleet::balance::observations::BalanceReport;
+use crate::fleet::balance::space::SpaceReport;
 use crate::fleet::catalog;
 use crate::fleet::entry::Key;
 use crate::fleet::types::{Counters, FleetStatus, GroupId, GroupStatus};
 
 /// Maximum groups that a status names, in each of its lists.
 const NAMED_MAX: usize = 100;
-/// Maximum stopped replicas that the balancer learns of. Their ids must fit into a frame.
+/// Maximum stopped or lagging replicas that the balancer learns of. Their ids must fit into a frame.
 const STOPPED_MAX: usize = 100_000;
 
 impl FleetDriver {
     pub(super) fn status(&mut self) -> FleetStatus {
-        let mut status = FleetStatus::default();
+        let (mut status, mut lagging) = (FleetStatus::default(), Vec::new());
         let mut unhealthy: Vec<_> =
             self.absent.iter().map(|(key, absent)| (absent.problem.clone(), *key)).collect();
         for (key, replica) in &mut self.replicas {
             let problem =
                 replica.step(&mut self.context, |replica, context| replica.count(context, &mut status));
             unhealthy.extend(problem.map(|problem| (problem, *key)));
+            lagging.extend(replica.lag_positions().map(|position| (*key, position)));
         }
+        self.context.lagging.sample(lagging);
         unhealthy.sort_unstable();
         let log = self.context.setup.log.clone();
         let group_of = |key: Key| {
@@ -60,6 +64,18 @@ impl FleetDriver {
     pub(super) fn stopped(&self) -> Vec<GroupId> {
         let stopped = self.absent.values().filter(|absent| absent.problem.has_stopped());
         stopped.map(|absent| absent.group).take(STOPPED_MAX).collect()
+    }
+
+    pub(super) fn balance_report(&mut self) -> BalanceReport {
+        let (log, mut away, mut sizes) = (self.context.setup.log.clone(), Vec::new(), Vec::new());
+        for (key, replica) in &mut self.replicas {
+            sizes.push((replica.snapshot_bytes().saturating_add(log.bytes_of(*key)), replica.group));
+            replica.step(&mut self.context, |replica, context| {
+                away.extend(replica.replaceable(context).map(|node| (replica.group, node)))
+            });
+        }
+        away.truncate(STOPPED_MAX / 2);
+        BalanceReport { space: SpaceReport::new(log.bytes_for_entries(), sizes), away }
     }
 
     pub(super) fn group_status(&mut self, key: Key) -> Option<GroupStatus> {

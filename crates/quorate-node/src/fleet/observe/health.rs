@@ -54,8 +54,9 @@ impl<S: StateMachine> Fleet<S> {
     /// Like [`Node::explain_quorum`](crate::Node::explain_quorum), after a [survey](Self::survey). So it also counts stopped replicas,
     /// and knows on any node which members respond.
     pub async fn explain_quorum(&self) -> Vec<String> {
-        let (survey, inner, catalog) =
-            (self.survey().await, self.inner().clone(), self.client.catalog.clone());
+        let (inner, catalog) = (self.inner().clone(), self.client.catalog.clone());
+        let (survey, (_, quorum)) =
+            tokio::join!(self.survey(), Box::pin(crate::observe::survey::survey(&inner)));
         let explained = self.client.setup.host.blocking(move || {
             let members = inner.local.state().members();
             let mut lines = explain(&catalog, &members, |node| survey.nodes.contains_key(&node));
@@ -71,7 +72,7 @@ impl<S: StateMachine> Fleet<S> {
             } else if lines.is_empty() && survey.groups > 0 {
                 lines.push("Each group survives the loss of any one node.".to_owned());
             }
-            lines.extend(explained_voters(&inner));
+            lines.extend(explained_voters(&inner, quorum.spare_voters));
             lines
         });
         explained.await.unwrap_or_else(|error| vec![format!("The explanation failed: {error}.")])

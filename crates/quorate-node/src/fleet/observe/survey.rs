@@ -21,6 +21,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::api::member::NodeId;
 use crate::cluster::peers::StreamPurpose;
+use crate::fleet::balance::observations::BalanceReport;
+use crate::fleet::balance::planner::Availability;
 use crate::fleet::catalog::GroupPlan;
 use crate::fleet::catalog::locations::hosting_node;
 use crate::fleet::driver::DriverRequest;
@@ -88,6 +90,8 @@ pub struct GroupSurvey {
 enum FleetQuery {
     Status,
     Stopped,
+    Balance,
+    Availability,
     Replica(GroupId),
     /// `is_stale` is always false, but 0.1.3 requires the field. 0.1.2 names no generation, and gets no response: it would take the
     /// extras for a part of the state.
@@ -213,6 +217,27 @@ impl Fleet<()> {
 
     async fn stopped_here(&self) -> Result<Vec<GroupId>, GroupError> {
         self.client.request(DriverRequest::Stopped).await.ok_or_else(|| self.client.stopped())
+    }
+
+    pub(crate) async fn balance_report_on(&self, node: NodeId) -> Result<BalanceReport, QueryError> {
+        if node == self.inner().local.id() {
+            return Ok(self.balance_report_here().await?);
+        }
+        self.query(node, FleetQuery::Balance).await
+    }
+
+    async fn balance_report_here(&self) -> Result<BalanceReport, GroupError> {
+        self.client.request(DriverRequest::BalanceReport).await.ok_or_else(|| self.client.stopped())
+    }
+
+    pub(crate) async fn availability_on(
+        &self,
+        leader: NodeId,
+    ) -> Result<BTreeMap<NodeId, Availability>, QueryError> {
+        if leader == self.inner().local.id() {
+            return Ok(self.availability());
+        }
+        self.query(leader, FleetQuery::Availability).await
     }
 
     pub(crate) async fn replica_on(&self, node: NodeId, group: GroupId) -> Result<GroupStatus, QueryError> {
@@ -430,7 +455,11 @@ async fn serve_query(
     let fleet = fleet.upgrade().ok_or_else(|| unreachable("this node stops"))?;
     // A report sends no state, but verifies the replica's whole snapshot.
     let _permit = match query {
-        FleetQuery::Status | FleetQuery::Stopped | FleetQuery::Replica(_) => None,
+        FleetQuery::Status
+        | FleetQuery::Stopped
+        | FleetQuery::Balance
+        | FleetQuery::Availability
+        | FleetQuery::Replica(_) => None,
         _ => Some((
             state_queries.try_acquire().map_err(|_| unreachable("too many queries wait for states"))?,
             states.acquire().await,
@@ -439,6 +468,8 @@ async fn serve_query(
     match query {
         FleetQuery::Status => send(&stream, &fleet.status().await),
         FleetQuery::Stopped => send(&stream, &fleet.stopped_here().await),
+        FleetQuery::Balance => send(&stream, &fleet.balance_report_here().await),
+        FleetQuery::Availability => send(&stream, &Ok::<_, GroupError>(fleet.availability())),
         FleetQuery::Replica(group) => send(&stream, &fleet.group(group).status().await),
         FleetQuery::Report { group, replica_id } => {
             send(&stream, &fleet.report_here(group, replica_id).await)

@@ -33,12 +33,13 @@ impl GroupReplica {
     }
 
     /// Gives the preferred voter a priority, but only in the leader's core. Followers that knew of it would wait longer before they
-    /// campaign, even if that voter is dead. With a full disk, it would only hand the leadership on.
+    /// campaign, even if that voter is dead. With a full or hanging disk, it would only hand the leadership on.
     pub(super) fn set_preference(&mut self, context: &DriverContext) {
         let plan = self.plan.as_ref().filter(|_| self.core.leading().is_some());
         let preferred = plan.and_then(|plan| plan.replica_id(plan.placement.preferred?));
         let other = preferred
-            .filter(|replica_id| replica_id != self.core.id() && !context.links.is_full(replica_id.node));
+            .filter(|replica_id| replica_id != self.core.id() && !context.links.is_full(replica_id.node))
+            .filter(|replica_id| !context.links.hangs(replica_id.node));
         self.core.set_voter_attributes(
             other.map(|replica_id| (replica_id, VoterAttributes { log_only: false, priority: 1 })),
         );
@@ -129,6 +130,7 @@ impl GroupReplica {
         replica_id == self.replica_id()
             || peers.any(|(peer, progress)| {
                 *peer == replica_id
+                    && !context.links.hangs(peer.node)
                     && progress.mode() == Mode::Stream
                     && progress.matched().is_some_and(|matched| Some(*matched) >= members_at)
                     && next_index(progress.matched()).saturating_add(LAG_MAX) >= self.core.log().next_index()

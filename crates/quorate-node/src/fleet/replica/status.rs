@@ -2,6 +2,7 @@
 //!
 //! The driver asks within a step, which first replays the coalesced heartbeats. Otherwise a quiesced replica would seem to have no leader.
 
+use quorate_core::Mode;
 use quorate_core::Time;
 use quorate_core::log::next_index;
 
@@ -10,6 +11,8 @@ use super::calls::WAITING_MAX;
 use crate::api::member::NodeId;
 use crate::fleet::context::DriverContext;
 use crate::fleet::types::{FleetStatus, GroupStatus, HealthProblem};
+use crate::leadership::LagPosition;
+use crate::leadership::eligibility::STALL_TIMEOUTS;
 
 impl GroupReplica {
     /// Adds this replica to the counts, and returns what is wrong with it.
@@ -22,7 +25,7 @@ impl GroupReplica {
             let has_quorum = self.core.lease_is_valid(context.now);
             status.leading += 1;
             status.leading_without_quorum += usize::from(!has_quorum);
-            status.under_replicated += usize::from(has_quorum && self.is_under_replicated(context.now));
+            status.under_replicated += usize::from(has_quorum && self.is_under_replicated(context));
         }
         status.without_leader += usize::from(self.leader(context.now).is_none());
         status.moving += usize::from(self.is_moving());
@@ -83,19 +86,47 @@ impl GroupReplica {
         } else if self.next_wake.is_some_and(|timer| timer.is_overdue(context.inner.time.estimate())) {
             Some(HealthProblem::TimersOverdue)
         } else {
-            self.member_away(now).map(|node| HealthProblem::MemberAway { node })
+            self.members_away(context).next().map(|node| HealthProblem::MemberAway { node })
         }
     }
 
-    fn is_under_replicated(&self, now: Time) -> bool {
-        self.member_away(now).is_some() || self.peers.iter().any(|peer| peer.lacks_space)
+    fn is_under_replicated(&self, context: &DriverContext) -> bool {
+        context.links.own_disk_hangs
+            || self.members_away(context).next().is_some()
+            || self.peers.iter().any(|peer| peer.lacks_space)
     }
 
-    /// On a leader: a member that does not respond.
-    fn member_away(&self, now: Time) -> Option<NodeId> {
-        let mut peers = self.core.leading()?.peers();
-        peers
-            .find(|(_, progress)| !self.is_recent(now, progress.acked_time()))
-            .map(|(replica_id, _)| replica_id.node)
+    /// The members that are away, if this replica leads with a quorum. Otherwise the fault may be its own.
+    pub(crate) fn replaceable(&self, context: &DriverContext) -> impl Iterator<Item = NodeId> {
+        self.members_away(context).filter(|_| self.core.lease_is_valid(context.now))
+    }
+
+    /// On a leader: the members that do not respond, whose disks hang, or whose logs stand still.
+    fn members_away(&self, context: &DriverContext) -> impl Iterator<Item = NodeId> {
+        let peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
+        let silent = peers.filter(|(id, progress)| {
+            !self.is_recent(context.now, progress.acked_time()) || context.links.hangs(id.node)
+        });
+        let time = self.core.options().election_timeout_max.saturating_mul(STALL_TIMEOUTS);
+        let stalled = self
+            .lag_positions()
+            .filter(move |position| context.lagging.has_lasted(&(self.key(), *position), time));
+        silent.map(|(id, _)| id.node).chain(stalled.map(|position| position.id))
+    }
+
+    /// On a leader: the followers that lack entries, and wait neither for a snapshot nor for disk space. Both may take long.
+    pub(crate) fn lag_positions(&self) -> impl Iterator<Item = LagPosition> {
+        let peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
+        let behind = peers.filter(|(id, progress)| {
+            progress.matched() < self.core.log().last()
+                && progress.mode() != Mode::Snapshot
+                && !self.peers.iter().any(|peer| peer.replica_id == **id && peer.lacks_space)
+        });
+        let term = self.core.vote().leader_id.term;
+        behind.map(move |(id, progress)| LagPosition {
+            id: id.node,
+            term,
+            matched: progress.matched().map(|id| id.index),
+        })
     }
 }

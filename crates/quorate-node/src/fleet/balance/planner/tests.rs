@@ -2,6 +2,7 @@
 
 use super::Availability::{Draining, Full, Gone, Silent, Up};
 use super::*;
+use crate::fleet::balance::space::SpaceReport;
 use crate::fleet::catalog::CatalogCommand;
 use crate::testing::Random;
 
@@ -16,7 +17,7 @@ fn topology(nodes: NodeId, zones: u64) -> Topology {
 
 fn created(groups: u64, copies: usize, topology: &Topology) -> Plans {
     let mut plans = Plans::default();
-    let mut planner = Planner::new(&plans, topology);
+    let mut planner = Planner::new(Shares::default(), topology);
     let groups = (0..groups).map(|id| (id, planner.place(id, &Placement::voters([]), copies).unwrap()));
     apply(&mut plans, CatalogCommand::CreateMany { groups: groups.collect() });
     plans
@@ -92,7 +93,7 @@ fn any_changes_of_the_members_keep_the_copies_and_end_in_an_even_rest() {
             let used = BTreeSet::from_iter(plan.placement.nodes().filter_map(|node| healed.zones.get(&node)));
             assert_eq!(used.len() as u64, zones.min(copies), "seed {seed}: {plan:?}");
         }
-        let Planner { replicas, leaders, .. } = Planner::new(&plans, &healed);
+        let Shares { replicas, leaders, .. } = Shares::of(&plans);
         let is_even = spread(&replicas, &healed) <= 1 && spread(&leaders, &healed) <= 2;
         assert!(zones > 0 || is_even, "seed {seed}: {replicas:?}, {leaders:?}");
     }
@@ -103,7 +104,7 @@ fn a_fourth_node_gets_its_share_with_few_moves() {
     let (mut plans, four) = (created(1200, 3, &topology(3, 0)), topology(4, 0));
     assert_eq!(begin(&mut plans, &topology(3, 0)), 0, "new groups are even");
     let moves = until_rest(&mut plans, &four, &mut Random::new(1));
-    let Planner { replicas, leaders, .. } = Planner::new(&plans, &four);
+    let Shares { replicas, leaders, .. } = Shares::of(&plans);
     assert_eq!((spread(&replicas, &four), spread(&leaders, &four)), (0, 0));
     assert!(moves <= 950, "{moves} moves for 900 replicas");
 }
@@ -112,7 +113,7 @@ fn a_fourth_node_gets_its_share_with_few_moves() {
 fn fewer_copies_keep_the_healthy_ones() {
     let mut three = topology(3, 0);
     three.nodes.extend([(1, Silent), (2, Draining)]);
-    let mut planner = Planner::new(&Plans::default(), &three);
+    let mut planner = Planner::new(Shares::default(), &three);
     assert_eq!(planner.place(7, &Placement::voters([1, 2, 3]), 2).unwrap().voters, [2, 3].into());
     assert_eq!(planner.place(8, &Placement::voters([]), 3), None);
 }
@@ -142,6 +143,37 @@ fn a_drained_replica_that_must_stay_gives_up_the_leadership() {
     let (mut plans, mut three) = (created(3, 3, &topology(3, 0)), topology(3, 0));
     three.nodes.insert(3, Draining);
     assert_eq!(until_rest(&mut plans, &three, &mut Random::new(1)), 1);
-    let Planner { replicas, leaders, .. } = Planner::new(&plans, &three);
+    let Shares { replicas, leaders, .. } = Shares::of(&plans);
     assert_eq!((count(&replicas, 3), count(&leaders, 3)), (3, 0));
+}
+
+#[test]
+fn a_node_shares_groups_with_all_others() {
+    let plans = created(1200, 3, &topology(30, 0));
+    for node in 1..=30 {
+        let own = plans.groups.values().filter(|plan| plan.placement.voters.contains(&node));
+        assert_eq!(BTreeSet::from_iter(own.flat_map(|plan| plan.placement.nodes())).len(), 30);
+    }
+}
+
+#[test]
+fn a_small_disk_takes_only_what_fits_and_sheds_only_its_excess() {
+    let (mut plans, mut four) = (created(40, 3, &topology(3, 0)), topology(4, 0));
+    // Node 4 has 1,000 bytes. The groups grow to 85 % and to 100 % of that.
+    for (size, expected) in [(80, 10), (85, 10), (100, 8), (100, 8)] {
+        let report = |node| {
+            let own = plans.groups.iter().filter(|(_, plan)| plan.placement.voters.contains(&node));
+            let sizes = Vec::from_iter(own.map(|(id, _)| (size, *id)));
+            SpaceReport::new(if node == 4 { 1000 - size * sizes.len() as u64 } else { u64::MAX }, sizes)
+        };
+        four.overfull = (1..=4).filter(|node| report(*node).is_nearly_full()).collect();
+        four.space = FleetSpace::of(&(1..=4).map(|node| (node, report(node))).collect());
+        for _ in 0..2 {
+            begin(&mut plans, &four);
+            assert_eq!(count(&Shares::of(&plans).replicas, 4), expected, "at {size} bytes");
+        }
+        for (group, plan) in plans.groups.clone() {
+            apply(&mut plans, CatalogCommand::Settle { group, revision: plan.revision });
+        }
+    }
 }
