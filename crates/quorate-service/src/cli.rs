@@ -25,6 +25,7 @@ mod traces;
 mod verify;
 mod waiting;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -329,14 +330,16 @@ fn place(
 /// Runs a command as the whole work of this process, and reports its failure.
 /// It starts a runtime, so call it from a plain `main`. `json` is [`Global::json`].
 pub fn finish(json: bool, command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
-    // A blocking task has an id, and may start another runtime.
-    if tokio::runtime::Handle::try_current().is_ok() && tokio::task::try_id().is_none() {
-        let error = "a Tokio runtime runs already: remove #[tokio::main], or call `Service::execute` instead";
-        return Failure::new(Exit::Usage, "config", error).report(json).into();
-    }
     descriptors::raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let result = match runtime {
+        // Only an attempt tells whether this thread may block. `Handle::try_current` also succeeds after a harmless `Runtime::enter`.
+        Ok(runtime) if catch_unwind(AssertUnwindSafe(|| runtime.block_on(async {}))).is_err() => {
+            runtime.shutdown_background();
+            let error =
+                "a Tokio runtime runs already: remove #[tokio::main], or call `Service::execute` instead";
+            Err(Failure::new(Exit::Usage, "config", error))
+        }
         Ok(runtime) => {
             let result = runtime.block_on(command);
             // Do not wait for the remaining tasks: their results are not needed, and they may wait for their peers.
@@ -395,11 +398,15 @@ mod tests {
         command: Command,
     }
 
-    #[tokio::test]
-    async fn a_second_runtime_is_refused_where_it_would_panic() {
+    #[test]
+    fn a_second_runtime_is_refused_where_it_would_panic() {
         let run = || finish(false, async { Ok(()) });
-        assert_eq!(run(), ExitCode::from(2));
-        assert_eq!(tokio::task::spawn_blocking(run).await.unwrap(), ExitCode::SUCCESS);
+        let other = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        assert_eq!(other.block_on(async { run() }), ExitCode::from(2));
+        assert_eq!(other.block_on(other.spawn(async move { run() })).unwrap(), ExitCode::from(2));
+        assert_eq!(other.block_on(other.spawn_blocking(run)).unwrap(), ExitCode::SUCCESS);
+        let _entered = other.enter();
+        assert_eq!(run(), ExitCode::SUCCESS);
     }
 
     #[test]

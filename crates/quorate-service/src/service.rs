@@ -241,7 +241,8 @@ macro_rules! service_methods {
             }
 
             /// Runs the command that the arguments of this process name: `serve`, `status`, `member`, `backup` and the others of
-            /// [`Command`]. It starts a runtime, and blocks this thread. To use your own runtime, call [`execute`](Self::execute).
+            /// [`Command`]. It starts a runtime, so call it from a plain `fn main`. Under `#[tokio::main]`, call
+            /// [`execute`](Self::execute) instead.
             ///
             /// If the program has set a global `tracing` subscriber, `serve` logs to it, and `QUORATE_LOG` has no effect.
             pub fn main(self) -> ExitCode {
