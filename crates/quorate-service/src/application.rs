@@ -1,11 +1,12 @@
 //! What the command line and the HTTP server need from an application. A `Service` provides it for most programs.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use futures_util::future::BoxFuture;
+use quorate_host::fs::File;
 use quorate_node::fleet::{Fleet, Restored};
 use quorate_node::sessions::RequestId;
 use quorate_node::{
@@ -124,8 +125,9 @@ pub trait Hosted: Send + Sync + 'static {
     }
 
     /// Calls [`Fleet::import`] with this timeout, for `group import`.
-    fn import(&self, backup: PathBuf, _timeout: Duration) -> BoxFuture<'_, Result<Restored, BackupError>> {
-        no_import(backup)
+    #[doc(hidden)]
+    fn import(&self, _backup: File, _timeout: Duration) -> BoxFuture<'_, Result<Restored, BackupError>> {
+        no_import()
     }
 
     /// Runs the background work of the application. Returns only if that fails, with the cause.
@@ -134,9 +136,9 @@ pub trait Hosted: Send + Sync + 'static {
     }
 }
 
-pub(crate) fn no_import(file: PathBuf) -> BoxFuture<'static, Result<Restored, BackupError>> {
+pub(crate) fn no_import() -> BoxFuture<'static, Result<Restored, BackupError>> {
     let cause = "this program cannot divide it among groups; it must call `Fleet::import` itself".to_owned();
-    Box::pin(async { Err(BackupError::Damaged { file, cause }) })
+    Box::pin(async { Err(BackupError::Damaged { file: "the upload".into(), cause }) })
 }
 
 /// A metric of the application, with its current value.

@@ -10,7 +10,7 @@ pub(crate) mod tokens;
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use std::time::Duration;
 use axum::Router;
 use clap::Subcommand;
 use futures_util::future::BoxFuture;
+use quorate_host::fs::File;
 use quorate_node::fleet::{Fleet, Group, GroupId, Limits, Placement, Restored};
 use quorate_node::{BackupError, Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
 use serde::Serialize;
@@ -38,7 +39,7 @@ type ForNode<H, T> = Arc<dyn Fn(H) -> T + Send + Sync>;
 
 /// As [`Hosted::import`](crate::application::Hosted::import).
 type Import<H> =
-    Arc<dyn Fn(&H, PathBuf, Duration) -> BoxFuture<'static, Result<Restored, BackupError>> + Send + Sync>;
+    Arc<dyn Fn(&H, File, Duration) -> BoxFuture<'static, Result<Restored, BackupError>> + Send + Sync>;
 
 /// A state machine with its routes and tasks. [`main`](Self::main) makes it a program, [`embed`](Self::embed) a part of your own
 /// axum server, and [`Server::open`](crate::Server::open) serves it for a node that you have started yourself.
@@ -92,7 +93,7 @@ impl<S: StateMachine> FleetService<S> {
     /// Sets how `group import --from FILE` divides the backup of a single group. `empty` and `divide` are as for [`Fleet::import`].
     /// By default, the whole state becomes group 0, with three copies.
     ///
-    /// The command sends the file, of up to 4 GiB, to one node. During the import, that node keeps a copy in its `TMPDIR`.
+    /// The command sends the file, of up to 4 GiB, to one node. During the import, that node keeps an unnamed copy in its `TMPDIR`.
     pub fn import<Old: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)> + 'static>(
         mut self,
         empty: impl Fn() -> Old + Send + Sync + 'static,
@@ -101,7 +102,7 @@ impl<S: StateMachine> FleetService<S> {
         let divide = Arc::new(divide);
         self.0.import = Arc::new(move |fleet, backup, timeout| {
             let (fleet, empty, divide) = (fleet.with_timeout(timeout), empty(), divide.clone());
-            Box::pin(async move { fleet.import(backup, empty, move |old| divide(old)).await })
+            Box::pin(async move { fleet.import_upload(backup, empty, move |old| divide(old)).await })
         });
         self
     }
@@ -311,7 +312,7 @@ macro_rules! service_methods {
                     public_routes: Vec::new(),
                     tasks: Vec::new(),
                     metrics: Vec::new(),
-                    import: Arc::new(|_, backup, _| no_import(backup)),
+                    import: Arc::new(|_, _, _| no_import()),
                 })
             }
         }

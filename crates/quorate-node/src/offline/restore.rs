@@ -26,13 +26,15 @@ use crate::state::replicated::ReplicatedState;
 use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{
-    BackupError, BackupInfo, open, restore_time, restored_commands, time_and_date, type_record,
+    BackupError, BackupInfo, open, open_file, restore_time, restored_commands, time_and_date, type_record,
+    verify_opened,
 };
 use crate::storage::folders::{LOG, SNAPSHOTS};
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::join_file::record_restored;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
 use crate::storage::state_folders::StateFolders;
+use quorate_host::fs::File;
 use quorate_host::{Host, HostDirectory};
 
 /// Limit of the random part of that distance. It separates clusters that continue the same state, for example two that
@@ -87,7 +89,8 @@ pub fn restore<S: StateMachine>(
     machine: S,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
     let dir = dir.as_ref();
-    let (state, replicated, info, meta) = load(file.as_ref(), ApplicationState::new(machine))?;
+    let (state, replicated, info, meta) =
+        load(file.as_ref(), open_file(file.as_ref())?, ApplicationState::new(machine))?;
     let commands = restored_commands(file.as_ref(), &meta, &ProgramCommands::of::<S>(false, None))?;
     let last = replicated.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let cluster_id = create_whole(dir, |dir| {
@@ -120,7 +123,8 @@ pub fn read_backup<S: StateMachine>(
     file: impl AsRef<Path>,
     machine: S,
 ) -> Result<(S, BackupInfo), BackupError> {
-    let (state, replicated, info, _) = load(file.as_ref(), ApplicationState::new(machine))?;
+    let (state, replicated, info, _) =
+        load(file.as_ref(), open_file(file.as_ref())?, ApplicationState::new(machine))?;
     Ok((unshared(state, replicated)?, info))
 }
 
@@ -128,9 +132,10 @@ pub fn read_backup<S: StateMachine>(
 /// and its [`time_and_date`].
 pub(crate) fn read_for_import<S: StateMachine>(
     file: &Path,
+    opened: File,
     state: Arc<ApplicationState<S>>,
 ) -> Result<(S, BackupInfo, TimeAndMetadata, Option<(Time, Time)>), BackupError> {
-    let (state, replicated, info, meta) = load(file, state)?;
+    let (state, replicated, info, meta) = load(file, opened, state)?;
     restored_commands(file, &meta, &ProgramCommands::of::<S>(false, None))?;
     let extras = replicated.position().extras;
     Ok((unshared(state, replicated)?, info, extras, time_and_date(&meta)))
@@ -230,8 +235,12 @@ fn restore_state(
 /// The state in a backup, what the backup holds, and its metadata.
 type Loaded<S> = (Arc<ApplicationState<S>>, Arc<ReplicatedState>, BackupInfo, Vec<u8>);
 
-fn load<S: StateMachine>(file: &Path, state: Arc<ApplicationState<S>>) -> Result<Loaded<S>, BackupError> {
-    let (mut content, position, info) = open(file)?;
+fn load<S: StateMachine>(
+    file: &Path,
+    opened: File,
+    state: Arc<ApplicationState<S>>,
+) -> Result<Loaded<S>, BackupError> {
+    let (mut content, position, info) = verify_opened(file, opened)?;
     let replicated: Arc<ReplicatedState> = ReplicatedState::new(state.clone());
     replicated.set_command_types(ProgramCommands::of::<S>(false, None).offline(type_record(content.meta())));
     let installed = replicated.install(position.applied, &mut content);

@@ -242,7 +242,11 @@ type Opened = (SnapshotReader<HostDirectory>, AppliedPosition, BackupInfo);
 /// Verifies a backup. Returns its content after the header of this crate, the log position of the content, and a
 /// description.
 pub(crate) fn open(file: &Path) -> Result<Opened, BackupError> {
-    let opened = open_file(file)?;
+    verify_opened(file, open_file(file)?)
+}
+
+/// As [`open`], for a file that is open already. `file` only names it in errors.
+pub(crate) fn verify_opened(file: &Path, opened: File) -> Result<Opened, BackupError> {
     if has_groups(&opened) {
         let cause =
             "it holds many groups, which only their application restores, into a running cluster".to_owned();
@@ -287,7 +291,7 @@ pub(crate) fn open_file(file: &Path) -> Result<File, BackupError> {
 
 /// Describes a backup that was verified.
 fn describe(file: &Path, opened: File) -> Result<Opened, BackupError> {
-    let verified = SnapshotReader::verified(opened, file.display().to_string());
+    let verified = SnapshotReader::verified(opened.clone(), file.display().to_string());
     let damaged = |cause: String| BackupError::Damaged { file: file.to_owned(), cause };
     let mut reader = verified.map_err(|error| match error {
         LogError::SnapshotCorrupt { what, .. } => damaged(what),
@@ -303,7 +307,7 @@ fn describe(file: &Path, opened: File) -> Result<Opened, BackupError> {
     };
     let position: AppliedPosition = read_header(&mut reader).map_err(|error| damaged(error.to_string()))?;
     reader.rewind();
-    let bytes = fs::metadata(file).map_err(|error| BackupError::io("read", file, &error))?.len;
+    let bytes = opened.metadata().map_err(|error| BackupError::io("read", file, &error))?.len;
     let info = BackupInfo::of(&position, meta.map(|meta| meta.cluster_id), bytes);
     Ok((reader, position, info))
 }

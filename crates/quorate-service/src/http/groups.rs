@@ -18,6 +18,7 @@ use futures_util::stream::{BoxStream, StreamExt as _};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_host::Host;
+use quorate_host::fs::{File, OpenOptions};
 use quorate_node::fleet::{
     BalancingChange, EncodedState, Fleet, GroupError, GroupSurvey, ListedGroup, Placement, Restored,
 };
@@ -243,10 +244,10 @@ async fn import(
         let backup = upload.finish(last.upload).await?;
         upload.discard(piece).await;
         let refused = |error| ApiError::conflict("not_imported", error);
-        let file = named_copy(backup).await.map_err(|error| {
+        let file = unnamed_copy(backup).await.map_err(|error| {
             refused(format!("the node cannot copy the backup: {error}; its TMPDIR can name another folder"))
         })?;
-        app.hosted.import(file.path().to_owned(), timeout).await.map(Json).map_err(|error| match error {
+        app.hosted.import(file, timeout).await.map(Json).map_err(|error| match error {
             BackupError::Damaged { cause, .. } => refused(format!("the file cannot be imported: {cause}")),
             BackupError::Io(_) => refused(error.to_string()),
             error => ApiError::overtaken("import_incomplete", error),
@@ -255,9 +256,10 @@ async fn import(
     .await
 }
 
-/// An upload has no name, and [`Fleet::import`] needs one.
-async fn named_copy(mut rest: EncodedState) -> io::Result<NamedTempFile> {
-    let mut file = Host::default().blocking(NamedTempFile::new).await??;
+/// Copies an upload to a file. The file loses its name while it is empty, so that a crash leaves no data behind.
+async fn unnamed_copy(mut rest: EncodedState) -> io::Result<File> {
+    let create = || OpenOptions::new().read(true).write(true).open(NamedTempFile::new()?.path());
+    let mut file = Host::default().blocking(create).await??;
     while rest.size() > 0 {
         let piece;
         (piece, rest) = rest.split(PIECE_BYTES).await?;

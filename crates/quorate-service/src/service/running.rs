@@ -1,7 +1,6 @@
 //! A service with its node: the routes behind their checks, and the tasks.
 
 use std::future::pending;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::Method;
 use futures_util::future::BoxFuture;
+use quorate_host::fs::File;
 use quorate_node::fleet::{Fleet, Restored};
 use quorate_node::{BackupError, Node, StateMachine};
 use tokio::task::JoinSet;
@@ -113,7 +113,7 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
         text
     }
 
-    fn import(&self, backup: PathBuf, timeout: Duration) -> BoxFuture<'_, Result<Restored, BackupError>> {
+    fn import(&self, backup: File, timeout: Duration) -> BoxFuture<'_, Result<Restored, BackupError>> {
         (self.service.import)(&self.handle, backup, timeout)
     }
 

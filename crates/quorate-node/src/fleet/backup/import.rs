@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_host::fs::File;
 
 use super::restore::{Origin, RESTORING_BYTES_MAX, RESTORING_MAX, Restored, not_restored};
 use super::{SavedGroup, blocking};
@@ -20,7 +21,7 @@ use crate::state::application::ApplicationState;
 use crate::state::fingerprint::mix;
 use crate::state::state_machine::StateMachine;
 use crate::state::stream::write_checked;
-use crate::storage::backup_file::BackupError;
+use crate::storage::backup_file::{BackupError, open_file};
 use crate::storage::spool::Spool;
 use crate::storage::state_bytes::{EncodedState, StateBytes};
 
@@ -56,7 +57,21 @@ impl<S: StateMachine> Fleet<S> {
         divide: impl FnOnce(Old) -> Parts + Send + 'static,
     ) -> Result<Restored, BackupError> {
         let (file, spool) = (backup.into(), self.client.setup.spool());
-        let divided = blocking(move || DividedBackup::read(&file, empty, divide, spool)).await?;
+        let divided =
+            blocking(move || DividedBackup::read(&file, open_file(&file)?, empty, divide, spool)).await?;
+        Box::pin(self.untyped().import_groups(divided)).await
+    }
+
+    /// As [`import`](Self::import), for an open file without a name. For `quorate-service`; not a stable API.
+    #[doc(hidden)]
+    pub async fn import_upload<Old: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
+        &self,
+        backup: File,
+        empty: Old,
+        divide: impl FnOnce(Old) -> Parts + Send + 'static,
+    ) -> Result<Restored, BackupError> {
+        let (name, spool) = (Path::new("the upload"), self.client.setup.spool());
+        let divided = blocking(move || DividedBackup::read(name, backup, empty, divide, spool)).await?;
         Box::pin(self.untyped().import_groups(divided)).await
     }
 }
@@ -65,12 +80,13 @@ impl DividedBackup {
     /// Blocks. All parts share one spool: with one each, thousands of them would stay in memory, or use up the file descriptors.
     fn read<Old: StateMachine, S: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
         file: &Path,
+        opened: File,
         empty: Old,
         divide: impl FnOnce(Old) -> Parts,
         mut spool: Spool,
     ) -> Result<Self, BackupError> {
         let (scratch, empty) = (spool.scratch(), ApplicationState::new(empty));
-        let (state, info, old, time_and_date) = read_for_import(file, empty)?;
+        let (state, info, old, time_and_date) = read_for_import(file, opened, empty)?;
         // A snapshot that was copied from a data directory has no cluster id.
         let (cluster_id, index) = (info.cluster_id.unwrap_or(ClusterId(0)), info.index);
         let mut parts = Vec::from_iter(divide(state));
