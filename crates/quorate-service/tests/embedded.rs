@@ -160,6 +160,32 @@ async fn a_backup_in_several_pieces_is_divided_as_the_program_says() {
 }
 
 #[tokio::test]
+async fn only_an_accepted_import_installs_the_tokens_of_the_backup() {
+    let old = tempfile::tempdir().unwrap();
+    let mut process = Process::start(
+        Sum::service(),
+        &format!("serve --id 1 --init --data {}/data {ANY_PORTS}", old.path().display()),
+    );
+    let (address, old) = (process.address().await, old.path().display());
+    says(&address, &format!("token create --role admin --to {old}/token"), 0, "").await;
+    says(&address, &format!("backup --to {old}/backup --token-file {old}/token"), 0, "").await;
+    for (group_and_node, exit, output, status) in [
+        (Some((1, 1)), 1, "has a group 1 of its own", 200),
+        (Some((2, 9)), 1, "node 9 is no member", 200),
+        (None, 1, "makes no group", 200),
+        (Some((2, 1)), 0, "groups imported: 1", 401),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let divide = move |sum| group_and_node.map(|(group, node)| (group, Placement::voters([node]), sum));
+        let (embedded, address) = embed(fleet().import(Sum::default, divide), dir.path()).await;
+        says(&address, "group create 1 --copies 1", 0, "exist").await;
+        says(&address, &format!("group import --from {old}/backup"), exit, output).await;
+        assert_eq!(curl(&address, "POST /v1/groups/1/command", &[], "1").await.0, status, "{output}");
+        embedded.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn the_program_learns_of_wrong_options_and_failed_tasks() {
     let (dir, address) = (tempfile::tempdir().unwrap(), "127.0.0.1:0".parse().unwrap());
     let plain = || options(dir.path());

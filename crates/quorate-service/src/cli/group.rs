@@ -310,7 +310,7 @@ async fn import(global: &Global, from: PathBuf) -> Result<(), Failure> {
     let imported: Restored = client.admin_once("import-groups", &last).await?;
     drop(line);
     if imported.created == 0 && imported.existing == 0 {
-        let error = "no group was imported: this cluster has imported the backup before, or the program makes no group of it; use a new backup or a new cluster";
+        let error = "no group was imported: this cluster has imported the backup before; use a new backup or a new cluster";
         return Err(Failure::new(Exit::Failed, "not_imported", error));
     }
     if global.json {

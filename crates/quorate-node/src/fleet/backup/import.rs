@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use quorate_host::fs::File;
 
 use super::restore::{Origin, RESTORING_BYTES_MAX, RESTORING_MAX, Restored, not_restored};
@@ -72,6 +72,11 @@ impl<S: StateMachine> Fleet<S> {
     ) -> Result<Restored, BackupError> {
         let (name, spool) = (Path::new("the upload"), self.client.setup.spool());
         let divided = blocking(move || DividedBackup::read(name, backup, empty, divide, spool)).await?;
+        if divided.groups.is_empty() {
+            let cause =
+                "the program makes no group of it; check the function of `FleetService::import`".to_owned();
+            return Err(BackupError::Damaged { file: name.to_owned(), cause });
+        }
         Box::pin(self.untyped().import_groups(divided)).await
     }
 }
@@ -142,6 +147,14 @@ impl Fleet<()> {
         self.import_all(&backup, &existing, &mut total).await?;
         // The tokens must guard the data from its first group on.
         if !backup.metadata.is_empty() {
+            // A placement that is refused only later would leave the clients locked out of a cluster without the data.
+            for batch in new.chunks(RESTORING_MAX) {
+                let (budget, mut checks) = (self.client.retry_budget(self.timeout), Vec::new());
+                for (group, _) in batch {
+                    checks.push(self.check(&group.placement, &budget));
+                }
+                try_join_all(checks).await.map_err(failed)?;
+            }
             let restored = self.restore_metadata(backup.metadata.clone()).await;
             total.kept_metadata =
                 !restored.map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;
