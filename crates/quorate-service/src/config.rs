@@ -106,8 +106,8 @@ pub struct Options {
     #[arg(long, hide = true, help_heading = "Addresses and cluster")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub init: bool,
-    /// Peer addresses of members; may include this node. A node without a cluster joins theirs as soon as it exists,
-    /// and votes once it has caught up. A node with a cluster uses them to find members that have moved, and keeps its role
+    /// Peer addresses of members: at least one other node, and optionally this one. A node without a cluster joins theirs as soon as it
+    /// exists, and votes once it has caught up. A node with a cluster uses them to find members that have moved, and keeps its role
     #[arg(long, value_name = "HOST:PORT,...", help_heading = "Addresses and cluster")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub join: Option<String>,

@@ -60,6 +60,7 @@ async fn a_node_that_is_to_join_itself() {
     let output = server.run().await;
     assert_eq!(output.status.code(), Some(2));
     assert!(stderr(&output).contains("own address"), "{}", stderr(&output));
+    assert!(!String::from_utf8_lossy(&output.stdout).contains("init --server"), "{output:?}");
 }
 
 /// Two members cannot have the same address.

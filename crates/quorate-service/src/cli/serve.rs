@@ -408,6 +408,10 @@ fn announce(name: &str, settings: &Settings, node: &Node<()>, client_addr: &str)
     let server = quoted(client_addr);
     match status.cluster_id {
         Some(cluster) => output::announce([format!("it belongs to cluster {cluster}")]),
+        // The node may have lost its disk, so do not suggest a second cluster.
+        None if !settings.join.is_empty() => output::announce([
+            "it belongs to no cluster yet, and joins the cluster of the nodes in --join once that exists",
+        ]),
         None => output::announce([
             "it belongs to no cluster yet; bootstrap one, once and on a single node:",
             &format!("    {name} init --server {server}"),
