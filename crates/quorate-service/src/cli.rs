@@ -89,9 +89,9 @@ pub struct Global {
 #[non_exhaustive]
 pub enum Command {
     /// Run a node
-    #[command(
-        after_help = "The log goes to standard error. QUORATE_LOG sets its levels, such as info,quorate_log=debug [default: info]"
-    )]
+    #[command(after_help = help::unless_own_logger(
+        "The log goes to standard error. QUORATE_LOG sets its levels, such as info,quorate_log=debug [default: info]"
+    ))]
     Serve(Box<serve::ServeArgs>),
     /// Bootstrap a cluster with the node at --server as its first member
     Init,

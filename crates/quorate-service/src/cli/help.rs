@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use clap::builder::StyledStr;
 use clap::{Arg, ArgMatches, Command};
 use clap_complete::Shell;
+use tracing::subscriber::NoSubscriber;
 
 use crate::cli::exit::CODES;
 
@@ -25,8 +26,14 @@ const VARIABLES: &str = "\
 Environment:
   QUORATE_SERVER  default of --server
   QUORATE_CA      default of --ca
-  QUORATE_TOKEN   the access token itself, instead of --token-file
-  QUORATE_LOG     serve: log levels, such as info,quorate_log=debug";
+  QUORATE_TOKEN   the access token itself, instead of --token-file";
+
+const LOG_VARIABLE: &str = "\n  QUORATE_LOG     serve: log levels, such as info,quorate_log=debug";
+
+/// Omits a text about `QUORATE_LOG` if the program has its own subscriber, on which the variable has no effect.
+pub(super) fn unless_own_logger(text: &str) -> &str {
+    if tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) { text } else { "" }
+}
 
 /// Lists the commands in groups, which clap cannot do, and adds the variables and the exit codes.
 pub(super) fn grouped(command: Command) -> Command {
@@ -48,8 +55,9 @@ pub(super) fn grouped(command: Command) -> Command {
         })
         .collect();
     let own_footer = command.get_after_help().map(|footer| footer.ansi().to_string());
+    let variables = [VARIABLES, unless_own_logger(LOG_VARIABLE)].concat();
     let footer: Vec<_> =
-        own_footer.into_iter().chain([VARIABLES, CODES].map(|text| section(&command, text))).collect();
+        own_footer.into_iter().chain([&variables, CODES].map(|text| section(&command, text))).collect();
     let options = section(&command, "Options:\n{options}");
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{{before-help}}{options}{{after-help}}"
@@ -135,7 +143,18 @@ mod tests {
     }
 
     #[test]
+    fn a_program_with_its_own_logger_offers_no_log_variable() {
+        let _logger = tracing::subscriber::set_default(tracing_subscriber::registry());
+        let mut command = grouped(application());
+        for help in [command.render_help(), command.find_subcommand_mut("serve").unwrap().render_help()] {
+            assert!(!help.to_string().contains("QUORATE_LOG"), "{help}");
+        }
+    }
+
+    #[test]
     fn each_command_is_listed_once_in_its_group() {
+        // Another test sets a global subscriber.
+        let _logger = tracing::dispatcher::set_default(&tracing::Dispatch::none());
         let help = grouped(application()).term_width(200).render_help().to_string();
         let (_, lists) = help.split_once("Commands:\n").unwrap();
         let (lists, rest) = lists.split_once("Options:").unwrap();
