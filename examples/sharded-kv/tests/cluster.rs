@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use reqwest::{Client, Method};
@@ -46,8 +47,14 @@ impl Cluster {
     }
 
     /// Reserves the ports and a folder, and starts no node.
+    ///
+    /// Skips the ports in the golden data. Nodes that another test starts from that data dial them, and a new node that is dialed with
+    /// its id and another data directory stops, as if it had lost its disk.
     pub(crate) fn stopped() -> Self {
-        let hold = |_| {
+        static GOLDEN: LazyLock<String> =
+            LazyLock::new(|| text_below(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")));
+        let is_unused = |socket: &TcpSocket| !GOLDEN.contains(&socket.local_addr().unwrap().to_string());
+        let hold = || {
             let socket = TcpSocket::new_v4().unwrap();
             socket.set_reuseaddr(true).unwrap();
             socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -56,7 +63,7 @@ impl Cluster {
         Self {
             program: RefCell::new(PROGRAM.into()),
             dir: TempDir::new().unwrap(),
-            ports: (0..2 * NODES.len()).map(hold).collect(),
+            ports: std::iter::repeat_with(hold).filter(is_unused).take(2 * NODES.len()).collect(),
             processes: RefCell::default(),
             http: Client::builder().no_proxy().build().unwrap(),
             requests: Cell::new(0),
@@ -181,6 +188,14 @@ impl Drop for Cluster {
             eprintln!("data and logs of the nodes are in {}", self.dir.path().display());
         }
     }
+}
+
+/// The content of all files below a path.
+fn text_below(path: &Path) -> String {
+    if path.is_dir() {
+        return path.read_dir().unwrap().map(|entry| text_below(&entry.unwrap().path())).collect();
+    }
+    String::from_utf8_lossy(&std::fs::read(path).unwrap()).into_owned()
 }
 
 /// Repeats an attempt, which gets its number, until it succeeds.
