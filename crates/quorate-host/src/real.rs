@@ -259,7 +259,7 @@ async fn bind(addr: &str) -> io::Result<TcpListener> {
     }
 }
 
-/// `[::]` stands for all addresses, also on a kernel without IPv6.
+/// Replaces the wildcard address `[::]` with `0.0.0.0` if the kernel has no IPv6.
 fn ipv4_fallback(addr: &str, error: &io::Error) -> Option<String> {
     let port = addr.strip_prefix("[::]:")?;
     (Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT)).then(|| format!("0.0.0.0:{port}"))

@@ -1,7 +1,7 @@
 //! The act `progress`: while the present faults last, large writes through each voter commit, or the voter says why they do not.
 //!
-//! A **working quorum** is a set of healthy voters that could elect a leader, and of which each can open a connection to each other one that
-//! carries large packets. The checker derives it from the faults. Limits are in maximum election timeouts.
+//! A **working quorum** is a set of healthy voters that could elect a leader. Each can connect to all the others, and send
+//! them large packets. The checker derives it from the faults. Limits are in maximum election timeouts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
