@@ -459,7 +459,6 @@ impl<S: StateMachine> Fleet<S> {
         read_checked(snapshot.bytes, |state| machine.install_state(state))
             .map_err(|error| error.to_string())??;
         machine.inherit(extras);
-        machine.note_stored(snapshot.extras_bytes as u64);
         if snapshot.index == 0 {
             return Ok((machine, 0));
         }

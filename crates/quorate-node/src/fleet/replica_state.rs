@@ -175,6 +175,7 @@ impl ReplicaState {
         (header.applied, header.members) = (Some(last), initial_members);
         Applying::begin(self).replaced(Some(last.index));
         self.published().loaded = last.index;
+        self.note_stored(header.bytes());
         drop(header);
         self.publish();
     }
@@ -387,7 +388,9 @@ impl ReplicaState {
 
     /// Replaces everything by a snapshot.
     pub(crate) fn install_from(&self, snapshot: &mut dyn Read) -> Result<(), String> {
-        let (installed, ahead) = ReplicaHeader::read(snapshot).map_err(|error| error.to_string())??;
+        let mut counted = snapshot.take(u64::MAX);
+        let (installed, ahead) = ReplicaHeader::read(&mut counted).map_err(|error| error.to_string())??;
+        let header_bytes = u64::MAX - counted.limit() - ahead.len() as u64;
         let keys = installed.extras.as_ref().and_then(|extras| extras.keys.as_ref());
         if let Some((types, keys)) = self.command_types.as_ref().zip(keys) {
             types.check_keys(keys).map_err(|reason| reason.to_string())?;
@@ -398,7 +401,7 @@ impl ReplicaState {
         let applying = Applying::begin(self);
         self.install_state(&mut ahead.as_slice().chain(snapshot))?;
         applying.replaced(installed.applied.map(|last| last.index));
-        self.note_stored(installed.extras_bytes());
+        self.note_stored(header_bytes);
         *header = installed;
         drop(header);
         self.publish();
@@ -478,10 +481,10 @@ impl ReplicaHeader {
         extras.map_or_else(Vec::new, |extras| extend(Vec::new(), &extras))
     }
 
-    fn extras_bytes(&self) -> u64 {
-        let size =
-            |extras| postcard::serialize_with_flavor(extras, postcard::ser_flavors::Size::default()).ok();
-        self.extras.as_deref().and_then(size).unwrap_or(0) as u64
+    /// The size in a snapshot. The tag of the `Option` is not stored, and stands for the byte of the format.
+    fn bytes(&self) -> u64 {
+        let size = postcard::ser_flavors::Size::default();
+        postcard::serialize_with_flavor(&(self, &self.extras), size).unwrap_or(0) as u64
     }
 }
 
@@ -510,8 +513,8 @@ impl FrozenReplica {
         self.write_snapshot(&mut bytes).map(|()| bytes).map_err(unwritten)
     }
 
-    pub(crate) fn extras_bytes(&self) -> u64 {
-        self.header.extras_bytes()
+    pub(crate) fn header_bytes(&self) -> u64 {
+        self.header.bytes()
     }
 
     /// The state for backups.

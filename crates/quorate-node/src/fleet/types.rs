@@ -110,7 +110,7 @@ mod named_only {
 pub struct Limits {
     /// Size of the shared log, in bytes, above which groups take snapshots to free space. The default is 256 MiB.
     pub log_bytes: u64,
-    /// Quota of each group, in bytes. The default is 1 GiB.
+    /// Quota of each group, in bytes. The default is 1 GiB. Stored responses and idempotency keys do not count.
     ///
     /// A group takes a snapshot when its last one and its log exceed the quota together. While the snapshot alone does, the group
     /// accepts only commands that [free space](crate::StateMachine::frees_space).

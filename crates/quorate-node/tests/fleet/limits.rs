@@ -113,6 +113,36 @@ async fn a_group_over_its_quota_takes_only_commands_that_free_space() {
     replica(&one, 1, |status| status.illness.is_none()).await;
 }
 
+/// Responds with the command, and keeps nothing.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Echo(u8);
+
+impl StateMachine for Echo {
+    type Command = String;
+    type Response = String;
+
+    fn apply(&mut self, _index: u64, text: String) -> String {
+        text
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn stored_responses_do_not_count_for_the_quota() {
+    let (place, mut limits) = (Place::new(), Limits::default());
+    limits.group_bytes = 2000;
+    let [one, two] = fleets_of::<Echo, 2>(&place, limits, &|node| node).await;
+    let group = one.create(1, Placement::voters([1])).await.unwrap();
+    two.group(1).propose("x".repeat(5000)).await.unwrap();
+    group.propose(String::new()).await.unwrap();
+    replica(&one, 1, |status| status.snapshot_bytes > 5000).await;
+    group.propose(String::new()).await.unwrap();
+
+    // The same holds for a snapshot that was received.
+    one.place(1, Placement::voters([2])).await.unwrap();
+    replica(&two, 1, |status| status.snapshot_bytes > 5000).await;
+    group.propose(String::new()).await.unwrap();
+}
+
 #[tokio::test(crate = "world")]
 async fn a_group_without_a_quorum_cannot_take_all_places_for_commands() {
     let place = Place::new();

@@ -104,9 +104,9 @@ impl GroupReplica {
         self.snapshots.bytes
     }
 
-    /// The size that counts for the quota. The extras do not, because no command of the application could free them.
+    /// The size that counts for the quota. Sessions and extras do not, because no command of the application could free them.
     pub(super) fn quota_bytes(&self) -> u64 {
-        self.snapshots.bytes.saturating_sub(self.machine.stored_extras_bytes())
+        self.snapshots.bytes.saturating_sub(self.machine.stored_header_bytes())
     }
 
     /// Keeps a permit for a snapshot that was granted during a job of the state machine, for a limited time.
@@ -162,11 +162,11 @@ impl GroupReplica {
         let (group, key, setup) = (self.group, self.key(), context.setup.clone());
         let machine = self.machine.clone();
         context.run(key, move || {
-            let (last, extras_bytes) = (frozen.applied(), frozen.extras_bytes());
+            let (last, header_bytes) = (frozen.applied(), frozen.header_bytes());
             let saved = snapshot_files::store(&setup, key, frozen, size)
                 .map_err(|error| SnapshotWriteError::reported(group, &error));
             if saved.is_ok() {
-                machine.note_stored(extras_bytes);
+                machine.note_stored(header_bytes);
             }
             drop(permit);
             Ok(JobResult::Built(saved.map(|bytes| (last, bytes))))

@@ -21,8 +21,8 @@ pub(super) struct PublishedState {
     keys: Option<IdempotencyTable>,
     /// See [`FeedProgress::complete_after`]. It rises before the state is replaced.
     pub(super) loaded: u64,
-    /// The size of the extras in the stored snapshot.
-    extras_bytes: u64,
+    /// The size of the header and its extras in the stored snapshot.
+    header_bytes: u64,
     has_ended: bool,
     usage: UsageShare,
 }
@@ -101,13 +101,13 @@ impl ReplicaState {
         fits.unwrap_or(true)
     }
 
-    /// Notes the size of the extras in a snapshot that was stored.
-    pub(crate) fn note_stored(&self, extras_bytes: u64) {
-        self.published().extras_bytes = extras_bytes;
+    /// Notes the size of the header and its extras in a snapshot that was stored.
+    pub(crate) fn note_stored(&self, header_bytes: u64) {
+        self.published().header_bytes = header_bytes;
     }
 
-    pub(crate) fn stored_extras_bytes(&self) -> u64 {
-        self.published().extras_bytes
+    pub(crate) fn stored_header_bytes(&self) -> u64 {
+        self.published().header_bytes
     }
 
     /// Tells the subscribers that no further entry is applied.
