@@ -3,10 +3,10 @@
 //! A snapshot is a [`ReplicaHeader`], its [`GroupExtras`] if it has any, and the application's bytes. Methods block unless they say
 //! otherwise, so workers call them.
 
+mod node_sessions;
 mod published;
 
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard, TryLockError};
@@ -19,6 +19,7 @@ use quorate_log::{LogError, SnapshotReader};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use self::node_sessions::NodeSessions;
 use self::published::PublishedState;
 use super::entry::{
     EntryHeader, EntryKind, FORMAT, FORMAT_EXTRAS, GroupMembership, GroupProposal, LogId, extend,
@@ -40,9 +41,8 @@ use crate::storage::state_bytes::StateBytes;
 /// Bytes that are read for the first attempt to decode the header of a snapshot.
 const HEADER_READ_BYTES: usize = 4096;
 
-/// Interval between the calls of [`ReplicaState::expire_responses`], and the number of them for which an idle session keeps its responses.
+/// Interval between the calls of [`ReplicaState::expire_responses`].
 pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
-const IDLE_CHECKS_MAX: u8 = 10;
 
 /// The state of an application, behind an interface of bytes and with its type.
 pub(crate) type Typed = (Arc<dyn UntypedStateMachine>, Arc<dyn Any + Send + Sync>);
@@ -84,7 +84,7 @@ pub(crate) struct ReplicaHeader {
     /// The log id of the membership; `None` for the initial one.
     pub(crate) members_at: Option<LogId>,
     pub(crate) members: GroupMembership,
-    sessions: BTreeMap<u64, NodeSession>,
+    sessions: NodeSessions,
     is_sealed: bool,
     /// Encoded separately, because version 1 of a snapshot lacks them.
     #[serde(skip)]
@@ -97,26 +97,6 @@ pub(crate) struct SnapshotPosition {
     pub(crate) applied: Option<LogId>,
     pub(crate) members_at: Option<LogId>,
     pub(crate) members: GroupMembership,
-}
-
-/// The session of one node in this group, which makes commands apply at most once (thesis section 6.3).
-///
-/// A leader may commit a command and die before it responds. The caller's node proposes it again, and the log then has two copies with the
-/// same request number. The second one only repeats the stored outcome. Sessions are part of snapshots: otherwise, a replica that installed
-/// a snapshot between the two copies would apply the second one, and diverge.
-///
-/// Unlike a session of the main group, this one has many requests in flight, and they commit in any order, so the highest number alone
-/// would not identify duplicates. Instead, each proposal carries a `floor`, below which no caller waits. Outcomes below it are dropped, and
-/// a late copy below it is ignored, because it may have been applied. Numbers begin again when the node restarts. So a greater `start`
-/// resets the session, and copies from an earlier start are ignored too.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct NodeSession {
-    start: u64,
-    floor: u64,
-    outcomes: BTreeMap<u64, CallOutcome>,
-    /// Calls of [`ReplicaState::expire_responses`] since its last request.
-    #[serde(skip)]
-    idle_checks: u8,
 }
 
 /// A view of the state that later commands do not change.
@@ -133,12 +113,11 @@ impl ReplicaState {
     ) -> Result<Self, String> {
         let (application, typed) = unpanicked(|| new_state(group))
             .map_err(|panic| format!("the function that creates its state panicked: {panic}"))?;
-        let sessions = BTreeMap::new();
         let header = ReplicaHeader {
             applied: None,
             members_at: None,
             members: initial_members,
-            sessions,
+            sessions: NodeSessions::default(),
             is_sealed: false,
             extras: None,
         };
@@ -265,19 +244,9 @@ impl ReplicaState {
                 self.apply_request(&mut header.extras, index, command, applying)
             };
         }
-        let session = header.sessions.entry(proposal.node).or_default();
-        if proposal.start > session.start {
-            *session = NodeSession { start: proposal.start, ..NodeSession::default() };
-        }
-        if proposal.start < session.start || proposal.number < session.floor {
-            // Its caller is gone, and its outcome may be forgotten.
+        let session = header.sessions.activate(proposal.node);
+        if !session.advance(proposal) {
             return Ok(CallOutcome::Lost);
-        }
-        (session.floor, session.idle_checks) = (session.floor.max(proposal.floor), 0);
-        while let Some(oldest) = session.outcomes.first_entry()
-            && *oldest.key() < session.floor
-        {
-            oldest.remove();
         }
         if let Some(outcome) = session.outcomes.get(&proposal.number) {
             return Ok(outcome.clone());
@@ -342,17 +311,10 @@ impl ReplicaState {
         Ok(answer)
     }
 
-    /// Drops the responses of sessions that were idle for [`IDLE_CHECKS_MAX`] calls of this. Does not block.
-    ///
-    /// The numbers of their requests stay, so a late copy still has no effect; only its outcome is unknown. So each replica may do this at
-    /// its own time, and the states stay equal, also beside replicas of earlier versions, which keep the responses.
+    /// See [`NodeSessions::expire_idle`]. Does not block.
     pub(crate) fn expire_responses(&self) {
-        let Ok(mut header) = self.header.try_lock() else { return };
-        for session in header.sessions.values_mut() {
-            session.idle_checks = session.idle_checks.saturating_add(1);
-            if session.idle_checks > IDLE_CHECKS_MAX {
-                session.outcomes.values_mut().for_each(|outcome| *outcome = CallOutcome::Lost);
-            }
+        if let Ok(mut header) = self.header.try_lock() {
+            header.sessions.expire_idle();
         }
     }
 
@@ -542,6 +504,7 @@ fn unwritten(error: io::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::node_sessions::IDLE_CHECKS_MAX;
     use super::*;
     use crate::fleet::golden_tests::{add, id, machine, sum};
 
@@ -571,7 +534,7 @@ mod tests {
         let machine = machine();
         let entries = [add(0, (1, 1, 1), 5), add(1, (1, 2, 2), 1), add(2, (1, 1, 1), 5)];
         assert_eq!(outcomes(&machine, &entries), [total(5), total(6), CallOutcome::Lost]);
-        assert_eq!(machine.header().sessions[&1].outcomes.len(), 1);
+        assert_eq!(machine.header().sessions.activate(1).outcomes.len(), 1);
         // The node has restarted, and counts from the beginning.
         assert_eq!(
             outcomes(&machine, &[add(3, (2, 1, 1), 1), add(4, (1, 2, 2), 1)]),
@@ -589,6 +552,23 @@ mod tests {
         // Request 1 was overtaken. A replica that has not expired anything applies it, so this one must too.
         let later = outcomes(&machine, &[add(2, (1, 2, 1), 5), add(3, (1, 1, 1), 1)]);
         assert_eq!(later, [CallOutcome::Lost, total(6)]);
+    }
+
+    #[test]
+    fn replicas_with_and_without_expiry_apply_the_same_commands_in_any_order() {
+        let requests = [(1, 1, 1), (1, 2, 1), (1, 4, 2), (2, 1, 1)];
+        for order in 0..256_usize {
+            let [keeping, expiring, loading] = [machine(), machine(), machine()];
+            for index in 0..4 {
+                let entry = [add(index, requests[(order >> (2 * index)) & 3], 1)];
+                for state in [&keeping, &expiring, &loading] {
+                    outcomes(state, &entry);
+                    assert_eq!(sum(state), sum(&keeping), "order {order}, entry {index}");
+                }
+                (0..=IDLE_CHECKS_MAX).for_each(|_| expiring.expire_responses());
+                loading.install(&expiring.freeze().unwrap().snapshot().unwrap()).unwrap();
+            }
+        }
     }
 
     #[test]
