@@ -13,8 +13,7 @@ use super::entry::{Key, Label};
 use super::replica_state::ReplicaState;
 use super::{Fleet, GroupId, HealthProblem, ListedGroup};
 use crate::node::subscription::FeedProgress as _;
-use crate::state::audit::Audited;
-use crate::state::replicated::ApplyObserver;
+use crate::state::audit::{ApplyObserver, Audited};
 
 tokio::task_local! {
     /// Set by a test cluster around the start of a fleet.
@@ -60,7 +59,7 @@ impl FleetProbe {
     /// Observes the commands that a state applies from now on. If it `is_seed`, its group begins with it.
     pub(super) fn observe(&self, label: &Label, state: &ReplicaState, is_seed: bool) {
         let seed = is_seed.then_some(state as &dyn Audited);
-        state.observer.get_or_init(|| (self.new_observer)((label.group, label.generation), seed));
+        state.audit().observer.get_or_init(|| (self.new_observer)((label.group, label.generation), seed));
     }
 
     pub(super) fn add(&self, label: &Label, state: &Arc<ReplicaState>) {

@@ -31,7 +31,7 @@ use super::wire::CallOutcome;
 use crate::api::time::Time;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
 use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
-use crate::state::command::{LogCommand, SessionReply, decode_first, invalid, unpanicked};
+use crate::state::command::{LogCommand, SessionReply, decode_first, unpanicked};
 use crate::state::command_types::CommandTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::stream::{read_checked, write_checked};
@@ -63,8 +63,6 @@ pub(crate) struct ReplicaState {
     /// Notified after a change, for readers that found the state locked.
     pub(crate) changed: Notify,
     audit: Audit,
-    #[cfg(feature = "testing")]
-    pub(crate) observer: std::sync::OnceLock<crate::state::replicated::ApplyObserver>,
 }
 
 impl Audited for ReplicaState {
@@ -131,8 +129,6 @@ impl ReplicaState {
             published: Mutex::default(),
             changed: Notify::new(),
             audit: Audit::new(0, GROUP_ENTRIES),
-            #[cfg(feature = "testing")]
-            observer: Default::default(),
         })
     }
 
@@ -289,24 +285,13 @@ impl ReplicaState {
     ) -> io::Result<SessionReply> {
         let _span =
             tracing::debug_span!(parent: None, "apply", group = self.group, index = at.index).entered();
-        let (version, reads) = (command.version, self.application.command_version());
-        if version > reads {
-            return Err(invalid(format!(
-                "its command has version {version}, and this program reads up to {reads}"
-            )));
-        }
-        if let Some(types) = &self.command_types {
-            types.before_apply(command).map_err(io::Error::other)?;
-            types.store_version();
-        }
-        // The response always counts as awaited, and is encoded: each replica keeps it in the session, for a later copy.
-        let mut answer = self.application.apply(at, command, true).map_err(invalid)?;
-        if let Some(types) = &self.command_types {
-            types.after_apply(command, &mut answer).map_err(io::Error::other)?;
-        }
-        applying.responded(at.index, &answer);
-        #[cfg(feature = "testing")]
-        self.observer.get().inspect(|observe| observe(self, at, command, &answer));
+        let types = self.command_types.as_ref();
+        let apply = || {
+            types.inspect(|types| types.store_version());
+            // The response always counts as awaited, and is encoded: each replica keeps it in the session, for a later copy.
+            Ok(self.application.apply(at, command, true)?)
+        };
+        let mut answer = applying.command(types, at, command, apply).map_err(io::Error::other)?;
         answer.reply.limit_for_group();
         Ok(answer)
     }

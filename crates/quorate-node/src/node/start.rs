@@ -182,7 +182,7 @@ pub(crate) async fn open(
 #[cfg(feature = "testing")]
 tokio::task_local! {
     /// Set by a test cluster around the start of a node.
-    pub(crate) static OBSERVER: crate::state::replicated::ApplyObserver;
+    pub(crate) static OBSERVER: crate::state::audit::ApplyObserver;
 }
 
 /// Gives the state its options, and what the last run has left for comparisons. This must precede the replay of the log.
@@ -197,7 +197,7 @@ async fn prepare_state(options: &Builder, identity: &DirectoryIdentity, state: &
         state.divergences.load(diverged, options.stops_serving_if_diverged);
     }
     #[cfg(feature = "testing")]
-    drop(OBSERVER.try_with(|observer| state.observer.set(observer.clone())));
+    drop(OBSERVER.try_with(|observer| state.audit().observer.set(observer.clone())));
 }
 
 async fn time_record(options: &Builder) -> Option<TimeRecord> {

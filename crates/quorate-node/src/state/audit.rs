@@ -11,7 +11,7 @@ mod responses;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{MutexGuard, OnceLock};
+use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use quorate::rt::nonpoison::Mutex;
@@ -21,15 +21,23 @@ use tokio::sync::oneshot;
 
 pub(crate) use self::digest::{BY_NAME, Schemes, program_id, response_checksum, state_digest};
 use self::responses::ResponseSums;
+use crate::api::error::StopReason;
 use crate::api::verification::DivergenceKind;
 use crate::state::application::{UntypedStateMachine, WriteSnapshot};
-use crate::state::command::{SessionReply, unpanicked};
+use crate::state::command::{LogCommand, SessionReply, unpanicked};
+use crate::state::command_types::CommandTypes;
+use crate::state::disk_state_machine::Failed;
+use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::serde_snapshot::is_dropped;
 
 /// Number of entries whose checksums the main group keeps, in four bytes each. By default, a start replays fewer.
 pub(crate) const MAIN_ENTRIES: usize = 1 << 18;
 /// The same for each replica of a fleet.
 pub(crate) const GROUP_ENTRIES: usize = 1 << 10;
+
+/// Sees each command right after it was applied. For the test cluster.
+pub(crate) type ApplyObserver =
+    Arc<dyn Fn(&dyn Audited, ApplyPoint, &LogCommand, &SessionReply) + Send + Sync>;
 
 /// The replicated state of the main group, or of a group in a fleet.
 pub(crate) trait Audited: Send + Sync + 'static {
@@ -53,6 +61,7 @@ pub(crate) struct Audit {
     record: Mutex<AuditRecord>,
     capacity: usize,
     schemes: OnceLock<Schemes>,
+    pub(crate) observer: OnceLock<ApplyObserver>,
 }
 
 #[derive(Default)]
@@ -134,7 +143,8 @@ impl Audit {
     /// For a state that contains the entries below `end`.
     pub(crate) fn new(end: u64, capacity: usize) -> Self {
         let record = AuditRecord { responses: ResponseSums::starting_at(end), ..AuditRecord::default() };
-        Self { gate: Mutex::default(), record: Mutex::new(record), capacity, schemes: OnceLock::new() }
+        let (gate, schemes, observer) = Default::default();
+        Self { gate, record: Mutex::new(record), capacity, schemes, observer }
     }
 
     pub(crate) fn record(&self) -> MutexGuard<'_, AuditRecord> {
@@ -296,9 +306,27 @@ impl<'a> Applying<'a> {
         Self { replica, gate }
     }
 
-    /// Records the response of the state machine to the entry at an index.
-    pub(crate) fn responded(&mut self, index: u64, reply: &SessionReply) {
-        self.gate.responses.push((index, self.replica.schemes().entry_checksum(index, reply.checksum)));
+    /// Applies a command with `apply`, to a state in memory or in a transaction, and records its response and its types.
+    ///
+    /// The error is a [`StopReason`] if this program cannot read the command, and otherwise that of `apply`.
+    pub(crate) fn command(
+        &mut self,
+        types: Option<&Arc<CommandTypes>>,
+        at: ApplyPoint,
+        command: &LogCommand,
+        apply: impl FnOnce() -> Result<SessionReply, Failed>,
+    ) -> Result<SessionReply, Failed> {
+        let (replica, index) = (self.replica, at.index);
+        let (version, reads) = (command.version, replica.application().command_version());
+        if version > reads {
+            return Err(StopReason::TooOld { index, version, reads }.into());
+        }
+        types.map_or(Ok(()), |types| types.before_apply(command))?;
+        let mut answer = apply()?;
+        self.gate.responses.push((index, replica.schemes().entry_checksum(index, answer.checksum)));
+        replica.audit().observer.get().inspect(|observe| observe(replica, at, command, &answer));
+        types.map_or(Ok(()), |types| types.after_apply(command, &mut answer))?;
+        Ok(answer)
     }
 
     /// Whether a transaction must end after the entry at this index, because a verification waits for that state.

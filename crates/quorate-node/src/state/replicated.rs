@@ -45,10 +45,6 @@ use crate::state::serde_snapshot::UNREADABLE;
 use crate::state::settings::ClusterCommand;
 use quorate_host::hand_tasks_over;
 
-/// Sees each command right after it was applied. For the test cluster.
-pub(crate) type ApplyObserver =
-    Arc<dyn Fn(&dyn Audited, ApplyPoint, &LogCommand, &SessionReply) + Send + Sync>;
-
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
 pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     pub(crate) application: Arc<dyn UntypedStateMachine>,
@@ -74,7 +70,6 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     pub(crate) divergences: Arc<Divergences>,
     /// Set while another state is fetched, which must not be older than this one.
     is_paused: AtomicBool,
-    pub(crate) observer: OnceLock<ApplyObserver>,
 }
 
 impl<C: NodeTypes> Audited for ReplicatedState<C> {
@@ -144,7 +139,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let version = Arc::new(AppliedVersion::new(position.extras.version));
         application.follow_version(version.clone());
         let (position, sessions) = (RwLock::new(position), Mutex::new(sessions.into()));
-        let (applies, may_block, divergences, is_paused, observer, command_types) = Default::default();
+        let (applies, may_block, divergences, is_paused, command_types) = Default::default();
         Self {
             application,
             on_disk: None,
@@ -160,7 +155,6 @@ impl<C: NodeTypes> ReplicatedState<C> {
             audit,
             divergences,
             is_paused,
-            observer,
         }
     }
 
@@ -391,17 +385,14 @@ impl<C: NodeTypes> ReplicatedState<C> {
         Ok(replies)
     }
 
-    /// Wraps `apply`, to record its responses.
+    /// Wraps `apply`, to check its commands and record its responses.
     fn audited(
         &self,
         apply: ApplyCommand<'_>,
         applying: &mut Applying<'_>,
     ) -> impl FnMut(ApplyPoint, &LogCommand, bool) -> Result<SessionReply, Failed> {
         move |at, command, is_awaited| {
-            let reply = apply(at, command, is_awaited)?;
-            applying.responded(at.index, &reply);
-            self.observer.get().inspect(|observe| observe(self, at, command, &reply));
-            Ok(reply)
+            applying.command(self.own_command_types(), at, command, || apply(at, command, is_awaited))
         }
     }
 
@@ -448,7 +439,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
                 Some(Ok(_)) => Ok(ApplyReply::EMPTY),
                 Some(Err(cause)) => {
                     let cause = format!("log entry {} cannot be read: {cause}", entry.log_id.index);
-                    Err(io::Error::other(self.failure.get_or_init(|| StopReason::Fatal { cause }).clone()))
+                    Err(self.fail(StopReason::Fatal { cause }))
                 }
             },
             EntryPayload::Blank | EntryPayload::Membership(_) => Ok(ApplyReply::EMPTY),
@@ -480,8 +471,10 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let index = entry.log_id.index;
         let request = command.request.as_ref().map(|request| tracing::field::display(&request.id));
         let _span = tracing::debug_span!(parent: None, "apply", request, index).entered();
+        let mut apply =
+            |is_awaited| apply(at, command, is_awaited).map_err(|cause| self.fail_at(entry, &cause));
         let Some(request) = &command.request else {
-            return Ok(self.apply_command(entry, at, command, is_awaited, apply)?.reply);
+            return Ok(apply(is_awaited)?.reply);
         };
         let repeat = |first: &_| {
             if is_awaited {
@@ -496,7 +489,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let is_other = |(term, id): &_| C::LeaderId::new_committed(*term, *id) != entry.log_id.leader_id;
         let answer = match request.leader.filter(is_other) {
             Some((term, _)) => ApplyReply::NotLeader(term).into(),
-            None => keys.apply_once(at, command, || self.apply_command(entry, at, command, true, apply))?,
+            None => keys.apply_once(at, command, || apply(true))?,
         };
         let reply = if is_awaited { answer.reply.clone() } else { ApplyReply::EMPTY };
         // The table was not locked in the meantime, but only this task changes it.
@@ -504,49 +497,24 @@ impl<C: NodeTypes> ReplicatedState<C> {
         Ok(reply)
     }
 
-    fn apply_command(
-        &self,
-        entry: &C::Entry,
-        at: ApplyPoint,
-        command: &LogCommand,
-        is_awaited: bool,
-        apply: ApplyCommand<'_>,
-    ) -> io::Result<SessionReply> {
-        let (index, version) = (entry.log_id.index, command.version);
-        let reads = self.application.command_version();
-        let types = self.own_command_types();
-        let failed = if version > reads {
-            StopReason::TooOld { index, version, reads }
-        } else if let Some(Err(reason)) = types.map(|types| types.before_apply(command)) {
-            reason
-        } else {
-            match apply(at, command, is_awaited) {
-                Ok(mut answer) => match types.map(|types| types.after_apply(command, &mut answer)) {
-                    Some(Err(reason)) => reason,
-                    _ => return Ok(answer),
-                },
-                Err(cause) if cause.is::<StoreFailed>() => {
-                    let entry = EntryId::of::<C>(entry);
-                    if let (Some(on_disk), Some(StoreFailed(error))) = (&self.on_disk, cause.downcast_ref())
-                        && is_damage(error)
-                    {
-                        on_disk.damage().found_by(entry, error.to_string());
-                        return Err(invalid(format!(
-                            "log entry {entry} needs a damaged part of the state: {error}"
-                        )));
-                    }
-                    let advice =
-                        "check its disk, and start the node again; other members may have applied the entry";
-                    StopReason::Fatal {
-                        cause: format!("the state failed at log entry {entry} ({cause}): {advice}"),
-                    }
-                }
-                Err(cause) => {
-                    StopReason::CannotApply { entry: EntryId::of::<C>(entry), cause: cause.to_string() }
-                }
-            }
+    /// Records why the command of an entry has failed. Damage of a state on disk does not stop the node.
+    fn fail_at(&self, entry: &C::Entry, cause: &Failed) -> io::Error {
+        let entry = EntryId::of::<C>(entry);
+        let Some(StoreFailed(error)) = cause.downcast_ref() else {
+            let reason = cause.downcast_ref().cloned();
+            return self.fail(reason.unwrap_or(StopReason::CannotApply { entry, cause: cause.to_string() }));
         };
-        Err(io::Error::other(self.failure.get_or_init(|| failed).clone()))
+        if let Some(on_disk) = self.on_disk.as_ref().filter(|_| is_damage(error)) {
+            on_disk.damage().found_by(entry, error.to_string());
+            return invalid(format!("log entry {entry} needs a damaged part of the state: {error}"));
+        }
+        let advice = "check its disk, and start the node again; other members may have applied the entry";
+        let cause = format!("the state failed at log entry {entry} ({cause}): {advice}");
+        self.fail(StopReason::Fatal { cause })
+    }
+
+    fn fail(&self, reason: StopReason) -> io::Error {
+        io::Error::other(self.failure.get_or_init(|| reason).clone())
     }
 
     /// Freezes the current state. Call this from the task that applies entries, so that none is applied at the
@@ -582,7 +550,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let (mut position, sessions) = read_whole_header::<C>(input)?;
         check_announced(&position, expected)?;
         let types = self.own_command_types();
-        let fail = |reason: StopReason| io::Error::other(self.failure.get_or_init(|| reason).clone());
+        let fail = |reason| self.fail(reason);
         types.map_or(Ok(()), |types| types.check_keys(&position.extras.keys)).map_err(fail)?;
         self.restart_feeds_after(position.applied.as_ref());
         let applying = Applying::begin(self);

@@ -10,10 +10,9 @@ use crate::api::member::NodeId;
 use crate::api::verification::DivergenceKind;
 use crate::fleet::GroupId;
 use crate::fleet::probe::FleetProbe;
-use crate::state::audit::{Audited, Schemes};
+use crate::state::audit::{ApplyObserver, Audited, Schemes};
 use crate::state::command::{ApplyReply, LogCommand, SessionReply, unpanicked};
 use crate::state::disk_state_machine::ApplyCommand;
-use crate::state::replicated::ApplyObserver;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
 

@@ -15,12 +15,12 @@ use super::{OTHER_VERSION, Replay, ReplayError, ReplayTrial, check_commands};
 use crate::atomic_files::remove_all;
 use crate::offline::inspect::Stopped;
 use crate::state::apply::BATCH_ENTRIES_MAX;
-use crate::state::audit::Audited;
+use crate::state::audit::{ApplyObserver, Audited};
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::divergences::MAIN;
 use crate::state::on_disk::{Prepared, StoreLocation, StoreOpener};
 use crate::state::raft_types::{AppliedPosition, NodeConfig};
-use crate::state::replicated::{ApplyObserver, ReplicatedState};
+use crate::state::replicated::ReplicatedState;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::log::at_once;
 use crate::storage::state_folders::{STATE, StateFolders, has_state_on_disk};
@@ -123,7 +123,7 @@ fn apply_log(
     let commands = Arc::new(Mutex::new(Vec::<u64>::new()));
     let seen = commands.clone();
     let observer: ApplyObserver = Arc::new(move |_, at, _, _| seen.lock().push(at.index));
-    state.observer.get_or_init(|| observer);
+    state.audit().observer.get_or_init(|| observer);
     let mut trial =
         ReplayTrial::begin(&*state, CHECKSUMS.read(dir, stopped.survivor.cluster_id).remove(&MAIN));
 
