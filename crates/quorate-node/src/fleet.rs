@@ -203,13 +203,6 @@ impl<S: StateMachine> Fleet<S> {
         Fleet { client: self.client.clone(), timeout: self.timeout, state: PhantomData }
     }
 
-    /// Makes this node receive snapshots in parts, as it does those from itself. Not a stable API.
-    #[doc(hidden)]
-    #[cfg(feature = "testing")]
-    pub fn refuse_snapshot_streams(&self) {
-        drop(self.inner().peers.accept_snapshots());
-    }
-
     /// The handle of a group. It need not exist yet.
     pub fn group(&self, id: GroupId) -> Group<S> {
         Group { client: self.client.clone(), id, timeout: self.timeout, state: PhantomData }

@@ -19,8 +19,7 @@ use super::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
 use super::links::{Links, ResponseTarget};
 use super::replica_state::{FrozenReplica, NewState, ReplicaState};
-use super::scheduling::{DropOnWorker, DropQueue, PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers};
-use super::snapshot_files::IncomingFile;
+use super::scheduling::{DropQueue, PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers};
 use super::timers::TimerQueue;
 use super::transfers::OutgoingSnapshot;
 use super::types::{Counters, GroupId, Limits};
@@ -143,8 +142,6 @@ pub(crate) enum JobResult {
         session: u64,
         snapshot: Box<OutgoingSnapshot>,
     },
-    /// The file to which a received part was added.
-    PartStored(ResponseTarget, io::Result<DropOnWorker<IncomingFile>>),
     /// The size of a received snapshot, or why it could not be stored.
     Installed(Result<u64, SnapshotWriteError>),
     /// A transient error has kept the snapshot of a removed replica.
@@ -164,10 +161,6 @@ impl SnapshotWriteError {
     /// Logs an error, and classifies it.
     pub(crate) fn reported(group: GroupId, error: &io::Error) -> Self {
         tracing::warn!(group, %error, "cannot store a snapshot; trying again later");
-        Self::of(error)
-    }
-
-    pub(crate) fn of(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace,
             _ => Self::Other,

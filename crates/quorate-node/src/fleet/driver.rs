@@ -497,7 +497,6 @@ impl FleetDriver {
     fn take_result(&mut self, key: Key, done: JobResult) {
         match done {
             JobResult::Nothing => return,
-            JobResult::PartStored(requester, file) => return self.part_stored(key, requester, file),
             JobResult::DeletionFailed => return self.undeleted.push(key),
             JobResult::Built(Err(SnapshotWriteError::NoSpace)) => self.discard_interrupted(),
             _ => {}

@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::iter::once;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -26,7 +25,7 @@ use tokio::task::JoinSet;
 use super::entry::{Key, LogId, ReplicaId, Vote};
 use super::framed::Framed;
 use super::scheduling::{DropOnWorker, LinkWindow, PermitQueue, ReplicaQueue, ReplicaSemaphore, semaphore};
-use super::snapshot_files::IncomingFile;
+use super::snapshot_files::{IncomingFile, ReplicaFiles};
 use super::transfers::{OutgoingSnapshot, SnapshotSender};
 use super::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest, ReplicaResponse};
 use crate::api::member::NodeId;
@@ -117,7 +116,6 @@ pub(crate) struct Link {
     large_senders: PermitQueue<Vec<OwnedSemaphorePermit>>,
     last_grant: u64,
     small_snapshots: ReplicaSemaphore,
-    needs_parts: Arc<AtomicBool>,
     /// Bytes of entries, heartbeats of single groups, and snapshots.
     pub(crate) entries: LinkWindow,
     pub(crate) heartbeats: LinkWindow,
@@ -139,7 +137,6 @@ struct InboundStream {
 /// A request that waits for its response.
 pub(crate) enum PendingRequest {
     Call(oneshot::Sender<CallOutcome>),
-    Part(oneshot::Sender<ReplicaResponse>),
     /// Of the replica `key`, to `peer`.
     Raft {
         key: Key,
@@ -177,14 +174,14 @@ pub(crate) enum NetworkEvent {
     InstallPrepared(Key, bool),
     /// A transfer of this node has ended.
     SnapshotSent(NodeId, LinkResponse),
-    /// A transfer of this node has a [part](super::transfers) to send.
-    PartRead(ReplicaId, Box<ReplicaRequest>, oneshot::Sender<ReplicaResponse>),
+    /// This node begins to copy a snapshot of this size to one of its own replicas.
+    CopyBegun(Key, u64, oneshot::Sender<Result<ReplicaFiles, ReplicaResponse>>),
 }
 
 impl Links {
     pub(crate) fn new(inner: UntypedNode) -> Self {
         Self {
-            // This comes first: a node that had a link before, and whose snapshot was refused, would send only parts on that link.
+            // This comes first: if 0.1.3 has a link, and its snapshot is rejected, it sends only parts on that link, which are refused.
             snapshots: inner.peers.accept_snapshots(),
             snapshot_events: mpsc::unbounded_channel(),
             installing: BTreeMap::new(),
@@ -392,7 +389,7 @@ impl Links {
         let (inner, node, events) =
             (self.inner.clone(), self.hosting_node(snapshot.to.node), self.snapshot_events());
         let (link, number) = self.begin_request(snapshot.to.node, pending)?;
-        let sender = SnapshotSender { inner, node, needs_parts: link.needs_parts.clone(), events };
+        let sender = SnapshotSender { inner, node, events };
         let (cancel, cancelled) = oneshot::channel();
         link.transfers.spawn(async move {
             let response = tokio::select! {
@@ -551,7 +548,6 @@ impl Link {
             large_senders: PermitQueue::new(),
             last_grant: 0,
             small_snapshots: ReplicaSemaphore::new(SMALL_SNAPSHOTS_MAX),
-            needs_parts: Arc::default(),
             entries: LinkWindow::new(IN_FLIGHT_BYTES_MAX),
             heartbeats: LinkWindow::new(HEARTBEATS_IN_FLIGHT_MAX),
             snapshots: LinkWindow::new(SNAPSHOTS_IN_FLIGHT_MAX),

@@ -346,7 +346,7 @@ impl GroupReplica {
             }
             JobResult::Installed(bytes) => self.installed(context, bytes),
             JobResult::Failed(failure) => self.fail(failure),
-            JobResult::PartStored(..) | JobResult::DeletionFailed | JobResult::Nothing => {}
+            JobResult::DeletionFailed | JobResult::Nothing => {}
         }
     }
 }

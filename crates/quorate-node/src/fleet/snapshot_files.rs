@@ -144,9 +144,9 @@ pub(crate) struct InterruptedSpace {
 }
 
 impl ReplicaFiles {
-    /// Begins to receive a snapshot, whose `length` may be unknown. `None` if too many files are open. Does not block.
-    pub(crate) fn begin(self, length: Option<u64>) -> Option<DropOnWorker<IncomingFile>> {
-        let is_small = length.is_some_and(|length| length <= SMALL_BYTES_MAX);
+    /// Begins to receive a snapshot. `None` if too many files are open. Does not block.
+    fn begin(self, length: u64) -> Option<DropOnWorker<IncomingFile>> {
+        let is_small = length <= SMALL_BYTES_MAX;
         let permit = if is_small { None } else { Some(self.permits.clone().try_acquire_owned().ok()?) };
         let (dropped, counted) =
             (self.dropped.clone(), CountedBytes { progress: self.progress.clone(), bytes: 0 });
@@ -157,15 +157,13 @@ impl ReplicaFiles {
     }
 
     /// Records the failure of a transfer. Returns the error as the sender gets it.
-    fn fail(&self, length: Option<u64>, error: io::Error) -> io::Error {
+    fn fail(&self, length: u64, error: io::Error) -> io::Error {
         self.progress.has_failed.store(true, Ordering::Relaxed);
         if SnapshotWriteError::reported(self.group, &error) != SnapshotWriteError::NoSpace {
             return error;
         }
-        // A snapshot that can never fit is sent again and again. It must not keep all others from resuming. One that arrives in
-        // parts has no known length, so it waits until they expire.
-        let fits =
-            |freed| length.is_some_and(|it| self.setup.log.has_space_for_stream(it, freed, self.replaced));
+        // A snapshot that can never fit is sent again and again. It must not keep all others from resuming.
+        let fits = |freed| self.setup.log.has_space_for_stream(length, freed, self.replaced);
         let [own, others] =
             [&self.progress.bytes, &self.interrupted.bytes].map(|it| it.load(Ordering::Relaxed));
         if !fits(own) && fits(own.saturating_add(others)) {
@@ -187,11 +185,10 @@ impl SnapshotFiles for ReplicaFiles {
     fn create(&self, from: &str, length: u64) -> io::Result<Self::Sink> {
         // The driver has checked the space for a small one.
         if length > SMALL_BYTES_MAX {
-            check_space(&self.setup, 0, length, self.replaced)
-                .map_err(|error| self.fail(Some(length), error))?;
+            check_space(&self.setup, 0, length, self.replaced).map_err(|error| self.fail(length, error))?;
             tracing::info!(group = self.group, from, bytes = length, "receiving a snapshot");
         }
-        let file = self.clone().begin(Some(length));
+        let file = self.clone().begin(length);
         self.progress.has_failed.store(file.is_none(), Ordering::Relaxed);
         file.ok_or_else(|| io::Error::other("too many snapshots are being received"))
     }
@@ -209,7 +206,7 @@ impl SnapshotFiles for ReplicaFiles {
             return Ok(None);
         };
         // The next snapshot has about the same size. If it needs this space, free it now: a `SourceFile` would do so too late.
-        check_space(&self.setup, 0, length.unwrap_or(0), self.replaced)?;
+        check_space(&self.setup, 0, length, self.replaced)?;
         Ok(Some(SourceFile::new(writer.finish_unnamed()?, Some(counted), self.dropped.clone())))
     }
 }
@@ -217,7 +214,7 @@ impl SnapshotFiles for ReplicaFiles {
 /// A snapshot that is being received. Its temporary file is created by the first write, and removed when this is dropped.
 pub(crate) struct IncomingFile {
     files: ReplicaFiles,
-    length: Option<u64>,
+    length: u64,
     /// The first bytes; of a small snapshot, all.
     start: Vec<u8>,
     writer: Option<SnapshotWriter<HostDirectory>>,

@@ -1,27 +1,24 @@
 //! Sends the snapshots of groups over one [link](super::links), as the transport sends that of a single node.
 //!
-//! The transport has no stream to this node itself, and a node refuses one until its groups have started. Those two get the same file in
-//! *parts*, which are requests on the link. `driver/receptions.rs` is the receiving end.
+//! The transport has no stream to this node itself, so a replica here gets a copy of the file. `driver/receptions.rs` is the receiving end.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_grpc::{SnapshotSendError, SnapshotSource as _, TransportError};
+use quorate_grpc::{
+    SnapshotFiles as _, SnapshotSendError, SnapshotSink as _, SnapshotSource as _, TransportError,
+};
 use quorate_host::Host;
 use tokio::sync::{mpsc, oneshot};
 
 use super::entry::{LogId, ReplicaId, Vote};
 use super::links::NetworkEvent;
 use super::snapshot_files::{SMALL_BYTES_MAX, SourceFile};
-use super::wire::{ReplicaRequest, ReplicaResponse, SNAPSHOT_NO_SPACE};
+use super::wire::{ReplicaResponse, SNAPSHOT_NO_SPACE};
 use crate::api::member::NodeId;
 use crate::node::untyped::UntypedNode;
 use crate::state::command::invalid;
 use crate::state::raft_types::NodeConfig;
-
-/// Size of each part but the last.
-const PART_BYTES: u64 = 512 << 10;
+use crate::storage::state_bytes::PIECE_BYTES;
 
 /// A snapshot on its way to a peer.
 pub(crate) struct OutgoingSnapshot {
@@ -35,8 +32,6 @@ pub(crate) struct OutgoingSnapshot {
 pub(crate) struct SnapshotSender {
     pub(crate) inner: UntypedNode,
     pub(crate) node: NodeId,
-    /// Whether the node has refused a stream. Its upgrade ends the link.
-    pub(crate) needs_parts: Arc<AtomicBool>,
     pub(crate) events: mpsc::UnboundedSender<NetworkEvent>,
 }
 
@@ -44,8 +39,8 @@ impl SnapshotSender {
     /// Returns the response of the peer, or a refusal if the transfer has failed.
     pub(crate) async fn send(self, snapshot: OutgoingSnapshot) -> ReplicaResponse {
         let (to, is_large) = (snapshot.to, snapshot.file.length() > SMALL_BYTES_MAX);
-        let sent = if self.node == self.inner.local.id() || self.needs_parts.load(Ordering::Relaxed) {
-            self.send_parts(snapshot).await.map_err(SnapshotSendError::Read)
+        let sent = if self.node == self.inner.local.id() {
+            self.copy(snapshot).await.map_err(SnapshotSendError::Read)
         } else {
             self.send_stream(snapshot).await
         };
@@ -56,8 +51,8 @@ impl SnapshotSender {
             {
                 return ReplicaResponse::NO_SPACE;
             }
-            Err(SnapshotSendError::Transport(TransportError::UnknownGroup { .. })) => {
-                self.needs_parts.store(true, Ordering::Relaxed)
+            Err(SnapshotSendError::Read(error)) if error.kind() == io::ErrorKind::StorageFull => {
+                return ReplicaResponse::NO_SPACE;
             }
             Err(error) if is_large => {
                 tracing::info!(%to, %error, "cannot send the snapshot of a group; trying again")
@@ -78,39 +73,33 @@ impl SnapshotSender {
         transport.send_snapshot::<NodeConfig, _>((&self.node, member), to.since, &vote, &last, file).await
     }
 
-    /// One part is in flight at a time, so entries of other groups wait little.
-    async fn send_parts(&self, snapshot: OutgoingSnapshot) -> io::Result<ReplicaResponse> {
+    /// Each piece is a job of its own, so that a cancelled transfer ends soon.
+    async fn copy(&self, snapshot: OutgoingSnapshot) -> io::Result<ReplicaResponse> {
         let OutgoingSnapshot { to, vote, mut file, .. } = snapshot;
-        let (mut offset, mut checksum) = (0, 0);
-        loop {
-            let size = (file.length() - offset).min(PART_BYTES);
-            let read = move || {
-                let mut part = vec![0; size as usize];
-                file.read_at(offset, &mut part).map(|()| (file, crc32c::crc32c_append(checksum, &part), part))
+        let (host, length, mut checksum) = (Host::default(), file.length(), 0);
+        let mut copy = match self.ask_driver(|it| NetworkEvent::CopyBegun(to.since, length, it)).await? {
+            Ok(files) => host.blocking(move || files.create("this node", length)).await??,
+            Err(refusal) => return Ok(refusal),
+        };
+        for offset in (0..length).step_by(PIECE_BYTES) {
+            let copy_piece = move || {
+                let mut piece = vec![0; (length - offset).min(PIECE_BYTES as u64) as usize];
+                file.read_at(offset, &mut piece)?;
+                copy.write(&piece).map(|()| (file, copy, crc32c::crc32c_append(checksum, &piece)))
             };
-            let part;
-            (file, checksum, part) = Host::default().blocking(read).await??;
-            let is_last = offset + size == file.length();
-            let request = ReplicaRequest::Snapshot { vote, offset, bytes: part.into(), is_last };
-            if is_last {
-                // Parts carry no checksum, so the peer would install the damage.
-                if file.checksum() != Some(checksum) {
-                    return Err(invalid("it has changed since it was verified"));
-                }
-                drop(file);
-                return Ok(self.request(to, request).await);
-            }
-            match self.request(to, request).await {
-                ReplicaResponse::Received => offset += size,
-                ReplicaResponse::Installed(_) => return Ok(ReplicaResponse::Refused),
-                refusal => return Ok(refusal),
-            }
+            (file, copy, checksum) = host.blocking(copy_piece).await??;
         }
+        // The copy gets a new checksum, so its replica would install the damage.
+        if file.checksum() != Some(checksum) {
+            return Err(invalid("it has changed since it was verified"));
+        }
+        drop(file);
+        self.ask_driver(|it| NetworkEvent::SnapshotReceived(to.since, vote, copy, it)).await
     }
 
-    async fn request(&self, to: ReplicaId, request: ReplicaRequest) -> ReplicaResponse {
+    async fn ask_driver<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> NetworkEvent) -> io::Result<T> {
         let (sender, response) = oneshot::channel();
-        let _ = self.events.send(NetworkEvent::PartRead(to, Box::new(request), sender));
-        response.await.unwrap_or(ReplicaResponse::Refused)
+        let _ = self.events.send(event(sender));
+        response.await.map_err(io::Error::other)
     }
 }

@@ -74,7 +74,7 @@ pub(crate) enum LeaderCall {
 pub(crate) enum ReplicaResponse {
     /// There is no such replica, or it cannot take the request now.
     Refused,
-    /// A transfer, or a part of a snapshot, has arrived.
+    /// A leadership transfer has arrived.
     Received,
     Vote {
         vote: Vote,

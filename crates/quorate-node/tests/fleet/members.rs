@@ -22,6 +22,18 @@ async fn mount_late(place: &Place, machine: u64, running: &Fleet<Lines>) -> Flee
 }
 
 #[tokio::test(crate = "world")]
+async fn a_node_copies_a_large_snapshot_to_the_replica_of_its_new_id() {
+    let place = Place::new();
+    let all = three_machines(&place).await;
+    let state = Lines(vec!["abc".repeat(200_000)]);
+    let snapshot = GroupSnapshot::at(&state, 0).unwrap();
+    all[2].create_from(7, Placement::voters([id(&all[2])]), snapshot).await.unwrap();
+    let back = mount_late(&place, 3, &all[2]).await;
+    assert!(lines(&back, 7).await == state.0);
+    assert!(back.status().await.unwrap().counters.snapshots_installed > 0);
+}
+
+#[tokio::test(crate = "world")]
 async fn a_disk_that_was_mounted_late_keeps_its_groups_even_their_only_copies() {
     let place = Place::new();
     let mut all = three_machines(&place).await;

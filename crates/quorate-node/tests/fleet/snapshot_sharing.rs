@@ -230,15 +230,6 @@ async fn a_removed_file_does_not_count_as_space_of_an_interrupted_transfer() {
     assert!(disk(&place, 2).file_len(&file).is_some());
 }
 
-#[tokio::test(crate = "world")]
-async fn a_snapshot_in_parts_that_cannot_fit_leaves_interrupted_transfers_alone() {
-    let place = Place::new();
-    let ([_one, two], file) = refused_then_interrupted(&place).await;
-    two.refuse_snapshot_streams();
-    pass(26).await;
-    assert!(disk(&place, 2).file_len(&file).is_some());
-}
-
 /// Group 1 is being sent to node 2, and group 2 waits.
 async fn one_sent_one_waiting(place: &Place, snapshots: usize) -> [Fleet<Generated>; 2] {
     let [one, two] = nodes(place, snapshots).await;

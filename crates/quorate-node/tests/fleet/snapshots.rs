@@ -27,7 +27,7 @@ impl StateMachine for Generated {
     type Command = u8;
     type Response = String;
 
-    /// The session keeps the response, so the header of a snapshot exceeds one part.
+    /// The session keeps the response, so the header of a snapshot exceeds one chunk.
     fn apply(&mut self, _index: u64, size: u8) -> String {
         self.0 = size;
         "x".repeat(if size == 6 { 600 << 10 } else { 0 })
@@ -128,15 +128,6 @@ async fn begin_transfer(place: &Place, one: &Fleet<Generated>) {
         () = until(|| large_file(&disk(place, 2), ".tmp").is_some()) => {}
         placed = one.place(1, Placement::voters([1, 2])) => panic!("no temporary file was seen: {placed:?}"),
     }
-}
-
-/// As [`pair`]. With `in_parts`, node 2 receives snapshots in parts, and not as streams.
-async fn pair_with_route(place: &Place, size: u8, in_parts: bool) -> [Fleet<Generated>; 2] {
-    let nodes = pair(place, size).await;
-    if in_parts {
-        nodes[1].refuse_snapshot_streams();
-    }
-    nodes
 }
 
 /// The data that the transport has received in streams.
@@ -257,61 +248,54 @@ async fn an_interrupted_transfer_gives_its_space_to_another_group() {
 
 #[tokio::test(crate = "world")]
 async fn an_interrupted_transfer_leaves_no_file_and_is_repeated() {
-    for in_parts in [false, true] {
-        let place = Place::new();
-        let [one, two] = pair_with_route(&place, 6, in_parts).await;
-        begin_transfer(&place, &one).await;
-        one.abort().await;
-        until(|| large_file(&disk(&place, 2), "").is_none()).await;
+    let place = Place::new();
+    let [one, two] = pair(&place, 6).await;
+    begin_transfer(&place, &one).await;
+    one.abort().await;
+    until(|| large_file(&disk(&place, 2), "").is_none()).await;
 
-        let one = start(place.builder(1)).await;
-        begin_transfer(&place, &one).await;
-        one.place(1, Placement::voters([1])).await.unwrap();
-        until(|| large_file(&disk(&place, 2), "").is_none()).await;
+    let one = start(place.builder(1)).await;
+    begin_transfer(&place, &one).await;
+    one.place(1, Placement::voters([1])).await.unwrap();
+    until(|| large_file(&disk(&place, 2), "").is_none()).await;
 
-        one.place(1, Placement::voters([2])).await.unwrap();
-        assert_eq!(size_on(&two).await, 6);
-        assert_eq!(streamed_mib(&two) == 0, in_parts);
-    }
+    one.place(1, Placement::voters([2])).await.unwrap();
+    assert_eq!(size_on(&two).await, 6);
 }
 
 #[tokio::test(crate = "world")]
 async fn a_transfer_to_a_disk_that_fills_up_leaves_space_for_other_groups() {
-    for in_parts in [false, true] {
-        let place = Place::new();
-        let [one, two] = pair_with_route(&place, 30, in_parts).await;
-        one.create(2, Placement::voters([2])).await.unwrap();
-        begin_transfer(&place, &one).await;
-        disk(&place, 2).set_capacity(Some(DISK_BYTES));
-        within(async {
-            while one.group(1).status().await.unwrap().illness != Some(HealthProblem::NoSpace { node: 2 }) {
-                assert!(disk(&place, 2).free().unwrap() > 8 * MIB);
-                two.group(2).propose(1).await.unwrap();
-                world::pause().await;
-            }
-        })
-        .await;
-        assert_eq!(large_file(&disk(&place, 2), ""), None);
-        disk(&place, 2).set_capacity(None);
-        assert_eq!(size_on(&two).await, 30);
-    }
+    let place = Place::new();
+    let [one, two] = pair(&place, 30).await;
+    one.create(2, Placement::voters([2])).await.unwrap();
+    begin_transfer(&place, &one).await;
+    disk(&place, 2).set_capacity(Some(DISK_BYTES));
+    within(async {
+        while one.group(1).status().await.unwrap().illness != Some(HealthProblem::NoSpace { node: 2 }) {
+            assert!(disk(&place, 2).free().unwrap() > 8 * MIB);
+            two.group(2).propose(1).await.unwrap();
+            world::pause().await;
+        }
+    })
+    .await;
+    assert_eq!(large_file(&disk(&place, 2), ""), None);
+    disk(&place, 2).set_capacity(None);
+    assert_eq!(size_on(&two).await, 30);
 }
 
 #[tokio::test(crate = "world")]
 async fn damage_at_either_end_of_a_transfer_is_never_installed() {
     // The sender reads ahead, so its damage is near the end.
     let damages = [(1, ".snap", 9 * MIB, 2), (2, ".tmp", MIB, 1)];
-    for ((node, ending, offset, built), in_parts) in
-        damages.into_iter().flat_map(|it| [(it, false), (it, true)])
-    {
+    for (node, ending, offset, built) in damages {
         let place = Place::new();
-        let [one, two] = pair_with_route(&place, 10, in_parts).await;
+        let [one, two] = pair(&place, 10).await;
         begin_transfer(&place, &one).await;
         let disk = disk(&place, node);
         disk.rot(&large_file(&disk, ending).unwrap(), offset, |byte| byte ^ 1);
         assert_eq!(size_on(&two).await, 10);
         let counters = one.status().await.unwrap().counters;
-        assert_eq!((counters.snapshots_built, counters.snapshots_sent), (built, 2 + u64::from(in_parts)));
+        assert_eq!((counters.snapshots_built, counters.snapshots_sent), (built, 2));
     }
 }
 

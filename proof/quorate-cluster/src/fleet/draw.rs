@@ -239,7 +239,7 @@ impl Draw {
             self.place(Verb::Create, group);
         } else {
             let (source, [voters, ..]) = (self.group(), self.placement());
-            // The large states take two and three parts of a snapshot.
+            // The snapshots of the large states are not sent from memory.
             let kib = self.random.pick([0, 0, 600, 1100]);
             self.add(Verb::CreateFrom, &[group, source, voters, kib]);
         }

@@ -47,13 +47,7 @@ impl Program {
         loop {
             let reason =
                 match Fleet::start_with(self.builder(machine, &members), self.limits, Ledger::new).await {
-                    Ok(fleet) => {
-                        // One machine receives snapshots in parts, and not as streams.
-                        if machine == 4 {
-                            fleet.refuse_snapshot_streams();
-                        }
-                        serve(fleet, &mut jobs).await
-                    }
+                    Ok(fleet) => serve(fleet, &mut jobs).await,
                     Err(StartError::Stopped(reason)) => reason,
                     Err(StartError::NoSpace { .. }) => return Ok(()),
                     Err(_) if record::faults(|faults| faults.of(machine).lacks_descriptors) => return Ok(()),

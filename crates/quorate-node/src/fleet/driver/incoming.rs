@@ -13,7 +13,7 @@ use super::FleetDriver;
 use crate::api::member::NodeId;
 use crate::fleet::catalog::locations;
 use crate::fleet::links::{NetworkEvent, PendingRequest, ResponseTarget, StreamId};
-use crate::fleet::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest, ReplicaResponse, messages};
+use crate::fleet::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaResponse, messages};
 
 /// A message that heartbeats may overtake.
 pub(super) enum Deferred {
@@ -63,9 +63,7 @@ impl FleetDriver {
             NetworkEvent::SnapshotSent(node, response) => {
                 self.backlog.push_back(Deferred::Response(node, response))
             }
-            NetworkEvent::PartRead(to, request, transfer) => {
-                self.context.links.send_request(to, *request, PendingRequest::Part(transfer));
-            }
+            NetworkEvent::CopyBegun(key, length, transfer) => drop(transfer.send(self.admit(key, length))),
         }
     }
 
@@ -94,16 +92,8 @@ impl FleetDriver {
             }
             LinkRequest::Replica { number, to, request } => {
                 let requester = ResponseTarget { stream, number };
-                match request {
-                    _ if !self.replicas.contains_key(&to) => {
-                        self.context.respond(requester, ReplicaResponse::Refused)
-                    }
-                    ReplicaRequest::Snapshot { vote, offset, bytes, is_last } => {
-                        self.take_part(requester, to, (vote, offset), bytes, is_last);
-                    }
-                    request => {
-                        self.wake(to, |replica, context| replica.receive(context, requester, request));
-                    }
+                if self.wake(to, |replica, context| replica.receive(context, requester, request)).is_none() {
+                    self.context.respond(requester, ReplicaResponse::Refused);
                 }
             }
         }
@@ -135,7 +125,6 @@ impl FleetDriver {
                             _ => CallOutcome::Lost,
                         });
                     }
-                    Some(PendingRequest::Part(transfer)) => drop(transfer.send(response)),
                     None => {}
                 }
             }
@@ -187,7 +176,6 @@ impl FleetDriver {
         if let Some(heard) = self.context.links.heard(stream) {
             self.wake_all(|replica, _| replica.lose_stream(stream, heard));
         }
-        self.receptions.retain(|_, reception| !reception.arrives_on(stream));
         self.context.links.close(stream);
     }
 }

@@ -6,18 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_core::Time;
-use quorate_grpc::{
-    IncomingSnapshot, SnapshotInstaller, SnapshotReceiver, SnapshotSink as _, TransportError,
-};
+use quorate_grpc::{IncomingSnapshot, SnapshotInstaller, SnapshotReceiver, TransportError};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::FleetDriver;
-use crate::fleet::context::{JobResult, SnapshotWriteError};
 use crate::fleet::entry::{Key, LogId, Vote};
-use crate::fleet::links::{NetworkEvent, ResponseTarget, StreamId};
+use crate::fleet::links::{NetworkEvent, ResponseTarget};
 use crate::fleet::scheduling::DropOnWorker;
 use crate::fleet::snapshot_files::{IncomingFile, ReceptionProgress, ReplicaFiles, SMALL_BYTES_MAX};
 use crate::fleet::types::Limits;
@@ -27,21 +23,16 @@ use crate::fleet::wire::ReplicaResponse;
 const RECEPTIONS_PER_SENDING: usize = 2;
 /// Time for which the data of an interrupted transfer is kept, unless its slot or its disk space is needed.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
-/// Leases after which a snapshot is given up whose next part does not arrive. Its sender may have lost its leadership.
-const PART_LEASES_MAX: u32 = 10;
 
 /// A snapshot that is arriving.
 pub(super) struct Reception {
     /// Whether it counts for the limit: it is large, and not complete.
     has_slot: bool,
     last_progress: Time,
-    route: ReceptionRoute,
-}
-
-enum ReceptionRoute {
-    /// With a task for each transfer. A new one may begin before its predecessor has ended. A complete one has no receiver.
-    Stream(Option<StreamReceiver>, JoinSet<()>),
-    Parts(ReceivedParts),
+    /// `None` once the snapshot is complete.
+    stream: Option<StreamReceiver>,
+    /// A task for each transfer. A new one may begin before its predecessor has ended.
+    transfers: JoinSet<()>,
 }
 
 struct StreamReceiver {
@@ -49,32 +40,15 @@ struct StreamReceiver {
     progress: Arc<ReceptionProgress>,
 }
 
-struct ReceivedParts {
-    /// The request of the latest part.
-    requester: ResponseTarget,
-    vote: Vote,
-    /// The offset of the next part; `None` after the last one.
-    next: Option<u64>,
-    /// `None` while a job writes to it.
-    file: Option<DropOnWorker<IncomingFile>>,
-}
-
 impl Reception {
-    pub(super) fn arrives_on(&self, stream: StreamId) -> bool {
-        matches!(&self.route, ReceptionRoute::Parts(parts) if parts.requester.stream == stream)
-    }
-
     fn is_interrupted(&mut self) -> bool {
-        let ReceptionRoute::Stream(_, transfers) = &mut self.route else { return false };
-        while transfers.try_join_next().is_some() {}
-        transfers.is_empty()
+        while self.transfers.try_join_next().is_some() {}
+        self.transfers.is_empty()
     }
 
     /// The size of the files with which a large transfer could resume.
     fn resumable_bytes(&self) -> Option<u64> {
-        let ReceptionRoute::Stream(Some(StreamReceiver { progress, .. }), _) = &self.route else {
-            return None;
-        };
+        let progress = &self.stream.as_ref()?.progress;
         (self.has_slot && !progress.has_failed.load(Ordering::Relaxed))
             .then(|| progress.bytes.load(Ordering::Relaxed))
     }
@@ -112,14 +86,15 @@ impl SnapshotInstaller for ReplicaInstaller {
 impl FleetDriver {
     pub(super) fn begin_reception(&mut self, snapshot: IncomingSnapshot) {
         let (key, is_small) = (snapshot.group(), snapshot.length() <= SMALL_BYTES_MAX);
-        let files = match self.admit(key, snapshot.length().min(SMALL_BYTES_MAX), is_small) {
+        let files = match self.admit(key, snapshot.length()) {
             Ok(files) => Arc::new(files),
             Err(refusal) => return snapshot.respond(&refusal),
         };
-        let (stream, mut transfers) = match self.receptions.remove(&key).map(|earlier| earlier.route) {
-            Some(ReceptionRoute::Stream(stream, transfers)) => (stream, transfers),
-            _ => (None, JoinSet::new()),
-        };
+        let (stream, mut transfers) = self
+            .receptions
+            .remove(&key)
+            .map(|earlier| (earlier.stream, earlier.transfers))
+            .unwrap_or_default();
         self.count_interrupted();
         let stream = stream.unwrap_or_else(|| {
             let installer = Arc::new(ReplicaInstaller { key, events: self.context.links.snapshot_events() });
@@ -131,9 +106,8 @@ impl FleetDriver {
         });
         let receiver = stream.receiver.clone();
         transfers.spawn(async move { receiver.receive(snapshot).await });
-        let route = ReceptionRoute::Stream(Some(stream), transfers);
-        self.receptions
-            .insert(key, Reception { has_slot: !is_small, last_progress: self.context.now, route });
+        let (stream, last_progress) = (Some(stream), self.context.now);
+        self.receptions.insert(key, Reception { has_slot: !is_small, last_progress, stream, transfers });
     }
 
     /// Ends a reception, and offers its snapshot.
@@ -145,11 +119,8 @@ impl FleetDriver {
         file: DropOnWorker<IncomingFile>,
     ) {
         // The receiver would repeat its response to the next transfer of this snapshot, also a refusal. So only its tasks go on.
-        match self.receptions.get_mut(&key) {
-            Some(Reception { has_slot, route: ReceptionRoute::Stream(receiver, _), .. }) => {
-                (*has_slot, *receiver) = (false, None)
-            }
-            _ => drop(self.receptions.remove(&key)),
+        if let Some(reception) = self.receptions.get_mut(&key) {
+            (reception.has_slot, reception.stream) = (false, None);
         }
         if self.wake(key, |replica, context| replica.offer(context, requester, vote, file)).is_none() {
             self.context.respond(requester, ReplicaResponse::Refused);
@@ -166,9 +137,6 @@ impl FleetDriver {
                 return reception.resumable_bytes().is_some()
                     && now < reception.last_progress + RESUME_TIMEOUT
                     && setup.log.has_space();
-            }
-            if matches!(reception.route, ReceptionRoute::Parts(ReceivedParts { file: Some(_), .. })) {
-                return now < reception.last_progress + setup.options.lease.saturating_mul(PART_LEASES_MAX);
             }
             reception.last_progress = now;
             true
@@ -194,8 +162,10 @@ impl FleetDriver {
         self.interrupted_space.bytes.store(sizes.fold(0, u64::saturating_add), Ordering::Relaxed);
     }
 
-    /// Checks that a replica can receive a snapshot of at least `bytes` bytes now.
-    fn admit(&mut self, key: Key, bytes: u64, is_small: bool) -> Result<ReplicaFiles, ReplicaResponse> {
+    /// Checks that a replica can receive a snapshot of `length` bytes now.
+    pub(super) fn admit(&mut self, key: Key, length: u64) -> Result<ReplicaFiles, ReplicaResponse> {
+        // The space for a large one is checked when its file is created.
+        let (bytes, is_small) = (length.min(SMALL_BYTES_MAX), length <= SMALL_BYTES_MAX);
         let replica = self.replicas.get(&key).filter(|replica| !replica.is_installing());
         let group = replica.ok_or(ReplicaResponse::Refused)?.group;
         if !is_small && !self.make_slot(key) {
@@ -236,67 +206,6 @@ impl FleetDriver {
         interrupted.sort_unstable();
         interrupted.iter().rev().skip(max).for_each(|(_, other)| drop(self.receptions.remove(other)));
         active < max
-    }
-
-    // --- Parts.
-
-    /// Adds a part to the snapshot for a replica, if it continues what the same leader has sent on the same stream.
-    pub(super) fn take_part(
-        &mut self,
-        requester: ResponseTarget,
-        key: Key,
-        (vote, offset): (Vote, u64),
-        part: Bytes,
-        is_last: bool,
-    ) {
-        let (is_small, bytes) = (offset == 0 && is_last, part.len() as u64);
-        let file = match self.receptions.get_mut(&key).map(|earlier| &mut earlier.route) {
-            Some(ReceptionRoute::Parts(parts))
-                if (parts.requester.stream, parts.vote, parts.next)
-                    == (requester.stream, vote, Some(offset)) =>
-            {
-                // The file is absent if the sender has not waited for the response to its previous part.
-                Ok(parts.file.take())
-            }
-            _ if offset == 0 => {
-                self.admit(key, bytes, is_small).map(|files| files.begin(is_small.then_some(bytes)))
-            }
-            _ => Ok(None),
-        };
-        let mut file = match file.and_then(|file| file.ok_or(ReplicaResponse::Refused)) {
-            Ok(file) => file,
-            Err(refusal) => return self.context.respond(requester, refusal),
-        };
-        let next = (!is_last).then_some(offset.saturating_add(bytes));
-        let route = ReceptionRoute::Parts(ReceivedParts { requester, vote, next, file: None });
-        self.receptions
-            .insert(key, Reception { has_slot: !is_small, last_progress: self.context.now, route });
-        self.context.run(key, move || Ok(JobResult::PartStored(requester, file.write(&part).map(|()| file))));
-    }
-
-    pub(super) fn part_stored(
-        &mut self,
-        key: Key,
-        requester: ResponseTarget,
-        file: std::io::Result<DropOnWorker<IncomingFile>>,
-    ) {
-        // The reception may have ended during the job, and another one may have begun.
-        let parts = match self.receptions.get_mut(&key).map(|reception| &mut reception.route) {
-            Some(ReceptionRoute::Parts(parts)) if parts.requester == requester => parts,
-            _ => return self.context.respond(requester, ReplicaResponse::Refused),
-        };
-        let vote = parts.vote;
-        match file {
-            Ok(file) if parts.next.is_none() => self.complete_reception(requester, key, vote, file),
-            Ok(file) => {
-                parts.file = Some(file);
-                self.context.respond(requester, ReplicaResponse::Received);
-            }
-            Err(error) => {
-                self.receptions.remove(&key);
-                self.context.respond(requester, SnapshotWriteError::of(&error).response());
-            }
-        }
     }
 }
 

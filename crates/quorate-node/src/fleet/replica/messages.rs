@@ -333,7 +333,7 @@ impl GroupReplica {
                     Err(refusal) => context.respond(requester, refusal),
                 }
             }
-            // Not reached: the driver passes the parts of a snapshot to its own `take_part`.
+            // Only 0.1.2 sends a snapshot in parts to a node that accepts streams.
             ReplicaRequest::Snapshot { .. } => context.respond(requester, ReplicaResponse::Refused),
             ReplicaRequest::Call(call) => self.call(context, call, CallOrigin::There(requester)),
         }
