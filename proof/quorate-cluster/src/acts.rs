@@ -6,7 +6,7 @@
 //! | usage | example | number |
 //! |---|---|---|
 //! | `<n>`, `<1..255>s` | `5s` | 5 |
-//! | `<node>`, `<nodes>` | `2`, `1+2+3` | one digit for each machine |
+//! | `<node>`, `<nodes>` | `2`, `1+2+3` | one digit for each machine, in base 100 |
 //! | `<target>`, `<targets>` | the same, `leader`, `2+leader` | the same, with 0 for the leader |
 //! | `crash\|freeze` | `freeze` | the position of the word, from 1 |
 //! | `[tls]`, `[zones=<n>]` | | 0 if it is left out |
@@ -15,6 +15,9 @@ use std::fmt;
 
 use self::Workload::{Fleet, Server, Service, ServiceFleet};
 use crate::{fleet, server};
+
+/// A set of machines is a number with one digit of this base for each, so it holds up to nine.
+pub(crate) const SET_BASE: u64 = 100;
 
 const ALL: &[Workload] = &[Server, Service, ServiceFleet, Fleet];
 /// The programs on `quorate-service`.
@@ -44,10 +47,10 @@ verbs! {
     ClockAhead "clock-ahead <target>" ALL,
     ClockBack "clock-back <target>" ALL,
     ClockRight "clock-right [<node>]" ALL,
-    DropLarge "drop-large <target> [to=<node>]" ONE_GROUP,
-    DropLargeAll "drop-large-all" ONE_GROUP,
-    NoDial "no-dial <target>" ONE_GROUP,
-    NoAccept "no-accept <target>" ONE_GROUP,
+    DropLarge "drop-large <target> [to=<node>]" &[Server, Service, Fleet],
+    DropLargeAll "drop-large-all" &[Server, Service, Fleet],
+    NoDial "no-dial <target>" &[Server, Service, Fleet],
+    NoAccept "no-accept <target>" &[Server, Service, Fleet],
     Lookups "lookups slow|failing|several|wrong" ONE_GROUP,
     Reset "reset <target> <node>" ALL,
     RestartProxy "restart-proxy <target> for=<0..10000>ms" ALL,
@@ -165,7 +168,7 @@ verbs! {
     UseAdded "use-added <node>" &[Service, Fleet],
 
     // A fleet. The first acts have the names of acts above, with other arguments.
-    FleetForm "form <1..9> [by-machine] [tls]" &[Fleet],
+    FleetForm "form <1..99> [by-machine] [tls] [voters=<1..99>]" &[Fleet],
     FleetJoin "join" &[Fleet],
     FleetReplace "replace <node> [dies-first]" &[Fleet],
     FleetBackup "backup [stall-at-piece=<n>]" &[Fleet],
@@ -173,6 +176,8 @@ verbs! {
     FleetRead "read node=<node> group=<n>" &[Fleet],
     FleetSkipWrong "skip-wrong group=<n>" &[Fleet],
     FleetFailover "failover groups=<n> dies=<node> step=<n>us" &[Fleet],
+    FleetProgress "progress" &[Fleet],
+    Defaults "defaults" &[Fleet],
     Retire "retire <node> [dies-first]" &[Fleet],
     Decommission "decommission <node> [arriving-group=<n>]" &[Fleet],
     Wipe "wipe <node>" &[Fleet],
@@ -205,6 +210,9 @@ verbs! {
     Drain "drain <node>" &[Fleet],
     Pause "pause" &[Fleet],
     Away "away <node> [drained=<node>]" &[Fleet],
+    Absence "absence <1..1000>s" &[Fleet],
+    FailInTurn "fail-in-turn nodes=<n> [by=crash|hang|fill]" &[Fleet],
+    StandStill "stand-still group=<n> by=panic|drop-large" &[Fleet],
     Stall "stall" &[Fleet],
     AwaitMove "await-move" &[Fleet],
     Balanced "balanced" &[Fleet],
@@ -349,8 +357,8 @@ impl Verb {
 
     /// Whether the act may come before `form`.
     pub(crate) fn is_setup(self) -> bool {
-        use Verb::{ByMachine, LogOnly, Names, OnDisk, Prefer, SnapshotOften, Tls, Zones};
-        matches!(self, OnDisk | LogOnly | Prefer | ByMachine | Zones | Names | Tls | SnapshotOften)
+        use Verb::{ByMachine, Defaults, LogOnly, Names, OnDisk, Prefer, SnapshotOften, Tls, Zones};
+        matches!(self, OnDisk | LogOnly | Prefer | ByMachine | Zones | Names | Tls | SnapshotOften | Defaults)
     }
 }
 
@@ -433,7 +441,7 @@ impl Parameter {
                         "leader" if allows_leader => 0,
                         _ => name.parse().ok().filter(|it| (1..=machines).contains(it))?,
                     };
-                    set.checked_mul(10)?.checked_add(machine)
+                    set.checked_mul(SET_BASE)?.checked_add(machine)
                 })
             }
             Kind::Choice(words) => words.split('|').position(|it| it == value).map(|at| at as u64 + 1),
@@ -444,7 +452,9 @@ impl Parameter {
         let value = match self.kind {
             Kind::Number { unit, .. } => format!("{number}{unit}"),
             Kind::Machines { .. } => {
-                Vec::from_iter(number.to_string().chars().map(String::from)).join("+").replace('0', "leader")
+                let machines = [number % SET_BASE].into_iter().chain(digits(number / SET_BASE));
+                let names = machines.map(|it| if it == 0 { "leader".to_owned() } else { it.to_string() });
+                names.reduce(|later, name| format!("{name}+{later}")).unwrap_or_default()
             }
             Kind::Choice(words) => {
                 words.split('|').zip(1..).filter(|it| it.1 == number).map(|it| it.0).collect()
@@ -456,9 +466,9 @@ impl Parameter {
 
 /// The machines of a set, which has one digit for each.
 pub(crate) fn digits(set: u64) -> impl Iterator<Item = u64> {
-    std::iter::successors(Some(set), |rest| Some(rest / 10))
+    std::iter::successors(Some(set), |rest| Some(rest / SET_BASE))
         .take_while(|rest| *rest > 0)
-        .map(|rest| rest % 10)
+        .map(|rest| rest % SET_BASE)
 }
 
 impl fmt::Display for Act {
@@ -481,18 +491,18 @@ mod tests {
     #[test]
     fn acts_are_read_as_they_are_written() {
         for (workload, text, numbers) in [
-            (Fleet, "create group=1 voters=1+2+3 leader=2", [1, 123, 0, 2]),
+            (Fleet, "create group=1 voters=1+2+30 leader=30", [1, 10230, 0, 30]),
             (Fleet, "form 3 tls", [3, 0, 1, 0]),
             (Server, "failover freeze proxies-down=600ms", [2, 600, 0, 0]),
-            (Server, "isolate 2+leader", [20, 0, 0, 0]),
+            (Server, "isolate 2+leader", [200, 0, 0, 0]),
             (Server, "interrupt after=120ms", [12, 0, 0, 0]),
         ] {
             let act = workload.parse_act(text).unwrap();
             assert_eq!((act.numbers, &*act.to_string()), (numbers, text));
         }
         assert_eq!(Fleet.parse_act("write group=2 node=1"), Ok(Act::new(Verb::FleetWrite, &[1, 2])));
-        assert_eq!(Server.parse_act("isolate leader+2"), Ok(Act::new(Verb::Isolate, &[20])));
-        assert_eq!(Vec::from_iter(digits(124)), [4, 2, 1]);
+        assert_eq!(Server.parse_act("isolate leader+2"), Ok(Act::new(Verb::Isolate, &[200])));
+        assert_eq!(Vec::from_iter(digits(10204)), [4, 2, 1]);
     }
 
     #[test]

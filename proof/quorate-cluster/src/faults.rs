@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_check::rng::SeededRng;
 
-use crate::acts::{Act, Verb, digits};
+use crate::acts::{Act, SET_BASE, Verb, digits};
 
 /// The error of a wrong wall clock: ten years. With certificates, which must stay valid, it is half an hour.
 const CLOCK_ERROR_MS: [i64; 2] = [3650 * 24 * 3_600_000, 1_800_000];
@@ -84,7 +84,7 @@ pub(crate) fn draw(rng: &mut SeededRng, victim: u64, other: u64) -> [Act; 2] {
         8 => (Verb::Block, [victim, other], Verb::Mend),
         9 => (Verb::Bridge, [victim, other], Verb::Mend),
         10 | 11 => (Verb::Isolate, [victim, 0], Verb::Mend),
-        12 => (Verb::Isolate, [other * 10 + victim, 0], Verb::Mend),
+        12 => (Verb::Isolate, [other * SET_BASE + victim, 0], Verb::Mend),
         13 => (Verb::Deafen, [victim, 0], Verb::Mend),
         14 => (Verb::Mute, [victim, 0], Verb::Mend),
         15 => (Verb::Chain, [0, 0], Verb::Mend),
@@ -187,6 +187,11 @@ impl Faults {
         routes
             .iter()
             .any(|it| self.cuts.contains_key(it) || drops_large.contains(it) || undialable.contains(it))
+    }
+
+    /// Whether some link carries only a part of its traffic.
+    pub(crate) fn is_half_broken(&self) -> bool {
+        self.partial != PartialFaults::default()
     }
 
     pub(crate) fn is_refused(&self, from: u64, to: u64) -> bool {

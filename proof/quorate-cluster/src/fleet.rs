@@ -8,6 +8,7 @@ mod cluster;
 mod disks;
 mod draw;
 mod elections;
+mod healing;
 mod import;
 mod ledger;
 mod members;
@@ -15,6 +16,7 @@ mod model;
 mod overload;
 mod play;
 mod program;
+mod progress;
 mod record;
 mod recovery;
 mod replicas;
@@ -26,7 +28,7 @@ pub(crate) use self::draw::draw;
 pub(crate) use self::play::simulate;
 
 /// Maximum number of machines: a set has one digit for each. An act on a machine that has not joined does nothing.
-pub(crate) const MACHINES: u64 = 9;
+pub(crate) const MACHINES: u64 = crate::acts::SET_BASE - 1;
 
 /// The basic situations, which a search with `--floor` must reach.
 pub(crate) const FLOOR: &[(&str, u64)] = &[
@@ -46,6 +48,7 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("files damaged under a node", 1),
     ("defects outvoted", 2),
     ("groups created from a snapshot", 1),
+    ("groups healed beside a replica that stands still", 1),
     ("groups recovered", 1),
     ("groups removed", 1),
     ("groups that a repeated import created", 1),
@@ -58,7 +61,9 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("nodes replaced", 1),
     ("nodes that became ready", 1),
     ("panics of state machines", 1),
+    ("permanent failures healed", 3),
     ("programs refused", 2),
+    ("progress: groups that committed", 1),
     ("raises acknowledged", 1),
     ("raises refused", 1),
     ("reads by a lease", 1),

@@ -6,6 +6,7 @@ mod divergence;
 mod faults;
 mod fleet;
 mod preload;
+mod progress;
 mod promise;
 mod server;
 mod simulation;

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_check::runner::print;
@@ -16,6 +17,7 @@ use quorate_check::{Outcome, Run, Tally, mutants};
 use quorate_host::fs;
 use quorate_node::testing::World;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::acts::{Act, Verb};
 use crate::faults::{Faults, LookupFault, outage_ms};
@@ -28,8 +30,9 @@ pub(crate) const OPERATOR: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Number of node ids that [`quorate_node::id_on_machine`] has for each machine.
 pub(crate) const MACHINE_IDS: u64 = 1_000_000;
 
-/// Real time after which a sequence counts as endless.
+/// Real time after which a sequence counts as endless, unless it has [reported progress](report_progress).
 const JOB_MAX: Duration = Duration::from_secs(900);
+static HAS_PROGRESSED: AtomicBool = AtomicBool::new(true);
 
 /// Maximum memory of a sequence. A leak then ends its own process as a violation, before the system kills any process that it likes.
 const MEMORY_BYTES_MAX: u64 = 6 << 30;
@@ -145,6 +148,17 @@ pub(crate) async fn interrupt(world: &World, act: Act, all: &[u64]) -> bool {
     true
 }
 
+/// The real CPU time of this thread. No run may depend on it.
+pub(crate) fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+/// Prints a step of a run that takes minutes.
+pub(crate) fn report_progress(step: &str) {
+    HAS_PROGRESSED.store(true, Ordering::Relaxed);
+    eprintln!("[{:4} s of CPU time] {step}", cpu_time().as_secs());
+}
+
 /// Plays a run in another process of this program, which gets the same arguments and calls [`play_job`].
 pub(crate) fn spawn_job(run: &Run, seeded: Option<&Library>) -> Result<Outcome, String> {
     let output = std::env::current_exe().and_then(|own| {
@@ -175,7 +189,9 @@ pub(crate) fn play_job(
     play: impl FnOnce(&Run, &mut Tally) -> Result<(), Trouble>,
 ) -> ! {
     std::thread::spawn(|| {
-        std::thread::sleep(JOB_MAX);
+        while HAS_PROGRESSED.swap(false, Ordering::Relaxed) {
+            std::thread::sleep(JOB_MAX);
+        }
         eprintln!("a simulation is stuck, or takes more than {} s", JOB_MAX.as_secs());
         std::process::exit(2);
     });

@@ -10,16 +10,17 @@ use tokio::time::{Instant, sleep};
 use crate::acts::Verb;
 use crate::fleet::checks::{answer, unless, until};
 use crate::fleet::ledger::Ledger;
-use crate::fleet::model::Change;
 use crate::fleet::play::Play;
 use crate::fleet::program::{Machine, id_of, machine_of, renamed};
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, Violation, broken, ensure};
 
-/// The first id of these groups, and their maximum number.
+/// The first id of these groups, and the maximum number of those that follow it.
 pub(crate) const FIRST: GroupId = 50;
 const GROUPS_MAX: u64 = 40;
-/// Time after which an absent node loses its replicas.
+/// The first id of further ones. Like those of a crowd, they get no random calls.
+pub(crate) const MANY: GroupId = 1_000_000;
+/// Time after which an absent or sick node loses its replicas, until the act `absence`.
 const ABSENCE: Duration = Duration::from_secs(6);
 /// Time for which even placements must stay. The balancer looks once in a second.
 const STEADY: Duration = Duration::from_millis(2500);
@@ -35,6 +36,7 @@ const REPORT_MAX: Duration = Duration::from_secs(21);
 pub(crate) struct Balance {
     /// 0 before the act `balance`.
     moves_max: usize,
+    pub(crate) absence: Duration,
     drained: BTreeSet<Machine>,
     /// The groups when the pause began.
     paused: Option<Vec<ListedGroup>>,
@@ -45,9 +47,12 @@ pub(crate) struct Balance {
 
 /// One node's catalog, with machines instead of node ids.
 #[derive(Default, PartialEq)]
-struct Layout {
+pub(crate) struct Layout {
     groups: Vec<ListedGroup>,
     zones: BTreeMap<Machine, String>,
+    /// The number of replicas on each node, and of the groups that prefer it.
+    replicas: BTreeMap<Machine, usize>,
+    leaders: BTreeMap<Machine, usize>,
 }
 
 impl Play<'_> {
@@ -59,19 +64,12 @@ impl Play<'_> {
         self.calm().await?;
         self.balance.moves_max = moves_max.max(1) as usize;
         self.configure(BalancingChange::MovesMax(self.balance.moves_max)).await?;
-        self.configure(BalancingChange::AbsenceMax(ABSENCE)).await?;
-        let (at, end, placement) =
-            (self.operator(), FIRST + groups.min(GROUPS_MAX), move || Placement::copies(copies as usize));
-        let create =
-            move |fleet: Fleet<Ledger>| async move { fleet.create_many(FIRST..end, placement()).await };
+        self.set_absence(ABSENCE).await?;
+        let (at, placement) = (self.operator(), move || Placement::copies(copies as usize));
+        let ids = move || (FIRST..FIRST + GROUPS_MAX).chain(MANY..).take(groups as usize);
+        let create = move |fleet: Fleet<Ledger>| async move { fleet.create_many(ids(), placement()).await };
         until(Promise::Serves, async || answer(self.cluster.clients.call(at, create)).await).await?;
-        for group in FIRST..end {
-            record::model(|model| {
-                let (before, change) = (model.begin(group), Change::Create(placement()));
-                model.changing(&before, &change);
-                model.changed(&before, &change, true)
-            })?;
-        }
+        ids().try_for_each(|group| record::model(|model| model.created(group, placement())))?;
         for machine in self.cluster.ids().into_iter().filter(|_| zones > 0) {
             let set = move |fleet: Fleet<Ledger>| async move {
                 let mut change = AttributesChange::default();
@@ -81,6 +79,12 @@ impl Play<'_> {
             until(Promise::Serves, async || answer(self.cluster.clients.call(at, set)).await).await?;
         }
         self.check_busily().await
+    }
+
+    pub(crate) async fn set_absence(&mut self, time: Duration) -> Verdict {
+        self.limit_faults();
+        self.balance.absence = time;
+        self.configure_on(self.observer(), BalancingChange::AbsenceMax(time)).await
     }
 
     pub(crate) async fn drain_node(&mut self, machine: Machine) -> Verdict {
@@ -108,7 +112,7 @@ impl Play<'_> {
         self.calm().await?;
         let before = self.layout().await?.replicas(machine);
         self.fault(Verb::Kill, machine, 0);
-        sleep(ABSENCE * 2 / 3).await;
+        sleep(self.balance.absence * 2 / 3).await;
         let after = self.layout().await?.replicas(machine);
         ensure(after == before, Promise::Balances, || {
             format!("node {machine} has {after} of its {before} replicas after a short absence")
@@ -192,7 +196,7 @@ impl Play<'_> {
         }
         self.balanced().await?;
         self.balance.is_disturbed = false;
-        Ok(())
+        self.promote_demoted().await
     }
 
     /// The groups become even and stay so, also beside a node that is dead or full. During a pause, they stay as they are.
@@ -217,10 +221,13 @@ impl Play<'_> {
                 count("automatic moves seen", layout.moving() as u64);
                 (last, changed) = (layout, Instant::now());
             }
-            let even = last.automatic().filter(|_| self.balance.paused.is_none()).try_for_each(|group| {
-                self.judge_rest(&last, group).map_err(|why| format!("{why}: {group:?}"))
-            });
-            let rests = even.and(unless(changed.elapsed() >= STEADY, || "the moves do not end".to_owned()));
+            let (healthy, is_paused) = (self.cluster.healthy(), self.balance.paused.is_some());
+            let rests =
+                unless(changed.elapsed() >= STEADY, || "the moves do not end".to_owned()).and_then(|()| {
+                    last.automatic().filter(|_| !is_paused).try_for_each(|group| {
+                        self.judge_rest(&last, &healthy, group).map_err(|why| format!("{why}: {group:?}"))
+                    })
+                });
             match rests {
                 Ok(()) => return Ok(()),
                 Err(why) if began.elapsed() > BALANCED_WITHIN => return broken(Promise::Balances, why),
@@ -250,16 +257,24 @@ impl Play<'_> {
     }
 
     /// No single move would improve the placement of a group.
-    fn judge_rest(&self, layout: &Layout, group: &ListedGroup) -> Result<(), String> {
-        let (Placement { voters, preferred, copies, .. }, healthy) =
-            (&group.placement, self.cluster.healthy());
-        let is_dead = |node: &Machine| !self.cluster.is_alive(*node);
-        let leaves = |node: &Machine| is_dead(node) || self.balance.drained.contains(node);
-        let takers = &healthy - &self.balance.drained;
-        let spare = &takers - voters;
-        let lacks_quorum = voters.len() < 3 && group.nodes.iter().any(is_dead);
-        let lacks_target = group.is_moving && spare.is_empty() && !voters.is_subset(&healthy);
-        if lacks_quorum || lacks_target {
+    fn judge_rest(
+        &self,
+        layout: &Layout,
+        healthy: &BTreeSet<Machine>,
+        group: &ListedGroup,
+    ) -> Result<(), String> {
+        let Placement { voters, preferred, copies, .. } = &group.placement;
+        let (is_dead, evicts) =
+            (|node: &Machine| !self.cluster.is_alive(*node), self.balance.absence < BALANCED_WITHIN);
+        let leaves =
+            |node: &Machine| evicts && !healthy.contains(node) || self.balance.drained.contains(node);
+        let takers = healthy - &self.balance.drained;
+        let mut spare = &takers - voters;
+        // The former directory of a machine may return, and would hide a sole copy.
+        spare.retain(|node| *copies != Some(1) || record::with(|record| !record.renamed.contains(node)));
+        let waits_for_dead = (voters.len() < 3 || !evicts) && group.nodes.iter().any(is_dead);
+        let lacks_target = group.is_moving && spare.is_empty() && !voters.is_subset(healthy);
+        if waits_for_dead || lacks_target {
             return Ok(());
         }
         unless(!group.is_moving, || "a move does not end".to_owned())?;
@@ -275,7 +290,7 @@ impl Play<'_> {
                 format!("a replica should move from node {old} to node {new}")
             })?;
         }
-        let leads = |node| layout.groups.iter().filter(|it| it.placement.preferred == Some(node)).count();
+        let leads = |node| layout.leaders.get(&node).copied().unwrap_or(0);
         takers.intersection(voters).try_for_each(|new| {
             unless(preferred.is_some_and(|old| !leaves(&old) && leads(old) <= leads(*new) + 1), || {
                 format!("node {new} should lead")
@@ -291,7 +306,8 @@ impl Play<'_> {
             [node] => all.len() > 2 && (!self.cluster.is_alive(*node) || self.cluster.is_only_full()),
             _ => false,
         };
-        if !is_simple || record::with(|record| !record.poisoned.is_empty()) {
+        if !is_simple || record::with(|record| !record.poisoned.is_empty() || record.faults.is_half_broken())
+        {
             self.fault(Verb::Heal, 0, 0);
         }
     }
@@ -307,28 +323,37 @@ impl Play<'_> {
         until(Promise::Serves, async || answer(self.cluster.clients.call(node, call)).await).await
     }
 
-    async fn layout(&self) -> Result<Layout, Violation> {
+    pub(crate) async fn layout(&self) -> Result<Layout, Violation> {
         let fetch = |fleet: Fleet<Ledger>| async move {
             fleet.fetch_balancing().await?;
             let mut groups = fleet.list_groups(0.., usize::MAX);
+            let (mut replicas, mut leaders) = (BTreeMap::new(), BTreeMap::new());
             for group in &mut groups {
                 group.placement = renamed(&group.placement, machine_of);
                 group.nodes = group.nodes.iter().copied().map(machine_of).collect();
+                group.placement.nodes().for_each(|node| *replicas.entry(node).or_insert(0) += 1);
+                group.placement.preferred.into_iter().for_each(|node| *leaders.entry(node).or_insert(0) += 1);
             }
             let zones =
                 fleet.node().attributes().into_iter().map(|(id, it)| (machine_of(id), it.zone)).collect();
-            Ok::<_, GroupError>(Layout { groups, zones })
+            Ok::<_, GroupError>(Layout { groups, zones, replicas, leaders })
         };
         until(Promise::Serves, async || answer(self.cluster.clients.call(self.observer(), fetch)).await).await
     }
 
-    fn observer(&self) -> Machine {
+    pub(crate) fn observer(&self) -> Machine {
         self.cluster.healthy().first().copied().unwrap_or(0)
     }
 }
 
+impl Balance {
+    pub(crate) fn has_begun(&self) -> bool {
+        self.moves_max > 0
+    }
+}
+
 impl Layout {
-    fn automatic(&self) -> impl Iterator<Item = &ListedGroup> {
+    pub(crate) fn automatic(&self) -> impl Iterator<Item = &ListedGroup> {
         self.groups.iter().filter(|group| group.placement.copies.is_some())
     }
 
@@ -337,6 +362,6 @@ impl Layout {
     }
 
     fn replicas(&self, node: Machine) -> usize {
-        self.groups.iter().filter(|group| group.placement.nodes().any(|it| it == node)).count()
+        self.replicas.get(&node).copied().unwrap_or(0)
     }
 }

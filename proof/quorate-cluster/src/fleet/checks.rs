@@ -48,7 +48,7 @@ pub(crate) async fn until<T>(
     within(TIMEOUT, promise, attempt).await
 }
 
-async fn within<T>(
+pub(crate) async fn within<T>(
     time: Duration,
     promise: Promise,
     mut attempt: impl AsyncFnMut() -> Result<T, String>,
@@ -81,10 +81,10 @@ impl Play<'_> {
     /// While the faults last, each group with a fit majority accepts a command. It ends its move if all its new nodes are healthy.
     pub(crate) async fn serve(&mut self, within_ms: u64) -> Verdict {
         let (healthy, callers) = (self.cluster.healthy(), self.cluster.callers());
-        // Without the catalog, a node may not know its replicas.
-        let has_catalog = healthy.len() * 2 > self.cluster.ids().len();
+        // Without the catalog, a node may not know its replicas. Half-broken links have the longer limits of `progress`.
+        let applies = self.has_catalog().await && !record::faults(|faults| faults.is_half_broken());
         let mut probes = Vec::new();
-        for (group, placements, moves) in certain_groups().into_iter().filter(|_| has_catalog) {
+        for (group, placements, moves) in certain_groups().into_iter().filter(|_| applies) {
             let votes = |placed: &Placement| self.dead.is_some_and(|dead| placed.voters.contains(&dead));
             let reachable = moves.iter().filter(|target| !votes(target) || placements.iter().any(votes));
             let is_healthy = |node: &Machine| healthy.contains(node) && !is_poisoned(*node, group);

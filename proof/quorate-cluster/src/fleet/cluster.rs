@@ -23,6 +23,8 @@ use crate::simulation::{self, Timing, address};
 /// The quota of a group in most runs, in bytes.
 pub(crate) const QUOTA_BYTES: u64 = 256 << 10;
 const DISK_BYTES: u64 = 64 << 20;
+/// The size of a disk for the default limits.
+const LARGE_DISK_BYTES: u64 = 64 << 30;
 /// Time after the start of a node in which the others may not have stored that start yet.
 const FIRST_HANDSHAKE_MAX: Duration = Duration::from_millis(500);
 
@@ -30,6 +32,7 @@ pub(crate) struct Cluster<'a> {
     world: &'a World,
     program: Program,
     timing: Timing,
+    disk_bytes: u64,
     /// `None` without TLS.
     authority: Option<Authority>,
     pub(crate) clients: Clients,
@@ -62,8 +65,8 @@ impl<'a> Cluster<'a> {
         limits.snapshots = random.pick([1, 4]);
         limits.workers = random.pick([1, 2, 64]);
         let program = Program {
-            snapshot_every: random.pick([5, 20, 1000]),
-            snapshot_keep: random.pick([0, 3, 50]),
+            snapshots: Some((random.pick([5, 20, 1000]), random.pick([0, 3, 50]))),
+            last_voter: None,
             limits,
             has_machine_ids: false,
             has_tls: false,
@@ -73,12 +76,24 @@ impl<'a> Cluster<'a> {
         let timing = Timing { sync, delay };
         note(format_args!("{program:?}, {timing:?}"));
         let (clients, nodes) = Default::default();
-        Self { world, program, timing, authority: None, clients, nodes, last_node: 0 }
+        Self { world, program, timing, disk_bytes: DISK_BYTES, authority: None, clients, nodes, last_node: 0 }
+    }
+
+    /// Replaces the small limits of the seed, with which thousands of groups would do little but write snapshots.
+    pub(crate) fn use_defaults(&mut self) {
+        self.program = Program { snapshots: None, limits: Limits::default(), ..self.program };
+        self.timing = Timing { sync: Duration::from_millis(2), delay: Duration::from_millis(1) };
+        self.disk_bytes = LARGE_DISK_BYTES;
     }
 
     /// Call this before the first node starts.
-    pub(crate) fn configure(&mut self, has_machine_ids: bool, has_tls: bool) -> Verdict {
-        self.program = Program { has_machine_ids, has_tls, ..self.program };
+    pub(crate) fn configure(
+        &mut self,
+        has_machine_ids: bool,
+        has_tls: bool,
+        last_voter: Option<Machine>,
+    ) -> Verdict {
+        self.program = Program { has_machine_ids, has_tls, last_voter, ..self.program };
         self.authority =
             has_tls.then(Authority::create).transpose().map_err(|why| Violation(Promise::Runs, why))?;
         record::faults(|faults| faults.has_certificates = has_tls);
@@ -88,6 +103,11 @@ impl<'a> Cluster<'a> {
 
     pub(crate) fn has_machine_ids(&self) -> bool {
         self.program.has_machine_ids
+    }
+
+    /// The number of voters in the catalog. `None` if all nodes join as voters.
+    pub(crate) fn catalog_voters(&self) -> Option<usize> {
+        self.program.last_voter.map(|last| last as usize)
     }
 
     pub(crate) fn is_alive(&self, id: Machine) -> bool {
@@ -136,6 +156,14 @@ impl<'a> Cluster<'a> {
     pub(crate) fn discard(&mut self, id: Machine) {
         self.inflict(Verb::PowerFail, id, 0);
         self.nodes.remove(&id);
+    }
+
+    /// Ends a node permanently, and leaves its machine on. Packets to a machine without power wait, which slows each round of the world.
+    pub(crate) fn discard_process(&mut self, id: Machine) {
+        if let Some(node) = self.nodes.remove(&id) {
+            node.process.kill();
+            node.machine.start().kill();
+        }
     }
 
     /// Lets a node run: continues it, or starts it again.
@@ -225,7 +253,7 @@ impl<'a> Cluster<'a> {
 
     /// Shrinks a sound disk so that this many bytes are free.
     pub(crate) fn limit_space(&self, id: Machine, free_bytes: u64) -> Verdict {
-        let used = DISK_BYTES - self.offline(id, || fs::File::open(DATA)?.free())?;
+        let used = self.disk_bytes - self.offline(id, || fs::File::open(DATA)?.free())?;
         self.machine(id).disk(DATA).set_capacity(Some(used + free_bytes));
         Ok(())
     }
@@ -299,7 +327,7 @@ impl<'a> Cluster<'a> {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.machine.fail_power_after(None);
         node.machine.set_clock_rate(1000);
-        node.machine.disk(DATA).set_capacity(Some(DISK_BYTES));
+        node.machine.disk(DATA).set_capacity(Some(self.disk_bytes));
         (node.loses_power, node.is_full) = (false, false);
     }
 

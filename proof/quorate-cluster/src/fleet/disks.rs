@@ -92,7 +92,10 @@ impl Play<'_> {
         self.complete(Promise::Space, source, LARGE, Change::Place(Placement::voters([source]))).await?;
         serves().await?;
         self.complete(Promise::Space, source, LARGE, Change::Remove).await?;
-        self.complete(Promise::Space, source, SMALL, Change::Remove).await
+        self.complete(Promise::Space, source, SMALL, Change::Remove).await?;
+        // The balancer would avoid the small disk, which the model takes for a healthy one.
+        self.fault(Verb::Heal, 0, 0);
+        Ok(())
     }
 
     /// Changes a byte in a segment or a snapshot of the groups. The node repairs all replicas whose groups have a quorum without it, and

@@ -6,7 +6,7 @@
 use quorate_check::rng::SeededRng;
 use quorate_node::testing::Random;
 
-use crate::acts::{Act, Acts, Verb, Workload};
+use crate::acts::{Act, Acts, SET_BASE, Verb, Workload};
 use crate::divergence::{self, application::EXTENDED};
 use crate::faults;
 use crate::fleet::balance;
@@ -14,6 +14,10 @@ use crate::fleet::play::pick;
 
 /// The ids of ordinary groups begin at 1, and end here at most. They are few, so that acts meet.
 const GROUPS_MAX: u64 = 6;
+/// One seed in this many draws a cluster in which only some nodes vote in the catalog.
+const LEARNERS_EVERY: u64 = 16;
+/// Maximum nodes of such a cluster. Its CPU time grows with their square, so most have far fewer.
+const NODES_MAX: u64 = 30;
 
 struct Draw {
     random: Random,
@@ -30,6 +34,9 @@ pub(crate) fn draw(seed: u64) -> Acts {
     let (has_machine_ids, has_tls) = (random.below(2) == 0, random.below(5) == 0);
     let nodes = (1..=size).collect();
     let mut draw = Draw { random, acts: Vec::new(), nodes, last_node: size, groups, has_machine_ids };
+    if seed.is_multiple_of(LEARNERS_EVERY) {
+        return draw.with_learners();
+    }
     draw.add(Verb::FleetForm, &[size, has_machine_ids.into(), has_tls.into()]);
     (1..=groups).for_each(|group| draw.place(Verb::Create, group));
     draw.add(Verb::Wait, &[]);
@@ -266,9 +273,10 @@ impl Draw {
 
     fn move_onto_dead_node(&mut self) {
         let (dead, group) = (self.node(), self.group());
-        let others = self.nodes.iter().filter(|node| **node != dead).fold(0, |all, node| all * 10 + node);
+        let others =
+            self.nodes.iter().filter(|node| **node != dead).fold(0, |all, node| all * SET_BASE + node);
         self.script(&format!("check, kill {dead}"));
-        self.add(Verb::Place, &[group, others % 10 * 10 + dead]);
+        self.add(Verb::Place, &[group, others % SET_BASE * SET_BASE + dead]);
         self.add(Verb::Wait, &[]);
         self.add(Verb::Place, &[group, others]);
         self.pass();
@@ -282,13 +290,13 @@ impl Draw {
         let catalog = nodes.remove(0);
         nodes.sort_by_cached_key(|_| self.random.below(u64::MAX));
         let [outdated, halted, other, ..] = nodes[..] else { return };
-        let both = other * 10 + outdated;
+        let both = other * SET_BASE + outdated;
         let (voters, leader, next) = self.random.pick([(outdated, outdated, other), (both, other, both)]);
         self.add(Verb::Place, &[group, voters, 0, leader]);
         self.script(&format!("check, halt {halted}"));
-        self.add(Verb::Place, &[group, voters * 10 + halted, 0, leader]);
+        self.add(Verb::Place, &[group, voters * SET_BASE + halted, 0, leader]);
         self.script(&format!("pass 200ms, block from={catalog} to={outdated}"));
-        self.add(Verb::Place, &[group, next, 0, next % 10]);
+        self.add(Verb::Place, &[group, next, 0, next % SET_BASE]);
         let ms = self.random.pick([100, 4000]);
         self.script(&format!("pass {ms}ms, start {halted}"));
         self.pass();
@@ -300,14 +308,14 @@ impl Draw {
         let (node, group, sync_ms) = (self.node(), self.groups + 1, self.random.pick([0, 10, 50]));
         let second = if self.chance(4) { self.other(node) } else { 0 };
         self.add(Verb::Check, &[]);
-        self.add(Verb::Create, &[group, second * 10 + node]);
+        self.add(Verb::Create, &[group, second * SET_BASE + node]);
         self.script(&format!("wait, slow {node} sync={sync_ms}ms, burst group={group} commands=10"));
         self.pass();
         self.add(Verb::PowerFailAll, &[]);
     }
 
     fn crowd(&mut self) {
-        let (leader, voters) = (self.node(), self.nodes.iter().fold(0, |all, node| all * 10 + node));
+        let (leader, voters) = (self.node(), self.nodes.iter().fold(0, |all, node| all * SET_BASE + node));
         self.add(Verb::Crowd, &[30, voters, leader]);
         self.add(Verb::Rest, &[]);
         self.fault(leader);
@@ -327,7 +335,11 @@ impl Draw {
         let preferred = nodes.first().copied().filter(|_| self.chance(3));
         nodes.truncate(count);
         nodes.sort_unstable();
-        [nodes.iter().fold(0, |all, node| all * 10 + node), learner.unwrap_or(0), preferred.unwrap_or(0)]
+        [
+            nodes.iter().fold(0, |all, node| all * SET_BASE + node),
+            learner.unwrap_or(0),
+            preferred.unwrap_or(0),
+        ]
     }
 
     /// Mostly so short that the next act meets the last one in flight.
@@ -347,10 +359,8 @@ impl Draw {
 
     /// Notes the node that the next act adds.
     fn add_node(&mut self) {
-        if self.last_node < 9 {
-            self.last_node += 1;
-            self.nodes.push(self.last_node);
-        }
+        self.last_node += 1;
+        self.nodes.push(self.last_node);
     }
 
     fn group(&mut self) -> u64 {
@@ -384,11 +394,11 @@ impl Draw {
         self.add_one_of([Verb::Clients, Verb::Clients, Verb::Rest], &[]);
         match self.random.below(if self.has_machine_ids { 24 } else { 19 }) {
             0 | 1 => self.decommission(node, group),
-            2 | 3 if self.last_node < 9 => {
+            2 | 3 => {
                 self.add(Verb::FleetReplace, &[node, flag]);
                 self.swap(node);
             }
-            4 | 5 if self.last_node < 8 => self.lose(node, flag),
+            4 | 5 => self.lose(node, flag),
             6 => {
                 // Only a group of the survivor alone remembers the commands of former nodes.
                 self.add(Verb::Place, &[group, node]);
@@ -454,7 +464,7 @@ impl Draw {
 
     fn lose(&mut self, node: u64, replaces_first: u64) {
         let second = (self.nodes.len() > 4 && self.chance(2)).then(|| self.other(node));
-        self.add(Verb::Lose, &[second.unwrap_or(0) * 10 + node, replaces_first]);
+        self.add(Verb::Lose, &[second.unwrap_or(0) * SET_BASE + node, replaces_first]);
         second.into_iter().chain([node]).for_each(|lost| self.swap(lost));
     }
 
@@ -546,6 +556,46 @@ impl Draw {
             }
         }
         self.add(Verb::Balanced, &[]);
+    }
+}
+
+/// Clusters with learners of the catalog. They get no operations, which count on the vote of each node.
+impl Draw {
+    fn with_learners(mut self) -> Acts {
+        let size = if self.chance(6) { NODES_MAX - self.random.below(21) } else { 5 + self.random.below(5) };
+        let voters = self.random.pick([3, 3, 5]);
+        self.nodes = (1..=size).collect();
+        self.add(Verb::FleetForm, &[size, self.has_machine_ids.into(), 0, voters]);
+        (1..=self.groups).for_each(|group| self.place(Verb::Create, group));
+        self.add(Verb::Wait, &[]);
+        for _ in 0..2 {
+            self.faults();
+            self.half_broken_link();
+        }
+        let (groups, copies) = (size + self.random.below(8), self.random.pick([3, 3, 3, 5]));
+        let (zones, absence) = (self.random.pick([0, 3]), self.random.pick([3, 6]));
+        self.add(Verb::Balance, &[groups, copies, 64, zones]);
+        self.add(Verb::Absence, &[absence]);
+        if self.chance(2) {
+            let by = 1 + self.random.below(2);
+            self.add(Verb::StandStill, &[balance::FIRST, by]);
+        }
+        let failures = 2 + self.random.below(3);
+        self.script(&format!("clients, fail-in-turn nodes={failures}"));
+        Acts(self.acts)
+    }
+
+    /// The fault hits the leader of a group, or one of its followers.
+    fn half_broken_link(&mut self) {
+        let (leader, group) = (self.node(), self.group());
+        let [follower, _] = self.lead(leader, group);
+        let (victim, other) = self.random.pick([(leader, follower), (follower, leader)]);
+        match self.random.below(5) {
+            0 => self.add(Verb::DropLargeAll, &[]),
+            1 => self.add(Verb::DropLarge, &[victim, other]),
+            _ => self.add_one_of([Verb::DropLarge, Verb::NoDial, Verb::NoAccept], &[victim]),
+        }
+        self.script("progress, check");
     }
 }
 
@@ -652,6 +702,9 @@ mod tests {
         let drawn: Vec<Acts> = (0..300).map(draw).collect();
         assert!(drawn.iter().all(|acts| Workload::Fleet.parse(&acts.to_string()).as_ref() == Ok(acts)));
         let missing = Workload::Fleet.verbs().filter(|verb| !drawn.iter().any(|acts| acts.has(&[*verb])));
-        assert_eq!(Vec::from_iter(missing.map(Verb::name)), ["fix", "clock-right", "mend", "read"]);
+        assert_eq!(
+            Vec::from_iter(missing.map(Verb::name)),
+            ["fix", "clock-right", "mend", "read", "defaults"]
+        );
     }
 }

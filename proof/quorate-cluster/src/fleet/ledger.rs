@@ -60,6 +60,8 @@ pub(crate) enum Load {
     Ticket,
     /// Stops each replica that applies it.
     Fatal,
+    /// Needs the time, and sets no timer.
+    Timed,
 }
 
 impl Ledger {
@@ -93,7 +95,7 @@ impl StateMachine for Ledger {
         self.view = before.after(command.id);
         record::check(|model| model.applied(before, index, command.group, command.id));
         match command.load {
-            Load::None | Load::Passing(_) | Load::Ticket | Load::Fatal => {}
+            Load::None | Load::Passing(_) | Load::Ticket | Load::Fatal | Load::Timed => {}
             Load::Kept(text) => self.ballast += text.len() / BLOCK_BYTES,
             Load::Trim => self.ballast = 0,
             Load::Token(has_token) => self.has_token = has_token,
@@ -107,7 +109,7 @@ impl StateMachine for Ledger {
     }
 
     fn needs_time(command: &Command) -> bool {
-        command.load == Load::Ticket
+        matches!(command.load, Load::Ticket | Load::Timed)
     }
 
     fn next_wake(&self) -> Option<Time> {

@@ -1,12 +1,13 @@
 //! What operators do to the members of a cluster. They wait only for what the product tells them to wait for, and move no group by hand
 //! afterwards.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_host::fs;
-use quorate_node::MembershipError;
 use quorate_node::fleet::{Fleet, GroupId, Placement};
+use quorate_node::{MemberKind, Members, MembershipError};
 use tokio::time::sleep;
 
 use crate::acts::Verb;
@@ -15,7 +16,7 @@ use crate::fleet::clients::Read;
 use crate::fleet::ledger::Ledger;
 use crate::fleet::model::Change;
 use crate::fleet::play::{CROWD, Play, pick};
-use crate::fleet::program::{DATA, Machine, id_of, renamed};
+use crate::fleet::program::{DATA, Machine, id_of, machine_of, renamed};
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, Violation, ensure};
 
@@ -196,6 +197,51 @@ impl Play<'_> {
         until(Promise::Serves, async || answer(fetch()).await).await.map(drop)
     }
 
+    pub(crate) async fn catalog_members(&self) -> Result<Members, Violation> {
+        let fetch = |fleet: Fleet<Ledger>| async move { fleet.node().fetch_members().await };
+        until(Promise::Serves, async || answer(self.cluster.clients.call(self.observer(), fetch)).await).await
+    }
+
+    /// The fewest voters that the catalog may have. The balancer demotes failed ones, down to three.
+    pub(crate) fn catalog_voters_min(&self) -> usize {
+        let limits = self.cluster.catalog_voters().into_iter().chain(self.balance.has_begun().then_some(3));
+        limits.fold(self.cluster.ids().len(), usize::min)
+    }
+
+    /// Whether the healthy nodes are a quorum of the catalog, in each membership that one of them knows.
+    pub(crate) async fn has_catalog(&self) -> bool {
+        let (healthy, nodes) = (self.cluster.healthy(), self.cluster.ids().len());
+        if self.catalog_voters_min() == nodes {
+            return healthy.len() * 2 > nodes;
+        }
+        let ask = |node: &Machine| {
+            answer(
+                self.cluster
+                    .clients
+                    .call(*node, |fleet| async move { Ok::<_, String>(fleet.node().members()) }),
+            )
+        };
+        let is_quorum =
+            |it: Members| !it.joint && (&voters_of(&it) & &healthy).len() * 2 > voters_of(&it).len();
+        join_all(healthy.iter().map(ask)).await.into_iter().all(|known| known.is_ok_and(is_quorum))
+    }
+
+    /// A voter that the balancer has demoted stays a learner. Where all nodes should vote, the operations count on its vote.
+    pub(crate) async fn promote_demoted(&self) -> Verdict {
+        if !self.balance.has_begun() || self.cluster.catalog_voters().is_some() {
+            return Ok(());
+        }
+        let voters = voters_of(&self.catalog_members().await?);
+        for machine in self.cluster.ids().into_iter().filter(|machine| !voters.contains(machine)) {
+            let promote =
+                move |fleet: Fleet<Ledger>| async move { fleet.node().promote(id_of(machine)).await };
+            until(Promise::Serves, async || answer(self.cluster.clients.call(machine, promote)).await)
+                .await?;
+            count("demoted voters promoted again", 1);
+        }
+        Ok(())
+    }
+
     /// Until the next check, the product may give the replicas of these machines to others.
     pub(crate) fn vacate(&mut self, machines: impl IntoIterator<Item = Machine>) {
         self.unsettle();
@@ -253,4 +299,13 @@ impl Play<'_> {
         let place = |group| self.complete(Promise::Moves, at, group, Change::Place(to.clone()));
         join_all(groups.map(place)).await.into_iter().collect()
     }
+}
+
+pub(crate) fn voters_of(members: &Members) -> BTreeSet<Machine> {
+    members.members.iter().filter(|it| it.kind == MemberKind::Voter).map(|it| machine_of(it.id)).collect()
+}
+
+/// The machine that leads the catalog, or else the one that was asked.
+pub(crate) fn leader_of(members: &Members) -> Machine {
+    machine_of(members.members.iter().find(|it| it.leader).map_or(members.from, |it| it.id))
 }

@@ -238,6 +238,13 @@ impl Model {
         list.extend(change.placement().cloned());
     }
 
+    /// A group was created in a batch, before any call to it.
+    pub(crate) fn created(&mut self, group: GroupId, placement: Placement) -> Verdict {
+        let (before, change) = (self.begin(group), Change::Create(placement));
+        self.changing(&before, &change);
+        self.changed(&before, &change, true)
+    }
+
     /// A change was acknowledged, or refused.
     pub(crate) fn changed(&mut self, before: &Before, change: &Change, is_done: bool) -> Verdict {
         let (now, group) = (self.begin(before.group).id, before.group);

@@ -144,8 +144,13 @@ impl Play<'_> {
         let Act { verb, numbers: [first, second, third, fourth] } = act;
         let clients = self.cluster.clients.clone();
         match verb {
+            Verb::Defaults if self.cluster.ids().is_empty() => self.cluster.use_defaults(),
             Verb::FleetForm if self.cluster.ids().is_empty() => {
-                self.cluster.configure(act.has("by-machine"), act.has("tls"))?;
+                self.cluster.configure(
+                    act.has("by-machine"),
+                    act.has("tls"),
+                    (fourth > 0).then_some(fourth),
+                )?;
                 for _ in 0..first {
                     self.join().await?;
                 }
@@ -179,7 +184,7 @@ impl Play<'_> {
             Verb::Clients => self.is_busy.set(true),
             Verb::Rest => self.rest().await,
             Verb::Pass => sleep(Duration::from_millis(first)).await,
-            Verb::Poison => record::with(|record| _ = record.poisoned.insert((first, second))),
+            Verb::Poison => self.poison(first, second),
             Verb::Fatal => self.propose_fatal(first),
             Verb::Skip => self.begin_skip(first, second).await,
             Verb::FleetSkipWrong => self.skip_wrongly(first).await?,
@@ -199,6 +204,10 @@ impl Play<'_> {
             Verb::Pause => self.pause_balancing().await?,
             Verb::Away if second > 0 => self.stay_away_during_drain(first, second).await?,
             Verb::Away => self.stay_away(first).await?,
+            Verb::Absence => self.set_absence(Duration::from_secs(first)).await?,
+            Verb::FailInTurn => self.fail_in_turn(act).await?,
+            Verb::StandStill => self.stand_still(first, act.has("by=panic")).await?,
+            Verb::FleetProgress => self.progress().await?,
             Verb::Stall => self.stall_moves().await?,
             Verb::AwaitMove => self.await_move().await?,
             Verb::Balanced => self.balanced().await?,
@@ -219,7 +228,7 @@ impl Play<'_> {
             Verb::Start | Verb::Heal => self.dead = None,
             Verb::ClockAhead | Verb::ClockBack | Verb::ClockRate => record::with(|record| {
                 record.wrong_clocks.insert(node);
-                record.may_time_jump |= 2 * record.wrong_clocks.len() >= self.cluster.ids().len();
+                record.may_time_jump |= 2 * record.wrong_clocks.len() >= self.catalog_voters_min();
             }),
             _ => {}
         }

@@ -22,14 +22,16 @@ use crate::simulation::{MACHINE_IDS, address};
 pub(crate) const DATA: &str = "/data";
 /// Time limit of commands and reads. It is short, so that many end during a fault.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of a machine, from 1 to 9.
+/// The number of a machine, from 1.
 pub(crate) type Machine = u64;
 
 /// The configuration of all nodes. Heartbeats and elections have their default times.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Program {
-    pub(crate) snapshot_every: u64,
-    pub(crate) snapshot_keep: u64,
+    /// The entries between two snapshots, and those that stay after one. `None` for the defaults.
+    pub(crate) snapshots: Option<(u64, u64)>,
+    /// The machines after this one join as learners of the catalog.
+    pub(crate) last_voter: Option<Machine>,
     pub(crate) limits: Limits,
     pub(crate) has_machine_ids: bool,
     pub(crate) has_tls: bool,
@@ -64,13 +66,16 @@ impl Program {
 
     fn builder(self, machine: Machine, members: &[Machine]) -> Builder {
         let id = if self.has_machine_ids { id_on_machine(machine, DATA) } else { machine };
-        record::with(|record| record.ids.insert(machine, id));
+        if record::with(|record| record.ids.insert(machine, id)).is_some_and(|old| old != id) {
+            record::with(|record| record.renamed.insert(machine));
+        }
         let now = record::elapsed();
         record::with(|record| record.skips.starts.insert(machine, now));
-        let builder = Node::builder(id, DATA, listen_addr(machine))
-            .request_timeout(REQUEST_TIMEOUT)
-            .snapshot_every(self.snapshot_every)
-            .snapshot_keep(self.snapshot_keep);
+        let builder = Node::builder(id, DATA, listen_addr(machine)).request_timeout(REQUEST_TIMEOUT);
+        let builder = match self.snapshots {
+            Some((every, keep)) => builder.snapshot_every(every).snapshot_keep(keep),
+            None => builder,
+        };
         let builder = if self.verifies_often { builder.verify_every(Some(VERIFY_EVERY)) } else { builder };
         let is_older = versions(|versions| versions.older.contains(&machine));
         let builder = if is_older { builder.report_cluster_version(PREVIOUS) } else { builder };
@@ -78,7 +83,12 @@ impl Program {
             if versions(|versions| versions.is_upgraded) { builder.begin_as_upgraded() } else { builder };
         let builder = if self.has_tls { builder.tls(tls_files()) } else { builder.insecure_peers() };
         let builder = if members.is_empty() { builder.bootstrap() } else { builder };
-        members.iter().copied().map(listen_addr).fold(builder, Builder::join)
+        let votes = self.last_voter.is_none_or(|last| machine <= last);
+        members
+            .iter()
+            .copied()
+            .map(listen_addr)
+            .fold(builder, if votes { Builder::join } else { Builder::join_as_learner })
     }
 }
 

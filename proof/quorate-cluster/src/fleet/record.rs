@@ -29,6 +29,8 @@ pub(crate) struct Record {
     pub(crate) poisoned: BTreeSet<(Machine, GroupId)>,
     /// The id with which each machine has last started.
     pub(crate) ids: BTreeMap<Machine, NodeId>,
+    /// The machines that have had another id, and so another data directory.
+    pub(crate) renamed: BTreeSet<Machine>,
     pub(crate) faults: Faults,
     pub(crate) skips: Skips,
     pub(crate) versions: Versions,

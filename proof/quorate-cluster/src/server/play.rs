@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::acts::{Act, Acts, Verb};
+use crate::acts::{Act, Acts, SET_BASE, Verb};
 use crate::divergence::{self, end_defect, keeps_defect};
 use crate::promise::{Trouble, fail};
 use crate::server::backend::Signal;
@@ -113,7 +113,7 @@ impl World {
     /// Replaces the machine 0 by that of the leader, or by the first one if none leads. `diverge` finds the leader itself, after it has healed.
     fn aim(&mut self, mut act: Act) -> Result<Act, Trouble> {
         let [first, ..] = &mut act.numbers;
-        if first.is_multiple_of(10) && act.verb.has_target() && act.verb != Verb::Diverge {
+        if first.is_multiple_of(SET_BASE) && act.verb.has_target() && act.verb != Verb::Diverge {
             *first += u64::from(self.leader(0)?.unwrap_or(1));
         }
         Ok(act)

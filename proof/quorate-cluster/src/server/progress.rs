@@ -1,12 +1,10 @@
-//! The act `progress`: while the present faults last, large writes through each voter commit, or the voter says why they do not.
-//!
-//! A **working quorum** is a set of healthy voters that could elect a leader. Each can connect to all the others, and send
-//! them large packets. The checker derives it from the faults. Limits are in maximum election timeouts.
+//! The act [`progress`](crate::progress): while the present faults last, large writes through each voter commit, or the voter says why they do not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::faults::LookupFault;
+use crate::progress::{COMMIT_TIMEOUTS, EXPLAIN_TIMEOUTS, STREAK, VALUE_BYTES, in_working_quorum};
 use crate::promise::{Trouble, fail};
 use crate::server::http::{Request, Response, Silence};
 use crate::server::machine::FreeSpace;
@@ -14,18 +12,10 @@ use crate::server::observe::Report;
 use crate::server::store::JSON;
 use crate::server::world::{BULK_PER_TIMEOUT, World};
 
-/// Time after which each write through a node of a working quorum commits.
-const COMMIT_TIMEOUTS: u32 = 40;
-/// Time without a commit after which a node explains that.
-const EXPLAIN_TIMEOUTS: u32 = 20;
 /// Time for one write.
 const WRITE_TIMEOUTS: u32 = 3;
 /// Time for which a leader is observed beside a preferred voter that is in no working quorum.
 const PREFERRED_TIMEOUTS: u32 = 20;
-/// Number of writes in a row that must commit.
-const STREAK: u32 = 4;
-/// Size of a value: several packets.
-const VALUE_BYTES: usize = 5000;
 
 /// The latest writes through one node.
 #[derive(Default)]
@@ -150,18 +140,10 @@ impl World {
             Some(LookupFault::Failing | LookupFault::Wrong) => faults.is_cut(one, other),
             _ => faults.is_broken(one, other),
         };
-        let mut working = BTreeSet::new();
-        for choice in 1..1_u32 << healthy.len() {
-            let chosen =
-                Vec::from_iter((0..).zip(&healthy).filter(|(at, _)| choice >> at & 1 == 1).map(|it| *it.1));
+        in_working_quorum(&healthy, is_apart, |chosen| {
             let uids = Vec::from_iter(chosen.iter().map(|number| self.uid(*number)));
-            if quorums.iter().all(|quorum| quorum.can_elect(&|uid| uids.contains(uid)))
-                && !chosen.iter().any(|one| chosen.iter().any(|other| is_apart(*one, *other)))
-            {
-                working.extend(chosen);
-            }
-        }
-        working
+            quorums.iter().all(|quorum| quorum.can_elect(&|uid| uids.contains(uid)))
+        })
     }
 
     /// A node that gets no entries admits no write if it has missed a change of the tokens.

@@ -1,0 +1,84 @@
+//! The act [`progress`](crate::progress) for each group of a fleet.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use quorate_node::fleet::{GroupId, Placement};
+
+use crate::fleet::checks::{answer, settled_groups, unless, within};
+use crate::fleet::ledger::Load;
+use crate::fleet::play::Play;
+use crate::fleet::program::{Machine, machine_of, renamed};
+use crate::fleet::record::{self, count};
+use crate::progress::{COMMIT_TIMEOUTS, EXPLAIN_TIMEOUTS, STREAK, VALUE_BYTES, in_working_quorum};
+use crate::promise::{Promise, Verdict};
+
+/// The default maximum election timeout.
+const ELECTION_MAX: Duration = Duration::from_secs(1);
+
+impl Play<'_> {
+    /// Needs the placements of the last check, so it does nothing if groups have changed since.
+    pub(crate) async fn progress(&self) -> Verdict {
+        let has_stopped = record::with(|record| !record.poisoned.is_empty() || !record.skips.open.is_empty());
+        if !self.is_settled || has_stopped || !self.bloated.is_empty() || !self.has_catalog().await {
+            return Ok(());
+        }
+        let judge =
+            async |(group, placed)| self.explained(group, self.progress_of(group, &placed).await).await;
+        try_join_all(settled_groups().into_iter().map(judge)).await.map(drop)
+    }
+
+    async fn progress_of(&self, group: GroupId, placed: &Placement) -> Verdict {
+        let healthy = Vec::from_iter(&placed.voters & &self.cluster.healthy());
+        let working = in_working_quorum(&healthy, is_broken, |some| some.len() * 2 > placed.voters.len());
+        let commits = async || self.commits(group, placed, &working).await;
+        if within(ELECTION_MAX * COMMIT_TIMEOUTS, Promise::Commits, commits).await? {
+            count("progress: groups that committed", 1);
+        } else if !healthy.is_empty() {
+            let explains = async || self.commits_or_explains(group, &healthy).await;
+            within(ELECTION_MAX * EXPLAIN_TIMEOUTS, Promise::Explains, explains).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes through each voter of a working quorum. `false` if the promise does not cover this group.
+    async fn commits(
+        &self,
+        group: GroupId,
+        placed: &Placement,
+        working: &BTreeSet<Machine>,
+    ) -> Result<bool, String> {
+        for node in working {
+            let now = self.cluster.clients.call(*node, move |fleet| async move { fleet.placement(group) });
+            if now.await.ok().flatten().is_some_and(|now| renamed(&now, machine_of).voters != placed.voters) {
+                // The balancer has moved it, so it has other quorums.
+                return Ok(false);
+            }
+        }
+        for _ in 0..STREAK {
+            let written = try_join_all(working.iter().map(|node| self.write_large(*node, group))).await;
+            written.map_err(|why| format!("nodes {working:?} work, and {why}"))?;
+        }
+        Ok(!working.is_empty())
+    }
+
+    async fn commits_or_explains(&self, group: GroupId, voters: &[Machine]) -> Result<(), String> {
+        if join_all(voters.iter().map(|node| self.write_large(*node, group))).await.contains(&Ok(())) {
+            return Ok(());
+        }
+        let statuses = join_all(voters.iter().map(|node| self.group_status(*node, group))).await;
+        let explains = statuses.iter().flatten().any(|status| status.illness.is_some());
+        count("progress: groups that explained a stall", explains.into());
+        unless(explains, || "no write commits, and no voter reports a health problem".to_owned())
+    }
+
+    async fn write_large(&self, node: Machine, group: GroupId) -> Result<(), String> {
+        let write = self.cluster.clients.write(node, group, Load::Passing("p".repeat(VALUE_BYTES)), false);
+        answer(write).await.map(drop).map_err(|error| format!("node {node} gets: {error}"))
+    }
+}
+
+fn is_broken(one: Machine, other: Machine) -> bool {
+    record::faults(|faults| faults.is_broken(one, other))
+}
