@@ -11,6 +11,7 @@ mod elections;
 mod healing;
 mod import;
 mod ledger;
+mod measure;
 mod members;
 mod model;
 mod overload;
@@ -25,6 +26,7 @@ mod tickets;
 mod version;
 
 pub(crate) use self::draw::draw;
+pub(crate) use self::measure::measure;
 pub(crate) use self::play::simulate;
 
 /// Maximum number of machines: a set has one digit for each. An act on a machine that has not joined does nothing.

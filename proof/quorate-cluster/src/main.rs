@@ -51,6 +51,9 @@ struct Arguments {
     /// Use optimized builds, which check fewer invariants
     #[arg(long)]
     release: bool,
+    /// Instead of a search, print the messages, bytes and CPU time of the nodes of a fleet of this size
+    #[arg(long, num_args = 2, value_names = ["NODES", "GROUPS"], action = clap::ArgAction::Set, conflicts_with = "processes")]
+    measure: Vec<u64>,
     /// The run that this process plays for another one
     #[arg(long, hide = true)]
     job: Option<String>,
@@ -79,7 +82,16 @@ fn main() -> ExitCode {
             notebook::fleet().main()
         };
     }
-    let Arguments { workload, processes, binary, older, verbose, job, options, release } = Arguments::parse();
+    let Arguments { workload, processes, binary, older, verbose, job, options, release, measure } =
+        Arguments::parse();
+    if let [nodes, groups] = measure[..] {
+        return match workload {
+            Workload::Fleet => {
+                fleet::measure(nodes, groups, options.seed).map_or_else(error, |()| ExitCode::SUCCESS)
+            }
+            _ => error("only the workload `fleet` has --measure".to_owned()),
+        };
+    }
     if let Some(job) = job {
         simulation::play_job(&job, verbose, |run, tally| match workload {
             Workload::Fleet => fleet::simulate(run, tally),
@@ -105,11 +117,13 @@ fn main() -> ExitCode {
     };
     match backend {
         Ok(backend) => runner::main(&[&Cluster { workload, backend, flags }], &options),
-        Err(why) => {
-            eprintln!("error: {why}");
-            ExitCode::from(2)
-        }
+        Err(why) => error(why),
     }
+}
+
+fn error(why: String) -> ExitCode {
+    eprintln!("error: {why}");
+    ExitCode::from(2)
 }
 
 /// Says that this system lacks something. In CI, that is an error.

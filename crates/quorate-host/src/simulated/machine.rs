@@ -20,7 +20,20 @@ pub struct Machine {
     address: IpAddr,
 }
 
+/// What the processes of a machine have used so far.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// Writes to sockets.
+    pub packets: u64,
+    /// The bytes of these writes.
+    pub bytes: u64,
+    /// Zero without [a clock](super::World::set_cpu_clock).
+    pub cpu_time: Duration,
+}
+
 pub(super) struct Hardware {
+    pub(super) usage: Usage,
     pub(super) disks: Disks,
     /// See [`Machine::set_step_time`].
     pub(super) step_time: Duration,
@@ -85,6 +98,12 @@ impl Machine {
     /// Number of writes, syncs and changes of names so far.
     pub fn changes(&self) -> u64 {
         self.hardware(|hardware| hardware.changes)
+    }
+
+    /// For measurements.
+    #[doc(hidden)]
+    pub fn usage(&self) -> Usage {
+        self.hardware(|hardware| hardware.usage)
     }
 
     /// The disk that holds a path, to set its size or its faults. A new one has 64 MiB.
@@ -165,6 +184,7 @@ impl Hardware {
             disks: Disks::new(seed),
             step_time: Duration::ZERO,
             clocks: MachineClocks::new(seed),
+            usage: Usage::default(),
             changes: 0,
             crash: None,
         }

@@ -489,8 +489,8 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let network = &mut self.0.state()?.network;
-        let end = network.end(self.1)?;
+        let mut state = self.0.state()?;
+        let end = state.network.end(self.1)?;
         let bytes = bytes.get(..WINDOW_BYTES - end.unread).unwrap_or(bytes);
         if end.is_reset {
             return Poll::Ready(Err(ErrorKind::BrokenPipe.into()));
@@ -499,7 +499,10 @@ impl AsyncWrite for Socket {
         } else if !bytes.is_empty() {
             end.unread += bytes.len();
             let route = end.route;
-            network.send(self.1, route, Packet::Data(Bytes::copy_from_slice(bytes)));
+            state.network.send(self.1, route, Packet::Data(Bytes::copy_from_slice(bytes)));
+            let usage = &mut state.hardware(route.0).usage;
+            usage.packets += 1;
+            usage.bytes += bytes.len() as u64;
         }
         Poll::Ready(Ok(bytes.len()))
     }
