@@ -1,6 +1,6 @@
 //! What the act `progress` expects of each Raft group, in all workloads.
 //!
-//! A **working quorum** is a set of healthy voters that could elect a leader, and of which each can open a connection to each other one that
+//! A **working quorum** is a set of healthy voters that could elect a leader. Each of them can open a connection to each other one that
 //! carries large packets. The checker derives it from the faults. Limits are in maximum election timeouts.
 
 use std::collections::BTreeSet;

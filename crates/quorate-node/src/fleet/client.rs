@@ -323,7 +323,7 @@ impl FleetClient {
                 break self.stopped();
             }
             let elected = hint.elected.notified();
-            let outcome = self.attempt(&plan, to, call, budget).await.unwrap_or(CallOutcome::Lost);
+            let outcome = self.attempt_through(&plan, to, call, budget).await.unwrap_or(CallOutcome::Lost);
             let mut leader = match outcome {
                 CallOutcome::NotLeader(leader) => leader,
                 CallOutcome::Busy => Some(to.node),
@@ -367,18 +367,36 @@ impl FleetClient {
         Err(if may_have_effect { budget.unknown(group) } else { error })
     }
 
-    /// Sends a call to one replica. `None` if no response arrives in time, or before the local replica follows another leader.
-    async fn attempt(
+    /// Makes an attempt. If the replica names a leader that this node cannot reach, it is asked to pass the call on.
+    async fn attempt_through(
         &self,
         plan: &GroupPlan,
         to: ReplicaId,
         call: &LeaderCall,
         budget: &RetryBudget,
     ) -> Option<CallOutcome> {
+        for is_relayed in [false, true] {
+            match self.attempt(plan, to, (call, is_relayed), budget).await? {
+                CallOutcome::NotLeader(Some(leader)) if self.setup.unreachable.lock().contains(&leader) => {}
+                outcome => return Some(outcome),
+            }
+        }
+        Some(CallOutcome::NotLeader(None))
+    }
+
+    /// Sends a call to one replica. `None` if no response arrives in time, or before the local replica follows another leader.
+    async fn attempt(
+        &self,
+        plan: &GroupPlan,
+        to: ReplicaId,
+        (call, is_relayed): (&LeaderCall, bool),
+        budget: &RetryBudget,
+    ) -> Option<CallOutcome> {
         let (options, began) = (&self.setup.options, Instant::now());
         // If this leader has lost its quorum, another one is usually elected within two election timeouts.
         let deadline = budget.deadline.min(began + options.election_timeout_max.saturating_mul(2));
-        let request = self.request(|caller| DriverRequest::Call { to, call: call.clone(), caller });
+        let request =
+            self.request(|caller| DriverRequest::Call { to, call: call.clone(), is_relayed, caller });
         let replaced = async {
             plan.leader.elected.notified().await;
             while plan.last_leader().is_some_and(|leader| leader.node == to.node) {

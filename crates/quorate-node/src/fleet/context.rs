@@ -17,7 +17,7 @@ use super::catalog::Catalog;
 use super::deduplication::NodeUsage;
 use super::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
-use super::links::{Links, ResponseTarget};
+use super::links::{Links, ResponseTarget, UnreachableNodes};
 use super::replica_state::{FrozenReplica, NewState, ReplicaState};
 use super::scheduling::{DropQueue, PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers};
 use super::timers::TimerQueue;
@@ -60,6 +60,7 @@ pub(crate) struct Setup {
     pub(crate) log: SharedLog<HostDirectory>,
     pub(crate) snapshots: GroupSnapshots,
     pub(crate) catalog: Arc<Catalog>,
+    pub(crate) unreachable: Arc<UnreachableNodes>,
     /// Whether the node may have [superseded](super::recovery::superseded) replicas.
     pub(crate) is_returning: bool,
     /// The checkpoints of the last stop. Only set while the start opens the replicas.

@@ -71,6 +71,8 @@ pub(crate) enum DriverRequest {
     Call {
         to: ReplicaId,
         call: LeaderCall,
+        /// Whether a follower on another node should pass it on to its leader.
+        is_relayed: bool,
         caller: oneshot::Sender<CallOutcome>,
     },
     /// The state of a replica, once the entries below `end` are applied.
@@ -200,7 +202,7 @@ impl FleetDriver {
         opened.replicas.keys().for_each(|key| due.push(*key));
         let context = DriverContext {
             now: Time::ZERO,
-            links: Links::new(inner.clone()),
+            links: Links::new(inner.clone(), setup.unreachable.clone()),
             workers: Workers::new(setup.limits.workers),
             ready: ReplicaQueue::default(),
             unsynced: VecDeque::new(),
@@ -438,20 +440,20 @@ impl FleetDriver {
     fn take_driver_request(&mut self, request: DriverRequest) -> Result<(), quorate_log::LogError> {
         // Each caller may have given up.
         match request {
-            DriverRequest::Call { to, call, caller }
+            DriverRequest::Call { to, call, is_relayed, caller }
                 if self.context.links.hosting_node(to.node) != self.context.setup.node =>
             {
                 if self.context.links.to(to.node).is_some() {
                     self.context.links.send_request(
                         to,
                         ReplicaRequest::Call(call),
-                        PendingRequest::Call(caller),
+                        PendingRequest::Call { caller, is_relayed },
                     );
                 } else {
                     let _ = caller.send(CallOutcome::NotLeader(None));
                 }
             }
-            DriverRequest::Call { to, call, caller } if self.replicas.contains_key(&to.since) => {
+            DriverRequest::Call { to, call, caller, .. } if self.replicas.contains_key(&to.since) => {
                 self.wake(to.since, |replica, context| replica.call(context, call, CallOrigin::Here(caller)));
             }
             DriverRequest::Call { caller, .. } => drop(caller.send(CallOutcome::NotLeader(None))),

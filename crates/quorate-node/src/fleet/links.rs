@@ -7,7 +7,9 @@
 //!
 //! A snapshot is a request too, with a stream of its own (`transfers.rs`). The link limits their number.
 
-use std::collections::{BTreeMap, VecDeque};
+mod broken;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter::once;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -16,18 +18,20 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, try_join};
 use futures_util::stream::FuturesUnordered;
+use quorate::rt::nonpoison::Mutex;
 use quorate_core::Time;
 use quorate_core::message::Ticket;
 use quorate_grpc::{FrameStream, IncomingSnapshot, Lane};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
+use self::broken::LinkFaults;
 use super::entry::{Key, LogId, ReplicaId, Vote};
 use super::framed::Framed;
 use super::scheduling::{DropOnWorker, LinkWindow, PermitQueue, ReplicaQueue, ReplicaSemaphore, semaphore};
 use super::snapshot_files::{IncomingFile, ReplicaFiles};
 use super::transfers::{OutgoingSnapshot, SnapshotSender};
-use super::wire::{CallOutcome, LinkRequest, LinkResponse, ReplicaRequest, ReplicaResponse};
+use super::wire::{CallOutcome, LinkRequest, LinkResponse, PASS_ON, ReplicaRequest, ReplicaResponse};
 use crate::api::member::NodeId;
 use crate::node::untyped::UntypedNode;
 
@@ -51,6 +55,9 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Names a frame stream, or the stream of a snapshot, that another node has opened. Never reused.
 pub(crate) type StreamId = u64;
 
+/// The nodes to which this one has had no link for longer than a failover takes.
+pub(crate) type UnreachableNodes = Mutex<BTreeSet<NodeId>>;
+
 pub(crate) struct Links {
     inner: UntypedNode,
     /// Maps a removed node id to the member that has its data directory now, and runs its replicas (`catalog/locations.rs`).
@@ -69,6 +76,8 @@ pub(crate) struct Links {
     numbers: u64,
     pub(crate) messages_sent: u64,
     pub(crate) own_disk_hangs: bool,
+    faults: LinkFaults,
+    unreachable: Arc<UnreachableNodes>,
 }
 
 /// What a node has said about its disk.
@@ -136,7 +145,12 @@ struct InboundStream {
 
 /// A request that waits for its response.
 pub(crate) enum PendingRequest {
-    Call(oneshot::Sender<CallOutcome>),
+    Call {
+        caller: oneshot::Sender<CallOutcome>,
+        is_relayed: bool,
+    },
+    /// The call of another node, which this one has passed on.
+    PassedOn(ResponseTarget),
     /// Of the replica `key`, to `peer`.
     Raft {
         key: Key,
@@ -179,7 +193,7 @@ pub(crate) enum NetworkEvent {
 }
 
 impl Links {
-    pub(crate) fn new(inner: UntypedNode) -> Self {
+    pub(crate) fn new(inner: UntypedNode, unreachable: Arc<UnreachableNodes>) -> Self {
         Self {
             // This comes first: if 0.1.3 has a link, and its snapshot is rejected, it sends only parts on that link, which are refused.
             snapshots: inner.peers.accept_snapshots(),
@@ -194,6 +208,8 @@ impl Links {
             numbers: 0,
             messages_sent: 0,
             own_disk_hangs: false,
+            faults: LinkFaults::default(),
+            unreachable,
         }
     }
 
@@ -224,7 +240,9 @@ impl Links {
             events.push(dialed);
         }
         while let Poll::Ready(Some((node, lane, stream))) = self.accepted.poll_recv(cx) {
-            events.push(NetworkEvent::Accepted(node, lane, Box::new(Framed::new(stream))));
+            if !self.faults.broken.contains(&node) {
+                events.push(NetworkEvent::Accepted(node, lane, Box::new(Framed::new(stream))));
+            }
         }
         while let Poll::Ready(Some(snapshot)) = self.snapshots.poll_recv(cx) {
             events.push(NetworkEvent::SnapshotBegun(Box::new(snapshot)));
@@ -349,7 +367,11 @@ impl Links {
 
     /// Ends a link. Callers whose requests were in flight learn that these are lost.
     pub(crate) fn disconnect(&mut self, node: NodeId) {
-        self.outbound.insert(node, OutboundStream::Down);
+        if let Some(OutboundStream::Up(link)) = self.outbound.insert(node, OutboundStream::Down)
+            && link.acked == Time::ZERO
+        {
+            self.faults.refusing.insert(node);
+        }
     }
 
     /// Drops a link, and does not dial it again until a replica asks for it. The driver does this with the link of this node to itself,
@@ -404,7 +426,8 @@ impl Links {
 
     fn begin_request(&mut self, node: NodeId, pending: PendingRequest) -> Option<(&mut Link, u64)> {
         self.numbers += 1;
-        let number = self.numbers;
+        let is_relayed = matches!(pending, PendingRequest::Call { is_relayed: true, .. });
+        let number = self.numbers | if is_relayed { PASS_ON } else { 0 };
         let link = self.to(node)?;
         if let Some((window, amount)) = link.window_of(&pending) {
             window.take(amount);
@@ -440,6 +463,7 @@ impl Links {
             inbound.silent_ticks = inbound.silent_ticks.saturating_add(1);
             inbound.ticks_since_heartbeat = inbound.ticks_since_heartbeat.saturating_add(1);
         }
+        down.retain(|node| !self.faults.broken.contains(node));
         down.into_iter().for_each(|node| self.dial(node));
         self.messages_sent += sent;
         sent

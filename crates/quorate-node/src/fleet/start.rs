@@ -64,6 +64,7 @@ pub(crate) async fn start(
         log,
         snapshots,
         catalog: catalog.clone(),
+        unreachable: Arc::default(),
         is_returning,
         checkpoints: Arc::default(),
         #[cfg(feature = "testing")]

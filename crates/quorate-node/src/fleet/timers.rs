@@ -210,7 +210,7 @@ impl TimerTask {
         let (call, (caller, outcome)) =
             (LeaderCall::Propose { proposal, frees_space: true }, oneshot::channel());
         // If the driver has ended, the outcome fails.
-        drop(self.requests.send(DriverRequest::Call { to, call, caller }).await);
+        drop(self.requests.send(DriverRequest::Call { to, call, is_relayed: false, caller }).await);
         Ok(matches!(timeout(self.within, outcome).await, Ok(Ok(CallOutcome::Response(_)))))
     }
 

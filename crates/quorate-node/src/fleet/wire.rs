@@ -17,6 +17,10 @@ use crate::state::response::EncodedResponse;
 /// The version of the messages.
 pub(crate) const PROTOCOL: u8 = 1;
 
+/// This bit in the number of a call asks a follower to pass the call on to its leader. A node of 0.1.3 only repeats it in its refusal,
+/// whereas it would end the stream after an unknown request.
+pub(crate) const PASS_ON: u64 = 1 << 63;
+
 /// The message of the transport's error `NotStored` that means [`ReplicaResponse::NO_SPACE`]. Senders compare it, so it cannot change.
 pub(crate) const SNAPSHOT_NO_SPACE: &str = "the disk of the groups lacks the space";
 

@@ -37,6 +37,8 @@ pub(crate) struct Links {
     eligibility: Arc<Eligibility>,
     /// The links whose last probe has failed.
     failures: Mutex<BTreeMap<NodeId, LinkFailure>>,
+    /// The links on which the groups of a fleet have made no progress since the last probes.
+    suspects_of_groups: Mutex<BTreeSet<NodeId>>,
 }
 
 struct LinkFailure {
@@ -53,12 +55,26 @@ impl Links {
         peers: Arc<Peers>,
         eligibility: Arc<Eligibility>,
     ) -> Self {
-        Self { local, leadership, peers, eligibility, failures: Mutex::default() }
+        Self {
+            local,
+            leadership,
+            peers,
+            eligibility,
+            failures: Mutex::default(),
+            suspects_of_groups: Mutex::default(),
+        }
     }
 
     /// The members to which the link is broken, with the last error.
     pub(crate) fn broken(&self) -> BTreeMap<NodeId, String> {
         self.failures.lock().iter().filter_map(|(id, failure)| Some((*id, failure.cause.clone()?))).collect()
+    }
+
+    /// Has the links to these members probed for the groups of a fleet. Returns those that are known to be broken.
+    pub(crate) fn broken_among(&self, mut suspects: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        self.suspects_of_groups.lock().extend(&suspects);
+        suspects.retain(|id| self.failures.lock().get(id).is_some_and(|failure| failure.cause.is_some()));
+        suspects
     }
 
     /// On a leader: whether either end has found the link with this member broken.
@@ -148,7 +164,9 @@ impl Links {
         });
         // On a leader, a member that is down has its own alarm.
         let silent = if leader.is_some() { self.leadership.silent(&metrics) } else { BTreeSet::new() };
-        suspects.retain(|id| *id != self.local.id() && !silent.contains(id) && self.member(*id).is_some());
+        suspects.retain(|id| !silent.contains(id));
+        suspects.append(&mut self.suspects_of_groups.lock());
+        suspects.retain(|id| *id != self.local.id() && self.member(*id).is_some());
         suspects
     }
 

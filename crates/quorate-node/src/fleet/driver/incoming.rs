@@ -117,25 +117,27 @@ impl FleetDriver {
                             replica.take_response(context, (peer, number), sent, response)
                         });
                     }
-                    Some(PendingRequest::Call(caller)) => {
-                        // The caller may have given up.
-                        let _ = caller.send(match response {
-                            ReplicaResponse::Call(outcome) => outcome,
-                            ReplicaResponse::Refused => CallOutcome::NotLeader(None),
-                            _ => CallOutcome::Lost,
-                        });
-                    }
+                    // The caller may have given up.
+                    Some(PendingRequest::Call { caller, .. }) => drop(caller.send(match response {
+                        ReplicaResponse::Call(outcome) => outcome,
+                        ReplicaResponse::Refused => CallOutcome::NotLeader(None),
+                        _ => CallOutcome::Lost,
+                    })),
+                    Some(PendingRequest::PassedOn(requester)) => self.context.respond(requester, response),
                     None => {}
                 }
             }
         }
     }
 
-    /// Ends the links and frame streams that are silent.
+    /// Ends the links and frame streams that are silent or broken.
     pub(super) fn end_silent(&mut self, lease: Duration) {
         let ticks = lease.as_nanos().checked_div(self.context.setup.options.heartbeat_interval.as_nanos());
-        let (links, streams) =
+        let (mut links, mut streams) =
             self.context.links.silent(ticks.and_then(|ticks| ticks.try_into().ok()).unwrap_or(u32::MAX));
+        let (broken_links, broken_streams) = self.context.links.find_broken();
+        links.extend(broken_links);
+        streams.extend(broken_streams);
         links.into_iter().for_each(|node| self.end_link(node));
         streams.into_iter().for_each(|stream| self.end_stream(stream));
     }

@@ -16,7 +16,7 @@ use crate::fleet::context::{APPEND_BYTES_MAX, CallOrigin, DriverContext, JobResu
 use crate::fleet::entry::{EntryHeader, EntryKind, LeaderId, LogId, Placed, ReplicaId, Vote};
 use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::links::{PendingRequest, ResponseTarget, SentRequest};
-use crate::fleet::wire::{ReplicaRequest, ReplicaResponse};
+use crate::fleet::wire::{PASS_ON, ReplicaRequest, ReplicaResponse};
 
 /// Responses that may wait for the disk before further ones are replaced by refusals, although the core has handled their requests.
 /// Appends are exempt: the leader limits how many it has in flight.
@@ -335,7 +335,18 @@ impl GroupReplica {
             }
             // Only 0.1.2 sends a snapshot in parts to a node that accepts streams.
             ReplicaRequest::Snapshot { .. } => context.respond(requester, ReplicaResponse::Refused),
+            ReplicaRequest::Call(_) if requester.number & PASS_ON != 0 && !self.leads() => {
+                self.pass_on(context, requester, request)
+            }
             ReplicaRequest::Call(call) => self.call(context, call, CallOrigin::There(requester)),
+        }
+    }
+
+    /// Sends the call of a node that cannot reach the leader to that leader.
+    fn pass_on(&self, context: &mut DriverContext, requester: ResponseTarget, call: ReplicaRequest) {
+        let (leader, pending) = (self.core.leader(), PendingRequest::PassedOn(requester));
+        if leader.and_then(|leader| context.links.send_request(*leader, call, pending)).is_none() {
+            context.respond(requester, ReplicaResponse::Refused);
         }
     }
 
