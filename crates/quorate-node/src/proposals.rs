@@ -78,6 +78,8 @@ pub(crate) struct Proposals {
     small_window: Arc<ApplyWindow>,
     /// The sessions of local callers.
     sessions: sessions::Client,
+    /// Held while this leader commits an entry for the [stamps of groups](group_stamps).
+    logging_stamp: tokio::sync::Mutex<()>,
     meter: Meter,
 }
 
@@ -105,6 +107,7 @@ impl Proposals {
             in_flight: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
             proposed: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
             sessions: sessions::Client::new(Host::default().random()),
+            logging_stamp: tokio::sync::Mutex::default(),
             meter: Meter::default(),
         }
     }

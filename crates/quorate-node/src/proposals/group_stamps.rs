@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::select_ok;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::ProposeError;
 use crate::api::time::Time;
@@ -65,10 +65,20 @@ impl Proposals {
         &self,
         within: Duration,
     ) -> Result<Result<Time, ProposeError>, Redirect> {
+        let begun = Instant::now();
+        let left = || within.saturating_sub(begun.elapsed());
         let stamp = self.time.stamp(within).await?;
-        let logged = self.local.state().time().unwrap_or_default();
-        if stamp > logged + UNLOGGED_MAX {
-            let written = Box::pin(self.propose_here(LogCommand::wake(0), None, within)).await?;
+        let is_logged = || stamp <= self.local.state().time().unwrap_or_default() + UNLOGGED_MAX;
+        if is_logged() {
+            return Ok(Ok(stamp));
+        }
+        // The requests of all nodes find the log outdated at the same moment. Each entry goes to every node, so an entry for each
+        // request would cost the square of the nodes.
+        let _turn = timeout(left(), self.logging_stamp.lock())
+            .await
+            .map_err(|_| self.leadership.redirect("the leader could not commit a timestamp in time"))?;
+        if !is_logged() {
+            let written = Box::pin(self.propose_here(LogCommand::wake(0), None, left())).await?;
             written.map_err(|error| self.leadership.redirect(error.to_string()))?;
         }
         Ok(Ok(stamp))

@@ -74,6 +74,19 @@ async fn groups_with_distant_timers_stay_quiesced() {
 }
 
 #[tokio::test(crate = "world")]
+async fn one_entry_of_the_catalog_serves_the_stamps_of_all_nodes() {
+    let place = Place::for_long_waits();
+    let all = three(&place).await;
+    all[0].create(1, Placement::voters([1])).await.unwrap().propose(DAY).await.unwrap();
+    for _ in 0..5 {
+        World::pass(SECOND).await;
+        let before = all[0].node().applied().unwrap();
+        join_all(all.iter().map(async |fleet| fleet.group(1).propose(DAY).await.unwrap())).await;
+        assert_eq!(all[0].node().applied(), Some(before + 1));
+    }
+}
+
+#[tokio::test(crate = "world")]
 async fn without_the_catalog_a_command_gets_no_time_and_has_no_effect() {
     let place = Place::new();
     let [one, two, three] = three(&place).await;
