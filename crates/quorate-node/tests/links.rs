@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_node::fleet::{Fleet, Placement};
 use quorate_node::testing::{Process, World};
-use quorate_node::{AlarmKind, AttributesChange, Node, NotReady};
+use quorate_node::{AlarmKind, AttributesChange, Builder, Node, NotReady};
 
 use crate::common::Words;
-use crate::names::{address, start};
+use crate::common::timers::Timers;
+use crate::names::{address, builder, start};
 
 /// The default of the maximum election timeout.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -130,4 +132,55 @@ fn a_preferred_voter_leads_only_once_it_can_open_connections() {
     refuse(false);
     voters.pass(6);
     assert_eq!(voters.leader().0, Some(3));
+}
+
+/// A fleet of two nodes. Node 2 is a learner of the catalog.
+struct Pair {
+    nodes: [(Process, Fleet<Timers>); 2],
+    world: World,
+}
+
+impl Pair {
+    fn new(options: fn(Builder) -> Builder) -> Self {
+        let world = World::new(1);
+        let nodes = [1, 2].map(|id| {
+            let process = world.machine(address(id)).start();
+            let started = world.block_in(&process, async {
+                let builder = options(builder(id));
+                let builder =
+                    if id == 1 { builder.bootstrap() } else { builder.join_as_learner("10.0.0.1:7001") };
+                let fleet = Fleet::start(builder, |_| Timers::default()).await.unwrap();
+                fleet.node().read(|()| ()).await.unwrap();
+                fleet
+            });
+            (process, started.unwrap())
+        });
+        Self { nodes, world }
+    }
+
+    fn run<T>(&self, id: usize, work: impl AsyncFnOnce(&Fleet<Timers>) -> T) -> T {
+        let (process, fleet) = &self.nodes[id - 1];
+        self.world.block_in(process, work(fleet)).unwrap()
+    }
+
+    fn cut(&self) {
+        self.world.cut(address(1), address(2));
+        self.world.cut(address(2), address(1));
+    }
+}
+
+#[test]
+fn a_stamp_waits_for_no_learner() {
+    let pair = Pair::new(|builder| builder);
+    pair.run(1, async |fleet| fleet.create(1, Placement::voters([1])).await?.propose(900).await).unwrap();
+    pair.cut();
+    // Until its request times out, the learner counts as slow, and a full round gives it 100 ms.
+    pair.run(1, async |fleet| {
+        for _ in 0..100 {
+            let begun = tokio::time::Instant::now();
+            fleet.group(1).propose(900).await.unwrap();
+            assert!(begun.elapsed() < Duration::from_millis(80), "{:?}", begun.elapsed());
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    });
 }

@@ -15,7 +15,7 @@ pub(crate) fn address(id: u8) -> IpAddr {
     [10, 0, 0, id].into()
 }
 
-fn builder(id: u8) -> Builder {
+pub(crate) fn builder(id: u8) -> Builder {
     Node::builder(id.into(), "/data", format!("10.0.0.{id}:7001")).insecure_peers()
 }
 

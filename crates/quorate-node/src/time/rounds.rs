@@ -2,7 +2,7 @@
 //!
 //! One RPC delivers a member's [`TimeRecord`] from the previous round, and returns its clocks. Waiting commands share a round among the
 //! voters. Once the cluster uses time, *full* rounds run periodically, and include learners, so that every member that responds has a
-//! recent anchor.
+//! recent anchor. A round waits for learners only while no command waits. A learner that misses its round still gets an anchor.
 //!
 //! A command gets its stamp from a round that began after it arrived, as a linearizable read gets its index. The leader cannot
 //! extrapolate from the last round with its own clock. If that clock jumps ahead by a minute, the stamp ends all shorter leases of the
@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::future::ready;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -26,6 +27,7 @@ use crate::cluster::peers::{ClockReport, PeerCallError};
 use crate::state::quorums::Quorums;
 use crate::storage::time_file::TimeRecord;
 use quorate_host::Host;
+use quorate_host::clock::ClockReading;
 
 /// Interval at which a leader reads the clocks of all members, whether commands wait or not.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
@@ -44,7 +46,8 @@ pub(super) struct TimeRounds<'a> {
     /// At most one request for each member, with the number of its round. A round ends without the slowest members. Their requests go
     /// on, because HTTP/2 takes a flood of cancelled ones for an attack.
     requests: FuturesUnordered<BoxFuture<'a, (NodeId, u64, Result<ClockReport, PeerCallError>)>>,
-    asked: BTreeSet<NodeId>,
+    /// The members with a request in flight, and the record in that request.
+    asked: BTreeMap<NodeId, Option<TimeRecord>>,
     /// The members whose last request has failed. Only a round without a quorum waits for them.
     silent: BTreeSet<NodeId>,
 }
@@ -53,6 +56,8 @@ pub(super) struct TimeRounds<'a> {
 struct Round {
     readings: Readings,
     records: BTreeMap<NodeId, TimeRecord>,
+    /// The responses of learners to earlier rounds, each with the record in its request.
+    late: BTreeMap<NodeId, (TimeRecord, ClockReading)>,
     has_quorum: bool,
 }
 
@@ -99,7 +104,7 @@ impl<'a> TimeRounds<'a> {
 
     /// Advances the time, and gives it to the waiting commands if it may. Returns `false` if the round has failed.
     async fn run_round(&mut self, is_full: bool, waiting: &mut Vec<StampRequest>) -> bool {
-        let (round, stamped) = (self.ask(is_full).await, self.time.local.state().time());
+        let (round, stamped) = (self.ask(is_full, !waiting.is_empty()).await, self.time.local.state().time());
         if !round.has_quorum {
             return false;
         }
@@ -114,6 +119,9 @@ impl<'a> TimeRounds<'a> {
         if stopwatch.advance(&round.readings) && has_sent_records && !waiting.is_empty() {
             let stamp = Time::default() + stopwatch.stamp();
             waiting.drain(..).for_each(|request| _ = request.send(stamp));
+        }
+        for (id, (sent, clocks)) in &round.late {
+            stopwatch.anchor_late(*id, sent, *clocks);
         }
         if is_full {
             self.time.compare_dates(&round.readings, stopwatch.date());
@@ -136,7 +144,7 @@ impl<'a> TimeRounds<'a> {
     }
 
     /// Reads the clocks of a quorum. A full round reads those of all members that respond soon after it.
-    async fn ask(&mut self, is_full: bool) -> Round {
+    async fn ask(&mut self, is_full: bool, has_commands: bool) -> Round {
         let (membership, timeouts) = (self.time.membership(), self.time.local.timeouts());
         let quorums = Quorums::of(membership.membership());
         let readings = Readings { voters: quorums.voters(), members: BTreeMap::new() };
@@ -145,7 +153,8 @@ impl<'a> TimeRounds<'a> {
             .map(|(id, member)| (*id, member))
             .filter(|(id, _)| is_full || readings.voters.contains(id))
             .collect();
-        let mut round = Round { readings, records: BTreeMap::new(), has_quorum: false };
+        let mut round =
+            Round { readings, records: BTreeMap::new(), late: BTreeMap::new(), has_quorum: false };
         self.number += 1;
         members.iter().for_each(|(id, member)| self.send(*id, member));
         if is_full {
@@ -157,26 +166,18 @@ impl<'a> TimeRounds<'a> {
         let grace =
             if is_full { timeouts.heartbeat.max(timeouts.election_min / 5) } else { timeouts.heartbeat };
         let mut deadline = Instant::now() + timeouts.election_max;
-        while let Ok(Some((id, number, response))) = timeout_at(deadline, self.requests.next()).await {
-            self.asked.remove(&id);
-            match &response {
-                Ok(_) => self.silent.remove(&id),
-                Err(_) => self.silent.insert(id),
+        let mut awaits_voters = true;
+        loop {
+            let next = tokio::select! {
+                biased;
+                next = timeout_at(deadline, self.requests.next()) => next,
+                () = ready(()), if !awaits_voters && has_commands => break,
+                () = self.time.until_requested(), if !awaits_voters => break,
             };
-            match response {
-                // This reading may be older than the commands that wait.
-                _ if number != self.number => {
-                    members.get(&id).into_iter().for_each(|member| self.send(id, member))
-                }
-                Ok(ClockReport { clocks, record }) => {
-                    round.readings.members.insert(id, (clocks, clocks));
-                    if let Some((stopwatch, record)) = self.stopwatch.as_mut().zip(record) {
-                        stopwatch.adopt(id, &record);
-                        stopwatch.discount_step(id, &record, &clocks);
-                    }
-                    round.records.extend(record.map(|record| (id, record)));
-                }
-                Err(_) => {}
+            let Ok(Some((id, number, response))) = next else { break };
+            self.receive(&mut round, id, number, response);
+            if number != self.number {
+                members.get(&id).into_iter().for_each(|member| self.send(id, member));
             }
             // The leader reads its own clocks first, so that reading is older than the others by the network delay. A slow response
             // would look like a clock that is ahead, and add slip. A second reading puts the others between the leader's two.
@@ -187,23 +188,56 @@ impl<'a> TimeRounds<'a> {
             if round.has_quorum {
                 let is_settled =
                     !is_full && self.stopwatch.as_ref().is_some_and(|it| it.is_settled_by(&round.readings));
-                let is_awaited = |id| members.contains_key(id) && !self.silent.contains(id);
-                if is_settled || !self.asked.iter().any(is_awaited) {
+                let awaited =
+                    || self.asked.keys().filter(|id| members.contains_key(id) && !self.silent.contains(id));
+                if is_settled || awaited().next().is_none() {
                     break;
                 }
+                awaits_voters = awaited().any(|id| round.readings.voters.contains(id));
                 deadline = deadline.min(Instant::now() + grace);
             }
         }
         round
     }
 
+    /// Adds a member's response to the request of round `number`.
+    fn receive(
+        &mut self,
+        round: &mut Round,
+        id: NodeId,
+        number: u64,
+        response: Result<ClockReport, PeerCallError>,
+    ) {
+        let sent = self.asked.remove(&id).flatten();
+        let Ok(ClockReport { clocks, record }) = response else {
+            self.silent.insert(id);
+            return;
+        };
+        self.silent.remove(&id);
+        // This reading may be older than the commands that wait, so it must not count for their stamp.
+        if number != self.number {
+            if !round.readings.voters.contains(&id) {
+                round.late.extend(sent.map(|sent| (id, (sent, clocks))));
+            }
+            return;
+        }
+        round.late.remove(&id);
+        round.readings.members.insert(id, (clocks, clocks));
+        if let Some((stopwatch, record)) = self.stopwatch.as_mut().zip(record) {
+            stopwatch.adopt(id, &record);
+            stopwatch.discount_step(id, &record, &clocks);
+        }
+        round.records.extend(record.map(|record| (id, record)));
+    }
+
     /// Sends a member its record, and asks for its clocks, unless a request to it is in flight.
     fn send(&mut self, id: NodeId, member: &Member) {
-        if !self.asked.insert(id) {
+        if self.asked.contains_key(&id) {
             return;
         }
         let (time, number, member) = (self.time, self.number, member.clone());
         let record = self.stopwatch.as_ref().map(|stopwatch| stopwatch.record_for(id, self.term));
+        self.asked.insert(id, record);
         self.requests.push(Box::pin(async move {
             let response = match id == time.local.id() {
                 true => Ok(time.receive(record).await),

@@ -152,6 +152,15 @@ impl Stopwatch {
         slip <= SLIP_STEP
     }
 
+    /// Sets the anchor of a learner whose reading has missed its round. Under a steady load, a distant learner misses every round.
+    ///
+    /// The learner read its clocks after it had received `sent`, so an anchor at that time runs ahead of no right clock. An anchor at
+    /// the present time would be ahead by the delay of the response.
+    pub(super) fn anchor_late(&mut self, id: NodeId, sent: &TimeRecord, clocks: ClockReading) {
+        let anchor = Anchor::new(clocks, sent.confirmed, sent.slip);
+        self.anchors.insert(id, Anchor { lag: self.time.saturating_sub(sent.confirmed), ..anchor });
+    }
+
     /// Returns the time for entries whose commands arrived before the last round began.
     pub(super) fn stamp(&mut self) -> Duration {
         self.stamped = self.time;
@@ -317,6 +326,19 @@ mod tests {
                 voters.stamps
             );
         }
+    }
+
+    #[test]
+    fn a_delayed_response_puts_no_learner_ahead() {
+        let (mut voters, delay) = (Voters::new(1), Duration::from_secs(1));
+        voters.round(&[0], true);
+        let (sent, clocks) = (voters.leader.as_ref().unwrap().record_for(9, 1), voters.clocks[0].0);
+        voters.pass(delay);
+        voters.round(&[0], true);
+        let leader = voters.leader.as_mut().unwrap();
+        leader.anchor_late(9, &sent, clocks);
+        let anchor = leader.record_for(9, 1).anchor.unwrap();
+        assert_eq!((anchor.time_at(&voters.clocks[0].0), anchor.lag), (DATE + delay, delay));
     }
 
     /// A minority of the clocks does anything. The others are slewed, and their dates are corrected while their machines run.
