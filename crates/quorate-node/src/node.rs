@@ -896,6 +896,25 @@ impl<S: StateMachine> Node<S> {
         self.inner.relay_confirms_metadata(self.request_timeout()).await
     }
 
+    /// Whether this node of a fleet is known to have applied every [enforced](Self::enforce_metadata) change of the metadata.
+    #[doc(hidden)]
+    pub fn has_metadata_lease(&self) -> bool {
+        self.inner.reads.has_metadata_lease()
+    }
+
+    /// Renews the metadata lease of this node of a fleet, until the future is dropped.
+    #[doc(hidden)]
+    pub async fn keep_metadata_lease(&self) {
+        self.inner.keep_metadata_lease().await;
+    }
+
+    /// Waits until each node has applied the committed metadata, or has lost its lease. If that would take longer than `within`, the
+    /// error is the rest of the wait.
+    #[doc(hidden)]
+    pub async fn enforce_metadata(&self, within: Duration) -> Result<(), Duration> {
+        self.inner.enforce_metadata(within).await
+    }
+
     /// Asks the other voters with a state, the leader first, until one [answers](Self::answer_with). Each has `within`
     /// for that. `None` if none answers. Cancellation safe.
     ///

@@ -10,6 +10,7 @@
 //!
 //! A log-only node has no state to read. [`queries`] lets it consult a member that has one.
 
+mod metadata_lease;
 pub(crate) mod queries;
 pub(crate) mod shared_rounds;
 
@@ -19,6 +20,7 @@ use std::time::Duration;
 use quorate::ReadPolicy;
 use quorate::errors::{LinearizableReadError, RaftError};
 use quorate::raft::linearizable_read::{Linearizer, ReadLogId};
+use quorate::rt::nonpoison::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::api::builder::REQUEST_MAX;
@@ -27,6 +29,7 @@ use crate::api::metrics::Meter;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, Redirect, Topic};
 use crate::leadership::{LOST_QUORUM, Leadership, RequestAttempts, RequestEffect, UNCONFIRMED, forward_to};
+use crate::reads::metadata_lease::MetadataLeases;
 use crate::reads::shared_rounds::SharedRounds;
 use crate::state::divergences::MAIN;
 use crate::state::raft_types::LogId;
@@ -40,12 +43,20 @@ pub(crate) struct Reads {
     leadership: Arc<Leadership>,
     peers: Arc<Peers>,
     rounds: SharedRounds<Result<LogId, Unanswered>>,
+    leases: Mutex<MetadataLeases>,
     meter: Meter,
 }
 
 impl Reads {
     pub(crate) fn new(local: Arc<LocalMember>, leadership: Arc<Leadership>, peers: Arc<Peers>) -> Self {
-        Self { local, leadership, peers, rounds: SharedRounds::new(), meter: Meter::default() }
+        Self {
+            local,
+            leadership,
+            peers,
+            rounds: SharedRounds::new(),
+            leases: Mutex::default(),
+            meter: Meter::default(),
+        }
     }
 
     pub(crate) fn meter(&self) -> &Meter {
@@ -68,7 +79,8 @@ impl Reads {
 
     /// As [`wait_linearizable`](Self::wait_linearizable), but also on a log-only node, and not counted in the metrics.
     pub(crate) async fn catch_up(&self, within: Duration) -> Result<(), ReadError> {
-        let deadline = Instant::now() + within.min(REQUEST_MAX);
+        let begun = Instant::now();
+        let deadline = begun + within.min(REQUEST_MAX);
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let wanted = loop {
             match timeout(remaining() + GRACE, self.index(remaining())).await {
@@ -88,6 +100,7 @@ impl Reads {
                 let _ = read.await_ready(self.local.raft()).await;
             }
             self.local.state().wait_applied(&wanted).await;
+            self.note_read(begun);
         };
         tokio::select! {
             biased;

@@ -184,3 +184,56 @@ fn a_stamp_waits_for_no_learner() {
         }
     });
 }
+
+impl Pair {
+    fn has_lease(&self) -> bool {
+        self.run(2, async |fleet| fleet.node().has_metadata_lease())
+    }
+
+    fn change_metadata(&self, within: Duration) -> Result<(), Duration> {
+        self.run(1, async |fleet| {
+            assert_eq!(fleet.node().set_metadata(0, "new").await, Ok(true));
+            fleet.node().enforce_metadata(within).await
+        })
+    }
+}
+
+#[test]
+fn a_metadata_lease_is_renewed_and_outlasts_the_catalog_for_a_while() {
+    let pair = Pair::new(|builder| builder);
+    let renew = |seconds: u32| {
+        pair.run(2, async |fleet| {
+            _ = tokio::time::timeout(TIMEOUT * seconds, fleet.node().keep_metadata_lease()).await
+        });
+        pair.has_lease()
+    };
+    assert!(renew(13));
+    assert_eq!(pair.change_metadata(TIMEOUT), Ok(()));
+    assert_eq!(pair.run(2, async |fleet| fleet.node().metadata().bytes), "new");
+    pair.cut();
+    assert!(renew(6));
+    assert!(!renew(4));
+}
+
+#[test]
+fn a_change_of_the_metadata_outwaits_a_partitioned_or_removed_node() {
+    for is_removed in [false, true] {
+        let pair = Pair::new(|builder| builder);
+        pair.cut();
+        if is_removed {
+            pair.run(1, async |fleet| fleet.node().force_remove(2).await).unwrap();
+        }
+        let rest = pair.change_metadata(TIMEOUT * 2).unwrap_err();
+        assert!(pair.has_lease());
+        assert_eq!(pair.run(1, async |fleet| fleet.node().enforce_metadata(rest + TIMEOUT).await), Ok(()));
+        assert!(!pair.has_lease());
+    }
+}
+
+#[test]
+fn there_is_no_metadata_lease_while_a_member_may_run_an_older_release() {
+    let pair = Pair::new(Builder::begin_as_upgraded);
+    assert!(!pair.has_lease());
+    pair.cut();
+    assert_eq!(pair.change_metadata(TIMEOUT), Ok(()));
+}

@@ -84,7 +84,8 @@ pub trait Hosted: Send + Sync + 'static {
     /// [`MetadataTokens`](crate::extension::MetadataTokens) implements this method and [`change_tokens`](Self::change_tokens).
     fn tokens(&self) -> TokenSource;
 
-    /// Whether the tokens change only with the node's replicated metadata. A node then admits writes even while it gets no entries.
+    /// Whether only [`MetadataTokens`](crate::extension::MetadataTokens) changes the tokens. A node then admits writes even while it gets
+    /// no entries, and a node of a fleet does not ask the catalog for each write.
     fn has_tokens_in_metadata(&self) -> bool {
         false
     }

@@ -1,6 +1,9 @@
 //! Commands, queries, events, tasks and tokens of groups, mostly through a node without a replica.
 
+use std::time::Duration;
+
 use quorate_node::fleet::{GroupId, Limits};
+use quorate_node::testing::World;
 use quorate_service::access::TokenRole;
 use quorate_service::axum::{Router, routing::get};
 use quorate_service::{Client, ClientError, FleetService, Service};
@@ -198,4 +201,68 @@ async fn a_token_is_limited_to_its_groups() {
             assert_eq!(status(request).await, 403, "{request}");
         }
     }
+}
+
+/// Node 1 is the only voter of the catalog, and node 2 that of group 7. The test gets a client of each, and may cut their link.
+fn on_two_machines(test: impl AsyncFnOnce([Client<Sum>; 2], &dyn Fn())) {
+    let world = World::new(1);
+    let serve = |id: u8| {
+        let process = world.machine([127, 0, 1, id]).start();
+        let line = format!(
+            "serve --id {id} --data /data --listen 127.0.1.{id}:7400 --peer-listen 127.0.1.{id}:7500"
+        );
+        let serving = world.block_in(&process, async {
+            let mut serving = Process::start_fleet(service(), &line);
+            serving.address().await;
+            serving
+        });
+        (process, serving)
+    };
+    let _nodes = [1, 2].map(serve);
+    world.block_on(async {
+        for line in
+            ["init", "member add 127.0.1.2:7400", "group create 7 --copies 1", "group move 7 --voters 2"]
+        {
+            let (exit, text) =
+                Process::start_fleet(service(), &format!("{line} -s 127.0.1.1:7400")).ended().await;
+            assert_eq!(exit, 0, "{line}: {text}");
+        }
+        let clients =
+            [1, 2].map(|id| Client::new([], Duration::from_secs(2)).pinned(&format!("127.0.1.{id}:7400")));
+        let cut = || {
+            world.cut([127, 0, 1, 1], [127, 0, 1, 2]);
+            world.cut([127, 0, 1, 2], [127, 0, 1, 1]);
+        };
+        test(clients, &cut).await;
+    });
+}
+
+#[test]
+fn commands_go_on_without_the_catalog_but_not_after_the_first_token() {
+    on_two_machines(async |[one, two], cut| {
+        // Longer than a lease, so that only the renewal in the background can admit the command.
+        World::pass(Duration::from_secs(11)).await;
+        cut();
+        World::pass(Duration::from_secs(5)).await;
+        assert_eq!(two.in_group(7).propose(&1).await, Ok(1));
+        one.create_token(TokenRole::Admin, "").await.unwrap();
+        assert!(two.in_group(7).propose(&1).await.is_err());
+        assert_eq!(two.in_group(7).query_at::<String>(&()).await.unwrap().0, "1");
+    });
+}
+
+#[test]
+fn a_repeated_revocation_outwaits_a_partitioned_node() {
+    on_two_machines(async |[one, two], cut| {
+        let admin = one.with_token(&one.create_token(TokenRole::Admin, "").await.unwrap());
+        let secret = admin.create_token(TokenRole::Write, "").await.unwrap();
+        let (id, writer) = (secret.digest().id(), two.with_token(&secret).in_group(7));
+        assert_eq!(writer.propose(&1).await, Ok(1));
+        cut();
+        assert!(tokio::time::timeout(Duration::from_secs(1), admin.revoke_token(id)).await.is_err());
+        assert_eq!(writer.propose(&1).await, Ok(2));
+        let error = admin.with_timeout(LONG).revoke_token(id).await.unwrap_err();
+        assert!(error.to_string().contains("there is no token"), "{error}");
+        assert!(writer.propose(&1).await.is_err());
+    });
 }

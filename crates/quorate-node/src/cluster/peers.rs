@@ -99,6 +99,10 @@ pub(crate) enum Topic {
     CommitObstacle = 116,
     /// The revision of the replicated metadata, by a linearizable read.
     MetadataRevision = 117,
+    /// A share of its metadata lease.
+    MetadataLease = 118,
+    /// Whether it has applied the revision of the replicated metadata in the request. It waits for that revision.
+    AppliesMetadata = 119,
 }
 
 /// The kind of a frame stream.

@@ -72,6 +72,11 @@ impl PeerCallHandler {
             Topic::LinkedVoters => serde_json::to_vec(&group.links.linked_voters().await),
             Topic::CommitObstacle => serde_json::to_vec(&group.eligibility.commit_obstacle()),
             Topic::MetadataRevision => serde_json::to_vec(&group.reads.metadata_revision().await),
+            Topic::MetadataLease => serde_json::to_vec(&group.reads.share_metadata_lease().await),
+            Topic::AppliesMetadata => match serde_json::from_slice(body) {
+                Ok(revision) => serde_json::to_vec(&group.reads.applies_metadata(revision).await),
+                Err(error) => Err(error),
+            },
             Topic::Version => serde_json::to_vec(&group.peers.own_version),
             Topic::IdempotencyKeys => serde_json::to_vec(&true),
             Topic::Application => {
@@ -98,6 +103,8 @@ impl CallHandler for PeerCallHandler {
                 Topic::LinkedVoters,
                 Topic::CommitObstacle,
                 Topic::MetadataRevision,
+                Topic::MetadataLease,
+                Topic::AppliesMetadata,
             ];
             if let Some(topic) = topics.into_iter().find(|topic| *topic as u32 == kind && caller.is_member) {
                 return self.respond_to_topic(&*self.group()?, topic, &body).await;

@@ -112,6 +112,14 @@ impl UntypedNode {
         Box::pin(self.0.reads.relay_confirms_metadata(within))
     }
 
+    pub(crate) fn keep_metadata_lease(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { match self.0.reads.keep_metadata_lease().await {} })
+    }
+
+    pub(crate) fn enforce_metadata(&self, within: Duration) -> BoxFuture<'_, Result<(), Duration>> {
+        Box::pin(self.0.reads.enforce_metadata(within))
+    }
+
     pub(crate) fn wait_linearizable(&self, within: Duration) -> BoxFuture<'_, Result<(), ReadError>> {
         Box::pin(self.0.reads.wait_linearizable(within))
     }

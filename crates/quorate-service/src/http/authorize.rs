@@ -80,7 +80,7 @@ pub(super) async fn authorize(
                 Err(error) => app.with_leader(error.into_response()),
             };
         }
-        let mut admitted = app.authorizer.admit(&app.node, request.headers(), role).await;
+        let mut admitted = app.authorizer.admit(app, request.headers(), role).await;
         if terms.is_checked_once
             && let Ok(grant) = &admitted
             && let Err(error) = app.authorizer.confirm(app, request.headers(), grant, terms.is_read).await
@@ -141,7 +141,7 @@ impl Authorizer {
         (self.tokens)()
     }
 
-    async fn admit(&self, node: &Node<()>, headers: &HeaderMap, role: TokenRole) -> Result<Grant, ApiError> {
+    async fn admit(&self, app: &App, headers: &HeaderMap, role: TokenRole) -> Result<Grant, ApiError> {
         let Some(digest) = presented(headers) else {
             self.tokens().of_client(None)?;
             return Ok(Grant(None));
@@ -149,7 +149,9 @@ impl Authorizer {
         let known = find(&self.tokens(), &digest);
         let grant = match known {
             Some(token) => Grant(Some(token)),
-            None => self.ask(node, &digest).await?,
+            // A cluster without tokens ignores those of its clients.
+            None if role != TokenRole::Admin && has_lease(app) && self.tokens().is_empty() => Grant(None),
+            None => self.ask(&app.node, &digest).await?,
         };
         if let Some(token) = &grant.0 {
             // The application checks the prefix later.
@@ -160,9 +162,9 @@ impl Authorizer {
 
     /// Checks a grant again after this node has caught up, unless its tokens were new enough.
     ///
-    /// A new member knows no tokens, and one that lags may know a revoked one. Both can forward a write, so only the leader admits
-    /// writes by its own tokens. Reads should work without a leader, so for them it is enough that this node knows of tokens, or
-    /// has caught up once.
+    /// A new member knows no tokens, and one that lags may know a revoked one. Both can forward a write, so only the leader and a
+    /// node with a lease admit writes by their own tokens. Reads should work without a leader, so for them it is enough that this node
+    /// knows of tokens, or has caught up once.
     async fn confirm(
         &self,
         app: &App,
@@ -173,6 +175,10 @@ impl Authorizer {
         // Its tokens may be wrong. This also covers the stale reads of the application's own routes, which cannot fail.
         if !app.node.is_serving() {
             return Err(ReadError::Diverged.into());
+        }
+        if has_lease(app) {
+            self.has_caught_up.store(true, Ordering::Release);
+            return Ok(self.check(grant)?);
         }
         let term = app.leadership.current().filter(|leader| leader.here).map(|leader| leader.term);
         let has_caught_up = self.has_caught_up.load(Ordering::Acquire);
@@ -267,6 +273,11 @@ impl FromRequestParts<App> for Admin {
         let left = time_limit(&parts.headers)?.map(|limit| limit.saturating_sub(started.elapsed()));
         Ok(Self(left.map_or(node, |left| app.node.with_timeout(left))))
     }
+}
+
+/// Whether this node of a fleet has applied every acknowledged revocation, and an acknowledged first token.
+fn has_lease(app: &App) -> bool {
+    app.hosted.has_tokens_in_metadata() && app.node.has_metadata_lease()
 }
 
 /// The digest of the token in the header `Authorization`.

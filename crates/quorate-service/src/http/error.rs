@@ -2,6 +2,7 @@
 
 use std::error::Error as _;
 use std::iter::successors;
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::rejection::{BytesRejection, JsonRejection};
@@ -117,6 +118,19 @@ impl ApiError {
     pub(super) fn overtaken(code: &str, error: impl ToString) -> Self {
         let mut this = Self::conflict(code, error);
         this.body.outcome = Outcome::Unknown;
+        this
+    }
+
+    /// The error for a committed change of the tokens that holds on all nodes only after `rest`. The client must wait instead of
+    /// retrying, because the change may have locked it out.
+    pub(crate) fn tokens_pending(rest: Duration) -> Self {
+        let seconds = rest.as_secs().saturating_add(1);
+        let error = format!(
+            "the tokens are changed, but an unreachable or removed node may admit writes by the former ones for {seconds} s: wait that \
+             long, and do not repeat the request"
+        );
+        let mut this = Self::overtaken("tokens_pending", error);
+        this.body.retry_after_ms = Some(seconds.saturating_mul(1000));
         this
     }
 

@@ -133,6 +133,9 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
                     groups.serve().await;
                 }
             });
+            if let Some(fleet) = self.fleet.clone() {
+                tasks.spawn(async move { fleet.node().keep_metadata_lease().await });
+            }
             while let Some(ended) = tasks.join_next().await {
                 if let Err(error) = ended {
                     return format!("a task of the application has failed: {error}");

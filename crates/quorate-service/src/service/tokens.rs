@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate::rt::nonpoison::Mutex;
 use quorate_node::{Node, ProposeError};
+use tokio::time::Instant;
 
 use crate::access::{AccessError, Digest, Token, TokenRole, Tokens, invalid};
 use crate::application::{TokenChange, TokenRequest, TokenSource};
@@ -71,13 +72,35 @@ impl MetadataTokens {
     }
 
     /// Changes the newest tokens, by compare-and-set. So the token of the client is valid at the log index of the change.
+    ///
+    /// In a fleet, a revocation or a first token succeeds only once no node admits writes by the former tokens.
     pub async fn change(&self, request: TokenRequest) -> Result<Result<(), AccessError>, ApiError> {
+        let begun = Instant::now();
+        let result = self.commit(&request).await?;
+        // A further token locks no client out, and a node asks the leader about a token that it does not know.
+        let only_adds = matches!(request.change, TokenChange::Create(_)) && request.by.is_some();
+        // These refusals tell a retry that its first attempt has succeeded, so they must wait too.
+        let is_done = matches!(result, Ok(()) | Err(AccessError::NoSuchToken(_) | AccessError::Exists(_)));
+        if only_adds || !is_done {
+            return Ok(result);
+        }
+        match self.node.enforce_metadata(request.within.saturating_sub(begun.elapsed())).await {
+            Ok(()) => Ok(result),
+            Err(rest) if result.is_ok() => Err(ApiError::tokens_pending(rest)),
+            Err(_) => {
+                let error = "a node has not confirmed the last change of the tokens yet: try again";
+                Err(ApiError::overloaded(RETRY_AFTER_MS, error))
+            }
+        }
+    }
+
+    async fn commit(&self, request: &TokenRequest) -> Result<Result<(), AccessError>, ApiError> {
         let node = self.node.with_timeout(request.within);
         for _ in 0..ATTEMPTS {
             node.read(|()| ()).await?;
             let metadata = node.metadata();
             let mut tokens = decode(&metadata.bytes).map_err(ApiError::failed)?;
-            if let Err(error) = apply(&mut tokens, &request) {
+            if let Err(error) = apply(&mut tokens, request) {
                 return Ok(Err(error));
             }
             if tokens.iter().count() > TOKENS_MAX {

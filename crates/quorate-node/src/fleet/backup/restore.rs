@@ -301,10 +301,13 @@ impl Fleet<()> {
     pub async fn restore_metadata(&self, bytes: Bytes) -> Result<bool, GroupError> {
         self.read_catalog().await?;
         let metadata = self.node().metadata();
-        if !metadata.bytes.is_empty() {
-            return Ok(metadata.bytes == bytes);
-        }
-        self.node().set_metadata(metadata.revision, bytes).await.map_err(GroupError::Catalog)
+        let is_set = match metadata.bytes.is_empty() {
+            true => self.node().set_metadata(metadata.revision, bytes).await.map_err(GroupError::Catalog)?,
+            false => metadata.bytes == bytes,
+        };
+        // These may be the first access tokens. Without a time limit, the wait cannot fail.
+        _ = self.node().enforce_metadata(std::time::Duration::MAX).await;
+        Ok(is_set)
     }
 
     /// What to do with the group that has the id of a saved one. It is an error if it is neither replaced nor the same.
