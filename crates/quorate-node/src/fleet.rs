@@ -141,6 +141,9 @@ impl<S: StateMachine> Fleet<S> {
     /// Starts a node as [`Builder::start`] does, and the replicas that it has. `new_state` returns the state of a group before its
     /// first command; it must be quick, and return the same on every node.
     ///
+    /// The states load in the background. This returns when all are loaded, or when no load has finished for an election timeout. Reads of
+    /// a group wait for its state, and [`Node::ready`] waits for all.
+    ///
     /// The builder's timeouts and its settings for snapshots hold for each group. Its limits for commands in flight hold for all together.
     ///
     /// # Errors
@@ -518,7 +521,9 @@ fn start_groups(
         node.inner().local.fleet().set_placements(Box::new(placements));
         node.inner().backups.leave_to_fleet();
         let (dir, timeout) = (builder.data_dir.clone(), builder.timeouts.request);
-        match Box::pin(start::start(builder, limits, node.clone(), catalog, new_state, wake_version)).await {
+        let (progress, loads) = tokio::sync::mpsc::channel(1);
+        let start = start::start(builder, limits, node.clone(), catalog, new_state, wake_version, progress);
+        match Box::pin(start).await {
             Ok(client) => {
                 let fleet = Fleet::<()> { client: Arc::new(client), timeout, state: PhantomData };
                 fleet.serve_queries();
@@ -529,6 +534,7 @@ fn start_groups(
                 fleet.repair_replicas();
                 fleet.balance_groups();
                 fleet.save_superseded(dir);
+                start::until_loaded(&fleet.client.setup, loads).await;
                 if let Some(within) = node.inner().joining.deferred_promotion() {
                     node.inner().vote_when_ready(within).await;
                 }

@@ -220,7 +220,7 @@ impl FleetClient {
                     Ok(_) => None,
                     // Report the failure of the local replica, if any. The same cause has most likely stopped the other replicas.
                     Err(error) => {
-                        let here = self.request(|reader| DriverRequest::Read { key, end: 0, reader }).await;
+                        let here = self.request(|reader| DriverRequest::ReadIfLoaded(key, reader)).await;
                         let cause = here.and_then(Result::err);
                         return Err(cause.map_or(error, |cause| GroupError::Failed { group, cause }));
                     }

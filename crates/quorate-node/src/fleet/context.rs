@@ -82,6 +82,8 @@ pub(crate) struct DriverContext {
     pub(crate) ready: ReplicaQueue,
     /// Writes that are not durable yet, oldest first.
     pub(crate) unsynced: VecDeque<(Position, Key, Synced)>,
+    /// Permits to load a state. Otherwise, the commands of loaded replicas would wait behind all other loads.
+    pub(crate) loading: ReplicaSemaphore,
     /// Permits to build a snapshot, and the replicas that wait for one.
     pub(crate) building: Arc<Semaphore>,
     pub(crate) builders: PermitQueue<OwnedSemaphorePermit>,
@@ -115,6 +117,7 @@ pub(crate) enum Synced {
 
 /// The result of a job.
 pub(crate) enum JobResult {
+    Loaded(Result<(), ReplicaFailure>),
     Applied {
         last: LogId,
         outcomes: Vec<(u64, CallOutcome)>,

@@ -81,6 +81,8 @@ pub(crate) enum DriverRequest {
         end: u64,
         reader: Reader,
     },
+    /// The state of a replica as it is. Unlike [`DriverRequest::Read`], this does not wait for a load, and drops the reader instead.
+    ReadIfLoaded(Key, Reader),
     /// Creates the first replica of a group that starts from a snapshot.
     Seed(Box<InitialSnapshot>),
     /// The ids of the replicas that are damaged or lost. If the shared log has lost its revision of the catalog (the [`CatalogWatermark`]), `None`
@@ -206,6 +208,7 @@ impl FleetDriver {
             workers: Workers::new(setup.limits.workers),
             ready: ReplicaQueue::default(),
             unsynced: VecDeque::new(),
+            loading: ReplicaSemaphore::new(setup.limits.workers / 2),
             building: semaphore(setup.limits.snapshots),
             builders: PermitQueue::new(),
             opening: ReplicaSemaphore::new(setup.limits.snapshots),
@@ -383,6 +386,7 @@ impl FleetDriver {
 
     /// Passes free permits to the replicas that wait for them.
     fn pass_permits(&mut self) {
+        self.context.loading.wake_waiting(&mut self.context.ready);
         let DriverContext { now, links, ready, building, builders, opening, sending, campaigning, .. } =
             &mut self.context;
         builders.revoke_unused(*now, ready);
@@ -467,6 +471,11 @@ impl FleetDriver {
                 }) => drop(reader.send(Err(cause.clone()))),
                 _ => drop(self.wake(key, |replica, _| replica.add_reader(end, reader))),
             },
+            DriverRequest::ReadIfLoaded(key, reader) => {
+                if self.replicas.get(&key).is_none_or(|replica| !replica.is_loading()) {
+                    self.take_driver_request(DriverRequest::Read { key, end: 0, reader })?;
+                }
+            }
             DriverRequest::Audit(request) => self.take_audit_request(request),
             DriverRequest::Seed(seed) => self.create_seeded(*seed)?,
             DriverRequest::Damaged(caller) => drop(caller.send(self.damaged())),

@@ -8,6 +8,7 @@ mod apply;
 mod calls;
 mod elections;
 mod heartbeats;
+mod load;
 mod messages;
 mod moves;
 mod open;
@@ -29,6 +30,7 @@ use quorate_log::LogError;
 pub(crate) use self::elections::CAMPAIGNS_MAX;
 use self::elections::Elections;
 use self::heartbeats::{Coalesced, Follower};
+use self::load::Loading;
 use self::snapshots::ReplicaSnapshots;
 use super::catalog::GroupPlan;
 use super::context::{CallOrigin, DriverContext, JobResult, Reader, Synced};
@@ -64,6 +66,7 @@ pub(crate) struct GroupReplica {
     unwritten: VecDeque<Bytes>,
     /// Responses that wait for a write, in the order of their requests.
     responses: VecDeque<(WriteSeq, ResponseTarget, ReplicaResponse)>,
+    loading: Option<Box<Loading>>,
     /// Start time of the job that runs on the state machine.
     busy_since: Option<Time>,
     /// When to repeat a job that a transient error has interrupted, and the last entry that it applies.
@@ -176,6 +179,7 @@ impl GroupReplica {
         [deadline, report, self.elections.held_until, self.first_campaign.map(|(at, _)| at)]
             .into_iter()
             .chain(retries)
+            .chain([self.load_retry_at(context.now)])
             .flatten()
             .min()
     }
@@ -195,7 +199,7 @@ impl GroupReplica {
             }
         }
         if let Some(taking_over) = self.taking_over.take().filter(|taking_over| now < taking_over.1) {
-            match self.core.transfer_outcome(&taking_over.0) {
+            match self.core.transfer_outcome(&taking_over.0).filter(|_| !self.is_loading()) {
                 None => self.taking_over = Some(taking_over),
                 Some(Ok(())) => self.core.take_over(now, host.random()),
                 Some(Err(_)) => {}
@@ -332,6 +336,7 @@ impl GroupReplica {
     /// Takes the result of a job.
     pub(crate) fn finish(&mut self, context: &mut DriverContext, done: JobResult) {
         match done {
+            JobResult::Loaded(result) => self.loaded(context.now, result),
             JobResult::Applied { last, outcomes, is_complete } => {
                 self.applied(context, last, outcomes, is_complete)
             }

@@ -25,7 +25,7 @@ use crate::storage::state_bytes::PIECE_BYTES;
 /// Maximum size of a snapshot that a transfer holds in memory. Such snapshots have their own limit, so they do not wait for large ones.
 pub(crate) const SMALL_BYTES_MAX: u64 = 512 << 10;
 /// Bytes at the beginning of a snapshot that are sure to include its [`SnapshotPosition`].
-const POSITION_BYTES_MAX: usize = 16 << 10;
+pub(crate) const POSITION_BYTES_MAX: usize = 16 << 10;
 
 /// A snapshot file that a transfer reads. It stays readable when a newer snapshot replaces it.
 ///

@@ -32,7 +32,7 @@ const DRIVER_REQUESTS_MAX: usize = 1024;
 /// Pause before the next attempt to read the shared log.
 const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Opens the replicas, and runs the driver until the node stops.
+/// Opens the replicas, and runs the driver until the node stops. See [`until_loaded`] for `progress`.
 pub(crate) async fn start(
     builder: Builder,
     limits: Limits,
@@ -40,6 +40,7 @@ pub(crate) async fn start(
     catalog: Arc<Catalog>,
     new_state: NewState,
     wake_version: Option<u32>,
+    progress: mpsc::Sender<()>,
 ) -> Result<FleetClient, StartError> {
     if node.is_log_only() {
         return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
@@ -75,7 +76,7 @@ pub(crate) async fn start(
     let checkpoints =
         builder.verify_every.and(host.blocking(move || CHECKSUMS.read(&dir, cluster)).await.ok());
     let checkpoints = Arc::new(checkpoints.unwrap_or_default());
-    let opened = open_replicas(&Setup { checkpoints, ..setup.clone() }, builder.bind_timeout).await;
+    let opened = open_replicas(&Setup { checkpoints, ..setup.clone() }, progress, builder.bind_timeout).await;
     let opened = match opened {
         Ok(opened) => opened,
         Err(cause) => {
@@ -110,6 +111,15 @@ pub(crate) async fn start(
     })
 }
 
+/// Waits until all states are loaded, or no load has finished for an election timeout.
+///
+/// The node already takes part in its groups. But an application that calls them right after the start would run into its timeouts while
+/// thousands of replicas wait for their load.
+pub(crate) async fn until_loaded(setup: &Setup, mut progress: mpsc::Receiver<()>) {
+    let stall_max = setup.options.election_timeout_max;
+    while tokio::time::timeout(stall_max, progress.recv()).await == Ok(Some(())) {}
+}
+
 /// Opens the shared log, and repeats that after a failed read until the bind timeout.
 async fn open_storage(builder: &Builder, owner: Uid, limits: Limits) -> Result<GroupStorage, StartError> {
     let started = Instant::now();
@@ -132,13 +142,17 @@ async fn open_storage(builder: &Builder, owner: Uid, limits: Limits) -> Result<G
 }
 
 /// Opens the replicas, and repeats that after a transient error until the `timeout`.
-async fn open_replicas(setup: &Setup, timeout: Duration) -> Result<OpenedReplicas, String> {
+async fn open_replicas(
+    setup: &Setup,
+    progress: mpsc::Sender<()>,
+    timeout: Duration,
+) -> Result<OpenedReplicas, String> {
     let started = Instant::now();
     loop {
-        let opening = setup.clone();
+        let (opening, progress) = (setup.clone(), progress.clone());
         match setup
             .host
-            .blocking(move || OpenedReplicas::open(&opening))
+            .blocking(move || OpenedReplicas::open(&opening, &progress))
             .await
             .map_err(|error| error.to_string())?
         {

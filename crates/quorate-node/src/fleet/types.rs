@@ -119,7 +119,8 @@ pub struct Limits {
     /// At most two go to the same node. Those known to have at most 512 KiB count only while they are written; 16 of them go to
     /// each node.
     pub snapshots: usize,
-    /// Maximum threads for state machines. A slow group occupies one of them. The default is 64.
+    /// Maximum threads for state machines. A slow group occupies one of them. Up to half of them load states after a start.
+    /// The default is 64.
     pub workers: usize,
     /// Memory for the idempotency keys of all replicas, in bytes. The default is 512 MiB.
     ///
@@ -325,7 +326,7 @@ pub enum HealthProblem {
         /// The node with that disk.
         node: NodeId,
     },
-    /// The state machine has applied nothing for an election timeout, or is far behind.
+    /// The state machine has applied nothing for an election timeout, is far behind, or is still being loaded after a start.
     ApplyLags {
         /// Committed entries that are not applied.
         entries: u64,
@@ -371,6 +372,7 @@ impl fmt::Display for HealthProblem {
             Self::NoLeader => f.write_str("no leader; check that a majority of its voters is up, or if they are lost, recover the group"),
             Self::TimersOverdue => f.write_str("its timers are overdue; unless it is working off a backlog, check that the catalog has a quorum, and that all members run the same program"),
             Self::OverQuota => f.write_str("over its quota; delete data, or split the group"),
+            Self::ApplyLags { entries: 0 } => f.write_str("the state machine is busy with a snapshot"),
             Self::ApplyLags { entries } => write!(f, "the state machine is {entries} entries behind"),
             Self::MemberAway { node } => write!(f, "its replica on node {node} does not respond, or stores no entries"),
         }

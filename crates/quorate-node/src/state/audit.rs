@@ -231,7 +231,9 @@ impl dyn Audited {
             record.replay_mismatch.is_some() || earlier.responses.range().end >= record.responses.range().end
         };
         if let Some(earlier) = record.earlier.as_deref().filter(is_open) {
-            return Checkpoint { mismatch: record.replay_mismatch, ..earlier.clone() };
+            // A replica of a fleet recalls its mismatch only when it has loaded its snapshot.
+            let unrecalled = earlier.mismatch.filter(|_| record.responses.range().end == 0);
+            return Checkpoint { mismatch: record.replay_mismatch.or(unrecalled), ..earlier.clone() };
         }
         let responses = record.responses.clone();
         drop(record);

@@ -1,11 +1,13 @@
 //! A group that is slow, faulty or too large delays no other. Commands and states that a fleet cannot take.
 
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
 use quorate_node::{StartError, Time};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::*;
+use crate::common::sums::{HookedSum, Step};
 use crate::common::timers::Renewals;
 
 /// On real threads, because a simulated machine runs blocking work in place.
@@ -43,6 +45,51 @@ async fn a_group_that_blocks_in_apply_delays_no_other() {
     assert_eq!((blocked.await.unwrap().unwrap(), later.await.unwrap().unwrap()), (0, 1));
     assert!(join_all(readers).await.into_iter().all(|read| read.unwrap().is_ok()));
     replica(&fleet, 1, |status| status.illness.is_none()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[expect(clippy::await_holding_lock, reason = "the lock holds up state machines")]
+async fn states_that_block_while_they_load_delay_neither_the_start_nor_other_groups() {
+    static LOADS: Mutex<()> = Mutex::new(());
+    let gated = |group| {
+        HookedSum::new(move |step, number| {
+            if matches!((group, step), (1 | 2, Step::Apply) | (3, Step::ReadSnapshot)) {
+                drop(LOADS.lock());
+            }
+            Ok(number)
+        })
+    };
+    let place = Place::new();
+    let one = Fleet::start(place.builder(1).bootstrap(), |_| HookedSum::plain()).await.unwrap();
+    let two = Fleet::start(place.builder(2).join_as_learner(place.addr(1)), gated).await.unwrap();
+    for group in 1..=4 {
+        let both = Placement::voters([1, 2]).preferring(group);
+        let placement = if group <= 2 { both } else { Placement::voters([2]) };
+        let state = GroupSnapshot::at(&HookedSum::plain(), 0).unwrap();
+        one.create_from(group, placement, state).await.unwrap().propose(5).await.unwrap();
+        assert_eq!(two.group(group).read(|state| state.sum).await, Ok(5));
+    }
+    two.shutdown().await;
+
+    let gate = LOADS.lock().unwrap();
+    let two = within(Fleet::start(place.builder(2), gated)).await.unwrap();
+    assert_eq!(two.group(4).propose(1).await, Ok(6));
+    assert_eq!(one.group(1).propose(1).await, Ok(6), "a replica that loads counts for the quorum");
+    fails!(hasty(&one).group(2).propose(0), _);
+    let brief = Duration::from_millis(50);
+    for group in (1..=3).map(|group| two.with_timeout(brief).group(group)) {
+        fails!(group.read_stale(|_| ()), GroupError::Timeout { .. });
+        fails!(group.read(|_| ()), _);
+        let status = group.status().await.unwrap();
+        assert!(matches!(status.illness, Some(HealthProblem::ApplyLags { .. })), "{status:?}");
+        assert_ne!(status.leader, Some(2));
+    }
+    assert!(two.node().ready(brief).await.is_err());
+
+    drop(gate);
+    assert_eq!(two.group(3).read_stale(|state| state.sum).await, Ok(5));
+    assert_eq!(two.group(1).read(|state| state.sum).await, Ok(6));
+    _ = eventually(async || two.node().ready(DEADLINE).await, Result::is_ok).await;
 }
 
 #[tokio::test(crate = "world")]

@@ -26,7 +26,7 @@ impl FleetDriver {
     pub(super) fn take_audit_request(&mut self, request: AuditRequest) {
         match request {
             AuditRequest::State(key, caller) => {
-                if let Some(replica) = self.replicas.get(&key) {
+                if let Some(replica) = self.replicas.get(&key).filter(|replica| !replica.is_loading()) {
                     drop(caller.send(replica.state().clone()));
                 }
             }

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::task::Context;
 
 use quorate_log::LogError;
+use tokio::sync::mpsc;
 
 use super::{Absent, FleetDriver};
 use crate::fleet::catalog::GroupPlan;
@@ -51,7 +52,7 @@ pub(crate) struct InitialSnapshot {
 
 impl OpenedReplicas {
     /// Opens all replicas. One that fails does not stop the others, unless the error is transient or its label is undecodable. Blocks.
-    pub(crate) fn open(setup: &Setup) -> Result<Self, ReplicaFailure> {
+    pub(crate) fn open(setup: &Setup, progress: &mpsc::Sender<()>) -> Result<Self, ReplicaFailure> {
         let watermark = CatalogWatermark::decode(setup.log.note().as_deref())?;
         let mut opened =
             Self { replicas: BTreeMap::new(), absent: BTreeMap::new(), watermark, orphans: Vec::new() };
@@ -63,7 +64,7 @@ impl OpenedReplicas {
             }
             let label =
                 Label::decode(&stored.label).map_err(|cause| format!("a replica cannot be read: {cause}"))?;
-            match GroupReplica::open(setup, &label, &stored) {
+            match GroupReplica::open(setup, &label, &stored, progress) {
                 Ok(replica) => drop(opened.replicas.insert(stored.key, replica)),
                 Err(transient @ ReplicaFailure::Transient(_)) => return Err(transient),
                 Err(failure) => {

@@ -425,11 +425,8 @@ impl Fleet<()> {
         }
         let (setup, key, initial_members) =
             (self.client.setup.clone(), replica_id.since, plan.initial_members.clone());
-        let running = self
-            .client
-            .request(|reader| DriverRequest::Read { key, end: 0, reader })
-            .await
-            .and_then(Result::ok);
+        let running =
+            self.client.request(|reader| DriverRequest::ReadIfLoaded(key, reader)).await.and_then(Result::ok);
         Ok((plan, StoredReplica { setup, group, key, initial_members, running }))
     }
 

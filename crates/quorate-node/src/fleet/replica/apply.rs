@@ -1,4 +1,5 @@
-//! Schedules the jobs of a replica's state machine: to install a snapshot, to freeze the state for one, or to apply committed entries.
+//! Schedules the jobs of a replica's state machine: to load it, to install a snapshot, to freeze the state for one, or to apply
+//! committed entries.
 //!
 //! A replica has one such job at a time. It runs on a worker's thread, so a slow state machine does not delay the driver.
 
@@ -21,6 +22,9 @@ use quorate_host::HostDirectory;
 impl GroupReplica {
     /// Gives the state machine its next job, if it has none.
     pub(super) fn work(&mut self, context: &mut DriverContext) {
+        if self.is_loading() {
+            return self.load(context);
+        }
         if let Some(again) = self.apply_again.take_if(|again| again.0 <= context.now) {
             self.apply(context, again.1);
         }
@@ -43,7 +47,9 @@ impl GroupReplica {
             let is_ahead =
                 |plan: &Arc<GroupPlan>| plan.skipped.iter().any(|index| *index > machine.applied_index());
             let blanked = blank(&log, key, plan.filter(is_ahead), last.index).map_err(ReplicaFailure::from);
-            match blanked.and_then(|()| apply_up_to(&log, key, group, &machine, last.index, &mut outcomes)) {
+            match blanked
+                .and_then(|()| apply_up_to(&log, key, group, &machine, last.index, Some(&mut outcomes)))
+            {
                 Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
                 Err(ReplicaFailure::Transient(cause)) => {
                     tracing::debug!(cause, "cannot read the entries to apply; trying again");
@@ -84,7 +90,7 @@ impl GroupReplica {
     }
 
     pub(crate) fn has_applied(&self, index: u64) -> bool {
-        index < next_index(self.core.applied())
+        index < self.applied_end()
     }
 
     /// Drops the stored responses that no caller has asked for since several calls of this. See [`ReplicaState::expire_responses`].
@@ -94,13 +100,13 @@ impl GroupReplica {
 }
 
 /// Applies the entries that the state lacks, up to the index `last`. Blocks.
-fn apply_up_to(
+pub(super) fn apply_up_to(
     log: &quorate_log::shared::SharedLog<HostDirectory>,
     key: Key,
     group: GroupId,
     machine: &ReplicaState,
     last: u64,
-    outcomes: &mut Vec<(u64, CallOutcome)>,
+    mut outcomes: Option<&mut Vec<(u64, CallOutcome)>>,
 ) -> Result<(), ReplicaFailure> {
     let mut next = next_index(machine.header().applied.as_ref());
     while next <= last {
@@ -108,7 +114,12 @@ fn apply_up_to(
         if entries.is_empty() {
             return Err(ReplicaFailure::Damage(format!("its log lacks the committed entry {next}")));
         }
-        machine.apply(&entries, outcomes).map_err(|cause| with_remedy(cause, group, machine, &entries))?;
+        let applied = match &mut outcomes {
+            Some(outcomes) => machine.apply(&entries, outcomes),
+            // No caller waits for a replay, and all its responses together may not fit into memory.
+            None => entries.chunks(1).try_for_each(|entry| machine.apply(entry, &mut Vec::new())),
+        };
+        applied.map_err(|cause| with_remedy(cause, group, machine, &entries))?;
         next += entries.len() as u64;
     }
     machine.publish();

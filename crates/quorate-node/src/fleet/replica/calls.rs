@@ -153,6 +153,9 @@ impl GroupReplica {
                 context.complete_call(caller, outcome);
             }
         }
+        if self.is_loading() {
+            return;
+        }
         let applied = next_index(self.core.applied());
         for (_, reader) in self.readers.extract_if(.., |(end, _)| *end <= applied) {
             // The reader may have given up.

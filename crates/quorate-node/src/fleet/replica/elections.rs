@@ -44,13 +44,13 @@ pub(super) struct Elections {
 }
 
 impl GroupReplica {
-    /// When the timer of the core is due, after the delays of the three rules above.
+    /// When the timer of the core is due, after the delays of the three rules above. A replica that loads its state has none.
     ///
     /// These only postpone a campaign, which is always safe. The replica still responds to the vote requests of others.
     pub(super) fn deadline(&self) -> Option<Time> {
         let (deadline, elections) = (self.core.deadline()?, &self.elections);
         let awaited = if elections.unanswered.is_empty() { Time::ZERO } else { elections.awaited_until };
-        (!elections.is_queued).then(|| deadline.max(awaited).max(elections.not_before))
+        (!elections.is_queued && !self.is_loading()).then(|| deadline.max(awaited).max(elections.not_before))
     }
 
     /// Sends the vote requests of a campaign to the voters that can be reached, once it is this replica's turn.

@@ -3,12 +3,14 @@
 //! Snapshot and log become durable independently, so this also reconciles them after a crash.
 
 use std::collections::VecDeque;
+use std::io::Read as _;
 use std::sync::Arc;
 
 use quorate_core::log::{Log, next_index};
 use quorate_core::message::EntryIds;
 use quorate_core::{Stored, Time};
 use quorate_log::shared::StoredGroup;
+use tokio::sync::mpsc;
 
 use super::GroupReplica;
 use super::snapshots::ReplicaSnapshots;
@@ -17,8 +19,9 @@ use crate::fleet::entry::{
     DAMAGED, EntryHeader, EntryKind, GroupMembership, Label, LeaderId, LogId, Placed, Vote, extend,
 };
 use crate::fleet::failure::ReplicaFailure;
-use crate::fleet::replica_state::ReplicaState;
+use crate::fleet::replica_state::{ReplicaState, SnapshotPosition};
 use crate::fleet::skip;
+use crate::fleet::snapshot_files::POSITION_BYTES_MAX;
 use crate::state::audit::Audited;
 use crate::state::command::decode;
 use crate::state::fingerprint::mix;
@@ -29,7 +32,9 @@ struct RecoveredLog {
     vote: Option<Vote>,
     log: Log<LeaderId>,
     snapshot: Option<(LogId, u64)>,
-    /// The memberships in the log that are not applied.
+    /// Where the state will be once it is loaded. `None` for a new replica.
+    loaded: Option<SnapshotPosition>,
+    /// The memberships in the log after that position.
     members: Vec<(Option<LogId>, GroupMembership)>,
 }
 
@@ -56,11 +61,12 @@ impl GroupReplica {
         Self::new(setup, now, label, machine, found)
     }
 
-    /// Loads the snapshot, and applies the entries that are known to be committed. Blocks.
+    /// Reads the vote, the position of the snapshot and the log ids. The state is [loaded](super::load) later. Blocks.
     pub(crate) fn open(
         setup: &Setup,
         label: &Label,
         stored: &StoredGroup,
+        progress: &mpsc::Sender<()>,
     ) -> Result<Box<Self>, ReplicaFailure> {
         skip::blank(
             &setup.log,
@@ -72,21 +78,12 @@ impl GroupReplica {
             return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
         }
         let machine = setup.empty_state(label.group, label.initial_members.clone())?;
-        #[cfg(feature = "testing")]
-        setup.probe.iter().for_each(|probe| probe.observe(label, &machine, false));
         machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
         let mut found =
             RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
-        let loaded = match setup.snapshots.reader(stored.key) {
-            // The log still has all entries.
-            Err(error) if error.is_damage() && stored.purged.is_none() => None,
-            loaded => loaded?,
-        };
-        if let Some(snapshot) = loaded {
-            let bytes = machine.install_file(snapshot)??;
-            found.snapshot = machine.header().applied.map(|last| (last, bytes));
-        }
-        let snapshot = found.snapshot.map(|(last, _)| last);
+        let (mut loaded, bytes) = snapshot_position(setup, label, stored)?;
+        let snapshot = loaded.applied;
+        found.snapshot = snapshot.map(|last| (last, bytes));
         let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;
         if next_index(purged.as_ref()) > next_index(snapshot.as_ref()) {
             return Err(ReplicaFailure::Damage("its snapshot is missing, or older than its log".to_owned()));
@@ -121,24 +118,28 @@ impl GroupReplica {
                 }
                 match kind {
                     _ if id.index < covered => {}
-                    _ if Some(id.index) <= committed => {
-                        let (group, entries) = (label.group, &[entry]);
-                        let applied = machine.apply(entries, &mut Vec::new());
-                        applied.map_err(|cause| skip::with_remedy(cause, group, &machine, entries))?;
+                    EntryKind::Members(members) if Some(id.index) <= committed => {
+                        loaded = SnapshotPosition { applied: Some(id), members_at: Some(id), members };
                     }
+                    _ if Some(id.index) <= committed => loaded.applied = Some(id),
                     EntryKind::Members(members) => found.members.push((Some(id), members)),
                     _ => {}
                 }
             }
         }
         found.log = Log::new(purged, ids.runs().iter().copied());
-        machine.publish();
-        Ok(Self::new(setup, Time::ZERO, label, machine, found))
+        found.loaded = Some(loaded);
+        let mut replica = Self::new(setup, Time::ZERO, label, machine, found);
+        replica.schedule_load(progress);
+        Ok(replica)
     }
 
     fn new(setup: &Setup, now: Time, label: &Label, machine: ReplicaState, found: RecoveredLog) -> Box<Self> {
         let header = machine.header();
-        let (applied, of_state) = (header.applied, (header.members_at, header.members.clone()));
+        let (applied, of_state) = match found.loaded {
+            Some(loaded) => (loaded.applied, (loaded.members_at, loaded.members)),
+            None => (header.applied, (header.members_at, header.members.clone())),
+        };
         drop(header);
         let mut members = found.members;
         let effective = members.pop();
@@ -181,6 +182,7 @@ impl GroupReplica {
             space_transfer_at: Time::ZERO,
             unwritten: VecDeque::new(),
             responses: VecDeque::new(),
+            loading: None,
             busy_since: None,
             apply_again: None,
             snapshots,
@@ -198,6 +200,27 @@ impl GroupReplica {
             failure: None,
         })
     }
+}
+
+/// Verifies the checksum of the snapshot, and returns its position and size. Without a snapshot, the position is that of an empty state.
+fn snapshot_position(
+    setup: &Setup,
+    label: &Label,
+    stored: &StoredGroup,
+) -> Result<(SnapshotPosition, u64), ReplicaFailure> {
+    let file = match setup.snapshots.reader(stored.key) {
+        // The log still has all entries.
+        Err(error) if error.is_damage() && stored.purged.is_none() => None,
+        file => file?,
+    };
+    let Some(mut file) = file else {
+        let members = label.initial_members.clone();
+        return Ok((SnapshotPosition { applied: None, members_at: None, members }, 0));
+    };
+    let mut start = Vec::new();
+    let read = file.by_ref().take(POSITION_BYTES_MAX as u64).read_to_end(&mut start);
+    read.map_err(|error| file.classify(&error))?;
+    Ok((SnapshotPosition::of(&start)?, file.data_len()))
 }
 
 /// Whether the log continues the snapshot that ends at `last`.

@@ -307,8 +307,9 @@ impl GroupReplica {
 
     // --- Installing.
 
+    /// A load counts too: only its end shows whether the state is disputed, and must be saved before a snapshot replaces it.
     pub(crate) fn is_installing(&self) -> bool {
-        self.snapshots.sender.is_some()
+        self.snapshots.sender.is_some() || self.is_loading()
     }
 
     /// Offers a complete snapshot to the core.

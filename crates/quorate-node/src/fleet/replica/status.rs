@@ -45,7 +45,7 @@ impl GroupReplica {
             is_moving: self.is_moving(),
             last_index: self.core.log().last().map(|id| id.index),
             committed: self.core.committed().map(|id| id.index),
-            applied: self.core.applied().map(|id| id.index),
+            applied: self.applied_end().checked_sub(1),
             log_bytes: context.setup.log.bytes_of(self.key()),
             snapshot_bytes: self.snapshots.bytes,
             deduplication_bytes: self.machine.deduplication_bytes(),
@@ -71,8 +71,10 @@ impl GroupReplica {
 
     fn problem(&self, context: &DriverContext) -> Option<HealthProblem> {
         let now = context.now;
-        let entries = next_index(self.core.committed()).saturating_sub(next_index(self.core.applied()));
-        if self.leader(now).is_none() {
+        let entries = next_index(self.core.committed()).saturating_sub(self.applied_end());
+        if self.is_loading() {
+            Some(HealthProblem::ApplyLags { entries })
+        } else if self.leader(now).is_none() {
             Some(HealthProblem::NoLeader)
         } else if self.quota_bytes() > context.setup.limits.group_bytes {
             Some(HealthProblem::OverQuota)
