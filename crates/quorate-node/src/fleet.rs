@@ -82,6 +82,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
 #[doc(hidden)]
 pub use self::backup::SavedGroup;
@@ -119,6 +120,9 @@ pub use crate::storage::{spool::Spool, state_bytes::EncodedState};
 
 /// Maximum index of a snapshot from which a group starts.
 const SEED_INDEX_MAX: u64 = 1 << 62;
+
+/// Additional time for the other replicas to store and decode the first state of a group, as a multiple of the time that this node took.
+const SEED_COPY_FACTOR: u32 = 4;
 
 /// A node with many groups, whose states have the type `S`. For several kinds of state, let `S` be an enum.
 ///
@@ -232,6 +236,8 @@ impl<S: StateMachine> Fleet<S> {
     /// A state that was in a group before gets a call of [`restored`](StateMachine::restored), and continues with greater indexes. Its
     /// time does not go back. The request ids of that group are expired here, and its idempotency keys are unknown.
     ///
+    /// The time to decode and store the state does not count for the timeout. The move gets four times that time in addition.
+    ///
     /// # Errors
     ///
     /// As for [`create`](Self::create) and [`place`](Self::place), and [`GroupError::NoSpace`] if the state does not fit on this node. If
@@ -256,7 +262,7 @@ impl<S: StateMachine> Fleet<S> {
         placement: Placement,
         snapshot: SavedState,
     ) -> Result<Group<S>, GroupError> {
-        let (client, mut budget) = (&self.client, self.client.retry_budget(self.timeout));
+        let (client, budget) = (&self.client, self.client.retry_budget(self.timeout));
         let (old, unasked) = old.unzip();
         self.check(&placement, &budget).await?;
         let mut replaced = 0;
@@ -268,11 +274,17 @@ impl<S: StateMachine> Fleet<S> {
         if !client.setup.log.has_space_for_snapshot(bytes, replaced) {
             return Err(GroupError::NoSpace { group: id });
         }
-        let (setup, node) = (client.setup.clone(), client.setup.node);
+        let (setup, node, began) = (client.setup.clone(), client.setup.node, Instant::now());
         let loaded = client.setup.host.blocking(move || Self::load(&setup, id, snapshot)).await;
         let (machine, index) = loaded
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Invalid { cause })?;
+        let mut budget = client.retry_budget(self.timeout);
+        if began.elapsed() > client.setup.options.lease {
+            // A node of the placement may have left during a long load.
+            self.check(&placement, &budget).await?;
+        }
+        let load_time = began.elapsed();
         let now = client.preparer.prepare_seed(&machine, budget.left()).await?;
         let change = match old {
             None => CatalogCommand::Create { group: id, placement: placement.clone(), seeded_on: Some(node) },
@@ -284,7 +296,7 @@ impl<S: StateMachine> Fleet<S> {
         let since = client.change(&change, &budget).await?;
         client.until((id, since), &mut budget, |_| Some(())).await.ok_or_else(|| budget.unknown(id))?;
         let label = GroupPlan::new(since, placement, Some(node)).label(id, ReplicaId { node, since });
-        let setup = client.setup.clone();
+        let (setup, began) = (client.setup.clone(), Instant::now());
         let stored = client.setup.host.blocking(move || {
             let last = LogId::new(LeaderId { term: 0, node_id: label.replica_id }, index);
             machine.begin(last, label.initial_members.clone(), now);
@@ -292,7 +304,10 @@ impl<S: StateMachine> Fleet<S> {
             let bytes = stored.map_err(|error| error.to_string())?;
             Ok(Box::new(InitialSnapshot { label, machine, snapshot: (last, bytes) }))
         });
-        let seed = match stored.await.unwrap_or_else(|error| Err(error.to_string())) {
+        let stored = stored.await.unwrap_or_else(|error| Err(error.to_string()));
+        let copy_time = (load_time + began.elapsed()).saturating_mul(SEED_COPY_FACTOR);
+        let mut budget = client.retry_budget(self.timeout.saturating_add(copy_time));
+        let seed = match stored {
             Ok(seed) => seed,
             // The group stays in the catalog without a state. So the status names it, until the restore is repeated.
             Err(cause) if old.is_some() => return Err(GroupError::Failed { group: id, cause }),

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::snapshots::{large, large_fleets};
 use super::*;
+use crate::common::sums::{HookedSum, Step};
 
 async fn create(fleet: &Fleet<Lines>, group: GroupId, voters: &[NodeId]) {
     fleet.create(group, Placement::voters(voters.iter().copied())).await.unwrap();
@@ -375,4 +376,32 @@ async fn a_failed_read_fails_a_recovery_instead_of_giving_the_survivor_up() {
     disk.heal();
     assert_eq!(a.recover(place.path("survivors")).await.unwrap().created, 1);
     assert_eq!(lines(&a, 7).await.len(), 7);
+}
+
+/// Starts a node whose states take `time` for one step. Only node 1 votes in the catalog.
+async fn slow_in(place: &Place, id: NodeId, slow: Step, time: Duration) -> Fleet<HookedSum> {
+    let hook = move |step, number| {
+        if step == slow {
+            World::compute(time);
+        }
+        Ok(number)
+    };
+    let builder = place.builder(id).verify_every(None);
+    let builder = if id == 1 { builder.bootstrap() } else { builder.join_as_learner(place.addr(1)) };
+    Fleet::start(builder, move |_| HookedSum::new(hook)).await.unwrap()
+}
+
+#[tokio::test(crate = "world")]
+async fn a_state_that_is_slow_to_decode_is_created_and_recovered() {
+    let place = Place::for_long_waits();
+    let start =
+        async |id, seconds| slow_in(&place, id, Step::ReadSnapshot, Duration::from_secs(seconds)).await;
+    // Node 1 takes longer than its timeout, and node 2 longer than a query may be silent.
+    let (one, two, three) = (start(1, 15).await, start(2, 51).await, start(3, 0).await);
+    let one = one.with_timeout(Duration::from_secs(10));
+    let state = GroupSnapshot::at(&HookedSum::plain(), 0).unwrap();
+    one.create_from(7, Placement::voters([2, 3]), state).await.unwrap().propose(5).await.unwrap();
+    lose(&one, &three).await;
+    assert_eq!(one.recover(place.path("survivors")).await.unwrap().created, 1);
+    assert_eq!(two.group(7).read(|state| state.sum).await, Ok(5));
 }

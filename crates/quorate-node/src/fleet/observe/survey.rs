@@ -52,6 +52,8 @@ pub(crate) const STATES_MAX: usize = 4;
 const STATE_QUERIES_MAX: usize = 128;
 /// The cause of a query whose stream has ended early.
 const BROKEN: &str = "the connection broke";
+/// The cause of a query that has run into a timeout.
+const LATE: &str = "the time is over";
 /// Maximum groups that a survey names.
 const NAMED_MAX: usize = 100;
 /// The pause of queries to a node that did not respond, as a multiple of the time that the failed query took.
@@ -322,7 +324,21 @@ impl Fleet<()> {
         node: NodeId,
         query: FleetQuery,
     ) -> Result<(T, StateBytes), QueryError> {
-        self.repeat_query(node, query, |stream| self.receive_state(stream)).await
+        self.repeat_query(node, query, |mut stream| async move {
+            let head = loop {
+                match response(&mut stream).await {
+                    // A rebuild decodes a state and replays its log, which may take any time. So wait while the node responds.
+                    Err(QueryError::Unreachable(cause))
+                        if cause == LATE && matches!(query, FleetQuery::Rebuilt { .. }) =>
+                    {
+                        self.status_on(node).await?;
+                    }
+                    head => break head?,
+                }
+            };
+            self.receive_state(head, stream).await
+        })
+        .await
     }
 
     /// Sends a query, and repeats it if its connection breaks. A backup or a recovery would otherwise give the node up.
@@ -350,11 +366,11 @@ impl Fleet<()> {
         receive(opened?).await
     }
 
-    async fn receive_state<T: DeserializeOwned>(
+    async fn receive_state<T>(
         &self,
+        StateHead { about, size }: StateHead<T>,
         mut stream: FrameStream,
     ) -> Result<(T, StateBytes), QueryError> {
-        let StateHead { about, size } = response(&mut stream).await?;
         // A failure of the local disk must not count as silence of the other node.
         let unstored = |error| GroupError::Invalid {
             cause: format!("cannot store a temporary copy of the state: {error}"),
@@ -527,7 +543,7 @@ async fn receive(stream: &mut FrameStream) -> Result<Bytes, QueryError> {
 }
 
 fn late<T>(_: tokio::time::error::Elapsed) -> Result<T, QueryError> {
-    Err(unreachable("the time is over"))
+    Err(unreachable(LATE))
 }
 
 fn unreachable(cause: impl ToString) -> QueryError {
