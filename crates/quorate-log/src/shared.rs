@@ -36,7 +36,8 @@
 //!
 //! Busy groups should not be copied again and again. So [`SharedLog::pinning`] names the groups that hold more than a small
 //! remainder in the older half of the limit, and the caller purges them. A group that cannot be purged blocks no other: the files
-//! then take about the limit plus the entries of that group.
+//! then take about the limit plus the entries of that group. For a large state, copying its entries is cheaper than a snapshot; see
+//! [`Options::defers_snapshots`].
 //!
 //! [`SharedLog::has_space`] turns false while three segments and the largest snapshot still fit on the disk. The log then keeps the
 //! file of one more segment, which other programs cannot take. Votes, purges and removals use that rest, and the files of collected
@@ -141,12 +142,20 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Recent records kept in memory, in bytes. Records that are not yet written are kept in addition.
     pub cache_bytes: u64,
+    /// Whether a group whose entries are smaller than its snapshot is left out of [`SharedLog::pinning`] while the disk has ample space.
+    /// The files may then exceed `bytes_max` by twice the size of all snapshots. Off by default.
+    pub defers_snapshots: bool,
 }
 
 impl Options {
     /// Options for a log of this size: at least 16 segments of at most 16 MiB, and a cache of 16 MiB.
     pub fn with_limit(bytes_max: u64) -> Self {
-        Self { bytes_max, segment_bytes: (bytes_max / 16).min(16 << 20), cache_bytes: 16 << 20 }
+        Self {
+            bytes_max,
+            segment_bytes: (bytes_max / 16).min(16 << 20),
+            cache_bytes: 16 << 20,
+            defers_snapshots: false,
+        }
     }
 }
 
@@ -199,7 +208,7 @@ pub struct StoredGroup {
 /// # Errors
 /// [`LogError::WrongLog`], and those of [`open`](crate::open). Acknowledged data is unchanged.
 pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Result<Opened<D>, LogError> {
-    let Options { bytes_max, segment_bytes, cache_bytes } = options;
+    let Options { bytes_max, segment_bytes, cache_bytes, defers_snapshots } = options;
     let options = crate::Options { segment_bytes, tail_bytes: cache_bytes, ..crate::Options::default() };
     let mut replay = RecordReplay::new(directory.location(), owner);
     let crate::Opened { log, mut writer, report } = open_with(directory.clone(), options, Some(&mut replay))?;
@@ -219,7 +228,8 @@ pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Resul
     let inner =
         SharedLogInner { table, hook: OnceLock::new(), spare_bytes: AtomicU64::new(0), snapshot_bytes };
     let log = SharedLog { log, inner: Arc::new(inner) };
-    writer.layer = Some(Box::new(Collector::new(log.clone(), bytes_max)));
+    let deferred = defers_snapshots.then(|| snapshots.clone());
+    writer.layer = Some(Box::new(Collector::new(log.clone(), bytes_max, deferred)));
     Ok(Opened { log, snapshots, writer, owner, report })
 }
 

@@ -138,6 +138,30 @@ fn busy_groups_are_named_instead_of_copied_and_lagging_ones_block_nothing() {
 }
 
 #[test]
+fn a_snapshot_is_deferred_until_the_entries_are_as_large_if_the_disk_has_space() {
+    for (capacity, is_deferred) in [(None, true), (Some(8 * LIMIT), false)] {
+        let (disk, mut options) = (SimDisk::new(1), Options::with_limit(LIMIT));
+        disk.set_capacity(capacity);
+        options.defers_snapshots = true;
+        let Opened { log, snapshots, mut writer, .. } = shared::open(disk, OWNER, options).unwrap();
+        (0..2).for_each(|key| _ = log.create(key, b"").unwrap());
+        // Group 0 has a large state. Group 1 has none, and its entries become garbage.
+        snapshots.save(0, &vec![0; 2 * LIMIT as usize]).unwrap();
+        for index in (0..).take_while(|_| !log.pinning().contains(&0)) {
+            (0..2).for_each(|key| _ = log.append(key, index, &[entry(key, index, 967)]).unwrap());
+            while writer.step().unwrap() {}
+            if log.pinning().contains(&1) {
+                log.purge(1, index, b"").unwrap();
+            }
+            assert!(index < 1000 && log.bytes() <= 2 * LIMIT + 3 * log.bytes_of(0), "{}", log.bytes());
+        }
+        assert_eq!(log.bytes_of(0) >= 2 * LIMIT, is_deferred);
+        let (appended, written) = (2 * log.bytes_of(0), log.durable().unwrap());
+        assert!(written < appended * 3 / 2, "{written} bytes for {appended}");
+    }
+}
+
+#[test]
 fn a_damaged_entry_is_not_copied_and_its_group_is_named() {
     let disk = SimDisk::new(1);
     let Opened { log, mut writer, .. } = open(&disk);

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use super::record::{LogChange, RecordPosition, stage};
-use super::{GroupTable, Position, SharedLog, read};
+use super::{GroupTable, Position, SharedLog, Snapshots, read};
 use crate::error::LogError;
 use crate::files::Directory;
 use crate::format::{FILE_HEADER, record_size};
@@ -34,9 +34,15 @@ const SEGMENTS_ASIDE: u64 = 4;
 const STEPS: u64 = 16;
 /// Maximum number of groups that surveys visit for each purge, truncation or removal.
 const GROUPS_PER_DELETION: usize = 64;
+/// Snapshots are deferred only while the free space is this multiple of the log. Their states may have grown by all of it.
+const DEFERRAL_FREE_FACTOR: u64 = 4;
+/// Maximum segments while snapshots are deferred. A survey visits the share of each group in each segment.
+const DEFERRAL_SEGMENTS_MAX: usize = 2048;
 
 pub(super) struct Collector<D: Directory> {
     log: SharedLog<D>,
+    /// Set with [`Options::defers_snapshots`](super::Options::defers_snapshots).
+    snapshots: Option<Snapshots<D>>,
     /// The size limit, in bytes of records.
     limit: u64,
     /// Size of the records that fill a segment.
@@ -79,6 +85,9 @@ struct Layout {
 struct Survey {
     /// By segment, as in the layout.
     live: Vec<u64>,
+    /// The entries of each group, up to the size of its snapshot. A group that is named still counts, or its entries would be copied
+    /// while its snapshot is written.
+    deferred: u64,
     pinning: BTreeSet<u64>,
 }
 
@@ -125,7 +134,7 @@ impl<D: Directory> Layer for Collector<D> {
 }
 
 impl<D: Directory> Collector<D> {
-    pub(super) fn new(log: SharedLog<D>, bytes_max: u64) -> Self {
+    pub(super) fn new(log: SharedLog<D>, bytes_max: u64, snapshots: Option<Snapshots<D>>) -> Self {
         let has_space = log.has_space();
         let state = log.log.shared.lock();
         let segments = bytes_max.checked_div(state.segment_bytes).unwrap_or(0).max(SEGMENTS_MIN);
@@ -136,6 +145,7 @@ impl<D: Directory> Collector<D> {
         drop(state);
         Self {
             log,
+            snapshots,
             limit,
             segment_bytes,
             oldest,
@@ -190,14 +200,17 @@ impl<D: Directory> Collector<D> {
         drop(state);
 
         let limit = self.limit.min(layout.bytes().saturating_add(free_bytes));
-        let Survey { mut live, mut pinning } = survey(&table, &layout, limit, is_short);
+        let has_room = !is_short && layout.bytes() <= free_bytes / DEFERRAL_FREE_FACTOR;
+        let may_defer = has_room && layout.starts.len() <= DEFERRAL_SEGMENTS_MAX;
+        let snapshots = self.snapshots.as_ref().filter(|_| may_defer);
+        let Survey { mut live, deferred, mut pinning } = survey(&table, &layout, limit, is_short, snapshots);
         let unused = live.iter().take(live.len().saturating_sub(1)).take_while(|bytes| **bytes == 0).count();
         if unused > 0 {
             live.drain(..unused);
             layout.starts.drain(..unused);
             self.purge_before(self.oldest.saturating_add(unused as u64))?;
         }
-        if self.plan.is_empty() && self.is_worth_copying(&layout, &live, is_short) {
+        if self.plan.is_empty() && self.is_worth_copying(&layout, &live, deferred, is_short) {
             self.plan(&table, newest);
         }
         pinning.extend(self.unreadable.filter(|key| holds(&table, *key, self.oldest, newest)));
@@ -209,7 +222,7 @@ impl<D: Directory> Collector<D> {
         Ok(())
     }
 
-    fn is_worth_copying(&self, layout: &Layout, live: &[u64], is_short: bool) -> bool {
+    fn is_worth_copying(&self, layout: &Layout, live: &[u64], deferred: u64, is_short: bool) -> bool {
         let (Some((_, sealed)), Some((_, newest_start))) = (live.split_last(), layout.starts.last()) else {
             return false;
         };
@@ -221,6 +234,8 @@ impl<D: Directory> Collector<D> {
         let garbage = newest_start.saturating_sub(*start).saturating_sub(sealed.iter().sum());
         let live: u64 = live.iter().sum();
         let is_wasteful = garbage > live.saturating_mul(7).saturating_add(self.segment_bytes);
+        // A pass over the log copies all entries of the deferred groups. It must free as much, or it would cost more than their snapshots.
+        let garbage = garbage.saturating_sub(deferred);
         // Each segment has a little garbage, even a new one. Without the share of `live`, copying might never end.
         let is_over = layout.bytes() > self.limit && garbage > (self.limit / 8 * 3).max(live / 32);
         let is_cheap = *oldest_live <= oldest_end.saturating_sub(*start) / 2;
@@ -355,7 +370,14 @@ impl Layout {
     }
 }
 
-fn survey(table: &GroupTable, layout: &Layout, limit: u64, is_short: bool) -> Survey {
+/// With `snapshots`, a group does not count as pinning while its entries are smaller than its snapshot.
+fn survey(
+    table: &GroupTable,
+    layout: &Layout,
+    limit: u64,
+    is_short: bool,
+    snapshots: Option<&Snapshots<impl Directory>>,
+) -> Survey {
     let Layout { starts, newest, end } = layout;
     let oldest = starts.first().map_or(*newest, |(segment, _)| *segment);
     // Segments before this one are old: half of the limit was written after them.
@@ -364,7 +386,7 @@ fn survey(table: &GroupTable, layout: &Layout, limit: u64, is_short: bool) -> Su
     // Together, the remainders that are copied take at most an eighth of the limit.
     let remainder_max = (limit / 8).checked_div(table.groups.len() as u64).unwrap_or(0);
 
-    let (mut live, mut pinning) = (vec![0u64; starts.len()], BTreeSet::new());
+    let (mut live, mut deferred, mut pinning) = (vec![0u64; starts.len()], 0u64, BTreeSet::new());
     let mut count = |segment: u64, bytes: u64| {
         if let Some(live) = live.get_mut(segment.saturating_sub(oldest) as usize) {
             *live = live.saturating_add(bytes);
@@ -377,6 +399,11 @@ fn survey(table: &GroupTable, layout: &Layout, limit: u64, is_short: bool) -> Su
             count(segment, bytes);
             remainder = remainder.saturating_add(if segment < young { bytes } else { 0 });
         }
+        let (bytes, snapshot_bytes) = (group.bytes(), snapshots.map_or(0, |it| it.size(*key)));
+        deferred = deferred.saturating_add(bytes.min(snapshot_bytes));
+        if bytes < snapshot_bytes {
+            continue;
+        }
         if remainder > remainder_max {
             pinning.insert(*key);
         }
@@ -384,7 +411,7 @@ fn survey(table: &GroupTable, layout: &Layout, limit: u64, is_short: bool) -> Su
     if let Some((_, place)) = &table.note {
         count(place.segment(*newest), place.size());
     }
-    Survey { live, pinning }
+    Survey { live, deferred, pinning }
 }
 
 /// Whether a group has entries in a segment.

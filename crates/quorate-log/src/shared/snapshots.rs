@@ -55,6 +55,11 @@ impl<D: Directory> Snapshots<D> {
         Arc::clone(&self.largest)
     }
 
+    /// The size of a group's snapshot in bytes; 0 unless it was saved or loaded. Does not block.
+    pub(super) fn size(&self, key: u64) -> u64 {
+        self.sizes.lock().by_key.get(&key).copied().unwrap_or(0)
+    }
+
     /// Begins a snapshot of a group. [`SnapshotWriter::finish`] replaces the old one atomically; dropping the writer removes the file.
     ///
     /// `bytes` is its expected size. If that is unknown, pass 0, and ask

@@ -118,6 +118,7 @@ fn options(directory: &HostDirectory, used: u64, log_bytes_max: u64) -> Options 
     let space = directory.free().unwrap_or(u64::MAX).saturating_add(used);
     let mut options = Options::with_limit(log_bytes_max.min(space));
     options.bytes_max = log_bytes_max;
+    options.defers_snapshots = true;
     options
 }
 

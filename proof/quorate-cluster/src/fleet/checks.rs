@@ -382,7 +382,7 @@ impl Play<'_> {
                     .map_err(|error| format!("the snapshots of node {node} cannot be listed: {error}"))?;
                 let files = files.iter().filter(|file| file.name().starts_with("group-")).count();
                 // The label, the vote and the last purged entry of each replica stay in the log.
-                let is_small = status.log_bytes <= 2 * self.cluster.log_bytes() + 256 * placed as u64;
+                let is_small = status.log_bytes <= self.cluster.log_bytes_max(node) + 256 * placed as u64;
                 unless(status.replicas == placed && files <= placed && is_small, || {
                     format!("node {node} has {files} snapshots for {placed} replicas: {status:?}")
                 })

@@ -296,6 +296,17 @@ impl<'a> Cluster<'a> {
         self.program.limits.log_bytes
     }
 
+    /// The size to which a shared log must shrink. Each group may keep as many bytes of entries as its snapshot has, and as much garbage.
+    pub(crate) fn log_bytes_max(&self, id: Machine) -> u64 {
+        let snapshot_bytes: u64 = self.machine(id).with(|| {
+            let files = fs::list(format!("{DATA}/groups")).unwrap_or_default();
+            let snapshots = files.iter().filter(|file| file.name().ends_with(".snap"));
+            snapshots.filter_map(|file| Some(fs::metadata(&file.path).ok()?.len)).sum()
+        });
+        // In small segments, records take about two thirds of the files.
+        2 * self.log_bytes() + 3 * snapshot_bytes
+    }
+
     pub(crate) fn machine(&self, id: Machine) -> SimulatedMachine {
         self.world.machine(address(id))
     }

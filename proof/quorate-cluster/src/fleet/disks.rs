@@ -185,7 +185,7 @@ impl Play<'_> {
         }
         let is_collected = async || {
             let status = self.status(machine).await?;
-            unless(status.log_bytes <= 2 * limit, || {
+            unless(status.log_bytes <= self.cluster.log_bytes_max(machine), || {
                 format!("the log of node {machine} keeps growing: {status:?}")
             })
         };
