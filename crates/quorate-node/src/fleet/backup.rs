@@ -79,7 +79,7 @@ impl<S: StateMachine> Fleet<S> {
     /// [`BackupFile`], on this machine or another one. It verifies them, and tells if a group is missing.
     ///
     /// Each group is consistent by itself, and holds every command that was acknowledged before this call. **The backup is no snapshot
-    /// across groups**: they are read one after the other, in the order of their creation, and those that are created during the backup
+    /// across groups**: they are saved in the order of their creation, and those that are created during the backup
     /// are added at its end. A large state passes through a temporary file (`docs/reference/groups.md#snapshots`).
     ///
     /// Data that moves between groups during the backup is in the file at least once, if its target stores it before its source drops it,

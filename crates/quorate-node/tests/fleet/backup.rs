@@ -405,3 +405,36 @@ async fn a_state_that_is_slow_to_decode_is_created_and_recovered() {
     assert_eq!(one.recover(place.path("survivors")).await.unwrap().created, 1);
     assert_eq!(two.group(7).read(|state| state.sum).await, Ok(5));
 }
+
+#[tokio::test(crate = "world")]
+async fn groups_are_read_in_parallel_and_a_split_loses_nothing() {
+    let (place, encoding) = (Place::new(), Duration::from_millis(200));
+    let one = slow_in(&place, 1, Step::WriteSnapshot, Duration::ZERO).await;
+    let _two = slow_in(&place, 2, Step::WriteSnapshot, encoding).await;
+    // Both are in one batch. The target is read at once, while the source waits behind other groups of node 2.
+    let (source, target) = (39, 40);
+    for group in 0..=target {
+        let placement = Placement::voters([if group == target { 1 } else { 2 }]);
+        one.create(group, placement).await.unwrap().propose(0).await.unwrap();
+    }
+    // The sums count the items that the target has stored, and those that the source has dropped.
+    let split = async {
+        loop {
+            one.group(target).propose(1).await.unwrap();
+            one.group(source).propose(1).await.unwrap();
+            World::pass(encoding / 5).await;
+        }
+    };
+    let began = Instant::now();
+    tokio::select! {
+        biased;
+        () = split => {}
+        saved = one.backup_to(place.path("backup")) => assert!(saved.is_ok(), "{saved:?}"),
+    }
+    assert!(began.elapsed() < encoding * 30, "{:?} of virtual time", began.elapsed());
+
+    let other = slow_in(&Place::new(), 1, Step::WriteSnapshot, Duration::ZERO).await;
+    assert_eq!(other.restore(place.path("backup")).await.unwrap().created, 41);
+    let sum = async |group| other.group(group).read(|state| state.sum).await.unwrap();
+    assert!((1..=sum(target).await).contains(&sum(source).await));
+}

@@ -1,8 +1,13 @@
 //! Reads the states of all groups for a backup, in the order of their creation.
 //!
 //! A split hands data to a group that was created later than its source. If the new group were read first, the split could copy the data
-//! and drop it at the source between the two reads, and the file would hold it nowhere. So the read of a group begins only when the
-//! states of all older groups are frozen. The same holds for groups that are created during the backup, which further passes add.
+//! and drop it at the source between the two reads, and the file would hold it nowhere. So the saved states of all older groups
+//! must hold only entries that were committed before the read of a group began. The same holds for groups that are created during the
+//! backup, which further passes add.
+//!
+//! Reading one group after the other ensures that. A *batch* is read in parallel, after the commit index of each of its groups is noted.
+//! If a state is beyond that index, it may have dropped data during the batch, so the newer groups are read again. Batches grow while they
+//! succeed, and shrink otherwise. A fleet whose groups all change constantly is therefore read almost one by one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +16,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use quorate_core::Membership;
 use quorate_core::quorum::Quorum;
+use tokio::time::timeout;
 
 use super::{BackupWriter, SavedGroup};
 use crate::api::member::NodeId;
@@ -19,7 +25,7 @@ use crate::fleet::catalog::GroupPlan;
 use crate::fleet::error::GroupError;
 use crate::fleet::extras::SavedState;
 use crate::fleet::observe::survey::{QueryError, SilentNodes};
-use crate::fleet::types::{GroupId, HealthProblem};
+use crate::fleet::types::{GroupId, GroupStatus, HealthProblem};
 use crate::fleet::wire::{CallOutcome, LeaderCall};
 use crate::storage::group_backup_file::Missing;
 
@@ -28,6 +34,13 @@ const PASSES_MAX: usize = 64;
 
 /// Maximum groups that are checked for changes at once.
 const CHECKS_MAX: usize = 64;
+
+/// Maximum groups in a batch, and the maximum size of their snapshots and logs in bytes. On a full disk, their states are in memory.
+const BATCH_GROUPS_MAX: usize = 32;
+const BATCH_BYTES_MAX: u64 = 64 << 20;
+
+/// Saved groups for which a batch grows by one group. This limits the share of the reads that are repeated.
+const GROUPS_PER_GROWTH: usize = 4;
 
 /// The progress of one backup.
 pub(crate) struct OrderedReads<'a> {
@@ -67,8 +80,16 @@ impl<'a> OrderedReads<'a> {
         for _ in 0..PASSES_MAX {
             let Some(newest) = plans.last().map(|(_, plan)| plan.generation) else { break };
             let mut may_have_moved_data = false;
-            for (group, plan) in std::mem::take(&mut plans) {
-                may_have_moved_data |= reads.save(group, plan, writer).await?;
+            let (mut unsaved, mut credit) = (std::mem::take(&mut plans).into_iter(), 0);
+            while unsaved.len() > 0 {
+                let size = (credit / GROUPS_PER_GROWTH).min(unsaved.len());
+                let mut states = reads.read_batch(unsaved.as_slice().split_at(size).0).await.into_iter();
+                let count = states.len().max(1);
+                credit = if count < size { credit / 2 } else { credit + count };
+                credit = credit.min(BATCH_GROUPS_MAX * GROUPS_PER_GROWTH);
+                for (group, plan) in unsaved.by_ref().take(count) {
+                    may_have_moved_data |= reads.save(group, plan, states.next(), writer).await?;
+                }
             }
             if may_have_moved_data {
                 fleet.read_catalog().await.map_err(|error| error.to_string())?;
@@ -82,11 +103,50 @@ impl<'a> OrderedReads<'a> {
         Ok((reads.saved.len() as u64, reads.missing))
     }
 
-    /// Saves one group, or records why it is not saved. Returns whether it may have moved data to a newer group.
+    /// Reads groups in parallel, with one attempt each. Returns the states of the first ones, as far as they may be saved.
+    async fn read_batch(&self, plans: &[(GroupId, Arc<GroupPlan>)]) -> Vec<SavedState> {
+        if plans.len() < 2 {
+            return Vec::new();
+        }
+        let (mut reads, mut bytes) = (Vec::new(), 0_u64);
+        let sources = Vec::from_iter(plans.iter().map(|(group, plan)| self.healthy_source(*group, plan)));
+        for source in join_all(sources).await {
+            let Some((node, status)) = source else { break };
+            bytes = bytes.saturating_add(status.snapshot_bytes).saturating_add(status.log_bytes);
+            if bytes > BATCH_BYTES_MAX {
+                break;
+            }
+            let read = self.backoff.query(node, self.fleet.state_on(node, status.id, status.generation));
+            reads.push(async move { (read.await, status.committed) });
+        }
+        let mut states = Vec::new();
+        for (state, committed) in join_all(reads).await {
+            let Ok(state) = state else { break };
+            let is_newer = Some(state.index) > committed;
+            states.push(state);
+            if is_newer {
+                break;
+            }
+        }
+        states
+    }
+
+    /// The first node to ask for a state and the status of its replica, if that can probably be read at once.
+    async fn healthy_source(&self, group: GroupId, plan: &GroupPlan) -> Option<(NodeId, GroupStatus)> {
+        let node = self.sources(plan).first().copied().filter(|node| !self.backoff.is_paused(*node))?;
+        let within = self.fleet.client.setup.options.lease;
+        let status = timeout(within, self.fleet.replica_on(node, group)).await.ok()?.ok()?;
+        let is_healthy = matches!(status.illness, None | Some(HealthProblem::MemberAway { .. }));
+        (is_healthy && status.generation == plan.generation).then_some((node, status))
+    }
+
+    /// Saves one group, or records why it is not saved. Reads its `state` unless a batch has.
+    /// Returns whether it may have moved data to a newer group.
     async fn save(
         &mut self,
         group: GroupId,
         plan: Arc<GroupPlan>,
+        state: Option<SavedState>,
         writer: &mut BackupWriter,
     ) -> Result<bool, String> {
         let generation = plan.generation;
@@ -95,7 +155,8 @@ impl<'a> OrderedReads<'a> {
             self.missing.add(group, "it was removed and created again after it was saved");
             return Ok(true);
         }
-        match self.read(group, generation).await {
+        let state = if state.is_some() { Ok(state) } else { self.read(group, generation).await };
+        match state {
             Ok(Some(SavedState { index, extras_bytes, bytes })) => {
                 let extras_bytes = extras_bytes.try_into().ok();
                 let placement = self.fleet.plan_of(group, generation).unwrap_or(plan).placement.clone();
