@@ -224,7 +224,9 @@ async fn a_move_across_a_cut_link_does_not_block_the_others() {
                     .await;
             if id == 2 {
                 for (group, node) in [(1, 1), (0, 2)] {
-                    fleet.create(group, Placement::copies(1)).await.unwrap();
+                    let mut placement = Placement::voters([node]);
+                    placement.copies = Some(1);
+                    fleet.create(group, placement).await.unwrap();
                     fleet.change_balancing(Paused(true)).await.unwrap();
                     fleet.change_balancing(Drain(node)).await.unwrap();
                 }

@@ -31,7 +31,8 @@ async fn the_catalog_replaces_a_failed_voter_and_returns_to_its_zone() {
     let place = Place::for_long_waits();
     let ([one, _two, three], four) = (fleets(&place).await, learner(&place, 4).await);
     for (node, zone) in (1..).zip(["a", "b", "c", "a"]) {
-        let change = AttributesChange { zone: Some(zone.to_owned()), ..Default::default() };
+        let mut change = AttributesChange::default();
+        change.zone = Some(zone.to_owned());
         one.node().set_attributes(node, change).await.unwrap();
     }
     with_groups(&one, 2).await;
