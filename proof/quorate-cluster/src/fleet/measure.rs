@@ -21,7 +21,7 @@ use crate::simulation::{cpu_time, report_progress};
 
 const CATALOG_VOTERS: u64 = 5;
 const COPIES: usize = 3;
-/// Length of a measurement. It covers one survey of the balancer.
+/// Length of a measurement.
 const WINDOW: Duration = Duration::from_secs(10);
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Maximum time until all groups exist and rest.
