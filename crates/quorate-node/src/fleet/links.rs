@@ -80,11 +80,13 @@ pub(crate) struct Links {
     unreachable: Arc<UnreachableNodes>,
 }
 
-/// What a node has said about its disk.
-#[derive(Default)]
-pub(crate) struct DiskHealth {
+/// What a node has said about itself with its coalesced heartbeats.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct NodeHealth {
     pub(crate) is_full: bool,
     pub(crate) hangs: bool,
+    /// It loads states after its start.
+    pub(crate) is_loading: bool,
 }
 
 /// The state of the [`Link`] to one node.
@@ -114,9 +116,9 @@ pub(crate) struct Link {
     pub(crate) reconnected: Option<Time>,
     /// Ticks of the driver since the last frame arrived.
     silent_ticks: u32,
-    /// The node's disk at the last coalesced heartbeat, and what the node has said since.
-    disk: DiskHealth,
-    pub(crate) reported_disk: DiskHealth,
+    /// The node's health at the last coalesced heartbeat, and what the node has said since.
+    health: NodeHealth,
+    pub(crate) reported: NodeHealth,
     pending: BTreeMap<u64, PendingRequest>,
     /// The snapshots among them. Each has a stream of its own.
     transfers: JoinSet<LinkResponse>,
@@ -319,14 +321,17 @@ impl Links {
         self.outbound.get_mut(&node)?.link()
     }
 
-    /// Whether the [hosting node](Self::hosting_node) has said that its disk is full.
-    pub(crate) fn is_full(&self, node: NodeId) -> bool {
-        matches!(self.outbound.get(&self.hosting_node(node)), Some(OutboundStream::Up(link)) if link.disk.is_full)
+    /// What the [hosting node](Self::hosting_node) has said about itself.
+    pub(crate) fn health(&self, node: NodeId) -> NodeHealth {
+        match self.outbound.get(&self.hosting_node(node)) {
+            Some(OutboundStream::Up(link)) => link.health,
+            _ => NodeHealth::default(),
+        }
     }
 
-    /// The same for a disk that hangs.
-    pub(crate) fn hangs(&self, node: NodeId) -> bool {
-        matches!(self.outbound.get(&self.hosting_node(node)), Some(OutboundStream::Up(link)) if link.disk.hangs)
+    /// Whether a leader should hand over to a node. Each attempt that fails stops the group for an election timeout.
+    pub(crate) fn can_lead(&self, node: NodeId) -> bool {
+        self.health(node) == NodeHealth::default()
     }
 
     fn dial(&mut self, node: NodeId) {
@@ -522,12 +527,21 @@ impl Links {
     }
 
     /// Records the arrival of a coalesced heartbeat, and acknowledges it.
-    pub(crate) fn acknowledge_heartbeat(&mut self, now: Time, stream: StreamId, is_full: bool) {
+    pub(crate) fn acknowledge_heartbeat(
+        &mut self,
+        now: Time,
+        stream: StreamId,
+        is_full: bool,
+        is_loading: bool,
+    ) {
         if let Some(inbound) = self.inbound.get_mut(&stream) {
             (inbound.heard, inbound.ticks_since_heartbeat) = (now, 0);
         }
         if self.own_disk_hangs {
             self.respond(stream, &LinkResponse::DISK_HANGS);
+        }
+        if is_loading {
+            self.respond(stream, &LinkResponse::LOADING);
         }
         if is_full {
             self.respond(stream, &LinkResponse::DISK_FULL);
@@ -564,8 +578,9 @@ impl Link {
             acked: Time::ZERO,
             reconnected: None,
             silent_ticks: 0,
-            disk: DiskHealth::default(),
-            reported_disk: DiskHealth::default(),
+            // It may have restarted.
+            health: NodeHealth { is_loading: true, ..NodeHealth::default() },
+            reported: NodeHealth::default(),
             pending: BTreeMap::new(),
             transfers: JoinSet::new(),
             large_snapshots: semaphore(LARGE_SNAPSHOTS_MAX),
@@ -608,7 +623,7 @@ impl Link {
 
     pub(crate) fn heartbeat_acknowledged(&mut self) {
         self.acked = self.unacked_heartbeats.pop_front().unwrap_or(self.acked);
-        self.disk = std::mem::take(&mut self.reported_disk);
+        self.health = std::mem::take(&mut self.reported);
     }
 
     /// The window in which a request counts, and for how much.

@@ -70,6 +70,10 @@ impl ReplicaSemaphore {
         self.withheld = self.capacity.saturating_sub(limit.max(1));
     }
 
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.permits.available_permits() < self.capacity || self.waiting() > 0
+    }
+
     fn free(&self) -> usize {
         self.permits.available_permits().saturating_sub(self.withheld)
     }

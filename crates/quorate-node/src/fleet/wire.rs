@@ -138,7 +138,8 @@ impl LinkResponse {
     /// Precedes each [`CoalescedHeartbeat`](Self::CoalescedHeartbeat) of a node whose disk is full. No request has the number 0.
     pub(crate) const DISK_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::NO_SPACE };
 
-    /// The same for a disk that hangs. A node of 0.1.3 ignores it.
+    /// The same for a node that loads states, and for a disk that hangs. A node of 0.1.3 ignores both.
+    pub(crate) const LOADING: Self = Self::Replica { number: 0, response: ReplicaResponse::Received };
     pub(crate) const DISK_HANGS: Self = Self::Replica { number: 0, response: ReplicaResponse::Refused };
 
     /// As [`LinkRequest::is_heartbeat`].

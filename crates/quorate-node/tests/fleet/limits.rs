@@ -75,7 +75,7 @@ async fn states_that_block_while_they_load_delay_neither_the_start_nor_other_gro
     let two = within(Fleet::start(place.builder(2), gated)).await.unwrap();
     assert_eq!(two.group(4).propose(1).await, Ok(6));
     assert_eq!(one.group(1).propose(1).await, Ok(6), "a replica that loads counts for the quorum");
-    fails!(hasty(&one).group(2).propose(0), _);
+    assert_eq!(one.group(2).propose(1).await, Ok(6), "so does the preferred leader");
     let brief = Duration::from_millis(50);
     for group in (1..=3).map(|group| two.with_timeout(brief).group(group)) {
         fails!(group.read_stale(|_| ()), GroupError::Timeout { .. });

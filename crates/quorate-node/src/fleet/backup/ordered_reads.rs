@@ -236,7 +236,12 @@ impl<'a> OrderedReads<'a> {
             (node, self.backoff.query(node, self.fleet.replica_on(node, group)).await)
         });
         let mut electing = BTreeSet::new();
-        for (node, status) in join_all(queries).await {
+        let mut statuses = join_all(queries).await;
+        // A replica that loads its state would cost a timeout.
+        statuses.sort_by_key(|(_, status)| {
+            status.as_ref().is_ok_and(|it| matches!(it.illness, Some(HealthProblem::ApplyLags { .. })))
+        });
+        for (node, status) in statuses {
             match status {
                 Ok(status) if status.leader.is_some() => nodes.push(node),
                 Ok(status) => {

@@ -86,6 +86,7 @@ impl FleetDriver {
                 self.context.now,
                 stream,
                 !self.context.setup.log.has_space(),
+                self.context.loading.is_in_use(),
             ),
             LinkRequest::StopCoalescing { to, from } => {
                 self.wake(to, |replica, _| replica.leader_stopped_coalescing(stream, from));
@@ -108,8 +109,9 @@ impl FleetDriver {
                     replica.follower_stopped_coalescing(&context.links, node, from)
                 });
             }
-            _ if response == LinkResponse::DISK_FULL => link.reported_disk.is_full = true,
-            _ if response == LinkResponse::DISK_HANGS => link.reported_disk.hangs = true,
+            _ if response == LinkResponse::DISK_FULL => link.reported.is_full = true,
+            _ if response == LinkResponse::DISK_HANGS => link.reported.hangs = true,
+            _ if response == LinkResponse::LOADING => link.reported.is_loading = true,
             LinkResponse::Replica { number, response } => {
                 match link.take_response(number, &mut self.context.ready) {
                     Some(PendingRequest::Raft { key, peer, sent }) => {

@@ -46,14 +46,6 @@ impl GroupReplica {
         }
     }
 
-    /// Whether this replica refuses entries and heartbeats until it is loaded, because it is the preferred leader.
-    ///
-    /// A leader hands over to that voter whenever it has caught up. Each attempt would fail, and stop the group for an election timeout.
-    pub(super) fn avoids_leadership(&self) -> bool {
-        let preferred = || self.plan.as_ref()?.placement.preferred;
-        self.is_loading() && preferred() == Some(self.replica_id().node)
-    }
-
     /// When a load that a transient error has interrupted is continued.
     pub(super) fn load_retry_at(&self, now: Time) -> Option<Time> {
         self.loading.as_ref()?.not_before.filter(|at| *at > now)

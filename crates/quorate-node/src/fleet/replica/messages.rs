@@ -291,9 +291,6 @@ impl GroupReplica {
             ReplicaRequest::Vote { .. } if context.is_stalled => {
                 context.respond(requester, ReplicaResponse::Refused)
             }
-            ReplicaRequest::Heartbeat { .. } | ReplicaRequest::Append { .. } if self.avoids_leadership() => {
-                context.respond(requester, ReplicaResponse::Refused)
-            }
             ReplicaRequest::Vote { vote, last, is_pre_vote, is_transfer } => {
                 let request = VoteRequest { vote, last, transfer: is_transfer };
                 let Reply { message: VoteReply { vote, granted, last }, after } = match is_pre_vote {

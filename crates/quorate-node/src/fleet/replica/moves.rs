@@ -33,13 +33,12 @@ impl GroupReplica {
     }
 
     /// Gives the preferred voter a priority, but only in the leader's core. Followers that knew of it would wait longer before they
-    /// campaign, even if that voter is dead. With a full or hanging disk, it would only hand the leadership on.
+    /// campaign, even if that voter is dead.
     pub(super) fn set_preference(&mut self, context: &DriverContext) {
         let plan = self.plan.as_ref().filter(|_| self.core.leading().is_some());
         let preferred = plan.and_then(|plan| plan.replica_id(plan.placement.preferred?));
         let other = preferred
-            .filter(|replica_id| replica_id != self.core.id() && !context.links.is_full(replica_id.node))
-            .filter(|replica_id| !context.links.hangs(replica_id.node));
+            .filter(|replica_id| replica_id != self.core.id() && context.links.can_lead(replica_id.node));
         self.core.set_voter_attributes(
             other.map(|replica_id| (replica_id, VoterAttributes { log_only: false, priority: 1 })),
         );
@@ -130,7 +129,7 @@ impl GroupReplica {
         replica_id == self.replica_id()
             || peers.any(|(peer, progress)| {
                 *peer == replica_id
-                    && !context.links.hangs(peer.node)
+                    && !context.links.health(peer.node).hangs
                     && progress.mode() == Mode::Stream
                     && progress.matched().is_some_and(|matched| Some(*matched) >= members_at)
                     && next_index(progress.matched()).saturating_add(LAG_MAX) >= self.core.log().next_index()
@@ -155,7 +154,7 @@ impl GroupReplica {
         });
     }
 
-    /// Transfers the leadership to a ready voter, preferably one with disk space and the longest log. Returns whether a transfer is in
+    /// Transfers the leadership to a ready voter, preferably a healthy one with the longest log. Returns whether a transfer is in
     /// progress.
     pub(crate) fn transfer_leadership(&mut self, context: &DriverContext) -> bool {
         self.transfer_except(context, &[]).is_some()
@@ -180,7 +179,7 @@ impl GroupReplica {
         let spread =
             |replica_id: &ReplicaId| (replica_id.node ^ self.generation).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let best = ready.max_by_key(|(replica_id, progress)| {
-            (!context.links.is_full(replica_id.node), next_index(progress.matched()), spread(replica_id))
+            (context.links.can_lead(replica_id.node), next_index(progress.matched()), spread(replica_id))
         });
         let target = *best?.0;
         self.core.transfer(context.now, target);

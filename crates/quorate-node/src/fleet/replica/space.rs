@@ -31,8 +31,12 @@ impl GroupReplica {
     /// A node whose lack of space harms this group.
     pub(super) fn node_without_space(&self, context: &DriverContext) -> Option<NodeId> {
         let has_refused = self.peers.iter().find(|peer| peer.lacks_space).map(|peer| peer.replica_id.node);
-        let is_full =
-            || self.peers.iter().map(|peer| peer.replica_id.node).find(|node| context.links.is_full(*node));
+        let is_full = || {
+            self.peers
+                .iter()
+                .map(|peer| peer.replica_id.node)
+                .find(|node| context.links.health(*node).is_full)
+        };
         let is_own = self.snapshots.lacks_space.then_some(context.setup.node);
         is_own.or(has_refused).or_else(|| is_full().filter(|_| self.quorum_lacks_space(context)))
     }
@@ -77,7 +81,7 @@ impl GroupReplica {
     /// that, or if it has refused entries of this group for lack of space, and has stored none since.
     fn quorum_lacks_space(&self, context: &DriverContext) -> bool {
         let is_full = |replica_id: &ReplicaId| {
-            context.links.is_full(replica_id.node)
+            context.links.health(replica_id.node).is_full
                 || self.peers.iter().any(|peer| peer.replica_id == *replica_id && peer.lacks_space)
         };
         let Some(leader) =

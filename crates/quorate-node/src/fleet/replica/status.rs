@@ -107,7 +107,7 @@ impl GroupReplica {
     fn members_away(&self, context: &DriverContext) -> impl Iterator<Item = NodeId> {
         let peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
         let silent = peers.filter(|(id, progress)| {
-            !self.is_recent(context.now, progress.acked_time()) || context.links.hangs(id.node)
+            !self.is_recent(context.now, progress.acked_time()) || context.links.health(id.node).hangs
         });
         let time = self.core.options().election_timeout_max.saturating_mul(STALL_TIMEOUTS);
         let stalled = self
