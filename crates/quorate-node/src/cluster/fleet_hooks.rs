@@ -4,7 +4,7 @@
 //! that after its start.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -96,6 +96,7 @@ pub(crate) struct Drain {
     pub(crate) spare: BTreeSet<NodeId>,
     /// The members that have a zone.
     pub(crate) zones: BTreeMap<NodeId, String>,
+    pub(crate) members: Arc<KnownMembers>,
 }
 
 /// How a [`Drain`] changes the catalog.

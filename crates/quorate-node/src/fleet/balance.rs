@@ -209,6 +209,7 @@ impl<S: StateMachine> Fleet<S> {
             let is_leaving = drained.contains(&member.id) || local.fleet().is_draining(member.id);
             let conditions = self.inner().eligibility.conditions_of(member.id);
             let hangs = !conditions.stores() || conditions.has(HealthCondition::StateHangs);
+            let responds = responds && !self.inner().links.is_broken(member.id);
             let is_full = conditions.has(HealthCondition::DiskFull);
             let availability = match (responds && !hangs, is_leaving) {
                 (true, false) if is_full => Availability::Full,

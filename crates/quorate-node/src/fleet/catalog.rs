@@ -83,6 +83,9 @@ pub(crate) struct Plans {
     /// The digests of the imports that are complete.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) imports: BTreeSet<u64>,
+    /// The number of voters that the catalog should regain, or 0. Stored only from cluster version 4 on.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) voters_wanted: usize,
     /// Whether a change of version 2 was applied. The header of a snapshot tells it.
     #[serde(skip)]
     pub(crate) is_version_2: bool,
@@ -183,6 +186,8 @@ pub(crate) enum CatalogCommand {
     Configure(BalancingChange),
     /// The import with this digest is complete.
     Imported(u64),
+    /// Sets [`Plans::voters_wanted`].
+    WantVoters(usize),
     Skip {
         group: GroupId,
         generation: u64,
@@ -207,7 +212,7 @@ impl CatalogCommand {
             Self::CreateMany { groups } | Self::Balance { moves: groups, .. } => {
                 groups.iter().map(|(group, _)| *group).collect()
             }
-            Self::Configure(_) | Self::Imported(_) => BTreeSet::new(),
+            Self::Configure(_) | Self::Imported(_) | Self::WantVoters(_) => BTreeSet::new(),
         }
     }
 
@@ -312,6 +317,10 @@ impl Plans {
             CatalogCommand::CreateMany { groups } => self.create_many(groups),
             CatalogCommand::Imported(digest) => {
                 self.imports.insert(digest);
+                Ok(index)
+            }
+            CatalogCommand::WantVoters(count) => {
+                self.voters_wanted = count;
                 Ok(index)
             }
             CatalogCommand::Balance { basis, moves } => Ok(self.balance(basis, moves)),
@@ -503,6 +512,7 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
             plans.revision = plans.restored;
             // Other nodes may take these ids now.
             plans.balancing.drained.clear();
+            plans.voters_wanted = 0;
         });
     }
 

@@ -60,7 +60,13 @@ impl MembershipChanger {
             .map(|id| (*id, view.settings.of(*id).zone))
             .filter(|(_, zone)| !zone.is_empty());
         let spare = view.live.iter().copied().filter(is_spare).collect();
-        let plan = placements.drain(&Drain { spare, zones: zones.collect(), from, successor });
+        let plan = placements.drain(&Drain {
+            spare,
+            zones: zones.collect(),
+            from,
+            successor,
+            members: self.local.state().members(),
+        });
         let remaining_replicas = || {
             let mut remaining_replicas =
                 leaving.iter().map(|id| (*id, placements.groups_on(&view.ids_of_directory(*id))));

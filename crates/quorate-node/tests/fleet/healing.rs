@@ -58,6 +58,18 @@ async fn without_learners_the_catalog_shrinks_to_three_voters() {
 }
 
 #[tokio::test(crate = "world")]
+async fn a_catalog_that_has_shrunk_regains_its_voters_under_another_leader() {
+    let place = Place::for_long_waits();
+    let [one, _two, _three, four, five] = fleets(&place).await;
+    with_groups(&one, 1).await;
+    tokio::join!(four.abort(), five.abort());
+    until_voters(&one, &[1, 2, 3]).await;
+    one.node().transfer_leader(2).await.unwrap();
+    let _back = (start(place.builder(4)).await, start(place.builder(5)).await);
+    until_voters(&one, &[1, 2, 3, 4, 5]).await;
+}
+
+#[tokio::test(crate = "world")]
 async fn a_hanging_disk_is_reported_and_loses_its_replicas() {
     let place = Place::for_long_waits();
     world::machine().mount(place.dir(4)).unwrap();
@@ -85,6 +97,9 @@ async fn no_sole_copy_moves_below_a_late_disk() {
     let all = three_machines(&place).await;
     let returned = rejoin_after(&place, 3, &all[2], async |stand_in| {
         all[0].create_many(0..6, Placement::copies(1)).await.unwrap();
+        let four = learner(&place, 4).await;
+        eventually(async || four.status().await.unwrap().replicas, |replicas| *replicas == 2).await;
+        all[0].node().remove(4).await.unwrap();
         sleep(ABSENCE_MAX).await;
         assert!(listed(&all[0]).iter().all(|group| !group.nodes.contains(&id(stand_in))));
     })

@@ -46,7 +46,7 @@ pub(crate) enum Availability {
     Up,
     /// It has no space for more replicas.
     Full,
-    /// It does not respond, or its disk hangs. It keeps its replicas because it may be restarting.
+    /// It does not respond, its link is broken, or its disk hangs. It keeps its replicas because it may be restarting.
     Silent,
     /// It responds, and gives up its replicas.
     Draining,
@@ -77,10 +77,13 @@ pub(crate) fn next_moves(plans: &Plans, topology: &Topology) -> BTreeMap<GroupId
     let busy = in_flight.iter().filter(|(_, plan)| plan.move_began != Some(plan.generation));
     let busy = busy.filter(|(id, plan)| !topology.stalled.contains(&(**id, plan.revision))).count();
     let free = plans.balancing.moves_max.saturating_sub(busy);
-    for rule in
-        [Planner::redirect, Planner::refill, Planner::shed, Planner::even_replicas, Planner::even_leaders]
-    {
-        for &(&id, plan) in &idle {
+    // In the order of their ids, the same groups would move to each new node, and the others would keep their partners.
+    let mut shuffled = idle.clone();
+    shuffled.sort_by_cached_key(|(id, _)| mix(mix(1, **id), plans.revision));
+    let repairs = [Planner::redirect, Planner::refill, Planner::shed].map(|rule| (rule, &idle));
+    let evenings = [Planner::even_replicas, Planner::even_leaders].map(|rule| (rule, &shuffled));
+    for (rule, groups) in repairs.into_iter().chain(evenings) {
+        for &(&id, plan) in groups {
             if moves.len() >= free {
                 return moves;
             }

@@ -11,9 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::observations::Observations;
 use super::planner::{Topology, next_moves};
 use super::voters::CatalogVoters;
-use crate::api::attributes::QuorumRule;
 use crate::api::member::NodeId;
-use crate::api::membership_change::MembershipChange;
 use crate::fleet::catalog::CatalogCommand;
 use crate::fleet::types::GroupId;
 use crate::fleet::{Fleet, WeakFleet};
@@ -77,7 +75,7 @@ impl Balancer {
             fleet.catalog().lock().without_room.clear();
             return None;
         }
-        self.replace_voter(fleet).await;
+        fleet.heal_voters(self.unfit_voters.older_than(balancing.absence_max).copied().collect()).await;
         let is_idle = self.moves.is_empty() && self.planned.as_ref() == Some(&seen);
         let idle_interval = (balancing.absence_max / IDLE_SURVEYS).min(SURVEY_INTERVAL_MAX);
         let interval = if is_idle { idle_interval } else { fleet.timeout };
@@ -152,30 +150,5 @@ impl Balancer {
         let topology =
             Topology { stalled: self.stalled.clone(), ..self.observations.add_to(fleet, topology) };
         Some((fleet.catalog().lock().plans.revision, topology))
-    }
-
-    /// Replaces a voter of the catalog that has been unfit for `absence_max`. If that fails, the next round tries again.
-    async fn replace_voter(&self, fleet: &Fleet<()>) -> Option<()> {
-        let unfit = Vec::from_iter(self.unfit_voters.older_than(fleet.balancing().absence_max).copied());
-        if unfit.is_empty() || fleet.inner().local.state().members().settings.rule != QuorumRule::Majority {
-            return None;
-        }
-        let (topology, changer) = (fleet.topology(&fleet.node().members()), &fleet.inner().members);
-        let catalog = CatalogVoters::new(fleet.inner(), &topology);
-        let old = unfit.into_iter().max_by_key(|voter| catalog.has_failed(*voter))?;
-        let widest =
-            fleet.catalog().lock().plans.groups.values().map(|plan| plan.placement.voters.len()).max();
-        let new = catalog.replacement(old, widest?)?;
-        if let Some(id) = new {
-            changer
-                .change_here(MembershipChange::Promote { id }, fleet.timeout.saturating_mul(2))
-                .await
-                .ok()?
-                .ok()?;
-        }
-        let is_demoted = changer.demote_here(old, fleet.timeout.saturating_mul(2)).await;
-        is_demoted.then(|| {
-            tracing::warn!(node = old, successor = new, "a voter of the catalog has become a learner")
-        })
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate::watch;
 
-use super::locations::hosting_node;
+use super::locations::{hosting_node, may_be_hidden};
 use super::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use crate::api::member::NodeId;
 use crate::cluster::fleet_hooks::{Drain, DrainPlan, Placements};
@@ -159,7 +159,7 @@ fn failed_targets(plan: &GroupPlan, drain: &Drain) -> BTreeSet<NodeId> {
 /// A placement without the nodes `from`, and with as many voters; `None` if too few remain. `load` counts the replicas of each node.
 ///
 /// The successor takes a role if it has none or a lesser one. Otherwise a spare member does: one that is not `drained`, and
-/// preferably no learner of the group. A learner that no member can take is left out.
+/// preferably no learner of the group, nor one where a late disk may hide a sole copy. A learner that no member can take is left out.
 fn without(
     placement: &Placement,
     from: &BTreeSet<NodeId>,
@@ -174,7 +174,8 @@ fn without(
         let may_take =
             |node: &NodeId| !next.voters.contains(node) && (is_voter || !next.learners.contains(node));
         let spare = drain.spare.difference(drained).copied().filter(may_take);
-        let unused = spare.clone().filter(|node| !next.learners.contains(node));
+        let is_at_risk = |node| next.voters.is_empty() && may_be_hidden(&drain.members, node);
+        let unused = spare.clone().filter(|node| !next.learners.contains(node) && !is_at_risk(*node));
         let spare = choose_target(unused, &next.voters, &drain.zones, load)
             .or_else(|| choose_target(spare, &next.voters, &drain.zones, load));
         let Some(new) = drain.successor.filter(|node| may_take(node) && !from.contains(node)).or(spare)

@@ -177,3 +177,11 @@ fn a_small_disk_takes_only_what_fits_and_sheds_only_its_excess() {
         }
     }
 }
+
+#[test]
+fn a_fleet_that_grows_keeps_no_fixed_set_of_nodes() {
+    let mut plans = created(120, 3, &topology(3, 0));
+    (4..=9).for_each(|nodes| _ = until_rest(&mut plans, &topology(nodes, 0), &mut Random::new(1)));
+    let together = plans.groups.values().filter(|plan| plan.placement.voters.is_superset(&[1, 2].into()));
+    assert!(together.count() <= 20, "of 40 groups on each");
+}
