@@ -195,6 +195,7 @@ impl<'a> Cluster<'a> {
 
     fn heal(&mut self) {
         record::faults(Faults::heal);
+        record::with(|record| record.failed.clear());
         self.impose();
         for id in self.ids() {
             self.start(id);
@@ -317,6 +318,7 @@ impl<'a> Cluster<'a> {
             node.process.is_alive() && !node.is_halted && !node.is_stopping && !node.loses_power
         };
         self.nodes.get(&id).is_some_and(runs)
+            && !record::with(|record| record.failed.contains(&id))
             && record::faults(|faults| faults.of(id).has_working_disk() && !faults.is_cut_off(id))
     }
 

@@ -565,6 +565,7 @@ impl Draw {
         let size = if self.chance(6) { NODES_MAX - self.random.below(21) } else { 5 + self.random.below(5) };
         let voters = self.random.pick([3, 3, 5]);
         self.nodes = (1..=size).collect();
+        self.add(Verb::Names, &[]);
         self.add(Verb::FleetForm, &[size, self.has_machine_ids.into(), 0, voters]);
         (1..=self.groups).for_each(|group| self.place(Verb::Create, group));
         self.add(Verb::Wait, &[]);
@@ -572,6 +573,8 @@ impl Draw {
             self.faults();
             self.half_broken_link();
         }
+        let lookups = self.random.pick(["slow", "failing", "several", "wrong"]);
+        self.script(&format!("lookups {lookups}, restart-proxies for=20ms, progress, check"));
         let (groups, copies) = (size + self.random.below(8), self.random.pick([3, 3, 3, 5]));
         let (zones, absence) = (self.random.pick([0, 3]), self.random.pick([3, 6]));
         self.add(Verb::Balance, &[groups, copies, 64, zones]);
@@ -581,7 +584,8 @@ impl Draw {
             self.add(Verb::StandStill, &[balance::FIRST, by]);
         }
         let failures = 2 + self.random.below(3);
-        self.script(&format!("clients, fail-in-turn nodes={failures}"));
+        let by = if self.chance(4) { " by=no-dial" } else { "" };
+        self.script(&format!("clients, fail-in-turn nodes={failures}{by}"));
         Acts(self.acts)
     }
 

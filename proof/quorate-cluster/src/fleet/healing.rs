@@ -50,11 +50,13 @@ impl Play<'_> {
                 2 => pick(&mut self.random, &Vec::from_iter(voters_of(&members))),
                 _ => pick(&mut self.random, &Vec::from_iter(self.cluster.healthy())),
             };
-            let chosen = (0..).zip(["by=crash", "by=hang", "by=fill"]).find(|(_, name)| act.has(name));
+            let chosen =
+                (0..).zip(["by=crash", "by=hang", "by=fill", "by=no-dial"]).find(|(_, name)| act.has(name));
             let verb = match chosen.map_or((first_kind + turn) % 3, |(kind, _)| kind) {
                 0 => self.random.pick([Verb::Kill, Verb::PowerFail]),
                 1 => Verb::Hang,
-                _ => Verb::Fill,
+                2 => Verb::Fill,
+                _ => Verb::NoDial,
             };
             let name = format!("failure {} of {failures}, {} {victim}", turn + 1, verb.name());
             let repair = self.fail_until_healed(verb, victim, &groups, &members).await;
@@ -124,6 +126,7 @@ impl Play<'_> {
         let layout = self.layout().await?;
         let hit = Vec::from_iter(layout.automatic().filter(|it| it.nodes.contains(&victim)).map(|it| it.id));
         self.fault(verb, victim, 0);
+        record::with(|record| record.failed.insert(victim));
         let (failed, mut slowest, mut round) = (Instant::now(), Duration::ZERO, 0);
         loop {
             let begun = Instant::now();

@@ -145,6 +145,9 @@ impl Play<'_> {
         let clients = self.cluster.clients.clone();
         match verb {
             Verb::Defaults if self.cluster.ids().is_empty() => self.cluster.use_defaults(),
+            Verb::Names if self.cluster.ids().is_empty() => {
+                record::faults(|faults| faults.shared_name = Some(0))
+            }
             Verb::FleetForm if self.cluster.ids().is_empty() => {
                 self.cluster.configure(
                     act.has("by-machine"),

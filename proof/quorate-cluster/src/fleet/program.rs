@@ -17,7 +17,7 @@ use crate::fleet::clients::Job;
 use crate::fleet::ledger::Ledger;
 use crate::fleet::record::{self, count};
 use crate::fleet::version::{PREVIOUS, versions};
-use crate::simulation::{MACHINE_IDS, address};
+use crate::simulation::{MACHINE_IDS, address, name};
 
 pub(crate) const DATA: &str = "/data";
 /// Time limit of commands and reads. It is short, so that many end during a fault.
@@ -72,6 +72,9 @@ impl Program {
         let now = record::elapsed();
         record::with(|record| record.skips.starts.insert(machine, now));
         let builder = Node::builder(id, DATA, listen_addr(machine)).request_timeout(REQUEST_TIMEOUT);
+        let has_names = record::faults(|faults| faults.shared_name.is_some());
+        let builder =
+            if has_names { builder.advertise_addr(format!("{}:7001", name(machine))) } else { builder };
         let builder = match self.snapshots {
             Some((every, keep)) => builder.snapshot_every(every).snapshot_keep(keep),
             None => builder,

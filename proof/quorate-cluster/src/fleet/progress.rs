@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use quorate_node::fleet::{GroupId, Placement};
 
+use crate::faults::LookupFault;
 use crate::fleet::checks::{answer, settled_groups, unless, within};
 use crate::fleet::ledger::Load;
 use crate::fleet::play::Play;
@@ -80,5 +81,7 @@ impl Play<'_> {
 }
 
 fn is_broken(one: Machine, other: Machine) -> bool {
-    record::faults(|faults| faults.is_broken(one, other))
+    record::faults(|faults| {
+        faults.is_broken(one, other) || one != other && faults.partial.lookups == Some(LookupFault::Wrong)
+    })
 }

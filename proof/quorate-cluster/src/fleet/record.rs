@@ -31,6 +31,8 @@ pub(crate) struct Record {
     pub(crate) ids: BTreeMap<Machine, NodeId>,
     /// The machines that have had another id, and so another data directory.
     pub(crate) renamed: BTreeSet<Machine>,
+    /// The victims of `fail-in-turn`, until the faults end.
+    pub(crate) failed: BTreeSet<Machine>,
     pub(crate) faults: Faults,
     pub(crate) skips: Skips,
     pub(crate) versions: Versions,
