@@ -396,7 +396,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// [`GroupError::Stopped`].
     pub async fn status(&self) -> Result<FleetStatus, GroupError> {
-        self.client.request(DriverRequest::Status).await.ok_or_else(|| self.client.stopped())
+        self.client.ask(DriverRequest::Status).await
     }
 
     /// Transfers all leaderships, for up to an election timeout, and then stops the node.

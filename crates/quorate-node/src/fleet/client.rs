@@ -98,6 +98,14 @@ impl FleetClient {
         response.await.ok()
     }
 
+    /// As [`request`](Self::request), for a request that a running driver always answers.
+    pub(crate) async fn ask<T>(
+        &self,
+        request: fn(oneshot::Sender<T>) -> DriverRequest,
+    ) -> Result<T, GroupError> {
+        self.request(request).await.ok_or_else(|| self.stopped())
+    }
+
     // --- The catalog.
 
     /// Waits until this node's catalog has all changes that were made before this call.

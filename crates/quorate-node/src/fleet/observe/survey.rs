@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryFutureExt as _, stream};
 use quorate::rt::nonpoison::Mutex;
 use quorate_grpc::{CallError, FrameStream, PacedSender, TransportError};
 use serde::de::DeserializeOwned;
@@ -203,50 +203,27 @@ impl Fleet<()> {
     }
 
     pub(crate) async fn status_on(&self, node: NodeId) -> Result<FleetStatus, QueryError> {
-        if node == self.inner().local.id() {
-            return Ok(self.status().await?);
-        }
-        self.query(node, FleetQuery::Status).await
+        self.query(node, FleetQuery::Status, self.status()).await
     }
 
     /// The groups whose replicas on a node have stopped. A status names only the first ones.
     pub(crate) async fn stopped_on(&self, node: NodeId) -> Result<Vec<GroupId>, QueryError> {
-        if node == self.inner().local.id() {
-            return Ok(self.stopped_here().await?);
-        }
-        self.query(node, FleetQuery::Stopped).await
-    }
-
-    async fn stopped_here(&self) -> Result<Vec<GroupId>, GroupError> {
-        self.client.request(DriverRequest::Stopped).await.ok_or_else(|| self.client.stopped())
+        self.query(node, FleetQuery::Stopped, self.client.ask(DriverRequest::Stopped)).await
     }
 
     pub(crate) async fn balance_report_on(&self, node: NodeId) -> Result<BalanceReport, QueryError> {
-        if node == self.inner().local.id() {
-            return Ok(self.balance_report_here().await?);
-        }
-        self.query(node, FleetQuery::Balance).await
-    }
-
-    async fn balance_report_here(&self) -> Result<BalanceReport, GroupError> {
-        self.client.request(DriverRequest::BalanceReport).await.ok_or_else(|| self.client.stopped())
+        self.query(node, FleetQuery::Balance, self.client.ask(DriverRequest::BalanceReport)).await
     }
 
     pub(crate) async fn availability_on(
         &self,
         leader: NodeId,
     ) -> Result<BTreeMap<NodeId, Availability>, QueryError> {
-        if leader == self.inner().local.id() {
-            return Ok(self.availability());
-        }
-        self.query(leader, FleetQuery::Availability).await
+        self.query(leader, FleetQuery::Availability, async { Ok(self.availability()) }).await
     }
 
     pub(crate) async fn replica_on(&self, node: NodeId, group: GroupId) -> Result<GroupStatus, QueryError> {
-        if node == self.inner().local.id() {
-            return Ok(self.group(group).status().await?);
-        }
-        self.query(node, FleetQuery::Replica(group)).await
+        self.query(node, FleetQuery::Replica(group), self.group(group).status()).await
     }
 
     pub(crate) async fn report_on(
@@ -271,10 +248,8 @@ impl Fleet<()> {
         group: GroupId,
         replica_id: ReplicaId,
     ) -> Result<(Rebuilt, StateBytes), QueryError> {
-        if node == self.inner().local.id() {
-            return Ok(self.rebuilt_here(group, replica_id).await?);
-        }
-        self.fetch(node, FleetQuery::Rebuilt { group, replica_id }).await
+        self.fetch(node, FleetQuery::Rebuilt { group, replica_id }, self.rebuilt_here(group, replica_id))
+            .await
     }
 
     /// The encoded [`Remains`](crate::fleet::recovery::merge::Remains) of a replica on a node.
@@ -284,10 +259,8 @@ impl Fleet<()> {
         group: GroupId,
         replica_id: ReplicaId,
     ) -> Result<StateBytes, QueryError> {
-        if node == self.inner().local.id() {
-            return Ok(self.remains_here(group, replica_id).await?);
-        }
-        Ok(self.fetch::<()>(node, FleetQuery::Remains { group, replica_id }).await?.1)
+        let here = self.remains_here(group, replica_id).map_ok(|bytes| ((), bytes));
+        Ok(self.fetch(node, FleetQuery::Remains { group, replica_id }, here).await?.1)
     }
 
     /// The current state of one generation of a group, from the replica on a node.
@@ -297,11 +270,9 @@ impl Fleet<()> {
         group: GroupId,
         generation: u64,
     ) -> Result<SavedState, QueryError> {
-        let (AppliedSample { index, extras_bytes }, bytes) = if node == self.inner().local.id() {
-            self.state_here(group, generation).await?
-        } else {
-            self.fetch(node, FleetQuery::State { group, is_stale: false, generation }).await?
-        };
+        let query = FleetQuery::State { group, is_stale: false, generation };
+        let (AppliedSample { index, extras_bytes }, bytes) =
+            self.fetch(node, query, self.state_here(group, generation)).await?;
         Ok(SavedState { index, extras_bytes, bytes })
     }
 
@@ -318,12 +289,16 @@ impl Fleet<()> {
         Ok((AppliedSample { index, extras_bytes }, bytes))
     }
 
-    /// Sends a query whose response is followed by a state.
+    /// As [`query`](Self::query), for a response that is followed by a state.
     async fn fetch<T: DeserializeOwned>(
         &self,
         node: NodeId,
         query: FleetQuery,
+        here: impl Future<Output = Result<(T, StateBytes), GroupError>>,
     ) -> Result<(T, StateBytes), QueryError> {
+        if node == self.inner().local.id() {
+            return Ok(here.await?);
+        }
         self.repeat_query(node, query, |mut stream| async move {
             let head = loop {
                 match response(&mut stream).await {
@@ -388,7 +363,16 @@ impl Fleet<()> {
         Ok((about, state.and_then(|state| state).map_err(unstored)?))
     }
 
-    async fn query<T: DeserializeOwned>(&self, node: NodeId, query: FleetQuery) -> Result<T, QueryError> {
+    /// Sends a query, or awaits `here` if `node` is this node.
+    async fn query<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        query: FleetQuery,
+        here: impl Future<Output = Result<T, GroupError>>,
+    ) -> Result<T, QueryError> {
+        if node == self.inner().local.id() {
+            return Ok(here.await?);
+        }
         response(&mut self.open_query(node, query).await?).await
     }
 
@@ -483,8 +467,8 @@ async fn serve_query(
     };
     match query {
         FleetQuery::Status => send(&stream, &fleet.status().await),
-        FleetQuery::Stopped => send(&stream, &fleet.stopped_here().await),
-        FleetQuery::Balance => send(&stream, &fleet.balance_report_here().await),
+        FleetQuery::Stopped => send(&stream, &fleet.client.ask(DriverRequest::Stopped).await),
+        FleetQuery::Balance => send(&stream, &fleet.client.ask(DriverRequest::BalanceReport).await),
         FleetQuery::Availability => send(&stream, &Ok::<_, GroupError>(fleet.availability())),
         FleetQuery::Replica(group) => send(&stream, &fleet.group(group).status().await),
         FleetQuery::Report { group, replica_id } => {

@@ -143,11 +143,7 @@ impl Fleet<()> {
         truncated: &mut BTreeMap<Key, GroupId>,
     ) -> Result<(), String> {
         self.end_keeping().await;
-        let replicas = self
-            .client
-            .request(DriverRequest::Superseded)
-            .await
-            .ok_or_else(|| self.client.stopped().to_string())?;
+        let replicas = self.client.ask(DriverRequest::Superseded).await.map_err(|error| error.to_string())?;
         let replicas = replicas.into_iter().filter(|replica| !truncated.contains_key(&replica.key));
         let mut triage = self.triage(replicas.collect()).await;
         if !triage.savable.is_empty()
