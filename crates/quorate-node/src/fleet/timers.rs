@@ -164,10 +164,8 @@ impl TimerTask {
                 continue;
             };
             let node = &self.preparer.node;
-            match node.time.estimate().map_or(Duration::ZERO, |now| first.saturating_duration_since(now)) {
-                Duration::ZERO => break,
-                left => drop(timeout(wait_for(left), changed).await),
-            }
+            let Some(wait) = wait_for(first, &node.time) else { break };
+            drop(timeout(wait, changed).await);
             // Only the leader corrects the estimate. Without contact, it may be slow, or stand still on a node that has just joined.
             if node.leadership.confirmed(&node.local.metrics()).is_none() {
                 break;

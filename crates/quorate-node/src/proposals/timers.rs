@@ -66,9 +66,8 @@ impl Timers {
             changed.await;
             return Ok(());
         };
-        let left = self.time.estimate().map_or(Duration::ZERO, |now| due.saturating_duration_since(now));
-        if !left.is_zero() {
-            return timeout(wait_for(left), changed).await.or(Ok(()));
+        if let Some(wait) = wait_for(due, &self.time) {
+            return timeout(wait, changed).await.or(Ok(()));
         }
         // The clock here may be ahead. No entry is written before a majority agrees.
         let now = self.time.stamp(within).await.map_err(|redirect| redirect.cause)?;
@@ -87,10 +86,11 @@ impl Timers {
     }
 }
 
-/// How long to sleep while so much cluster time is left.
+/// Time to sleep for a timer. `None` if it may be due.
 ///
 /// Slewing may make the cluster time up to 1 % faster than the clock here, so wait that much less. The estimate may also be corrected
 /// during the wait, so read it again after `INTERVAL`.
-pub(crate) fn wait_for(left: Duration) -> Duration {
-    (left - left / CORRECTION_PARTS).min(Host::default().paced(INTERVAL))
+pub(crate) fn wait_for(due: Time, time: &ClusterTime) -> Option<Duration> {
+    let left = due.saturating_duration_since(time.estimate()?);
+    (!left.is_zero()).then(|| (left - left / CORRECTION_PARTS).min(Host::default().paced(INTERVAL)))
 }
