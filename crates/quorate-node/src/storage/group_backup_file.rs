@@ -271,11 +271,7 @@ impl Decoder {
     }
 }
 
-fn fill(file: &File, mut buffer: &mut [u8], mut offset: u64) -> io::Result<()> {
-    while !buffer.is_empty() {
-        let read = file.read_at(buffer, offset)?;
-        buffer = buffer.get_mut(read..).filter(|_| read > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
-        offset = offset.saturating_add(read as u64);
-    }
-    Ok(())
+fn fill(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    let is_whole = buffer.is_empty() || file.read_at(buffer, offset)? == buffer.len();
+    if is_whole { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
