@@ -4,7 +4,7 @@
 //! call share one [`RetryBudget`]. Changes of the catalog are proposed to the main group instead.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::rt::nonpoison::Mutex;
@@ -426,7 +426,7 @@ impl FleetClient {
     /// Admits a command if its group has less in flight than all groups leave free. So a stuck group takes at most about half of the
     /// remaining capacity, and other groups can still propose.
     fn admit(&self, group: GroupId, bytes: usize) -> Result<CommandPermit<'_>, GroupError> {
-        let CommandsInFlight { last_number, all, groups } = &mut *self.in_flight();
+        let CommandsInFlight { last_number, all, groups } = &mut *self.in_flight.lock();
         let own = groups.get(&group).map_or(Load::default(), |(load, _)| *load);
         if all.commands + own.commands >= self.limits.in_flight
             || all.bytes + own.bytes + bytes > self.limits.in_flight_bytes
@@ -442,15 +442,11 @@ impl FleetClient {
         let floor = numbers.first().copied().unwrap_or(0);
         Ok(CommandPermit { client: self, group, number: *last_number, floor, bytes })
     }
-
-    fn in_flight(&self) -> MutexGuard<'_, CommandsInFlight> {
-        self.in_flight.lock()
-    }
 }
 
 impl Drop for CommandPermit<'_> {
     fn drop(&mut self) {
-        let CommandsInFlight { all, groups, .. } = &mut *self.client.in_flight();
+        let CommandsInFlight { all, groups, .. } = &mut *self.client.in_flight.lock();
         let Some((own, numbers)) = groups.get_mut(&self.group) else { return };
         for load in [all, own] {
             (load.commands, load.bytes) = (load.commands - 1, load.bytes - self.bytes);

@@ -4,7 +4,7 @@
 //! node, so only leaders act on these sums: they refuse new keys, and propose entries that evict sessions. They spare a group that has
 //! less than an even share of the limit. Otherwise a few busy groups would stop all others.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use quorate::rt::nonpoison::Mutex;
 
@@ -39,15 +39,11 @@ pub(crate) struct UsageShare {
 
 impl NodeUsage {
     pub(crate) fn get(&self) -> DeduplicationUsage {
-        *self.lock()
+        *self.0.lock()
     }
 
     pub(crate) fn share(&self) -> UsageShare {
         UsageShare { node: self.clone(), own: DeduplicationUsage::default(), sessions: 0 }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, DeduplicationUsage> {
-        self.0.lock()
     }
 }
 
@@ -92,7 +88,7 @@ impl UsageShare {
     fn set(&mut self, new: DeduplicationUsage) {
         let old = std::mem::replace(&mut self.own, new);
         if old != new {
-            let mut all = self.node.lock();
+            let mut all = self.node.0.lock();
             all.key_bytes = all.key_bytes.wrapping_sub(old.key_bytes).wrapping_add(new.key_bytes);
             all.session_bytes =
                 all.session_bytes.wrapping_sub(old.session_bytes).wrapping_add(new.session_bytes);

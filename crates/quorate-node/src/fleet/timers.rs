@@ -4,8 +4,8 @@
 //! come. So a group with a distant timer stays quiesced.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -65,7 +65,7 @@ struct QueuedTimers {
 impl TimerQueue {
     /// Sets or removes the deadline of a replica.
     pub(crate) fn set(&self, replica: ReplicaId, deadline: Option<GroupTimer>) {
-        let mut timers = self.lock();
+        let mut timers = self.timers.lock();
         if let Some(old) = timers.deadlines.remove(&replica) {
             timers.waiting.remove(&(old.due, replica));
         }
@@ -74,12 +74,12 @@ impl TimerQueue {
     }
 
     fn first(&self) -> Option<Time> {
-        self.lock().waiting.first().map(|(deadline, _)| *deadline)
+        self.timers.lock().waiting.first().map(|(deadline, _)| *deadline)
     }
 
     /// Takes the replicas that are due. They are not taken again before [`finish`](Self::finish).
     fn take_due(&self, now: Time) -> Vec<ReplicaId> {
-        let (mut timers, mut due) = (self.lock(), Vec::new());
+        let (mut timers, mut due) = (self.timers.lock(), Vec::new());
         while let Some(&(_, replica)) = timers.waiting.first().filter(|(deadline, _)| *deadline <= now) {
             timers.waiting.pop_first();
             timers.waking.insert(replica);
@@ -90,7 +90,7 @@ impl TimerQueue {
 
     /// Puts a replica back. Its deadline is the same if the entry was lost, or the state has left work for another one.
     fn finish(&self, replica: ReplicaId) {
-        let mut timers = self.lock();
+        let mut timers = self.timers.lock();
         timers.waking.remove(&replica);
         self.enqueue(&mut timers, replica);
     }
@@ -104,10 +104,6 @@ impl TimerQueue {
                 self.has_new_first.notify_one();
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, QueuedTimers> {
-        self.timers.lock()
     }
 }
 
@@ -197,7 +193,7 @@ impl TimerTask {
     /// It needs no session, because a second one does no harm. Nor is it admitted as commands are: leases must also end in a group that
     /// is overloaded, or out of space.
     async fn propose(&self, to: ReplicaId) -> Result<bool, GroupError> {
-        let mut command = match self.queue.lock().deadlines.get(&to).map(|timer| timer.kind) {
+        let mut command = match self.queue.timers.lock().deadlines.get(&to).map(|timer| timer.kind) {
             Some(TimerKind::Wake) => LogCommand::wake(self.wake_version),
             Some(TimerKind::KeyExpiry) => LogCommand::expire_keys(),
             None => return Ok(true),

@@ -4,8 +4,8 @@
 //! also tracks the request ids, so that a retry can wait for the first copy.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use quorate::RaftTypeConfig;
@@ -71,7 +71,7 @@ impl ProposalsInFlight {
 
     /// Whether a request is in flight.
     pub(crate) fn contains(&self, request: &RequestId) -> bool {
-        self.requests().contains(request)
+        self.requests.lock().contains(request)
     }
 
     /// Waits until a request is not in flight.
@@ -83,10 +83,6 @@ impl ProposalsInFlight {
             }
             ended.await;
         }
-    }
-
-    fn requests(&self) -> MutexGuard<'_, BTreeSet<RequestId>> {
-        self.requests.lock()
     }
 
     /// The maximum number of proposals, and of their bytes.
@@ -113,7 +109,7 @@ pub(crate) struct ProposalPermit {
 impl ProposalPermit {
     /// Sets the request of the proposal, unless it is in flight already.
     pub(crate) fn for_request(mut self, request: RequestId) -> Self {
-        if self.in_flight.requests().insert(request) {
+        if self.in_flight.requests.lock().insert(request) {
             self.request = Some(request);
         }
         self
@@ -136,7 +132,7 @@ impl Drop for ProposalPermit {
         self.in_flight.proposals.fetch_sub(1, Ordering::Relaxed);
         self.in_flight.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         if let Some(request) = &self.request {
-            self.in_flight.requests().remove(request);
+            self.in_flight.requests.lock().remove(request);
             self.in_flight.ended.notify_waiters();
         }
     }

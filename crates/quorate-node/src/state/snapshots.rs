@@ -203,7 +203,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// The newest snapshot.
     pub fn newest(&self) -> Option<DurableSnapshot<C, D>> {
-        self.lock().clone()
+        self.newest.lock().clone()
     }
 
     /// Adds an applied entry of this size.
@@ -520,13 +520,9 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     }
 
     fn set_newest(&self, newest: Option<DurableSnapshot<C, D>>) {
-        let former = std::mem::replace(&mut *self.lock(), newest);
+        let former = std::mem::replace(&mut *self.newest.lock(), newest);
         // Closing a removed file can take long.
         drop(former);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<DurableSnapshot<C, D>>> {
-        self.newest.lock()
     }
 }
 

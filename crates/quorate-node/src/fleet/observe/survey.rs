@@ -6,7 +6,6 @@
 //! sender paces the pieces by these acknowledgements, so that a large state does not fill the buffers of a slow link.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::MutexGuard;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -432,17 +431,13 @@ impl SilentNodes {
             && !error.is_broken()
         {
             let pause = began.elapsed().min(SILENCE_MAX).saturating_mul(BACKOFF_FACTOR);
-            self.lock().insert(node, (Instant::now() + pause, cause.clone()));
+            self.0.lock().insert(node, (Instant::now() + pause, cause.clone()));
         }
         response
     }
 
     fn pause(&self, node: NodeId) -> Option<String> {
-        self.lock().get(&node).filter(|(end, _)| Instant::now() < *end).map(|(_, cause)| cause.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, String)>> {
-        self.0.lock()
+        self.0.lock().get(&node).filter(|(end, _)| Instant::now() < *end).map(|(_, cause)| cause.clone())
     }
 }
 
