@@ -527,6 +527,13 @@ impl<D: Directory> SnapshotReader<D> {
         self.running = self.meta_crc;
     }
 
+    /// Another reader of the same file, at the beginning.
+    #[doc(hidden)]
+    pub fn rewound(&self) -> Self {
+        let (file, name, meta) = (Arc::clone(&self.file), self.name.clone(), self.meta.clone());
+        Self { file, name, meta, read: 0, running: self.meta_crc, ..*self }
+    }
+
     /// Reads data at an offset without verifying it, for a transfer that verifies the whole itself. Returns the number
     /// of bytes read: fewer than requested only at the end.
     ///

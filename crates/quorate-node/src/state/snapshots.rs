@@ -528,10 +528,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
 impl<C: NodeTypes, D: Directory> DurableSnapshot<C, D> {
     fn of(reader: SnapshotReader<D>) -> io::Result<Self> {
-        let reader = Arc::new(reader);
-        let position =
-            read_header(&mut SnapshotRead { reader: reader.clone(), offset: 0, running_checksum: 0 })?;
-        Ok(Self { position, reader })
+        Ok(Self { position: read_header(&mut reader.rewound())?, reader: Arc::new(reader) })
     }
 
     /// The bytes of a snapshot file with the same content, and with this metadata.
@@ -539,33 +536,9 @@ impl<C: NodeTypes, D: Directory> DurableSnapshot<C, D> {
         Ok(SnapshotExport::new(self.reader.clone(), meta)?)
     }
 
-    /// Reads the snapshot from its beginning.
-    pub fn read(&self) -> SnapshotRead<D> {
-        SnapshotRead { reader: self.reader.clone(), offset: 0, running_checksum: 0 }
-    }
-}
-
-/// Reads a stored snapshot from its beginning. Reading the last bytes fails if the file has changed since its checksum
-/// was verified.
-pub struct SnapshotRead<D: Directory> {
-    reader: Arc<SnapshotReader<D>>,
-    offset: u64,
-    /// The checksum of what was read.
-    running_checksum: u32,
-}
-
-impl<D: Directory> Read for SnapshotRead<D> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.reader.read_at(buffer, self.offset)?;
-        self.offset = self.offset.saturating_add(read as u64);
-        self.running_checksum =
-            crc32c::crc32c_append(self.running_checksum, buffer.get(..read).unwrap_or_default());
-        let ended = read > 0 && self.offset == self.reader.data_len();
-        let checksum = self.reader.checksum();
-        if ended && checksum.is_some_and(|checksum| checksum != self.running_checksum) {
-            return Err(invalid(format!("snapshot {} changed since it was checked", self.reader.name())));
-        }
-        Ok(read)
+    /// Reads the snapshot from its beginning. The last read fails if the file has changed since it was verified.
+    pub fn read(&self) -> SnapshotReader<D> {
+        self.reader.rewound()
     }
 }
 
