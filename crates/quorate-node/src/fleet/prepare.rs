@@ -38,26 +38,16 @@ impl CommandPreparer {
         }
         let deadline = type_exchange::admission_deadline(local, within);
         let admitted = Box::pin(type_exchange::admit(local, &self.node.peers, command, deadline)).await;
-        admitted.map_err(|error| match error {
-            ProposeError::TooNew { version, member, reads } => GroupError::TooNew { version, member, reads },
-            error => GroupError::Request(error),
-        })
+        admitted.map_err(refusal)
     }
 
     /// Rejects a command whose version a node of the cluster does not read.
     pub(crate) fn check_readers(&self, command: &LogCommand) -> Result<(), GroupError> {
-        let version = command.version;
-        if version == 0 {
+        if command.version == 0 {
             return Ok(());
         }
-        let replica = &self.node.local;
-        let members = replica.state().members();
-        let others = members.membership.nodes().filter(|(id, _)| **id != replica.id());
-        let readers = others.filter_map(|(id, member)| Some((member.command_version?, *id)));
-        match readers.chain([(replica.state().application.command_version(), replica.id())]).min() {
-            Some((reads, member)) if reads < version => Err(GroupError::TooNew { version, member, reads }),
-            _ => Ok(()),
-        }
+        let members = self.node.local.state().members();
+        self.node.proposals.check_readers(command.version, members.membership.nodes()).map_err(refusal)
     }
 
     /// Sets the timestamp of a command, if it has space for one.
@@ -121,5 +111,12 @@ impl CommandPreparer {
                 stamp => return stamp.map_err(GroupError::of_catalog),
             }
         }
+    }
+}
+
+fn refusal(error: ProposeError) -> GroupError {
+    match error {
+        ProposeError::TooNew { version, member, reads } => GroupError::TooNew { version, member, reads },
+        error => GroupError::Request(error),
     }
 }

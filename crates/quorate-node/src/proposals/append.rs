@@ -297,7 +297,7 @@ impl Proposals {
     }
 
     /// Rejects a command that this node or one of these members cannot read.
-    fn check_readers<'a>(
+    pub(crate) fn check_readers<'a>(
         &self,
         version: u32,
         members: impl IntoIterator<Item = (&'a NodeId, &'a Member)>,
