@@ -268,6 +268,11 @@ impl Play<'_> {
         count("nodes that became ready", 1);
         let reads = befores.iter().map(|before| answer(clients.read(machine, before.group, Read::Stale)));
         for (before, seen) in befores.iter().zip(join_all(reads).await) {
+            // A wiped machine has no zone, so the balancer may have moved the group since the operation began.
+            let is_automatic = groups.get(&before.group).is_some_and(|placed| placed.copies.is_some());
+            if is_automatic && seen.as_ref().is_err_and(|error| error.contains("has no replica")) {
+                continue;
+            }
             let fresh = seen
                 .and_then(|seen| record::model(|model| model.read(before, seen)).map_err(|broken| broken.1));
             let verdict =
