@@ -65,6 +65,7 @@ mod replay;
 mod replica;
 mod replica_state;
 mod scheduling;
+mod signal;
 mod skip;
 mod snapshot_files;
 mod start;

@@ -22,12 +22,10 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use futures_util::task::AtomicWaker;
 use quorate_core::Time;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
@@ -48,6 +46,7 @@ use super::recovery::superseded::Superseded;
 use super::replica::{CAMPAIGNS_MAX, GroupReplica};
 use super::replica_state::EXPIRY_INTERVAL;
 use super::scheduling::{PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers, semaphore};
+use super::signal::Signal;
 use super::snapshot_files::InterruptedSpace;
 use super::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
 use super::wire::{CallOutcome, LeaderCall, ReplicaRequest};
@@ -147,7 +146,8 @@ pub(crate) struct FleetDriver {
     next_eviction: Time,
     /// Since when writes wait for the disk without any becoming durable.
     disk_waits_since: Option<Time>,
-    durable_signal: Arc<DurableSignal>,
+    /// Raised by the thread of the shared log when writes have become durable.
+    durable_signal: Arc<Signal>,
     /// Whether the log has changed since the last tick.
     has_log_changed: bool,
     requests: mpsc::Receiver<DriverRequest>,
@@ -164,13 +164,6 @@ struct Absent {
     is_stored: bool,
     snapshot_bytes: u64,
     problem: HealthProblem,
-}
-
-/// Set by the thread of the shared log when writes have become durable.
-#[derive(Default)]
-struct DurableSignal {
-    is_raised: AtomicBool,
-    waker: AtomicWaker,
 }
 
 /// What a round handles.
@@ -194,12 +187,9 @@ impl FleetDriver {
         opened: OpenedReplicas,
         requests: mpsc::Receiver<DriverRequest>,
     ) -> Self {
-        let durable_signal = Arc::new(DurableSignal::default());
+        let durable_signal = Arc::new(Signal::default());
         let signal = durable_signal.clone();
-        setup.log.on_durable(move || {
-            signal.is_raised.store(true, Ordering::Release);
-            signal.waker.wake();
-        });
+        setup.log.on_durable(move || signal.raise());
         let mut due = ReplicaQueue::default();
         opened.replicas.keys().for_each(|key| due.push(*key));
         let context = DriverContext {
@@ -318,8 +308,7 @@ impl FleetDriver {
         if inputs.begins_work {
             let _ = self.requests.poll_recv_many(cx, &mut inputs.requests, self.budget.steps());
         }
-        self.durable_signal.waker.register(cx.waker());
-        inputs.has_durable_writes = self.durable_signal.is_raised.swap(false, Ordering::AcqRel);
+        inputs.has_durable_writes = self.durable_signal.take(cx);
         inputs.has_catalog_changed = self.has_catalog_changed(cx);
         let has_arrived =
             !(inputs.requests.is_empty() && inputs.events.is_empty() && inputs.results.is_empty());
@@ -336,7 +325,7 @@ impl FleetDriver {
         !self.context.ready.is_empty()
             || !self.due.is_empty()
             || !self.backlog.is_empty()
-            || self.durable_signal.is_raised.load(Ordering::Acquire)
+            || self.durable_signal.is_raised()
     }
 
     /// Returns when the next round is due at the latest.
@@ -537,7 +526,7 @@ impl FleetDriver {
         self.has_log_changed = true;
         let count = self.context.unsynced.partition_point(|(position, ..)| *position <= durable);
         if count > self.budget.steps() {
-            self.durable_signal.is_raised.store(true, Ordering::Release);
+            self.durable_signal.keep_raised();
         }
         for _ in 0..count.min(self.budget.steps()) {
             let Some((_, key, synced)) = self.context.unsynced.pop_front() else { break };

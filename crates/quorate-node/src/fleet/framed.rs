@@ -1,7 +1,8 @@
 //! One end of a frame stream of a [link](super::links). It batches the messages of a driver's round into one frame, or several if large.
 
 use std::mem::take;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -10,6 +11,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use super::entry::extend;
+use super::signal::Signal;
 use super::wire::PROTOCOL;
 
 /// Size at which a frame is sent before the round ends.
@@ -21,6 +23,9 @@ pub(crate) struct Framed {
     end: FramedEnd,
     /// The frame that is being written.
     frame: Vec<u8>,
+    /// Raised if frames may have arrived. Each heartbeat of each node causes a round. If that polled all streams, an idle node would cost
+    /// the square of the nodes.
+    readable: Arc<Signal>,
 }
 
 enum FramedEnd {
@@ -32,14 +37,20 @@ enum FramedEnd {
 
 impl Framed {
     pub(crate) fn new(stream: FrameStream) -> Self {
-        Self { end: FramedEnd::Remote(Box::new(stream)), frame: Vec::new() }
+        Self::with(FramedEnd::Remote(Box::new(stream)))
+    }
+
+    fn with(end: FramedEnd) -> Self {
+        let readable = Arc::new(Signal::default());
+        readable.raise();
+        Self { end, frame: Vec::new(), readable }
     }
 
     /// Both ends of a frame stream within this node.
     pub(crate) fn local() -> (Self, Self) {
         let ((requests, requested), (responses, responded)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        let end = |sender, receiver| Self { end: FramedEnd::Local(sender, receiver), frame: Vec::new() };
+        let end = |sender, receiver| Self::with(FramedEnd::Local(sender, receiver));
         (end(requests, responded), end(responses, requested))
     }
 
@@ -74,8 +85,18 @@ impl Framed {
         }
     }
 
+    pub(crate) fn is_readable(&self) -> bool {
+        self.readable.is_raised()
+    }
+
     /// Passes on the frames that have arrived, and `None` at the end of the stream. Returns whether there was any.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, mut take: impl FnMut(Option<Bytes>)) -> bool {
+    pub(crate) fn poll(&mut self, cx: &Context<'_>, mut take: impl FnMut(Option<Bytes>)) -> bool {
+        if !self.is_readable() {
+            return false;
+        }
+        self.readable.take(cx);
+        let waker = Waker::from(self.readable.clone());
+        let cx = &mut Context::from_waker(&waker);
         for count in 0..FRAMES_PER_TURN_MAX {
             let polled = match &mut self.end {
                 FramedEnd::Remote(stream) => stream.receiver.poll_next_unpin(cx),
@@ -88,6 +109,7 @@ impl Framed {
                 break;
             }
         }
+        self.readable.keep_raised();
         true
     }
 }

@@ -224,7 +224,9 @@ impl Links {
                     link.silent_ticks = 0;
                 }
             }
-            while let Poll::Ready(Some(response)) = link.transfers.poll_join_next(cx) {
+            while !link.transfers.is_empty()
+                && let Poll::Ready(Some(response)) = link.transfers.poll_join_next(cx)
+            {
                 // A task ends without a response only with its runtime.
                 events.extend(response.map(|response| NetworkEvent::SnapshotSent(node, response)));
             }
@@ -232,6 +234,7 @@ impl Links {
         for (&id, inbound) in &mut self.inbound {
             // A stream that is skipped registers no waker. It is polled again at the next tick, at the latest.
             if (reads_bulk || inbound.lane == Lane::Control)
+                && inbound.stream.is_readable()
                 && inbound.stream.queued_bytes() < RESPONSE_BYTES_MAX
                 && inbound.stream.poll(cx, |frame| events.push(NetworkEvent::Requests(id, frame)))
             {
@@ -262,7 +265,9 @@ impl Links {
     pub(crate) fn pass_permits(&mut self, now: Time, sending: &Arc<Semaphore>, ready: &mut ReplicaQueue) {
         for link in self.outbound.values_mut().filter_map(OutboundStream::link) {
             link.large_senders.revoke_unused(now, ready);
-            link.small_snapshots.wake_waiting(ready);
+            if link.small_snapshots.waiting() > 0 {
+                link.small_snapshots.wake_waiting(ready);
+            }
         }
         loop {
             let links = self.outbound.values_mut().filter_map(OutboundStream::link);
