@@ -198,7 +198,7 @@ impl FleetDriver {
             workers: Workers::new(setup.limits.workers),
             ready: ReplicaQueue::default(),
             unsynced: VecDeque::new(),
-            loading: ReplicaSemaphore::new(setup.limits.workers.max(4) / 2),
+            loading: ReplicaSemaphore::new(setup.limits.workers.div_ceil(2)),
             building: semaphore(setup.limits.snapshots),
             builders: PermitQueue::new(),
             opening: ReplicaSemaphore::new(setup.limits.snapshots),

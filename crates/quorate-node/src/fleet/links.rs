@@ -378,9 +378,9 @@ impl Links {
     /// Ends a link. Callers whose requests were in flight learn that these are lost.
     pub(crate) fn disconnect(&mut self, node: NodeId) {
         if let Some(OutboundStream::Up(link)) = self.outbound.insert(node, OutboundStream::Down)
-            && link.acked == Time::ZERO
+            && (link.acked == Time::ZERO || !link.pending.is_empty())
         {
-            self.faults.refusing.insert(node);
+            self.faults.interrupted.insert(node);
         }
     }
 

@@ -65,7 +65,10 @@ async fn a_catalog_that_has_shrunk_regains_its_voters_under_another_leader() {
     tokio::join!(four.abort(), five.abort());
     until_voters(&one, &[1, 2, 3]).await;
     one.node().transfer_leader(2).await.unwrap();
-    let _back = (start(place.builder(4)).await, start(place.builder(5)).await);
+    let _four = start(place.builder(4)).await;
+    sleep(ABSENCE_MAX).await;
+    until_voters(&one, &[1, 2, 3]).await;
+    let _five = start(place.builder(5)).await;
     until_voters(&one, &[1, 2, 3, 4, 5]).await;
 }
 

@@ -40,6 +40,8 @@ impl Fleet<()> {
             async |id| group.members.change_here(MembershipChange::Promote { id }, within).await.ok()?.ok();
         let Some(old) = unfit.into_iter().max_by_key(|voter| catalog.has_failed(*voter)) else {
             return match catalog.voters.len() < wanted {
+                // One more voter alone would only raise the quorum.
+                true if catalog.voters.len() % 2 == 1 && catalog.learners().count() < 2 => None,
                 true => promote(catalog.successor(None)?).await,
                 false => self.want_voters(0).await,
             };
@@ -101,9 +103,13 @@ impl<'a> CatalogVoters<'a> {
     }
 
     fn successor(&self, old: Option<NodeId>) -> Option<NodeId> {
+        self.learners().min_by_key(|node| self.in_zone(*node, old))
+    }
+
+    /// The learners that could vote.
+    fn learners(&self) -> impl Iterator<Item = NodeId> {
         let healthy = self.topology.nodes_where(|it| it == Availability::Up);
-        let learners = healthy.filter(|node| !self.voters.contains(node) && !self.stalled.contains(node));
-        learners.min_by_key(|node| self.in_zone(*node, old))
+        healthy.filter(|node| !self.voters.contains(node) && !self.stalled.contains(node))
     }
 
     /// The other voters in the zone of a node, without `old`.

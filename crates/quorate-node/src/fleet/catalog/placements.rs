@@ -199,7 +199,13 @@ mod tests {
 
     fn without_3(placement: &Placement, successor: Option<NodeId>, spare: &[NodeId]) -> Option<Placement> {
         let zones = [(1, "a"), (7, "a")].map(|(node, zone)| (node, zone.to_owned())).into();
-        let drain = Drain { from: [3].into(), successor, spare: spare.iter().copied().collect(), zones };
+        let drain = Drain {
+            from: [3].into(),
+            successor,
+            spare: spare.iter().copied().collect(),
+            zones,
+            ..Drain::default()
+        };
         without(placement, &drain.from, &drain, &[8].into(), &mut [(4, 9), (5, 1), (6, 0)].into())
     }
 

@@ -24,8 +24,9 @@ pub(super) struct LinkFaults {
     down: Lasting<NodeId>,
     /// Those of the nodes that are `down` which have a stream to this one.
     one_way: Lasting<NodeId>,
-    /// The nodes that have ended a new link since the last tick, as they do if they have found it broken.
-    pub(super) refusing: BTreeSet<NodeId>,
+    /// The nodes whose links have ended since the last tick, before the first heartbeat or with requests in flight. The other node may
+    /// have found the link broken, or the keep-alive of the transport may have given it up.
+    pub(super) interrupted: BTreeSet<NodeId>,
     pub(super) broken: BTreeSet<NodeId>,
 }
 
@@ -59,7 +60,7 @@ impl Links {
         faults.down.sample(down);
         *self.unreachable.lock() = faults.down.older_than(time).copied().collect();
 
-        let mut suspects = take(&mut faults.refusing);
+        let mut suspects = take(&mut faults.interrupted);
         suspects.extend(
             faults.waiting.older_than(time).map(|(node, _)| node).chain(faults.one_way.older_than(time)),
         );

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_core::Time;
 use quorate_core::log::next_index;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::GroupReplica;
 use super::apply::apply_up_to;
@@ -24,13 +24,20 @@ pub(super) struct Loading {
     /// Whether the snapshot is still to be read.
     needs_snapshot: Arc<AtomicBool>,
     progress: mpsc::Sender<()>,
+    /// It ends with the replica, also if the job never returns.
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl GroupReplica {
     /// Schedules the load of a replica that was just opened. `progress` gets a message when it succeeds, and is dropped when it ends.
     pub(super) fn schedule_load(&mut self, progress: &mpsc::Sender<()>) {
         let needs_snapshot = Arc::new(AtomicBool::new(self.core.snapshot().is_some()));
-        let loading = Loading { not_before: Some(Time::ZERO), needs_snapshot, progress: progress.clone() };
+        let loading = Loading {
+            not_before: Some(Time::ZERO),
+            needs_snapshot,
+            progress: progress.clone(),
+            permit: None,
+        };
         self.loading = self.core.applied().map(|_| Box::new(loading));
     }
 
@@ -57,11 +64,10 @@ impl GroupReplica {
         let due = self.loading.as_mut().filter(|it| it.not_before.is_some_and(|at| at <= context.now));
         let Some((loading, last)) = due.zip(self.core.applied().copied()) else { return };
         let Some(permit) = context.loading.try_acquire(key) else { return };
-        loading.not_before = None;
+        (loading.not_before, loading.permit) = (None, Some(permit));
         let (machine, needs_snapshot) = (self.machine.clone(), loading.needs_snapshot.clone());
         let (log, snapshots) = (context.setup.log.clone(), context.setup.snapshots.clone());
         let load = move || {
-            let _permit = permit;
             if needs_snapshot.load(Ordering::Relaxed) {
                 let missing = || ReplicaFailure::Damage("its snapshot is missing".to_owned());
                 machine.install_file(snapshots.reader(key)?.ok_or_else(missing)?)??;
@@ -74,6 +80,7 @@ impl GroupReplica {
 
     pub(super) fn loaded(&mut self, now: Time, result: Result<(), ReplicaFailure>) {
         let Some(loading) = &mut self.loading else { return };
+        loading.permit = None;
         match result {
             Ok(()) => {
                 // An error means that a message waits already, or that the start has returned.
