@@ -16,6 +16,7 @@ use crate::fleet::catalog::CatalogCommand;
 use crate::fleet::types::GroupId;
 use crate::fleet::{Fleet, WeakFleet};
 use crate::leadership::Lasting;
+use crate::verify::VerifiedGroups as _;
 
 /// Surveys within `absence_max` while nothing changes, and the maximum interval between two of them.
 const IDLE_SURVEYS: u32 = 5;
@@ -73,10 +74,17 @@ impl Balancer {
         let (balancing, has_groups) = (fleet.balancing(), fleet.catalog().lock().shares.automatic > 0);
         if balancing.is_paused || !has_groups {
             fleet.catalog().lock().without_room.clear();
+            self.planned = None;
             return None;
         }
         fleet.heal_voters(self.unfit_voters.older_than(balancing.absence_max).copied().collect()).await;
-        let is_idle = self.moves.is_empty() && self.planned.as_ref() == Some(&seen);
+        // A survey and the planner visit all groups. If each creation caused them, it would cost more with each group.
+        let is_recent =
+            self.observations.surveyed.is_some_and(|at| at.elapsed() < fleet.downgrade().scan_interval());
+        let is_planned = |(revision, topology): &(u64, Topology)| {
+            *topology == seen.1 && (*revision == seen.0 || is_recent)
+        };
+        let is_idle = self.moves.is_empty() && self.planned.as_ref().is_some_and(is_planned);
         let idle_interval = (balancing.absence_max / IDLE_SURVEYS).min(SURVEY_INTERVAL_MAX);
         let interval = if is_idle { idle_interval } else { fleet.timeout };
         if self.observations.surveyed.is_none_or(|at| at.elapsed() >= interval) {
@@ -103,6 +111,7 @@ impl Balancer {
             self.planned = Some((basis, topology));
             return (!moving.is_empty()).then_some(pause);
         }
+        self.planned = None;
         let moves = Vec::from_iter(moves.into_iter().take(fleet.batch_size()));
         tracing::debug!(groups = moves.len(), "balancing groups");
         let (change, budget) =
