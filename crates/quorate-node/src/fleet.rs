@@ -45,6 +45,7 @@ mod context;
 pub(crate) mod decoders;
 mod deduplication;
 mod driver;
+mod engine;
 mod entry;
 mod error;
 mod extras;
@@ -79,6 +80,7 @@ mod wire;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::marker::PhantomData;
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -96,6 +98,7 @@ use self::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use self::client::{FleetClient, RetryBudget};
 use self::context::Setup;
 use self::driver::{DriverRequest, InitialSnapshot};
+pub use self::engine::{Slot, StorageEngine};
 use self::entry::{INDEX_GAP, LeaderId, LogId, ReplicaId};
 pub use self::error::GroupError;
 use self::extras::{GroupExtras, SavedState};
@@ -104,6 +107,7 @@ pub use self::observe::survey::{FleetSurvey, GroupSurvey};
 pub use self::relay::{RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX, RelayError};
 pub use self::replay::replay;
 use self::replica_state::{NewState, ReplicaState};
+use self::start::StateSource;
 pub use self::types::{
     Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, HealthProblem, Limits, Placement,
 };
@@ -113,7 +117,7 @@ use crate::api::error::{ConfigError, StartError, StopReason};
 use crate::api::member::NodeId;
 use crate::node::Node;
 use crate::node::untyped::UntypedNode;
-use crate::state::application::ApplicationState;
+use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::state_machine::StateMachine;
 use crate::state::stream::read_checked;
 #[doc(hidden)]
@@ -140,6 +144,27 @@ pub struct Fleet<S> {
 struct WeakFleet {
     client: Weak<FleetClient>,
     timeout: Duration,
+}
+
+impl<S: DiskStateMachine> Fleet<Disk<S>> {
+    /// Like [`start_with`](Self::start_with), for groups whose states are in one [`StorageEngine`]. `open` opens or creates the engine in
+    /// the folder that it is given.
+    ///
+    /// The start reads only the Raft metadata of each replica. If the groups of the data directory were in memory, their snapshots go to
+    /// [`read_snapshot`](DiskStateMachine::read_snapshot) once. The engine is closed when the node has stopped, and the last [`Disk`] and
+    /// subscription are dropped.
+    ///
+    /// # Errors
+    ///
+    /// As for [`start`](Self::start). [`StartError::Storage`] if the engine cannot be opened, or is that of another node.
+    pub async fn start_on_disk<E: StorageEngine<State = S>>(
+        builder: Builder,
+        limits: Limits,
+        open: impl Fn(&Path) -> Result<E, Failed> + Send + Sync + 'static,
+    ) -> Result<Self, StartError> {
+        let states = StateSource::Disk(Box::new(move |folder| Ok(Arc::new(open(folder)?))));
+        Self::start_from(builder, limits, states, S::USES_TIME.then_some(S::WAKE_VERSION)).await
+    }
 }
 
 impl<S: StateMachine> Fleet<S> {
@@ -171,20 +196,26 @@ impl<S: StateMachine> Fleet<S> {
         limits: Limits,
         new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
+        let wake_version = new_state(0).uses_time().then_some(S::WAKE_VERSION);
+        Self::start_from(builder, limits, StateSource::Memory(NewState::in_memory(new_state)), wake_version)
+            .await
+    }
+
+    async fn start_from(
+        builder: Builder,
+        limits: Limits,
+        states: StateSource,
+        wake_version: Option<u32>,
+    ) -> Result<Self, StartError> {
         if builder.attributes.log_only == Some(true) {
             return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
         }
-        let wake_version = new_state(0).uses_time().then_some(S::WAKE_VERSION);
-        let new_state: NewState = Arc::new(move |group| {
-            let state = ApplicationState::new(new_state(group));
-            (state.clone(), state)
-        });
         let machine = CatalogMachine::<S>::default();
         let catalog = machine.catalog.clone();
         let node =
             Builder { has_groups: true, ..builder.clone() }.start_for::<_, S>(machine).await?.untyped();
         let Fleet { client, timeout, .. } =
-            start_groups(builder, limits, node, catalog, new_state, wake_version).await?;
+            start_groups(builder, limits, node, catalog, states, wake_version).await?;
         Ok(Self { client, timeout, state: PhantomData })
     }
 
@@ -272,7 +303,7 @@ impl<S: StateMachine> Fleet<S> {
             replaced = status.map_or(0, |status| status.snapshot_bytes.saturating_add(status.log_bytes));
         }
         let bytes = snapshot.bytes.len();
-        if !client.setup.log.has_space_for_snapshot(bytes, replaced) {
+        if !client.setup.log.has_space_for_snapshot(client.setup.space_to_install(bytes), replaced) {
             return Err(GroupError::NoSpace { group: id });
         }
         let (setup, node, began) = (client.setup.clone(), client.setup.node, Instant::now());
@@ -300,7 +331,7 @@ impl<S: StateMachine> Fleet<S> {
         let (setup, began) = (client.setup.clone(), Instant::now());
         let stored = client.setup.host.blocking(move || {
             let last = LogId::new(LeaderId { term: 0, node_id: label.replica_id }, index);
-            machine.begin(last, label.initial_members.clone(), now);
+            machine.begin(last, label.initial_members.clone(), now)?;
             let stored = snapshot_files::store(&setup, since, machine.freeze()?, Some(bytes));
             let bytes = stored.map_err(|error| error.to_string())?;
             Ok(Box::new(InitialSnapshot { label, machine, snapshot: (last, bytes) }))
@@ -474,7 +505,7 @@ impl<S: StateMachine> Fleet<S> {
         if snapshot.index == 0 {
             return Ok((machine, 0));
         }
-        machine.restored(snapshot.index + INDEX_GAP);
+        machine.restored(snapshot.index + INDEX_GAP)?;
         Ok((machine, snapshot.index + INDEX_GAP))
     }
 
@@ -524,7 +555,7 @@ fn start_groups(
     limits: Limits,
     node: Node<()>,
     catalog: Arc<Catalog>,
-    new_state: NewState,
+    states: StateSource,
     wake_version: Option<u32>,
 ) -> BoxFuture<'static, Result<Fleet<()>, StartError>> {
     Box::pin(async move {
@@ -538,7 +569,7 @@ fn start_groups(
         node.inner().backups.leave_to_fleet();
         let (dir, timeout) = (builder.data_dir.clone(), builder.timeouts.request);
         let (progress, loads) = tokio::sync::mpsc::channel(1);
-        let start = start::start(builder, limits, node.clone(), catalog, new_state, wake_version, progress);
+        let start = start::start(builder, limits, node.clone(), catalog, states, wake_version, progress);
         match Box::pin(start).await {
             Ok(client) => {
                 let fleet = Fleet::<()> { client: Arc::new(client), timeout, state: PhantomData };

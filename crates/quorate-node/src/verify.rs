@@ -213,12 +213,7 @@ impl Verifier {
 
     async fn local_replicas(&self, filter: ReplicaFilter) -> Vec<LocalReplica> {
         let snapshots = self.backups.snapshots();
-        // A state on disk is not built again by a start, and its size is measured only at a sync.
-        let bytes = if snapshots.is_on_disk() {
-            u64::MAX
-        } else {
-            snapshots.state_bytes().saturating_add(snapshots.grown())
-        };
+        let bytes = snapshots.state_bytes().saturating_add(snapshots.grown());
         let main = self.replica(MAIN).await.filter(|state| filter(MAIN, &**state));
         let mut replicas =
             Vec::from_iter(main.map(|state| LocalReplica { group: None, key: MAIN, state, bytes }));

@@ -15,6 +15,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::catalog::Catalog;
 use super::deduplication::NodeUsage;
+use super::driver::checkpoint::Checkpoints;
+use super::engine::slots::Slots;
 use super::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use super::failure::ReplicaFailure;
 use super::links::{Links, ResponseTarget, UnreachableNodes};
@@ -87,6 +89,8 @@ pub(crate) struct DriverContext {
     /// Permits to build a snapshot, and the replicas that wait for one.
     pub(crate) building: Arc<Semaphore>,
     pub(crate) builders: PermitQueue<OwnedSemaphorePermit>,
+    /// For states on disk, these replace the building of snapshots.
+    pub(crate) checkpoints: Checkpoints,
     /// Permits to open a small snapshot for a peer. On a slow disk, these jobs would otherwise take all workers.
     pub(crate) opening: ReplicaSemaphore,
     /// Permits to send a large snapshot.
@@ -148,6 +152,9 @@ pub(crate) enum JobResult {
     },
     /// The size of a received snapshot, or why it could not be stored.
     Installed(Result<u64, SnapshotWriteError>),
+    /// The result for each replica of a checkpoint, unless its sync has failed.
+    Checkpoint(io::Result<Vec<(Key, JobResult)>>),
+    SlotsDestroyed,
     /// A transient error has kept the snapshot of a removed replica.
     DeletionFailed,
     Failed(ReplicaFailure),
@@ -165,6 +172,10 @@ impl SnapshotWriteError {
     /// Logs an error, and classifies it.
     pub(crate) fn reported(group: GroupId, error: &io::Error) -> Self {
         tracing::warn!(group, %error, "cannot store a snapshot; trying again later");
+        Self::of(error)
+    }
+
+    pub(crate) fn of(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace,
             _ => Self::Other,
@@ -210,7 +221,26 @@ impl Setup {
 
     /// An empty spool on the disk of the groups.
     pub(crate) fn spool(&self) -> Spool {
-        Spool::with_disk((self.log.clone(), self.snapshots.clone()))
+        let mut spool = Spool::with_disk((self.log.clone(), self.snapshots.clone()));
+        spool.needs_disk = self.slots().is_some();
+        spool
+    }
+
+    /// The storage engine, if the states are on disk.
+    pub(crate) fn slots(&self) -> Option<&Arc<Slots>> {
+        if let NewState::Disk(slots) = &self.new_state { Some(slots) } else { None }
+    }
+
+    /// The disk space that a snapshot of this size takes when it is installed. On disk, that is its file and its slot.
+    pub(crate) fn space_to_install(&self, bytes: u64) -> u64 {
+        if self.slots().is_some() { bytes.saturating_mul(2) } else { bytes }
+    }
+
+    /// Removes the snapshot file of a replica, and releases the slot that it names. Blocks.
+    pub(crate) fn remove_snapshot(&self, key: Key) -> Result<(), ReplicaFailure> {
+        self.snapshots.remove(key)?;
+        self.slots().inspect(|slots| slots.release(key));
+        Ok(())
     }
 
     /// Exponential backoff: 0, 1, 3, 7, … heartbeat intervals for 0, 1, 2, 3, … consecutive `failures`, up to a limit.
@@ -267,12 +297,12 @@ impl DriverContext {
 
     /// Deletes the snapshot of a replica that is gone. After a transient error the driver repeats that, and otherwise the next start does.
     pub(crate) fn delete_snapshot(&mut self, key: Key) {
-        let snapshots = self.setup.snapshots.clone();
-        self.run(key, move || match snapshots.remove(key).map_err(ReplicaFailure::from) {
+        let setup = self.setup.clone();
+        self.run(key, move || match setup.remove_snapshot(key) {
             Ok(()) => Ok(JobResult::Nothing),
             Err(ReplicaFailure::Transient(_)) => Ok(JobResult::DeletionFailed),
-            Err(ReplicaFailure::Damage(cause) | ReplicaFailure::Fatal(cause)) => {
-                tracing::warn!(cause, "cannot delete the snapshot of a removed replica");
+            Err(cause) => {
+                tracing::warn!(%cause, "cannot delete the snapshot of a removed replica");
                 Ok(JobResult::Nothing)
             }
         });

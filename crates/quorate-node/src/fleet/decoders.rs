@@ -1,29 +1,23 @@
 //! For fuzzers: the decoders of what groups read from disks and from peers.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 use super::catalog::CatalogMachine;
 use super::entry::{EntryHeader, Label, extend};
 use super::replica_state::{NewState, ReplicaState};
 use super::wire::{LinkRequest, LinkResponse, PROTOCOL, ReplicaRequest, messages};
-use crate::state::application::ApplicationState;
 use crate::state::state_machine::{Snapshot, StateMachine};
 
 /// Reads the bytes as each kind of value, and applies the entries among them. Returns the values that can be read, encoded again.
 pub fn groups<S: StateMachine>(new_state: fn() -> S, bytes: &[u8]) -> Vec<Vec<u8>> {
-    let new_state: NewState = Arc::new(move |_| {
-        let state = ApplicationState::new(new_state());
-        (state.clone(), state)
-    });
+    let new_state = NewState::in_memory(move |_| new_state());
     let machine = || ReplicaState::new(&new_state, 0, Default::default());
     let requests = messages::<LinkRequest>(bytes);
     for request in requests.iter().flatten() {
         if let LinkRequest::Replica { request: ReplicaRequest::Append { entries, .. }, .. } = request {
             let readable: Vec<Bytes> =
                 entries.iter().filter(|entry| EntryHeader::of(entry).is_ok()).cloned().collect();
-            let _ = machine().and_then(|machine| machine.apply(&readable, &mut Vec::new()));
+            let _ = machine().map(|machine| machine.apply(&readable, &mut Vec::new()));
         }
     }
     let catalog = CatalogMachine::<S>::default().read_snapshot(&mut &bytes[..]).and_then(|catalog| {

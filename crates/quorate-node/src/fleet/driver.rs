@@ -10,6 +10,7 @@
 
 mod audit;
 mod budget;
+pub(crate) mod checkpoint;
 mod damage;
 mod incoming;
 mod receptions;
@@ -201,6 +202,7 @@ impl FleetDriver {
             loading: ReplicaSemaphore::new(setup.limits.workers.div_ceil(2)),
             building: semaphore(setup.limits.snapshots),
             builders: PermitQueue::new(),
+            checkpoints: Default::default(),
             opening: ReplicaSemaphore::new(setup.limits.snapshots),
             sending: semaphore(setup.limits.snapshots),
             receiving: Arc::new(Semaphore::new(receptions::files_max(setup.limits))),
@@ -258,6 +260,7 @@ impl FleetDriver {
                 lifecycle.stop(StopReason::Fatal { cause: format!("the log of the groups failed: {error}") });
             }
         }
+        self.context.setup.slots().inspect(|slots| slots.interrupt());
         let host = self.context.setup.host.clone();
         let replicas = (std::mem::take(&mut self.replicas), std::mem::take(&mut self.context.ended));
         let mut workers = self.into_workers();
@@ -497,6 +500,8 @@ impl FleetDriver {
     fn take_result(&mut self, key: Key, done: JobResult) {
         match done {
             JobResult::Nothing => return,
+            JobResult::Checkpoint(results) => return self.finish_checkpoint(results),
+            JobResult::SlotsDestroyed => return self.finish_destroying(),
             JobResult::DeletionFailed => return self.undeleted.push(key),
             JobResult::Built(Err(SnapshotWriteError::NoSpace)) => self.discard_interrupted(),
             _ => {}
@@ -510,7 +515,8 @@ impl FleetDriver {
         {
             absent.problem = HealthProblem::Damaged { cause: cause.clone() };
         }
-        let has_written = matches!(done, JobResult::Built(_) | JobResult::Installed(_));
+        let has_written =
+            matches!(done, JobResult::Built(_) | JobResult::Installed(_) | JobResult::Failed(_));
         let is_removed = !self.absent.contains_key(&key);
         // It may hold a frozen copy of the state.
         self.context.dispose(key, done);
@@ -552,6 +558,7 @@ impl FleetDriver {
         self.follow_renamed_nodes();
         self.undeleted.drain(..).for_each(|key| self.context.delete_snapshot(key));
         self.context.dispose_of_ended();
+        self.tick_engine();
         self.end_silent(lease);
         self.expire_receptions();
         self.context.counters.beats += self.context.links.tick(now);

@@ -17,6 +17,9 @@ pub(crate) const FORMAT: u8 = 1;
 /// The version of proposals and snapshots with [extras](super::extras).
 pub(crate) const FORMAT_EXTRAS: u8 = 2;
 
+/// The version of a snapshot file that only names a [slot](super::engine::slots).
+pub(crate) const FORMAT_MARKER: u8 = 3;
+
 /// Log indexes that a group skips when it starts from the state of another group, which may have used further indexes since.
 pub(crate) const INDEX_GAP: u64 = 1_000_000_000;
 

@@ -1,11 +1,15 @@
 //! Classifies the errors of a replica by their remedy: retry, repair, or stop. Errors of the log have the same classes as in the main
 //! group.
 
+use std::io;
+
 use quorate_log::LogError;
 
 use super::types::HealthProblem;
+use crate::state::damage::is_damage;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub(crate) enum ReplicaFailure {
     /// File descriptors, memory or disk space ran out. The work is repeated, and the replica keeps running.
     Transient(String),
@@ -14,14 +18,26 @@ pub(crate) enum ReplicaFailure {
     Damage(String),
     /// A new replica would fail in the same way, for example because the state machine panics. The replica stops, and keeps its data.
     Fatal(String),
+    /// The storage engine has failed, which says nothing about the entry. The replica stops, and keeps its data.
+    #[error("the storage engine has failed ({0}); check its disk, and start the node again")]
+    Engine(String),
 }
 
 impl ReplicaFailure {
+    pub(crate) fn of_engine(error: &io::Error) -> Self {
+        let cause = error.to_string();
+        match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::Transient(cause),
+            _ if is_damage(error) => Self::Damage(cause),
+            _ => Self::Engine(cause),
+        }
+    }
+
     /// What is wrong with a replica that has stopped for this reason.
     pub(crate) fn into_problem(self) -> HealthProblem {
         match self {
             Self::Damage(cause) => HealthProblem::Damaged { cause },
-            Self::Transient(cause) | Self::Fatal(cause) => HealthProblem::Failed { cause },
+            other => HealthProblem::Failed { cause: other.into() },
         }
     }
 }
@@ -40,5 +56,17 @@ impl From<LogError> for ReplicaFailure {
 impl From<String> for ReplicaFailure {
     fn from(cause: String) -> Self {
         Self::Fatal(cause)
+    }
+}
+
+impl From<io::Error> for ReplicaFailure {
+    fn from(error: io::Error) -> Self {
+        Self::of_engine(&error)
+    }
+}
+
+impl From<ReplicaFailure> for String {
+    fn from(failure: ReplicaFailure) -> Self {
+        failure.to_string()
     }
 }

@@ -1,7 +1,6 @@
 //! What the groups of a node store and send, as each version wrote it. The files are in `tests/golden/group*`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_log::golden;
@@ -29,10 +28,7 @@ pub(crate) fn id(index: u64) -> LogId {
 }
 
 pub(crate) fn machine() -> ReplicaState {
-    let new_state: NewState = Arc::new(|_| {
-        let state = ApplicationState::new(0u64);
-        (state.clone(), state)
-    });
+    let new_state = NewState::in_memory(|_| 0u64);
     ReplicaState::new(&new_state, 7, label().initial_members).unwrap()
 }
 

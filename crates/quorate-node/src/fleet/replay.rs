@@ -46,10 +46,7 @@ pub fn replay<S: StateMachine>(
     let catalog: Arc<ReplicatedState> =
         ReplicatedState::new(ApplicationState::new(CatalogMachine::<S>::default()));
     let mut replays = vec![replay_in_memory(dir, &mut stopped, &catalog)?];
-    let new_state: NewState = Arc::new(move |group| {
-        let state = ApplicationState::new(new_state(group));
-        (state.clone(), state)
-    });
+    let new_state = NewState::in_memory(new_state);
     let mut checkpoints = CHECKSUMS.read(dir, stopped.survivor.cluster_id);
     let storage = GroupStorage::open(dir, stopped.identity.uid(), Limits::default().log_bytes)
         .map_err(ReplayError::failed)?;
@@ -79,7 +76,7 @@ fn replay_replica(
     let state = ReplicaState::new(new_state, label.group, label.initial_members.clone())?
         .with_command_types(Some(types.clone()));
     if let Some(snapshot) = storage.snapshots.reader(stored.key).map_err(|error| error.to_string())? {
-        state.install_file(snapshot).map_err(|error| error.to_string())??;
+        state.install_file(snapshot)?;
     }
     let mut trial = ReplayTrial::begin(&state, checkpoint);
     let committed = trial.entries(stored.committed);

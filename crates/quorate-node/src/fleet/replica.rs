@@ -351,7 +351,10 @@ impl GroupReplica {
             }
             JobResult::Installed(bytes) => self.installed(context, bytes),
             JobResult::Failed(failure) => self.fail(failure),
-            JobResult::DeletionFailed | JobResult::Nothing => {}
+            JobResult::Checkpoint(_)
+            | JobResult::SlotsDestroyed
+            | JobResult::DeletionFailed
+            | JobResult::Nothing => {}
         }
     }
 }

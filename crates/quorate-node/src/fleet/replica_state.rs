@@ -4,7 +4,9 @@
 //! otherwise, so workers call them.
 
 mod node_sessions;
+mod on_disk;
 mod published;
+pub(crate) mod rows;
 
 use std::any::Any;
 use std::io::{self, Read, Write};
@@ -15,28 +17,33 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::rt::nonpoison::Mutex;
 use quorate_host::HostDirectory;
-use quorate_log::{LogError, SnapshotReader};
+use quorate_log::SnapshotReader;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use self::node_sessions::NodeSessions;
+use self::on_disk::DiskReplica;
 use self::published::PublishedState;
+use super::engine::slots::Slots;
 use super::entry::{
     EntryHeader, EntryKind, FORMAT, FORMAT_EXTRAS, GroupMembership, GroupProposal, LogId, extend,
     split_format,
 };
 use super::extras::{GroupExtras, SavedState, check_request_index};
+use super::failure::ReplicaFailure;
 use super::types::GroupId;
 use super::wire::CallOutcome;
 use crate::api::time::Time;
-use crate::state::application::{UntypedStateMachine, WriteSnapshot};
+use crate::state::application::{ApplicationState, UntypedStateMachine, WriteSnapshot};
 use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
 use crate::state::command::{LogCommand, SessionReply, decode_first, unpanicked};
 use crate::state::command_types::CommandTypes;
+use crate::state::disk_state_machine::ApplyCommand;
 use crate::state::replicated_metadata::ApplyPoint;
-use crate::state::stream::{read_checked, write_checked};
+use crate::state::state_machine::StateMachine;
+use crate::state::stream::{ViewStream, read_checked, write_checked};
 use crate::storage::spool::Spool;
-use crate::storage::state_bytes::StateBytes;
+use crate::storage::state_bytes::{IN_MEMORY_BYTES_MAX, StateBytes};
 
 /// Bytes that are read for the first attempt to decode the header of a snapshot.
 const HEADER_READ_BYTES: usize = 4096;
@@ -45,16 +52,34 @@ const HEADER_READ_BYTES: usize = 4096;
 pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of an application, behind an interface of bytes and with its type.
-pub(crate) type Typed = (Arc<dyn UntypedStateMachine>, Arc<dyn Any + Send + Sync>);
+pub(crate) type Typed = (Arc<dyn UntypedStateMachine>, AnyState);
+pub(crate) type AnyState = Arc<dyn Any + Send + Sync>;
+
+/// Passes a command to the application.
+type Apply<'a> = &'a mut dyn FnMut(ApplyPoint, &LogCommand) -> io::Result<SessionReply>;
 
 /// Creates the empty state of a group.
-pub(crate) type NewState = Arc<dyn Fn(GroupId) -> Typed + Send + Sync>;
+#[derive(Clone)]
+pub(crate) enum NewState {
+    Memory(Arc<dyn Fn(GroupId) -> Typed + Send + Sync>),
+    Disk(Arc<Slots>),
+}
+
+impl NewState {
+    pub(crate) fn in_memory<S: StateMachine>(new: impl Fn(GroupId) -> S + Send + Sync + 'static) -> Self {
+        Self::Memory(Arc::new(move |group| {
+            let state = ApplicationState::new(new(group));
+            (state.clone(), state)
+        }))
+    }
+}
 
 pub(crate) struct ReplicaState {
     group: GroupId,
     application: Arc<dyn UntypedStateMachine>,
     command_types: Option<Arc<CommandTypes>>,
-    pub(crate) typed: Arc<dyn Any + Send + Sync>,
+    pub(crate) typed: AnyState,
+    disk: Option<Box<DiskReplica>>,
     /// Locked while the application's state changes.
     header: Mutex<ReplicaHeader>,
     /// A copy that can be read while a command is applied.
@@ -72,6 +97,14 @@ impl Audited for ReplicaState {
 
     fn application(&self) -> &dyn UntypedStateMachine {
         &*self.application
+    }
+
+    fn is_on_disk(&self) -> bool {
+        self.disk.is_some()
+    }
+
+    fn view(&self) -> WriteSnapshot {
+        self.view_by(|| self.application.freeze_compared())
     }
 }
 
@@ -101,6 +134,7 @@ pub(crate) struct SnapshotPosition {
 pub(crate) struct FrozenReplica {
     header: ReplicaHeader,
     write: WriteSnapshot,
+    is_on_disk: bool,
 }
 
 impl ReplicaState {
@@ -109,8 +143,16 @@ impl ReplicaState {
         group: GroupId,
         initial_members: GroupMembership,
     ) -> Result<Self, String> {
-        let (application, typed) = unpanicked(|| new_state(group))
-            .map_err(|panic| format!("the function that creates its state panicked: {panic}"))?;
+        let (disk, (application, typed)) = match new_state {
+            NewState::Memory(new) => {
+                let panicked = |panic| format!("the function that creates its state panicked: {panic}");
+                (None, unpanicked(|| new(group)).map_err(panicked)?)
+            }
+            NewState::Disk(slots) => {
+                let (disk, typed) = DiskReplica::new(slots, group).map_err(|error| error.to_string())?;
+                (Some(Box::new(disk)), typed)
+            }
+        };
         let header = ReplicaHeader {
             applied: None,
             members_at: None,
@@ -124,6 +166,7 @@ impl ReplicaState {
             application,
             command_types: None,
             typed,
+            disk,
             header: Mutex::new(header),
             is_sealed: AtomicBool::new(false),
             published: Mutex::default(),
@@ -137,22 +180,36 @@ impl ReplicaState {
         Self { command_types, ..self }
     }
 
+    pub(crate) fn on_disk(&self) -> Option<&DiskReplica> {
+        self.disk.as_deref()
+    }
+
     pub(crate) fn header(&self) -> MutexGuard<'_, ReplicaHeader> {
         self.header.lock()
     }
 
     /// Sets the last log id and the membership of a group that starts from a given state.
-    pub(crate) fn begin(&self, last: LogId, initial_members: GroupMembership, now: Option<Time>) {
+    pub(crate) fn begin(
+        &self,
+        last: LogId,
+        initial_members: GroupMembership,
+        now: Option<Time>,
+    ) -> Result<(), ReplicaFailure> {
         let mut header = self.header();
         if let Some((extras, now)) = header.extras.as_mut().zip(now) {
             extras.continue_at(last.index, now);
         }
         (header.applied, header.members) = (Some(last), initial_members);
+        if let Some(disk) = self.on_disk() {
+            disk.replace(disk.current(), disk.write_header(&disk.current(), &header)?);
+            disk.show()?;
+        }
         Applying::begin(self).replaced(Some(last.index));
         self.published().loaded = last.index;
         self.note_stored(header.bytes());
         drop(header);
         self.publish();
+        Ok(())
     }
 
     /// Takes over the extras of the group in which the state was before. Its time never goes back, also if only its clock tells it.
@@ -170,41 +227,76 @@ impl ReplicaState {
     /// Applies the next entries, and adds the outcomes that callers may wait for, with their indexes.
     pub(crate) fn apply(
         &self,
-        entries: &[Bytes],
+        mut entries: &[Bytes],
         outcomes: &mut Vec<(u64, CallOutcome)>,
-    ) -> Result<(), String> {
-        let mut header = self.header();
-        let applied = entries.iter().try_for_each(|entry| {
-            let index = quorate_core::log::next_index(header.applied.as_ref());
-            let outcome = self.apply_one(&mut header, index, entry);
-            let outcome = outcome.map_err(|cause| format!("cannot apply log entry {index}: {cause}"))?;
-            outcomes.extend(outcome.map(|outcome| (index, outcome)));
-            Ok(())
-        });
+    ) -> Result<(), ReplicaFailure> {
+        let (mut header, mut applied) = (self.header(), Ok(()));
+        while let (Ok(()), [entry, ..]) = (&applied, entries) {
+            let count = match self.on_disk() {
+                Some(disk) => self.apply_batch(disk, &mut header, entries, outcomes),
+                None => self.apply_in_memory(&mut header, entry, outcomes).map(|()| 1),
+            };
+            applied = count.map(|count| entries = entries.get(count..).unwrap_or_default());
+        }
         self.changed.notify_waiters();
         applied
     }
 
+    fn apply_in_memory(
+        &self,
+        header: &mut ReplicaHeader,
+        entry: &[u8],
+        outcomes: &mut Vec<(u64, CallOutcome)>,
+    ) -> Result<(), ReplicaFailure> {
+        let mut applying = Applying::begin(self);
+        let apply: ApplyCommand<'_> =
+            &mut |at, command, is_awaited| Ok(self.application.apply(at, command, is_awaited)?);
+        let apply: Apply<'_> = &mut |at, command| self.apply_command(at, command, &mut applying, apply);
+        let index = self.apply_one(header, entry, outcomes, &mut |_| {}, apply)?;
+        applying.finish(index);
+        Ok(())
+    }
+
+    /// Returns the index of the entry. `inspect` sees its proposal.
     fn apply_one(
+        &self,
+        header: &mut ReplicaHeader,
+        entry: &[u8],
+        outcomes: &mut Vec<(u64, CallOutcome)>,
+        inspect: &mut dyn FnMut(&GroupProposal),
+        apply: Apply<'_>,
+    ) -> Result<u64, String> {
+        let index = quorate_core::log::next_index(header.applied.as_ref());
+        let outcome = self.outcome_of(header, index, entry, inspect, apply);
+        let outcome = outcome.map_err(|cause| format!("cannot apply log entry {index}: {cause}"))?;
+        outcomes.extend(outcome.map(|outcome| (index, outcome)));
+        Ok(index)
+    }
+
+    fn outcome_of(
         &self,
         header: &mut ReplicaHeader,
         index: u64,
         entry: &[u8],
+        inspect: &mut dyn FnMut(&GroupProposal),
+        apply: Apply<'_>,
     ) -> Result<Option<CallOutcome>, String> {
         let (EntryHeader { id, kind }, proposal) = EntryHeader::of(entry)?;
         if id.index != index {
             return Err(format!("the log holds entry {id} in its place"));
         }
-        let mut applying = Applying::begin(self);
         let outcome = match kind {
             EntryKind::Blank => None,
             EntryKind::Members(members) => {
                 (header.members_at, header.members) = (Some(id), members);
                 None
             }
-            EntryKind::Command { .. } => {
-                Some(self.apply_once(header, index, &GroupProposal::decode(proposal)?, &mut applying)?)
-            }
+            EntryKind::Command { .. } => Some(self.apply_once(
+                header,
+                index,
+                &GroupProposal::decode(proposal).inspect(inspect)?,
+                apply,
+            )?),
             EntryKind::EvictSessions { keep } => {
                 header.extras.iter_mut().for_each(|extras| extras.evict_sessions(keep));
                 None
@@ -216,7 +308,6 @@ impl ReplicaState {
             }
         };
         header.applied = Some(id);
-        applying.finish(index);
         Ok(outcome)
     }
 
@@ -225,7 +316,7 @@ impl ReplicaState {
         header: &mut ReplicaHeader,
         index: u64,
         proposal: &GroupProposal,
-        applying: &mut Applying<'_>,
+        apply: Apply<'_>,
     ) -> Result<CallOutcome, String> {
         let command = &proposal.command;
         // A wake entry needs no session: it fires only the timers that are due, so a second copy does no harm.
@@ -237,7 +328,7 @@ impl ReplicaState {
             return if header.is_sealed {
                 Ok(CallOutcome::Sealed)
             } else {
-                self.apply_request(&mut header.extras, index, command, applying)
+                self.apply_request(&mut header.extras, index, command, apply)
             };
         }
         let session = header.sessions.activate(proposal.node);
@@ -250,7 +341,7 @@ impl ReplicaState {
         if header.is_sealed {
             return Ok(CallOutcome::Sealed);
         }
-        let outcome = self.apply_request(&mut header.extras, index, command, applying)?;
+        let outcome = self.apply_request(&mut header.extras, index, command, apply)?;
         session.outcomes.insert(proposal.number, outcome.clone());
         Ok(outcome)
     }
@@ -261,7 +352,7 @@ impl ReplicaState {
         extras: &mut Option<Box<GroupExtras>>,
         index: u64,
         command: &LogCommand,
-        applying: &mut Applying<'_>,
+        apply: Apply<'_>,
     ) -> Result<CallOutcome, String> {
         if GroupExtras::are_used_by(command) {
             extras.get_or_insert_default();
@@ -269,7 +360,7 @@ impl ReplicaState {
         if let Err(error) = check_request_index(index, command) {
             return Ok(CallOutcome::Rejected(Box::new(error)));
         }
-        let mut apply = |at| self.apply_command(at, command, applying);
+        let mut apply = |at| apply(at, command);
         let reply = match extras {
             Some(extras) => extras.apply_once(&*self.application, index, command, apply),
             None => apply(ApplyPoint { index, time: None }).map(|answer| answer.reply),
@@ -282,6 +373,7 @@ impl ReplicaState {
         at: ApplyPoint,
         command: &LogCommand,
         applying: &mut Applying<'_>,
+        apply: ApplyCommand<'_>,
     ) -> io::Result<SessionReply> {
         let _span =
             tracing::debug_span!(parent: None, "apply", group = self.group, index = at.index).entered();
@@ -289,7 +381,7 @@ impl ReplicaState {
         let apply = || {
             types.inspect(|types| types.store_version());
             // The response always counts as awaited, and is encoded: each replica keeps it in the session, for a later copy.
-            Ok(self.application.apply(at, command, true)?)
+            apply(at, command, true)
         };
         let mut answer = applying.command(types, at, command, apply).map_err(io::Error::other)?;
         answer.reply.limit_for_group();
@@ -314,27 +406,35 @@ impl ReplicaState {
 
     fn freeze_by(&self, freeze: impl FnOnce() -> WriteSnapshot) -> Result<FrozenReplica, String> {
         let header = self.header();
-        let write = unpanicked(freeze)
+        let write = unpanicked(|| self.view_by(freeze))
             .map_err(|panic| format!("the state machine panicked while it was frozen: {panic}"))?;
-        Ok(FrozenReplica { header: header.clone(), write })
+        Ok(FrozenReplica { header: header.clone(), write, is_on_disk: self.is_on_disk() })
     }
 
-    /// Replaces everything by a stored snapshot, and returns its size. The outer error is that of the disk.
+    fn view_by(&self, freeze: impl FnOnce() -> WriteSnapshot) -> WriteSnapshot {
+        match self.on_disk() {
+            Some(disk) => disk.view(freeze),
+            None => freeze(),
+        }
+    }
+
+    /// Replaces everything by a stored snapshot, and returns its size.
     pub(crate) fn install_file(
         &self,
         mut file: SnapshotReader<HostDirectory>,
-    ) -> Result<Result<u64, String>, LogError> {
+    ) -> Result<u64, ReplicaFailure> {
+        self.on_disk().map_or(Ok(()), |disk| disk.check_space(file.data_len()))?;
         let installed = read_checked(&mut file, |snapshot| self.install_from(snapshot));
-        Ok(installed.map_err(|error| file.classify(&error))?.map(|()| file.data_len()))
+        installed.map_err(|error| file.classify(&error))?.map(|()| file.data_len())
     }
 
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn install(&self, mut snapshot: &[u8]) -> Result<(), String> {
-        self.install_from(&mut snapshot)
+        Ok(self.install_from(&mut snapshot)?)
     }
 
-    /// Replaces everything by a snapshot.
-    pub(crate) fn install_from(&self, snapshot: &mut dyn Read) -> Result<(), String> {
+    /// Replaces everything by a snapshot. After a transient failure, a state on disk is unchanged.
+    pub(crate) fn install_from(&self, snapshot: &mut dyn Read) -> Result<(), ReplicaFailure> {
         let mut counted = snapshot.take(u64::MAX);
         let (installed, ahead) = ReplicaHeader::read(&mut counted).map_err(|error| error.to_string())??;
         let header_bytes = u64::MAX - counted.limit() - ahead.len() as u64;
@@ -342,16 +442,36 @@ impl ReplicaState {
         if let Some((types, keys)) = self.command_types.as_ref().zip(keys) {
             types.check_keys(keys).map_err(|reason| reason.to_string())?;
         }
+        let state = &mut ahead.as_slice().chain(snapshot);
+        match self.on_disk() {
+            Some(disk) => {
+                let store = disk.fill(state)?;
+                let rows = disk.write_header(&store, &installed)?;
+                self.replace(installed, || {
+                    disk.replace(store, rows);
+                    Ok(disk.show()?)
+                })?;
+            }
+            None => self.replace(installed, || self.install_state(state))?,
+        }
+        self.note_stored(header_bytes);
+        self.publish();
+        Ok(())
+    }
+
+    /// Replaces the header, and with `replace_state` the application's state.
+    fn replace(
+        &self,
+        installed: ReplicaHeader,
+        replace_state: impl FnOnce() -> Result<(), ReplicaFailure>,
+    ) -> Result<(), ReplicaFailure> {
         let mut header = self.header();
         self.is_sealed.store(installed.is_sealed, Ordering::Release);
         self.published().loaded = installed.applied.map_or(0, |last| last.index);
         let applying = Applying::begin(self);
-        self.install_state(&mut ahead.as_slice().chain(snapshot))?;
+        replace_state()?;
         applying.replaced(installed.applied.map(|last| last.index));
-        self.note_stored(header_bytes);
         *header = installed;
-        drop(header);
-        self.publish();
         Ok(())
     }
 
@@ -367,12 +487,16 @@ impl ReplicaState {
     }
 
     /// Tells the application that its state continues at this index.
-    pub(crate) fn restored(&self, index: u64) {
+    pub(crate) fn restored(&self, index: u64) -> Result<(), ReplicaFailure> {
         self.application.restored(index);
+        Ok(self.on_disk().map_or(Ok(()), |disk| disk.restored(index))?)
     }
 
-    /// Replaces the application's state.
-    pub(crate) fn install_state(&self, state: &mut dyn Read) -> Result<(), String> {
+    /// Replaces the application's state. On disk, [`begin`](Self::begin) must follow.
+    pub(crate) fn install_state(&self, state: &mut dyn Read) -> Result<(), ReplicaFailure> {
+        if let Some(disk) = self.on_disk() {
+            return disk.fill(state).map(|store| disk.replace(store, Default::default()));
+        }
         let check = |layout: &_| {
             self.command_types
                 .iter()
@@ -381,7 +505,7 @@ impl ReplicaState {
         };
         let installed = self.application.install_checked(state, &check);
         self.changed.notify_waiters();
-        installed.map_err(|error| format!("the snapshot cannot be read: {error}"))
+        installed.map_err(|error| format!("the snapshot cannot be read: {error}").into())
     }
 }
 
@@ -428,7 +552,7 @@ impl ReplicaHeader {
         extras.map_or_else(Vec::new, |extras| extend(Vec::new(), &extras))
     }
 
-    /// The size in a snapshot. The tag of the `Option` is not stored, and stands for the byte of the format.
+    /// The size in a snapshot. The tag of the `Option` is not stored, but the format version has the same size.
     fn bytes(&self) -> u64 {
         let size = postcard::ser_flavors::Size::default();
         postcard::serialize_with_flavor(&(self, &self.extras), size).unwrap_or(0) as u64
@@ -441,16 +565,19 @@ impl FrozenReplica {
     }
 
     /// Writes the snapshot for the disk and for other replicas.
-    pub(crate) fn write_snapshot(self, out: impl Write) -> io::Result<()> {
-        let head = match &self.header.extras {
-            None => extend(vec![FORMAT], &self.header),
-            Some(extras) => extend(vec![FORMAT_EXTRAS], &(&self.header, extras)),
-        };
-        self.write_after(&head, out)
+    pub(crate) fn write_snapshot(mut self, out: impl Write) -> io::Result<()> {
+        self.write_after(&self.head(), out)
     }
 
-    pub(crate) fn spooled(self, mut spool: Spool) -> Result<StateBytes, String> {
-        self.write_snapshot(&mut spool).and_then(|()| spool.finish()).map_err(unwritten)
+    pub(crate) fn spooled(self, spool: Spool) -> Result<StateBytes, String> {
+        let head = self.head();
+        self.bytes_after(head, spool).map_err(unwritten)
+    }
+
+    /// The snapshot of a state on disk, which is written as it is read.
+    pub(crate) fn streamed(self) -> io::Result<ViewStream> {
+        let head = self.head();
+        self.stream_after(head)
     }
 
     /// The whole snapshot in memory.
@@ -465,10 +592,13 @@ impl FrozenReplica {
     }
 
     /// The state for backups.
-    pub(crate) fn export(self, mut spool: Spool) -> Result<SavedState, String> {
+    pub(crate) fn export(self, spool: Spool) -> Result<SavedState, String> {
         let (index, extras) = (self.applied().map_or(0, |applied| applied.index), self.header.saved_extras());
-        let bytes = self.write_after(&extras, &mut spool).and_then(|()| spool.finish()).map_err(unwritten)?;
-        Ok(SavedState { index, extras_bytes: extras.len(), bytes })
+        Ok(SavedState {
+            index,
+            extras_bytes: extras.len(),
+            bytes: self.bytes_after(extras, spool).map_err(unwritten)?,
+        })
     }
 
     /// The state for applications.
@@ -477,7 +607,27 @@ impl FrozenReplica {
         self.export(spool)
     }
 
-    fn write_after(mut self, head: &[u8], mut out: impl Write) -> io::Result<()> {
+    fn head(&self) -> Vec<u8> {
+        match &self.header.extras {
+            None => extend(vec![FORMAT], &self.header),
+            Some(extras) => extend(vec![FORMAT_EXTRAS], &(&self.header, extras)),
+        }
+    }
+
+    /// A state on disk needs no file, so it can be saved from a full disk.
+    fn bytes_after(mut self, head: Vec<u8>, mut spool: Spool) -> io::Result<StateBytes> {
+        if !self.is_on_disk || !spool.has_disk() {
+            return self.write_after(&head, &mut spool).and_then(|()| spool.finish());
+        }
+        let bytes = StateBytes::from(self.stream_after(head)?);
+        if bytes.len() <= IN_MEMORY_BYTES_MAX as u64 { bytes.into_bytes().map(Into::into) } else { Ok(bytes) }
+    }
+
+    fn stream_after(mut self, head: Vec<u8>) -> io::Result<ViewStream> {
+        ViewStream::new(Box::new(move |out| self.write_after(&head, out)))
+    }
+
+    fn write_after(&mut self, head: &[u8], mut out: impl Write) -> io::Result<()> {
         out.write_all(head)?;
         write_checked(out, |out| unpanicked(|| (self.write)(out)).map_err(io::Error::other)?)
     }
@@ -559,7 +709,7 @@ mod tests {
     #[test]
     fn an_entry_out_of_its_place_is_not_applied() {
         let error = machine().apply(&[add(1, (1, 1, 1), 5)], &mut Vec::new()).unwrap_err();
-        assert!(error.starts_with("cannot apply log entry 0"), "{error}");
+        assert!(error.to_string().starts_with("cannot apply log entry 0"), "{error}");
     }
 
     #[test]

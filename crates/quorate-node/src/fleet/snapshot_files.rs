@@ -14,12 +14,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::context::{Setup, SnapshotWriteError};
 use super::entry::{Key, LogId};
 use super::failure::ReplicaFailure;
-use super::replica_state::{FrozenReplica, SnapshotPosition};
+use super::replica_state::{FrozenReplica, ReplicaState, SnapshotPosition};
 use super::scheduling::{DropOnWorker, DropQueue};
 use super::types::GroupId;
 use super::wire::SNAPSHOT_NO_SPACE;
 use crate::state::command::invalid;
-use crate::state::stream::ChunkWriter;
+use crate::state::stream::{ChunkWriter, ViewStream, read_exact_at};
 use crate::storage::state_bytes::PIECE_BYTES;
 
 /// Maximum size of a snapshot that a transfer holds in memory. Such snapshots have their own limit, so they do not wait for large ones.
@@ -40,6 +40,7 @@ pub(crate) struct SourceFile {
 enum SourceData {
     Small(Vec<u8>),
     Large { reader: SnapshotReader<HostDirectory>, _counted: Option<CountedBytes> },
+    View(ViewStream),
 }
 
 impl SourceFile {
@@ -64,6 +65,21 @@ impl SourceFile {
         Ok((Self { data: DropOnWorker::new((data, permits), dropped), length, checksum }, last))
     }
 
+    /// The same for a state on disk, from a view of it as it is now.
+    pub(crate) fn of_view(
+        state: &ReplicaState,
+        permits: Vec<OwnedSemaphorePermit>,
+        dropped: DropQueue,
+    ) -> Result<(Self, Option<LogId>), ReplicaFailure> {
+        let frozen = state.freeze()?;
+        let (last, stream) = (frozen.applied(), frozen.streamed()?);
+        let (length, checksum) = (stream.length(), stream.checksum());
+        Ok((
+            Self { data: DropOnWorker::new((SourceData::View(stream), permits), dropped), length, checksum },
+            last,
+        ))
+    }
+
     fn new(reader: SnapshotReader<HostDirectory>, counted: Option<CountedBytes>, dropped: DropQueue) -> Self {
         let (length, checksum) = (reader.data_len(), reader.data_crc());
         let data = SourceData::Large { reader, _counted: counted };
@@ -82,11 +98,12 @@ impl SnapshotSource for SourceFile {
     }
 
     fn read_at(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let read = match &self.data.get_mut().ok_or(io::ErrorKind::NotFound)?.0 {
-            SourceData::Small(bytes) => bytes.get(offset as usize..).unwrap_or_default().read(buffer)?,
-            SourceData::Large { reader, .. } => reader.read_at(buffer, offset)?,
-        };
-        if read == buffer.len() { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+        let (data, _) = &*self.data.get_mut().ok_or(io::ErrorKind::NotFound)?;
+        read_exact_at(buffer, offset, |rest, offset| match data {
+            SourceData::Small(bytes) => bytes.get(offset as usize..).unwrap_or_default().read(rest),
+            SourceData::Large { reader, .. } => reader.read_at(rest, offset),
+            SourceData::View(stream) => stream.read_at(rest, offset),
+        })
     }
 }
 
@@ -185,7 +202,8 @@ impl SnapshotFiles for ReplicaFiles {
     fn create(&self, from: &str, length: u64) -> io::Result<Self::Sink> {
         // The driver has checked the space for a small one.
         if length > SMALL_BYTES_MAX {
-            check_space(&self.setup, 0, length, self.replaced).map_err(|error| self.fail(length, error))?;
+            check_space(&self.setup, 0, self.setup.space_to_install(length), self.replaced)
+                .map_err(|error| self.fail(length, error))?;
             tracing::info!(group = self.group, from, bytes = length, "receiving a snapshot");
         }
         let file = self.clone().begin(length);
@@ -194,6 +212,9 @@ impl SnapshotFiles for ReplicaFiles {
     }
 
     fn own(&self, _length: u64) -> io::Result<Option<SourceFile>> {
+        if self.setup.slots().is_some() {
+            return Ok(None);
+        }
         Ok(self
             .setup
             .snapshots

@@ -1,11 +1,13 @@
 //! The second half of a fleet's start, once the main group runs: opens the shared log and the replicas, and spawns the driver.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate::watch;
+use quorate_host::fs;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -13,6 +15,7 @@ use super::catalog::Catalog;
 use super::client::FleetClient;
 use super::context::{Setup, options_of};
 use super::driver::{FleetDriver, OpenedReplicas};
+use super::engine::slots::{OpenEngine, Slots};
 use super::failure::ReplicaFailure;
 use super::prepare::CommandPreparer;
 use super::replica_state::NewState;
@@ -23,14 +26,38 @@ use crate::api::member::Uid;
 use crate::node::Node;
 use crate::node::start::when_free;
 use crate::state::cluster_version::AppliedVersion;
+use crate::state::damage::is_damage;
 use crate::storage::audit_files::CHECKSUMS;
+use crate::storage::folders::GROUPS;
 use crate::storage::groups_folder::{GroupStorage, OpenError};
 use crate::storage::join_file::is_returning;
+use crate::storage::state_folders::STATE;
 
 /// Maximum callers' requests that wait for the driver. Further callers wait.
 const DRIVER_REQUESTS_MAX: usize = 1024;
 /// Pause before the next attempt to read the shared log.
 const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Where the states of the groups are.
+pub(crate) enum StateSource {
+    Memory(NewState),
+    Disk(OpenEngine),
+}
+
+/// The files of the groups. Dropping this blocks.
+struct OpenStorage {
+    files: GroupStorage,
+    new_state: NewState,
+}
+
+impl Drop for OpenStorage {
+    /// The engine is closed first, because the lock of the log keeps the next start from opening it.
+    fn drop(&mut self) {
+        if let NewState::Disk(slots) = &self.new_state {
+            slots.close();
+        }
+    }
+}
 
 /// Opens the replicas, and runs the driver until the node stops. See [`until_loaded`] for `progress`.
 pub(crate) async fn start(
@@ -38,7 +65,7 @@ pub(crate) async fn start(
     limits: Limits,
     node: Node<()>,
     catalog: Arc<Catalog>,
-    new_state: NewState,
+    states: StateSource,
     wake_version: Option<u32>,
     progress: mpsc::Sender<()>,
 ) -> Result<FleetClient, StartError> {
@@ -50,20 +77,19 @@ pub(crate) async fn start(
     let is_returning =
         host.blocking(move || is_returning(&dir).map_err(|error| StartError::io("read", &dir, &error))).await;
     let is_returning = is_returning.map_err(|error| StartError::Storage { cause: error.to_string() })??;
-    let storage = open_storage(&builder, node.member().uid, limits).await?;
-    let (log, snapshots, options) = (storage.log.clone(), storage.snapshots.clone(), options_of(&builder));
+    let storage = open_storage(&builder, node.member().uid, limits, states).await?;
     let setup = Setup {
         node: builder.id,
         host: host.clone(),
-        options,
+        options: options_of(&builder),
         limits,
-        new_state,
+        new_state: storage.new_state.clone(),
         wake_version,
         timers: Arc::default(),
         deduplication: Default::default(),
         command_types: inner.local.state().command_types().cloned(),
-        log,
-        snapshots,
+        log: storage.files.log.clone(),
+        snapshots: storage.files.snapshots.clone(),
         catalog: catalog.clone(),
         unreachable: Arc::default(),
         is_returning,
@@ -120,8 +146,44 @@ pub(crate) async fn until_loaded(setup: &Setup, mut progress: mpsc::Receiver<()>
     while tokio::time::timeout(stall_max, progress.recv()).await == Ok(Some(())) {}
 }
 
+async fn open_storage(
+    builder: &Builder,
+    owner: Uid,
+    limits: Limits,
+    states: StateSource,
+) -> Result<OpenStorage, StartError> {
+    let (files, groups) = (open_log(builder, owner, limits).await?, builder.data_dir.join(GROUPS));
+    let open = move || Ok(OpenStorage { new_state: open_states(states, &groups, owner, &files)?, files });
+    builder.host.blocking(open).await.map_err(|error| StartError::Storage { cause: error.to_string() })?
+}
+
+/// Blocks.
+fn open_states(
+    states: StateSource,
+    groups: &Path,
+    owner: Uid,
+    files: &GroupStorage,
+) -> Result<NewState, StartError> {
+    let dir = groups.join(STATE);
+    let open = match states {
+        StateSource::Memory(_) if fs::is_dir(&dir) => return Err(StartError::StateOnDisk { dir }),
+        StateSource::Memory(new_state) => return Ok(new_state),
+        StateSource::Disk(open) => open,
+    };
+    let created = fs::create_private_dir_all(&dir).and_then(|()| fs::sync(groups));
+    created.map_err(|error| StartError::io("create", &dir, &error))?;
+    Slots::open(open, &dir, owner, files).map(NewState::Disk).map_err(|error| {
+        let remedy =
+            "; if the groups have other copies, move that folder away, and the next start fetches them";
+        let remedy = if is_damage(&error) { remedy } else { "" };
+        StartError::Storage {
+            cause: format!("cannot open the storage engine in {}: {error}{remedy}", dir.display()),
+        }
+    })
+}
+
 /// Opens the shared log, and repeats that after a failed read until the bind timeout.
-async fn open_storage(builder: &Builder, owner: Uid, limits: Limits) -> Result<GroupStorage, StartError> {
+async fn open_log(builder: &Builder, owner: Uid, limits: Limits) -> Result<GroupStorage, StartError> {
     let started = Instant::now();
     loop {
         let opened = when_free(builder, |builder| async move {
@@ -161,25 +223,20 @@ async fn open_replicas(
                 tracing::warn!(cause, "cannot open the replicas; trying again");
                 sleep(setup.options.election_timeout_min).await;
             }
-            Err(
-                ReplicaFailure::Transient(cause)
-                | ReplicaFailure::Damage(cause)
-                | ReplicaFailure::Fatal(cause),
-            ) => {
-                return Err(cause);
-            }
+            Err(failure) => return Err(failure.into()),
         }
     }
 }
 
-/// Lets all states of this node stream their snapshots, and follow its cluster version.
+/// Lets states in memory stream their snapshots, and follow the cluster version.
 fn with_shared_parts(setup: Setup, version: Arc<AppliedVersion>) -> Setup {
-    let (scratch, new_state) = (setup.spool().scratch(), setup.new_state.clone());
+    let NewState::Memory(new_state) = setup.new_state.clone() else { return setup };
+    let scratch = setup.spool().scratch();
     let new_state = Arc::new(move |group| {
         let (application, typed) = new_state(group);
         application.set_scratch(scratch.clone());
         application.follow_version(version.clone());
         (application, typed)
     });
-    Setup { new_state, ..setup }
+    Setup { new_state: NewState::Memory(new_state), ..setup }
 }

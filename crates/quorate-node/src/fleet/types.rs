@@ -116,7 +116,8 @@ pub struct Limits {
     /// Quota of each group, in bytes. The default is 1 GiB. Stored responses and idempotency keys do not count.
     ///
     /// A group takes a snapshot when its last one and its log exceed the quota together. While the snapshot alone does, the group
-    /// accepts only commands that [free space](crate::StateMachine::frees_space).
+    /// accepts only commands that [free space](crate::StateMachine::frees_space). For a state on disk, its
+    /// [size](super::StorageEngine::bytes) counts instead.
     pub group_bytes: u64,
     /// Maximum snapshots that are written at once, and maximum ones that are sent. Twice as many may arrive. The default is 4.
     /// At most two go to the same node. Those known to have at most 512 KiB count only while they are written; 16 of them go to
@@ -291,7 +292,7 @@ pub struct GroupStatus {
     pub applied: Option<u64>,
     /// Size of its entries in the shared log, in bytes.
     pub log_bytes: u64,
-    /// Size of its newest snapshot, in bytes.
+    /// Size of its newest snapshot, or of its state on disk, in bytes.
     pub snapshot_bytes: u64,
     /// Memory for its idempotency keys and the sessions of its clients, in bytes.
     #[serde(default)]

@@ -51,6 +51,15 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// Why the command cannot be read, or the panic message of the state machine.
     fn apply(&self, at: ApplyPoint, command: &LogCommand, is_awaited: bool) -> Result<SessionReply, String>;
 
+    /// Locks readers out while `change` runs a transaction of a state on disk, which returns the index of its last entry.
+    ///
+    /// # Errors
+    ///
+    /// Those of `change`.
+    fn change(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
+        change()
+    }
+
     /// The command version that members need to wake the state. `None` if it uses no time.
     fn wake_version(&self) -> Option<u32> {
         None
@@ -229,7 +238,7 @@ impl<S: StateMachine> ApplicationState<S> {
         LogCommand::for_cluster::<S>(command, self.uses_time, self.writes_names(), bytes_max)
     }
 
-    /// The index of the last command that was applied here to a state in memory.
+    /// The index of the last command that was applied here to a state in memory, or to that of a group.
     pub(crate) fn index(&self) -> u64 {
         self.index.load(Ordering::Relaxed)
     }
@@ -306,6 +315,11 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
             };
             Ok(Some(machine.apply(index, command)))
         })
+    }
+
+    fn change(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
+        let _locked = self.machine.write().unwrap_or_else(PoisonError::into_inner);
+        change().inspect(|last| self.index.store(*last, Ordering::Relaxed))
     }
 
     fn wake_version(&self) -> Option<u32> {

@@ -45,6 +45,10 @@ pub(crate) trait Audited: Send + Sync + 'static {
 
     fn application(&self) -> &dyn UntypedStateMachine;
 
+    fn is_on_disk(&self) -> bool {
+        false
+    }
+
     /// Freezes what is compared of the state.
     fn view(&self) -> WriteSnapshot {
         self.application().freeze_compared()

@@ -6,6 +6,7 @@ use std::fmt;
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
 use std::ops::Deref;
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -321,11 +322,19 @@ impl<S> fmt::Debug for Batch<'_, S> {
 ///
 /// If the node receives the whole state from another member, it opens a new one. Clones then still show the old state, whose
 /// files stay until the last clone is gone.
-pub struct Disk<S>(Arc<S>);
+pub struct Disk<S>(Arc<(S, Option<Arc<DataGuard>>)>);
+
+/// Keeps the data of a state from being deleted.
+type DataGuard = dyn Send + Sync + RefUnwindSafe;
 
 impl<S> Disk<S> {
     pub(crate) fn new(state: S) -> Self {
-        Self(Arc::new(state))
+        Self(Arc::new((state, None)))
+    }
+
+    /// A state that drops `guard` after its last clone.
+    pub(crate) fn guarded(state: S, guard: Arc<DataGuard>) -> Self {
+        Self(Arc::new((state, Some(guard))))
     }
 
     /// Number of references to the state.
@@ -338,7 +347,7 @@ impl<S> Deref for Disk<S> {
     type Target = S;
 
     fn deref(&self) -> &S {
-        &self.0
+        &self.0.0
     }
 }
 

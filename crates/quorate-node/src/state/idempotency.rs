@@ -202,7 +202,13 @@ impl IdempotencyTable {
 
     /// Adds the changes that turn the rows of `stored`, an earlier copy of this table, into its own.
     pub(crate) fn write_rows(&self, stored: &Self, changes: &mut RaftMetadataChanges) -> Result<(), String> {
-        let Some(table) = &self.0 else { return Ok(()) };
+        let Some(table) = &self.0 else {
+            // A group drops its table when all keys have expired.
+            let rows =
+                stored.records().map(KeyRecord::row_key).chain(stored.is_used().then(|| vec![ROW_PREFIX]));
+            changes.extend(rows.map(|key| (key, None)));
+            return Ok(());
+        };
         if stored.0.as_ref().is_some_and(|stored| Arc::ptr_eq(stored, table)) {
             return Ok(());
         }
@@ -210,6 +216,7 @@ impl IdempotencyTable {
         let removed = stored.records().take_while(|record| table.by_age.get(&record.applied).is_none());
         changes.extend(removed.map(|record| (record.row_key(), None)));
         let newest = stored.0.as_ref().and_then(|stored| stored.by_age.iter().next_back());
+        let newest = newest.filter(|(applied, _)| table.by_age.get(applied).is_some());
         let next = newest.map(|((time, index), _)| (*time, index.saturating_add(1))).unwrap_or_default();
         for (_, (record, _)) in table.by_age.iter_from(&next) {
             changes.push((record.row_key(), Some(encode(record)?.into())));

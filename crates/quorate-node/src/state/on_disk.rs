@@ -175,9 +175,16 @@ impl<S: DiskStateMachine> UntypedStoreOpener for StoreOpener<S> {
     }
 }
 
-struct TypedStore<S> {
+pub(crate) struct TypedStore<S> {
     state: Disk<S>,
     shown: Arc<OnceLock<Arc<ApplicationState<Disk<S>>>>>,
+}
+
+impl<S> TypedStore<S> {
+    /// A store that replaces the state in `shown` when it is shown.
+    pub(crate) fn new(state: Disk<S>, shown: Arc<ApplicationState<Disk<S>>>) -> Self {
+        Self { state, shown: Arc::new(shown.into()) }
+    }
 }
 
 impl<S: DiskStateMachine> StateStore for TypedStore<S> {
@@ -322,16 +329,7 @@ impl StoreLocation {
         call(|| fill(&*opened.store))?;
         let mut rows = MetadataRows::new(self.owner);
         let changes = rows.add(&position, &sessions, sessions.keys().collect()).map_err(io_error)?;
-        let expected: Vec<_> =
-            changes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
-        call(|| opened.store.apply(Box::new(move |_: ApplyCommand<'_>| Ok(changes))))?;
-        let mut stored = call(|| opened.store.raft_metadata())?;
-        stored.sort_unstable();
-        if stored != expected {
-            return Err(io::Error::other(
-                "`DiskStateMachine::apply` must store the Raft metadata of its batch, and `notes` must return it",
-            ));
-        }
+        store_first_rows(&*opened.store, changes)?;
         call(|| opened.store.sync())?;
         Ok(Prepared { opened, metadata: RaftMetadata { position, sessions, rows } })
     }
@@ -351,6 +349,35 @@ impl StoreLocation {
         let folder = StoreFolder { path, folders: self.folders.clone(), is_kept: AtomicBool::new(is_kept) };
         let store = call(|| self.opener.open(&folder.path))?;
         Ok(StoreInFolder { store, folder, damage: Arc::default() })
+    }
+}
+
+/// Stores the Raft metadata of a new store, and reads it back. Blocks.
+pub(crate) fn store_first_rows(store: &dyn StateStore, changes: RaftMetadataChanges) -> io::Result<()> {
+    let mut expected: Vec<_> =
+        changes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
+    call(|| store.apply(Box::new(move |_: ApplyCommand<'_>| Ok(changes))))?;
+    let mut stored = call(|| store.raft_metadata())?;
+    stored.sort_unstable();
+    expected.sort_unstable();
+    if stored != expected {
+        return Err(io::Error::other(
+            "`DiskStateMachine::apply` must store the Raft metadata of its batch, and `notes` must return it",
+        ));
+    }
+    Ok(())
+}
+
+/// Runs one transaction, and checks that the application has called `run`. Blocks.
+pub(crate) fn run_batch(
+    store: &dyn StateStore,
+    run: impl FnOnce(ApplyCommand<'_>) -> Result<RaftMetadataChanges, Failed>,
+) -> io::Result<()> {
+    let mut has_run = false;
+    call(|| store.apply(Box::new(|apply: ApplyCommand<'_>| run(apply).inspect(|_| has_run = true))))?;
+    match has_run {
+        true => Ok(()),
+        false => Err(io::Error::other("`DiskStateMachine::apply` must run its batch, and return its error")),
     }
 }
 
@@ -406,14 +433,14 @@ pub(crate) struct DiskState {
 }
 
 /// Input or output that fails once the state is closed: a process that ends must not wait until a large state is copied.
-struct UntilClosed<'a, T: ?Sized> {
-    inner: &'a mut T,
-    on_disk: &'a DiskState,
+pub(crate) struct UntilClosed<'a, T: ?Sized> {
+    pub(crate) inner: &'a mut T,
+    pub(crate) is_closed: &'a AtomicBool,
 }
 
 impl<T: ?Sized> UntilClosed<'_, T> {
     fn inner(&mut self) -> io::Result<&mut T> {
-        if self.on_disk.is_closed.load(Ordering::Relaxed) { Err(stopped()) } else { Ok(&mut *self.inner) }
+        if self.is_closed.load(Ordering::Relaxed) { Err(stopped()) } else { Ok(&mut *self.inner) }
     }
 }
 
@@ -462,19 +489,7 @@ impl DiskState {
     ) -> io::Result<()> {
         let mut rows = self.rows.lock();
         let rows = rows.as_mut().ok_or_else(stopped)?;
-        let (opened, mut has_run) = (self.current(), false);
-        let run = |apply: ApplyCommand<'_>| {
-            let changes = run(apply, rows)?;
-            has_run = true;
-            Ok(changes)
-        };
-        call(|| opened.store.apply(Box::new(run)))?;
-        match has_run {
-            true => Ok(()),
-            false => {
-                Err(io::Error::other("`DiskStateMachine::apply` must run its batch, and return its error"))
-            }
-        }
+        run_batch(&*self.current().store, |apply| run(apply, rows))
     }
 
     /// The sessions after the last transaction. Blocks.
@@ -529,7 +544,7 @@ impl DiskState {
 
     /// Reads a snapshot into a new state, beside the one in use. Blocks.
     pub(crate) fn read<C: NodeTypes>(&self, input: &mut dyn Read) -> io::Result<Prepared<C>> {
-        self.location.read(&mut UntilClosed { inner: input, on_disk: self })
+        self.location.read(&mut UntilClosed { inner: input, is_closed: &self.is_closed })
     }
 
     /// Calls `freeze` between two batches. Blocks.
@@ -548,7 +563,7 @@ impl DiskState {
         let (on_disk, opened) = (self.clone(), self.current());
         Box::new(move |out| {
             let _kept = &opened;
-            write(&mut UntilClosed { inner: out, on_disk: &on_disk })
+            write(&mut UntilClosed { inner: out, is_closed: &on_disk.is_closed })
         })
     }
 
@@ -615,12 +630,12 @@ impl DiskState {
     }
 }
 
-fn stopped() -> io::Error {
+pub(crate) fn stopped() -> io::Error {
     io::Error::other("the node has stopped")
 }
 
 /// Calls the application, and turns a panic into an error.
-fn call<T>(run: impl FnOnce() -> Result<T, Failed>) -> io::Result<T> {
+pub(crate) fn call<T>(run: impl FnOnce() -> Result<T, Failed>) -> io::Result<T> {
     let panicked = |panic| io::Error::other(format!("the state machine panicked: {panic}"));
     unpanicked(run).map_err(panicked)?.map_err(io_error)
 }

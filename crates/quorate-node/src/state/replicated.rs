@@ -81,6 +81,10 @@ impl<C: NodeTypes> Audited for ReplicatedState<C> {
         &*self.application
     }
 
+    fn is_on_disk(&self) -> bool {
+        self.on_disk.is_some()
+    }
+
     fn view(&self) -> WriteSnapshot {
         let write = self.application.freeze_compared();
         match &self.on_disk {

@@ -30,7 +30,7 @@ use crate::state::header::{FrozenState, check_format, read_header};
 use crate::state::on_disk::{DiskState, Prepared};
 use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig, NodeTypes};
 use crate::state::replicated::ReplicatedState;
-use crate::state::stream::ViewStream;
+use crate::state::stream::{ViewStream, read_exact_at};
 use crate::state::transfers::{SerializedView, SerializedViews, TransferFailure};
 use quorate_host::HostDirectory;
 
@@ -611,19 +611,10 @@ impl<D: Directory> SnapshotSource for SnapshotSend<D> {
     }
 
     fn read_at(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let mut filled = 0;
-        while let Some(rest) = buffer.get_mut(filled..).filter(|rest| !rest.is_empty()) {
-            let offset = offset.saturating_add(filled as u64);
-            let read = match self {
-                Self::File(reader) => reader.read_at(rest, offset)?,
-                Self::Stream(stream) => stream.read_at(rest, offset)?,
-            };
-            match read {
-                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                read => filled = filled.saturating_add(read),
-            }
-        }
-        Ok(())
+        read_exact_at(buffer, offset, |rest, offset| match &*self {
+            Self::File(reader) => reader.read_at(rest, offset),
+            Self::Stream(stream) => stream.read_at(rest, offset),
+        })
     }
 }
 

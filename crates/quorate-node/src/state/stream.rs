@@ -1,4 +1,5 @@
-//! Streams a snapshot from a view of a state on disk, such as a read transaction, if the disk has no space for a snapshot file.
+//! Streams a snapshot from a view of a state on disk, such as a read transaction, without a snapshot file. A single node
+//! does that if its disk is full, and a fleet always.
 //!
 //! Receivers need the length and the checksum first, so the view is written once only to count. Then a thread writes it again, as fast
 //! as it is read. The storage engine keeps the data of the view until the stream is dropped or closed.
@@ -130,6 +131,20 @@ impl ViewStream {
     pub(crate) fn is_closed(&self) -> bool {
         self.requests.lock().is_none()
     }
+}
+
+/// Fills `buffer` with the bytes at `offset`, by repeated calls of `read_at`.
+pub(crate) fn read_exact_at(
+    mut buffer: &mut [u8],
+    mut offset: u64,
+    read_at: impl Fn(&mut [u8], u64) -> io::Result<usize>,
+) -> io::Result<()> {
+    while !buffer.is_empty() {
+        let read = read_at(buffer, offset)?;
+        buffer = buffer.get_mut(read..).filter(|_| read > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
+        offset = offset.saturating_add(read as u64);
+    }
+    Ok(())
 }
 
 /// Writes a view as fast as it is read.

@@ -60,11 +60,17 @@ pub struct Spool {
     file: Option<Box<SnapshotWriter<HostDirectory>>>,
     /// The bytes after those in the file.
     buffer: Vec<u8>,
+    /// Whether it fails if the disk cannot take a large state, because the memory may not hold that.
+    pub(crate) needs_disk: bool,
 }
 
 impl Spool {
     pub(crate) fn with_disk(disk: impl SpoolDisk) -> Self {
         Self { disk: Some(Arc::new(disk)), ..Self::default() }
+    }
+
+    pub(crate) fn has_disk(&self) -> bool {
+        self.disk.is_some()
     }
 
     /// Further spools on the same disk, for the snapshots of states with serde's traits.
@@ -114,6 +120,7 @@ impl Spool {
                     self.buffer.shrink_to(2 * IN_MEMORY_BYTES_MAX);
                     return Ok(());
                 }
+                Err(error) if self.needs_disk => return Err(error.into()),
                 // Tried again when the buffer has grown by its limit, and at the end.
                 Err(error @ LogError::Shortage { .. }) => {
                     if self.buffer.len() <= IN_MEMORY_BYTES_MAX {
@@ -123,6 +130,11 @@ impl Spool {
                 }
                 Err(error) => tracing::warn!(%error, "cannot create a temporary file"),
             }
+        }
+        if self.needs_disk {
+            let cause =
+                "the disk has no space for a temporary copy of a state; free some, or use another node";
+            return Err(io::Error::new(io::ErrorKind::StorageFull, cause));
         }
         tracing::warn!("the disk cannot take a temporary copy of an encoded state; holding it in memory");
         let mut bytes = Vec::new();

@@ -9,6 +9,7 @@ use quorate_host::{Host, HostDirectory};
 use quorate_log::SnapshotReader;
 
 use crate::state::command::invalid;
+use crate::state::stream::ViewStream;
 
 /// Size of the pieces in which a state is passed on, in bytes.
 pub(crate) const PIECE_BYTES: usize = 256 * 1024;
@@ -22,7 +23,7 @@ pub(crate) enum StateBytes {
     File(FileRange),
 }
 
-/// The unread part of a state in an open file. If the file has changed, the last read fails.
+/// The unread part of a state in an open file, or in the view of a storage engine. If the file has changed, the last read fails.
 #[derive(Clone)]
 pub(crate) struct FileRange {
     pub(crate) read_at: Arc<dyn Fn(&mut [u8], u64) -> io::Result<usize> + Send + Sync>,
@@ -137,6 +138,14 @@ impl Read for StateBytes {
 impl From<Bytes> for StateBytes {
     fn from(bytes: Bytes) -> Self {
         Self::Memory(bytes)
+    }
+}
+
+impl From<ViewStream> for StateBytes {
+    fn from(stream: ViewStream) -> Self {
+        let (len, expected) = (stream.length(), stream.checksum());
+        let read_at = Arc::new(move |buffer: &mut [u8], offset| stream.read_at(buffer, offset));
+        Self::File(FileRange { read_at, offset: 0, len, checksum: 0, expected })
     }
 }
 

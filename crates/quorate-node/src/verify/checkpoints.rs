@@ -54,11 +54,12 @@ impl Verifier {
         let (mut next, mut has_failed) = (Instant::now(), false);
         loop {
             sleep(self.scan_pause(INTERVAL)).await;
-            // A start replays next to nothing on a state on disk.
-            let is_time = Instant::now() >= next && self.local.state().on_disk.is_none();
+            let is_time = Instant::now() >= next;
             let is_due = move |_, state: &dyn Audited| {
                 let record = state.audit().record();
-                record.is_checkpoint_due || is_time && record.changed != record.checkpointed
+                // A start replays next to nothing on a state on disk.
+                record.is_checkpoint_due
+                    || is_time && !state.is_on_disk() && record.changed != record.checkpointed
             };
             if has_failed || !self.local_replicas(Box::new(is_due)).await.is_empty() {
                 let written = self.write_checkpoints(false).await;
@@ -116,7 +117,9 @@ fn checkpoints(
     replicas.sort_by_cached_key(|replica| !has_mismatch(replica));
     let (mut checkpoints, mut bytes) = (BTreeMap::new(), 0);
     for replica in replicas {
-        let with_state = replica.bytes <= state_bytes_max && Instant::now() < digests_until;
+        // A state on disk is not built again by a start.
+        let is_cheap = replica.bytes <= state_bytes_max && !replica.state.is_on_disk();
+        let with_state = is_cheap && Instant::now() < digests_until;
         let mut checkpoint =
             replica.state.checkpoint(with_state, with_state && replica.bytes <= FIELDS_STATE_BYTES_MAX);
         checkpoint.is_final |= is_final && !replica.state.audit().record().awaits_replay();

@@ -103,7 +103,7 @@ impl Verifier {
             let wait = match record.verified_at {
                 _ if differs || record.replay_mismatch.is_some() => Duration::ZERO,
                 _ if key != MAIN && !has_changed => return false,
-                None if has_changed && main.on_disk.is_none() => Duration::ZERO,
+                None if has_changed && !state.is_on_disk() => Duration::ZERO,
                 None => FIRST_WAIT,
                 Some(_) if record.undecided > 0 => {
                     (STATES_INTERVAL / 2).saturating_mul(2_u32.saturating_pow(record.undecided - 1))
@@ -129,7 +129,11 @@ impl Verifier {
                 }
                 comparison.conclude().await;
                 self.reschedule(&*state, &comparison);
-                sleep(GROUP_PAUSE).await;
+                // The pause of each group alone would let a thousand of them read the disk all the time.
+                let pause =
+                    if key != MAIN && state.is_on_disk() { comparison.pause() } else { Duration::ZERO };
+                drop(state);
+                sleep(pause.max(GROUP_PAUSE)).await;
             }
         }
     }

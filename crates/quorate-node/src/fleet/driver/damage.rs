@@ -18,6 +18,8 @@ const READ_FAILS_MAX: Duration = Duration::from_secs(60);
 impl FleetDriver {
     /// Stops a replica until the node restarts. Its data stays.
     pub(super) fn stop_replica(&mut self, key: Key, failure: ReplicaFailure) {
+        // If the whole engine has failed, so does the sync, which stops the node.
+        self.context.checkpoints.needs_sync |= matches!(failure, ReplicaFailure::Engine(_));
         if let Some(replica) = self.replicas.get(&key) {
             let problem = reported(replica.group, failure);
             self.end_replica(key, problem);

@@ -77,7 +77,7 @@ impl OpenedReplicas {
         let keys = setup.snapshots.keys()?.into_iter();
         for key in keys.filter(|key| setup.log.group(*key).is_none()) {
             match watermark {
-                Some(watermark) if key > watermark.lost => setup.snapshots.remove(key)?,
+                Some(watermark) if key > watermark.lost => setup.remove_snapshot(key)?,
                 _ => opened.orphans.push(key),
             }
         }

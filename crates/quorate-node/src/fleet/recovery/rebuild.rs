@@ -14,7 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::merge::Remains;
 use crate::fleet::context::{APPEND_BYTES_MAX, Setup};
+use crate::fleet::engine::Slot;
+use crate::fleet::engine::slots::named_slot;
 use crate::fleet::entry::{EntryHeader, EntryKind, GroupMembership, Key, LogId, Vote};
+use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::replica_state::{FrozenReplica, NewState, ReplicaHeader, ReplicaState};
 use crate::fleet::types::GroupId;
 use crate::state::command::decode;
@@ -92,11 +95,12 @@ impl StateReplay {
                 failure = machine.apply(std::slice::from_ref(entry), &mut Vec::new()).err();
                 failure.is_none()
             })?;
-            let Some(cause) = failure else { return Ok(machine) };
-            // The right program can apply this entry, so the state must not end here.
-            if cause.contains(MOVED) {
-                return Err(cause);
-            }
+            let cause = match failure {
+                None => return Ok(machine),
+                Some(ReplicaFailure::Fatal(cause)) if !cause.contains(MOVED) => cause,
+                // The right program, or a storage engine that works, can apply this entry. So the state must not end here.
+                Some(other) => return Err(other.into()),
+            };
             // A panic leaves the state half changed. So build it again, and stop before this entry.
             tracing::warn!(group = self.group, cause, "the recovered state ends before this entry");
             end = next_index(machine.header().applied.as_ref());
@@ -197,15 +201,45 @@ impl StoredReplica {
     }
 
     fn stored_snapshot(&self) -> Result<Option<StateBytes>, String> {
-        let Some(file) = self.readable(self.setup.snapshots.reader(self.key))?.flatten() else {
+        let Some(mut file) = self.readable(self.setup.snapshots.reader(self.key))?.flatten() else {
             return Ok(None);
         };
+        if let Some(slot) = named_slot(&mut file)? {
+            return self.undamaged(self.frozen().map_or_else(|| self.view_of(slot), Ok));
+        }
         let snapshot = StateBytes::from(file);
         Ok(header_of(&snapshot)?.map(|_| snapshot))
     }
 
+    /// A view of the slot of a replica that does not run.
+    fn view_of(&self, slot: Slot) -> Result<FrozenReplica, ReplicaFailure> {
+        let state = ReplicaState::new(&self.setup.new_state, self.group, self.initial_members.clone())?;
+        state.open_slot(self.key, slot)?;
+        let frozen = state.freeze()?;
+        // A load, or the last job of a replica that has stopped, may have committed a batch between the header and the view.
+        let stored = state.on_disk().map(|disk| disk.stored_header()).transpose()?;
+        if stored.and_then(|header| header.applied) != frozen.applied() {
+            return Err(ReplicaFailure::Transient("its state keeps changing; try again".to_owned()));
+        }
+        Ok(frozen)
+    }
+
+    /// The snapshot of a state on disk; `None` if that is damaged.
+    fn undamaged(&self, view: Result<FrozenReplica, ReplicaFailure>) -> Result<Option<StateBytes>, String> {
+        match view.and_then(|view| Ok(view.streamed()?)) {
+            Err(ReplicaFailure::Damage(cause)) => {
+                tracing::warn!(group = self.group, cause, "the state of a surviving replica cannot be read");
+                Ok(None)
+            }
+            stream => Ok(Some(stream?.into())),
+        }
+    }
+
     /// `None` if the state machine cannot write it. An error of the disk fails the recovery, which would otherwise lose this state.
     fn running_snapshot(&self) -> Result<Option<StateBytes>, String> {
+        if self.setup.slots().is_some() {
+            return self.frozen().map_or(Ok(None), |view| self.undamaged(Ok(view)));
+        }
         let (Some(frozen), mut spool, mut is_written) = (self.frozen(), self.setup.spool(), false) else {
             return Ok(None);
         };

@@ -19,12 +19,16 @@ use crate::fleet::types::GroupId;
 use crate::fleet::wire::CallOutcome;
 use quorate_host::HostDirectory;
 
+/// Entries in one transaction while a state on disk replays its log.
+const REPLAY_BATCH_ENTRIES: usize = 64;
+
 impl GroupReplica {
     /// Gives the state machine its next job, if it has none.
     pub(super) fn work(&mut self, context: &mut DriverContext) {
         if self.is_loading() {
             return self.load(context);
         }
+        self.request_checkpoint(context);
         if let Some(again) = self.apply_again.take_if(|again| again.0 <= context.now) {
             self.apply(context, again.1);
         }
@@ -52,7 +56,7 @@ impl GroupReplica {
             {
                 Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
                 Err(ReplicaFailure::Transient(cause)) => {
-                    tracing::debug!(cause, "cannot read the entries to apply; trying again");
+                    tracing::debug!(cause, "cannot read or store the entries to apply; trying again");
                     Ok(JobResult::Applied { last, outcomes, is_complete: false })
                 }
                 Err(failure) => Err(failure),
@@ -73,9 +77,12 @@ impl GroupReplica {
         } else {
             self.apply_again = Some(Box::new((context.now + self.core.options().heartbeat_interval, last)));
         }
-        let is_over_quota = self.quota_bytes() > context.setup.limits.group_bytes;
+        let is_over_quota =
+            self.machine.on_disk().is_none() && self.quota_bytes() > context.setup.limits.group_bytes;
         if !outcomes.is_empty()
-            && (is_over_quota || self.snapshots.bytes > 0 && !context.setup.log.has_space())
+            && (is_over_quota
+                || (self.snapshots.bytes > 0 || self.machine.on_disk().is_some())
+                    && !context.setup.log.has_space())
         {
             // These commands may have made the state smaller. Only a new snapshot shows that, and gives the disk space back.
             self.compact();
@@ -109,6 +116,7 @@ pub(super) fn apply_up_to(
     mut outcomes: Option<&mut Vec<(u64, CallOutcome)>>,
 ) -> Result<(), ReplicaFailure> {
     let mut next = next_index(machine.header().applied.as_ref());
+    let batch = if machine.on_disk().is_some() { REPLAY_BATCH_ENTRIES } else { 1 };
     while next <= last {
         let entries = log.read(key, next..last.saturating_add(1), APPEND_BYTES_MAX)?;
         if entries.is_empty() {
@@ -117,9 +125,12 @@ pub(super) fn apply_up_to(
         let applied = match &mut outcomes {
             Some(outcomes) => machine.apply(&entries, outcomes),
             // No caller waits for a replay, and all its responses together may not fit into memory.
-            None => entries.chunks(1).try_for_each(|entry| machine.apply(entry, &mut Vec::new())),
+            None => entries.chunks(batch).try_for_each(|batch| machine.apply(batch, &mut Vec::new())),
         };
-        applied.map_err(|cause| with_remedy(cause, group, machine, &entries))?;
+        applied.map_err(|failure| match failure {
+            ReplicaFailure::Fatal(cause) => with_remedy(cause, group, machine, &entries).into(),
+            other => other,
+        })?;
         next += entries.len() as u64;
     }
     machine.publish();

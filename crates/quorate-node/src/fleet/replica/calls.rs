@@ -67,8 +67,10 @@ impl GroupReplica {
         }
         let (log, max) = (&context.setup.log, context.setup.limits.group_bytes);
         let (bytes, in_log) = (self.quota_bytes(), log.bytes_of(self.key()));
-        // Only a snapshot measures the state. Close to the quota, wait for a sixteenth of it in the log, or each command would cause one.
-        if bytes > max || bytes.saturating_add(in_log) > max && in_log > max / 16 {
+        // Only a snapshot measures a state in memory. Close to the quota, wait for a sixteenth of it in the log, or each command would
+        // cause one.
+        let may_exceed = bytes > max || bytes.saturating_add(in_log) > max && in_log > max / 16;
+        if may_exceed && self.machine.on_disk().is_none() {
             self.compact();
         }
         let unapplied = self.core.log().next_index().saturating_sub(next_index(self.core.applied()));

@@ -31,7 +31,8 @@ pub(super) struct Loading {
 impl GroupReplica {
     /// Schedules the load of a replica that was just opened. `progress` gets a message when it succeeds, and is dropped when it ends.
     pub(super) fn schedule_load(&mut self, progress: &mpsc::Sender<()>) {
-        let needs_snapshot = Arc::new(AtomicBool::new(self.core.snapshot().is_some()));
+        let needs_snapshot =
+            Arc::new(AtomicBool::new(self.core.snapshot() > self.machine.header().applied.as_ref()));
         let loading = Loading {
             not_before: Some(Time::ZERO),
             needs_snapshot,
@@ -70,9 +71,10 @@ impl GroupReplica {
         let load = move || {
             if needs_snapshot.load(Ordering::Relaxed) {
                 let missing = || ReplicaFailure::Damage("its snapshot is missing".to_owned());
-                machine.install_file(snapshots.reader(key)?.ok_or_else(missing)?)??;
+                machine.install_file(snapshots.reader(key)?.ok_or_else(missing)?)?;
                 needs_snapshot.store(false, Ordering::Relaxed);
             }
+            machine.on_disk().map_or(Ok(()), |disk| disk.show())?;
             apply_up_to(&log, key, group, &machine, last.index, None)
         };
         context.run(key, move || Ok(JobResult::Loaded(load())));

@@ -164,7 +164,7 @@ impl GroupReplica {
                 tracing::debug!(group = self.group, cause, "cannot read for a peer; trying again")
             }
             ReplicaFailure::Damage(cause) => self.repair(first, cause),
-            fatal @ ReplicaFailure::Fatal(_) => self.fail(fatal),
+            fatal @ (ReplicaFailure::Fatal(_) | ReplicaFailure::Engine(_)) => self.fail(fatal),
         }
     }
 

@@ -9,14 +9,17 @@ use std::sync::Arc;
 use quorate_core::log::{Log, next_index};
 use quorate_core::message::EntryIds;
 use quorate_core::{Stored, Time};
+use quorate_host::HostDirectory;
+use quorate_log::SnapshotReader;
 use quorate_log::shared::StoredGroup;
 use tokio::sync::mpsc;
 
 use super::GroupReplica;
 use super::snapshots::ReplicaSnapshots;
 use crate::fleet::context::{APPEND_BYTES_MAX, Setup};
+use crate::fleet::engine::slots::named_slot;
 use crate::fleet::entry::{
-    DAMAGED, EntryHeader, EntryKind, GroupMembership, Label, LeaderId, LogId, Placed, Vote, extend,
+    DAMAGED, EntryHeader, EntryKind, GroupMembership, Key, Label, LeaderId, LogId, Placed, Vote, extend,
 };
 use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::replica_state::{ReplicaState, SnapshotPosition};
@@ -81,7 +84,7 @@ impl GroupReplica {
         machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
         let mut found =
             RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
-        let (mut loaded, bytes) = snapshot_position(setup, label, stored)?;
+        let (mut loaded, bytes) = snapshot_position(setup, stored, &machine)?;
         let snapshot = loaded.applied;
         found.snapshot = snapshot.map(|last| (last, bytes));
         let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;
@@ -168,6 +171,10 @@ impl GroupReplica {
         core.set_failover(quorate_core::Failover::AtLeaseEnd);
         // Hashed, because the ids of the groups that one node leads often follow a pattern.
         core.set_succession_rotation(mix(1, label.group) >> 32);
+        if snapshots.bytes > 0 && machine.on_disk().is_some() {
+            // Until a checkpoint replaces the whole snapshot by a marker, each start loads it again.
+            core.snapshot_now();
+        }
         let machine = Arc::new(machine);
         #[cfg(feature = "testing")]
         setup.probe.iter().for_each(|probe| probe.add(label, &machine));
@@ -202,25 +209,38 @@ impl GroupReplica {
     }
 }
 
-/// Verifies the checksum of the snapshot, and returns its position and size. Without a snapshot, the position is that of an empty state.
+/// Verifies the checksum of the snapshot, and returns its position and size. Without a snapshot, the position is that of the empty
+/// `machine`. If the file is a marker, `machine` continues in its slot, which serves as the snapshot.
 fn snapshot_position(
     setup: &Setup,
-    label: &Label,
     stored: &StoredGroup,
+    machine: &ReplicaState,
 ) -> Result<(SnapshotPosition, u64), ReplicaFailure> {
-    let file = match setup.snapshots.reader(stored.key) {
+    let file = match whole_snapshot(setup, stored.key, machine) {
         // The log still has all entries.
-        Err(error) if error.is_damage() && stored.purged.is_none() => None,
+        Err(ReplicaFailure::Damage(_)) if stored.purged.is_none() => None,
         file => file?,
     };
     let Some(mut file) = file else {
-        let members = label.initial_members.clone();
-        return Ok((SnapshotPosition { applied: None, members_at: None, members }, 0));
+        let header = machine.header();
+        let (applied, members_at, members) = (header.applied, header.members_at, header.members.clone());
+        return Ok((SnapshotPosition { applied, members_at, members }, 0));
     };
     let mut start = Vec::new();
     let read = file.by_ref().take(POSITION_BYTES_MAX as u64).read_to_end(&mut start);
     read.map_err(|error| file.classify(&error))?;
     Ok((SnapshotPosition::of(&start)?, file.data_len()))
+}
+
+/// The snapshot file of a replica, unless it is a marker. Then this opens its slot.
+fn whole_snapshot(
+    setup: &Setup,
+    key: Key,
+    machine: &ReplicaState,
+) -> Result<Option<SnapshotReader<HostDirectory>>, ReplicaFailure> {
+    let Some(mut file) = setup.snapshots.reader(key)? else { return Ok(None) };
+    let Some(slot) = named_slot(&mut file)? else { return Ok(Some(file)) };
+    machine.open_slot(key, slot).map(|()| None)
 }
 
 /// Whether the log continues the snapshot that ends at `last`.

@@ -7,6 +7,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::GroupReplica;
 use crate::fleet::context::{DriverContext, JobResult, SnapshotWriteError};
+use crate::fleet::driver::checkpoint::CheckpointRequest;
 use crate::fleet::entry::{LogId, Placed, ReplicaId, Vote};
 use crate::fleet::failure::ReplicaFailure;
 use crate::fleet::links::{NetworkEvent, PendingRequest, ResponseTarget, SentRequest};
@@ -81,9 +82,10 @@ impl GroupReplica {
 
     /// Handles damage in the log from the index `first` on, or with `None` in the snapshot.
     ///
-    /// The state in memory is intact. A new snapshot of it replaces the old one, and the entries that it has applied.
+    /// The state in memory is intact. A new snapshot of it replaces the old one, and the entries that it has applied. A state on
+    /// disk is its own snapshot, so it can replace only entries.
     pub(crate) fn repair(&mut self, first: Option<u64>, cause: String) {
-        if first.is_some_and(|first| !self.has_applied(first)) {
+        if first.map_or(self.machine.is_on_disk(), |first| !self.has_applied(first)) {
             return self.fail(ReplicaFailure::Damage(cause));
         }
         if !self.snapshots.is_compacting {
@@ -100,13 +102,14 @@ impl GroupReplica {
         self.core.snapshot_now();
     }
 
+    /// The size of the newest snapshot, or of the state on disk.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
-        self.snapshots.bytes
+        self.machine.on_disk().map_or(self.snapshots.bytes, |disk| disk.bytes())
     }
 
     /// The size that counts for the quota. Sessions and extras do not, because no command of the application could free them.
     pub(super) fn quota_bytes(&self) -> u64 {
-        self.snapshots.bytes.saturating_sub(self.machine.stored_header_bytes())
+        self.snapshot_bytes().saturating_sub(self.machine.stored_header_bytes())
     }
 
     /// Keeps a permit for a snapshot that was granted during a job of the state machine, for a limited time.
@@ -127,6 +130,23 @@ impl GroupReplica {
     fn is_postponed(&self, context: &DriverContext) -> bool {
         let (log, awaits_replay) = (&context.setup.log, self.machine.audit().record().awaits_replay());
         awaits_replay && !self.snapshots.is_repairing && log.has_space_for_snapshot(log.bytes() / 2, 0)
+    }
+
+    /// Lets a state on disk join the next [checkpoint](crate::fleet::driver::checkpoint), if a snapshot is due.
+    pub(super) fn request_checkpoint(&mut self, context: &mut DriverContext) {
+        if let Some(disk) = self.machine.on_disk()
+            && context.now >= self.snapshots.not_before
+            && self.core.next_build()
+        {
+            self.snapshots.is_writing = true;
+            let (key, applied, guard) = (self.key(), self.core.applied().copied(), disk.guard());
+            context.checkpoints.waiting.push_back(CheckpointRequest {
+                group: self.group,
+                key,
+                applied,
+                guard,
+            });
+        }
     }
 
     /// Starts the job that freezes the state for a snapshot, if one is due and it is this replica's turn.
@@ -208,6 +228,9 @@ impl GroupReplica {
         if !self.peer(peer).is_some_and(|peer| peer.is_coalesced()) {
             return;
         }
+        if self.is_loading() && self.machine.is_on_disk() {
+            return;
+        }
         // The peer would serve the state that this replica has stopped serving.
         if !context.serves(self.key()) {
             return;
@@ -222,7 +245,7 @@ impl GroupReplica {
         let key = self.key();
         let Some(link) = context.links.to(peer.node) else { return };
         // The size of a file that is being replaced is unknown.
-        let is_small = self.snapshots.bytes <= SMALL_BYTES_MAX && !self.snapshots.is_writing;
+        let is_small = self.snapshot_bytes() <= SMALL_BYTES_MAX && !self.snapshots.is_writing;
         let Some(permits) = link.acquire_for_snapshot(key, is_small) else { return };
         let opening = is_small.then(|| context.opening.try_acquire(key));
         if matches!(opening, Some(None)) {
@@ -231,9 +254,14 @@ impl GroupReplica {
         let Some(work) = self.core.next_snapshot(context.now, &peer) else { return };
         let (ticket, vote, session) = (work.ticket, work.vote, self.core.peer_ready(&peer).session);
         let (setup, dropped) = (context.setup.clone(), context.dropped.0.clone());
+        let machine = self.machine.clone();
         context.run(key, move || {
             let _opening = opening;
-            Ok(match SourceFile::open(&setup, key, permits, dropped) {
+            let opened = match machine.is_on_disk() {
+                true => SourceFile::of_view(&machine, permits, dropped),
+                false => SourceFile::open(&setup, key, permits, dropped),
+            };
+            Ok(match opened {
                 Ok((file, last)) => {
                     let snapshot = Box::new(OutgoingSnapshot { to: peer, vote, last, file });
                     JobResult::Opened { ticket, session, snapshot }
@@ -249,7 +277,10 @@ impl GroupReplica {
     /// that lags would never catch up.
     fn withholds_snapshot(&mut self, context: &DriverContext) -> bool {
         let Some((_, mismatch)) = self.machine.audit().record().replay_mismatch else { return false };
-        if next_index(self.core.snapshot()) <= mismatch && !self.snapshots.is_writing {
+        if next_index(self.core.snapshot()) <= mismatch
+            && !self.snapshots.is_writing
+            && !self.machine.is_on_disk()
+        {
             return false;
         }
         let (now, timeout) = (context.now, self.core.options().election_timeout_max);
@@ -375,10 +406,20 @@ impl GroupReplica {
         }
         let file = self.snapshots.received.take().and_then(|mut file| file.take());
         let (group, machine) = (self.group, self.machine.clone());
+        if let Some(slots) = context.setup.slots() {
+            slots.unmark(self.key());
+            // After the installation, a checkpoint replaces the file by a marker.
+            self.core.snapshot_now();
+        }
         context.run(self.key(), move || {
             let file = file.ok_or_else(|| "the snapshot to install was not received".to_owned())?;
             Ok(JobResult::Installed(match file.publish() {
-                Ok(stored) => Ok(machine.install_file(stored)??),
+                Ok(stored) => match machine.install_file(stored) {
+                    Err(ReplicaFailure::Transient(_)) if machine.is_on_disk() => {
+                        Err(SnapshotWriteError::NoSpace)
+                    }
+                    installed => Ok(installed?),
+                },
                 Err(error) => Err(SnapshotWriteError::reported(group, &error)),
             }))
         });

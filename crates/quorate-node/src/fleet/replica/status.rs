@@ -47,7 +47,7 @@ impl GroupReplica {
             committed: self.core.committed().map(|id| id.index),
             applied: self.applied_end().checked_sub(1),
             log_bytes: context.setup.log.bytes_of(self.key()),
-            snapshot_bytes: self.snapshots.bytes,
+            snapshot_bytes: self.snapshot_bytes(),
             deduplication_bytes: self.machine.deduplication_bytes(),
             // `Group::status` adds these, also for a replica that has stopped.
             skipped: Vec::new(),

@@ -1,5 +1,6 @@
 //! The sessions of the nodes that have proposed commands to a group, and their expiry.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -59,6 +60,15 @@ impl NodeSessions {
             let found = self.expired.iter().position(|tombstone| tombstone.node == node);
             found.map(|at| self.expired.swap_remove(at).session()).unwrap_or_default()
         })
+    }
+
+    pub(super) fn nodes(&self) -> impl Iterator<Item = u64> {
+        self.active.keys().copied().chain(self.expired.iter().map(|tombstone| tombstone.node))
+    }
+
+    pub(super) fn get(&self, node: u64) -> Option<Cow<'_, NodeSession>> {
+        let expired = || Some(Cow::Owned(self.expired.iter().find(|it| it.node == node)?.session()));
+        self.active.get(&node).map(Cow::Borrowed).or_else(expired)
     }
 
     /// Replaces the sessions that were idle for [`IDLE_CHECKS_MAX`] calls of this by tombstones.

@@ -33,9 +33,16 @@ impl ReplicaState {
         let header = self.header();
         let keys = header.extras.as_ref().and_then(|extras| extras.keys.clone());
         self.published().usage.count(header.extras.as_deref());
+        // The driver publishes an empty state, and must not wait for the storage engine.
+        let disk = self.on_disk().filter(|_| header.applied.is_some());
         drop(header);
+        disk.inspect(|disk| disk.measure());
         let has_timers = self.application.wake_version().is_some() && !self.is_sealed();
-        let next_wake = if has_timers { self.application.next_wake() } else { Ok(None) };
+        let next_wake = match disk {
+            _ if !has_timers => Ok(None),
+            Some(disk) => disk.next_wake().map_err(|error| error.to_string()),
+            None => self.application.next_wake(),
+        };
         let next_wake = next_wake
             .inspect_err(|cause| tracing::error!(cause, "the timers of a group wait for its next command"));
         let timers = [
@@ -107,7 +114,12 @@ impl ReplicaState {
     }
 
     pub(crate) fn stored_header_bytes(&self) -> u64 {
-        self.published().header_bytes
+        if self.disk.is_some() { 0 } else { self.published().header_bytes }
+    }
+
+    pub(super) fn restart_feeds_after(&self, index: u64) {
+        let mut published = self.published();
+        published.loaded = published.loaded.max(index);
     }
 
     /// Tells the subscribers that no further entry is applied.
