@@ -7,6 +7,7 @@ use quorate_node::testing::{Process, World};
 use quorate_node::{AlarmKind, AttributesChange, Builder, Node, NotReady};
 
 use crate::common::Words;
+use crate::common::fleet::{Lines, replica};
 use crate::common::timers::Timers;
 use crate::names::{address, builder, start};
 
@@ -132,6 +133,34 @@ fn a_preferred_voter_leads_only_once_it_can_open_connections() {
     refuse(false);
     voters.pass(6);
     assert_eq!(voters.leader().0, Some(3));
+}
+
+/// With these timeouts, the keep-alive of the transport ends a stuck link before any request on it has waited long enough to be suspect.
+#[test]
+fn a_group_with_long_election_timeouts_leaves_a_leader_that_loses_large_packets() {
+    let (world, timeout) = (World::new(1), TIMEOUT * 4);
+    let [(process, one), _two, _three] = [1, 2, 3].map(|id| {
+        let process = world.machine(address(id)).start();
+        let started = world.block_in(&process, async {
+            let builder = builder(id).heartbeat(timeout / 10).election_timeout(timeout / 2, timeout);
+            let builder =
+                if id == 1 { builder.bootstrap() } else { builder.join_as_learner("10.0.0.1:7001") };
+            Fleet::start(builder.request_timeout(timeout * 30), |_| Lines::default()).await.unwrap()
+        });
+        (process, started.unwrap())
+    });
+    let written = world.block_in(&process, async {
+        let group = one.create(1, Placement::voters([1, 2, 3]).preferring(3)).await?;
+        group.propose("x".repeat(5000)).await?;
+        replica(&one, 1, |status| status.leader == Some(3)).await;
+        // A link that ends before its first coalesced heartbeat is suspect for that reason.
+        World::pass(timeout).await;
+        for (from, to) in [(1, 3), (3, 1), (2, 3), (3, 2)] {
+            world.set_packet_max(address(from), address(to), Some(1400));
+        }
+        group.propose("x".repeat(5000)).await
+    });
+    assert_eq!(written.unwrap(), Ok(2));
 }
 
 /// A fleet of two nodes. Node 2 is a learner of the catalog.

@@ -123,8 +123,8 @@ pub struct Limits {
     /// At most two go to the same node. Those known to have at most 512 KiB count only while they are written; 16 of them go to
     /// each node.
     pub snapshots: usize,
-    /// Maximum threads for state machines. A slow group occupies one of them. Up to half of them load states after a start.
-    /// The default is 64.
+    /// Maximum threads for state machines. A slow group occupies one of them. Up to half of them, rounded up, load states after a
+    /// start. The default is 64.
     pub workers: usize,
     /// Memory for the idempotency keys of all replicas, in bytes. The default is 512 MiB.
     ///

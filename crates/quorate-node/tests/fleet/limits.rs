@@ -92,6 +92,41 @@ async fn states_that_block_while_they_load_delay_neither_the_start_nor_other_gro
     _ = eventually(async || two.node().ready(DEADLINE).await, Result::is_ok).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[expect(clippy::await_holding_lock, reason = "the lock holds up state machines")]
+async fn blocked_loads_leave_one_of_two_workers_free_and_give_way_when_abandoned() {
+    static LOADS: Mutex<()> = Mutex::new(());
+    static BEGUN: Mutex<Vec<GroupId>> = Mutex::new(Vec::new());
+    let gated = |group| {
+        HookedSum::new(move |step, number| {
+            if step == Step::ReadSnapshot {
+                BEGUN.lock().unwrap().push(group);
+                drop(LOADS.lock());
+            }
+            Ok(number)
+        })
+    };
+    let begun =
+        async |count| eventually(async || BEGUN.lock().unwrap().clone(), |it| it.len() >= count).await;
+    let (place, mut limits) = (Place::new(), Limits::default());
+    limits.workers = 2;
+    let fleet = Fleet::start(place.builder(1).bootstrap(), |_| HookedSum::plain()).await.unwrap();
+    for group in [1, 2] {
+        let state = GroupSnapshot::at(&HookedSum::plain(), 0).unwrap();
+        fleet.create_from(group, Placement::voters([1]), state).await.unwrap().propose(5).await.unwrap();
+    }
+    fleet.shutdown().await;
+
+    let gate = LOADS.lock().unwrap();
+    let fleet = within(Fleet::start_with(place.builder(1), limits, gated)).await.unwrap();
+    let first = begun(1).await[0];
+    assert_eq!(fleet.create(3, Placement::voters([1])).await.unwrap().propose(1).await, Ok(1));
+    fleet.abandon(first).await.unwrap();
+    let second = begun(2).await[1];
+    drop(gate);
+    assert_eq!(fleet.group(second).propose(1).await, Ok(6));
+}
+
 #[tokio::test(crate = "world")]
 async fn a_panic_in_apply_ends_one_group() {
     let place = Place::new();
