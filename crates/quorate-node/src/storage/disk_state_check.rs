@@ -1,8 +1,9 @@
 //! A test helper for applications: checks that a state on disk is deterministic, rolls a failed batch back, and survives a kill and a
 //! snapshot transfer. It runs the code of a node (`state/on_disk.rs`) on real files, without a cluster.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::io;
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +22,10 @@ use crate::state::on_disk::{DiskState, Prepared, StoreLocation, StoreOpener, Unt
 use crate::state::raft_types::{AppliedPosition, EntryPayload, NodeConfig};
 use crate::state::replicated::ReplicatedState;
 use crate::storage::state_folders::StateFolders;
+
+/// Maximum attempts to copy files that a storage engine changes in the background, and the pause after each.
+const COPY_ATTEMPTS_MAX: usize = 200;
+const COPY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Checks that a state on disk can be replicated. For the tests of an application.
 ///
@@ -193,25 +198,70 @@ impl CheckedCopy {
     }
 }
 
-pub(super) fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy_all(&entry.path(), &target)?;
-        } else {
-            fs::copy(entry.path(), target)?;
+/// Copies a folder as it is at one moment.
+///
+/// The threads of a storage engine may merge and delete files during the copy. That could pair an old manifest with new tables, which no
+/// crash does. So the copy is repeated until no file has changed during it.
+pub(crate) fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
+    let attempt = || {
+        fs::create_dir_all(to)?;
+        let before = list_all(from)?;
+        for (name, version) in &before {
+            match version {
+                Some(_) => copy_sparse(&from.join(name), &to.join(name))?,
+                None => fs::create_dir_all(to.join(name))?,
+            }
+        }
+        io::Result::Ok(before == list_all(from)?)
+    };
+    for _ in 0..COPY_ATTEMPTS_MAX {
+        match attempt() {
+            Ok(true) => return Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => fs::remove_dir_all(to)?,
+        }
+        std::thread::sleep(COPY_PAUSE);
+    }
+    Err(io::Error::other("cannot copy the files of the storage engine: they keep changing while it is idle"))
+}
+
+/// The relative paths below `root`. Each file has a value that changes when it is written.
+fn list_all(root: &Path) -> io::Result<BTreeMap<PathBuf, Option<impl PartialEq>>> {
+    let (mut found, mut folders) = (BTreeMap::new(), vec![PathBuf::new()]);
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(root.join(&folder))? {
+            let name = folder.join(entry?.file_name());
+            let metadata = fs::metadata(root.join(&name))?;
+            if metadata.is_dir() {
+                folders.push(name.clone());
+                found.insert(name, None);
+            } else if metadata.is_file() {
+                found.insert(name, Some((metadata.len(), metadata.modified()?)));
+            }
         }
     }
-    Ok(())
+    Ok(found)
+}
+
+/// Leaves holes for blocks of zeroes, because a preallocated journal may have many MiB of them.
+fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
+    let (mut from, mut to) = (fs::File::open(from)?, fs::File::create(to)?);
+    to.set_permissions(from.metadata()?.permissions())?;
+    let (zeroes, mut buffer, mut end) = (vec![0; 1 << 16], vec![0; 1 << 16], 0);
+    while let length @ 1.. = from.read(&mut buffer)? {
+        if let Some(block) = buffer.get(..length).filter(|block| !zeroes.starts_with(block)) {
+            to.seek(io::SeekFrom::Start(end))?;
+            to.write_all(block)?;
+        }
+        end += length as u64;
+    }
+    to.set_len(end)
 }
 
 /// A folder that is removed at the end.
 pub(crate) struct Temporary(PathBuf);
 
 impl Temporary {
-    #[cfg(feature = "testing")]
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }
