@@ -98,6 +98,7 @@ use self::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use self::client::{FleetClient, RetryBudget};
 use self::context::Setup;
 use self::driver::{DriverRequest, InitialSnapshot};
+pub use self::engine::check::check_storage_engine;
 pub use self::engine::{Slot, StorageEngine};
 use self::entry::{INDEX_GAP, LeaderId, LogId, ReplicaId};
 pub use self::error::GroupError;

@@ -3,6 +3,7 @@
 //! This is the public side. `engine/slots.rs` decides which slots are in use, `replica_state/on_disk.rs` runs a state in its slot, and
 //! `driver/checkpoint.rs` makes all states durable.
 
+pub(crate) mod check;
 pub(crate) mod slots;
 
 use super::types::GroupId;

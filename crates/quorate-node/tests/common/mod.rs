@@ -9,6 +9,7 @@
 pub mod account;
 pub mod book;
 pub mod damage;
+pub mod engine;
 pub mod fleet;
 pub mod machines;
 pub mod recovery;

@@ -8,6 +8,7 @@ mod balance;
 mod bit_flips;
 mod damaged_survivors;
 mod disks;
+mod engine_check;
 mod extras;
 mod faults;
 mod groups;
