@@ -15,6 +15,7 @@ mod groups;
 mod healing;
 mod limits;
 mod members;
+mod on_disk;
 mod overload;
 mod recovery;
 mod rejoin;

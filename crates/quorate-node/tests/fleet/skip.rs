@@ -14,7 +14,7 @@ async fn poison(one: &Fleet<Lines>, group: GroupId, placement: Placement) -> u64
     named(one, group).await
 }
 
-async fn named<S: StateMachine>(fleet: &Fleet<S>, group: GroupId) -> u64 {
+pub(super) async fn named<S: StateMachine>(fleet: &Fleet<S>, group: GroupId) -> u64 {
     let status =
         replica(fleet, group, |status| matches!(status.illness, Some(HealthProblem::Failed { .. }))).await;
     let text = status.illness.unwrap().to_string();
