@@ -19,7 +19,7 @@ use axum::Router;
 use clap::Subcommand;
 use futures_util::future::BoxFuture;
 use quorate_host::fs::File;
-use quorate_node::fleet::{Fleet, Group, GroupId, Limits, Placement, Restored};
+use quorate_node::fleet::{Fleet, Group, GroupId, Limits, Placement, Restored, StorageEngine};
 use quorate_node::{BackupError, Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -74,6 +74,15 @@ impl<S: DiskStateMachine> Service<Disk<S>> {
     ) -> Self {
         Self::with_storage(name, Arc::new(DiskStorage(Arc::new(open))))
     }
+
+    /// As [`in_groups`](Self::in_groups), with the states of the groups on disk. `limits` and `open` are as for [`Fleet::start_on_disk`].
+    pub fn in_groups_on_disk<E: StorageEngine<State = S>>(
+        name: &'static str,
+        limits: Limits,
+        open: impl Fn(&Path) -> Result<E, Failed> + Send + Sync + 'static,
+    ) -> FleetService<Disk<S>> {
+        FleetService::with_storage(name, Arc::new(InGroups::on_disk(limits, open)))
+    }
 }
 
 impl<S: StateMachine> FleetService<S> {
@@ -124,8 +133,18 @@ impl Service<()> {
     ) -> Self {
         Self::with_storage(
             name,
-            Arc::new(WithOwnRoutes(InGroups { limits, new_state: Arc::new(new_state) }, Arc::new(routes))),
+            Arc::new(WithOwnRoutes(InGroups::in_memory(limits, Arc::new(new_state)), Arc::new(routes))),
         )
+    }
+
+    /// As [`fleet`](Self::fleet), with the states of the groups on disk. `limits` and `open` are as for [`Fleet::start_on_disk`].
+    pub fn fleet_on_disk<E: StorageEngine>(
+        name: &'static str,
+        limits: Limits,
+        open: impl Fn(&Path) -> Result<E, Failed> + Send + Sync + 'static,
+        routes: impl Fn(Fleet<Disk<E::State>>) -> Router + Send + Sync + 'static,
+    ) -> Self {
+        Self::with_storage(name, Arc::new(WithOwnRoutes(InGroups::on_disk(limits, open), Arc::new(routes))))
     }
 }
 
@@ -147,7 +166,7 @@ impl<S: StateMachine> Service<S> {
         new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
     ) -> FleetService<S> {
         let new_state = Arc::new(new_state);
-        FleetService::with_storage(name, Arc::new(InGroups { limits, new_state: new_state.clone() }))
+        FleetService::with_storage(name, Arc::new(InGroups::in_memory(limits, new_state.clone())))
             .import(move || new_state(0), |whole| [(0, Placement::copies(3), whole)])
     }
 }

@@ -22,6 +22,7 @@ use crate::state::state_machine::StateMachine;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::folders::GROUPS;
 use crate::storage::groups_folder::GroupStorage;
+use crate::storage::state_folders::STATE;
 
 /// As [`replay`](crate::replay), for a node of a fleet. Returns the result for the catalog, and then one for each replica. Blocks.
 ///
@@ -29,12 +30,15 @@ use crate::storage::groups_folder::GroupStorage;
 ///
 /// # Errors
 ///
-/// [`ReplayError`].
+/// [`ReplayError`]. Groups [on disk](super::Fleet::start_on_disk) are refused.
 pub fn replay<S: StateMachine>(
     dir: impl AsRef<Path>,
     new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
 ) -> Result<Vec<Replay>, ReplayError> {
     let dir = dir.as_ref();
+    if fs::exists(dir.join(GROUPS).join(STATE)) {
+        return Err(ReplayError::GroupsOnDisk);
+    }
     let types = check_commands::<S>(dir, true)?;
     let mut stopped = Stopped::open(dir)?;
     if !fs::is_dir(dir.join(GROUPS)) {

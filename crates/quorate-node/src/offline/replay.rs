@@ -102,6 +102,11 @@ pub enum ReplayError {
         /// What has failed.
         cause: String,
     },
+    /// The data directory or the program has its groups [on disk](crate::fleet::Fleet::start_on_disk).
+    #[error(
+        "groups on disk keep no earlier state from which a replay could begin; test the new program with `TestCluster::upgrade`, then upgrade one node, and run `verify`"
+    )]
+    GroupsOnDisk,
 }
 
 impl ReplayError {

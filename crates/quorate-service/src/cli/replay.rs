@@ -10,6 +10,7 @@ use quorate_node::{Replay, ReplayError, ReplayVerdict, has_state_on_disk};
 use crate::application::Application;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::{Global, output};
+use crate::config::StatePlace;
 
 #[derive(Debug, Args)]
 pub struct ReplayArgs {
@@ -26,12 +27,13 @@ pub(super) async fn run(
     application: Arc<dyn Application>,
     ReplayArgs { data, from_backup }: ReplayArgs,
 ) -> Result<(), Failure> {
-    if from_backup.is_some() && !has_state_on_disk(&data) {
+    let has_groups = application.has_groups();
+    let has_groups_on_disk = has_groups && application.places() == [StatePlace::Disk];
+    if from_backup.is_some() && !has_groups_on_disk && !has_state_on_disk(&data) {
         let error =
             format!("{} holds no state on disk: check --data, or leave out --from-backup", data.display());
         return Err(Failure::new(Exit::Usage, "config", error));
     }
-    let has_groups = application.has_groups();
     let replays = Host::default().blocking(move || application.replay(&data, from_backup.as_deref())).await;
     let replays = replays.map_err(Failure::other)?.map_err(|error| match error {
         ReplayError::Start(error) => Failure::from(error),

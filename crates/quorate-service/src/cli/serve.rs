@@ -246,6 +246,8 @@ fn open(
     state: StatePlace,
 ) {
     let node = hosted.node();
+    // The options of a node also apply to the catalog of a fleet, which is always in memory.
+    let state = if hosted.fleet().is_some() { StatePlace::Memory } else { state };
     for warning in ignored::of_node(options, state, node.is_log_only()) {
         warn!("{warning}");
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::Router;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
-use quorate_node::fleet::{self, Fleet, GroupId, Limits};
+use quorate_node::fleet::{self, Fleet, GroupId, Limits, StorageEngine};
 use quorate_node::{
     BackupError, BackupInfo, Builder, ClusterId, Disk, DiskStateMachine, Failed, Node, NodeId, RecoverError,
     Recovered, Replay, ReplayError, StartError, StateMachine, Survivor,
@@ -69,8 +69,14 @@ impl<S: StateMachine> From<Node<S>> for Started<S> {
 
 /// Runs a fleet.
 pub(super) struct InGroups<S> {
-    pub(super) limits: Limits,
-    pub(super) new_state: Arc<dyn Fn(GroupId) -> S + Send + Sync>,
+    start: Box<dyn Fn(Builder) -> BoxFuture<'static, Result<Fleet<S>, StartError>> + Send + Sync>,
+    states: GroupStates<S>,
+}
+
+enum GroupStates<S> {
+    /// Creates the empty state of a group.
+    Memory(Arc<dyn Fn(GroupId) -> S + Send + Sync>),
+    Disk(Detach<S>),
 }
 
 /// Runs a fleet that only the application's routes reach.
@@ -137,6 +143,10 @@ impl<S: DiskStateMachine> ServiceStorage<Disk<S>> for DiskStorage<S> {
 }
 
 impl<S: StateMachine> ServiceStorage<()> for WithOwnRoutes<S> {
+    fn place(&self) -> &'static StatePlace {
+        self.0.place()
+    }
+
     fn profile(&self) -> &'static Profile {
         &Profile::GROUPS
     }
@@ -166,7 +176,49 @@ impl<S: StateMachine> ServiceStorage<()> for WithOwnRoutes<S> {
     }
 }
 
+impl<S: StateMachine> InGroups<S> {
+    pub(super) fn in_memory(limits: Limits, new_state: Arc<dyn Fn(GroupId) -> S + Send + Sync>) -> Self {
+        Self {
+            states: GroupStates::Memory(new_state.clone()),
+            start: Box::new(move |builder| {
+                let new_state = new_state.clone();
+                Box::pin(Fleet::start_with(builder, limits, move |group| new_state(group)))
+            }),
+        }
+    }
+}
+
+impl<S: DiskStateMachine> InGroups<Disk<S>> {
+    pub(super) fn on_disk<E: StorageEngine<State = S>>(
+        limits: Limits,
+        open: impl Fn(&Path) -> Result<E, Failed> + Send + Sync + 'static,
+    ) -> Self {
+        let open = Arc::new(open);
+        Self {
+            states: GroupStates::Disk(Disk::clone),
+            start: Box::new(move |builder| {
+                let open = open.clone();
+                Box::pin(Fleet::start_on_disk(builder, limits, move |folder: &Path| open(folder)))
+            }),
+        }
+    }
+}
+
 impl<S: StateMachine> ServiceStorage<S, Fleet<S>> for InGroups<S> {
+    fn place(&self) -> &'static StatePlace {
+        match self.states {
+            GroupStates::Memory(_) => &StatePlace::Memory,
+            GroupStates::Disk(_) => &StatePlace::Disk,
+        }
+    }
+
+    fn detach(&self) -> Option<Detach<S>> {
+        match self.states {
+            GroupStates::Memory(_) => None,
+            GroupStates::Disk(detach) => Some(detach),
+        }
+    }
+
     fn profile(&self) -> &'static Profile {
         &Profile::SERVED_GROUPS
     }
@@ -176,11 +228,9 @@ impl<S: StateMachine> ServiceStorage<S, Fleet<S>> for InGroups<S> {
     }
 
     fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<S, Fleet<S>>, StartError>> {
-        let (limits, new_state) = (self.limits, self.new_state.clone());
-        Box::pin(async move {
-            let fleet = Fleet::start_with(builder, limits, move |group| new_state(group)).await?;
-            Ok(Started { handle: fleet.clone(), states: StartedStates::Groups(fleet) })
-        })
+        let started =
+            |fleet: Fleet<S>| Started { handle: fleet.clone(), states: StartedStates::Groups(fleet) };
+        Box::pin((self.start)(builder).map_ok(started))
     }
 
     fn restore(&self, _: &Path, _: &Path, _: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
@@ -194,7 +244,8 @@ impl<S: StateMachine> ServiceStorage<S, Fleet<S>> for InGroups<S> {
     }
 
     fn replay(&self, dir: &Path, _: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
-        let new_state = self.new_state.clone();
+        let GroupStates::Memory(new_state) = &self.states else { return Err(ReplayError::GroupsOnDisk) };
+        let new_state = new_state.clone();
         fleet::replay(dir, move |group| new_state(group))
     }
 }
