@@ -290,7 +290,7 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
         };
         let (real_folders, limits) = (self.machines.real_folders.clone(), self.program.fleet.limits);
         let start = async { (self.program.start)(builder, real_folders, limits).await };
-        let probe = self.machines.trace.probe(id);
+        let probe = self.machines.trace.probe(id, self.program.is_in_memory);
         let start = if K::HAS_GROUPS {
             PROBE.scope(probe.clone(), start).left_future()
         } else {

@@ -13,7 +13,7 @@ use super::{ClusterKind, ManyGroups, OneGroup};
 use crate::api::builder::{Builder, Timeouts};
 use crate::api::error::StartError;
 use crate::api::member::NodeId;
-use crate::fleet::{Fleet, GroupId, Limits, Placement};
+use crate::fleet::{Fleet, GroupId, Limits, Placement, StorageEngine};
 use crate::node::Node;
 use crate::state::application::{ApplicationState, UntypedStateMachine};
 use crate::state::disk_state_machine::Batch;
@@ -117,7 +117,7 @@ impl<S: StateMachine, K: ClusterKind> Program<S, K> {
     /// Changes the options of each node at each start. Leave its addresses and its way into the cluster as they are.
     ///
     /// Unlike in production, `snapshot_every` is 100 and `snapshot_keep` is 10, so that short tests write, load and send snapshots.
-    /// A state on disk is sent only once its log has tens of megabytes; `settle_by` tries its snapshot instead.
+    /// A single node's state on disk is sent only once its log has tens of megabytes; `settle_by` tries its snapshot instead.
     pub fn options(mut self, options: impl Fn(NodeId, Builder) -> Builder + 'static) -> Self {
         self.options.push(Rc::new(options));
         self
@@ -185,25 +185,7 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
         let replayed = open.clone();
         let rebuild = move |_, source: StateSource<'_>, visit: &mut dyn FnMut(&Disk<S>)| {
             let folder = Temporary::new()?;
-            let state = replayed(folder.path())?;
-            match source {
-                StateSource::Log(trace, last) => {
-                    state.shown();
-                    state.apply(Batch::new(Box::new(|apply| {
-                        Ok(trace.replay::<Disk<S>>(last, apply).map(|()| Vec::new())?)
-                    })))?;
-                }
-                StateSource::Snapshot(mut bytes) => {
-                    state.read_snapshot(&mut bytes)?;
-                    // A node refuses that too.
-                    if !bytes.is_empty() {
-                        return Err(format!("`read_snapshot` left {} bytes", bytes.len()).into());
-                    }
-                    state.shown();
-                }
-            }
-            visit(&Disk::new(state));
-            Ok(())
+            rebuild_on_disk(replayed(folder.path())?, source, visit)
         };
         let start = move |builder: Builder, real: RealFolders, _| -> LocalBoxFuture<'static, _> {
             let open = open.clone();
@@ -211,6 +193,62 @@ impl<S: DiskStateMachine> Program<Disk<S>> {
         };
         Self { is_in_memory: false, ..Self::of(Rc::new(start), Rc::new(rebuild)) }
     }
+}
+
+impl<S: DiskStateMachine> Program<Disk<S>, ManyGroups> {
+    /// As [`fleet`](Self::fleet), with the states on disk. `open` is that of [`Fleet::start_on_disk`].
+    ///
+    /// As with [`on_disk`](Program::on_disk), the storage engine gets real folders, which faults do not reach.
+    pub fn fleet_on_disk<E: StorageEngine<State = S>>(
+        groups: impl IntoIterator<Item = GroupId>,
+        open: impl Fn(&Path) -> Result<E, Failed> + Send + Sync + 'static,
+    ) -> Self {
+        let open = Arc::new(open);
+        let replayed = open.clone();
+        let rebuild = move |group, source: StateSource<'_>, visit: &mut dyn FnMut(&Disk<S>)| {
+            let folder = Temporary::new()?;
+            let engine = replayed(folder.path())?;
+            rebuild_on_disk(engine.state(1, group), source, visit)
+        };
+        let start = move |builder, real: RealFolders, limits| -> LocalBoxFuture<'static, _> {
+            let open = open.clone();
+            Box::pin(Fleet::start_on_disk(builder, limits, move |folder| open(&real_folder(&real, folder)?)))
+        };
+        let mut program = Self { is_in_memory: false, ..Self::of(Rc::new(start), Rc::new(rebuild)) };
+        program.fleet.groups.extend(groups);
+        program
+    }
+}
+
+/// Fills an empty state, and shows it to `visit`.
+fn rebuild_on_disk<S: DiskStateMachine>(
+    state: S,
+    source: StateSource<'_>,
+    visit: &mut dyn FnMut(&Disk<S>),
+) -> Result<(), Failed> {
+    match source {
+        StateSource::Log(trace, last) => {
+            if let Some(seed) = trace.seed() {
+                state
+                    .read_snapshot(&mut &*seed)
+                    .map_err(|cause| format!("cannot read the group's first state: {cause}"))?;
+            }
+            state.shown();
+            state.apply(Batch::new(Box::new(|apply| {
+                Ok(trace.replay::<Disk<S>>(last, apply).map(|()| Vec::new())?)
+            })))?;
+        }
+        StateSource::Snapshot(mut bytes) => {
+            state.read_snapshot(&mut bytes)?;
+            // A node refuses that too.
+            if !bytes.is_empty() {
+                return Err(format!("`read_snapshot` left {} bytes", bytes.len()).into());
+            }
+            state.shown();
+        }
+    }
+    visit(&Disk::new(state));
+    Ok(())
 }
 
 fn in_memory<S: StateMachine>(empty: impl Fn(GroupId) -> S + 'static) -> Rc<Rebuild<S>> {
@@ -246,6 +284,7 @@ fn real_folder(real: &RealFolders, simulated: &Path) -> io::Result<PathBuf> {
     if !fs::read(&link).is_ok_and(|name| !name.is_empty()) {
         fs::write(&link, format!("{:032x}", Host::default().random_id()))?;
         fs::sync(&link)?;
+        fs::sync(simulated)?;
     }
     let folder = all.path().join(&*String::from_utf8_lossy(&fs::read(&link)?));
     std::fs::create_dir_all(&folder)?;

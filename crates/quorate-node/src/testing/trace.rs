@@ -87,7 +87,7 @@ impl CommandTrace {
     }
 
     /// Records what the replicas of a member's fleet apply.
-    pub(super) fn probe(&self, node: NodeId) -> Arc<FleetProbe> {
+    pub(super) fn probe(&self, node: NodeId, in_memory: bool) -> Arc<FleetProbe> {
         let main = self.clone();
         FleetProbe::new(Box::new(move |key, seed| {
             if let Some(seed) = seed.filter(|_| main.is_complete()).and_then(snapshot_of) {
@@ -96,7 +96,7 @@ impl CommandTrace {
                 all.log(Some(key)).state_bytes = seed.len();
                 all.log(Some(key)).seed = Some(seed.into());
             }
-            main.of(Some(key)).observer(node, true)
+            main.of(Some(key)).observer(node, in_memory)
         }))
     }
 
