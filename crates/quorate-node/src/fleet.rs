@@ -89,6 +89,7 @@ use tokio::time::Instant;
 
 #[doc(hidden)]
 pub use self::backup::SavedGroup;
+pub use self::backup::import::StreamedImport;
 #[doc(hidden)]
 pub use self::backup::restore::{Origin, SavedGroups};
 pub use self::backup::restore::{Restored, recover, rejoin};

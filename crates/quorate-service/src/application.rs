@@ -138,7 +138,7 @@ pub trait Hosted: Send + Sync + 'static {
 }
 
 pub(crate) fn no_import() -> BoxFuture<'static, Result<Restored, BackupError>> {
-    let cause = "this program cannot divide it among groups; it must call `Fleet::import` itself".to_owned();
+    let cause = "this program cannot divide it among groups; it must call `Service::import_streamed`, or `Fleet::import` itself".to_owned();
     Box::pin(async { Err(BackupError::Damaged { file: "the upload".into(), cause }) })
 }
 

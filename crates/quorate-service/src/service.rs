@@ -8,18 +8,19 @@ mod state;
 mod storage;
 pub(crate) mod tokens;
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::{fmt, io};
 
 use axum::Router;
 use clap::Subcommand;
 use futures_util::future::BoxFuture;
 use quorate_host::fs::File;
-use quorate_node::fleet::{Fleet, Group, GroupId, Limits, Placement, Restored, StorageEngine};
+use quorate_node::fleet::{
+    Fleet, Group, GroupId, Limits, Placement, Restored, StorageEngine, StreamedImport,
+};
 use quorate_node::{BackupError, Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -37,9 +38,9 @@ use crate::client::Client;
 /// Creates a part of a service for a node that has started.
 type ForNode<H, T> = Arc<dyn Fn(H) -> T + Send + Sync>;
 
-/// As [`Hosted::import`](crate::application::Hosted::import).
+/// As [`Hosted::import`](crate::application::Hosted::import). The fleet has the timeout.
 type Import<H> =
-    Arc<dyn Fn(&H, File, Duration) -> BoxFuture<'static, Result<Restored, BackupError>> + Send + Sync>;
+    Arc<dyn Fn(&H, Fleet<()>, File) -> BoxFuture<'static, Result<Restored, BackupError>> + Send + Sync>;
 
 /// A state machine with its routes and tasks. [`main`](Self::main) makes it a program, [`embed`](Self::embed) a part of your own
 /// axum server, and [`Server::open`](crate::Server::open) serves it for a node that you have started yourself.
@@ -81,7 +82,13 @@ impl<S: DiskStateMachine> Service<Disk<S>> {
         limits: Limits,
         open: impl Fn(&Path) -> Result<E, Failed> + Send + Sync + 'static,
     ) -> FleetService<Disk<S>> {
-        FleetService::with_storage(name, Arc::new(InGroups::on_disk(limits, open)))
+        FleetService::with_storage(name, Arc::new(InGroups::on_disk(limits, open))).import_streamed(
+            |import| {
+                let mut whole = import.snapshot();
+                Ok(import
+                    .add_group(0, Placement::copies(3), |out| Ok(io::copy(&mut whole, out).map(drop)?))?)
+            },
+        )
     }
 }
 
@@ -109,12 +116,30 @@ impl<S: StateMachine> FleetService<S> {
         divide: impl Fn(Old) -> Parts + Send + Sync + 'static,
     ) -> Self {
         let divide = Arc::new(divide);
-        self.0.import = Arc::new(move |fleet, backup, timeout| {
-            let (fleet, empty, divide) = (fleet.with_timeout(timeout), empty(), divide.clone());
+        self.0.import = Arc::new(move |fleet, untyped, backup| {
+            let (fleet, empty, divide) = (fleet.with_timeout(untyped.timeout()), empty(), divide.clone());
             Box::pin(async move { fleet.import_upload(backup, empty, move |old| divide(old)).await })
         });
         self
     }
+
+    /// As [`import`](Self::import), with no state whole in memory. `divide` is as for [`Fleet::import_streamed`].
+    pub fn import_streamed(
+        self,
+        divide: impl Fn(&mut StreamedImport) -> Result<(), Failed> + Send + Sync + 'static,
+    ) -> Self {
+        Self(ServiceParts { import: streamed_import(divide), ..self.0 })
+    }
+}
+
+fn streamed_import<H>(
+    divide: impl Fn(&mut StreamedImport) -> Result<(), Failed> + Send + Sync + 'static,
+) -> Import<H> {
+    let divide = Arc::new(divide);
+    Arc::new(move |_, fleet, backup| {
+        let divide = divide.clone();
+        Box::pin(async move { fleet.import_upload_streamed(backup, move |import| divide(import)).await })
+    })
 }
 
 impl Service<()> {
@@ -145,6 +170,15 @@ impl Service<()> {
         routes: impl Fn(Fleet<Disk<E::State>>) -> Router + Send + Sync + 'static,
     ) -> Self {
         Self::with_storage(name, Arc::new(WithOwnRoutes(InGroups::on_disk(limits, open), Arc::new(routes))))
+    }
+
+    /// As [`FleetService::import_streamed`], for a [`fleet`](Self::fleet) or a [`fleet_on_disk`](Self::fleet_on_disk). Without it, they refuse
+    /// `group import`, because only the application knows which groups its routes expect.
+    pub fn import_streamed(
+        self,
+        divide: impl Fn(&mut StreamedImport) -> Result<(), Failed> + Send + Sync + 'static,
+    ) -> Self {
+        Self(ServiceParts { import: streamed_import(divide), ..self.0 })
     }
 }
 

@@ -4,7 +4,7 @@
 //! A background task encodes the records, and the caller reads them as a stream of bytes. [`ordered_reads`] supplies the states of a
 //! backup, and `recovery/survivors.rs` those of a recovery. [`restore`] creates groups from either file.
 
-mod import;
+pub(crate) mod import;
 pub(crate) mod ordered_reads;
 pub(crate) mod restore;
 

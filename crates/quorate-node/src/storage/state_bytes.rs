@@ -72,6 +72,23 @@ impl StateBytes {
         Ok(Self::File(range))
     }
 
+    /// Puts bytes before these, without reading a file.
+    pub(crate) fn with_prefix(self, prefix: Bytes) -> Self {
+        let FileRange { read_at, offset, len, checksum, expected } = match self {
+            Self::Memory(bytes) => return Self::Memory([prefix, bytes].concat().into()),
+            Self::File(range) if range.len == 0 => return Self::Memory(prefix),
+            Self::File(range) => range,
+        };
+        // A crc is linear, so the share of the bytes before the range can be exchanged for that of the prefix.
+        let expected = crc32c::crc32c_combine(checksum ^ crc32c::crc32c(&prefix), expected, len as usize);
+        let len = len.saturating_add(prefix.len() as u64);
+        let read_at = Arc::new(move |buffer: &mut [u8], at: u64| match at.checked_sub(prefix.len() as u64) {
+            Some(at) => read_at(buffer, offset.saturating_add(at)),
+            None => prefix.get(at as usize..).unwrap_or_default().read(buffer),
+        });
+        Self::File(FileRange { read_at, offset: 0, len, checksum: 0, expected })
+    }
+
     /// Runs `read` on a thread that may block, if the bytes are in a file.
     pub(crate) async fn unblocked<T: Send + 'static>(
         self,
@@ -154,5 +171,25 @@ impl From<SnapshotReader<HostDirectory>> for StateBytes {
         let (len, expected) = (file.data_len(), file.data_crc());
         let read_at = Arc::new(move |buffer: &mut [u8], offset| file.read_at(buffer, offset));
         Self::File(FileRange { read_at, offset: 0, len, checksum: 0, expected })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_with_a_prefix_is_read_and_checked() {
+        let read_at = Arc::new(|buffer: &mut [u8], at| (&b"abcde"[at as usize..]).read(buffer));
+        let whole = FileRange { read_at, offset: 0, len: 5, checksum: 0, expected: crc32c::crc32c(b"abcde") };
+        let mut rest = StateBytes::File(whole.clone());
+        for (count, expected) in [(2, "12ab"), (0, "12"), (3, "12cde")] {
+            assert_eq!(
+                rest.split_range(count).unwrap().with_prefix("12".into()).into_bytes().unwrap(),
+                expected
+            );
+        }
+        let changed = StateBytes::File(FileRange { expected: crc32c::crc32c(b"abcdf"), ..whole });
+        changed.with_prefix("12".into()).into_bytes().unwrap_err();
     }
 }

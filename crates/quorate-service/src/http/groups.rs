@@ -45,7 +45,7 @@ const LISTED_MAX: usize = 1000;
 
 type Answer<T> = Result<Json<T>, ApiError>;
 
-/// Makes a repeated import wait for the one whose client has gone away. Each holds the whole state in memory.
+/// Makes a repeated import wait for the one whose client has gone away. Each holds the whole state, in memory or in files.
 type ImportTurn = Arc<Mutex<()>>;
 
 const DONE: Json<Done> = Json(Done { ok: true });

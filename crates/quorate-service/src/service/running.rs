@@ -19,7 +19,7 @@ use super::storage::{Started, StartedStates};
 use super::tokens::MetadataTokens;
 use super::{Service, ServiceParts, state};
 use crate::access::{AccessError, TokenRole};
-use crate::application::{Hosted, TokenRequest, TokenSource};
+use crate::application::{Hosted, TokenRequest, TokenSource, no_import};
 use crate::http::Server;
 use crate::http::app::App;
 use crate::http::error::ApiError;
@@ -114,7 +114,8 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
     }
 
     fn import(&self, backup: File, timeout: Duration) -> BoxFuture<'_, Result<Restored, BackupError>> {
-        (self.service.import)(&self.handle, backup, timeout)
+        let Some(fleet) = &self.fleet else { return no_import() };
+        (self.service.import)(&self.handle, fleet.with_timeout(timeout), backup)
     }
 
     fn work(&self) -> BoxFuture<'_, String> {

@@ -1,6 +1,8 @@
 //! Divides the backup of a single group among the groups of a fleet. Each part is then created as in a [restore](super::restore).
 
 use std::collections::BTreeSet;
+use std::fmt;
+use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -10,6 +12,7 @@ use quorate_host::fs::File;
 use super::restore::{Origin, RESTORING_BYTES_MAX, RESTORING_MAX, Restored, not_restored};
 use super::{SavedGroup, blocking};
 use crate::api::member::ClusterId;
+use crate::api::time::Time;
 use crate::fleet::Fleet;
 use crate::fleet::catalog::CatalogCommand;
 use crate::fleet::entry::extend;
@@ -18,12 +21,37 @@ use crate::fleet::extras::{GroupExtras, SavedState};
 use crate::fleet::types::{GroupId, Placement};
 use crate::offline::restore::read_for_import;
 use crate::state::application::ApplicationState;
+use crate::state::disk_state_machine::{Failed, io_error};
 use crate::state::fingerprint::mix;
+use crate::state::header::read_header;
+use crate::state::raft_types::NodeConfig;
+use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::state_machine::StateMachine;
 use crate::state::stream::write_checked;
-use crate::storage::backup_file::{BackupError, open_file};
+use crate::storage::backup_file::{BackupError, BackupInfo, open_file, time_and_date, verify_opened};
 use crate::storage::spool::Spool;
 use crate::storage::state_bytes::{EncodedState, StateBytes};
+
+/// The name in errors of a backup that has none.
+const UPLOAD: &str = "the upload";
+
+/// The backup that [`Fleet::import_streamed`] divides, and the groups that were made of it so far. Reads and writes block.
+pub struct StreamedImport {
+    snapshot: StateBytes,
+    parts: SpooledParts,
+    /// The first error of `add_group`. If the application ignored it, the import would count as complete without that group.
+    error: Option<BackupError>,
+}
+
+/// The snapshots of the new groups. They share one spool: with one each, thousands of them would stay in memory, or use up the file
+/// descriptors.
+#[derive(Default)]
+struct SpooledParts {
+    spool: Spool,
+    ids: BTreeSet<GroupId>,
+    /// In the order of the spool, each with its size in bytes.
+    parts: Vec<(GroupId, Placement, u64)>,
+}
 
 struct DividedBackup {
     /// Of the backup, and of the ids of the groups.
@@ -57,9 +85,43 @@ impl<S: StateMachine> Fleet<S> {
         divide: impl FnOnce(Old) -> Parts + Send + 'static,
     ) -> Result<Restored, BackupError> {
         let (file, spool) = (backup.into(), self.client.setup.spool());
-        let divided =
-            blocking(move || DividedBackup::read(&file, open_file(&file)?, empty, divide, spool)).await?;
-        Box::pin(self.untyped().import_groups(divided)).await
+        self.import_with(move || DividedBackup::read(&file, open_file(&file)?, empty, divide, spool)).await
+    }
+
+    /// As [`import`](Self::import), with no state whole in memory: `divide` reads the snapshot in the backup as a stream, and writes the
+    /// snapshot of each group. Use it for [groups on disk](Self::start_on_disk), or for the backup of a state on disk.
+    ///
+    /// ```
+    /// # use quorate_node::fleet::{Fleet, Placement};
+    /// # use std::io::BufRead;
+    /// # async fn import(fleet: Fleet<()>) -> anyhow::Result<()> {
+    /// // These snapshots have a line for each key. Each group gets a million lines.
+    /// let imported = fleet.import_streamed("single.backup", |import| {
+    ///     let (mut lines, mut group) = (import.snapshot().lines().peekable(), 0);
+    ///     while lines.peek().is_some() {
+    ///         group += 1;
+    ///         import.add_group(group, Placement::copies(3), |out| {
+    ///             lines.by_ref().take(1_000_000).try_for_each(|line| Ok(writeln!(out, "{}", line?)?))
+    ///         })?;
+    ///     }
+    ///     Ok(())
+    /// });
+    /// println!("{} groups", imported.await?.created);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// As for [`import`](Self::import). An error of `divide` gives [`BackupError::Damaged`], before any group is created. The type of the
+    /// old state is unknown here, so `divide` or `read_snapshot` must refuse the bytes of another application.
+    pub async fn import_streamed(
+        &self,
+        backup: impl Into<PathBuf>,
+        divide: impl FnOnce(&mut StreamedImport) -> Result<(), Failed> + Send + 'static,
+    ) -> Result<Restored, BackupError> {
+        let (file, spool) = (backup.into(), self.client.setup.spool());
+        self.import_with(move || DividedBackup::stream(&file, open_file(&file)?, divide, spool)).await
     }
 
     /// As [`import`](Self::import), for an open file without a name. For `quorate-service`; not a stable API.
@@ -70,62 +132,151 @@ impl<S: StateMachine> Fleet<S> {
         empty: Old,
         divide: impl FnOnce(Old) -> Parts + Send + 'static,
     ) -> Result<Restored, BackupError> {
-        let (name, spool) = (Path::new("the upload"), self.client.setup.spool());
-        let divided = blocking(move || DividedBackup::read(name, backup, empty, divide, spool)).await?;
-        if divided.groups.is_empty() {
-            let cause =
-                "the program makes no group of it; check the function of `FleetService::import`".to_owned();
-            return Err(BackupError::Damaged { file: name.to_owned(), cause });
-        }
+        let (name, spool) = (Path::new(UPLOAD), self.client.setup.spool());
+        self.import_with(move || DividedBackup::read(name, backup, empty, divide, spool)?.with_groups()).await
+    }
+
+    /// The same for [`import_streamed`](Self::import_streamed). Not a stable API.
+    #[doc(hidden)]
+    pub async fn import_upload_streamed(
+        &self,
+        backup: File,
+        divide: impl FnOnce(&mut StreamedImport) -> Result<(), Failed> + Send + 'static,
+    ) -> Result<Restored, BackupError> {
+        let (name, spool) = (Path::new(UPLOAD), self.client.setup.spool());
+        self.import_with(move || DividedBackup::stream(name, backup, divide, spool)?.with_groups()).await
+    }
+
+    async fn import_with(
+        &self,
+        divide: impl FnOnce() -> Result<DividedBackup, BackupError> + Send + 'static,
+    ) -> Result<Restored, BackupError> {
+        let divided = blocking(divide).await?;
         Box::pin(self.untyped().import_groups(divided)).await
     }
 }
 
+impl StreamedImport {
+    /// Returns a reader of the bytes that the old state's `write_snapshot` has written. Each reader begins at the first byte.
+    ///
+    /// If the old state has serde's traits, these bytes depend on the cluster version. Decode them with
+    /// [`read_snapshot`](crate::Snapshot::read_snapshot) of an empty state of that type.
+    pub fn snapshot(&self) -> impl BufRead + use<> {
+        BufReader::new(self.snapshot.clone())
+    }
+
+    /// Adds a group to the import. `write` must write what `read_snapshot` of the group's state reads.
+    ///
+    /// # Errors
+    ///
+    /// Those of `write` and of the disk, or the id was added before. The whole import then fails.
+    pub fn add_group(
+        &mut self,
+        id: GroupId,
+        placement: Placement,
+        write: impl FnOnce(&mut dyn Write) -> Result<(), Failed>,
+    ) -> Result<(), BackupError> {
+        let added = self.parts.add(id, placement, |out| write(out).map_err(io_error));
+        added.inspect_err(|error| _ = self.error.get_or_insert_with(|| error.clone()))
+    }
+}
+
+impl fmt::Debug for StreamedImport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StreamedImport").field("groups", &self.parts.ids).finish_non_exhaustive()
+    }
+}
+
 impl DividedBackup {
-    /// Blocks. All parts share one spool: with one each, thousands of them would stay in memory, or use up the file descriptors.
+    /// Divides a state in memory. Blocks.
     fn read<Old: StateMachine, S: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
         file: &Path,
         opened: File,
         empty: Old,
         divide: impl FnOnce(Old) -> Parts,
-        mut spool: Spool,
+        spool: Spool,
     ) -> Result<Self, BackupError> {
         let (scratch, empty) = (spool.scratch(), ApplicationState::new(empty));
         let (state, info, old, time_and_date) = read_for_import(file, opened, empty)?;
+        let mut parts = SpooledParts { spool, ..SpooledParts::default() };
+        for (id, placement, part) in divide(state) {
+            parts
+                .add(id, placement, |out| S::write_snapshot_streamed(part.freeze(), out, &*scratch, None))?;
+        }
+        parts.finish(&info, old, time_and_date)
+    }
+
+    /// Divides a state as a stream. Blocks.
+    fn stream(
+        file: &Path,
+        opened: File,
+        divide: impl FnOnce(&mut StreamedImport) -> Result<(), Failed>,
+        spool: Spool,
+    ) -> Result<Self, BackupError> {
+        let damaged = |cause: String| BackupError::Damaged { file: file.to_owned(), cause };
+        let (content, position, info) = verify_opened(file, opened)?;
+        let (time_and_date, mut snapshot) = (time_and_date(content.meta()), StateBytes::from(content));
+        read_header::<NodeConfig>(&mut snapshot).map_err(|error| damaged(error.to_string()))?;
+        let parts = SpooledParts { spool, ..SpooledParts::default() };
+        let mut import = StreamedImport { snapshot, parts, error: None };
+        let divided = divide(&mut import).map_err(|error| damaged(error.to_string()));
+        import.error.map_or(divided, Err)?;
+        import.parts.finish(&info, position.extras, time_and_date)
+    }
+
+    /// Refuses an upload without groups. The command `group import` could not tell it from one that was imported before.
+    fn with_groups(self) -> Result<Self, BackupError> {
+        if self.groups.is_empty() {
+            let cause = "the program makes no group of it; check the function that divides it".to_owned();
+            return Err(BackupError::Damaged { file: UPLOAD.into(), cause });
+        }
+        Ok(self)
+    }
+}
+
+impl SpooledParts {
+    fn add(
+        &mut self,
+        id: GroupId,
+        placement: Placement,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), BackupError> {
+        let refused = |cause| BackupError::NotRestored { what: format!("group {id}"), cause };
+        if !self.ids.insert(id) {
+            return Err(refused("two parts have this id; give each group one state".to_owned()));
+        }
+        let start = self.spool.size();
+        write_checked(&mut self.spool, write).map_err(|error| refused(error.to_string()))?;
+        self.parts.push((id, placement, self.spool.size().saturating_sub(start)));
+        Ok(())
+    }
+
+    /// Puts the extras before each part. They have the digest, which is known only after the last part.
+    fn finish(
+        self,
+        info: &BackupInfo,
+        old: TimeAndMetadata,
+        time_and_date: Option<(Time, Time)>,
+    ) -> Result<DividedBackup, BackupError> {
         // A snapshot that was copied from a data directory has no cluster id.
         let (cluster_id, index) = (info.cluster_id.unwrap_or(ClusterId(0)), info.index);
-        let mut parts = Vec::from_iter(divide(state));
-        parts.sort_by_key(|(id, ..)| *id);
-        let digest =
-            parts.iter().map(|(id, ..)| *id).chain([cluster_id.0 as u64, index, info.bytes]).fold(1, mix);
+        let digest = self.ids.into_iter().chain([cluster_id.0 as u64, index, info.bytes]).fold(1, mix);
         let extras = GroupExtras { time: old.time, import: Some(digest), ..GroupExtras::default() };
-        let (extras, mut ids, mut groups) = (extend(Vec::new(), &extras), BTreeSet::new(), Vec::new());
-        for (id, placement, part) in parts {
-            let refused = |cause| BackupError::NotRestored { what: format!("group {id}"), cause };
-            if !ids.insert(id) {
-                return Err(refused("two parts have this id; give each group one state".to_owned()));
-            }
-            let (start, extras_bytes) = (spool.size(), extras.len().try_into().ok());
-            write_checked(&mut spool, |out| {
-                out.write_all(&extras)
-                    .and_then(|()| S::write_snapshot_streamed(part.freeze(), out, &*scratch, None))
-            })
-            .map_err(|error| refused(error.to_string()))?;
-            // `restore_group` uses the generation and the term only if the origin is stale, which that of an import is not.
-            groups.push((
-                SavedGroup { id, generation: 0, placement, index, term: None, extras_bytes },
-                spool.size().saturating_sub(start),
-            ));
-        }
-        let groups = spool.finish().and_then(|mut all| {
-            groups.into_iter().map(|(group, size)| Ok((group, all.split_range(size)?))).collect()
-        });
-        let groups = groups.map_err(|error| BackupError::NotRestored {
+        let extras = Bytes::from(extend(Vec::new(), &extras));
+        let failed = |error: io::Error| BackupError::NotRestored {
             what: "the backup".to_owned(),
             cause: format!("cannot store a temporary copy of its parts: {error}"),
-        })?;
+        };
+        let (mut all, mut groups) = (self.spool.finish().map_err(failed)?, Vec::new());
+        for (id, placement, size) in self.parts {
+            let extras_bytes = extras.len().try_into().ok();
+            // `restore_group` uses the generation and the term only if the origin is stale, which that of an import is not.
+            let group = SavedGroup { id, generation: 0, placement, index, term: None, extras_bytes };
+            groups.push((group, all.split_range(size).map_err(failed)?.with_prefix(extras.clone())));
+        }
+        groups.sort_by_key(|(group, _)| group.id);
         let origin = Origin { cluster_id, is_stale: false, time_and_date };
-        Ok(Self { digest, origin, metadata: old.metadata.bytes, groups })
+        Ok(DividedBackup { digest, origin, metadata: old.metadata.bytes, groups })
     }
 }
 
