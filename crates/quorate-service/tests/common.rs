@@ -139,7 +139,7 @@ impl Process {
         Self::of(line, |arguments, console| service.main_on(arguments, console))
     }
 
-    pub(crate) fn start_fleet(service: FleetService<Sum>, line: &str) -> Self {
+    pub(crate) fn start_fleet<S: StateMachine>(service: FleetService<S>, line: &str) -> Self {
         Self::of(line, |arguments, console| service.main_on(arguments, console))
     }
 

@@ -4,8 +4,11 @@
 mod clients;
 mod common;
 mod embedded;
+#[path = "../../quorate-node/tests/common/engine.rs"]
+mod engine;
 mod extension;
 mod group_clients;
 mod groups;
+mod groups_on_disk;
 mod operators;
 mod types;

@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_range_with_a_prefix_is_read_and_checked() {
-        let read_at = Arc::new(|buffer: &mut [u8], at| (&b"abcde"[at as usize..]).read(buffer));
+        let read_at = Arc::new(|buffer: &mut [u8], at: u64| (&b"abcde"[at as usize..]).read(buffer));
         let whole = FileRange { read_at, offset: 0, len: 5, checksum: 0, expected: crc32c::crc32c(b"abcde") };
         let mut rest = StateBytes::File(whole.clone());
         for (count, expected) in [(2, "12ab"), (0, "12"), (3, "12cde")] {

@@ -1,10 +1,13 @@
 //! The state machine of a single node runs in a fleet: with time, timers, a feed, request ids and keys, and with its data.
 
-use quorate_node::fleet::Group;
+use quorate_node::fleet::{Group, StorageEngine as _, StreamedImport};
 use quorate_node::sessions::Client;
-use quorate_node::{BackupError, FeedError, IdempotencyKey, Member, NotAccepted, ProposeError};
+use quorate_node::{
+    BackupError, Failed, FeedError, IdempotencyKey, Member, NotAccepted, ProposeError, Snapshot as _,
+};
 
 use super::*;
+use crate::common::engine::{Engine, Map, append};
 use crate::common::timers::Timers;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -381,4 +384,47 @@ async fn a_node_limits_the_keys_and_sessions_of_all_groups_and_spares_the_small_
     }
     eventually(async || two.status().await.unwrap(), |status| status.key_bytes + status.session_bytes == 0)
         .await;
+}
+
+/// Makes a group of each key. Reads the snapshot once for each, and adds the greater id first.
+fn divide_by_key(import: &mut StreamedImport) -> Result<(), Failed> {
+    for (id, key) in [(2, "b"), (1, "a")] {
+        let mut part = Map::default().read_snapshot(&mut import.snapshot())?;
+        part.values.retain(|other, _| other == key);
+        import.add_group(id, Placement::copies(1), |out| Ok(Map::write_snapshot(part, out)?))?;
+    }
+    Ok(())
+}
+
+#[tokio::test(crate = "world")]
+async fn a_streamed_import_fills_groups_on_disk_with_all_parts_or_none() {
+    let place = Place::new();
+    let single = place.builder(4).bootstrap().start_on_disk(|folder| Ok(Engine::open(folder)?.state(0, 0)));
+    let (single, backup) = (single.await.unwrap(), place.path("backup"));
+    single.set_metadata(0, "tokens").await.unwrap();
+    // Together, the parts are too large for a spool in memory.
+    single.propose(append("a", "x".repeat(600_000))).await.unwrap();
+    let last = single.propose(append("b", "y".repeat(500_000))).await.unwrap();
+    single.backup_to(&backup).await.unwrap();
+    let one =
+        Fleet::start_on_disk(place.builder(1).bootstrap(), Limits::default(), Engine::open).await.unwrap();
+
+    let fails_late = |import: &mut StreamedImport| divide_by_key(import).and(Err("a bad row".into()));
+    fails!(one.import_streamed(&backup, fails_late), BackupError::Damaged { cause, .. } if cause == "a bad row");
+    let ignores_error = |import: &mut StreamedImport| {
+        _ = import.add_group(3, Placement::copies(1), |_| Err("a bad row".into()));
+        divide_by_key(import)
+    };
+    fails!(one.import_streamed(&backup, ignores_error), BackupError::NotRestored { what, .. } if what == "group 3");
+    assert!(one.groups().is_empty());
+
+    assert_eq!(one.import_streamed(&backup, divide_by_key).await.unwrap().created, 2);
+    assert_eq!(one.node().metadata().bytes, "tokens");
+    assert!(one.group(1).propose(append("b", "z")).await.unwrap() > last);
+    assert_eq!(one.import_streamed(&backup, divide_by_key).await.unwrap().existing, 2);
+    for (id, sizes) in [(1, [600_000, 1]), (2, [0, 500_000])] {
+        assert_eq!(one.group(id).read(|map| ["a", "b"].map(|key| map.get(key).len())).await, Ok(sizes));
+    }
+    let others = |import: &mut StreamedImport| Ok(import.add_group(1, Placement::copies(1), |_| Ok(()))?);
+    fails!(one.import_streamed(&backup, others), BackupError::NotRestored { cause, .. } if cause.contains("not from this backup"));
 }

@@ -9,6 +9,7 @@ use quorate_node::testing::{ManyGroups, Program, Search, TestCluster, TestFailur
 use serde::{Deserialize, Serialize};
 
 use super::{Bank, MINUTE, Order, panic_of, setting};
+use crate::common::engine::{Engine, Map, append};
 
 fn banks() -> Program<Bank, ManyGroups> {
     Program::fleet(1..=2, |_| Bank::default())
@@ -252,5 +253,28 @@ fn settle_waits_for_a_move_and_calls_go_to_the_quorum_of_the_group() -> anyhow::
     assert_eq!(cluster.group(1).replicas(), [2, 3, 4]);
     cluster.cut(&[2, 3]);
     assert_eq!(cluster.group(2).read(Bank::total)?, 0);
+    Ok(())
+}
+
+#[test]
+fn a_fleet_moves_from_memory_to_disk_and_its_slots_are_compared() -> anyhow::Result<()> {
+    // This engine uses the files of its host, and a simulated machine lacks the real folder.
+    let on_disk = Program::fleet_on_disk([1], |folder| {
+        quorate_host::fs::create_dir_all(folder)?;
+        Engine::open(folder)
+    });
+    let mut cluster = TestCluster::start(1, 3, Program::fleet([1], |_| Map::default()));
+    let seed = GroupSnapshot::at(&Map { values: [("a".into(), "0".into())].into(), ..Map::default() }, 9)?;
+    cluster.run(1, async |fleet| fleet.create_from(2, Placement::voters([1, 2]), seed).await.map(drop))?;
+    cluster.group(2).propose(append("a", 1))?;
+    let mut cluster = cluster.upgrade(on_disk);
+    cluster.propose(append("b", 1))?;
+    cluster.restart(2);
+    cluster.group(2).propose(append("a", 2))?;
+    cluster.group(2).move_from(1);
+    cluster.settle_by(|map| map.values())?;
+    assert_eq!(cluster.group(2).read_stale(3, |map| map.get("a")), "012");
+    cluster.read_stale(3, |map| map.lose_values());
+    assert_names(cluster.settle_by(|map| map.values()).unwrap_err(), &["in group 1", "from that of node 3"]);
     Ok(())
 }
