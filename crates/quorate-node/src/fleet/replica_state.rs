@@ -233,7 +233,7 @@ impl ReplicaState {
         let (mut header, mut applied) = (self.header(), Ok(()));
         while let (Ok(()), [entry, ..]) = (&applied, entries) {
             let count = match self.on_disk() {
-                Some(disk) => self.apply_batch(disk, &mut header, entries, outcomes),
+                Some(disk) => self.note_space(self.apply_batch(disk, &mut header, entries, outcomes)),
                 None => self.apply_in_memory(&mut header, entry, outcomes).map(|()| 1),
             };
             applied = count.map(|count| entries = entries.get(count..).unwrap_or_default());

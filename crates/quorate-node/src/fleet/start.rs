@@ -26,7 +26,6 @@ use crate::api::member::Uid;
 use crate::node::Node;
 use crate::node::start::when_free;
 use crate::state::cluster_version::AppliedVersion;
-use crate::state::damage::is_damage;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::folders::GROUPS;
 use crate::storage::groups_folder::{GroupStorage, OpenError};
@@ -173,11 +172,9 @@ fn open_states(
     let created = fs::create_private_dir_all(&dir).and_then(|()| fs::sync(groups));
     created.map_err(|error| StartError::io("create", &dir, &error))?;
     Slots::open(open, &dir, owner, files).map(NewState::Disk).map_err(|error| {
-        let remedy =
-            "; if the groups have other copies, move that folder away, and the next start fetches them";
-        let remedy = if is_damage(&error) { remedy } else { "" };
+        let remedy = "If it is beyond repair, move that folder away: the next start fetches the other copies";
         StartError::Storage {
-            cause: format!("cannot open the storage engine in {}: {error}{remedy}", dir.display()),
+            cause: format!("cannot open the storage engine in {}: {error}. {remedy}", dir.display()),
         }
     })
 }

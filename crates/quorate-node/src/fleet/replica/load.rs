@@ -71,7 +71,7 @@ impl GroupReplica {
         let load = move || {
             if needs_snapshot.load(Ordering::Relaxed) {
                 let missing = || ReplicaFailure::Damage("its snapshot is missing".to_owned());
-                machine.install_file(snapshots.reader(key)?.ok_or_else(missing)?)?;
+                machine.note_space(machine.install_file(snapshots.reader(key)?.ok_or_else(missing)?))?;
                 needs_snapshot.store(false, Ordering::Relaxed);
             }
             machine.on_disk().map_or(Ok(()), |disk| disk.show())?;

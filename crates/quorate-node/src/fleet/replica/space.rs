@@ -74,7 +74,7 @@ impl GroupReplica {
 
     /// The log of a group whose snapshot does not fit is never purged. If it grew, it would fill the disk for all groups.
     fn has_space(&self, context: &DriverContext) -> bool {
-        !self.snapshots.lacks_space && context.setup.log.has_space()
+        !self.snapshots.lacks_space && !self.machine.lacks_space() && context.setup.log.has_space()
     }
 
     /// Whether the voters that have responded recently can commit only with a full one. A follower is full if its node has reported

@@ -72,7 +72,9 @@ impl GroupReplica {
     fn problem(&self, context: &DriverContext) -> Option<HealthProblem> {
         let now = context.now;
         let entries = next_index(self.core.committed()).saturating_sub(self.applied_end());
-        if self.is_loading() {
+        if self.machine.lacks_space() {
+            Some(HealthProblem::NoSpace { node: context.setup.node })
+        } else if self.is_loading() {
             Some(HealthProblem::ApplyLags { entries })
         } else if self.leader(now).is_none() {
             Some(HealthProblem::NoLeader)

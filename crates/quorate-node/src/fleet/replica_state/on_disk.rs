@@ -3,7 +3,7 @@
 //! A batch of entries is one transaction, which also stores the [rows](super::rows) of the header; `DiskState::apply` says why.
 
 use std::io::{self, Read};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -38,6 +38,8 @@ pub(crate) struct DiskReplica {
     /// `None` after a transaction has failed. The header is ahead of the data then.
     rows: Mutex<Option<ReplicaRows>>,
     bytes: AtomicU64,
+    /// Whether a batch or the first load waits for disk space.
+    lacks_space: AtomicBool,
 }
 
 /// The application's state in one slot.
@@ -75,7 +77,15 @@ impl DiskReplica {
         let (current, typed) = SlotStore::open(slots, slots.create(), group, None)?;
         let (current, rows) = (Mutex::new(current), Mutex::new(Some(ReplicaRows::default())));
         Ok((
-            Self { slots: slots.clone(), group, shown: typed.1.clone(), current, rows, bytes: 0.into() },
+            Self {
+                slots: slots.clone(),
+                group,
+                shown: typed.1.clone(),
+                current,
+                rows,
+                bytes: 0.into(),
+                lacks_space: false.into(),
+            },
             typed,
         ))
     }
@@ -173,6 +183,18 @@ impl DiskReplica {
 }
 
 impl ReplicaState {
+    /// Does not block.
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.on_disk().is_some_and(|disk| disk.lacks_space.load(Ordering::Relaxed))
+    }
+
+    /// Records the result of a write that is repeated until it succeeds.
+    pub(crate) fn note_space<T>(&self, written: Result<T, ReplicaFailure>) -> Result<T, ReplicaFailure> {
+        let lacks_space = matches!(written, Err(ReplicaFailure::Transient(_)));
+        self.on_disk().inspect(|disk| disk.lacks_space.store(lacks_space, Ordering::Relaxed));
+        written
+    }
+
     /// Lets an empty state continue in the slot that the marker of the replica `key` names. Reads only its Raft metadata.
     pub(crate) fn open_slot(&self, key: Key, slot: Slot) -> Result<(), ReplicaFailure> {
         let disk =
