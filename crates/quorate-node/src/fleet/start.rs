@@ -1,5 +1,6 @@
 //! The second half of a fleet's start, once the main group runs: opens the shared log and the replicas, and spawns the driver.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -172,6 +173,9 @@ fn open_states(
     let created = fs::create_private_dir_all(&dir).and_then(|()| fs::sync(groups));
     created.map_err(|error| StartError::io("create", &dir, &error))?;
     Slots::open(open, &dir, owner, files).map(NewState::Disk).map_err(|error| {
+        if error.kind() == io::ErrorKind::StorageFull {
+            return StartError::io("open", &dir, &error);
+        }
         let remedy = "If it is beyond repair, move that folder away: the next start fetches the other copies";
         StartError::Storage {
             cause: format!("cannot open the storage engine in {}: {error}. {remedy}", dir.display()),

@@ -325,7 +325,8 @@ async fn recover_large_state(stops: bool) {
     fails!(hasty(&one).group(1).propose(append("text", "b")), _);
     lose(&one, &two).await;
     pass(3).await;
-    replica(&one, 1, |status| matches!(status.illness, Some(HealthProblem::Damaged { .. })) == stops).await;
+    // The status is that of the empty successor, once the damaged replica has a new id.
+    replica(&one, 1, |status| status.applied.is_none() == stops).await;
     assert_eq!(one.recover(nodes.place.path("survivors")).await.unwrap().created, 1);
     assert!(text(&one).await == expected);
     nodes.until_slots(1, 1).await;

@@ -209,7 +209,7 @@ impl Slots {
             return Err(stopped());
         }
         let mut file = self.snapshots.create(key, 0)?;
-        file.write_all(&[&[FORMAT_MARKER][..], &guard.slot.to_le_bytes()].concat())?;
+        file.write_all(&marker_of(guard.slot))?;
         // After an error, the file may be the old one or the new one.
         self.markers.lock().entry(key).or_default().keep(&guard);
         file.finish()?;
@@ -281,6 +281,10 @@ impl Marker {
         self.kept.retain(|other| other.slot != guard.slot);
         self.kept.push(guard.clone());
     }
+}
+
+pub(crate) fn marker_of(slot: Slot) -> Vec<u8> {
+    [&[FORMAT_MARKER][..], &slot.to_le_bytes()].concat()
 }
 
 /// The slot that a snapshot file names, if it is a marker. Any other file stays unread.

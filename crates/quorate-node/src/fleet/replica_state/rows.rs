@@ -47,7 +47,7 @@ struct HeadRow {
 
 /// What is stored in a slot, and what has changed since.
 #[derive(Default)]
-pub(super) struct ReplicaRows {
+pub(crate) struct ReplicaRows {
     clients: BTreeSet<SessionKey>,
     keys: IdempotencyTable,
     changed_nodes: BTreeSet<u64>,
@@ -56,19 +56,19 @@ pub(super) struct ReplicaRows {
 
 impl ReplicaRows {
     /// For a slot that has no rows yet.
-    pub(super) fn unwritten(header: &ReplicaHeader) -> Self {
+    pub(crate) fn unwritten(header: &ReplicaHeader) -> Self {
         let changed_clients = clients_of(header).into_iter().flat_map(Sessions::keys).collect();
         Self { changed_nodes: header.sessions.nodes().collect(), changed_clients, ..Self::default() }
     }
 
     /// Records the sessions that a proposal may change.
-    pub(super) fn touch(&mut self, proposal: &GroupProposal) {
+    pub(crate) fn touch(&mut self, proposal: &GroupProposal) {
         self.changed_nodes.insert(proposal.node);
         self.changed_clients.extend(proposal.command.request.map(|it| (it.id.client, it.id.session)));
     }
 
     /// The changes that bring the rows up to `header`.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         owner: Uid,
         slot: Slot,
@@ -100,7 +100,7 @@ impl ReplicaRows {
     }
 
     /// Reads all rows of a slot. The error is `InvalidData` if some are missing or damaged.
-    pub(super) fn read(mut stored: Vec<Row>, slot: Slot) -> io::Result<(Self, ReplicaHeader)> {
+    pub(crate) fn read(mut stored: Vec<Row>, slot: Slot) -> io::Result<(Self, ReplicaHeader)> {
         let unreadable = |cause| invalid(format!("its Raft metadata cannot be read: {cause}"));
         let head = head_of(&stored).ok_or_else(|| invalid("its state has lost its Raft metadata"))?;
         let (_, head) = split_format(head, ROWS_FORMAT).map_err(io::Error::other)?;
