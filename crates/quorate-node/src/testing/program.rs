@@ -13,7 +13,7 @@ use super::{ClusterKind, ManyGroups, OneGroup};
 use crate::api::builder::{Builder, Timeouts};
 use crate::api::error::StartError;
 use crate::api::member::NodeId;
-use crate::fleet::{Fleet, GroupId, Limits, Placement, StorageEngine};
+use crate::fleet::{Fleet, GroupId, Limits, Placement, Slot, StorageEngine};
 use crate::node::Node;
 use crate::state::application::{ApplicationState, UntypedStateMachine};
 use crate::state::disk_state_machine::Batch;
@@ -212,7 +212,8 @@ impl<S: DiskStateMachine> Program<Disk<S>, ManyGroups> {
         };
         let start = move |builder, real: RealFolders, limits| -> LocalBoxFuture<'static, _> {
             let open = open.clone();
-            Box::pin(Fleet::start_on_disk(builder, limits, move |folder| open(&real_folder(&real, folder)?)))
+            let open = move |folder: &Path| open(&real_folder(&real, folder)?).map(OnRealDisk);
+            Box::pin(Fleet::start_on_disk(builder, limits, open))
         };
         let mut program = Self { is_in_memory: false, ..Self::of(Rc::new(start), Rc::new(rebuild)) };
         program.fleet.groups.extend(groups);
@@ -270,6 +271,33 @@ fn in_memory<S: StateMachine>(empty: impl Fn(GroupId) -> S + 'static) -> Rc<Rebu
         visit(&state.read());
         Ok(())
     })
+}
+
+/// An engine whose spare bytes do not count. It does not use the simulated disk, which they could fill.
+struct OnRealDisk<E>(E);
+
+impl<E: StorageEngine> StorageEngine for OnRealDisk<E> {
+    type State = E::State;
+
+    fn state(&self, slot: Slot, group: GroupId) -> E::State {
+        self.0.state(slot, group)
+    }
+
+    fn slots(&self) -> Result<Vec<Slot>, Failed> {
+        self.0.slots()
+    }
+
+    fn bytes(&self, slot: Slot) -> Result<u64, Failed> {
+        self.0.bytes(slot)
+    }
+
+    fn destroy(&self, slot: Slot) -> Result<(), Failed> {
+        self.0.destroy(slot)
+    }
+
+    fn sync(&self) -> Result<(), Failed> {
+        self.0.sync()
+    }
 }
 
 /// The real folder for the simulated folder of a state. A file in the simulated one names it, because the node may remove a state,
