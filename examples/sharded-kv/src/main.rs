@@ -1,6 +1,9 @@
 //! A key-value store whose key ranges are Raft groups. `README.md` shows how to run it.
 
+mod demo;
+mod engine;
 mod range;
+mod snapshot;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -12,23 +15,44 @@ use quorate_service::axum::extract::{Path, State};
 use quorate_service::axum::http::StatusCode;
 use quorate_service::axum::routing::{get, post};
 use quorate_service::axum::{Json, Router};
-use quorate_service::{ApiError, Service};
+use quorate_service::{ApiError, Service, clap};
 
-use crate::range::{FIRST, Range};
+use crate::engine::Engine;
+use crate::range::FIRST;
 use crate::store::Store;
 
 /// Maximum size of a key and its value together. A part of a split must fit into one command.
 const PAIR_BYTES_MAX: usize = 16 * 1024;
+/// Size above which a range splits, and the environment variable that overrides it.
+const RANGE_BYTES: u64 = 64 << 20;
+const RANGE_BYTES_VARIABLE: &str = "SHARDED_KV_RANGE_BYTES";
+
+/// A key-value store whose key ranges are Raft groups
+#[derive(clap::Subcommand)]
+enum Subcommand {
+    /// Start three nodes, load data, add a fourth node, kill one, and read everything back
+    Demo(demo::Options),
+}
 
 fn main() -> ExitCode {
-    let routes = |fleet| {
+    let Ok(range_bytes) = std::env::var(RANGE_BYTES_VARIABLE).map_or(Ok(RANGE_BYTES), |text| text.parse())
+    else {
+        eprintln!("error: {RANGE_BYTES_VARIABLE} is not a number; set it to a size in bytes");
+        return ExitCode::from(2);
+    };
+    let routes = move |fleet| {
+        let store = Store::new(fleet);
+        tokio::spawn(store.clone().split_large_ranges(range_bytes));
         Router::new()
             .route("/create", post(create))
             .route("/kv/{key}", get(read).put(write).delete(delete))
             .route("/range/{key}", get(find).put(split))
-            .with_state(Store::new(fleet))
+            .with_state(store)
     };
-    Service::fleet("sharded-kv", Limits::default(), Range::new, routes).main()
+    let service = Service::fleet_on_disk("sharded-kv", Limits::default(), Engine::open, routes);
+    service.main_with(async |Subcommand::Demo(options), _| {
+        Ok(demo::run(options).await.map_err(std::io::Error::other)?)
+    })
 }
 
 /// Creates the first range.

@@ -1,40 +1,66 @@
 //! The state machine of one group: a range of keys, and where the keys after it went.
 
 use std::collections::BTreeMap;
+use std::io::{Read, Write};
 
-use quorate_node::StateMachine;
-use quorate_node::fleet::GroupId;
+use quorate_node::fleet::{GroupId, StorageEngine as _};
+use quorate_node::{Batch, DiskStateMachine, Failed};
 use serde::{Deserialize, Serialize};
+
+use crate::engine::{Rows, Table, Transaction, View};
+use crate::snapshot;
 
 /// The group that has all keys at first, and keeps the lowest ones.
 pub(crate) const FIRST: GroupId = 0;
 /// Maximum pairs that a split moves with one command.
 pub(crate) const PART_PAIRS_MAX: usize = 100;
+/// Size at which a part gets no further pair. It is also a response, which each replica stores until the caller has received it.
+const PART_BYTES: usize = 128 << 10;
 
 /// The first keys of ranges, with their groups.
 pub(crate) type Starts = BTreeMap<String, GroupId>;
-type Pairs = BTreeMap<String, String>;
+pub(crate) type Pairs = BTreeMap<String, String>;
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+/// A range in its slot of the engine. It has no data in memory.
 pub(crate) struct Range {
+    rows: Rows,
+    group: GroupId,
+}
+
+/// A range at one time. Its methods wait for the disk.
+pub(crate) struct RangeView {
+    rows: View,
+    group: GroupId,
+}
+
+/// All of a range but its pairs.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Head {
     /// First key, inclusive. `None` until a split has brought all pairs.
-    start: Option<String>,
-    pairs: Pairs,
+    pub(crate) start: Option<String>,
     /// Ranges after this one. The first of them is the end of this range.
-    later: Starts,
-    /// The split in progress, with the pairs that the new group may still lack. These pairs do not change.
-    leaving: Option<Part>,
+    pub(crate) later: Starts,
+    pub(crate) leaving: Option<Leaving>,
+}
+
+/// A split in progress. The pairs from `start` on do not change, and stay until the new group has them.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Leaving {
+    pub(crate) to: GroupId,
+    pub(crate) start: String,
+    /// No pair is left between `start` and this key. A scan from `start` would step over the tombstones of all earlier parts.
+    pub(crate) next: String,
 }
 
 /// Pairs on their way to a new range.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Part {
     pub(crate) to: GroupId,
-    start: String,
+    pub(crate) start: String,
     /// The range after the new one, if any.
-    later: Starts,
+    pub(crate) later: Starts,
     pub(crate) pairs: Pairs,
-    is_last: bool,
+    pub(crate) is_last: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -79,30 +105,57 @@ pub(crate) enum Response {
     Incomplete,
 }
 
-impl StateMachine for Range {
+impl Range {
+    pub(crate) fn new(rows: Rows, group: GroupId) -> Self {
+        Self { rows, group }
+    }
+}
+
+impl DiskStateMachine for Range {
     type Command = Command;
     type Response = Response;
+    type View = RangeView;
 
-    fn apply(&mut self, index: u64, command: Command) -> Response {
-        match command {
-            Command::Get { key } => return self.get(&key),
-            Command::Set { key, value } => match (self.redirect(&key), value) {
-                (Some(response), _) => return response,
-                (None, Some(value)) => _ = self.pairs.insert(key, value),
-                (None, None) => _ = self.pairs.remove(&key),
-            },
-            Command::NewGroup => return Response::Group(index),
-            Command::Cut { key, to } => return self.cut(key, to),
-            // A late copy must not overwrite what clients have written since.
-            Command::Adopt(_) if self.start.is_some() => {}
-            Command::Adopt(part) => {
-                self.pairs.extend(part.pairs);
-                self.later = part.later;
-                self.start = part.is_last.then_some(part.start);
-            }
-            Command::Release { to, upto } => self.release(to, upto),
+    fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
+        let view = self.view()?;
+        let (mut head, mut rows) = (view.head()?, Transaction::new(view.rows));
+        for (key, value) in batch.run(|index, command| head.apply(&mut rows, index, command))? {
+            rows.set(Table::RaftMetadata, &key, value.as_deref())?;
         }
-        Response::Done
+        rows.commit()
+    }
+
+    fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
+        let view = self.rows.view();
+        view.pairs(Table::RaftMetadata)
+            .map(|row| row.map(|(key, value)| (key.to_vec(), value.to_vec())))
+            .collect()
+    }
+
+    fn sync(&self) -> Result<(), Failed> {
+        self.rows.engine.sync()
+    }
+
+    fn view(&self) -> Result<RangeView, Failed> {
+        Ok(RangeView { rows: self.rows.view(), group: self.group })
+    }
+
+    fn write_snapshot(view: &RangeView, out: &mut dyn Write) -> Result<(), Failed> {
+        snapshot::write(&view.head()?, &view.rows, out)
+    }
+
+    fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
+        let mut rows = Transaction::new(self.rows.view());
+        snapshot::read(input, &mut rows)?.store(&mut rows)?;
+        rows.commit()
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        self.rows.engine.spare_bytes()
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.rows.damage()
     }
 
     /// A range that is over its quota can still be split. `Adopt` adds data and `Get` adds a log entry, so they must leave the reserve
@@ -116,64 +169,138 @@ impl StateMachine for Range {
     }
 }
 
-impl Range {
-    pub(crate) fn new(group: GroupId) -> Self {
-        Self { start: (group == FIRST).then(String::new), ..Self::default() }
+impl RangeView {
+    pub(crate) fn get(self, key: &str) -> Result<Response, Failed> {
+        self.head()?.get(&Transaction::new(self.rows), key)
     }
 
-    pub(crate) fn get(&self, key: &str) -> Response {
-        self.redirect(key).unwrap_or_else(|| Response::Value(self.pairs.get(key).cloned()))
+    /// The key that halves the bytes of this range, if it has more than `bytes_max`. A split in progress comes first.
+    pub(crate) fn split_key(self, bytes_max: u64) -> Result<Option<String>, Failed> {
+        let (head, bytes, mut lower) = (self.head()?, self.rows.bytes()?, 0);
+        if head.leaving.is_some() || head.start.is_none() || bytes <= bytes_max {
+            return Ok(head.leaving.map(|leaving| leaving.start));
+        }
+        for key in self.rows.keys(b"") {
+            let key = key?;
+            if 2 * lower >= bytes {
+                return text(&key).map(Some);
+            }
+            lower += self.rows.bytes_of(&key)?;
+        }
+        Ok(None)
     }
 
-    /// `None` if this range serves the key.
-    fn redirect(&self, key: &str) -> Option<Response> {
-        if self.start.is_none() {
-            return Some(Response::Incomplete);
-        }
-        match self.later.range(..=key.to_owned()).next_back() {
-            Some((start, &group)) => Some(Response::Elsewhere { start: start.clone(), group }),
-            None => self.leaving.as_ref().filter(|leaving| *leaving.start <= *key).map(Part::next),
-        }
-    }
-
-    fn cut(&mut self, key: String, to: GroupId) -> Response {
-        if let Some(response) = self.redirect(&key) {
-            return response;
-        }
-        if self.start.as_ref() == Some(&key) {
-            return Response::Done;
-        }
-        // One split at a time: the caller completes an earlier one first.
-        let leaving = self.leaving.get_or_insert_with(|| Part {
-            to,
-            pairs: self.pairs.split_off(&key),
-            later: self.later.iter().take(1).map(|(start, &group)| (start.clone(), group)).collect(),
-            start: key,
-            is_last: false,
-        });
-        leaving.next()
-    }
-
-    fn release(&mut self, to: GroupId, upto: Option<String>) {
-        let Some(leaving) = self.leaving.as_mut().filter(|leaving| leaving.to == to) else { return };
-        while let Some(pair) = leaving.pairs.first_entry().filter(|pair| Some(pair.key()) <= upto.as_ref()) {
-            pair.remove();
-        }
-        if let Some(done) = self.leaving.take_if(|leaving| leaving.pairs.is_empty()) {
-            self.later.insert(done.start, to);
-        }
+    fn head(&self) -> Result<Head, Failed> {
+        Ok(match self.rows.get(Table::Head, b"")? {
+            Some(bytes) => postcard::from_bytes(&bytes)?,
+            None => Head { start: (self.group == FIRST).then(String::new), ..Head::default() },
+        })
     }
 }
 
-impl Part {
-    fn next(&self) -> Response {
-        let pairs = self.pairs.iter().take(PART_PAIRS_MAX);
-        Response::Splitting(Self {
-            to: self.to,
-            start: self.start.clone(),
-            later: self.later.clone(),
-            pairs: pairs.map(|(key, value)| (key.clone(), value.clone())).collect(),
-            is_last: self.pairs.len() <= PART_PAIRS_MAX,
+impl Head {
+    /// The range after this one, if any.
+    pub(crate) fn end(&self) -> Starts {
+        self.later.iter().take(1).map(|(start, &group)| (start.clone(), group)).collect()
+    }
+
+    fn apply(&mut self, rows: &mut Transaction, index: u64, command: Command) -> Result<Response, Failed> {
+        match command {
+            Command::Get { key } => return self.get(rows, &key),
+            Command::Set { key, value } => match self.redirect(rows, &key)? {
+                Some(response) => return Ok(response),
+                None => rows.set(Table::Data, key.as_bytes(), value.as_deref().map(str::as_bytes))?,
+            },
+            Command::NewGroup => return Ok(Response::Group(index)),
+            Command::Cut { key, to } => return self.cut(rows, key, to),
+            // A late copy must not overwrite what clients have written since.
+            Command::Adopt(_) if self.start.is_some() => {}
+            Command::Adopt(part) => {
+                for (key, value) in part.pairs {
+                    rows.set(Table::Data, key.as_bytes(), Some(value.as_bytes()))?;
+                }
+                self.later = part.later;
+                self.start = part.is_last.then_some(part.start);
+                self.store(rows)?;
+            }
+            Command::Release { to, upto } => self.release(rows, to, upto)?,
+        }
+        Ok(Response::Done)
+    }
+
+    fn get(&self, rows: &Transaction, key: &str) -> Result<Response, Failed> {
+        match self.redirect(rows, key)? {
+            Some(response) => Ok(response),
+            None => Ok(Response::Value(rows.get(key.as_bytes())?.as_deref().map(text).transpose()?)),
+        }
+    }
+
+    /// `None` if this range serves the key.
+    fn redirect(&self, rows: &Transaction, key: &str) -> Result<Option<Response>, Failed> {
+        if self.start.is_none() {
+            return Ok(Some(Response::Incomplete));
+        }
+        Ok(match (self.later.range(..=key.to_owned()).next_back(), &self.leaving) {
+            (Some((start, &group)), _) => Some(Response::Elsewhere { start: start.clone(), group }),
+            (None, Some(leaving)) if *leaving.start <= *key => Some(leaving.next_part(rows, self.end())?),
+            (None, _) => None,
         })
     }
+
+    fn cut(&mut self, rows: &mut Transaction, key: String, to: GroupId) -> Result<Response, Failed> {
+        if let Some(response) = self.redirect(rows, &key)? {
+            return Ok(response);
+        }
+        if self.start.as_ref() == Some(&key) {
+            return Ok(Response::Done);
+        }
+        let end = self.end();
+        // One split at a time: the caller completes an earlier one first.
+        let part = self.leaving.get_or_insert_with(|| Leaving::new(to, key)).next_part(rows, end)?;
+        self.store(rows).map(|()| part)
+    }
+
+    fn release(&mut self, rows: &mut Transaction, to: GroupId, upto: Option<String>) -> Result<(), Failed> {
+        let Some(leaving) = self.leaving.as_mut().filter(|leaving| leaving.to == to) else { return Ok(()) };
+        while let keys @ [_, ..] = &*rows.keys(leaving.next.as_bytes(), PART_PAIRS_MAX + 1)? {
+            for key in keys {
+                leaving.next = text(key)?;
+                if Some(&leaving.next) > upto.as_ref() {
+                    return self.store(rows);
+                }
+                rows.set(Table::Data, key, None)?;
+            }
+        }
+        self.later.extend(self.leaving.take().map(|done| (done.start, to)));
+        self.store(rows)
+    }
+
+    fn store(&self, rows: &mut Transaction) -> Result<(), Failed> {
+        rows.set(Table::Head, b"", Some(&postcard::to_stdvec(self)?))
+    }
+}
+
+impl Leaving {
+    pub(crate) fn new(to: GroupId, start: String) -> Self {
+        Self { to, next: start.clone(), start }
+    }
+
+    fn next_part(&self, rows: &Transaction, later: Starts) -> Result<Response, Failed> {
+        let (keys, mut pairs) = (rows.keys(self.next.as_bytes(), PART_PAIRS_MAX + 1)?, Pairs::new());
+        let mut bytes = 0;
+        for key in keys.iter().take(PART_PAIRS_MAX) {
+            let value = rows.get(key)?.ok_or("a listed key has no value")?;
+            pairs.insert(text(key)?, text(&value)?);
+            bytes += key.len() + value.len();
+            if bytes >= PART_BYTES {
+                break;
+            }
+        }
+        let is_last = pairs.len() == keys.len();
+        Ok(Response::Splitting(Part { to: self.to, start: self.start.clone(), later, pairs, is_last }))
+    }
+}
+
+fn text(bytes: &[u8]) -> Result<String, Failed> {
+    Ok(str::from_utf8(bytes)?.to_owned())
 }

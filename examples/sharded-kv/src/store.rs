@@ -1,21 +1,30 @@
 //! Finds the range of a key, and carries out splits.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use quorate_host::Host;
 use quorate_node::fleet::{Fleet, GroupError, GroupId, Placement};
+use quorate_node::{Disk, DiskStateMachine as _, Failed};
 
-use crate::range::{Command, FIRST, Part, Range, Response, Starts};
+use crate::range::{Command, FIRST, Part, Range, RangeView, Response, Starts};
+
+/// Pause between two searches for large ranges.
+const SPLIT_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(crate) struct Store {
-    pub(crate) fleet: Fleet<Range>,
+    pub(crate) fleet: Fleet<Disk<Range>>,
     /// The ranges that this node has heard of. If one has split since, its group tells where to go.
     known: Arc<Mutex<Starts>>,
+    /// For each range, a lock for the request that advances its split. Otherwise each waiting request would copy every part.
+    turns: Arc<Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<()>>>>>,
 }
 
 impl Store {
-    pub(crate) fn new(fleet: Fleet<Range>) -> Self {
-        Self { fleet, known: Arc::default() }
+    pub(crate) fn new(fleet: Fleet<Disk<Range>>) -> Self {
+        Self { fleet, known: Arc::default(), turns: Arc::default() }
     }
 
     /// Returns the group of a key, and its value. Linearizable.
@@ -40,21 +49,65 @@ impl Store {
         Ok(self.send(key, Command::Cut { key: key.to_owned(), to }).await?.0)
     }
 
+    /// Halves the ranges that this node leads, whenever they exceed `bytes_max`. Never returns.
+    pub(crate) async fn split_large_ranges(self, bytes_max: u64) {
+        loop {
+            tokio::time::sleep(SPLIT_PAUSE).await;
+            for group in self.fleet.groups() {
+                if let Err(error) = self.split_if_large(group, bytes_max).await {
+                    tracing::warn!(group, %error, "cannot split a large range yet");
+                }
+            }
+        }
+    }
+
+    /// Only this node chooses the key. The replicas get it in a command, so they agree even if their limits differ.
+    async fn split_if_large(&self, group: GroupId, bytes_max: u64) -> Result<(), GroupError> {
+        if let Ok(status) = self.fleet.group(group).status().await
+            && status.snapshot_bytes > bytes_max
+            && status.leader == Some(self.fleet.node().status().id)
+            && let Some(key) = self.read(group, move |range| range.split_key(bytes_max)).await?
+        {
+            self.split(&key).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the replica on this node, on a thread that may wait for the disk. Linearizable.
+    async fn read<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        read: impl FnOnce(RangeView) -> Result<T, Failed> + Send + 'static,
+    ) -> Result<T, GroupError> {
+        let view = self.fleet.group(group).read(|range| range.view()).await?;
+        // As `spawn_blocking`, but it also works in a test cluster.
+        let result = Host::default().blocking(move || read(view?)).await;
+        let result = result.unwrap_or_else(|panic| Err(panic.into()));
+        result.map_err(|error| GroupError::Failed { group, cause: error.to_string() })
+    }
+
     /// Sends a command until it reaches the range of its key. Each round finds a later range, or advances a split.
     async fn send(&self, key: &str, command: Command) -> Result<(GroupId, Response), GroupError> {
+        let mut turn = None;
         loop {
-            let id = self.known().range(..=key.to_owned()).next_back().map_or(FIRST, |(_, id)| *id);
+            let id = lock(&self.known).range(..=key.to_owned()).next_back().map_or(FIRST, |(_, id)| *id);
+            turn.take_if(|(group, _)| *group != id);
             let group = self.fleet.group(id);
-            let response = match command {
-                Command::Get { .. } => match group.read(|range| range.get(key)).await {
+            let response = match command.clone() {
+                Command::Get { key } => match self.read(id, move |range| range.get(&key)).await {
                     // Without a replica on this node, the read goes through the log of the group.
                     Err(GroupError::NotHere { .. }) => group.propose(command.clone()).await,
                     read => read,
                 },
-                _ => group.propose(command.clone()).await,
+                command => group.propose(command).await,
             };
             match response? {
-                Response::Elsewhere { start, group } => _ = self.known().insert(start, group),
+                Response::Elsewhere { start, group } => _ = lock(&self.known).insert(start, group),
+                Response::Splitting(part) if turn.is_none() => {
+                    drop(part);
+                    let queue = lock(&self.turns).entry(id).or_default().clone();
+                    turn = Some((id, queue.lock_owned().await));
+                }
                 Response::Splitting(part) => self.hand_over(id, part).await?,
                 Response::Incomplete => {
                     let cause =
@@ -71,7 +124,9 @@ impl Store {
         let (to, upto) = (part.to, part.pairs.keys().next_back().cloned());
         if self.fleet.placement(to).is_none() {
             let placement = self.fleet.placement(from).ok_or(GroupError::NotFound { group: from })?;
-            match self.fleet.create(to, self.on_members(placement)).await {
+            // The fleet places the new range, unless an operator has placed the old one.
+            let placement = placement.copies.map_or_else(|| self.on_members(placement), Placement::copies);
+            match self.fleet.create(to, placement).await {
                 Ok(_) | Err(GroupError::Exists { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -94,8 +149,8 @@ impl Store {
         placement.preferred.take_if(|node| !placement.voters.contains(node));
         placement
     }
+}
 
-    fn known(&self) -> MutexGuard<'_, Starts> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

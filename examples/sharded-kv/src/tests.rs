@@ -1,19 +1,27 @@
-//! Splits that are interrupted, repeated and concurrent, in a test cluster.
+//! The engine, and splits that are interrupted, repeated and concurrent, in a test cluster.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_host::fs;
-use quorate_node::fleet::{Fleet, Placement};
+use quorate_node::fleet::{Placement, StorageEngine as _, check_storage_engine};
 use quorate_node::testing::{ManyGroups, Program, TestCluster};
-use quorate_node::{Node, StateMachine as _};
+use quorate_node::{Disk, DiskStateMachine as _, Node, Snapshot as _};
+use serde_json::json;
+use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
+use crate::engine::Engine;
 use crate::range::{Command, FIRST, PART_PAIRS_MAX, Range, Response};
+use crate::snapshot::InMemory;
 use crate::store::Store;
 
-fn start(size: u64) -> TestCluster<Range, ManyGroups> {
-    TestCluster::start(1, size, Program::fleet([FIRST], Range::new).placement(Placement::voters(1..=size)))
+fn start(size: u64) -> TestCluster<Disk<Range>, ManyGroups> {
+    TestCluster::start(
+        1,
+        size,
+        Program::fleet_on_disk([FIRST], Engine::open).placement(Placement::voters(1..=size)),
+    )
 }
 
 fn with_store(test: impl AsyncFnOnce(Store)) {
@@ -21,9 +29,15 @@ fn with_store(test: impl AsyncFnOnce(Store)) {
 }
 
 /// Runs a test on node 1, and compares the replicas and snapshots of all ranges.
-fn finish(mut cluster: TestCluster<Range, ManyGroups>, test: impl AsyncFnOnce(Store)) {
+fn finish(mut cluster: TestCluster<Disk<Range>, ManyGroups>, test: impl AsyncFnOnce(Store)) {
     cluster.run(1, async |fleet| test(Store::new(fleet.clone())).await);
-    cluster.settle().unwrap();
+    cluster.settle_by(|range| snapshot(range)).unwrap();
+}
+
+fn snapshot(range: &Range) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    Range::write_snapshot(&range.view().unwrap(), &mut bytes).unwrap();
+    bytes
 }
 
 /// Each key gets itself as its value.
@@ -60,7 +74,7 @@ fn a_split_may_be_dropped_at_any_point() {
 #[test]
 fn splits_lose_no_key_under_faults() {
     const KEYS: [&str; 4] = ["b", "d", "a", "c"];
-    let program = Program::fleet([FIRST], Range::new).task(async |fleet| {
+    let program = Program::fleet_on_disk([FIRST], Engine::open).task(async |fleet| {
         for key in KEYS {
             sleep(Duration::from_secs(20)).await;
             let _ = Store::new(fleet.clone()).split(key).await;
@@ -75,25 +89,25 @@ fn splits_lose_no_key_under_faults() {
 
 #[test]
 fn a_restored_cluster_completes_a_split_from_any_point() {
+    let keys: Vec<_> = (0..PART_PAIRS_MAX + 20).map(|number| format!("{number:03}")).collect();
+    let mut backups = Vec::new();
     with_store(async |store| {
-        let keys: Vec<_> = (0..PART_PAIRS_MAX + 20).map(|number| format!("{number:03}")).collect();
         fill(&store, &keys).await;
-        let mut split = std::pin::pin!(store.split("005"));
-        for step in 1.. {
-            let is_complete = polled(1, split.as_mut()).await;
+        let (mut split, mut is_complete) = (std::pin::pin!(store.split("005")), false);
+        while !is_complete {
+            is_complete = polled(1, split.as_mut()).await;
             store.fleet.backup_to("/backup").await.unwrap();
-            // A second cluster on the simulated machine of node 1.
-            let builder = Node::builder(1, "/restored", "10.0.0.1:7501").insecure_peers().bootstrap();
-            let fleet = Fleet::start(builder, Range::new).await.unwrap();
-            fleet.restore("/backup").await.unwrap();
-            check(&Store::new(fleet.clone()), &keys).await;
-            fleet.shutdown().await;
-            fs::remove_dir_all("/restored").unwrap();
-            if is_complete {
-                return assert!(step > 5, "a split has more steps");
-            }
+            backups.push(fs::read("/backup").unwrap());
         }
     });
+    assert!(backups.len() > 5, "a split has more steps");
+    for backup in backups {
+        finish(TestCluster::start(1, 1, Program::fleet_on_disk([], Engine::open)), async |store| {
+            fs::write("/backup", &backup).unwrap();
+            store.fleet.restore("/backup").await.unwrap();
+            check(&store, &keys).await;
+        });
+    }
 }
 
 #[test]
@@ -111,13 +125,85 @@ fn a_range_splits_although_its_placement_names_a_removed_node() {
 
 #[test]
 fn a_range_without_its_pairs_serves_no_key_and_adopting_them_needs_space() {
-    let (mut old, mut new, key) = (Range::new(FIRST), Range::new(7), || "a".to_owned());
-    let Response::Splitting(part) = old.apply(1, Command::Cut { key: key(), to: 7 }) else { panic!() };
-    assert!(matches!(new.get("a"), Response::Incomplete));
-    let adopt = Command::Adopt(part);
-    assert!(!Range::frees_space(&adopt) && !Range::frees_space(&Command::Get { key: key() }));
-    new.apply(1, adopt);
-    assert!(matches!(new.get("a"), Response::Value(None)));
+    with_store(async |store| {
+        let (new, key) = (store.fleet.create(7, Placement::voters([1])).await.unwrap(), || "a".to_owned());
+        let cut = store.fleet.group(FIRST).propose(Command::Cut { key: key(), to: 7 }).await;
+        let Ok(Response::Splitting(part)) = cut else { panic!("{cut:?}") };
+        let (adopt, get) = (Command::Adopt(part), Command::Get { key: key() });
+        assert!(matches!(new.propose(get.clone()).await, Ok(Response::Incomplete)));
+        assert!(!Range::frees_space(&adopt) && !Range::frees_space(&get));
+        new.propose(adopt).await.unwrap();
+        assert!(matches!(new.propose(get).await, Ok(Response::Value(None))));
+    });
+}
+
+#[test]
+fn large_ranges_are_halved_and_the_fleet_places_the_halves() {
+    with_store(async |store| {
+        store.fleet.place(FIRST, Placement::copies(1)).await.unwrap();
+        let keys: Vec<_> = (0..16).map(|number| format!("{number:05}")).collect();
+        fill(&store, &keys).await;
+        timeout(Duration::from_secs(10), store.clone().split_large_ranges(40)).await.unwrap_err();
+        assert_eq!(store.fleet.groups().len(), 4);
+        for group in store.fleet.groups() {
+            assert_eq!(store.fleet.group(group).status().await.unwrap().snapshot_bytes, 40);
+            assert_eq!(store.fleet.placement(group).unwrap().copies, Some(1));
+        }
+        check(&store, &keys).await;
+    });
+}
+
+fn set(key: &str, value: Option<&str>) -> Command {
+    Command::Set { key: key.to_owned(), value: value.map(str::to_owned) }
+}
+
+#[test]
+fn the_engine_passes_the_suite() {
+    let release = |upto: &str| Command::Release { to: 7, upto: Some(upto.to_owned()) };
+    let commands =
+        ["", "a", "b", "c", "d", "e"].map(|key| set(key, Some(&key.repeat(2000)))).into_iter().chain([
+            set("d", None),
+            Command::Cut { key: "b".to_owned(), to: 7 },
+            release("b"),
+            Command::Get { key: "c".to_owned() },
+            release("e"),
+            set("a", Some("small")),
+            set(&"a".repeat(70_000), None),
+            Command::Get { key: "a".repeat(70_000) },
+        ]);
+    check_storage_engine(Engine::open, commands).unwrap();
+}
+
+#[tokio::test]
+async fn the_same_state_runs_as_a_single_node() {
+    let folder = TempDir::new().unwrap();
+    for before in [None, Some("red")] {
+        let builder = Node::builder(1, folder.path(), "127.0.0.1:0").bootstrap();
+        let node = builder.start_on_disk(|folder| Ok(Engine::open(folder)?.state(0, FIRST))).await.unwrap();
+        let found = node.read(|range| range.view()?.get("apple")).await.unwrap().unwrap();
+        assert!(matches!(found, Response::Value(value) if value.as_deref() == before));
+        node.propose(set("apple", Some("red"))).await.unwrap();
+        node.shutdown().await;
+    }
+}
+
+#[test]
+fn snapshots_are_exchanged_with_a_range_in_memory() {
+    let leaving = json!({"to": 300, "start": "m", "later": {"x": 5}, "pairs": {"n": "2"}, "is_last": false});
+    let pairs = json!({"b": "1".repeat(600_000), "c": ""});
+    let old = json!({"start": "b", "pairs": pairs, "later": {"x": 5, "y": 4}, "leaving": leaving});
+    let (folder, mut bytes) = (TempDir::new().unwrap(), Vec::new());
+    InMemory::write_snapshot(serde_json::from_value(old.clone()).unwrap(), &mut bytes).unwrap();
+    let engine = Engine::open(folder.path()).unwrap();
+    // The second slot reads what the first one wrote.
+    for slot in [1, 2] {
+        let range = engine.state(slot, 9);
+        range.read_snapshot(&mut &*bytes).unwrap();
+        assert_eq!(engine.bytes(slot).unwrap(), 600_004);
+        bytes = snapshot(&range);
+        assert!(json!(InMemory::default().read_snapshot(&mut &*bytes).unwrap()) == old);
+    }
+    engine.state(3, 9).read_snapshot(&mut &bytes[..bytes.len() - 1]).unwrap_err();
 }
 
 /// Drops a future after it was polled this often. Returns whether it is complete.

@@ -93,6 +93,12 @@ impl Cluster {
         self.address(id + 3)
     }
 
+    /// All reserved ports, with commas between them.
+    pub(crate) fn ports(&self) -> String {
+        let ports = self.ports.iter().map(|socket| socket.local_addr().unwrap().port().to_string());
+        ports.collect::<Vec<_>>().join(",")
+    }
+
     fn address(&self, port: usize) -> String {
         self.ports[port].local_addr().unwrap().to_string()
     }

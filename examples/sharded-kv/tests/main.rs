@@ -4,8 +4,13 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
 mod cluster;
+#[path = "../src/engine.rs"]
+mod engine;
 #[path = "../src/range.rs"]
+#[expect(dead_code, reason = "only the program reads ranges")]
 mod range;
+#[path = "../src/snapshot.rs"]
+mod snapshot;
 mod upgrade;
 
 use std::cell::{Cell, RefCell};
@@ -79,6 +84,17 @@ async fn no_write_is_lost() {
         }
     };
     run.write_during(operator).await;
+}
+
+#[tokio::test]
+async fn the_demo_reads_its_data_back() {
+    let (cluster, folder) = (Cluster::stopped(), tempfile::tempdir().unwrap());
+    let mut demo = std::process::Command::new(PROGRAM);
+    demo.args(["demo", "--data-mib", "1", "--ports", &cluster.ports()]).current_dir(&folder);
+    let output = demo.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("read all 1 MiB back"), "{output:?}");
+    assert_eq!(folder.path().read_dir().unwrap().count(), 0, "the data is removed");
 }
 
 fn draw(mut random: Random, steps: u64) -> Vec<(Change, Fault, u64)> {

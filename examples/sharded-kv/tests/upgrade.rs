@@ -4,12 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate_node::fleet::{BalancingChange, Fleet, GroupError, Placement};
+use quorate_node::fleet::{BalancingChange, Fleet, GroupError, Limits, Placement};
 use quorate_node::sessions::Client;
-use quorate_node::{IdempotencyKey, Node};
+use quorate_node::{Disk, IdempotencyKey, Node};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, DEADLINE, NODES, PROGRAM, until};
+use crate::engine::Engine;
 use crate::range::{self, FIRST, Range};
 use crate::{Change, Run};
 
@@ -29,8 +30,7 @@ async fn a_cluster_is_upgraded_before_its_version_rises() {
     let older = std::env::var(OLDER).ok();
     let run = Run::start(Path::new(older.as_deref().unwrap_or(PROGRAM))).await;
     let cluster = &run.cluster;
-    let builder = Node::builder(4, cluster.data(4), cluster.peer_address(4)).request_timeout(DEADLINE);
-    let fleet = Fleet::start(builder.join_as_learner(cluster.peer_address(1)), Range::new).await.unwrap();
+    let fleet = start_in_process(cluster).await;
     let raise = async || fleet.node().raise_cluster_version().await.map_err(|error| error.to_string());
     let says = |text: String, part| if text.contains(part) { Ok(()) } else { Err(text) };
     cluster.program.replace(PROGRAM.into());
@@ -70,6 +70,9 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
             .flat_map(|program| NODES.map(|id| (program, id)));
         for (step, (program, id)) in restarts.enumerate() {
             println!("node {id} restarts with {}", program.display());
+            if program != Path::new(PROGRAM) {
+                move_ranges_away(&run, id, step).await;
+            }
             run.cluster.terminate(id).await;
             run.writes(30).await;
             run.cluster.program.replace(program.to_owned());
@@ -84,6 +87,20 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
         }
     };
     run.write_during(operator).await;
+}
+
+/// Up to 0.1.3, the example cannot read ranges on disk. So a node goes back only with its catalog and its logs, and receives ranges later.
+async fn move_ranges_away(run: &Run, id: usize, step: usize) {
+    for range in (0..=step as u64).map(|split| 5000 + 500 * split).chain([0]) {
+        run.change(Change::Move { range, without: id, leader: id % NODES.len() + 1 }, step).await;
+    }
+    until(async |_| {
+        let mut files =
+            run.cluster.data(id).join("groups").read_dir().unwrap().map(|file| file.unwrap().path());
+        let left = files.find(|file| file.extension().is_some_and(|kind| kind == "snap"));
+        left.map_or(Ok(()), |file| Err(format!("{} is left", file.display())))
+    })
+    .await;
 }
 
 /// Node 4 runs in this process, because the example does not use these features.
@@ -227,13 +244,14 @@ fn accepts_all_of(released: &str) {
 }
 
 /// Starts node 4 in this process.
-async fn start_in_process(cluster: &Cluster) -> Fleet<Range> {
+async fn start_in_process(cluster: &Cluster) -> Fleet<Disk<Range>> {
     let builder = Node::builder(4, cluster.data(4), cluster.peer_address(4)).request_timeout(DEADLINE);
-    Fleet::start(builder.join_as_learner(cluster.peer_address(1)), Range::new).await.unwrap()
+    let builder = builder.join_as_learner(cluster.peer_address(1));
+    Fleet::start_on_disk(builder, Limits::default(), Engine::open).await.unwrap()
 }
 
 /// Each of these calls can be repeated.
-async fn use_keys_and_placement(fleet: &Fleet<Range>) -> [Result<(), GroupError>; 5] {
+async fn use_keys_and_placement(fleet: &Fleet<Disk<Range>>) -> [Result<(), GroupError>; 5] {
     let set = || range::Command::Set { key: "new".to_owned(), value: Some("value".to_owned()) };
     let (id, key) = (Client::new(7).begin(0).id(), IdempotencyKey::new(None, "key").unwrap());
     [
