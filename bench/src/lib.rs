@@ -1,4 +1,4 @@
-//! The loads and measurements that the programs `quorate-bench` and `quorate-bench-fleet` share.
+//! The loads and measurements that the programs of this package share.
 #![forbid(unsafe_code)]
 
 pub mod groups;

@@ -26,6 +26,9 @@ pub(crate) struct Options {
     /// One comparison, such as library, or one of its lines, such as library/64
     #[arg(long, value_name = "NAME")]
     only: Option<String>,
+    /// Data on each of the three nodes of groups/disk/size [default: 10240, or 1024 with --quick]
+    #[arg(long, value_name = "MIB")]
+    data_mib: Option<u64>,
 }
 
 /// A comparison with one peer. It has a line for each size.
@@ -126,7 +129,7 @@ struct Line {
 }
 
 /// Runs the comparisons, prints the results and draws them.
-pub(crate) fn run(Options { quick, only }: Options) -> Result<bool, String> {
+pub(crate) fn run(Options { quick, only, data_mib }: Options) -> Result<bool, String> {
     let only = only.as_deref();
     let wanted: Vec<(&Comparison, Vec<u64>)> = COMPARISONS
         .iter()
@@ -161,14 +164,15 @@ pub(crate) fn run(Options { quick, only }: Options) -> Result<bool, String> {
             crate::print(&bench.output(program)?.0)?;
         }
     }
-    groups::run(&bench, &parts)?;
+    // The plot does not depend on these, and must not be lost if the disk is too small for them.
+    let measured = groups::run(&bench, &parts, data_mib).map(|()| true);
     if lines.is_empty() {
-        return Ok(true);
+        return measured;
     }
     let file = bench.folder.join("bench.svg");
     std::fs::write(&file, plot::draw(&machine, &lines))
         .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
-    crate::print(&format!("\nplot: {}\n", file.display())).map(|()| true)
+    crate::print(&format!("\nplot: {}\n", file.display())).and(measured)
 }
 
 fn help() -> String {
