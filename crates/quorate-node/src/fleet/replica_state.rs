@@ -38,12 +38,13 @@ use crate::state::application::{ApplicationState, UntypedStateMachine, WriteSnap
 use crate::state::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
 use crate::state::command::{LogCommand, SessionReply, decode_first, unpanicked};
 use crate::state::command_types::CommandTypes;
+use crate::state::damage::is_damage;
 use crate::state::disk_state_machine::ApplyCommand;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::state_machine::StateMachine;
 use crate::state::stream::{ViewStream, read_checked, write_checked};
 use crate::storage::spool::Spool;
-use crate::storage::state_bytes::{IN_MEMORY_BYTES_MAX, StateBytes};
+use crate::storage::state_bytes::StateBytes;
 
 /// Bytes that are read for the first attempt to decode the header of a snapshot.
 const HEADER_READ_BYTES: usize = 4096;
@@ -134,7 +135,6 @@ pub(crate) struct SnapshotPosition {
 pub(crate) struct FrozenReplica {
     header: ReplicaHeader,
     write: WriteSnapshot,
-    is_on_disk: bool,
 }
 
 impl ReplicaState {
@@ -408,7 +408,7 @@ impl ReplicaState {
         let header = self.header();
         let write = unpanicked(|| self.view_by(freeze))
             .map_err(|panic| format!("the state machine panicked while it was frozen: {panic}"))?;
-        Ok(FrozenReplica { header: header.clone(), write, is_on_disk: self.is_on_disk() })
+        Ok(FrozenReplica { header: header.clone(), write })
     }
 
     fn view_by(&self, freeze: impl FnOnce() -> WriteSnapshot) -> WriteSnapshot {
@@ -570,14 +570,13 @@ impl FrozenReplica {
     }
 
     pub(crate) fn spooled(self, spool: Spool) -> Result<StateBytes, String> {
-        let head = self.head();
-        self.bytes_after(head, spool).map_err(unwritten)
+        self.into_bytes(spool).map_err(unwritten)
     }
 
-    /// The snapshot of a state on disk, which is written as it is read.
-    pub(crate) fn streamed(self) -> io::Result<ViewStream> {
+    /// The same with the kind of the error.
+    pub(crate) fn into_bytes(self, spool: Spool) -> io::Result<StateBytes> {
         let head = self.head();
-        self.stream_after(head)
+        self.bytes_after(head, spool)
     }
 
     /// The whole snapshot in memory.
@@ -614,17 +613,16 @@ impl FrozenReplica {
         }
     }
 
-    /// A state on disk needs no file, so it can be saved from a full disk.
+    /// If the spool fails, a state on disk is written as it is read, so that it can leave a full disk. That is the second choice, because
+    /// the view then lives as long as its reader takes, and its storage engine keeps all later versions of the data.
     fn bytes_after(mut self, head: Vec<u8>, mut spool: Spool) -> io::Result<StateBytes> {
-        if !self.is_on_disk || !spool.has_disk() {
-            return self.write_after(&head, &mut spool).and_then(|()| spool.finish());
+        let may_stream = spool.needs_disk;
+        match self.write_after(&head, &mut spool).and_then(|()| spool.finish()) {
+            Err(error) if may_stream && !is_damage(&error) => {
+                ViewStream::new(Box::new(move |out| self.write_after(&head, out))).map(Into::into)
+            }
+            spooled => spooled,
         }
-        let bytes = StateBytes::from(self.stream_after(head)?);
-        if bytes.len() <= IN_MEMORY_BYTES_MAX as u64 { bytes.into_bytes().map(Into::into) } else { Ok(bytes) }
-    }
-
-    fn stream_after(mut self, head: Vec<u8>) -> io::Result<ViewStream> {
-        ViewStream::new(Box::new(move |out| self.write_after(&head, out)))
     }
 
     fn write_after(&mut self, head: &[u8], mut out: impl Write) -> io::Result<()> {

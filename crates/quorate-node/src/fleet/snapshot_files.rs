@@ -19,8 +19,8 @@ use super::scheduling::{DropOnWorker, DropQueue};
 use super::types::GroupId;
 use super::wire::SNAPSHOT_NO_SPACE;
 use crate::state::command::invalid;
-use crate::state::stream::{ChunkWriter, ViewStream, read_exact_at};
-use crate::storage::state_bytes::PIECE_BYTES;
+use crate::state::stream::{ChunkWriter, read_exact_at};
+use crate::storage::state_bytes::{FileRange, PIECE_BYTES, StateBytes};
 
 /// Maximum size of a snapshot that a transfer holds in memory. Such snapshots have their own limit, so they do not wait for large ones.
 pub(crate) const SMALL_BYTES_MAX: u64 = 512 << 10;
@@ -40,7 +40,7 @@ pub(crate) struct SourceFile {
 enum SourceData {
     Small(Vec<u8>),
     Large { reader: SnapshotReader<HostDirectory>, _counted: Option<CountedBytes> },
-    View(ViewStream),
+    View(FileRange),
 }
 
 impl SourceFile {
@@ -67,17 +67,20 @@ impl SourceFile {
 
     /// The same for a state on disk, from a view of it as it is now.
     pub(crate) fn of_view(
+        setup: &Setup,
         state: &ReplicaState,
         permits: Vec<OwnedSemaphorePermit>,
         dropped: DropQueue,
     ) -> Result<(Self, Option<LogId>), ReplicaFailure> {
         let frozen = state.freeze()?;
-        let (last, stream) = (frozen.applied(), frozen.streamed()?);
-        let (length, checksum) = (stream.length(), stream.checksum());
-        Ok((
-            Self { data: DropOnWorker::new((SourceData::View(stream), permits), dropped), length, checksum },
-            last,
-        ))
+        let last = frozen.applied();
+        let (length, checksum, data) = match frozen.into_bytes(setup.spool())? {
+            StateBytes::Memory(bytes) => {
+                (bytes.len() as u64, crc32c::crc32c(&bytes), SourceData::Small(bytes.into()))
+            }
+            StateBytes::File(whole) => (whole.len, whole.expected, SourceData::View(whole)),
+        };
+        Ok((Self { data: DropOnWorker::new((data, permits), dropped), length, checksum }, last))
     }
 
     fn new(reader: SnapshotReader<HostDirectory>, counted: Option<CountedBytes>, dropped: DropQueue) -> Self {
@@ -102,7 +105,7 @@ impl SnapshotSource for SourceFile {
         read_exact_at(buffer, offset, |rest, offset| match data {
             SourceData::Small(bytes) => bytes.get(offset as usize..).unwrap_or_default().read(rest),
             SourceData::Large { reader, .. } => reader.read_at(rest, offset),
-            SourceData::View(stream) => stream.read_at(rest, offset),
+            SourceData::View(whole) => (whole.read_at)(rest, offset),
         })
     }
 }

@@ -1,5 +1,4 @@
-//! Streams a snapshot from a view of a state on disk, such as a read transaction, without a snapshot file. A single node
-//! does that if its disk is full, and a fleet always.
+//! Streams a snapshot from a view of a state on disk, such as a read transaction, if the disk has no space for a snapshot file.
 //!
 //! Receivers need the length and the checksum first, so the view is written once only to count. Then a thread writes it again, as fast
 //! as it is read. The storage engine keeps the data of the view until the stream is dropped or closed.

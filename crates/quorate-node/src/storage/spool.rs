@@ -60,17 +60,13 @@ pub struct Spool {
     file: Option<Box<SnapshotWriter<HostDirectory>>>,
     /// The bytes after those in the file.
     buffer: Vec<u8>,
-    /// Whether it fails if the disk cannot take a large state, because the memory may not hold that.
+    /// Set for states on disk, which the memory may not hold. The spool then fails if the disk cannot take a large one.
     pub(crate) needs_disk: bool,
 }
 
 impl Spool {
     pub(crate) fn with_disk(disk: impl SpoolDisk) -> Self {
         Self { disk: Some(Arc::new(disk)), ..Self::default() }
-    }
-
-    pub(crate) fn has_disk(&self) -> bool {
-        self.disk.is_some()
     }
 
     /// Further spools on the same disk, for the snapshots of states with serde's traits.

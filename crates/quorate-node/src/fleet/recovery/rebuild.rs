@@ -226,12 +226,12 @@ impl StoredReplica {
 
     /// The snapshot of a state on disk; `None` if that is damaged.
     fn undamaged(&self, view: Result<FrozenReplica, ReplicaFailure>) -> Result<Option<StateBytes>, String> {
-        match view.and_then(|view| Ok(view.streamed()?)) {
+        match view.and_then(|view| Ok(view.into_bytes(self.setup.spool())?)) {
             Err(ReplicaFailure::Damage(cause)) => {
                 tracing::warn!(group = self.group, cause, "the state of a surviving replica cannot be read");
                 Ok(None)
             }
-            stream => Ok(Some(stream?.into())),
+            bytes => Ok(Some(bytes?)),
         }
     }
 

@@ -258,7 +258,7 @@ impl GroupReplica {
         context.run(key, move || {
             let _opening = opening;
             let opened = match machine.is_on_disk() {
-                true => SourceFile::of_view(&machine, permits, dropped),
+                true => SourceFile::of_view(&setup, &machine, permits, dropped),
                 false => SourceFile::open(&setup, key, permits, dropped),
             };
             Ok(match opened {
