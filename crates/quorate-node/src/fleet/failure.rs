@@ -3,6 +3,7 @@
 
 use std::io;
 
+use quorate_host::lacks_descriptors;
 use quorate_log::LogError;
 
 use super::types::HealthProblem;
@@ -28,6 +29,7 @@ impl ReplicaFailure {
         let cause = error.to_string();
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::Transient(cause),
+            _ if lacks_descriptors(error) => Self::Transient(cause),
             _ if is_damage(error) => Self::Damage(cause),
             _ => Self::Engine(cause),
         }
