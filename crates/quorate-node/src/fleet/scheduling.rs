@@ -263,6 +263,13 @@ impl<T: Send + 'static> Workers<T> {
         self.queue.lock().jobs.push_back(Box::new(job));
     }
 
+    /// Runs a long job at once, on a thread that does not count for the limit. It must not panic.
+    pub(crate) fn spawn(&mut self, host: &Host, job: impl FnOnce() -> T + Send + 'static) {
+        self.unfinished += 1;
+        let (host, results) = (host.clone(), self.results.0.clone());
+        tokio::spawn(async move { drop(host.blocking(job).await.map(|result| results.send(result))) });
+    }
+
     /// Starts a thread if one is needed. Returns when to call this again.
     pub(crate) fn supervise(&mut self, host: &Host, now: Time) -> Option<Time> {
         let mut queue = self.queue.lock();

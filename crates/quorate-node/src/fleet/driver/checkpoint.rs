@@ -57,7 +57,8 @@ impl FleetDriver {
         if !checkpoints.is_running && (checkpoints.needs_sync || !checkpoints.waiting.is_empty()) {
             (checkpoints.is_running, checkpoints.needs_sync) = (true, false);
             let requests = checkpoints.waiting.drain(..checkpoints.waiting.len().min(REPLICAS_MAX)).collect();
-            self.context.run(0, move || Ok(JobResult::Checkpoint(checkpoint(&slots, requests))));
+            let job = move || (0, JobResult::Checkpoint(checkpoint(&slots, requests)));
+            self.context.workers.spawn(&self.context.setup.host, job);
         }
     }
 
