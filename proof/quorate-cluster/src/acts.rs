@@ -177,7 +177,11 @@ verbs! {
     FleetSkipWrong "skip-wrong group=<n>" &[Fleet],
     FleetFailover "failover groups=<n> dies=<node> step=<n>us" &[Fleet],
     FleetProgress "progress" &[Fleet],
+    FleetOnDisk "on-disk [<node>]" &[Fleet],
     Defaults "defaults" &[Fleet],
+    PowerFailIn "power-fail-in <node> apply|sync|fill|destroy disk-change=<1..255>" &[Fleet],
+    EngineError "engine-error <node> apply|sync" &[Fleet],
+    Checkpoint "checkpoint <node>" &[Fleet],
     Retire "retire <node> [dies-first]" &[Fleet],
     Decommission "decommission <node> [arriving-group=<n>]" &[Fleet],
     Wipe "wipe <node>" &[Fleet],
@@ -200,7 +204,7 @@ verbs! {
     Skip "skip group=<n> node=<node>" &[Fleet],
     Escape "escape group=<n> by=trim|move|removal" &[Fleet],
     Overflow "overflow <node>" &[Fleet],
-    Damage "damage <node> file=segment|snapshot [behind=<node>]" &[Fleet],
+    Damage "damage <node> file=segment|snapshot|slot|engine|older-engine [behind=<node>]" &[Fleet],
     Ticket "ticket node=<node> group=<n>" &[Fleet],
     ClockRate "clock-rate <node> speed=<n>%" &[Fleet],
     Import "import voters=<nodes>" &[Fleet],
@@ -357,8 +361,22 @@ impl Verb {
 
     /// Whether the act may come before `form`.
     pub(crate) fn is_setup(self) -> bool {
-        use Verb::{ByMachine, Defaults, LogOnly, Names, OnDisk, Prefer, SnapshotOften, Tls, Zones};
-        matches!(self, OnDisk | LogOnly | Prefer | ByMachine | Zones | Names | Tls | SnapshotOften | Defaults)
+        use Verb::{
+            ByMachine, Defaults, FleetOnDisk, LogOnly, Names, OnDisk, Prefer, SnapshotOften, Tls, Zones,
+        };
+        matches!(
+            self,
+            OnDisk
+                | LogOnly
+                | Prefer
+                | ByMachine
+                | Zones
+                | Names
+                | Tls
+                | SnapshotOften
+                | Defaults
+                | FleetOnDisk
+        )
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) const VERIFY_EVERY: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(250);
 const LOOKS_MAX: u32 = 80;
 /// The errors that `replay` may have with the right program.
-const NOT_REPLAYED: [&str; 1] = ["log-only node"];
+const NOT_REPLAYED: [&str; 2] = ["log-only node", "groups on disk"];
 
 type Played<T = ()> = Result<T, Trouble>;
 

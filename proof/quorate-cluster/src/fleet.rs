@@ -1,5 +1,6 @@
 //! The workload `fleet`: simulated nodes with many groups, whose replicas report each command to a model.
 
+mod any_fleet;
 mod backups;
 mod balance;
 mod checks;
@@ -8,12 +9,14 @@ mod cluster;
 mod disks;
 mod draw;
 mod elections;
+mod engine;
 mod healing;
 mod import;
 mod ledger;
 mod measure;
 mod members;
 mod model;
+mod on_disk;
 mod overload;
 mod play;
 mod program;
@@ -86,4 +89,17 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("tickets that lasted beside a wrong clock", 1),
     ("ways out of full disks", 1),
     ("wrong skips refused", 4),
+    // On disk.
+    ("directories in memory that started on disk", 1),
+    ("engine-error met Apply", 1),
+    ("engine-error met Sync", 1),
+    ("engines lost", 1),
+    ("engines replaced by an older copy", 1),
+    ("power-fail-in met Destroy", 1),
+    ("power-fail-in met Fill", 1),
+    ("power-fail-in met Sync", 1),
+    ("replicas on disk that stopped", 1),
+    ("slots damaged", 1),
+    ("snapshots that shared a sync", 1),
+    ("transactions without space", 1),
 ];

@@ -48,6 +48,9 @@ struct Arguments {
     /// Print each act and request of a simulation, and the log lines that QUORATE_LOG chooses
     #[arg(long, conflicts_with = "processes")]
     verbose: bool,
+    /// Begin each sequence of `fleet` with `on-disk`, also the fixed cases
+    #[arg(long, conflicts_with_all = ["processes", "measure"])]
+    on_disk: bool,
     /// Use optimized builds, which check fewer invariants
     #[arg(long)]
     release: bool,
@@ -82,8 +85,11 @@ fn main() -> ExitCode {
             notebook::fleet().main()
         };
     }
-    let Arguments { workload, processes, binary, older, verbose, job, options, release, measure } =
+    let Arguments { workload, processes, binary, older, verbose, job, options, release, measure, on_disk } =
         Arguments::parse();
+    if on_disk && workload != Workload::Fleet {
+        return error("only the workload `fleet` has --on-disk".to_owned());
+    }
     if let [nodes, groups] = measure[..] {
         return match workload {
             Workload::Fleet => {
@@ -94,13 +100,17 @@ fn main() -> ExitCode {
     }
     if let Some(job) = job {
         simulation::play_job(&job, verbose, |run, tally| match workload {
+            Workload::Fleet if on_disk => {
+                fleet::simulate(&Run { acts: format!("on-disk, {}", run.acts), ..run.clone() }, tally)
+            }
             Workload::Fleet => fleet::simulate(run, tally),
             Workload::Clocks => clocks::simulate(run, tally),
             _ => server::simulate(workload, run, tally),
         });
     }
-    let switches =
-        [(processes, " --processes"), (release, " --release")].into_iter().filter(|(is_on, _)| *is_on);
+    let switches = [(processes, " --processes"), (release, " --release"), (on_disk, " --on-disk")]
+        .into_iter()
+        .filter(|(is_on, _)| *is_on);
     let paths = [("binary", &binary), ("older", &older)].into_iter().filter_map(|(name, path)| {
         Some(format!(" --{name} '{}'", path.as_ref()?.display().to_string().replace('\'', r"'\''")))
     });

@@ -6,6 +6,7 @@ pub(crate) enum Promise {
     Agree,
     Balances,
     Catalog,
+    Checkpoints,
     Commits,
     Conditions,
     Copies,

@@ -6,13 +6,14 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use quorate_node::fleet::{Fleet, GroupId, Placement};
+use quorate_node::fleet::{GroupId, Limits, Placement};
 use quorate_node::{BackupFile, Node};
 use tokio::time::sleep;
 
+use crate::fleet::any_fleet::AnyFleet;
 use crate::fleet::checks::answer;
-use crate::fleet::clients::Call;
-use crate::fleet::ledger::{Ledger, Load};
+use crate::fleet::clients::{Call, Read};
+use crate::fleet::ledger::Load;
 use crate::fleet::model::{Before, Change, View};
 use crate::fleet::play::Play;
 use crate::fleet::program::{DATA, Machine, listen_addr};
@@ -144,10 +145,11 @@ fn store(bytes: &[u8]) -> Result<(), Box<dyn Error>> {
 /// Restores the file into a new cluster of one node, and reads all its groups.
 async fn read_restored() -> Result<States, Box<dyn Error + Send + Sync>> {
     let builder = Node::builder(1, DATA, listen_addr(ARCHIVE)).insecure_peers().bootstrap();
-    let (fleet, mut states) = (Fleet::start(builder, Ledger::new).await?, States::new());
+    let (fleet, mut states) = (AnyFleet::start(builder, Limits::default()).await?, States::new());
     fleet.restore(FILE).await?;
     for group in fleet.groups() {
-        states.insert(group, fleet.group(group).read(|ledger| (ledger.view, ledger.has_token)).await?);
+        states
+            .insert(group, fleet.read(group, Read::Quorum, |ledger| (ledger.view, ledger.has_token)).await?);
     }
     fleet.abort().await;
     Ok(states)

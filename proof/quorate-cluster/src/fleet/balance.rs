@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_node::AttributesChange;
-use quorate_node::fleet::{BalancingChange, Fleet, GroupError, GroupId, ListedGroup, Placement};
+use quorate_node::fleet::{BalancingChange, GroupError, GroupId, ListedGroup, Placement};
 use tokio::time::{Instant, sleep};
 
 use crate::acts::Verb;
+use crate::fleet::any_fleet::AnyFleet;
 use crate::fleet::checks::{answer, unless, until};
-use crate::fleet::ledger::Ledger;
 use crate::fleet::play::Play;
 use crate::fleet::program::{Machine, id_of, machine_of, renamed};
 use crate::fleet::record::{self, count};
@@ -67,11 +67,11 @@ impl Play<'_> {
         self.set_absence(ABSENCE).await?;
         let (at, placement) = (self.operator(), move || Placement::copies(copies as usize));
         let ids = move || (FIRST..FIRST + GROUPS_MAX).chain(MANY..).take(groups as usize);
-        let create = move |fleet: Fleet<Ledger>| async move { fleet.create_many(ids(), placement()).await };
+        let create = move |fleet: AnyFleet| async move { fleet.create_many(ids(), placement()).await };
         until(Promise::Serves, async || answer(self.cluster.clients.call(at, create)).await).await?;
         ids().try_for_each(|group| record::model(|model| model.created(group, placement())))?;
         for machine in self.cluster.ids().into_iter().filter(|_| zones > 0) {
-            let set = move |fleet: Fleet<Ledger>| async move {
+            let set = move |fleet: AnyFleet| async move {
                 let mut change = AttributesChange::default();
                 change.zone = Some(format!("z{}", machine % zones));
                 fleet.node().set_attributes(id_of(machine), change).await
@@ -319,12 +319,12 @@ impl Play<'_> {
     }
 
     async fn configure_on(&self, node: Machine, change: BalancingChange) -> Verdict {
-        let call = move |fleet: Fleet<Ledger>| async move { fleet.change_balancing(change).await };
+        let call = move |fleet: AnyFleet| async move { fleet.change_balancing(change).await };
         until(Promise::Serves, async || answer(self.cluster.clients.call(node, call)).await).await
     }
 
     pub(crate) async fn layout(&self) -> Result<Layout, Violation> {
-        let fetch = |fleet: Fleet<Ledger>| async move {
+        let fetch = |fleet: AnyFleet| async move {
             fleet.fetch_balancing().await?;
             let mut groups = fleet.list_groups(0.., usize::MAX);
             let (mut replicas, mut leaders) = (BTreeMap::new(), BTreeMap::new());

@@ -14,6 +14,7 @@ use crate::divergence::application::{deployment, release_of};
 use crate::fleet::clients::{Call, Read};
 use crate::fleet::ledger::Load;
 use crate::fleet::model::{Change, View};
+use crate::fleet::on_disk::is_on_disk;
 use crate::fleet::play::{CROWD, Play, pick};
 use crate::fleet::program::{DATA, Machine, id_of, machine_of, renamed};
 use crate::fleet::record::{self, count};
@@ -198,6 +199,7 @@ impl Play<'_> {
         self.verified(&catalog).await?;
         self.freed(&catalog).await?;
         self.rested().await?;
+        self.check_engines(&catalog).await?;
         self.drain().await?;
         for group in known {
             let found = catalog.remove(&group).zip(views.remove(&group));
@@ -350,7 +352,8 @@ impl Play<'_> {
     async fn verified(&self, catalog: &Catalog) -> Verdict {
         let groups = catalog.iter().filter(|_| !deployment(|all| all.is_blurred));
         for (node, (&group, placed)) in self.cluster.ids().into_iter().zip(groups.cycle()) {
-            let is_mixed = BTreeSet::from_iter(placed.nodes().map(release_of)).len() > 1;
+            let is_mixed =
+                BTreeSet::from_iter(placed.nodes().map(|at| (release_of(at), is_on_disk(at)))).len() > 1;
             let agrees = async || {
                 let verify = self.cluster.clients.call(node, move |fleet| async move {
                     let known = fleet.node().divergences();

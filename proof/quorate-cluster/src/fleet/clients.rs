@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate::rt::nonpoison::Mutex;
-use quorate_node::fleet::{Fleet, GroupError, GroupId, GroupSnapshot, Placement};
+use quorate_node::fleet::{GroupError, GroupId, GroupSnapshot, Placement};
 use quorate_node::{MembershipError, Snapshot as _};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::divergence::application::Mark;
+use crate::fleet::any_fleet::{AnyFleet, typed};
 use crate::fleet::ledger::{Command, Ledger, Load};
 use crate::fleet::model::{Before, Change, View};
 use crate::fleet::program::{Machine, id_of, machine_of, renamed};
@@ -21,7 +22,7 @@ use crate::simulation::events::note;
 /// Time limit of a change. It is longer than that of other calls, because a move takes several steps.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 
-pub(crate) type Job = Box<dyn FnOnce(Fleet<Ledger>) -> BoxFuture<'static, ()> + Send>;
+pub(crate) type Job = Box<dyn FnOnce(AnyFleet) -> BoxFuture<'static, ()> + Send>;
 
 /// A call that has begun. It goes on if this is dropped, and fails if its node is down or dies.
 pub(crate) type Call<T> = oneshot::Receiver<T>;
@@ -62,7 +63,7 @@ impl Clients {
     pub(crate) fn call<F>(
         &self,
         node: Machine,
-        call: impl FnOnce(Fleet<Ledger>) -> F + Send + 'static,
+        call: impl FnOnce(AnyFleet) -> F + Send + 'static,
     ) -> Call<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -93,11 +94,8 @@ impl Clients {
             let has_replica =
                 fleet.placement(group).is_some_and(|placed| placed.nodes().any(|at| machine_of(at) == node));
             let is_added = load == Load::Marked(Mark::Added);
-            let result = fleet
-                .group(group)
-                .propose(Command { group, id: before.id, load })
-                .await
-                .map(|(view, _)| view);
+            let command = Command { group, id: before.id, load };
+            let result = typed!(fleet => fleet.group(group).propose(command).await).map(|(view, _)| view);
             note(format_args!("command {} of group {group}: {result:?}", before.id));
             match &result {
                 Ok(view) => {
@@ -122,12 +120,12 @@ impl Clients {
 
     pub(crate) fn read(&self, node: Machine, group: GroupId, how: Read) -> Call<Result<View, GroupError>> {
         self.call(node, move |fleet| async move {
-            let (before, handle) = (record::model(|model| model.begin(group)), fleet.group(group));
-            let view = |ledger: &Ledger| ledger.view;
-            let (result, event) = match how {
-                Read::Quorum => (handle.read(view).await, "reads by a quorum"),
-                Read::Lease => (handle.read_by_lease(view).await, "reads by a lease"),
-                Read::Stale => (handle.read_stale(view).await, "stale reads"),
+            let before = record::model(|model| model.begin(group));
+            let result = fleet.read(group, how, |ledger| ledger.view).await;
+            let event = match how {
+                Read::Quorum => "reads by a quorum",
+                Read::Lease => "reads by a lease",
+                Read::Stale => "stale reads",
             };
             note(format_args!("read {} of group {group}, {how:?}: {result:?}", before.id));
             match (&result, how) {
@@ -185,12 +183,7 @@ impl Clients {
 }
 
 /// `index` is that of the snapshot for a copy.
-async fn change_on(
-    fleet: &Fleet<Ledger>,
-    group: GroupId,
-    change: Change,
-    index: u64,
-) -> Result<(), GroupError> {
+async fn change_on(fleet: &AnyFleet, group: GroupId, change: Change, index: u64) -> Result<(), GroupError> {
     let fleet = fleet.with_timeout(CHANGE_TIMEOUT);
     let before = record::model(|model| model.begin(group));
     record::model(|model| model.changing(&before, &change));

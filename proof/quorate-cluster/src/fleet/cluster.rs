@@ -14,6 +14,7 @@ use crate::acts::{Act, Verb};
 use crate::faults::Faults;
 use crate::fleet::MACHINES;
 use crate::fleet::clients::Clients;
+use crate::fleet::on_disk::engines;
 use crate::fleet::program::{DATA, Machine, Program, install_certificate};
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, Violation};
@@ -105,6 +106,15 @@ impl<'a> Cluster<'a> {
         self.program.has_machine_ids
     }
 
+    pub(crate) fn verifies_often(&self) -> bool {
+        self.program.verifies_often
+    }
+
+    /// The quota of each group, in bytes.
+    pub(crate) fn group_bytes(&self) -> u64 {
+        self.program.limits.group_bytes
+    }
+
     /// The number of voters in the catalog. `None` if all nodes join as voters.
     pub(crate) fn catalog_voters(&self) -> Option<usize> {
         self.program.last_voter.map(|last| last as usize)
@@ -175,6 +185,7 @@ impl<'a> Cluster<'a> {
         count("power failures between two writes", has_lost_power.into());
         if node.is_stopping || is_poisoned || !process.is_alive() {
             process.kill();
+            engines(|all| all.armed.retain(|node, act| *node != id || act.verb != Verb::EngineError));
             record::with(|record| record.poisoned.retain(|(node, _)| *node != id));
             (process, started) = (self.run(id, &node.machine), Instant::now());
         }
@@ -231,6 +242,9 @@ impl<'a> Cluster<'a> {
                 node.machine.fail_power_after(Some(number - 1));
                 node.loses_power = true;
             }
+            (Verb::PowerFailIn, Some(node)) => node.loses_power = true,
+            // Only a restart ends its effects.
+            (Verb::EngineError, Some(node)) => node.is_stopping = true,
             (Verb::PowerFailAll, _) => all.into_iter().for_each(|id| self.inflict(Verb::PowerFail, id, 0)),
             (Verb::ClockRate, Some(node)) => {
                 node.machine.set_clock_rate((number * 10).try_into().unwrap_or(u32::MAX))
@@ -338,6 +352,7 @@ impl<'a> Cluster<'a> {
 
     fn mend(&mut self, id: Machine) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
+        engines(|all| all.armed.remove(&id));
         node.machine.fail_power_after(None);
         node.machine.set_clock_rate(1000);
         node.machine.disk(DATA).set_capacity(Some(self.disk_bytes));

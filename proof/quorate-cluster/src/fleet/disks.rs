@@ -13,6 +13,7 @@ use crate::acts::{Act, Verb};
 use crate::fleet::checks::{answer, settled_groups, unless, until};
 use crate::fleet::ledger::Load;
 use crate::fleet::model::Change;
+use crate::fleet::on_disk::{copy_engine, damage_slot, engines, is_on_disk, replace_engine};
 use crate::fleet::play::{CROWD, Play, pick};
 use crate::fleet::program::{DATA, Machine};
 use crate::fleet::record::{self, count};
@@ -98,25 +99,33 @@ impl Play<'_> {
         Ok(())
     }
 
-    /// Changes a byte in a segment or a snapshot of the groups. The node repairs all replicas whose groups have a quorum without it, and
-    /// `Fleet::recover` the others.
+    /// Changes a byte in a segment or a snapshot of the groups, or damages the engine. The node repairs all replicas whose groups have a
+    /// quorum without it, and `Fleet::recover` the others.
     ///
     /// A node that runs notices damage only when it reads it. So the machine `behind` misses commands before, and needs them afterwards.
-    pub(crate) async fn damage(&mut self, machine: Machine, in_snapshot: bool, behind: Machine) -> Verdict {
-        let Some(others) = self.others(machine) else { return Ok(()) };
+    pub(crate) async fn damage(&mut self, machine: Machine, act: Act, behind: Machine) -> Verdict {
+        let replaces_engine = act.has("file=engine") || act.has("file=older-engine");
+        let has_file = is_on_disk(machine) || !replaces_engine && !act.has("file=slot");
+        let Some(others) = self.others(machine).filter(|_| has_file) else { return Ok(()) };
         self.calm().await?;
         let (groups, lost) = (settled_groups(), BTreeSet::from([machine]));
         let here = groups.range(..CROWD).filter(|(_, placed)| placed.nodes().any(|at| at == machine));
         let (safe, needy): (Vec<_>, Vec<_>) = here.partition(|(_, placed)| has_quorum_without(placed, &lost));
         let [safe, needy] =
             [safe, needy].map(|some| Vec::from_iter(some.into_iter().map(|(group, _)| *group)));
-        let runs = others.contains(&behind);
+        let older = if act.has("file=older-engine") {
+            self.cluster.offline(machine, copy_engine)?
+        } else {
+            Vec::new()
+        };
+        let runs = others.contains(&behind) && !replaces_engine;
         if runs {
             self.fault(Verb::Kill, behind, 0);
         }
         for group in safe.iter().chain(&needy) {
             let commands = self.random.pick([2, 8, 25]);
-            self.burst(*group, commands).await;
+            // An older engine mostly lacks entries that these commands purge from the log.
+            self.burst(*group, if replaces_engine { 40 + commands } else { commands }).await;
         }
         self.wait().await;
         if !runs {
@@ -126,8 +135,13 @@ impl Play<'_> {
             let end = self.random.pick([Verb::Kill, Verb::PowerFail]);
             self.fault(end, machine, 0);
         }
-        let (suffix, random) = (if in_snapshot { ".snap" } else { ".seg" }, &mut self.random);
-        let is_damaged = self.cluster.offline(machine, || damage_file(suffix, random))?;
+        let (suffix, random) = (if act.has("file=snapshot") { ".snap" } else { ".seg" }, &mut self.random);
+        let is_damaged = self.cluster.offline(machine, || match replaces_engine {
+            true => replace_engine(older).map(|()| true),
+            false if act.has("file=slot") => damage_slot(random),
+            false => damage_file(suffix, random),
+        })?;
+        engines(|all| all.damaged.insert(machine));
         count(
             if runs { "files damaged under a node" } else { "files damaged before a start" },
             is_damaged.into(),
@@ -164,6 +178,7 @@ impl Play<'_> {
         record::with(|record| record.poisoned.insert((machine, IDLE)));
         drop(answer(clients.write(first, IDLE, Load::None, false)).await);
         sleep(Duration::from_millis(200)).await;
+        engines(|all| all.damaged.insert(machine));
         count("entries of idle groups damaged", self.cluster.offline(machine, damage_idle_command)?);
         self.repairs_while_running(machine, &[BUSY]).await?;
         self.unsettle();

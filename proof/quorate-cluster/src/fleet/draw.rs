@@ -18,6 +18,8 @@ const GROUPS_MAX: u64 = 6;
 const LEARNERS_EVERY: u64 = 16;
 /// Maximum nodes of such a cluster. Its CPU time grows with their square, so most have far fewer.
 const NODES_MAX: u64 = 30;
+/// One seed in this many runs on disk.
+const ON_DISK_EVERY: u64 = 3;
 
 struct Draw {
     random: Random,
@@ -29,6 +31,35 @@ struct Draw {
 }
 
 pub(crate) fn draw(seed: u64) -> Acts {
+    let Acts(mut acts) = draw_in_memory(seed);
+    if seed.is_multiple_of(ON_DISK_EVERY) {
+        put_on_disk(&mut acts, Random::new(SeededRng::of(seed, 0, 6).below(u64::MAX)));
+    }
+    Acts(acts)
+}
+
+/// Lets a sequence run on disk, and adds episodes with faults of the engine after the creation of its groups.
+fn put_on_disk(acts: &mut Vec<Act>, random: Random) {
+    let form = acts.iter().find(|act| act.verb == Verb::FleetForm);
+    let [size, _, _, voters] = form.map(|act| act.numbers).unwrap_or_default();
+    let nodes = (1..=size).collect();
+    let mut draw =
+        Draw { random, acts: Vec::new(), nodes, last_node: size, groups: 2, has_machine_ids: false };
+    if draw.chance(4) {
+        let first = draw.node();
+        draw.changes();
+        draw.script(&format!("ticket node={first} group=1, wait, on-disk {first}"));
+        draw.faults();
+        draw.add(Verb::FleetOnDisk, &[]);
+    } else {
+        acts.insert(0, Act::new(Verb::FleetOnDisk, &[]));
+    }
+    (0..3).for_each(|_| draw.engine_fault(voters == 0));
+    let created = acts.iter().position(|act| act.verb == Verb::Wait).map_or(acts.len(), |at| at + 1);
+    acts.splice(created..created, draw.acts);
+}
+
+fn draw_in_memory(seed: u64) -> Acts {
     let mut random = Random::new(seed);
     let (size, groups) = (random.pick([3, 3, 4, 4, 5]), 2 + random.below(GROUPS_MAX - 1));
     let (has_machine_ids, has_tls) = (random.below(2) == 0, random.below(5) == 0);
@@ -149,6 +180,24 @@ impl Draw {
             self.add(if rng.chance(1, 2) { Verb::Clients } else { Verb::Rest }, &[]);
             self.acts.push(fault);
         }
+    }
+
+    fn engine_fault(&mut self, allows_operations: bool) {
+        let (node, group, call) = (self.node(), self.group(), 1 + self.random.below(4));
+        let (other, change, file) = (self.other(node), 1 + self.random.below(12), 3 + self.random.below(3));
+        self.add_one_of([Verb::Clients, Verb::Rest], &[]);
+        match self.random.below(if allows_operations { 16 } else { 12 }) {
+            0..9 => self.add(Verb::PowerFailIn, &[node, call, change]),
+            9..12 => self.add(Verb::EngineError, &[node, 1 + call % 2]),
+            12 => return self.add(Verb::Checkpoint, &[node]),
+            _ => return self.add(Verb::Damage, &[node, file, other * (call % 2)]),
+        }
+        // The group leaves the node and returns, so that its engine gets each kind of call.
+        self.script(&format!("burst group={group} commands=40, place group={group} voters={other}, wait"));
+        self.script(&format!("place group={group} voters={node}+{other}, wait"));
+        self.place(Verb::Place, group);
+        self.changes();
+        self.script("serve, heal");
     }
 
     fn faults(&mut self) {

@@ -7,11 +7,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use quorate_host::fs;
-use quorate_node::Node;
-use quorate_node::fleet::{GroupId, Placement, Restored};
+use quorate_node::fleet::{GroupId, Placement, Restored, StreamedImport};
+use quorate_node::{Node, Snapshot as _};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::sleep;
 
+use crate::fleet::any_fleet::TypedFleet;
 use crate::fleet::backups::ARCHIVE;
 use crate::fleet::checks::{answer, until};
 use crate::fleet::clients::{CHANGE_TIMEOUT, Call};
@@ -88,7 +89,21 @@ impl Play<'_> {
         };
         self.cluster.clients.call(node, move |fleet| async move {
             fs::write(FILE, backup).map_err(|error| error.to_string())?;
-            let imported = fleet.with_timeout(CHANGE_TIMEOUT).import(FILE, Ledger::new(0), divide).await;
+            let imported = if let TypedFleet::InMemory(fleet) = &fleet.typed {
+                fleet.with_timeout(CHANGE_TIMEOUT).import(FILE, Ledger::new(0), divide).await
+            } else {
+                let stream = |import: &mut StreamedImport| {
+                    for (group, placement, part) in
+                        divide(Ledger::new(0).read_snapshot(&mut import.snapshot())?)
+                    {
+                        import.add_group(group, placement, |out| {
+                            Ok(Ledger::write_snapshot(part.freeze(), out)?)
+                        })?;
+                    }
+                    Ok(())
+                };
+                fleet.with_timeout(CHANGE_TIMEOUT).import_streamed(FILE, stream).await
+            };
             imported.map_err(|error| error.to_string())
         })
     }

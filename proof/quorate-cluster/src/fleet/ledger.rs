@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::io::{self, BufRead as _};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_node::fleet::GroupId;
@@ -19,6 +20,8 @@ use crate::fleet::tickets::Tickets;
 const BLOCK_BYTES: usize = 1 << 10;
 /// CPU time to drop a state of [`SLOW_TO_DROP`]. It exceeds each election timeout.
 const DROP_TIME: Duration = Duration::from_millis(2500);
+/// The message of each panic that an act causes.
+pub(crate) const POISONED: &str = "the state machine is poisoned";
 
 thread_local! {
     /// The group whose states take long to drop. It is not in the record, which may be borrowed during a drop.
@@ -34,8 +37,11 @@ pub(crate) struct Ledger {
     ballast: usize,
     pub(crate) spot: Spot,
     pub(crate) tickets: Tickets,
-    pub(crate) events: Feed<u64>,
+    /// A temporary copy shares it with its state.
+    pub(crate) events: Arc<Feed<u64>>,
 }
+
+pub(crate) type Frozen = (View, bool, usize, Spot, Tickets);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Command {
@@ -73,6 +79,20 @@ impl Ledger {
         let (spot, tickets, events) = Default::default();
         Self { view, has_token: false, ballast: ballast_kib, spot, tickets, events }
     }
+
+    pub(crate) fn thaw((view, has_token, ballast, spot, tickets): Frozen, events: Arc<Feed<u64>>) -> Self {
+        Self { view, has_token, ballast, spot, tickets, events }
+    }
+
+    /// A temporary copy, as a state on disk gives it to a read.
+    pub(crate) fn ledger(&self) -> Self {
+        Self::thaw(self.freeze(), self.events.clone())
+    }
+
+    /// The size of a state on disk. Each command changes it, so that a stale size shows.
+    pub(crate) fn bytes((view, _, ballast, ..): &Frozen) -> u64 {
+        (ballast * BLOCK_BYTES + view.length % 100) as u64
+    }
 }
 
 impl StateMachine for Ledger {
@@ -86,7 +106,7 @@ impl StateMachine for Ledger {
         }
         if record::is_poisoned(before.group) || command.load == Load::Fatal {
             // Unlike `panic!`, this does not call the hook, which reports all other panics.
-            std::panic::resume_unwind(Box::new("the state machine is poisoned"));
+            std::panic::resume_unwind(Box::new(POISONED));
         }
         if command.load == Load::Ticket {
             self.events.push(index, self.tickets.issue(command.id));
@@ -131,7 +151,7 @@ impl StateMachine for Ledger {
 
 /// A line of JSON, and then the blocks. Each block differs from its neighbours, so a part of a snapshot that is misplaced shows.
 impl Snapshot for Ledger {
-    type Frozen = (View, bool, usize, Spot, Tickets);
+    type Frozen = Frozen;
 
     fn compared_version() -> u64 {
         release()
@@ -156,13 +176,14 @@ impl Snapshot for Ledger {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("block {number} differs")));
             }
         }
-        Ok(Self { view, has_token, ballast, spot, tickets, events: Feed::default() })
+        Ok(Self { view, has_token, ballast, spot, tickets, events: Arc::default() })
     }
 }
 
 impl Drop for Ledger {
     fn drop(&mut self) {
-        if self.view.life != 0 && SLOW_TO_DROP.get() == Some(self.view.group) {
+        let is_copy = Arc::strong_count(&self.events) > 1;
+        if !is_copy && self.view.life != 0 && SLOW_TO_DROP.get() == Some(self.view.group) {
             World::compute(DROP_TIME);
         }
     }

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use quorate_check::runner::print;
-use quorate_node::fleet::{Fleet, FleetStatus, Placement};
+use quorate_node::fleet::{FleetStatus, Placement};
 use quorate_node::testing::{Random, World};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::fleet::MACHINES;
+use crate::fleet::any_fleet::AnyFleet;
 use crate::fleet::checks::{answer, unless, until, within};
 use crate::fleet::cluster::Cluster;
-use crate::fleet::ledger::{Ledger, Load};
+use crate::fleet::ledger::Load;
 use crate::fleet::members::leader_of;
 use crate::fleet::program::Machine;
 use crate::fleet::record;
@@ -74,14 +75,13 @@ async fn set_up(cluster: &mut Cluster<'_>, nodes: u64, groups: u64) -> Verdict {
     cluster.machine(EMPTY).start();
     for node in 1..=nodes {
         cluster.add()?;
-        let fetch = |fleet: Fleet<Ledger>| async move { fleet.fetch_groups().await };
+        let fetch = |fleet: AnyFleet| async move { fleet.fetch_groups().await };
         until(Promise::Serves, async || answer(cluster.clients.call(node, fetch)).await).await?;
     }
     // Otherwise the last node may still count as silent, and get its share by moves.
     sleep(WARM_UP).await;
-    let create = move |fleet: Fleet<Ledger>| async move {
-        fleet.create_many(0..groups, Placement::copies(COPIES)).await
-    };
+    let create =
+        move |fleet: AnyFleet| async move { fleet.create_many(0..groups, Placement::copies(COPIES)).await };
     within(SETUP_MAX, Promise::Serves, async || answer(cluster.clients.call(1, create)).await).await?;
     (0..groups)
         .try_for_each(|group| record::model(|model| model.created(group, Placement::copies(COPIES))))?;
@@ -97,7 +97,7 @@ async fn set_up(cluster: &mut Cluster<'_>, nodes: u64, groups: u64) -> Verdict {
 /// Creates groups one after another.
 async fn create(cluster: &Cluster<'_>, node: Machine, first: u64) -> Result<(), String> {
     for group in first..first + CREATIONS {
-        let call = move |fleet: Fleet<Ledger>| async move {
+        let call = move |fleet: AnyFleet| async move {
             fleet.create(group, Placement::copies(COPIES)).await.map(drop)
         };
         answer(cluster.clients.call(node, call)).await?;

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_host::fs;
-use quorate_node::fleet::{Fleet, GroupId, Placement};
+use quorate_node::fleet::{GroupId, Placement};
 use quorate_node::{MemberKind, Members, MembershipError};
 use tokio::time::sleep;
 
 use crate::acts::Verb;
+use crate::fleet::any_fleet::AnyFleet;
 use crate::fleet::checks::{Catalog, SAMPLE, answer, settled_groups, unless, until};
 use crate::fleet::clients::Read;
-use crate::fleet::ledger::Ledger;
 use crate::fleet::model::Change;
 use crate::fleet::play::{CROWD, Play, pick};
 use crate::fleet::program::{DATA, Machine, id_of, machine_of, renamed};
@@ -181,7 +181,7 @@ impl Play<'_> {
     /// Calls `Node::replace` for each old and new machine.
     pub(crate) async fn replace_all(&self, at: Machine, successors: &[(Machine, Machine)]) -> Verdict {
         for (old, new) in successors.iter().map(|(old, new)| (id_of(*old), id_of(*new))) {
-            let replace = move |fleet: Fleet<Ledger>| async move { fleet.node().replace(old, new).await };
+            let replace = move |fleet: AnyFleet| async move { fleet.node().replace(old, new).await };
             until(Promise::Moves, async || answer(self.cluster.clients.call(at, replace)).await).await?;
         }
         Ok(())
@@ -198,7 +198,7 @@ impl Play<'_> {
     }
 
     pub(crate) async fn catalog_members(&self) -> Result<Members, Violation> {
-        let fetch = |fleet: Fleet<Ledger>| async move { fleet.node().fetch_members().await };
+        let fetch = |fleet: AnyFleet| async move { fleet.node().fetch_members().await };
         until(Promise::Serves, async || answer(self.cluster.clients.call(self.observer(), fetch)).await).await
     }
 
@@ -233,8 +233,7 @@ impl Play<'_> {
         }
         let voters = voters_of(&self.catalog_members().await?);
         for machine in self.cluster.ids().into_iter().filter(|machine| !voters.contains(machine)) {
-            let promote =
-                move |fleet: Fleet<Ledger>| async move { fleet.node().promote(id_of(machine)).await };
+            let promote = move |fleet: AnyFleet| async move { fleet.node().promote(id_of(machine)).await };
             until(Promise::Serves, async || answer(self.cluster.clients.call(machine, promote)).await)
                 .await?;
             count("demoted voters promoted again", 1);

@@ -21,9 +21,10 @@ use crate::fleet::cluster::{Cluster, QUOTA_BYTES};
 use crate::fleet::import::Import;
 use crate::fleet::ledger::Load;
 use crate::fleet::model::Change;
+use crate::fleet::on_disk::is_on_disk;
 use crate::fleet::program::Machine;
 use crate::fleet::record::{self, count};
-use crate::promise::{Promise, Trouble, Verdict, Violation};
+use crate::promise::{Promise, Trouble, Verdict, Violation, ensure};
 use crate::simulation::events::{self, note};
 
 /// The first id of the groups of `crowd`.
@@ -123,13 +124,20 @@ pub(crate) fn pick(random: &mut Random, ids: &[u64]) -> u64 {
 }
 
 impl Play<'_> {
-    async fn act_beside_defect(&mut self, act: Act) -> Verdict {
+    async fn act_beside_defect(&mut self, mut act: Act) -> Verdict {
         let violation = |trouble| match trouble {
             Trouble::Broken(violation) => violation,
             Trouble::Cannot(why) => Violation(Promise::Runs, why),
         };
         if !keeps_defect(act.verb) {
             end_defect(self).await.map_err(violation)?;
+        }
+        if act.verb == Verb::Diverge
+            && act.has("found-by=restart")
+            && self.cluster.ids().into_iter().any(is_on_disk)
+        {
+            // A start on disk does not compute its states again, so this becomes `found-by=verify`.
+            act.numbers[2] = 1;
         }
         if divergence::VERBS.contains(&act.verb) {
             // A replay would stop at a fatal command.
@@ -183,7 +191,7 @@ impl Play<'_> {
             Verb::FleetRead => drop(clients.read(first, second, Read::Quorum)),
             Verb::Lease => drop(clients.read(first, second, Read::Lease)),
             Verb::Burst => self.burst(first, second).await,
-            Verb::Bloat => self.bloat(first).await,
+            Verb::Bloat => self.bloat(first).await?,
             Verb::Clients => self.is_busy.set(true),
             Verb::Rest => self.rest().await,
             Verb::Pass => sleep(Duration::from_millis(first)).await,
@@ -193,7 +201,10 @@ impl Play<'_> {
             Verb::FleetSkipWrong => self.skip_wrongly(first).await?,
             Verb::Escape => self.escape(first, act).await?,
             Verb::Overflow => self.overflow(first).await?,
-            Verb::Damage => self.damage(first, act.has("file=snapshot"), third).await?,
+            Verb::Damage => self.damage(first, act, third).await?,
+            Verb::FleetOnDisk => self.switch_to_disk(first),
+            Verb::PowerFailIn | Verb::EngineError => self.arm(first, act),
+            Verb::Checkpoint => self.checkpoint(first).await?,
             Verb::FleetBackup => {
                 let node = self.caller();
                 self.backups.push(self.backup(node, first));
@@ -262,20 +273,25 @@ impl Play<'_> {
     }
 
     /// Adds to the state until the group refuses that.
-    async fn bloat(&mut self, group: GroupId) {
+    async fn bloat(&mut self, group: GroupId) -> Verdict {
         self.bloated.insert(group);
+        let mut accepted = 0;
         for _ in 0..12 {
             let load = Load::Kept("k".repeat(QUOTA_BYTES as usize / 4));
             let node = self.caller();
             let written = self.cluster.clients.write(node, group, load, false);
-            if !matches!(
-                tokio::time::timeout(WAIT_MAX, written).await,
-                Ok(Ok(Ok(_) | Err(GroupError::Overloaded { .. })))
-            ) {
-                break;
+            match tokio::time::timeout(WAIT_MAX, written).await {
+                Ok(Ok(Ok(_))) => accepted += QUOTA_BYTES / 4,
+                Ok(Ok(Err(GroupError::Overloaded { .. }))) => {}
+                _ => break,
             }
             sleep(Duration::from_millis(20)).await;
         }
+        // In memory, only the next snapshot shows the size.
+        let knows_size = self.is_calm && self.cluster.ids().into_iter().all(is_on_disk);
+        ensure(!knows_size || accepted <= 2 * self.cluster.group_bytes(), Promise::Space, || {
+            format!("group {group} accepts {accepted} bytes, far above its quota")
+        })
     }
 
     async fn rest(&mut self) {

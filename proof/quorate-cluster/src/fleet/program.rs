@@ -7,14 +7,15 @@ use std::io;
 use std::time::Duration;
 
 use quorate_host::fs;
-use quorate_node::fleet::{Fleet, Limits, Placement};
+use quorate_node::fleet::{Limits, Placement};
 use quorate_node::tls::{Authority, TlsFiles};
 use quorate_node::{Builder, Node, NodeId, StartError, StopReason, id_on_machine};
 use tokio::sync::mpsc;
 
 use crate::divergence::VERIFY_EVERY;
+use crate::fleet::any_fleet::AnyFleet;
 use crate::fleet::clients::Job;
-use crate::fleet::ledger::Ledger;
+use crate::fleet::on_disk::INJECTED;
 use crate::fleet::record::{self, count};
 use crate::fleet::version::{PREVIOUS, versions};
 use crate::simulation::{MACHINE_IDS, address, name};
@@ -47,18 +48,19 @@ impl Program {
         mut jobs: mpsc::UnboundedReceiver<Job>,
     ) -> Result<(), String> {
         loop {
-            let reason =
-                match Fleet::start_with(self.builder(machine, &members), self.limits, Ledger::new).await {
-                    Ok(fleet) => serve(fleet, &mut jobs).await,
-                    Err(StartError::Stopped(reason)) => reason,
-                    Err(StartError::NoSpace { .. }) => return Ok(()),
-                    Err(_) if record::faults(|faults| faults.of(machine).lacks_descriptors) => return Ok(()),
-                    Err(error) => return Err(format!("it does not start: {error}")),
-                };
+            let reason = match AnyFleet::start(self.builder(machine, &members), self.limits).await {
+                Ok(fleet) => serve(fleet, &mut jobs).await,
+                Err(StartError::Stopped(reason)) => reason,
+                Err(StartError::NoSpace { .. }) => return Ok(()),
+                Err(_) if record::faults(|faults| faults.of(machine).lacks_descriptors) => return Ok(()),
+                Err(error) if error.to_string().contains(INJECTED) => return Ok(()),
+                Err(error) => return Err(format!("it does not start: {error}")),
+            };
             match reason {
                 StopReason::Shutdown | StopReason::Removed { .. } => return Ok(()),
                 // As `serve --machine` does, it starts again with the id that the directory gets now.
                 StopReason::Replaced { .. } => count("late disks that returned under a new id", 1),
+                reason if reason.to_string().contains(INJECTED) => return Ok(()),
                 reason => return Err(format!("it has stopped: {reason}")),
             }
         }
@@ -95,7 +97,7 @@ impl Program {
     }
 }
 
-async fn serve(fleet: Fleet<Ledger>, jobs: &mut mpsc::UnboundedReceiver<Job>) -> StopReason {
+async fn serve(fleet: AnyFleet, jobs: &mut mpsc::UnboundedReceiver<Job>) -> StopReason {
     loop {
         tokio::select! {
             biased;

@@ -12,6 +12,7 @@ use quorate_node::testing::World;
 
 use crate::faults::Faults;
 use crate::fleet::model::Model;
+use crate::fleet::on_disk::Engines;
 use crate::fleet::program::Machine;
 use crate::fleet::skip::Skips;
 use crate::fleet::version::Versions;
@@ -34,6 +35,7 @@ pub(crate) struct Record {
     /// The victims of `fail-in-turn`, until the faults end.
     pub(crate) failed: BTreeSet<Machine>,
     pub(crate) faults: Faults,
+    pub(crate) engines: Engines,
     pub(crate) skips: Skips,
     pub(crate) versions: Versions,
     /// The group of each ticket that was requested. Their numbers begin at 1.

@@ -12,7 +12,9 @@ use crate::acts::Verb;
 use crate::divergence::Replicas;
 use crate::divergence::application::{Mark, STAIN};
 use crate::fleet::checks::{answer, settled_groups};
+use crate::fleet::clients::Read;
 use crate::fleet::ledger::{Ledger, Load};
+use crate::fleet::on_disk::engines;
 use crate::fleet::play::Play;
 use crate::fleet::program::{DATA, id_of};
 use crate::fleet::record;
@@ -59,7 +61,8 @@ impl Replicas for Play<'_> {
     }
 
     fn replay(&mut self, machine: u64) -> Result<String, Trouble> {
-        Ok(serde_json::json!(self.cluster.offline(machine, || fleet::replay(DATA, Ledger::new))?).to_string())
+        let replays = self.cluster.offline(machine, || fleet::replay(DATA, Ledger::new));
+        Ok(replays.map_or_else(|error| error.1, |replays| serde_json::json!(replays).to_string()))
     }
 
     fn files(&mut self, machine: u64) -> Result<BTreeMap<PathBuf, Vec<u8>>, Trouble> {
@@ -82,7 +85,7 @@ impl Replicas for Play<'_> {
 
     async fn is_stained(&mut self, machine: u64, group: u64) -> Option<bool> {
         let read = self.cluster.clients.call(machine, move |fleet| async move {
-            fleet.group(group).read(|ledger| ledger.spot.0 == STAIN).await
+            fleet.read(group, Read::Quorum, |ledger| ledger.spot.0 == STAIN).await
         });
         answer(read).await.ok()
     }
@@ -101,6 +104,7 @@ impl Replicas for Play<'_> {
     }
 
     async fn refill(&mut self, machine: u64, group: u64) -> Result<Refilled, String> {
+        engines(|all| all.damaged.insert(machine));
         let (at, id) = (self.operator(), id_of(machine));
         answer(self.cluster.clients.call(at, move |fleet| async move { fleet.refill(group, id).await })).await
     }

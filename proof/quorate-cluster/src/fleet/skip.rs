@@ -10,6 +10,7 @@ use quorate_node::fleet::{GroupError, GroupId};
 use tokio::time::{sleep, timeout};
 
 use crate::acts::Verb;
+use crate::fleet::any_fleet::typed;
 use crate::fleet::checks::{answer, settled_groups};
 use crate::fleet::clients::Call;
 use crate::fleet::ledger::{Command, Load};
@@ -61,7 +62,7 @@ impl Play<'_> {
         self.balance.is_disturbed = true;
         let (node, command) = (self.operator(), Command { group, id: 0, load: Load::Fatal });
         drop(self.cluster.clients.call(node, move |fleet| async move {
-            fleet.with_timeout(CALL_TIMEOUT).group(group).propose(command).await
+            typed!(fleet => fleet.with_timeout(CALL_TIMEOUT).group(group).propose(command).await)
         }));
     }
 

@@ -6,14 +6,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_node::fleet::{Fleet, GroupError, GroupId};
+use quorate_node::fleet::{GroupError, GroupId};
 use quorate_node::sessions::RequestId;
 use quorate_node::{IdempotencyKey, Time};
 use serde::{Deserialize, Serialize};
 
+use crate::fleet::any_fleet::{AnyFleet, typed};
 use crate::fleet::checks::{Catalog, answer, unless, until};
+use crate::fleet::clients::Read;
 use crate::fleet::import::{IMPORTED, IMPORTED_TICKET};
-use crate::fleet::ledger::{Command, Ledger, Load};
+use crate::fleet::ledger::{Command, Load};
 use crate::fleet::play::{Play, pick};
 use crate::fleet::program::Machine;
 use crate::fleet::record::{self, count};
@@ -101,8 +103,8 @@ impl Play<'_> {
             .chain(IMPORTED)
             .filter_map(|group| Some((group, *catalog.get(&group)?.voters.first()?)))
         {
-            let read = move |fleet: Fleet<Ledger>| async move {
-                fleet.group(group).read(|ledger| ledger.tickets.clone()).await
+            let read = move |fleet: AnyFleet| async move {
+                fleet.read(group, Read::Quorum, |ledger| ledger.tickets.clone()).await
             };
             let have_expired = async || {
                 let tickets = answer(self.cluster.clients.call(node, read)).await?;
@@ -132,19 +134,21 @@ fn check_lifetime(ticket: u64) {
     );
 }
 
-async fn ask(fleet: Fleet<Ledger>, group: GroupId, ticket: u64) -> Result<(), GroupError> {
-    let (handle, command) = (fleet.group(group), Command { group, id: ticket, load: Load::Ticket });
+async fn ask(fleet: AnyFleet, group: GroupId, ticket: u64) -> Result<(), GroupError> {
+    let command = Command { group, id: ticket, load: Load::Ticket };
     let id = RequestId { client: ticket, session: 0, number: 1, after: 0 };
-    match IdempotencyKey::new(None, &ticket.to_string()) {
-        Ok(key) if ticket.is_multiple_of(2) => handle.propose_with_key(key, command).await.map(drop),
-        _ => handle.propose_for_client(Some(id), command).await.map(drop),
-    }
+    typed!(fleet => match IdempotencyKey::new(None, &ticket.to_string()) {
+        Ok(key) if ticket.is_multiple_of(2) => fleet.group(group).propose_with_key(key, command).await.map(drop),
+        _ => fleet.group(group).propose_for_client(Some(id), command).await.map(drop),
+    })
 }
 
 /// Checks that the events have no gap, until the subscription fails.
-async fn watch(fleet: Fleet<Ledger>, group: GroupId) -> Option<()> {
-    let (mut seen, index) = fleet.group(group).read_at(|ledger| ledger.tickets.changes).await.ok()?;
-    let mut events = fleet.group(group).subscribe(|ledger| &ledger.events, index).await.ok()?;
+async fn watch(fleet: AnyFleet, group: GroupId) -> Option<()> {
+    let (mut seen, index) =
+        typed!(fleet => fleet.group(group).read_at(|state| state.ledger().tickets.changes).await).ok()?;
+    let mut events =
+        typed!(fleet => fleet.group(group).subscribe(|state| &*state.events, index).await).ok()?;
     drop(fleet);
     loop {
         for (_, event) in events.next().await.ok()? {

@@ -1,0 +1,221 @@
+//! Nodes with their states on disk: the faults of their [engines](super::engine), and what only these nodes promise.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_host::fs;
+use quorate_node::Snapshot as _;
+use quorate_node::fleet::{Placement, Slot};
+use quorate_node::testing::Random;
+use tokio::time::sleep;
+
+use crate::acts::{Act, Verb};
+use crate::fleet::checks::{Catalog, SAMPLE, answer, unless, until};
+use crate::fleet::clients::Read;
+use crate::fleet::engine::stored_slots;
+use crate::fleet::ledger::{Ledger, Load, POISONED};
+use crate::fleet::play::{CROWD, Play, pick};
+use crate::fleet::program::{DATA, Machine};
+use crate::fleet::record::{self, count};
+use crate::promise::{Promise, Verdict, ensure};
+use crate::simulation::events::with_log;
+use crate::simulation::{address, here};
+
+const ENGINE: &str = "/data/groups/state";
+/// The error of `engine-error`.
+pub(crate) const INJECTED: &str = "the engine has an injected error";
+/// The groups that `checkpoint` writes to.
+const CHECKPOINT_GROUPS: u64 = 24;
+
+/// The calls that the checker counts. Acts name the first ones, in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum EngineCall {
+    Apply = 1,
+    Sync,
+    Fill,
+    Destroy,
+    Read,
+}
+
+/// What the checker knows of the engines of all machines.
+#[derive(Default)]
+pub(crate) struct Engines {
+    /// The machines that start on disk. 0 stands for all.
+    pub(crate) machines: BTreeSet<Machine>,
+    /// The act that waits for a call of each engine.
+    pub(crate) armed: BTreeMap<Machine, Act>,
+    pub(crate) damaged_slots: BTreeSet<Slot>,
+    /// The machines on which an act has damaged or refilled a replica since the last check.
+    pub(crate) damaged: BTreeSet<Machine>,
+    calls: BTreeMap<(Machine, EngineCall), u64>,
+    /// The length of each machine's log at the last check.
+    judged: BTreeMap<Machine, usize>,
+}
+
+/// The files of an engine.
+pub(crate) type EngineCopy = Vec<(PathBuf, Vec<u8>)>;
+
+impl Play<'_> {
+    /// Restarts a node with the program on disk, or with 0 all nodes.
+    pub(crate) fn switch_to_disk(&mut self, machine: Machine) {
+        let in_memory = Vec::from_iter(self.cluster.ids().into_iter().filter(|it| !is_on_disk(*it)));
+        engines(|all| all.machines.insert(machine));
+        for machine in in_memory.into_iter().filter(|it| is_on_disk(*it)) {
+            self.fault(Verb::Kill, machine, 0);
+            self.fault(Verb::Start, machine, 0);
+            count("directories in memory that started on disk", 1);
+        }
+    }
+
+    /// Lets a fault wait for a call of an engine.
+    pub(crate) fn arm(&mut self, machine: Machine, act: Act) {
+        if is_on_disk(machine) {
+            engines(|all| all.armed.insert(machine, act));
+            self.fault(act.verb, machine, 0);
+        }
+    }
+
+    /// Many groups turn the log of a node over, with far fewer syncs than snapshots. Then it starts without reading any data.
+    pub(crate) async fn checkpoint(&mut self, machine: Machine) -> Verdict {
+        if !is_on_disk(machine) || !self.cluster.ids().contains(&machine) {
+            return Ok(());
+        }
+        self.calm().await?;
+        self.crowd(CHECKPOINT_GROUPS, Placement::voters([machine])).await;
+        self.check().await?;
+        let calls = |call| engines(|all| all.calls.get(&(machine, call)).copied().unwrap_or(0));
+        let built = async || self.status(machine).await.map_or(0, |status| status.counters.snapshots_built);
+        let before = (calls(EngineCall::Sync), built().await);
+        let load = Load::Passing("c".repeat(self.cluster.log_bytes().min(1 << 20) as usize / 100));
+        for _ in 0..12 {
+            let write =
+                |group| answer(self.cluster.clients.write(machine, CROWD + group, load.clone(), false));
+            join_all((0..CHECKPOINT_GROUPS).map(write)).await;
+        }
+        sleep(Duration::from_secs(2)).await;
+        let (syncs, snapshots) = (calls(EngineCall::Sync) - before.0, built().await.saturating_sub(before.1));
+        count("snapshots that shared a sync", snapshots.saturating_sub(syncs));
+        ensure(syncs * 2 <= snapshots, Promise::Checkpoints, || {
+            format!("{snapshots} snapshots take {syncs} syncs")
+        })?;
+
+        // Scheduled comparisons read the states.
+        let may_read = self.cluster.verifies_often();
+        let reads = || calls(EngineCall::Fill) + if may_read { 0 } else { calls(EngineCall::Read) };
+        let before = reads();
+        self.fault(Verb::PowerFail, machine, 0);
+        self.fault(Verb::Start, machine, 0);
+        self.until_member(machine).await?;
+        self.write(machine, CROWD).await?;
+        ensure(reads() == before, Promise::Checkpoints, || {
+            format!("a start reads {} states", reads() - before)
+        })
+    }
+
+    /// Each replica on disk has one slot, reports its size, and has no whole snapshot. None has stopped without a cause.
+    pub(crate) async fn check_engines(&self, catalog: &Catalog) -> Verdict {
+        for node in self.cluster.ids().into_iter().filter(|node| is_on_disk(*node)) {
+            let placed = catalog.iter().filter(|(_, placed)| placed.nodes().any(|at| at == node));
+            let placed = Vec::from_iter(placed.map(|(group, _)| *group));
+            let has_no_more = async || {
+                let found = self
+                    .cluster
+                    .machine(node)
+                    .with(|| io::Result::Ok((stored_slots(ENGINE)?, whole_snapshots()?)));
+                let (mut slots, files) = found.map_err(|error| error.to_string())?;
+                slots.sort_unstable();
+                unless(slots.iter().map(|(group, _)| group).eq(&placed) && files.is_empty(), || {
+                    format!(
+                        "node {node} has the slots {slots:?} and the snapshots {files:?} for the groups {placed:?}"
+                    )
+                })
+            };
+            until(Promise::Frees, has_no_more).await?;
+            for group in placed.into_iter().take(SAMPLE as usize) {
+                let reports_size = async || {
+                    let size = self.cluster.clients.call(node, move |fleet| async move {
+                        fleet.read(group, Read::Stale, |ledger| Ledger::bytes(&ledger.freeze())).await
+                    });
+                    let (size, status) = (answer(size).await?, self.group_status(node, group).await?);
+                    unless(status.snapshot_bytes == size, || {
+                        format!("a slot of node {node} has {size} bytes: {status:?}")
+                    })
+                };
+                until(Promise::Space, reports_size).await?;
+            }
+        }
+        self.cluster.clients.ids().into_iter().try_for_each(judge_stops)
+    }
+}
+
+/// A node replaces a damaged replica by itself, which would hide an early purge from all other checks.
+fn judge_stops(machine: Machine) -> Verdict {
+    with_log(machine, |log| {
+        let from = engines(|all| all.judged.insert(machine, log.len())).unwrap_or(0);
+        let is_damaged = engines(|all| all.damaged.remove(&machine));
+        let has_cause = |line: &&str| match line.contains("the replica is damaged") {
+            true => is_damaged,
+            false => line.contains(POISONED) || line.contains(INJECTED),
+        };
+        let lines = log.get(from..).filter(|_| is_on_disk(machine)).unwrap_or_default().lines();
+        let loss = lines.clone().find(|line| line.contains("a peer lost acknowledged entries"));
+        let mut stops = lines.filter(|line| line.contains("a replica has stopped"));
+        count("replicas on disk that stopped", stops.clone().count() as u64);
+        let stop = stops.find(|line| !has_cause(line)).or(loss);
+        ensure(stop.is_none(), Promise::Intact, || format!("node {machine} logs {stop:?}"))
+    })
+}
+
+/// The snapshot files that hold a ledger, and not just a marker.
+fn whole_snapshots() -> io::Result<Vec<String>> {
+    let has_ledger = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(r#""life":"#);
+    let files =
+        fs::list(format!("{DATA}/groups"))?.into_iter().filter(|file| file.name().starts_with("group-"));
+    Ok(files.filter(|file| fs::read(&file.path).is_ok_and(has_ledger)).map(|file| file.name()).collect())
+}
+
+/// Counts a call of the engine, and begins the fault that waits for it. Returns whether the call must fail.
+pub(crate) fn begin(call: EngineCall) -> bool {
+    let Some(machine) = here() else { return false };
+    let armed = engines(|all| {
+        *all.calls.entry((machine, call)).or_default() += 1;
+        all.armed.get(&machine).filter(|act| act.numbers[1] == call as u64)?;
+        all.armed.remove(&machine)
+    });
+    let Some(Act { verb, numbers: [_, _, change, _] }) = armed else { return false };
+    count(&format!("{} met {call:?}", verb.name()), 1);
+    if let Some(world) = record::with(|record| record.world.upgrade()).filter(|_| verb == Verb::PowerFailIn) {
+        world.machine(address(machine)).fail_power_after(Some(change - 1));
+    }
+    verb == Verb::EngineError
+}
+
+pub(crate) fn copy_engine() -> io::Result<EngineCopy> {
+    fs::list(ENGINE)?.into_iter().map(|file| Ok((file.path.clone(), fs::read(file.path)?))).collect()
+}
+
+/// Removes the folder of the engine, and puts these files there.
+pub(crate) fn replace_engine(copy: EngineCopy) -> io::Result<()> {
+    count(if copy.is_empty() { "engines lost" } else { "engines replaced by an older copy" }, 1);
+    fs::remove_dir_all(ENGINE)?;
+    copy.into_iter().try_for_each(|(path, bytes)| fs::create_dir_all(ENGINE).and(fs::write(path, bytes)))
+}
+
+/// Returns whether the engine has a slot to damage.
+pub(crate) fn damage_slot(random: &mut Random) -> io::Result<bool> {
+    let slots = Vec::from_iter(stored_slots(ENGINE)?.into_iter().map(|(_, slot)| slot));
+    engines(|all| all.damaged_slots.insert(pick(random, &slots)));
+    count("slots damaged", (!slots.is_empty()).into());
+    Ok(!slots.is_empty())
+}
+
+pub(crate) fn is_on_disk(machine: Machine) -> bool {
+    engines(|all| all.machines.contains(&0) || all.machines.contains(&machine))
+}
+
+pub(crate) fn engines<T>(work: impl FnOnce(&mut Engines) -> T) -> T {
+    record::with(|record| work(&mut record.engines))
+}
