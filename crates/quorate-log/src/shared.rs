@@ -114,6 +114,8 @@ struct SharedLogInner {
     spare_bytes: AtomicU64,
     /// Size of the largest snapshot, in bytes. Entries leave that much free too.
     snapshot_bytes: Arc<AtomicU64>,
+    /// See [`SharedLog::leave_free`].
+    left_free: Arc<AtomicU64>,
 }
 
 /// What the records of the log amount to.
@@ -218,15 +220,25 @@ pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Resul
     // Below this, the writer takes a spare and watches the disk. It lies above the point at which entries stop.
     let (reserved, largest) =
         (log.shared.options.segment_bytes.saturating_mul(SEGMENTS_RESERVED), snapshots.largest());
-    log.leave_free(move || reserved.saturating_add(largest.load(Ordering::Relaxed).saturating_mul(2)));
+    let left_free = Arc::new(AtomicU64::new(0));
+    let others = Arc::clone(&left_free);
+    log.leave_free(move || {
+        let kept = largest.load(Ordering::Relaxed).saturating_add(others.load(Ordering::Relaxed));
+        reserved.saturating_add(kept.saturating_mul(2))
+    });
 
     let owner = Owner { openings: owner.openings.saturating_add(1), ..owner };
     log.save_vote(&record::encode_head(owner), Box::new(drop))?;
     writer.step()?;
 
     let (table, snapshot_bytes) = (Mutex::new(table), snapshots.largest());
-    let inner =
-        SharedLogInner { table, hook: OnceLock::new(), spare_bytes: AtomicU64::new(0), snapshot_bytes };
+    let inner = SharedLogInner {
+        table,
+        hook: OnceLock::new(),
+        spare_bytes: AtomicU64::new(0),
+        snapshot_bytes,
+        left_free,
+    };
     let log = SharedLog { log, inner: Arc::new(inner) };
     let deferred = defers_snapshots.then(|| snapshots.clone());
     writer.layer = Some(Box::new(Collector::new(log.clone(), bytes_max, deferred)));
@@ -450,6 +462,11 @@ impl<D: Directory> SharedLog<D> {
         self.free_for_entries(&state) > state.queued
     }
 
+    /// Lets [`has_space`](Self::has_space) keep this many more bytes free, for states that are stored on the same disk.
+    pub fn leave_free(&self, bytes: u64) {
+        self.inner.left_free.store(bytes, Ordering::Relaxed);
+    }
+
     /// Bytes that the disk has for further entries, without the space that [`has_space`](Self::has_space) keeps free.
     pub fn bytes_for_entries(&self) -> u64 {
         self.free_for_entries(&self.log.shared.lock())
@@ -532,6 +549,7 @@ impl<D: Directory> SharedLog<D> {
     /// The share of the `available` bytes that entries may use.
     fn without_reserve(&self, state: &LogBuffer, available: u64) -> u64 {
         let reserved = state.record_max().saturating_mul(SEGMENTS_RESERVED);
+        let reserved = reserved.saturating_add(self.inner.left_free.load(Ordering::Relaxed));
         available.saturating_sub(reserved).saturating_sub(self.inner.snapshot_bytes.load(Ordering::Relaxed))
     }
 

@@ -305,7 +305,7 @@ impl<S: StateMachine> Fleet<S> {
             replaced = status.map_or(0, |status| status.snapshot_bytes.saturating_add(status.log_bytes));
         }
         let bytes = snapshot.bytes.len();
-        if !client.setup.log.has_space_for_snapshot(client.setup.space_to_install(bytes), replaced) {
+        if !client.setup.log.has_space_for_snapshot(bytes, replaced) {
             return Err(GroupError::NoSpace { group: id });
         }
         let (setup, node, began) = (client.setup.clone(), client.setup.node, Instant::now());

@@ -24,7 +24,7 @@ pub struct Snapshots<D: Directory> {
     /// Number of saves, which gives each temporary file its own name.
     saves: Arc<AtomicU64>,
     sizes: Arc<Mutex<Sizes>>,
-    /// The largest of these sizes, plus the reserve. The log leaves that much space free, so it must fall when that snapshot shrinks or goes.
+    /// The largest of these sizes. The log leaves that much space free, so it must fall when that snapshot shrinks or goes.
     largest: Arc<AtomicU64>,
 }
 
@@ -34,8 +34,6 @@ struct Sizes {
     by_key: BTreeMap<u64, u64>,
     /// Size and key.
     ordered: BTreeSet<(u64, u64)>,
-    /// See [`Snapshots::set_reserve`].
-    reserve: u64,
 }
 
 impl<D: Directory> Snapshots<D> {
@@ -145,27 +143,14 @@ impl<D: Directory> Snapshots<D> {
         Ok(self.list()?.iter().filter_map(|name| key_of(name)).collect())
     }
 
-    /// Lets the log leave this many more bytes free, for states that are stored beside it. Does not block.
-    pub fn set_reserve(&self, bytes: u64) {
-        let mut sizes = self.sizes.lock();
-        sizes.reserve = bytes;
-        self.publish(&sizes);
-    }
-
-    fn publish(&self, sizes: &Sizes) {
-        let largest = sizes.ordered.last().map_or(0, |(size, _)| *size);
-        self.largest.store(largest.saturating_add(sizes.reserve), Ordering::Relaxed);
-    }
-
     fn set_size(&self, key: u64, size: Option<u64>) {
-        let mut sizes = self.sizes.lock();
-        let Sizes { by_key, ordered, .. } = &mut *sizes;
+        let Sizes { by_key, ordered } = &mut *self.sizes.lock();
         if let Some(old) = by_key.remove(&key) {
             ordered.remove(&(old, key));
         }
         by_key.extend(size.map(|size| (key, size)));
         ordered.extend(size.map(|size| (size, key)));
-        self.publish(&sizes);
+        self.largest.store(ordered.last().map_or(0, |(size, _)| *size), Ordering::Relaxed);
     }
 
     /// Makes a durable file the snapshot of a group. It is verified first, because the group keeps no older snapshot.

@@ -231,11 +231,6 @@ impl Setup {
         if let NewState::Disk(slots) = &self.new_state { Some(slots) } else { None }
     }
 
-    /// The disk space that a snapshot of this size takes when it is installed. On disk, that is its file and its slot.
-    pub(crate) fn space_to_install(&self, bytes: u64) -> u64 {
-        if self.slots().is_some() { bytes.saturating_mul(2) } else { bytes }
-    }
-
     /// Removes the snapshot file of a replica, and releases the slot that it names. Blocks.
     pub(crate) fn remove_snapshot(&self, key: Key) -> Result<(), ReplicaFailure> {
         self.snapshots.remove(key)?;

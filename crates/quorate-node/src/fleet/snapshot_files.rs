@@ -205,8 +205,7 @@ impl SnapshotFiles for ReplicaFiles {
     fn create(&self, from: &str, length: u64) -> io::Result<Self::Sink> {
         // The driver has checked the space for a small one.
         if length > SMALL_BYTES_MAX {
-            check_space(&self.setup, 0, self.setup.space_to_install(length), self.replaced)
-                .map_err(|error| self.fail(length, error))?;
+            check_space(&self.setup, 0, length, self.replaced).map_err(|error| self.fail(length, error))?;
             tracing::info!(group = self.group, from, bytes = length, "receiving a snapshot");
         }
         let file = self.clone().begin(length);

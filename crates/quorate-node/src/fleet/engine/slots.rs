@@ -247,7 +247,7 @@ impl Slots {
 
     /// Lets the shared log leave the space free that the engine needs. Does not block.
     pub(crate) fn reserve_space(&self) {
-        self.snapshots.set_reserve(self.spare_bytes());
+        self.log.leave_free(self.spare_bytes());
     }
 
     /// Whether a snapshot of this size can be loaded. Many engines do not recover from a full disk without a restart.
