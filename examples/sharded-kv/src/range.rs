@@ -14,8 +14,6 @@ use crate::snapshot;
 pub(crate) const FIRST: GroupId = 0;
 /// Maximum pairs that a split moves with one command.
 pub(crate) const PART_PAIRS_MAX: usize = 100;
-/// Size at which a part gets no further pair. It is also a response, which each replica stores until the caller has received it.
-const PART_BYTES: usize = 128 << 10;
 
 /// The first keys of ranges, with their groups.
 pub(crate) type Starts = BTreeMap<String, GroupId>;
@@ -287,14 +285,9 @@ impl Leaving {
 
     fn next_part(&self, rows: &Transaction, later: Starts) -> Result<Response, Failed> {
         let (keys, mut pairs) = (rows.keys(self.next.as_bytes(), PART_PAIRS_MAX + 1)?, Pairs::new());
-        let mut bytes = 0;
         for key in keys.iter().take(PART_PAIRS_MAX) {
             let value = rows.get(key)?.ok_or("a listed key has no value")?;
             pairs.insert(text(key)?, text(&value)?);
-            bytes += key.len() + value.len();
-            if bytes >= PART_BYTES {
-                break;
-            }
         }
         let is_last = pairs.len() == keys.len();
         Ok(Response::Splitting(Part { to: self.to, start: self.start.clone(), later, pairs, is_last }))

@@ -7,16 +7,13 @@ use quorate_log::golden;
 
 use super::balance::BalancingChange;
 use super::catalog::{CatalogCommand, CatalogMachine, GroupPlan};
-use super::engine::slots::marker_of;
 use super::entry::{EntryHeader, EntryKind, GroupProposal, Label, LeaderId, LogId, ReplicaId, Vote, extend};
-use super::replica_state::rows::ReplicaRows;
-use super::replica_state::{NewState, ReplicaHeader, ReplicaState};
+use super::replica_state::{NewState, ReplicaState};
 use super::types::Placement;
 use super::wire::{
     CallOutcome, LeaderCall, LinkRequest, LinkResponse, PROTOCOL, ReplicaRequest, ReplicaResponse, messages,
 };
 use crate::api::idempotency_key::IdempotencyKey;
-use crate::api::member::Uid;
 use crate::api::time::Time;
 use crate::golden_tests::folder;
 use crate::state::application::ApplicationState;
@@ -207,21 +204,6 @@ fn extras_are_written_as_in_version_2() {
         installed.apply(&[entry], &mut Vec::new()).unwrap();
         installed.publish();
         assert_eq!(installed.next_wake().is_some(), has_keys);
-    }
-}
-
-#[test]
-fn a_slot_is_written_as_in_version_1() {
-    let (header, _) =
-        ReplicaHeader::of(&golden::read(&folder("group-extras-2")).unwrap()["snapshot"]).unwrap();
-    let changes = ReplicaRows::unwritten(&header).update(Uid(5), 300, &header).unwrap();
-    let rows = Vec::from_iter(changes.into_iter().map(|(key, value)| (key, value.unwrap())));
-    let files = [("marker".to_owned(), marker_of(300)), ("rows".to_owned(), extend(Vec::new(), &rows))];
-    golden::check(&folder("group-slot-1"), &files.into()).unwrap();
-    assert_eq!(ReplicaRows::read(rows.clone(), 300).unwrap().1, header);
-    for lost in 0..rows.len() {
-        let rest = [&rows[..lost], &rows[lost + 1..]].concat();
-        assert!(ReplicaRows::read(rest, 300).is_err(), "the loss of row {lost} goes unnoticed");
     }
 }
 

@@ -1,6 +1,5 @@
 //! The sessions of the nodes that have proposed commands to a group, and their expiry.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -33,7 +32,7 @@ pub(super) struct NodeSessions {
 /// resets the session, and copies from an earlier start are ignored too.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NodeSession {
-    start: u64,
+    pub(super) start: u64,
     floor: u64,
     pub(super) outcomes: BTreeMap<u64, CallOutcome>,
     /// Calls of [`NodeSessions::expire_idle`] since its last request.
@@ -66,9 +65,9 @@ impl NodeSessions {
         self.active.keys().copied().chain(self.expired.iter().map(|tombstone| tombstone.node))
     }
 
-    pub(super) fn get(&self, node: u64) -> Option<Cow<'_, NodeSession>> {
-        let expired = || Some(Cow::Owned(self.expired.iter().find(|it| it.node == node)?.session()));
-        self.active.get(&node).map(Cow::Borrowed).or_else(expired)
+    pub(super) fn get(&self, node: u64) -> Option<NodeSession> {
+        let expired = || Some(self.expired.iter().find(|it| it.node == node)?.session());
+        self.active.get(&node).cloned().or_else(expired)
     }
 
     /// Replaces the sessions that were idle for [`IDLE_CHECKS_MAX`] calls of this by tombstones.

@@ -5,6 +5,7 @@
 //! | 0 | the format, the data directory, and the [`HeadRow`] |
 //! | 1, node | the session of that node |
 //! | 2, client, session | that session of a client |
+//! | 3, node, start, number | a large response in the session of a node |
 //! | 255, … | the idempotency keys, as for a single node |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,10 +15,12 @@ use quorate::sessions::Sessions;
 use serde::{Deserialize, Serialize};
 
 use super::ReplicaHeader;
+use super::node_sessions::NodeSession;
 use crate::api::member::Uid;
 use crate::fleet::engine::Slot;
 use crate::fleet::entry::{GroupMembership, GroupProposal, LogId, extend, split_format};
 use crate::fleet::extras::GroupExtras;
+use crate::fleet::wire::CallOutcome;
 use crate::state::command::{SessionReply, decode, decode_first, invalid};
 use crate::state::disk_state_machine::RaftMetadataChanges;
 use crate::state::idempotency::{IdempotencyTable, ROW_PREFIX};
@@ -28,6 +31,10 @@ const ROWS_FORMAT: u8 = 1;
 const HEAD: u8 = 0;
 const NODE: u8 = 1;
 const CLIENT: u8 = 2;
+const RESPONSE: u8 = 3;
+
+/// Size from which a response gets a row of its own. The session of a node is written again with each of its commands.
+const LARGE_BYTES: usize = 256;
 
 type Row = (Vec<u8>, Vec<u8>);
 
@@ -43,11 +50,14 @@ struct HeadRow {
     extras: Option<GroupExtras>,
     /// The numbers of the sessions of nodes, of those of clients, and of the keys. With a lost row, a retry would be applied again.
     counts: [usize; 3],
+    large_responses: usize,
 }
 
 /// What is stored in a slot, and what has changed since.
 #[derive(Default)]
-pub(crate) struct ReplicaRows {
+pub(super) struct ReplicaRows {
+    /// By node, the keys of the rows of large responses.
+    responses: BTreeMap<u64, BTreeSet<Vec<u8>>>,
     clients: BTreeSet<SessionKey>,
     keys: IdempotencyTable,
     changed_nodes: BTreeSet<u64>,
@@ -56,30 +66,32 @@ pub(crate) struct ReplicaRows {
 
 impl ReplicaRows {
     /// For a slot that has no rows yet.
-    pub(crate) fn unwritten(header: &ReplicaHeader) -> Self {
+    pub(super) fn unwritten(header: &ReplicaHeader) -> Self {
         let changed_clients = clients_of(header).into_iter().flat_map(Sessions::keys).collect();
         Self { changed_nodes: header.sessions.nodes().collect(), changed_clients, ..Self::default() }
     }
 
     /// Records the sessions that a proposal may change.
-    pub(crate) fn touch(&mut self, proposal: &GroupProposal) {
+    pub(super) fn touch(&mut self, proposal: &GroupProposal) {
         self.changed_nodes.insert(proposal.node);
         self.changed_clients.extend(proposal.command.request.map(|it| (it.id.client, it.id.session)));
     }
 
     /// The changes that bring the rows up to `header`.
-    pub(crate) fn update(
+    pub(super) fn update(
         &mut self,
         owner: Uid,
         slot: Slot,
         header: &ReplicaHeader,
     ) -> Result<RaftMetadataChanges, String> {
-        let head = extend(vec![ROWS_FORMAT], &(owner, HeadRow::of(slot, header)));
-        let mut changes = vec![(vec![HEAD], Some(head))];
+        let mut changes = Vec::new();
         for node in std::mem::take(&mut self.changed_nodes) {
-            let row = header.sessions.get(node).map(|session| extend(Vec::new(), &session));
-            changes.extend(row.map(|row| (extend(vec![NODE], &node), Some(row))));
+            if let Some(session) = header.sessions.get(node) {
+                self.update_node(node, session, &mut changes);
+            }
         }
+        let head = HeadRow::of(slot, header, self.large_responses());
+        changes.push((vec![HEAD], Some(extend(vec![ROWS_FORMAT], &(owner, head)))));
         let changed = std::mem::take(&mut self.changed_clients);
         if let Some(table) = clients_of(header) {
             let is_kept = |(client, session): &SessionKey| table.applied_at(*client, *session).is_some();
@@ -99,9 +111,30 @@ impl ReplicaRows {
         Ok(changes)
     }
 
+    fn update_node(&mut self, node: u64, mut session: NodeSession, changes: &mut RaftMetadataChanges) {
+        let mut stored = self.responses.remove(&node).unwrap_or_default();
+        session.outcomes.retain(|number, outcome| {
+            let is_large = matches!(outcome, CallOutcome::Response(bytes) if bytes.len() >= LARGE_BYTES);
+            if is_large {
+                let key = extend(vec![RESPONSE], &(node, session.start, number));
+                changes
+                    .extend((!stored.remove(&key)).then(|| (key.clone(), Some(extend(Vec::new(), outcome)))));
+                self.responses.entry(node).or_default().insert(key);
+            }
+            !is_large
+        });
+        changes.extend(stored.into_iter().map(|key| (key, None)));
+        changes.push((extend(vec![NODE], &node), Some(extend(Vec::new(), &session))));
+    }
+
+    fn large_responses(&self) -> usize {
+        self.responses.values().map(BTreeSet::len).sum()
+    }
+
     /// Reads all rows of a slot. The error is `InvalidData` if some are missing or damaged.
-    pub(crate) fn read(mut stored: Vec<Row>, slot: Slot) -> io::Result<(Self, ReplicaHeader)> {
+    pub(super) fn read(mut stored: Vec<Row>, slot: Slot) -> io::Result<(Self, ReplicaHeader)> {
         let unreadable = |cause| invalid(format!("its Raft metadata cannot be read: {cause}"));
+        let lost = || invalid("rows of its Raft metadata were lost, or not deleted");
         let head = head_of(&stored).ok_or_else(|| invalid("its state has lost its Raft metadata"))?;
         let (_, head) = split_format(head, ROWS_FORMAT).map_err(io::Error::other)?;
         let (_, head): (Uid, HeadRow) = decode(head).map_err(unreadable)?;
@@ -110,11 +143,12 @@ impl ReplicaRows {
                 "two slots overlap; test the storage engine with `check_storage_engine`",
             ));
         }
-        let HeadRow { applied, members_at, members, is_sealed, extras, counts, .. } = head;
+        let HeadRow { applied, members_at, members, is_sealed, extras, counts, large_responses, .. } = head;
         let mut clients = extras.as_ref().and_then(|extras| Some(extras.clients.as_ref()?.part([])));
         stored.sort_unstable();
         let keys = stored.split_off(stored.partition_point(|(key, _)| key.first() != Some(&ROW_PREFIX)));
-        let (keys, mut nodes) = (IdempotencyTable::read_rows(&keys)?, BTreeMap::new());
+        let (keys, mut nodes) = (IdempotencyTable::read_rows(&keys)?, BTreeMap::<u64, NodeSession>::new());
+        let mut rows = Self { keys: keys.clone(), ..Self::default() };
         for (key, value) in &stored {
             match (key.as_slice(), &mut clients) {
                 ([HEAD], _) => {}
@@ -122,14 +156,19 @@ impl ReplicaRows {
                     nodes.insert(decode(node).map_err(unreadable)?, decode(value).map_err(unreadable)?);
                 }
                 ([CLIENT, ..], Some(table)) => table.absorb(decode(value).map_err(unreadable)?),
+                ([RESPONSE, request @ ..], _) => {
+                    let (node, _start, number): (u64, u64, u64) = decode(request).map_err(unreadable)?;
+                    nodes
+                        .get_mut(&node)
+                        .ok_or_else(lost)?
+                        .outcomes
+                        .insert(number, decode(value).map_err(unreadable)?);
+                    rows.responses.entry(node).or_default().insert(key.clone());
+                }
                 _ => return Err(invalid("a row of its Raft metadata has a wrong key")),
             }
         }
-        let rows = Self {
-            clients: clients.iter().flat_map(Sessions::keys).collect(),
-            keys: keys.clone(),
-            ..Self::default()
-        };
+        rows.clients.extend(clients.iter().flat_map(Sessions::keys));
         let extras = extras.map(|extras| {
             Box::new(GroupExtras {
                 keys: extras.keys.and(Some(keys)),
@@ -139,15 +178,15 @@ impl ReplicaRows {
         });
         let header =
             ReplicaHeader { applied, members_at, members, sessions: nodes.into(), is_sealed, extras };
-        if counts_of(&header) != counts {
-            return Err(invalid("rows of its Raft metadata were lost, or not deleted"));
+        if counts_of(&header) != counts || rows.large_responses() != large_responses {
+            return Err(lost());
         }
         Ok((rows, header))
     }
 }
 
 impl HeadRow {
-    fn of(slot: Slot, header: &ReplicaHeader) -> Self {
+    fn of(slot: Slot, header: &ReplicaHeader, large_responses: usize) -> Self {
         let extras = header.extras.as_deref().map(|extras| GroupExtras {
             keys: extras.keys.as_ref().map(|_| IdempotencyTable::default()),
             clients: extras.clients.as_ref().map(|table| table.part([]).into()),
@@ -162,6 +201,7 @@ impl HeadRow {
             is_sealed,
             extras,
             counts: counts_of(header),
+            large_responses,
         }
     }
 }
@@ -186,4 +226,39 @@ fn counts_of(header: &ReplicaHeader) -> [usize; 3] {
         clients_of(header).map_or(0, Sessions::len),
         keys.map_or(0, |keys| keys.size().0),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_log::golden;
+
+    use super::*;
+    use crate::fleet::engine::slots::marker_of;
+    use crate::golden_tests::folder;
+
+    #[test]
+    fn a_slot_is_written_as_in_version_1_and_a_large_response_only_once() {
+        let (mut header, _) =
+            ReplicaHeader::of(&golden::read(&folder("group-extras-2")).unwrap()["snapshot"]).unwrap();
+        header.sessions.activate(1).outcomes.insert(9, CallOutcome::Response(vec![7; LARGE_BYTES].into()));
+        let changes = ReplicaRows::unwritten(&header).update(Uid(5), 300, &header).unwrap();
+        let stored = Vec::from_iter(changes.into_iter().map(|(key, value)| (key, value.unwrap())));
+        let files = [("marker".to_owned(), marker_of(300)), ("rows".to_owned(), extend(Vec::new(), &stored))];
+        golden::check(&folder("group-slot-1"), &files.into()).unwrap();
+        for lost in 0..stored.len() {
+            let rest = [&stored[..lost], &stored[lost + 1..]].concat();
+            assert!(ReplicaRows::read(rest, 300).is_err(), "the loss of row {lost} goes unnoticed");
+        }
+
+        let (mut rows, read) = ReplicaRows::read(stored, 300).unwrap();
+        assert_eq!(read, header);
+        let mut changed_responses = |header: &ReplicaHeader| {
+            rows.changed_nodes.insert(1);
+            let changes = rows.update(Uid(5), 300, header).unwrap().into_iter();
+            Vec::from_iter(changes.filter(|(key, _)| key[0] == RESPONSE).map(|(_, value)| value))
+        };
+        assert_eq!(changed_responses(&header), []);
+        header.sessions.activate(1).outcomes.clear();
+        assert_eq!(changed_responses(&header), [None]);
+    }
 }
