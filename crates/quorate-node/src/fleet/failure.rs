@@ -19,8 +19,7 @@ pub(crate) enum ReplicaFailure {
     Damage(String),
     /// A new replica would fail in the same way, for example because the state machine panics. The replica stops, and keeps its data.
     Fatal(String),
-    /// The storage engine has failed, which says nothing about the entry. The replica stops, and keeps its data.
-    #[error("the storage engine has failed ({0}); check its disk, and start the node again")]
+    /// The storage engine has failed. Other replicas may not fail. The replica stops, and keeps its data.
     Engine(String),
 }
 
@@ -31,7 +30,7 @@ impl ReplicaFailure {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::Transient(cause),
             _ if lacks_descriptors(error) => Self::Transient(cause),
             _ if is_damage(error) => Self::Damage(cause),
-            _ => Self::Engine(cause),
+            _ => Self::Engine(format!("the storage engine has failed: {cause}")),
         }
     }
 

@@ -49,6 +49,9 @@ use crate::storage::state_bytes::StateBytes;
 /// Bytes that are read for the first attempt to decode the header of a snapshot.
 const HEADER_READ_BYTES: usize = 4096;
 
+/// Begins the cause of a failure that concerns one entry.
+pub(crate) const CANNOT_APPLY: &str = "cannot apply log entry";
+
 /// Interval between the calls of [`ReplicaState::expire_responses`].
 pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -268,7 +271,7 @@ impl ReplicaState {
     ) -> Result<u64, String> {
         let index = quorate_core::log::next_index(header.applied.as_ref());
         let outcome = self.outcome_of(header, index, entry, inspect, apply);
-        let outcome = outcome.map_err(|cause| format!("cannot apply log entry {index}: {cause}"))?;
+        let outcome = outcome.map_err(|cause| format!("{CANNOT_APPLY} {index}: {cause}"))?;
         outcomes.extend(outcome.map(|outcome| (index, outcome)));
         Ok(index)
     }
@@ -619,7 +622,10 @@ impl FrozenReplica {
         let may_stream = spool.needs_disk;
         match self.write_after(&head, &mut spool).and_then(|()| spool.finish()) {
             Err(error) if may_stream && !is_damage(&error) => {
-                ViewStream::new(Box::new(move |out| self.write_after(&head, out))).map(Into::into)
+                // If the view has failed, and not the spool, only the first error has the cause.
+                ViewStream::new(Box::new(move |out| self.write_after(&head, out)))
+                    .map(Into::into)
+                    .or(Err(error))
             }
             spooled => spooled,
         }

@@ -98,6 +98,8 @@ pub enum Switch {
 
     // Failures.
     OpenFails,
+    /// `view` and `next_wake` lack file descriptors.
+    ReadsFail,
     NoSpaceToWrite,
     NoSpaceToSync,
     SyncFails,
@@ -423,6 +425,9 @@ impl DiskStateMachine for StoredMap {
     }
 
     fn next_wake(&self) -> Result<Option<Time>, Failed> {
+        if self.store.has(Switch::ReadsFail) {
+            return Err(std::io::Error::from_raw_os_error(24).into());
+        }
         Ok(self.store.map(&self.store.rows(), self.slot).next_wake())
     }
 
@@ -438,6 +443,9 @@ impl DiskStateMachine for StoredMap {
     }
 
     fn view(&self) -> Result<Self::View, Failed> {
+        if self.store.has(Switch::ReadsFail) {
+            return Err(std::io::Error::from_raw_os_error(24).into());
+        }
         let (store, slot, rows) = (self.store.clone(), self.slot, self.store.rows());
         let known = store.view_enders.lock().unwrap().len();
         Ok(Box::new(move || {

@@ -354,6 +354,10 @@ async fn a_directory_moves_from_memory_to_disk_but_not_back() {
         old.group(group).propose(append("text", "b")).await.unwrap();
     }
     old.shutdown().await;
+    nodes.engine(1).switch_on(Switch::OpenFails);
+    fails!(nodes.try_start(1), StartError::Storage { .. });
+    nodes.engine(1).reset();
+    in_memory().await.unwrap().shutdown().await;
     for _ in 0..2 {
         let one = nodes.start(1).await;
         assert_eq!(one.group(1).propose_with_key(key(), append("text", "a")).await, Ok(first));
@@ -557,4 +561,31 @@ async fn a_damaged_slot_is_replaced() {
         eventually(async || nodes.engine(id).slots(), |slots| !slots.contains(&damaged)).await;
         until_text(fleet, &text(&one).await).await;
     }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_slot_with_one_command_survives_a_restart() {
+    let nodes = Nodes::new();
+    let one = nodes.start(1).await;
+    one.create(1, Placement::voters([1])).await.unwrap();
+    add(&one, "a").await;
+    pass(2).await;
+    let before = slot(&one).await;
+    assert_eq!(slot(&nodes.restart(&one).await).await, before);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_move_and_a_timer_continue_after_reads_have_failed() {
+    let nodes = Nodes::new();
+    let ([one], two) = (nodes.with_group().await, nodes.start(2).await);
+    nodes.engine(1).switch_on(Switch::ReadsFail);
+    one.group(1).propose(Change::Expire("text".to_owned(), 2)).await.unwrap();
+    nodes.engine(1).reset();
+    until_text(&one, "").await;
+    add(&one, "b").await;
+    nodes.engine(1).switch_on(Switch::ReadsFail);
+    fails!(hasty(&one).place(1, Placement::voters([1, 2])), _);
+    pass(2).await;
+    nodes.engine(1).reset();
+    until_text(&two, "b").await;
 }

@@ -168,6 +168,9 @@ impl From<StartError> for Failure {
             StartError::NoSpace { .. } => Self::new(Exit::Failed, "no_space", error),
             StartError::PartMissing { .. } => Self::new(Exit::Failed, "part_missing", error),
             StartError::Bind { .. } => Self::new(Exit::Failed, "bind", error),
+            StartError::StateOnDisk { dir } if dir.ends_with("groups/state") => {
+                Self::new(Exit::Usage, "state_on_disk", error)
+            }
             StartError::StateOnDisk { dir } => {
                 let message = format!(
                     "the state of this node is on disk, in {}: leave out --state memory, or replace the node by a new one (member replace); a program for a state in memory, such as a server without the feature `disk`, cannot use it",

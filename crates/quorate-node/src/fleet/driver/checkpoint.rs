@@ -25,14 +25,17 @@ use crate::fleet::types::GroupId;
 use crate::state::disk_state_machine::NoSpaceYet;
 
 /// Maximum replicas in one checkpoint. They all take its result in one round.
-const REPLICAS_MAX: usize = 4096;
+const REPLICAS_MAX: usize = 1024;
+
+/// Duration of a checkpoint from which the disk counts as hanging, in election timeouts.
+const HANG_TIMEOUTS: u32 = 60;
 
 #[derive(Default)]
 pub(crate) struct Checkpoints {
     pub(crate) waiting: VecDeque<CheckpointRequest>,
     /// Whether a sync is due although no replica waits for it.
     pub(super) needs_sync: bool,
-    is_running: bool,
+    running_since: Option<Time>,
     is_destroying: bool,
     /// When to look for damage and for unused slots.
     next_scan: Time,
@@ -54,18 +57,24 @@ impl FleetDriver {
             self.scan(slots.clone());
         }
         let checkpoints = &mut self.context.checkpoints;
-        if !checkpoints.is_running && (checkpoints.needs_sync || !checkpoints.waiting.is_empty()) {
-            (checkpoints.is_running, checkpoints.needs_sync) = (true, false);
+        if checkpoints.running_since.is_none() && (checkpoints.needs_sync || !checkpoints.waiting.is_empty())
+        {
+            (checkpoints.running_since, checkpoints.needs_sync) = (Some(self.context.now), false);
             let requests = checkpoints.waiting.drain(..checkpoints.waiting.len().min(REPLICAS_MAX)).collect();
             let job = move || (0, JobResult::Checkpoint(checkpoint(&slots, requests)));
             self.context.workers.spawn(&self.context.setup.host, job);
         }
     }
 
+    pub(super) fn checkpoint_hangs(&self) -> bool {
+        let limit = self.context.setup.options.election_timeout_max.saturating_mul(HANG_TIMEOUTS);
+        self.context.checkpoints.running_since.is_some_and(|since| self.context.now >= since + limit)
+    }
+
     pub(super) fn finish_checkpoint(&mut self, results: io::Result<Vec<(Key, JobResult)>>) {
         match results {
             Ok(results) => {
-                self.context.checkpoints.is_running = false;
+                self.context.checkpoints.running_since = None;
                 results.into_iter().for_each(|(key, built)| self.take_result(key, built));
             }
             // No further checkpoint begins. The system may have dropped the data, and would report a second sync as successful.

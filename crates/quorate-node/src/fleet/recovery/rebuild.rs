@@ -231,6 +231,9 @@ impl StoredReplica {
                 tracing::warn!(group = self.group, cause, "the state of a surviving replica cannot be read");
                 Ok(None)
             }
+            Err(ReplicaFailure::Engine(cause)) => Err(format!(
+                "{cause}; repair that disk. To recover without its states, stop that node, move its folder groups/state away, and start it"
+            )),
             bytes => Ok(Some(bytes?)),
         }
     }

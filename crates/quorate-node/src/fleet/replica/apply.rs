@@ -12,7 +12,7 @@ use crate::fleet::catalog::GroupPlan;
 use crate::fleet::context::{APPEND_BYTES_MAX, DriverContext, JobResult};
 use crate::fleet::entry::{Key, LogId};
 use crate::fleet::failure::ReplicaFailure;
-use crate::fleet::replica_state::ReplicaState;
+use crate::fleet::replica_state::{CANNOT_APPLY, ReplicaState};
 use crate::fleet::skip::{blank, with_remedy};
 use crate::fleet::timers::GroupTimer;
 use crate::fleet::types::GroupId;
@@ -87,6 +87,9 @@ impl GroupReplica {
             // These commands may have made the state smaller. Only a new snapshot shows that, and gives the disk space back.
             self.compact();
         }
+        if !outcomes.is_empty() {
+            self.request_first_marker();
+        }
         self.complete_proposals(context, outcomes);
     }
 
@@ -129,6 +132,9 @@ pub(super) fn apply_up_to(
         };
         applied.map_err(|failure| match failure {
             ReplicaFailure::Fatal(cause) => with_remedy(cause, group, machine, &entries).into(),
+            ReplicaFailure::Engine(cause) if cause.starts_with(CANNOT_APPLY) => {
+                ReplicaFailure::Engine(with_remedy(cause, group, machine, &entries))
+            }
             other => other,
         })?;
         next += entries.len() as u64;

@@ -88,6 +88,7 @@ impl GroupReplica {
                 // An error means that a message waits already, or that the start has returned.
                 let _ = loading.progress.try_send(());
                 self.loading = None;
+                self.request_first_marker();
             }
             Err(ReplicaFailure::Transient(cause)) => {
                 tracing::debug!(group = self.group, cause, "cannot load a state; trying again");

@@ -132,6 +132,13 @@ impl GroupReplica {
         awaits_replay && !self.snapshots.is_repairing && log.has_space_for_snapshot(log.bytes() / 2, 0)
     }
 
+    /// Without a marker, each start would discard the slot, and apply the whole log again.
+    pub(super) fn request_first_marker(&mut self) {
+        if self.machine.is_on_disk() && self.core.snapshot().is_none() && !self.snapshots.is_writing {
+            self.core.snapshot_now();
+        }
+    }
+
     /// Lets a state on disk join the next [checkpoint](crate::fleet::driver::checkpoint), if a snapshot is due.
     pub(super) fn request_checkpoint(&mut self, context: &mut DriverContext) {
         if let Some(disk) = self.machine.on_disk()

@@ -11,7 +11,7 @@ use quorate::rt::nonpoison::Mutex;
 use quorate_core::log::next_index;
 
 use super::rows::ReplicaRows;
-use super::{AnyState, ReplicaHeader, ReplicaState, Typed};
+use super::{AnyState, CANNOT_APPLY, ReplicaHeader, ReplicaState, Typed};
 use crate::api::time::Time;
 use crate::fleet::engine::Slot;
 use crate::fleet::engine::slots::{SlotGuard, Slots};
@@ -153,11 +153,14 @@ impl DiskReplica {
     pub(super) fn fill(&self, input: &mut dyn Read) -> Result<Arc<SlotStore>, ReplicaFailure> {
         let store = self.open(self.slots.create())?;
         let input = &mut UntilClosed { inner: input, is_closed: &self.slots.is_closed };
-        match call(|| read_all(store.for_writing(), input)).map_err(ReplicaFailure::from) {
-            // The bytes have a checksum, so a new replica could not read them either.
-            Err(ReplicaFailure::Damage(cause)) => Err(format!("the snapshot cannot be read: {cause}").into()),
-            read => read.map(|()| store),
-        }
+        let Err(error) = call(|| read_all(store.for_writing(), input)) else { return Ok(store) };
+        Err(match ReplicaFailure::of_engine(&error) {
+            transient @ ReplicaFailure::Transient(_) => transient,
+            // This is never damage: the bytes have a checksum, so a new replica could not read them either.
+            _ => {
+                ReplicaFailure::Engine(format!("`read_snapshot` cannot read or store the snapshot: {error}"))
+            }
+        })
     }
 
     /// Stores the whole header in a slot that was just filled.
@@ -225,7 +228,8 @@ impl ReplicaState {
             run_batch(store.for_writing(), |apply| {
                 for (index, entry) in (first..).zip(entries).take(BATCH_ENTRIES_MAX) {
                     let apply: ApplyCommand<'_> = &mut |at, command, is_awaited| {
-                        apply(at, command, is_awaited).inspect_err(|error| failure = engine_failure(error))
+                        apply(at, command, is_awaited)
+                            .inspect_err(|error| failure = engine_failure(index, error))
                     };
                     let apply = &mut |at, command: &_| self.apply_command(at, command, &mut applying, apply);
                     let applied = self.apply_one(header, entry, outcomes, &mut |it| rows.touch(it), apply);
@@ -262,8 +266,12 @@ impl ReplicaState {
 }
 
 /// The failure of the storage engine, if that is why a command has failed.
-fn engine_failure(error: &Failed) -> Option<ReplicaFailure> {
-    error.downcast_ref().map(|StoreFailed(error)| ReplicaFailure::of_engine(error))
+fn engine_failure(index: u64, error: &Failed) -> Option<ReplicaFailure> {
+    let StoreFailed(error) = error.downcast_ref()?;
+    Some(match ReplicaFailure::of_engine(error) {
+        ReplicaFailure::Engine(cause) => ReplicaFailure::Engine(format!("{CANNOT_APPLY} {index}: {cause}")),
+        other => other,
+    })
 }
 
 fn torn() -> io::Error {

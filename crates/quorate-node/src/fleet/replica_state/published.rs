@@ -1,6 +1,7 @@
 //! What the driver and subscribers need to know of a replica's state. They must not wait for a command, so the workers publish a copy.
 
 use std::sync::MutexGuard;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
@@ -14,6 +15,8 @@ use crate::state::client_sessions::reply_to_duplicate;
 use crate::state::command::unpanicked;
 use crate::state::feed::FeedError;
 use crate::state::idempotency::IdempotencyTable;
+
+const TIMER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct PublishedState {
@@ -33,6 +36,7 @@ impl ReplicaState {
         let header = self.header();
         let keys = header.extras.as_ref().and_then(|extras| extras.keys.clone());
         self.published().usage.count(header.extras.as_deref());
+        let time = header.extras.as_ref().and_then(|extras| extras.time).unwrap_or_default();
         // The driver publishes an empty state, and must not wait for the storage engine.
         let disk = self.on_disk().filter(|_| header.applied.is_some());
         drop(header);
@@ -40,7 +44,11 @@ impl ReplicaState {
         let has_timers = self.application.wake_version().is_some() && !self.is_sealed();
         let next_wake = match disk {
             _ if !has_timers => Ok(None),
-            Some(disk) => disk.next_wake().map_err(|error| error.to_string()),
+            Some(disk) => Ok(disk.next_wake().unwrap_or_else(|error| {
+                // A wake entry fires only the timers that are due, and this is called again after it.
+                tracing::warn!(group = self.group, %error, "cannot read the next timer; trying again");
+                Some(time + TIMER_RETRY_INTERVAL)
+            })),
             None => self.application.next_wake(),
         };
         let next_wake = next_wake
