@@ -15,6 +15,7 @@ use crate::fleet::checks::answer;
 use crate::fleet::clients::{Call, Read};
 use crate::fleet::ledger::Load;
 use crate::fleet::model::{Before, Change, View};
+use crate::fleet::on_disk::{EngineCall, calls, is_on_disk};
 use crate::fleet::play::Play;
 use crate::fleet::program::{DATA, Machine, listen_addr};
 use crate::fleet::record::{self, count};
@@ -146,11 +147,16 @@ fn store(bytes: &[u8]) -> Result<(), Box<dyn Error>> {
 async fn read_restored() -> Result<States, Box<dyn Error + Send + Sync>> {
     let builder = Node::builder(1, DATA, listen_addr(ARCHIVE)).insecure_peers().bootstrap();
     let (fleet, mut states) = (AnyFleet::start(builder, Limits::default()).await?, States::new());
+    let before = calls(ARCHIVE, EngineCall::Restored);
     fleet.restore(FILE).await?;
     for group in fleet.groups() {
         states
             .insert(group, fleet.read(group, Read::Quorum, |ledger| (ledger.view, ledger.has_token)).await?);
     }
     fleet.abort().await;
+    let used = states.values().filter(|(view, _)| view.length > 0).count() as u64;
+    if is_on_disk(ARCHIVE) && calls(ARCHIVE, EngineCall::Restored) - before < used {
+        return Err("a state on disk is not told that it was restored".into());
+    }
     Ok(states)
 }

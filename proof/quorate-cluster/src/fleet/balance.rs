@@ -25,7 +25,7 @@ const ABSENCE: Duration = Duration::from_secs(6);
 /// Time for which even placements must stay. The balancer looks once in a second.
 const STEADY: Duration = Duration::from_millis(2500);
 /// Maximum time until they do. A node that was full gets no replicas for 20 s.
-const BALANCED_WITHIN: Duration = Duration::from_secs(90);
+pub(crate) const BALANCED_WITHIN: Duration = Duration::from_secs(90);
 /// Maximum time for which moves that hang hold up the others: 60 election timeouts, and some rounds of the balancer.
 const STALL_MAX: Duration = Duration::from_secs(65);
 /// Maximum time for which the balancer remembers a stopped replica: 20 election timeouts, and one round.

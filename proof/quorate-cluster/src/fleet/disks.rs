@@ -92,6 +92,12 @@ impl Play<'_> {
         count("snapshots that did not fit", 1);
         self.complete(Promise::Space, source, LARGE, Change::Place(Placement::voters([source]))).await?;
         serves().await?;
+        if let Some(target) = others.into_iter().find(|other| *other != source && is_on_disk(source)) {
+            // A slot has no snapshot file, and a full disk cannot take one.
+            self.fault(Verb::Fill, source, 0);
+            self.complete(Promise::Space, target, LARGE, Change::Place(Placement::voters([target]))).await?;
+            self.fault(Verb::Heal, 0, 0);
+        }
         self.complete(Promise::Space, source, LARGE, Change::Remove).await?;
         self.complete(Promise::Space, source, SMALL, Change::Remove).await?;
         // The balancer would avoid the small disk, which the model takes for a healthy one.
@@ -105,7 +111,8 @@ impl Play<'_> {
     /// A node that runs notices damage only when it reads it. So the machine `behind` misses commands before, and needs them afterwards.
     pub(crate) async fn damage(&mut self, machine: Machine, act: Act, behind: Machine) -> Verdict {
         let replaces_engine = act.has("file=engine") || act.has("file=older-engine");
-        let has_file = is_on_disk(machine) || !replaces_engine && !act.has("file=slot");
+        let is_in_slot = act.has("file=slot") || act.has("file=cold-slot");
+        let has_file = is_on_disk(machine) || !replaces_engine && !is_in_slot;
         let Some(others) = self.others(machine).filter(|_| has_file) else { return Ok(()) };
         self.calm().await?;
         let (groups, lost) = (settled_groups(), BTreeSet::from([machine]));
@@ -138,7 +145,7 @@ impl Play<'_> {
         let (suffix, random) = (if act.has("file=snapshot") { ".snap" } else { ".seg" }, &mut self.random);
         let is_damaged = self.cluster.offline(machine, || match replaces_engine {
             true => replace_engine(older).map(|()| true),
-            false if act.has("file=slot") => damage_slot(random),
+            false if is_in_slot => damage_slot(random, act.has("file=cold-slot")),
             false => damage_file(suffix, random),
         })?;
         engines(|all| all.damaged.insert(machine));

@@ -56,6 +56,9 @@ fn put_on_disk(acts: &mut Vec<Act>, random: Random) {
     }
     (0..3).for_each(|_| draw.engine_fault(voters == 0));
     let created = acts.iter().position(|act| act.verb == Verb::Wait).map_or(acts.len(), |at| at + 1);
+    if voters == 0 && acts.iter().any(|act| act.verb == Verb::Balance) {
+        acts.push(Act::new(Verb::Outgrow, &[draw.node()]));
+    }
     acts.splice(created..created, draw.acts);
 }
 
@@ -184,12 +187,14 @@ impl Draw {
 
     fn engine_fault(&mut self, allows_operations: bool) {
         let (node, group, call) = (self.node(), self.group(), 1 + self.random.below(4));
-        let (other, change, file) = (self.other(node), 1 + self.random.below(12), 3 + self.random.below(3));
+        let (other, change, file) = (self.other(node), 1 + self.random.below(12), 3 + self.random.below(4));
         self.add_one_of([Verb::Clients, Verb::Rest], &[]);
-        match self.random.below(if allows_operations { 16 } else { 12 }) {
+        match self.random.below(if allows_operations { 20 } else { 12 }) {
             0..9 => self.add(Verb::PowerFailIn, &[node, call, change]),
             9..12 => self.add(Verb::EngineError, &[node, 1 + call % 2]),
             12 => return self.add(Verb::Checkpoint, &[node]),
+            13 | 14 => return self.add(Verb::Starve, &[node, 1 + call % 2]),
+            15 => return self.add(Verb::VerifyBusy, &[node, group]),
             _ => return self.add(Verb::Damage, &[node, file, other * (call % 2)]),
         }
         // The group leaves the node and returns, so that its engine gets each kind of call.

@@ -16,7 +16,7 @@ use quorate_node::{
 };
 
 use crate::fleet::ledger::{Command, Frozen, Ledger};
-use crate::fleet::on_disk::{EngineCall, INJECTED, begin, engines};
+use crate::fleet::on_disk::{EngineCall, HEAVY, HEAVY_BYTES, INJECTED, begin, engines, is_starved};
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, ensure};
 
@@ -94,7 +94,8 @@ impl StorageEngine for Engine {
     }
 
     fn bytes(&self, slot: Slot) -> Result<u64, Failed> {
-        Ok(self.slots.lock().get(&slot).map_or(0, |journal| Ledger::bytes(&journal.lock().data)))
+        let bytes = |data: &Frozen| if data.0.group == HEAVY { HEAVY_BYTES } else { Ledger::bytes(data) };
+        Ok(self.slots.lock().get(&slot).map_or(0, |journal| bytes(&journal.lock().data)))
     }
 
     fn destroy(&self, slot: Slot) -> Result<(), Failed> {
@@ -112,6 +113,9 @@ impl StorageEngine for Engine {
     }
 
     fn sync(&self) -> Result<(), Failed> {
+        if is_starved(EngineCall::Sync) {
+            return Err(NoSpaceYet.into());
+        }
         let fails = begin(EngineCall::Sync);
         for journal in self.slots.lock().values() {
             if fails { journal.lock().lose_unsynced() } else { journal.lock().sync() }?;
@@ -233,7 +237,9 @@ impl DiskStateMachine for DiskLedger {
                 Ok(())
             },
         )?;
-        if begin(EngineCall::Apply) {
+        if is_starved(EngineCall::Apply) {
+            Err(NoSpaceYet.into())
+        } else if begin(EngineCall::Apply) {
             Err(INJECTED.into())
         } else {
             self.journal.lock().commit(ledger.freeze(), rows)
@@ -275,9 +281,16 @@ impl DiskStateMachine for DiskLedger {
     }
 
     fn restored(&self, index: u64) -> Result<(), Failed> {
+        begin(EngineCall::Restored);
         let mut ledger = self.ledger();
         ledger.restored(index);
         self.journal.lock().commit(ledger.freeze(), Vec::new())
+    }
+
+    fn damage(&self) -> Option<String> {
+        let slot = self.journal.lock().slot;
+        engines(|all| all.cold_damage.contains(&slot))
+            .then(|| "a scrub has found a wrong checksum".to_owned())
     }
 
     fn next_wake(&self) -> Result<Option<Time>, Failed> {

@@ -3,22 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_host::fs;
-use quorate_node::Snapshot as _;
-use quorate_node::fleet::{Placement, Slot};
+use quorate_node::fleet::{GroupId, HealthProblem, Placement, Slot};
 use quorate_node::testing::Random;
-use tokio::time::sleep;
+use quorate_node::{AlarmKind, Snapshot as _};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::acts::{Act, Verb};
-use crate::fleet::checks::{Catalog, SAMPLE, answer, unless, until};
+use crate::divergence::Replicas as _;
+use crate::fleet::balance::BALANCED_WITHIN;
+use crate::fleet::checks::{Catalog, SAMPLE, answer, unless, until, within};
 use crate::fleet::clients::Read;
 use crate::fleet::engine::stored_slots;
 use crate::fleet::ledger::{Ledger, Load, POISONED};
+use crate::fleet::model::Change;
 use crate::fleet::play::{CROWD, Play, pick};
-use crate::fleet::program::{DATA, Machine};
+use crate::fleet::program::{DATA, Machine, id_of};
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, ensure};
 use crate::simulation::events::with_log;
@@ -29,6 +33,13 @@ const ENGINE: &str = "/data/groups/state";
 pub(crate) const INJECTED: &str = "the engine has an injected error";
 /// The groups that `checkpoint` writes to.
 const CHECKPOINT_GROUPS: u64 = 24;
+/// The groups of `starve` and `outgrow`.
+const STARVED: GroupId = 94;
+pub(crate) const HEAVY: GroupId = 95;
+/// The size that an engine reports for a slot of [`HEAVY`]. It is more than ten times that of any disk.
+pub(crate) const HEAVY_BYTES: u64 = 1 << 40;
+/// Maximum time of the verification in `verify-busy`. Each attempt that misses its index makes the next one four times as long.
+const VERIFIED_WITHIN: Duration = Duration::from_secs(2);
 
 /// The calls that the checker counts. Acts name the first ones, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +49,7 @@ pub(crate) enum EngineCall {
     Fill,
     Destroy,
     Read,
+    Restored,
 }
 
 /// What the checker knows of the engines of all machines.
@@ -48,6 +60,10 @@ pub(crate) struct Engines {
     /// The act that waits for a call of each engine.
     pub(crate) armed: BTreeMap<Machine, Act>,
     pub(crate) damaged_slots: BTreeSet<Slot>,
+    /// The slots with damage that no call meets. Only `damage()` reports it.
+    pub(crate) cold_damage: BTreeSet<Slot>,
+    /// The call that finds no space.
+    starved: Option<(Machine, EngineCall)>,
     /// The machines on which an act has damaged or refilled a replica since the last check.
     pub(crate) damaged: BTreeSet<Machine>,
     calls: BTreeMap<(Machine, EngineCall), u64>,
@@ -80,13 +96,13 @@ impl Play<'_> {
 
     /// Many groups turn the log of a node over, with far fewer syncs than snapshots. Then it starts without reading any data.
     pub(crate) async fn checkpoint(&mut self, machine: Machine) -> Verdict {
-        if !is_on_disk(machine) || !self.cluster.ids().contains(&machine) {
+        if !self.runs_on_disk(machine) {
             return Ok(());
         }
         self.calm().await?;
         self.crowd(CHECKPOINT_GROUPS, Placement::voters([machine])).await;
         self.check().await?;
-        let calls = |call| engines(|all| all.calls.get(&(machine, call)).copied().unwrap_or(0));
+        let calls = |call| calls(machine, call);
         let built = async || self.status(machine).await.map_or(0, |status| status.counters.snapshots_built);
         let before = (calls(EngineCall::Sync), built().await);
         let load = Load::Passing("c".repeat(self.cluster.log_bytes().min(1 << 20) as usize / 100));
@@ -115,6 +131,92 @@ impl Play<'_> {
         })
     }
 
+    /// An engine has no space for its syncs or transactions, although the log has. The node raises an alarm, and loses nothing.
+    pub(crate) async fn starve(&mut self, machine: Machine, is_sync: bool) -> Verdict {
+        if !self.runs_on_disk(machine) {
+            return Ok(());
+        }
+        self.calm().await?;
+        self.unsettle();
+        // A group that begins with a state wants a checkpoint at once.
+        engines(|all| all.starved = is_sync.then_some((machine, EngineCall::Sync)));
+        self.complete(Promise::Serves, machine, STARVED, Change::Copy(Placement::voters([machine]), 1))
+            .await?;
+        engines(|all| _ = all.starved.get_or_insert((machine, EngineCall::Apply)));
+        self.burst(STARVED, 40).await;
+        let has_alarm = async || {
+            let problem = self.group_status(machine, STARVED).await?.illness;
+            let alarms =
+                self.cluster.clients.call(machine, |fleet| async move { fleet.node().status().alarms });
+            let is_raised = alarms.await.iter().flatten().any(|alarm| alarm.kind == AlarmKind::IllGroups);
+            unless(is_raised && problem == Some(HealthProblem::NoSpace { node: id_of(machine) }), || {
+                format!("an engine without space gives the problem {problem:?}; alarm: {is_raised}")
+            })
+        };
+        let alarm = until(Promise::Space, has_alarm).await;
+        let end = self.random.pick([Verb::PowerFail, Verb::Heal]);
+        self.fault(end, machine, 0);
+        engines(|all| all.starved = None);
+        self.check().await.and(alarm)?;
+        self.unsettle();
+        self.complete(Promise::Serves, machine, STARVED, Change::Remove).await
+    }
+
+    /// A slot takes most of the disk of its node, which is not full. The balancer moves it to a larger disk.
+    pub(crate) async fn outgrow(&mut self, machine: Machine) -> Verdict {
+        // A machine that has had another directory need not get a sole copy.
+        let may_move = self.balance.has_begun() && record::with(|record| record.renamed.is_empty());
+        let Some(others) = self.others(machine).filter(|_| may_move && is_on_disk(machine)) else {
+            return Ok(());
+        };
+        self.calm().await?;
+        self.unsettle();
+        for other in others {
+            self.cluster.machine(other).disk(DATA).set_capacity(Some(4 * HEAVY_BYTES));
+        }
+        for change in [Change::Create(Placement::voters([machine])), Change::Place(Placement::copies(1))] {
+            self.complete(Promise::Serves, machine, HEAVY, change).await?;
+        }
+        let has_left = async || {
+            let layout = self.layout().await.map_err(|broken| broken.1)?;
+            unless(layout.automatic().any(|it| it.id == HEAVY && !it.nodes.contains(&machine)), || {
+                format!("node {machine} keeps a slot that takes most of its disk")
+            })
+        };
+        within(self.balance.absence + BALANCED_WITHIN, Promise::Balances, has_left).await?;
+        self.complete(Promise::Serves, machine, HEAVY, Change::Remove).await?;
+        self.check().await
+    }
+
+    /// A verification that confirms all replicas at rest also does so while each transaction has many commands.
+    pub(crate) async fn verify_busy(&mut self, machine: Machine, group: GroupId) -> Verdict {
+        self.calm().await?;
+        let clients = self.cluster.clients.clone();
+        if !self.compare(machine, group).await.is_ok_and(|found| found.all_agree()) {
+            return Ok(());
+        }
+        let mut random = Random::new(self.random.below(u64::MAX));
+        let mut verification = pin!(self.compare(machine, group));
+        let end = Instant::now() + VERIFIED_WITHIN;
+        let found = loop {
+            ensure(Instant::now() < end, Promise::Agree, || {
+                format!("under load, the verification of group {group} does not end")
+            })?;
+            // Batches of one size would end at the index that the verification chooses.
+            (0..10 + random.below(30)).for_each(|_| drop(clients.write(machine, group, Load::None, false)));
+            if let Ok(found) = timeout(Duration::from_millis(10), &mut verification).await {
+                break found;
+            }
+        };
+        ensure(found.as_ref().is_ok_and(|found| found.all_agree()), Promise::Agree, || {
+            format!("under load, group {group} has {found:?}")
+        })
+    }
+
+    fn runs_on_disk(&self, machine: Machine) -> bool {
+        is_on_disk(machine) && self.cluster.ids().contains(&machine)
+    }
+
     /// Each replica on disk has one slot, reports its size, and has no whole snapshot. None has stopped without a cause.
     pub(crate) async fn check_engines(&self, catalog: &Catalog) -> Verdict {
         for node in self.cluster.ids().into_iter().filter(|node| is_on_disk(*node)) {
@@ -127,6 +229,8 @@ impl Play<'_> {
                     .with(|| io::Result::Ok((stored_slots(ENGINE)?, whole_snapshots()?)));
                 let (mut slots, files) = found.map_err(|error| error.to_string())?;
                 slots.sort_unstable();
+                let damaged = slots.iter().find(|(_, slot)| engines(|all| all.cold_damage.contains(slot)));
+                unless(damaged.is_none(), || format!("node {node} keeps the damaged slot {damaged:?}"))?;
                 unless(slots.iter().map(|(group, _)| group).eq(&placed) && files.is_empty(), || {
                     format!(
                         "node {node} has the slots {slots:?} and the snapshots {files:?} for the groups {placed:?}"
@@ -193,6 +297,14 @@ pub(crate) fn begin(call: EngineCall) -> bool {
     verb == Verb::EngineError
 }
 
+pub(crate) fn calls(machine: Machine, call: EngineCall) -> u64 {
+    engines(|all| all.calls.get(&(machine, call)).copied().unwrap_or(0))
+}
+
+pub(crate) fn is_starved(call: EngineCall) -> bool {
+    here().is_some_and(|machine| engines(|all| all.starved == Some((machine, call))))
+}
+
 pub(crate) fn copy_engine() -> io::Result<EngineCopy> {
     fs::list(ENGINE)?.into_iter().map(|file| Ok((file.path.clone(), fs::read(file.path)?))).collect()
 }
@@ -205,9 +317,10 @@ pub(crate) fn replace_engine(copy: EngineCopy) -> io::Result<()> {
 }
 
 /// Returns whether the engine has a slot to damage.
-pub(crate) fn damage_slot(random: &mut Random) -> io::Result<bool> {
+pub(crate) fn damage_slot(random: &mut Random, is_cold: bool) -> io::Result<bool> {
     let slots = Vec::from_iter(stored_slots(ENGINE)?.into_iter().map(|(_, slot)| slot));
-    engines(|all| all.damaged_slots.insert(pick(random, &slots)));
+    let slot = pick(random, &slots);
+    engines(|all| if is_cold { all.cold_damage.insert(slot) } else { all.damaged_slots.insert(slot) });
     count("slots damaged", (!slots.is_empty()).into());
     Ok(!slots.is_empty())
 }

@@ -205,6 +205,9 @@ impl Play<'_> {
             Verb::FleetOnDisk => self.switch_to_disk(first),
             Verb::PowerFailIn | Verb::EngineError => self.arm(first, act),
             Verb::Checkpoint => self.checkpoint(first).await?,
+            Verb::Starve => self.starve(first, act.has("sync")).await?,
+            Verb::Outgrow => self.outgrow(first).await?,
+            Verb::VerifyBusy => self.verify_busy(first, second).await?,
             Verb::FleetBackup => {
                 let node = self.caller();
                 self.backups.push(self.backup(node, first));
