@@ -25,6 +25,7 @@ const FILE: &str = "probe";
 pub struct Probes {
     host: Host,
     folders: Mutex<Vec<(ProbedFolder, Arc<Mutex<RecentSyncs>>)>>,
+    reported: Mutex<Option<ProbedFolder>>,
     stall_max: Duration,
 }
 
@@ -65,14 +66,24 @@ impl Probes {
             host.0.run_probe(&path, DiskProbe { host: host.clone(), file, syncs: Arc::downgrade(&syncs) })?;
             folders.push((folder, syncs));
         }
-        Ok(Self { host, folders: Mutex::new(folders), stall_max: stall_max.max(STALL_MIN) })
+        Ok(Self {
+            host,
+            folders: Mutex::new(folders),
+            reported: Mutex::default(),
+            stall_max: stall_max.max(STALL_MIN),
+        })
     }
 
     /// The folders whose disks hang.
     pub fn hanging(&self) -> Vec<ProbedFolder> {
         let (folders, now) = (self.folders.lock(), self.host.0.uptime());
         let hanging = folders.iter().filter(|(_, syncs)| syncs.lock().duration(now) >= self.stall_max);
-        hanging.map(|(folder, _)| *folder).collect()
+        hanging.map(|(folder, _)| *folder).chain(*self.reported.lock()).collect()
+    }
+
+    /// Lets a further folder count as hanging until the next call, because a sync of the caller does not end.
+    pub fn report(&self, hanging: Option<ProbedFolder>) {
+        *self.reported.lock() = hanging;
     }
 
     /// Lets the threads end.

@@ -572,7 +572,6 @@ impl FleetDriver {
         let eligibility = &self.context.inner.eligibility;
         eligibility.mark(HealthCondition::DiskFull, !self.context.setup.log.has_space());
         self.context.links.own_disk_hangs = is_stalled || !eligibility.probes().hanging().is_empty();
-        self.context.links.own_disk_hangs |= self.checkpoint_hangs();
         if std::mem::take(&mut self.has_log_changed) {
             // These replicas keep old segments of the shared log from being deleted.
             for key in self.context.setup.log.pinning() {

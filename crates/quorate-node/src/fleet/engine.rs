@@ -27,7 +27,7 @@ pub type Slot = u64;
 ///
 /// | error of a state | effect |
 /// |---|---|
-/// | [`NoSpaceYet`](crate::NoSpaceYet), the kind [`StorageFull`](std::io::ErrorKind::StorageFull), or too many open files | The node repeats the batch. |
+/// | [`NoSpaceYet`](crate::NoSpaceYet), the kind [`StorageFull`](std::io::ErrorKind::StorageFull), or too many open files | The node reads `notes`, and repeats the batch. |
 /// | [damage](DiskStateMachine#damage) | The replica is replaced by a copy of another one. |
 /// | any other, or a panic | The replica stops until the next start, and keeps its data. The other groups go on. |
 pub trait StorageEngine: Send + Sync + 'static {

@@ -38,6 +38,9 @@ impl ReplicaFailure {
     pub(crate) fn into_problem(self) -> HealthProblem {
         match self {
             Self::Damage(cause) => HealthProblem::Damaged { cause },
+            Self::Engine(cause) => {
+                HealthProblem::Failed { cause: format!("{cause}; check the disk, or correct the program") }
+            }
             other => HealthProblem::Failed { cause: other.into() },
         }
     }

@@ -49,9 +49,6 @@ use crate::storage::state_bytes::StateBytes;
 /// Bytes that are read for the first attempt to decode the header of a snapshot.
 const HEADER_READ_BYTES: usize = 4096;
 
-/// Begins the cause of a failure that concerns one entry.
-pub(crate) const CANNOT_APPLY: &str = "cannot apply log entry";
-
 /// Interval between the calls of [`ReplicaState::expire_responses`].
 pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -271,7 +268,7 @@ impl ReplicaState {
     ) -> Result<u64, String> {
         let index = quorate_core::log::next_index(header.applied.as_ref());
         let outcome = self.outcome_of(header, index, entry, inspect, apply);
-        let outcome = outcome.map_err(|cause| format!("{CANNOT_APPLY} {index}: {cause}"))?;
+        let outcome = outcome.map_err(|cause| format!("cannot apply log entry {index}: {cause}"))?;
         outcomes.extend(outcome.map(|outcome| (index, outcome)));
         Ok(index)
     }

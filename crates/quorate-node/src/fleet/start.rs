@@ -16,7 +16,7 @@ use super::catalog::Catalog;
 use super::client::FleetClient;
 use super::context::{Setup, options_of};
 use super::driver::{FleetDriver, OpenedReplicas};
-use super::engine::slots::{OpenEngine, Slots, may_have_markers};
+use super::engine::slots::{OpenEngine, Slots};
 use super::failure::ReplicaFailure;
 use super::prepare::CommandPreparer;
 use super::replica_state::NewState;
@@ -166,10 +166,7 @@ fn open_states(
 ) -> Result<NewState, StartError> {
     let dir = groups.join(STATE);
     let open = match states {
-        // Without a marker, the snapshots and the log still have everything. So a conversion that has failed can be undone.
-        StateSource::Memory(_) if fs::is_dir(&dir) && may_have_markers(&files.snapshots) => {
-            return Err(StartError::StateOnDisk { dir });
-        }
+        StateSource::Memory(_) if fs::is_dir(&dir) => return Err(StartError::StateOnDisk { dir }),
         StateSource::Memory(new_state) => return Ok(new_state),
         StateSource::Disk(open) => open,
     };

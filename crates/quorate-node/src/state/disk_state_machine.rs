@@ -121,7 +121,7 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Those of the storage engine. The node logs them, and asks again.
+    /// Those of the storage engine. A single node logs them, and asks again. A fleet treats them like those of a transaction.
     fn next_wake(&self) -> Result<Option<Time>, Failed> {
         Ok(None)
     }

@@ -103,6 +103,7 @@ pub enum Switch {
     NoSpaceToWrite,
     NoSpaceToSync,
     SyncFails,
+    SyncHangs,
     DestroyFails,
     WriteFails(Slot),
     WriteFindsDamage(Slot),
@@ -277,6 +278,9 @@ impl Store {
     }
 
     fn sync(&self) -> Result<(), Failed> {
+        (0..6000)
+            .take_while(|_| self.has(Switch::SyncHangs))
+            .for_each(|_| std::thread::sleep(std::time::Duration::from_millis(10)));
         self.controls.fail(Switch::SyncFails, io::ErrorKind::Other)?;
         if self.has(Switch::NoSpaceToSync) {
             return Err(NoSpaceYet.into());

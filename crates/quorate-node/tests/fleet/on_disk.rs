@@ -354,10 +354,6 @@ async fn a_directory_moves_from_memory_to_disk_but_not_back() {
         old.group(group).propose(append("text", "b")).await.unwrap();
     }
     old.shutdown().await;
-    nodes.engine(1).switch_on(Switch::OpenFails);
-    fails!(nodes.try_start(1), StartError::Storage { .. });
-    nodes.engine(1).reset();
-    in_memory().await.unwrap().shutdown().await;
     for _ in 0..2 {
         let one = nodes.start(1).await;
         assert_eq!(one.group(1).propose_with_key(key(), append("text", "a")).await, Ok(first));
@@ -588,4 +584,20 @@ async fn a_move_and_a_timer_continue_after_reads_have_failed() {
     pass(2).await;
     nodes.engine(1).reset();
     until_text(&two, "b").await;
+}
+
+/// On real threads, because the sync blocks one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_sync_that_hangs_raises_an_alarm() {
+    let (nodes, millis) = (Nodes::new(), Duration::from_millis);
+    let builder = nodes.builder(1).heartbeat(millis(10)).election_timeout(millis(40), millis(80));
+    let one = Fleet::start_on_disk(builder, nodes.limits, nodes.engine(1).opener()).await.unwrap();
+    nodes.engine(1).switch_on(Switch::SyncHangs);
+    one.create(1, Placement::voters([1])).await.unwrap();
+    add(&one, "a").await;
+    let alarms = async || format!("{:?}", one.node().status().alarms);
+    eventually(alarms, |alarms| alarms.contains("the storage engine")).await;
+    nodes.engine(1).reset();
+    eventually(alarms, |alarms| !alarms.contains("the storage engine")).await;
+    one.shutdown().await;
 }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use quorate_core::Time;
 use quorate_host::lacks_descriptors;
+use quorate_host::probe::ProbedFolder;
 
 use super::FleetDriver;
 use crate::api::error::StopReason;
@@ -29,6 +30,8 @@ const REPLICAS_MAX: usize = 1024;
 
 /// Duration of a checkpoint from which the disk counts as hanging, in election timeouts.
 const HANG_TIMEOUTS: u32 = 60;
+const ENGINE: ProbedFolder =
+    ProbedFolder { path: "groups/state", name: "the storage engine", is_for_votes: false };
 
 #[derive(Default)]
 pub(crate) struct Checkpoints {
@@ -57,6 +60,9 @@ impl FleetDriver {
             self.scan(slots.clone());
         }
         let checkpoints = &mut self.context.checkpoints;
+        let limit = self.context.setup.options.election_timeout_max.saturating_mul(HANG_TIMEOUTS);
+        let overdue = checkpoints.running_since.filter(|since| self.context.now >= *since + limit);
+        self.context.inner.eligibility.probes().report(overdue.map(|_| ENGINE));
         if checkpoints.running_since.is_none() && (checkpoints.needs_sync || !checkpoints.waiting.is_empty())
         {
             (checkpoints.running_since, checkpoints.needs_sync) = (Some(self.context.now), false);
@@ -64,11 +70,6 @@ impl FleetDriver {
             let job = move || (0, JobResult::Checkpoint(checkpoint(&slots, requests)));
             self.context.workers.spawn(&self.context.setup.host, job);
         }
-    }
-
-    pub(super) fn checkpoint_hangs(&self) -> bool {
-        let limit = self.context.setup.options.election_timeout_max.saturating_mul(HANG_TIMEOUTS);
-        self.context.checkpoints.running_since.is_some_and(|since| self.context.now >= since + limit)
     }
 
     pub(super) fn finish_checkpoint(&mut self, results: io::Result<Vec<(Key, JobResult)>>) {

@@ -283,13 +283,6 @@ impl Marker {
     }
 }
 
-/// False only if all snapshot files are known to be whole snapshots.
-pub(crate) fn may_have_markers(snapshots: &GroupSnapshots) -> bool {
-    let is_whole =
-        |key| snapshots.reader(key).ok().flatten().is_some_and(|mut file| named_slot(&mut file) == Ok(None));
-    !snapshots.keys().is_ok_and(|keys| keys.into_iter().all(is_whole))
-}
-
 pub(crate) fn marker_of(slot: Slot) -> Vec<u8> {
     [&[FORMAT_MARKER][..], &slot.to_le_bytes()].concat()
 }

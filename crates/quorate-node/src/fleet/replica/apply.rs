@@ -12,7 +12,7 @@ use crate::fleet::catalog::GroupPlan;
 use crate::fleet::context::{APPEND_BYTES_MAX, DriverContext, JobResult};
 use crate::fleet::entry::{Key, LogId};
 use crate::fleet::failure::ReplicaFailure;
-use crate::fleet::replica_state::{CANNOT_APPLY, ReplicaState};
+use crate::fleet::replica_state::ReplicaState;
 use crate::fleet::skip::{blank, with_remedy};
 use crate::fleet::timers::GroupTimer;
 use crate::fleet::types::GroupId;
@@ -132,13 +132,9 @@ pub(super) fn apply_up_to(
         };
         applied.map_err(|failure| match failure {
             ReplicaFailure::Fatal(cause) => with_remedy(cause, group, machine, &entries).into(),
-            ReplicaFailure::Engine(cause) if cause.starts_with(CANNOT_APPLY) => {
-                ReplicaFailure::Engine(with_remedy(cause, group, machine, &entries))
-            }
             other => other,
         })?;
         next += entries.len() as u64;
     }
-    machine.publish();
-    Ok(())
+    Ok(machine.try_publish()?)
 }

@@ -11,7 +11,7 @@ use quorate::rt::nonpoison::Mutex;
 use quorate_core::log::next_index;
 
 use super::rows::ReplicaRows;
-use super::{AnyState, CANNOT_APPLY, ReplicaHeader, ReplicaState, Typed};
+use super::{AnyState, ReplicaHeader, ReplicaState, Typed};
 use crate::api::time::Time;
 use crate::fleet::engine::Slot;
 use crate::fleet::engine::slots::{SlotGuard, Slots};
@@ -269,7 +269,9 @@ impl ReplicaState {
 fn engine_failure(index: u64, error: &Failed) -> Option<ReplicaFailure> {
     let StoreFailed(error) = error.downcast_ref()?;
     Some(match ReplicaFailure::of_engine(error) {
-        ReplicaFailure::Engine(cause) => ReplicaFailure::Engine(format!("{CANNOT_APPLY} {index}: {cause}")),
+        ReplicaFailure::Engine(cause) => {
+            ReplicaFailure::Engine(format!("cannot apply log entry {index}: {cause}"))
+        }
         other => other,
     })
 }

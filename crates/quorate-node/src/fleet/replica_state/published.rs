@@ -1,7 +1,7 @@
 //! What the driver and subscribers need to know of a replica's state. They must not wait for a command, so the workers publish a copy.
 
+use std::io;
 use std::sync::MutexGuard;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
@@ -16,8 +16,6 @@ use crate::state::command::unpanicked;
 use crate::state::feed::FeedError;
 use crate::state::idempotency::IdempotencyTable;
 
-const TIMER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
 #[derive(Default)]
 pub(super) struct PublishedState {
     next_wake: Option<GroupTimer>,
@@ -31,12 +29,16 @@ pub(super) struct PublishedState {
 }
 
 impl ReplicaState {
-    /// Updates the copy after a change. Only this method blocks.
+    /// Updates the copy after the state was replaced. Only a leader needs the timer, and it applies an entry first. Blocks.
     pub(crate) fn publish(&self) {
+        drop(self.try_publish());
+    }
+
+    /// Updates the copy after a change. Fails if the storage engine cannot tell the next timer. Blocks.
+    pub(crate) fn try_publish(&self) -> io::Result<()> {
         let header = self.header();
         let keys = header.extras.as_ref().and_then(|extras| extras.keys.clone());
         self.published().usage.count(header.extras.as_deref());
-        let time = header.extras.as_ref().and_then(|extras| extras.time).unwrap_or_default();
         // The driver publishes an empty state, and must not wait for the storage engine.
         let disk = self.on_disk().filter(|_| header.applied.is_some());
         drop(header);
@@ -44,17 +46,14 @@ impl ReplicaState {
         let has_timers = self.application.wake_version().is_some() && !self.is_sealed();
         let next_wake = match disk {
             _ if !has_timers => Ok(None),
-            Some(disk) => Ok(disk.next_wake().unwrap_or_else(|error| {
-                // A wake entry fires only the timers that are due, and this is called again after it.
-                tracing::warn!(group = self.group, %error, "cannot read the next timer; trying again");
-                Some(time + TIMER_RETRY_INTERVAL)
+            Some(disk) => disk.next_wake(),
+            None => Ok(self.application.next_wake().unwrap_or_else(|cause| {
+                tracing::error!(cause, "the timers of a group wait for its next command");
+                None
             })),
-            None => self.application.next_wake(),
         };
-        let next_wake = next_wake
-            .inspect_err(|cause| tracing::error!(cause, "the timers of a group wait for its next command"));
         let timers = [
-            (next_wake.unwrap_or_default(), TimerKind::Wake),
+            (*next_wake.as_ref().unwrap_or(&None), TimerKind::Wake),
             (keys.as_ref().and_then(IdempotencyTable::next_expiry), TimerKind::KeyExpiry),
         ];
         let first = timers.into_iter().filter_map(|(due, kind)| Some(GroupTimer { due: due?, kind })).min();
@@ -62,6 +61,7 @@ impl ReplicaState {
         (published.keys, published.next_wake) = (keys, first);
         drop(published);
         self.changed.notify_waiters();
+        next_wake.map(drop)
     }
 
     pub(crate) fn deduplication_bytes(&self) -> u64 {
