@@ -55,7 +55,7 @@ pub(crate) enum EngineCall {
 /// What the checker knows of the engines of all machines.
 #[derive(Default)]
 pub(crate) struct Engines {
-    /// The machines that start on disk. 0 stands for all.
+    /// The machines that start on disk. 0 means all.
     pub(crate) machines: BTreeSet<Machine>,
     /// The act that waits for a call of each engine.
     pub(crate) armed: BTreeMap<Machine, Act>,

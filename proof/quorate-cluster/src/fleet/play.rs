@@ -139,6 +139,12 @@ impl Play<'_> {
             // A start on disk does not compute its states again, so this becomes `found-by=verify`.
             act.numbers[2] = 1;
         }
+        // 0.1.3 checks a new variant against the schemas that its members wrote. Its imitation writes none, so it would accept any.
+        if act.verb == Verb::UseAdded
+            && record::with(|record| record.versions.older.contains(&act.numbers[0]))
+        {
+            return Ok(());
+        }
         if divergence::VERBS.contains(&act.verb) {
             // A replay would stop at a fatal command.
             self.complete_skips().await?;
