@@ -590,7 +590,7 @@ async fn a_move_and_a_timer_continue_after_reads_have_failed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_sync_that_hangs_raises_an_alarm() {
     let (nodes, millis) = (Nodes::new(), Duration::from_millis);
-    let builder = nodes.builder(1).heartbeat(millis(10)).election_timeout(millis(40), millis(80));
+    let builder = nodes.builder(1).heartbeat(millis(10)).election_timeout(millis(50), millis(100));
     let one = Fleet::start_on_disk(builder, nodes.limits, nodes.engine(1).opener()).await.unwrap();
     nodes.engine(1).switch_on(Switch::SyncHangs);
     one.create(1, Placement::voters([1])).await.unwrap();
