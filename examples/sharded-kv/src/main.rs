@@ -21,6 +21,10 @@ use crate::engine::Engine;
 use crate::range::FIRST;
 use crate::store::Store;
 
+/// Many threads allocate and free large buffers, and the allocator of glibc returns little of that memory to the system.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Maximum size of a key and its value together. A part of a split must fit into one command.
 const PAIR_BYTES_MAX: usize = 16 * 1024;
 /// Size above which a range splits, and the environment variable that overrides it.
