@@ -6,11 +6,16 @@
 //! payload are never mistaken for a record.
 
 use crate::error::LogError;
+use crate::sectors::{SectorLayout, capacity};
 
 /// The newest format version that this release reads and writes.
 pub const FORMAT_VERSION: u32 = 1;
-/// The format features that this release knows; none yet.
-pub const FORMAT_FEATURES: u64 = 0;
+/// The format features that this release knows. Bit 0 marks a segment with sector stamps; see
+/// [`Log::reuse_segments`](crate::Log::reuse_segments).
+pub const FORMAT_FEATURES: u64 = FEATURE_STAMPS;
+const FEATURE_STAMPS: u64 = 1;
+/// Position of the feature bits in a header block.
+const FEATURES_AT: usize = 16;
 
 /// Size of a record's header, in bytes.
 pub(crate) const RECORD_HEADER: usize = 48;
@@ -141,11 +146,26 @@ pub(crate) struct SegmentHeader {
     pub(crate) previous_crc: u32,
     /// Size of the whole file, in bytes.
     pub(crate) file_len: u64,
+    /// Whether its sectors have [stamps](crate::sectors).
+    pub(crate) is_stamped: bool,
 }
 
 const SEGMENT_MAGIC: [u8; 8] = *b"QRTELOG\n";
 
 impl SegmentHeader {
+    pub(crate) fn layout(&self) -> SectorLayout {
+        if self.is_stamped {
+            SectorLayout::stamped(seed_of(self.log_id), self.sequence)
+        } else {
+            SectorLayout::Plain
+        }
+    }
+
+    /// The position at which the segment ends.
+    pub(crate) fn capacity(&self) -> u64 {
+        capacity(self.file_len, self.is_stamped)
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut body = Vec::with_capacity(64);
         body.extend_from_slice(&self.log_id.to_le_bytes());
@@ -154,7 +174,7 @@ impl SegmentHeader {
         body.extend_from_slice(&self.next_index.to_le_bytes());
         body.extend_from_slice(&self.file_len.to_le_bytes());
         body.extend_from_slice(&self.previous_crc.to_le_bytes());
-        encode_block(SEGMENT_MAGIC, &body)
+        encode_block_with(SEGMENT_MAGIC, if self.is_stamped { FEATURE_STAMPS } else { 0 }, &body)
     }
 
     /// Decodes a header. Also returns its checksum, which the next segment's header repeats.
@@ -168,6 +188,7 @@ impl SegmentHeader {
                 next_index: take_u64(&mut body)?,
                 file_len: take_u64(&mut body)?,
                 previous_crc: take_u32(&mut body)?,
+                is_stamped: take_u64(&mut block.get(FEATURES_AT..)?)? & FEATURE_STAMPS != 0,
             })
         };
         read().map(|header| (header, crc)).ok_or_else(|| LogError::corrupt(file, 0, "short header"))
@@ -178,8 +199,12 @@ impl SegmentHeader {
 ///
 /// Magic number and version keep their position in all future versions.
 pub(crate) fn encode_block(magic: [u8; 8], body: &[u8]) -> Vec<u8> {
+    encode_block_with(magic, 0, body)
+}
+
+fn encode_block_with(magic: [u8; 8], features: u64, body: &[u8]) -> Vec<u8> {
     let mut rest = Vec::with_capacity(FILE_HEADER);
-    rest.extend_from_slice(&FORMAT_FEATURES.to_le_bytes());
+    rest.extend_from_slice(&features.to_le_bytes());
     rest.extend_from_slice(body);
     rest.resize(FILE_HEADER.saturating_sub(16), 0);
     let crc = crc32c::crc32c_append(block_seed(magic, FORMAT_VERSION), &rest);
@@ -288,6 +313,7 @@ mod tests {
             next_index: 9,
             previous_crc: 77,
             file_len: 1 << 20,
+            is_stamped: true,
         };
         let block = header.encode();
         assert_eq!(SegmentHeader::decode("f", &block).unwrap().0, header);

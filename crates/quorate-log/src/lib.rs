@@ -31,8 +31,9 @@
 //!
 //! | file | holds |
 //! |---|---|
-//! | `log-N.seg` | segment N: a header block, then records, then zeroes |
+//! | `log-N.seg` | segment N: a header block, then records, then unwritten sectors |
 //! | `spare.tmp` | the next segment, zeroed in advance, or the file of a purged segment to reuse |
+//! | `spare-*.tmp` | further files of purged segments, with [`Log::reuse_segments`] |
 //! | `vote.0`, `vote.1` | two copies of the vote |
 //! | `end` | a copy of the mark at the end of the log, which shows that the log is longer if its last block is lost |
 //! | `snapshot-N.snap` | a snapshot: a header block, metadata and data, all checksummed |
@@ -56,6 +57,10 @@
 //!
 //! A new segment is filled with zeroes in advance, so that a sync need not change the file system's metadata. While
 //! batches average more than 256 KiB, writing each byte twice costs more than that saves, and the space is only allocated.
+//!
+//! With [`Log::reuse_segments`], a segment overwrites the file of a purged one instead, so each byte is written once. Each sector of
+//! 512 bytes then ends with a stamp of 8 bytes that names its segment. A sector with the stamp of another segment counts as
+//! unwritten, as a zeroed one does. Guarantees and recovery are the same, and a log may have segments of both kinds.
 //!
 //! # Guarantees
 //!
@@ -127,9 +132,13 @@ mod index;
 #[cfg(unix)]
 mod log;
 #[cfg(unix)]
+mod pool;
+#[cfg(unix)]
 mod reclaim;
 #[cfg(unix)]
 mod recover;
+#[cfg(unix)]
+mod sectors;
 #[cfg(unix)]
 mod segment;
 #[cfg(unix)]

@@ -17,6 +17,7 @@ use crate::error::LogError;
 use crate::files::Directory;
 use crate::format::RecordKind;
 use crate::index::SegmentPosition;
+use crate::sectors::{SectorLayout, SegmentFile};
 use crate::segment::{SegmentReader, segment_name};
 use crate::state::{Completion, DiskOperation, LogBuffer, MARK_MAX};
 use crate::vote::VOTE_MAX;
@@ -234,13 +235,13 @@ impl<D: Directory> Log<D> {
                 break;
             }
             let Some(place) = state.index.locate(from) else { break };
-            let start_offset = state.start_of(place.segment);
+            let (start_offset, layout) = (state.start_of(place.segment), state.layout_of(place.segment));
             drop(state);
             let to = to.min(in_memory).min(place.last.saturating_add(1));
-            match self.read_disk(place, start_offset, from..to, &mut bytes_left, &mut out) {
+            match self.read_disk(place, start_offset, layout, from..to, &mut bytes_left, &mut out) {
                 // Purged during the read, and the file perhaps reused: look up the bounds again.
                 Err(_) if self.purged_since(from)? => {}
-                other => other?,
+                other => other.map_err(|error| layout.locate(error))?,
             }
         }
         Ok((first.unwrap_or(range.start), out))
@@ -336,6 +337,27 @@ impl<D: Directory> Log<D> {
         self.shared.reserve.set(Box::new(needed)).is_ok()
     }
 
+    /// Lets new segments overwrite the files of purged ones, so that each byte is written once. Without this, each file is filled
+    /// with zeroes first. Call it after each opening. Can be set only once; returns whether this call set it.
+    ///
+    /// **Release 0.1.3 refuses such segments**, with [`LogError::UnknownFeatures`]. So reuse begins only when `is_allowed` returns
+    /// true; the writer asks at each step. Pass `|| true` if you will not go back to that release.
+    ///
+    /// Up to 64 files wait for reuse. They take at most an eighth of the space that is free beyond [`Log::leave_free`], and are removed
+    /// if the log needs none for a minute.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// use quorate_log::{DiskDirectory, Options};
+    ///
+    /// let opened = quorate_log::open(DiskDirectory::open(dir.path())?, Options::default())?;
+    /// opened.log.reuse_segments(|| true);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn reuse_segments(&self, is_allowed: impl Fn() -> bool + Send + Sync + 'static) -> bool {
+        self.shared.may_reuse.set(Box::new(is_allowed)).is_ok()
+    }
+
     /// Passes each vote to `copy` before the log stores it, on the thread that steps the writer. So the last copy is never
     /// older than a vote that was reported as durable. An error of `copy` stops the log. Can be set only once; returns
     /// whether this call set it.
@@ -372,12 +394,13 @@ impl<D: Directory> Log<D> {
         &self,
         place: SegmentPosition,
         start_offset: u64,
+        layout: SectorLayout,
         range: Range<u64>,
         bytes_left: &mut u64,
         out: &mut Vec<Bytes>,
     ) -> Result<(), LogError> {
         let name = segment_name(place.segment);
-        let file = self.shared.handle(place.segment, &name)?;
+        let file = self.shared.handle(place.segment, &name, layout)?;
         let mut reader = SegmentReader::new(&*file, &name, self.shared.seed, start_offset);
         let (mut position, mut index) = (place.position, place.index);
         while index < range.end {
@@ -430,13 +453,15 @@ pub(crate) struct LogInner<D: Directory> {
     pub(crate) work: Condvar,
     /// Called when there is work for the writer; see [`Writer::on_work`](crate::Writer::on_work).
     pub(crate) hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    handles: Mutex<VecDeque<(u64, Arc<D::File>)>>,
+    handles: Mutex<VecDeque<(u64, Arc<SegmentFile<D::File>>)>>,
     /// See [`Log::available_bytes`]; written by the writer.
     pub(crate) available_bytes: AtomicU64,
     /// See [`Log::available_bytes_max`]; written by the writer.
     pub(crate) available_bytes_max: AtomicU64,
     /// See [`Log::leave_free`].
     pub(crate) reserve: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
+    /// See [`Log::reuse_segments`].
+    pub(crate) may_reuse: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// See [`Log::copy_votes`].
     pub(crate) vote_copy: OnceLock<VoteCopy>,
     /// See [`Log::syncs`]; recorded by the writer.
@@ -456,6 +481,7 @@ impl<D: Directory> LogInner<D> {
             available_bytes: AtomicU64::new(0),
             available_bytes_max: AtomicU64::new(0),
             reserve: OnceLock::new(),
+            may_reuse: OnceLock::new(),
             vote_copy: OnceLock::new(),
             syncs: LatencyHistogram::default(),
         }
@@ -493,7 +519,12 @@ impl<D: Directory> LogInner<D> {
     }
 
     /// Returns a file handle for reading a segment, from the cache if possible.
-    pub(crate) fn handle(&self, segment: u64, name: &str) -> Result<Arc<D::File>, LogError> {
+    pub(crate) fn handle(
+        &self,
+        segment: u64,
+        name: &str,
+        layout: SectorLayout,
+    ) -> Result<Arc<SegmentFile<D::File>>, LogError> {
         let mut handles = self.handles.lock();
         if let Some(at) = handles.iter().position(|(sequence, _)| *sequence == segment)
             && let Some(found) = handles.remove(at)
@@ -505,7 +536,7 @@ impl<D: Directory> LogInner<D> {
             match self.directory.open(name).map_err(|error| LogError::io("opening", name, &error)) {
                 // Out of file descriptors: close a cached handle and retry.
                 Err(LogError::Shortage { .. }) if handles.pop_front().is_some() => {}
-                opened => break Arc::new(opened?),
+                opened => break Arc::new(SegmentFile::new(opened?, layout)),
             }
         };
         if handles.len() >= HANDLES_MAX {

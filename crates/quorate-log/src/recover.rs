@@ -15,6 +15,7 @@ use crate::files::{Directory, LockFailure, StoredFile};
 use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind, SegmentHeader, seed_of};
 use crate::index::EntryIndex;
 use crate::log::{Log, LogInner, Options};
+use crate::sectors::SegmentFile;
 use crate::segment::{Fill, SegmentReader, make_spare, parse_segment_name, publish, seal, segment_name};
 use crate::state::{LogBuffer, crc_of_block};
 use crate::tear::{Tear, examine};
@@ -163,7 +164,7 @@ fn create_first_segment<D: Directory>(
     options: &Options,
     stored: &StoredVote,
     seed: u32,
-) -> Result<(LogBuffer, D::File), LogError> {
+) -> Result<(LogBuffer, SegmentFile<D::File>), LogError> {
     let name = segment_name(1);
     // The vote is saved only after the first segment exists, so a vote without segments means a lost log.
     if stored.vote.is_some() {
@@ -177,13 +178,14 @@ fn create_first_segment<D: Directory>(
         next_index: u64::MAX,
         previous_crc: 0,
         file_len: options.segment_bytes,
+        is_stamped: false,
     };
     let block = header.encode();
     let spare = spare_name();
     let file = make_spare(directory, &spare, header.file_len, Fill::Write)?;
     publish(directory, &file, &spare, &name, &block)?;
     let state = LogBuffer::new(EntryIndex::new(None), header, crc_of_block(&block), FILE_HEADER as u64, seed);
-    Ok((state, file))
+    Ok((state, SegmentFile::new(file, header.layout())))
 }
 
 /// Name and header of a segment file.
@@ -279,19 +281,19 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         })
     }
 
-    fn run(mut self, report: &mut OpenReport) -> Result<(LogBuffer, D::File), LogError> {
+    fn run(mut self, report: &mut OpenReport) -> Result<(LogBuffer, SegmentFile<D::File>), LogError> {
         let chain = std::mem::take(&mut self.chain);
         let ends: Vec<u64> = chain.iter().skip(1).map(|segment| segment.header.start).collect();
         let starts: VecDeque<(u64, u64)> =
             chain.iter().map(|segment| (segment.header.sequence, segment.header.start)).collect();
         for (segment, end) in chain.iter().zip(&ends) {
-            self.scan_complete(segment, *end)?;
+            self.scan_complete(segment, *end).map_err(|error| segment.header.layout().locate(error))?;
         }
         let Some(last) = chain.last() else {
             return Err(LogError::corrupt(self.directory.location(), 0, "no segment"));
         };
-        let file = self.open(&last.name)?;
-        let (position, torn) = self.scan_last(last, &file)?;
+        let file = self.open(last)?;
+        let (position, torn) = self.scan_last(last, &file).map_err(|error| file.layout.locate(error))?;
         self.check_beginning(chain.first().unwrap_or(last))?;
         // Everything is checked by now, so files may be changed.
         self.mend(last, &file, position, torn, report)?;
@@ -304,20 +306,25 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         let mut state = LogBuffer::new(self.index, last.header, last.crc, position, self.seed);
         report.bytes = state.end().saturating_sub(starts.front().map_or(0, |(_, start)| *start));
         state.starts = starts;
-        state.lengths = chain.iter().map(|segment| segment.header.file_len).collect();
+        state.files =
+            chain.iter().map(|segment| (segment.header.file_len, segment.header.layout())).collect();
         state.purged = self.purged;
         state.committed = self.committed;
         Ok((state, file))
     }
 
-    fn open(&self, name: &str) -> Result<D::File, LogError> {
-        self.directory.open(name).map_err(|error| LogError::io("opening", name, &error))
+    fn open(
+        &self,
+        FoundSegment { name, header, .. }: &FoundSegment,
+    ) -> Result<SegmentFile<D::File>, LogError> {
+        let file = self.directory.open(name).map_err(|error| LogError::io("opening", name, &error))?;
+        Ok(SegmentFile::new(file, header.layout()))
     }
 
     /// Reads a segment that has a successor, which means that all of it was durable.
     fn scan_complete(&mut self, segment: &FoundSegment, end: u64) -> Result<(), LogError> {
         let FoundSegment { name, header, .. } = segment;
-        let file = &self.open(name)?;
+        let file = &self.open(segment)?;
         let mut reader = SegmentReader::new(file, name, self.seed, header.start);
         let mut position = FILE_HEADER as u64;
         while reader.offset_of(position) < end {
@@ -348,23 +355,27 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         Ok(())
     }
 
-    /// Rewrites the seal record of the segment before the last one. It was not synced, so a power failure may lose it,
+    /// Rewrites the seal record of the segment before the last one. A power failure may have lost or torn it,
     /// and without the seal the next opening would not notice that the last segment is missing.
     fn seal(&self, segment: &FoundSegment, end: u64) -> Result<(), LogError> {
         let FoundSegment { name, header, .. } = segment;
         let position = end.saturating_sub(header.start).saturating_add(FILE_HEADER as u64);
-        let file = self.open(name)?;
-        let sealed = file.write_at(&seal(end).encode(self.seed), position).and_then(|()| file.sync_data());
-        sealed.map_err(|error| LogError::io("sealing", name, &error))
+        let file = self.open(segment)?;
+        let sealed = file.append(&[seal(end).encode(self.seed)], position, header.file_len, &mut Vec::new());
+        sealed.and_then(|()| file.sync_data()).map_err(|error| LogError::io("sealing", name, &error))
     }
 
     /// Reads the last segment. Returns where its records end, and what follows them.
-    fn scan_last(&mut self, segment: &FoundSegment, file: &D::File) -> Result<(u64, Tear), LogError> {
+    fn scan_last(
+        &mut self,
+        segment: &FoundSegment,
+        file: &SegmentFile<D::File>,
+    ) -> Result<(u64, Tear), LogError> {
         let FoundSegment { name, header, .. } = segment;
         let mut reader = SegmentReader::new(file, name, self.seed, header.start);
         let mut position = FILE_HEADER as u64;
         let mut marked = false;
-        while position.saturating_add(RECORD_HEADER as u64) <= header.file_len {
+        while position.saturating_add(RECORD_HEADER as u64) <= header.capacity() {
             let Some(record) = reader.record(position)? else { break };
             match record.kind {
                 RecordKind::Mark => {
@@ -399,7 +410,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         // its last batch. The tail is cut only if a crash explains it: no record, mark or copy of the mark says that it was durable,
         // the file has not lost its end, and intact records follow only after a sector that was never written. Damage to the last batch
         // before its mark reaches the disk can still pass for a torn tail.
-        let tear = examine(&mut reader, position, header.file_len, marked, self.durable)?;
+        let tear = examine(&mut reader, position, header.capacity(), marked, self.durable)?;
         let durable = self.durable.max(tear.durable).max(self.noted);
         if durable > reader.offset_of(position) {
             let what = match reader.record(position)? {
@@ -410,7 +421,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
             let what = format!("{what}, but the log was durable up to offset {durable}");
             return Err(LogError::corrupt(name, position, what));
         }
-        if tear.is_shortened(position, header.file_len, marked) {
+        if tear.is_shortened(position, header.capacity(), marked) {
             let what = format!("the file is shorter than the {} bytes it was made with", header.file_len);
             return Err(LogError::corrupt(name, position, what));
         }
@@ -495,7 +506,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
     fn mend(
         &self,
         last: &FoundSegment,
-        file: &D::File,
+        file: &SegmentFile<D::File>,
         position: u64,
         torn: Tear,
         report: &mut OpenReport,
@@ -514,8 +525,8 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
                 file.zero_fill(behind, dirty_end)?;
                 file.zero_fill(position, behind)?;
             }
-            if torn.file_end < header.file_len {
-                file.zero_fill(torn.file_end, header.file_len)?;
+            if torn.file_end < header.capacity() {
+                file.zero_fill(torn.file_end, header.capacity())?;
             }
             // Data that a killed process wrote without a sync is read from memory here. It may not be on the disk, and
             // not even a later sync writes it if an earlier one failed. So write it again.
@@ -538,7 +549,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         mended().map_err(|error| LogError::io("mending", name, &error))?;
         if torn.dirty_end > position {
             let bytes = torn.dirty_end.saturating_sub(position);
-            report.cut = Some(Cut { file: name.clone(), position, bytes });
+            report.cut = Some(Cut { file: name.clone(), position: file.layout.file_offset(position), bytes });
         }
         Ok(())
     }

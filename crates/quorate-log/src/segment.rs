@@ -4,7 +4,8 @@ use std::io;
 
 use crate::error::{LogError, READING};
 use crate::files::{Directory, StoredFile};
-use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind};
+use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind, SegmentHeader};
+use crate::sectors::{SectorLayout, SegmentFile};
 
 /// Space reserved at the end of each segment for the seal record, in bytes.
 pub(crate) const SEAL_BYTES: u64 = RECORD_HEADER as u64;
@@ -39,7 +40,7 @@ pub(crate) enum Fill {
 /// Creates the file of a future segment: all zeroes, durable, under a temporary name.
 ///
 /// Reuses an existing file of that name, so that the log keeps the space of a purged segment. Its contents are always
-/// overwritten: only zeroes tell a sector that a crash left unwritten from a damaged one.
+/// overwritten: without stamps, only zeroes tell a sector that a crash left unwritten from a damaged one.
 pub(crate) fn make_spare<D: Directory>(
     directory: &D,
     name: &str,
@@ -80,6 +81,26 @@ pub(crate) fn make_spare<D: Directory>(
     })
 }
 
+/// Opens the file of a purged segment, if a stamped segment like `next` can overwrite it without zeroes.
+///
+/// Each of its sectors must read as unwritten. So it must have been an earlier stamped segment of this log. In a segment without stamps,
+/// records lie in their place.
+pub(crate) fn open_reusable<D: Directory>(
+    directory: &D,
+    name: &str,
+    next: &SegmentHeader,
+) -> Option<D::File> {
+    if !next.is_stamped {
+        return None;
+    }
+    let (file, mut block) = (directory.open(name).ok()?, [0; FILE_HEADER]);
+    file.read_at(&mut block, 0).ok()?;
+    let (old, _) = SegmentHeader::decode(name, &block).ok()?;
+    let is_earlier = old.log_id == next.log_id && old.sequence < next.sequence;
+    let has_size = old.file_len == next.file_len && file.size().ok()? == next.file_len;
+    (old.is_stamped && is_earlier && has_size).then_some(file)
+}
+
 /// Turns a spare into a segment durably: writes its header, then renames it.
 pub(crate) fn publish<D: Directory>(
     directory: &D,
@@ -104,7 +125,7 @@ pub(crate) fn seal(end: u64) -> RecordHeader {
 
 /// Reads the records of one segment through a window of bounded size.
 pub(crate) struct SegmentReader<'a, F> {
-    file: &'a F,
+    file: &'a SegmentFile<F>,
     name: &'a str,
     seed: u32,
     /// The log offset of the segment's first record.
@@ -114,8 +135,12 @@ pub(crate) struct SegmentReader<'a, F> {
 }
 
 impl<'a, F: StoredFile> SegmentReader<'a, F> {
-    pub(crate) fn new(file: &'a F, name: &'a str, seed: u32, start: u64) -> Self {
+    pub(crate) fn new(file: &'a SegmentFile<F>, name: &'a str, seed: u32, start: u64) -> Self {
         Self { file, name, seed, start, window: Vec::new(), window_at: 0 }
+    }
+
+    pub(crate) fn layout(&self) -> SectorLayout {
+        self.file.layout
     }
 
     pub(crate) fn seed(&self) -> u32 {
@@ -166,8 +191,9 @@ impl<'a, F: StoredFile> SegmentReader<'a, F> {
     }
 
     fn fill(&mut self, position: u64, len: usize) -> Result<(), LogError> {
+        let byte = self.layout().file_offset(position);
         let failed =
-            |error: &io::Error| LogError::io(READING, format!("{} at byte {position}", self.name), error);
+            |error: &io::Error| LogError::io(READING, format!("{} at byte {byte}", self.name), error);
         // Allocate no more than the rest of the file: a damaged record may claim a huge length.
         let size = self.file.size().map_err(|error| failed(&error))?;
         let left = usize::try_from(size.saturating_sub(position)).unwrap_or(usize::MAX);
@@ -212,7 +238,7 @@ mod tests {
     #[test]
     fn a_record_that_claims_more_than_there_is_takes_no_memory_for_it() {
         let disk = crate::sim_disk::SimDisk::new(1);
-        let file = disk.create("log").unwrap();
+        let file = SegmentFile::new(disk.create("log").unwrap(), SectorLayout::Plain);
         file.write_at(b"all there is", 0).unwrap();
         let mut reader = SegmentReader::new(&file, "log", 0, 0);
         assert_eq!(reader.bytes(4, 1 << 28).unwrap(), b"there is");

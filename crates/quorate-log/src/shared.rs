@@ -110,7 +110,7 @@ struct SharedLogInner {
     /// Locked before the state of the log.
     table: Mutex<GroupTable>,
     hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    /// Size of the file of the next segment, in bytes; written by the writer.
+    /// Size of the files for future segments, in bytes; written by the writer.
     spare_bytes: AtomicU64,
     /// Size of the largest snapshot, in bytes. Entries leave that much free too.
     snapshot_bytes: Arc<AtomicU64>,
@@ -241,6 +241,7 @@ pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Resul
     };
     let log = SharedLog { log, inner: Arc::new(inner) };
     let deferred = defers_snapshots.then(|| snapshots.clone());
+    writer.files_max = collect::files_max(bytes_max, log.log.shared.options.segment_bytes);
     writer.layer = Some(Box::new(Collector::new(log.clone(), bytes_max, deferred)));
     Ok(Opened { log, snapshots, writer, owner, report })
 }
@@ -467,6 +468,11 @@ impl<D: Directory> SharedLog<D> {
         self.inner.left_free.store(bytes, Ordering::Relaxed);
     }
 
+    /// Same as [`Log::reuse_segments`]. The files that wait for reuse count towards [`Options::bytes_max`].
+    pub fn reuse_segments(&self, is_allowed: impl Fn() -> bool + Send + Sync + 'static) -> bool {
+        self.log.reuse_segments(is_allowed)
+    }
+
     /// Bytes that the disk has for further entries, without the space that [`has_space`](Self::has_space) keeps free.
     pub fn bytes_for_entries(&self) -> u64 {
         self.free_for_entries(&self.log.shared.lock())
@@ -514,7 +520,7 @@ impl<D: Directory> SharedLog<D> {
 
     /// Size of all segment files, in bytes.
     pub fn bytes(&self) -> u64 {
-        let segments: u64 = self.log.shared.lock().lengths.iter().sum();
+        let segments: u64 = self.log.shared.lock().files.iter().map(|(bytes, _)| bytes).sum();
         segments.saturating_add(self.inner.spare_bytes.load(Ordering::Relaxed))
     }
 

@@ -10,6 +10,7 @@ use crate::format::{
     ALIGN, FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind, SegmentHeader, record_size, take_u32,
 };
 use crate::index::EntryIndex;
+use crate::sectors::{SectorLayout, capacity};
 use crate::segment::SEAL_BYTES;
 use crate::tail::{Piece, Tail};
 
@@ -38,13 +39,14 @@ pub(crate) struct LogBuffer {
     pub(crate) position: u64,
     /// Sequence and start offset of each segment, oldest first.
     pub(crate) starts: VecDeque<(u64, u64)>,
-    /// File size of each of these segments, in bytes.
-    pub(crate) lengths: VecDeque<u64>,
+    /// File size in bytes and layout of each of these segments.
+    pub(crate) files: VecDeque<(u64, SectorLayout)>,
     pub(crate) seed: u32,
     pub(crate) segment_bytes: u64,
+    /// Whether new segments are stamped, and their files reused.
+    pub(crate) reuses: bool,
 
     buffer: BytesMut,
-    buffer_position: u64,
     payloads: Vec<(u32, u32)>,
     first_payload: u64,
     pub(crate) staged: Staged,
@@ -78,8 +80,8 @@ pub(crate) struct Staged {
 
 /// A disk operation.
 pub(crate) enum DiskOperation {
-    /// Write records at a position of the current segment.
-    Write { position: u64, bytes: Bytes },
+    /// Append records to the current segment.
+    Write(Bytes),
     /// Begin the next segment with this header, because the current one is full.
     Roll { header: SegmentHeader, block: Vec<u8> },
     /// Save the vote.
@@ -116,11 +118,11 @@ impl LogBuffer {
             header_crc,
             position,
             starts: VecDeque::from([(header.sequence, header.start)]),
-            lengths: VecDeque::from([header.file_len]),
+            files: VecDeque::from([(header.file_len, header.layout())]),
             seed,
             segment_bytes: header.file_len,
+            reuses: false,
             buffer: BytesMut::new(),
-            buffer_position: position,
             payloads: Vec::new(),
             first_payload: 0,
             staged: Staged::default(),
@@ -167,12 +169,17 @@ impl LogBuffer {
         self.starts.get(at).map_or(0, |(_, start)| *start)
     }
 
+    pub(crate) fn layout_of(&self, segment: u64) -> SectorLayout {
+        let at = self.starts.partition_point(|(sequence, _)| *sequence < segment);
+        self.files.get(at).map_or(SectorLayout::Plain, |(_, layout)| *layout)
+    }
+
     /// Checks that the queue is not full and that the whole batch can be staged.
     pub(crate) fn admit(&self, entries: &EntryBatch, queue_bytes: u64) -> Result<(), LogError> {
         if self.queued >= queue_bytes {
             return Err(LogError::QueueFull { queued: self.queued, max: queue_bytes });
         }
-        let record_max = self.record_max();
+        let record_max = record_max_within(self.segment_bytes);
         let mut next = self.index.next();
         for (index, _, payload, _) in entries.iter() {
             let expected = next.unwrap_or(index);
@@ -190,7 +197,7 @@ impl LogBuffer {
 
     /// Space left for records in the current segment, in bytes.
     pub(crate) fn left(&self) -> u64 {
-        self.header.file_len.saturating_sub(self.position).saturating_sub(SEAL_BYTES)
+        self.header.capacity().saturating_sub(self.position).saturating_sub(SEAL_BYTES)
     }
 
     /// Last entry before the oldest segment that begins within the last `bytes` of the log; `None` if there is none.
@@ -204,10 +211,23 @@ impl LogBuffer {
         first.checked_sub(1).filter(|last| *last >= low)
     }
 
-    /// Largest record that fits in an empty segment, after the purge and commit records at its start.
+    /// Largest record that fits in a usual new segment.
     pub(crate) fn record_max(&self) -> u64 {
-        let marks = record_size(MARK_MAX).saturating_mul(2);
-        self.segment_bytes.saturating_sub(FILE_HEADER as u64).saturating_sub(marks).saturating_sub(SEAL_BYTES)
+        record_max_within(capacity(self.segment_bytes, self.reuses))
+    }
+
+    /// The header that the next segment gets, if it begins here with a record of this size.
+    pub(crate) fn next_header(&self, size: u64) -> SegmentHeader {
+        SegmentHeader {
+            log_id: self.header.log_id,
+            sequence: self.header.sequence.saturating_add(1),
+            start: self.end(),
+            next_index: self.index.next_known().unwrap_or(u64::MAX),
+            previous_crc: self.header_crc,
+            file_len: self.segment_bytes,
+            // The largest entries need the space of the stamps.
+            is_stamped: self.reuses && size <= self.record_max(),
+        }
     }
 
     pub(crate) fn stage(
@@ -218,9 +238,22 @@ impl LogBuffer {
         payload: &[u8],
         payload_crc: u32,
     ) {
-        let size = record_size(payload.len());
-        if self.position.saturating_add(size).saturating_add(SEAL_BYTES) > self.header.file_len {
-            self.roll();
+        self.stage_parts(kind, index, term, [payload], payload_crc);
+    }
+
+    /// Stages a record whose payload consists of these parts.
+    pub(crate) fn stage_parts<const N: usize>(
+        &mut self,
+        kind: RecordKind,
+        index: u64,
+        term: u64,
+        parts: [&[u8]; N],
+        payload_crc: u32,
+    ) {
+        let len = parts.iter().map(|part| part.len()).sum();
+        let size = record_size(len);
+        if self.position.saturating_add(size).saturating_add(SEAL_BYTES) > self.header.capacity() {
+            self.roll(size);
         }
         let record = RecordHeader {
             kind,
@@ -229,7 +262,7 @@ impl LogBuffer {
             term,
             offset: self.end(),
             durable: self.durable,
-            payload_len: payload.len() as u32,
+            payload_len: len as u32,
             payload_crc,
         };
         if self.buffer.capacity().saturating_sub(self.buffer.len()) < size as usize {
@@ -242,11 +275,11 @@ impl LogBuffer {
                 self.first_payload = index;
             }
             let start = self.buffer.len().saturating_add(RECORD_HEADER);
-            self.payloads.push((start as u32, payload.len() as u32));
+            self.payloads.push((start as u32, len as u32));
             self.index.push(index, self.header.sequence, self.position);
         }
         self.buffer.extend_from_slice(&record.encode(self.seed));
-        self.buffer.extend_from_slice(payload);
+        parts.iter().for_each(|part| self.buffer.extend_from_slice(part));
         let padded = self.buffer.len().next_multiple_of(ALIGN);
         self.buffer.resize(padded, 0);
         self.position = self.position.saturating_add(size);
@@ -259,31 +292,22 @@ impl LogBuffer {
             return;
         }
         let bytes = self.buffer.split().freeze();
-        let position = std::mem::replace(&mut self.buffer_position, self.position);
         let payloads = std::mem::take(&mut self.payloads);
         self.tail.push(Piece { first: self.first_payload, payloads, bytes: bytes.clone(), end: self.end() });
-        self.staged.operations.push_back(DiskOperation::Write { position, bytes });
+        self.staged.operations.push_back(DiskOperation::Write(bytes));
     }
 
     /// Begins the next segment. Repeats the purge and commit records there, which must survive the removal of older
     /// segments.
-    fn roll(&mut self) {
+    fn roll(&mut self, size: u64) {
         self.seal_piece();
-        let header = SegmentHeader {
-            log_id: self.header.log_id,
-            sequence: self.header.sequence.saturating_add(1),
-            start: self.end(),
-            next_index: self.index.next_known().unwrap_or(u64::MAX),
-            previous_crc: self.header_crc,
-            file_len: self.segment_bytes,
-        };
+        let header = self.next_header(size);
         let block = header.encode();
         self.header_crc = crc_of_block(&block);
         self.header = header;
         self.position = FILE_HEADER as u64;
-        self.buffer_position = self.position;
         self.starts.push_back((header.sequence, header.start));
-        self.lengths.push_back(header.file_len);
+        self.files.push_back((header.file_len, header.layout()));
         self.staged.operations.push_back(DiskOperation::Roll { header, block });
         if let Some((upto, id)) = self.purged.clone() {
             self.stage(RecordKind::Purge, upto, 0, &id, crc32c::crc32c(&id));
@@ -310,6 +334,12 @@ impl LogBuffer {
         waiting.extend(staged.completions);
         waiting
     }
+}
+
+/// Largest record that fits in an empty segment of this capacity, after the purge and commit records at its start.
+fn record_max_within(capacity: u64) -> u64 {
+    let marks = record_size(MARK_MAX).saturating_mul(2);
+    capacity.saturating_sub(FILE_HEADER as u64).saturating_sub(marks).saturating_sub(SEAL_BYTES)
 }
 
 /// The checksum stored in a header block.

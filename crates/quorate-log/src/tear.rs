@@ -5,8 +5,6 @@ use crate::files::StoredFile;
 use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind};
 use crate::segment::SegmentReader;
 
-/// Smallest unit that a disk writes atomically, in bytes.
-const SECTOR: u64 = 512;
 /// Bytes examined at a time.
 const CHUNK: usize = 64 * 1024;
 /// Bytes that are compared at once to find those that are not zero.
@@ -33,9 +31,9 @@ impl Tear {
     ///
     /// A segment is created and synced at its full length, so a crash never leaves a shorter one. A short file does no harm if a mark
     /// or zeroes show that the log had ended before.
-    pub(crate) fn is_shortened(&self, position: u64, file_len: u64, marked: bool) -> bool {
+    pub(crate) fn is_shortened(&self, position: u64, capacity: u64, marked: bool) -> bool {
         let blank = self.dirty_end <= position && self.file_end > position;
-        self.file_end < file_len && !marked && !blank
+        self.file_end < capacity && !marked && !blank
     }
 
     /// Whether intact records follow although no write was lost, which no crash causes.
@@ -51,14 +49,14 @@ impl Tear {
 pub(crate) fn examine<F: StoredFile>(
     reader: &mut SegmentReader<'_, F>,
     position: u64,
-    file_len: u64,
+    capacity: u64,
     marked: bool,
     durable: u64,
 ) -> Result<Tear, LogError> {
     let mut tear = Tear { dirty_end: position, ..Tear::default() };
     let mut first_intact = None;
     let mut at = if marked { position.saturating_add(RECORD_HEADER as u64) } else { position };
-    while at < file_len {
+    while at < capacity {
         let base = reader.offset_of(at);
         let bytes = reader.bytes(at, CHUNK)?;
         if bytes.is_empty() {
@@ -119,10 +117,11 @@ fn lost_sector<F: StoredFile>(
     // The mark was written when everything before it was durable, or after records that were not synced.
     let marks = [offset, durable.min(offset)]
         .map(|durable| RecordHeader::bare(RecordKind::Mark, 0, offset, durable).encode(reader.seed()));
-    let mut sector = from.checked_div(SECTOR).unwrap_or(0).saturating_mul(SECTOR).max(FILE_HEADER as u64);
-    while sector.saturating_add(SECTOR) <= to {
+    let sector_bytes = reader.layout().sector_bytes();
+    let mut sector = from - from.saturating_sub(FILE_HEADER as u64) % sector_bytes;
+    while sector.saturating_add(sector_bytes) <= to {
         let start = sector.max(from);
-        let end = sector.saturating_add(SECTOR);
+        let end = sector.saturating_add(sector_bytes);
         let bytes = reader.bytes(start, usize::try_from(end.saturating_sub(start)).unwrap_or(0))?;
         let skip = usize::try_from(start.saturating_sub(from)).unwrap_or(usize::MAX);
         let is_old = |mark: &[u8; RECORD_HEADER]| {

@@ -1,7 +1,12 @@
 //! Repairs the checksums of a modified file. Fuzzers need this, because otherwise every change would fail the checksum.
+//!
+//! Also shows the records of a segment to tests that damage them.
 
+use crate::files::{Directory as _, StoredFile as _};
 use crate::format::{FILE_HEADER, RECORD_HEADER, RecordKind, SegmentHeader, record_size, seed_of};
+use crate::sectors::{SectorLayout, SegmentFile};
 use crate::segment::parse_segment_name;
+use crate::sim_disk::SimDisk;
 use crate::snapshot;
 
 /// Positions of version and checksum in a header block.
@@ -10,7 +15,47 @@ const BLOCK_CRC: std::ops::Range<usize> = 12..16;
 /// Position of the content checksum in a snapshot's header: after the feature bits and two lengths.
 const CONTENT_CRC: std::ops::Range<usize> = 36..40;
 
-/// Updates the checksums in a log, vote or snapshot file to match its contents.
+/// A segment as the log reads it. Any other file is shown as it is.
+#[derive(Debug)]
+pub struct SegmentView {
+    /// The contents without stamps, and with zeroes in place of old sectors.
+    pub bytes: Vec<u8>,
+    /// Whether the file holds records of an earlier segment.
+    pub is_reused: bool,
+    layout: SectorLayout,
+}
+
+impl SegmentView {
+    /// Reads the contents of a file.
+    pub fn new(file: &[u8]) -> Self {
+        let header = file.get(..FILE_HEADER).and_then(|block| SegmentHeader::decode("", block).ok());
+        let layout = header.map_or(SectorLayout::Plain, |(header, _)| header.layout());
+        let mut bytes = file.to_vec();
+        if layout == SectorLayout::Plain {
+            return Self { bytes, is_reused: false, layout };
+        }
+        let read = SimDisk::new(0).create("").and_then(|copy| {
+            copy.write_at(file, 0)?;
+            SegmentFile::new(copy, layout)
+                .read_at(bytes.get_mut(FILE_HEADER..).unwrap_or_default(), FILE_HEADER as u64)
+        });
+        bytes.truncate(FILE_HEADER + read.unwrap_or(0));
+        let is_hidden = |at: usize| bytes.get(at) != file.get(layout.file_offset(at as u64) as usize);
+        Self { is_reused: (0..bytes.len()).step_by(RECORD_HEADER).any(is_hidden), bytes, layout }
+    }
+
+    /// The byte of the file for a position in `bytes`.
+    pub fn file_offset(&self, position: u64) -> u64 {
+        self.layout.file_offset(position)
+    }
+
+    /// Size of the file up to the last byte that does not read as zero; at least 1.
+    pub fn used(&self) -> u64 {
+        self.file_offset(self.bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64) + 1
+    }
+}
+
+/// Updates the checksums in a vote file, a snapshot file or a segment without stamps to match its contents.
 pub fn seal(name: &str, bytes: &mut [u8]) {
     if snapshot::sequence_of(name).is_some() {
         let crc = crc32c::crc32c(bytes.get(FILE_HEADER..).unwrap_or_default());
@@ -68,8 +113,7 @@ fn put(bytes: &mut [u8], at: std::ops::Range<usize>, crc: u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim_disk::SimDisk;
-    use crate::{Directory, EntryBatch, Options, SnapshotStore};
+    use crate::{EntryBatch, Options, SnapshotStore};
     use std::io::Write;
 
     #[test]

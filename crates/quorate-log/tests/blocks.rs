@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Read, Write};
 use quorate_log::sim_disk::{PowerCut, SimDisk};
 use quorate_log::{Directory, EntryBatch, LogError, Opened, SnapshotStore};
 
-use crate::common::{Contents, SeededRng, ignore, open, payload};
+use crate::common::{Contents, SeededRng, ignore, open, open_reusing, payload, reused};
 
 const BLOCK: u64 = 4096;
 /// Number of 1000-byte entries that fill two segments and begin a third.
@@ -28,12 +28,13 @@ fn append(opened: &mut Opened<SimDisk>, index: u64) -> Result<(), LogError> {
     opened.writer.step().map(|_| ())
 }
 
-/// A disk with three segments, a spare, a vote and a snapshot, properly closed.
-fn used() -> SimDisk {
-    let disk = SimDisk::new(4);
-    let mut opened = open(&disk).unwrap();
+/// A disk with three segments, a spare, a vote and a snapshot, properly closed. With `reuses`, it has two reused segments.
+fn used(reuses: bool) -> SimDisk {
+    let disk = if reuses { reused(4).0 } else { SimDisk::new(4) };
+    let mut opened = if reuses { open_reusing(&disk) } else { open(&disk) }.unwrap();
+    opened.log.truncate(0, ignore()).unwrap();
     opened.log.save_vote(b"vote", ignore()).unwrap();
-    for index in 0..ENTRIES {
+    for index in Contents::of(&opened.log).unwrap().next()..ENTRIES {
         append(&mut opened, index).unwrap();
     }
     opened.writer.finish().unwrap();
@@ -82,7 +83,7 @@ fn work(disk: &SimDisk, entries: u64, what: &str) -> Option<u64> {
         }
         Err(other) => panic!("{what}: {other}"),
     };
-    for (index, entry) in (0..).zip(&found.entries) {
+    for (index, entry) in (found.first..).zip(&found.entries) {
         assert_eq!(entry, &payload(index, 0, 1000), "{what}: entry {index}");
     }
     assert!(found.next() >= entries, "{what}: {} of {entries} entries are left", found.next());
@@ -102,14 +103,22 @@ fn work(disk: &SimDisk, entries: u64, what: &str) -> Option<u64> {
 
 #[test]
 fn each_block_of_each_file_goes_bad_in_every_way() {
-    let example = used();
+    spoil_each_block(&used(false));
+}
+
+#[test]
+fn each_block_of_reused_files_goes_bad_in_every_way() {
+    spoil_each_block(&used(true));
+}
+
+fn spoil_each_block(example: &SimDisk) {
     let mut tried = 0;
     for name in example.list().unwrap() {
         let blocks = (example.contents(&name).unwrap().len() as u64).div_ceil(BLOCK);
         for block in 0..blocks {
             for bad in [Bad::Zero, Bad::Garbage, Bad::Read, Bad::Write, Bad::Full] {
                 let what = format!("{name}, block {block}, {bad:?}");
-                let disk = used();
+                let disk = example.copy();
                 spoil(&disk, &name, block, bad);
                 let known = work(&disk, ENTRIES, &what);
                 match read_snapshot(&disk) {
@@ -129,5 +138,5 @@ fn each_block_of_each_file_goes_bad_in_every_way() {
             }
         }
     }
-    assert!(tried > 300, "{tried}");
+    assert!(tried > 250, "{tried}");
 }

@@ -7,15 +7,22 @@ use std::thread;
 use quorate_log::sim_disk::{Fault, Left, PowerCut, SimDisk};
 use quorate_log::{EntryBatch, LogError, Opened};
 
-use crate::common::{Contents, Workload, ignore, open, payload};
+use crate::common::{Contents, Workload, ignore, open, open_reusing, payload, reused};
 
 const ACTIONS: u64 = 60;
 
-/// Runs a workload until the power fails at operation `cut`; returns whether it failed.
-fn run(seed: u64, disk: &SimDisk, cut: u64) -> (Workload, bool) {
-    disk.cut_power_at(Some(cut));
+/// The disk before a workload. Odd seeds run on reused files.
+fn initial(seed: u64) -> (SimDisk, Contents) {
+    if seed % 2 == 1 { reused(seed) } else { (SimDisk::new(seed), Contents::default()) }
+}
+
+/// Runs a workload until the power fails at its operation `cut`; returns whether it failed.
+fn run(seed: u64, disk: &SimDisk, contents: &Contents, cut: u64) -> (Workload, bool) {
+    disk.cut_power_at(Some(disk.changes() + cut));
     let mut work = Workload::new(seed);
-    let Ok(opened) = open(disk) else { return (work, true) };
+    work.states = vec![contents.clone()];
+    let opened = if seed % 2 == 1 { open_reusing(disk) } else { open(disk) };
+    let Ok(opened) = opened else { return (work, true) };
     let (log, mut writer) = (opened.log, opened.writer);
     for _ in 0..ACTIONS {
         if work.act(&log, &mut writer).is_err() {
@@ -63,10 +70,10 @@ fn check(seed: u64, cut: u64, how: PowerCut, work: &Workload, disk: &SimDisk) {
 
 fn crash_everywhere(seeds: std::ops::Range<u64>, how: PowerCut) {
     for seed in seeds {
-        let mut cut = 0;
+        let ((before, contents), mut cut) = (initial(seed), 0);
         loop {
-            let disk = SimDisk::new(seed);
-            let (work, failed) = run(seed, &disk, cut);
+            let disk = before.copy();
+            let (work, failed) = run(seed, &disk, &contents, cut);
             disk.restart(how);
             if cut.is_multiple_of(3) {
                 // The power fails again while the log is being opened.
@@ -130,8 +137,8 @@ fn fail_syncs_of_openings(seeds: Range<u64>) -> u32 {
     let tear = PowerCut::Tear { sector: 512, left: Left::Old };
     let mut refused = 0;
     for (seed, cut) in seeds.flat_map(|seed| (1..250).step_by(3).map(move |cut| (seed, cut))) {
-        let torn = SimDisk::new(seed);
-        let (work, _) = run(seed, &torn, cut);
+        let (torn, contents) = initial(seed);
+        let (work, _) = run(seed, &torn, &contents, cut);
         torn.restart(tear);
         // From the last of the four operations that write both copies of the vote again.
         for sync in 3..10 {
@@ -164,8 +171,8 @@ fn fail_syncs_of_openings(seeds: Range<u64>) -> u32 {
 fn the_same_seed_gives_the_same_disk() {
     let disks: Vec<_> = (0..2)
         .map(|_| {
-            let disk = SimDisk::new(3);
-            run(3, &disk, 200);
+            let (disk, contents) = initial(3);
+            run(3, &disk, &contents, 200);
             disk.restart(PowerCut::Tear { sector: 512, left: Left::Old });
             disk
         })

@@ -7,6 +7,7 @@ mod crash;
 mod damage;
 mod edges;
 mod golden;
+mod reuse;
 mod salvage;
 mod shared;
 mod snapshot;

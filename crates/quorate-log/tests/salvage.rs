@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use quorate_log::shared::{self, Opened, Options, Owner, Salvage, SharedLog, StoredGroup};
 use quorate_log::sim_disk::{Fault, Left, PowerCut, SimDisk};
+use quorate_log::testing::SegmentView;
 use quorate_log::{Directory, LogError, StoredFile};
 
 const OWNER: Owner = Owner { id: 77, openings: 1 };
@@ -59,6 +60,11 @@ struct Model {
 impl Model {
     /// Its first segments are collected, and the others hold each kind of record. The groups 5 and 6 are removed.
     fn new() -> Self {
+        Self::with(false)
+    }
+
+    /// With `reuses`, its files hold the records of a removed group from their earlier use.
+    fn with(reuses: bool) -> Self {
         let disk = SimDisk::new(1);
         let Opened { log, mut writer, snapshots, .. } =
             shared::open(disk.clone(), Owner { openings: 0, ..OWNER }, options()).unwrap();
@@ -74,6 +80,16 @@ impl Model {
             while writer.step().unwrap() {}
             writer.idle().unwrap();
         };
+        if reuses {
+            log.reuse_segments(|| true);
+            for key in 10..13 {
+                log.create(key, b"earlier")
+                    .and_then(|_| log.append(key, 0, &vec![vec![7; 900].into(); 60]))
+                    .and_then(|_| log.remove(key))
+                    .unwrap();
+                settle();
+            }
+        }
         log.set_note(b"first note").unwrap();
         for key in [1, 2, 3, 5, 6] {
             log.create(key, format!("label {key}").as_bytes())
@@ -111,10 +127,14 @@ impl Model {
         Self { disk, contents, entries }
     }
 
+    fn view(&self, name: &str) -> SegmentView {
+        SegmentView::new(&self.disk.contents(name).unwrap())
+    }
+
     fn changes(&self) -> Vec<Change> {
         let mut changes = Vec::new();
         for file in segments(&self.disk) {
-            let (bytes, mut at) = (self.disk.contents(&file).unwrap(), FILE_HEADER as usize);
+            let (bytes, mut at) = (self.view(&file).bytes, FILE_HEADER as usize);
             while matches!(bytes[at + 44], 1 | 3) {
                 let len = u32::from_le_bytes(bytes[at + 8..at + 12].try_into().unwrap()) as usize;
                 let key = u64::from_le_bytes(bytes[at + 32..at + 40].try_into().unwrap());
@@ -132,7 +152,7 @@ impl Model {
     fn positions(&self, step: usize) -> Vec<(String, u64)> {
         let mut positions = Vec::new();
         for name in self.disk.list().unwrap().into_iter().filter(|name| !name.ends_with(".snap")) {
-            let bytes = self.disk.contents(&name).unwrap();
+            let bytes = self.view(&name).bytes;
             let is_padding = |at: usize| bytes[at.saturating_sub(24)..=at].iter().all(|it| *it == bytes[at]);
             let chosen = (0..bytes.len()).filter(|at| at % 512 == 0 || at % step == 0 && !is_padding(*at));
             positions.extend(chosen.map(|at| (name.clone(), at as u64)));
@@ -188,13 +208,36 @@ impl Model {
 
 #[test]
 fn a_flipped_bit_at_any_position_marks_only_the_groups_that_it_may_concern() {
-    let model = Model::new();
+    flip_bits(&Model::new(), 1);
+}
+
+#[test]
+fn damage_in_reused_files_brings_no_old_record_back() {
+    let model = Model::with(true);
+    assert!(model.view(segments(&model.disk).last().unwrap()).is_reused);
+    flip_bits(&model, 7);
+    zero_and_shorten(&model, 40);
+    for name in segments(&model.disk) {
+        let zero = |disk: &SimDisk| disk.rot_all(&name, 0..model.view(&name).used(), |_, _| 0);
+        model.check(&format!("only old records in {name}"), zero);
+    }
+    let names = segments(&model.disk);
+    let old = model.view(&names[0]).bytes;
+    let lose = |disk: &SimDisk| disk.rot_all(&names[1], 0..FILE_HEADER, |at, _| old[at as usize]);
+    assert!(model.check("an old header", lose).0 == model.contents);
+    let rename = |disk: &SimDisk| disk.rename(&names[0], "log-0000000000000099.seg").unwrap();
+    assert!(model.check("renamed", rename).0 == model.contents);
+}
+
+fn flip_bits(model: &Model, step: usize) {
     let (changes, segments) = (model.changes(), segments(&model.disk));
     assert!(segments.len() > 1 && !segments[0].ends_with("01.seg"), "{segments:?}");
     assert!((1..=9).all(|kind| changes.iter().any(|change| change.kind == kind)));
-    for (name, at) in model.positions(1) {
+    for (name, at) in model.positions(step) {
         let case = format!("{name} at {at}");
-        let (found, marked) = model.check(&case, |disk| disk.rot(&name, at, |byte| byte ^ 1 << (at % 8)));
+        let (found, marked) = model.check(&case, |disk| {
+            disk.rot(&name, model.view(&name).file_offset(at), |byte| byte ^ 1 << (at % 8))
+        });
         match changes.iter().find(|change| change.file == name && change.bytes.contains(&at)) {
             Some(change) if at >= change.bytes.start + RECORD_HEADER => {
                 assert!(marked.iter().all(|key| *key == change.key), "{case}");
@@ -213,8 +256,12 @@ fn a_flipped_bit_at_any_position_marks_only_the_groups_that_it_may_concern() {
 
 #[test]
 fn zeroes_and_a_shortened_file_at_any_position_leave_no_wrong_group() {
-    let model = Model::new();
-    for (name, at) in model.positions(8) {
+    zero_and_shorten(&Model::new(), 8);
+}
+
+fn zero_and_shorten(model: &Model, step: usize) {
+    for (name, at) in model.positions(step) {
+        let at = model.view(&name).file_offset(at);
         for len in [8, 200, 512] {
             let zero = |disk: &SimDisk| disk.rot_all(&name, at..at + len, |_, _| 0);
             model.check(&format!("{len} zeroes in {name} at {at}"), zero);

@@ -37,6 +37,16 @@ fn files(disk: &SimDisk) -> BTreeMap<String, Vec<u8>> {
     names.map(|name| (name.clone(), disk.contents(&name).unwrap())).collect()
 }
 
+#[test]
+fn files_that_wait_for_reuse_count_for_the_limit() {
+    let Opened { log, mut writer, .. } = open(&SimDisk::new(1));
+    log.reuse_segments(|| true);
+    log.create(1, b"").and_then(|_| log.append(1, 0, &vec![entry(1, 0, 7000); 40])).unwrap();
+    log.remove(1).unwrap();
+    while writer.step().unwrap() {}
+    assert_eq!(log.bytes(), LIMIT);
+}
+
 /// Stages a small group, then three segments of garbage. The collector copies the group then.
 fn stage_garbage(log: &SharedLog<SimDisk>) {
     log.set_note(b"note").unwrap();

@@ -18,11 +18,12 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use super::record::{LogChange, RecordPosition, stage};
+use super::record::{LogChange, PREFIX, RecordPosition, stage};
 use super::{GroupTable, Position, SharedLog, Snapshots, read};
 use crate::error::LogError;
 use crate::files::Directory;
 use crate::format::{FILE_HEADER, record_size};
+use crate::sectors::capacity;
 use crate::state::LogBuffer;
 use crate::writer::Layer;
 
@@ -45,7 +46,7 @@ pub(super) struct Collector<D: Directory> {
     snapshots: Option<Snapshots<D>>,
     /// The size limit, in bytes of records.
     limit: u64,
-    /// Size of the records that fill a segment.
+    /// Size of the records that fill a stamped segment.
     segment_bytes: u64,
     /// The oldest segment that is not purged.
     oldest: u64,
@@ -92,10 +93,10 @@ struct Survey {
 }
 
 impl<D: Directory> Layer for Collector<D> {
-    fn stepped(&mut self, has_spare: bool) -> bool {
-        self.has_spare = has_spare;
+    fn stepped(&mut self, spares: u64) -> bool {
+        self.has_spare = spares > 0;
         let shared = &self.log.log.shared;
-        let spare_bytes = if has_spare { shared.options.segment_bytes } else { 0 };
+        let spare_bytes = spares.saturating_mul(shared.options.segment_bytes);
         self.log.inner.spare_bytes.store(spare_bytes, Ordering::Relaxed);
         let (durable, end) = {
             let state = shared.lock();
@@ -137,8 +138,8 @@ impl<D: Directory> Collector<D> {
     pub(super) fn new(log: SharedLog<D>, bytes_max: u64, snapshots: Option<Snapshots<D>>) -> Self {
         let has_space = log.has_space();
         let state = log.log.shared.lock();
-        let segments = bytes_max.checked_div(state.segment_bytes).unwrap_or(0).max(SEGMENTS_MIN);
-        let segment_bytes = state.segment_bytes.saturating_sub(FILE_HEADER as u64);
+        let segments = files_max(bytes_max, state.segment_bytes);
+        let segment_bytes = capacity(state.segment_bytes, true).saturating_sub(FILE_HEADER as u64);
         let limit = (segments - SEGMENTS_ASIDE).saturating_mul(segment_bytes);
         let oldest = state.starts.front().map_or(0, |(segment, _)| *segment);
         let (end, notified) = (state.end(), (state.durable, has_space));
@@ -247,7 +248,7 @@ impl<D: Directory> Collector<D> {
         let is_old = |place: RecordPosition| place.segment(newest) == self.oldest;
         for (&key, group) in &table.groups {
             if is_old(group.home) {
-                let size = record_size(group.description().encode().len());
+                let size = record_size(PREFIX + group.description().encode().1.len());
                 self.plan.push(Item { key, index: None, place: group.home, size });
             }
             let share = group.shares(newest).find(|(segment, _)| *segment == self.oldest);
@@ -368,6 +369,11 @@ impl Layout {
     fn bytes(&self) -> u64 {
         self.starts.first().map_or(0, |(_, start)| self.end.saturating_sub(*start))
     }
+}
+
+/// The size limit, in segments.
+pub(super) fn files_max(bytes_max: u64, segment_bytes: u64) -> u64 {
+    bytes_max.checked_div(segment_bytes).unwrap_or(0).max(SEGMENTS_MIN)
 }
 
 /// With `snapshots`, a group does not count as pinning while its entries are smaller than its snapshot.

@@ -61,17 +61,22 @@ fn read_some<D: Directory>(
     let (name, begin) = (segment_name(segment), u64::from(first.position));
     let offset =
         offset_of(&state, first).ok_or_else(|| LogError::corrupt(&name, begin, "the segment is gone"))?;
+    let layout = state.layout_of(segment);
     drop(state);
 
     let (places, len) = neighbours(first, places, written.saturating_sub(offset));
     let mut bytes = vec![0; len as usize];
-    let read = shared.handle(segment, &name)?.read_at(&mut bytes, begin);
-    read.map_err(|error| LogError::io(READING, format!("{name} at byte {begin}"), &error))?;
+    let read = shared.handle(segment, &name, layout)?.read_at(&mut bytes, begin);
+    read.map_err(|error| {
+        LogError::io(READING, format!("{name} at byte {}", layout.file_offset(begin)), &error)
+    })?;
     for place in places {
         let skip = place.position.saturating_sub(first.position);
         let record = bytes.get(skip as usize..).unwrap_or_default();
         let entry = checked(record, shared.seed, offset.saturating_add(u64::from(skip)));
-        let damaged = || LogError::corrupt(&name, u64::from(place.position), "an entry fails its checksum");
+        let damaged = || {
+            LogError::corrupt(&name, layout.file_offset(place.position.into()), "an entry fails its checksum")
+        };
         entries.push(Bytes::copy_from_slice(entry.ok_or_else(damaged)?));
     }
     Ok(())

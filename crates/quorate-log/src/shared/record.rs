@@ -3,6 +3,8 @@
 //! A change is an entry of the log. Its term is the key of the group. Its payload is a kind (one byte), an index (eight bytes,
 //! little-endian) and a value. The vote of the log is the head: a magic number, the version of this format, and the owner.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use super::Owner;
@@ -62,8 +64,8 @@ pub(super) struct RecordPosition {
 }
 
 impl RecordPosition {
-    pub(super) fn new(segment: u64, position: u64, payload: &[u8]) -> Self {
-        let len = payload.len().saturating_sub(PREFIX) as u32;
+    pub(super) fn new(segment: u64, position: u64, payload_len: usize) -> Self {
+        let len = payload_len.saturating_sub(PREFIX) as u32;
         Self { segment: segment as u32, position: position as u32, len }
     }
 
@@ -83,20 +85,23 @@ impl RecordPosition {
 }
 
 impl<'a> LogChange<'a> {
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let join = |kind: u8, index: u64, value: &[u8]| [&[kind][..], &index.to_le_bytes(), value].concat();
+    /// The payload in two parts, so that an entry is not copied: kind and index, and the value.
+    pub(super) fn encode(&self) -> ([u8; PREFIX], Cow<'a, [u8]>) {
         // Encoding numbers and bytes into a vector cannot fail.
-        match self {
-            Self::Group(end, marks) => join(1, *end, &postcard::to_stdvec(marks).unwrap_or_default()),
-            Self::Remove => join(2, 0, &[]),
-            Self::Entry(index, entry) => join(3, *index, entry),
-            Self::Copy(index, entry) => join(4, *index, entry),
-            Self::Truncate(from) => join(5, *from, &[]),
-            Self::Purge(upto, id) => join(6, *upto, id),
-            Self::Vote(vote) => join(7, 0, vote),
-            Self::Commits(commits) => join(8, 0, &postcard::to_stdvec(commits).unwrap_or_default()),
-            Self::Note(note) => join(9, 0, note),
-        }
+        let (kind, index, value) = match *self {
+            Self::Group(end, ref marks) => (1, end, postcard::to_stdvec(marks).unwrap_or_default().into()),
+            Self::Remove => (2, 0, Cow::default()),
+            Self::Entry(index, entry) => (3, index, entry.into()),
+            Self::Copy(index, entry) => (4, index, entry.into()),
+            Self::Truncate(from) => (5, from, Cow::default()),
+            Self::Purge(upto, id) => (6, upto, id.into()),
+            Self::Vote(vote) => (7, 0, vote.into()),
+            Self::Commits(ref commits) => (8, 0, postcard::to_stdvec(commits).unwrap_or_default().into()),
+            Self::Note(note) => (9, 0, note.into()),
+        };
+        let mut prefix = [kind; PREFIX];
+        prefix[1..].copy_from_slice(&index.to_le_bytes());
+        (prefix, value)
     }
 
     pub(super) fn decode(payload: &'a [u8]) -> Option<Self> {
@@ -119,15 +124,17 @@ impl<'a> LogChange<'a> {
 
 /// Stages a change as the next entry of the log.
 pub(super) fn stage(state: &mut LogBuffer, key: u64, change: LogChange<'_>) -> RecordPosition {
-    let payload = change.encode();
-    let (size, usual) = (record_size(payload.len()), state.segment_bytes);
+    let (prefix, value) = change.encode();
+    let len = PREFIX + value.len();
+    let (size, usual) = (record_size(len), state.segment_bytes);
     if size > state.record_max() {
         state.segment_bytes = usual.saturating_add(size).min(SEGMENT_MAX);
     }
     let index = state.index.next().unwrap_or(0);
-    state.stage(RecordKind::Entry, index, key, &payload, crc32c::crc32c(&payload));
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&prefix), &value);
+    state.stage_parts(RecordKind::Entry, index, key, [&prefix, &value], crc);
     state.segment_bytes = usual;
-    RecordPosition::new(state.header.sequence, state.position.saturating_sub(size), &payload)
+    RecordPosition::new(state.header.sequence, state.position.saturating_sub(size), len)
 }
 
 pub(super) fn encode_head(owner: Owner) -> Vec<u8> {
@@ -153,7 +160,7 @@ mod tests {
     #[test]
     fn a_place_finds_its_segment_beyond_32_bits() {
         for segment in [1, (1 << 32) - 1, 1 << 32, 5 << 40] {
-            assert_eq!(RecordPosition::new(segment, 0, &[]).segment(segment + 70_000), segment);
+            assert_eq!(RecordPosition::new(segment, 0, 0).segment(segment + 70_000), segment);
         }
         assert_eq!(size_of::<RecordPosition>(), 12);
     }

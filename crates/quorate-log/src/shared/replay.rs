@@ -115,7 +115,7 @@ impl Visitor for RecordReplay {
         if !self.has_head {
             return Err(self.wrong("holds the log of a single group"));
         }
-        let place = RecordPosition::new(segment, position, payload);
+        let place = RecordPosition::new(segment, position, payload.len());
         LogChange::decode(payload).and_then(|change| self.apply(key, change, place)).ok_or_else(|| {
             let what = format!("a record does not continue the group with key {key}");
             LogError::corrupt(segment_name(segment), position, what)

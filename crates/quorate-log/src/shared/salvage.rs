@@ -118,7 +118,8 @@ fn salvage<D: Directory>(
     old.replay(&mut groups)?;
     let SalvagedLog { groups, note, is_incomplete, omits_entries } = groups.finish();
 
-    // The new log may need the space of the spare.
+    // The new log may need the space of the spare, and of the pool.
+    crate::pool::remove_files(directory);
     let _ = directory.remove(&spare_name());
     if let Err(error) = write(directory, &mut old, &groups, note.as_deref(), options) {
         tracing::error!(%cause, %error, "cannot salvage a damaged shared log; its records are unchanged");

@@ -35,6 +35,29 @@ pub fn open(disk: &SimDisk) -> Result<Opened<SimDisk>, LogError> {
     quorate_log::open(disk.clone(), small())
 }
 
+pub fn open_reusing(disk: &SimDisk) -> Result<Opened<SimDisk>, LogError> {
+    let mut opened = open(disk)?;
+    opened.log.reuse_segments(|| true);
+    opened.writer.step()?;
+    Ok(opened)
+}
+
+/// A closed log with one entry. Its segment and its spare are full of the records of earlier segments.
+pub fn reused(seed: u64) -> (SimDisk, Contents) {
+    let disk = SimDisk::new(seed);
+    let Opened { log, mut writer, .. } = open_reusing(&disk).unwrap();
+    // Nine entries fill a segment.
+    for index in 1..=37 {
+        let mut batch = EntryBatch::new();
+        batch.push(index, 1, &[7; 6400]);
+        log.append(&batch, ignore()).unwrap();
+        log.purge(index - 1, format!("id {}", index - 1).as_bytes(), ignore()).unwrap();
+        writer.step().unwrap();
+    }
+    writer.finish().unwrap();
+    (disk, Contents { purged: Some(36), first: 37, entries: vec![vec![7; 6400].into()] })
+}
+
 pub fn ignore() -> Completion {
     Box::new(|_| {})
 }

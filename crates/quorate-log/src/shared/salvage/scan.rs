@@ -14,6 +14,7 @@ use crate::format::{
     seed_of,
 };
 use crate::recover::{SEGMENT_MAX, Visitor as _};
+use crate::sectors::{SectorLayout, SegmentFile};
 use crate::segment::{SegmentReader, parse_segment_name};
 use crate::shared::record::{LogChange, PREFIX, RecordPosition};
 use crate::shared::replay::RecordReplay;
@@ -38,15 +39,16 @@ pub(super) struct DamagedLog<D: Directory> {
     /// Whether the segment with the highest number is among them.
     has_newest: bool,
     /// The segment of the last call of [`entry`](Self::entry).
-    cached: Option<(usize, D::File)>,
+    cached: Option<(usize, SegmentFile<D::File>)>,
 }
 
 struct Segment {
     name: String,
     /// Log offset of its first record.
     start: u64,
-    /// The size with which it was created; the largest possible one if its header is damaged.
-    file_len: u64,
+    layout: SectorLayout,
+    /// The position at which it ended when it was created; the largest possible one if its header is damaged.
+    capacity: u64,
 }
 
 /// Gets each record with an intact header, its payload if that is intact too, and the number of its segment and its position there.
@@ -97,16 +99,9 @@ impl<D: Directory> DamagedLog<D> {
             cached: None,
         };
         for (name, header) in headers {
-            let found = match header.filter(|header| header.log_id == log_id) {
-                Some(header) => Some((header.start, header.file_len.min(SEGMENT_MAX))),
-                None => log.find_start(name)?.map(|start| (start, SEGMENT_MAX)),
-            };
+            let found = log.segment(name, header.filter(|header| header.log_id == log_id))?;
             log.has_newest = found.is_some();
-            log.segments.extend(found.map(|(start, file_len)| Segment {
-                name: name.clone(),
-                start,
-                file_len,
-            }));
+            log.segments.extend(found);
         }
         log.segments.sort_by_key(|segment| segment.start);
         Ok(log)
@@ -134,9 +129,11 @@ impl<D: Directory> DamagedLog<D> {
             }
             (next, end) = (record.index.saturating_add(1), record.offset.checked_add(record.size()));
             match payload.map(|payload| (LogChange::decode(payload), payload)) {
-                Some((Some(change), payload)) => {
-                    groups.apply(record.term, change, RecordPosition::new(segment as u64, position, payload))
-                }
+                Some((Some(change), payload)) => groups.apply(
+                    record.term,
+                    change,
+                    RecordPosition::new(segment as u64, position, payload.len()),
+                ),
                 Some((None, _)) if !self.has_head => {
                     let (directory, what) = (self.directory.location(), "holds another kind of log".into());
                     return Err(LogError::WrongLog { directory, what });
@@ -156,24 +153,41 @@ impl<D: Directory> DamagedLog<D> {
     pub(super) fn entry(&mut self, place: RecordPosition) -> Result<Vec<u8>, LogError> {
         let (number, position) =
             (place.segment(self.segments.len() as u64) as usize, u64::from(place.position));
-        let Some(Segment { name, start, .. }) = self.segments.get(number) else {
+        let Some(Segment { name, start, layout, .. }) = self.segments.get(number) else {
             return Err(LogError::corrupt(self.directory.location(), 0, "an entry has no segment"));
         };
         let file = match self.cached.take().filter(|(cached, _)| *cached == number) {
             Some((_, file)) => file,
-            None => open_file(&self.directory, name)?,
+            None => SegmentFile::new(open_file(&self.directory, name)?, *layout),
         };
         let mut bytes = vec![0; place.size() as usize];
         file.read_at(&mut bytes, position).map_err(|error| LogError::io(READING, name, &error))?;
         self.cached = Some((number, file));
         let offset = start.saturating_add(position.saturating_sub(FILE_HEADER as u64));
         let entry = read::checked(&bytes, self.seed, offset).map(<[u8]>::to_vec);
-        entry.ok_or_else(|| LogError::corrupt(name, position, "an entry was damaged during the salvage"))
+        entry.ok_or_else(|| {
+            LogError::corrupt(name, layout.file_offset(position), "an entry was damaged during the salvage")
+        })
+    }
+
+    /// Describes the segment in a file with this header.
+    fn segment(&self, name: &str, header: Option<SegmentHeader>) -> Result<Option<Segment>, LogError> {
+        let Some(header) = header else { return self.without_header(name) };
+        // If the disk has lost the write of its header, a reused file has the intact header of a purged segment. That header would hide the
+        // new records, and show the old ones. A file that was only renamed has no records with the stamp of its name.
+        let may_be_old = header.is_stamped && Some(header.sequence) < parse_segment_name(name);
+        if may_be_old && let Some(segment) = self.without_header(name)? {
+            return Ok(Some(segment));
+        }
+        let capacity = header.capacity().min(SEGMENT_MAX);
+        Ok(Some(Segment { name: name.into(), start: header.start, layout: header.layout(), capacity }))
     }
 
     /// Derives the log offset of a segment with a damaged header from its first intact record.
-    fn find_start(&self, name: &str) -> Result<Option<u64>, LogError> {
-        let file = open_file(&self.directory, name)?;
+    fn without_header(&self, name: &str) -> Result<Option<Segment>, LogError> {
+        let sequence = parse_segment_name(name).unwrap_or(0);
+        let file = SegmentFile::detect(open_file(&self.directory, name)?, self.seed, sequence)
+            .map_err(|error| LogError::io(READING, name, &error))?;
         let mut reader = SegmentReader::new(&file, name, self.seed, 0);
         for position in (FILE_HEADER as u64..SEGMENT_MAX).step_by(ALIGN) {
             let bytes = reader.bytes(position, RECORD_HEADER)?;
@@ -181,7 +195,12 @@ impl<D: Directory> DamagedLog<D> {
             if let Some(start) = offset.checked_sub(position - FILE_HEADER as u64)
                 && RecordHeader::decode(bytes, self.seed, offset).is_some()
             {
-                return Ok(Some(start));
+                return Ok(Some(Segment {
+                    name: name.into(),
+                    start,
+                    layout: file.layout,
+                    capacity: SEGMENT_MAX,
+                }));
             }
         }
         Ok(None)
@@ -202,11 +221,11 @@ impl<D: Directory> DamagedLog<D> {
     fn walk_segment(
         &self,
         number: usize,
-        Segment { name, start, file_len }: &Segment,
+        Segment { name, start, layout, capacity }: &Segment,
         progress: &mut ScanProgress,
         visit: &mut Visit<'_>,
     ) -> Result<bool, LogError> {
-        let file = open_file(&self.directory, name)?;
+        let file = SegmentFile::new(open_file(&self.directory, name)?, *layout);
         let mut reader = SegmentReader::new(&file, name, self.seed, *start);
         let (is_last, mut position) = (number + 1 == self.segments.len(), FILE_HEADER as u64);
         loop {
@@ -220,15 +239,15 @@ impl<D: Directory> DamagedLog<D> {
                 None => false,
             };
             if is_last && !is_intact && progress.durable <= offset {
-                let tear = examine(&mut reader, position, *file_len, is_marked, progress.durable)?;
+                let tear = examine(&mut reader, position, *capacity, is_marked, progress.durable)?;
                 progress.durable = progress.durable.max(tear.durable);
-                let is_damage = tear.is_shortened(position, *file_len, is_marked) || tear.skips_records();
+                let is_damage = tear.is_shortened(position, *capacity, is_marked) || tear.skips_records();
                 if progress.durable <= offset && !is_damage {
                     return Ok(progress.read == offset);
                 }
             }
             let Some(record) = record else {
-                let Some(next) = find_record(&mut reader, position, *file_len)? else { return Ok(false) };
+                let Some(next) = find_record(&mut reader, position, *capacity)? else { return Ok(false) };
                 position = next;
                 continue;
             };
@@ -245,9 +264,9 @@ impl<D: Directory> DamagedLog<D> {
 fn find_record<F: StoredFile>(
     reader: &mut SegmentReader<'_, F>,
     position: u64,
-    file_len: u64,
+    capacity: u64,
 ) -> Result<Option<u64>, LogError> {
-    for position in (position..file_len).step_by(ALIGN).skip(1) {
+    for position in (position..capacity).step_by(ALIGN).skip(1) {
         let Some(offset) = RecordHeader::stated_offset(reader.bytes(position, RECORD_HEADER)?) else { break };
         if offset == reader.offset_of(position) && reader.record(position)?.is_some() {
             return Ok(Some(position));
