@@ -131,6 +131,8 @@ impl Checker for Layer {
                 ("fault: crashes", 10_000),
                 ("fault: disk errors", 500),
                 ("fault: damage to disks", 500),
+                ("crashes in a reused segment", 300),
+                ("crashes in a reused segment of groups", 40),
             ],
         }
     }

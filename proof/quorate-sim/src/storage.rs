@@ -21,6 +21,7 @@ pub mod ledger;
 pub mod machine;
 pub mod model;
 pub mod node;
+pub mod reuse;
 pub mod sessions;
 
 /// Runs one seed to its end. Panics if an invariant is broken.

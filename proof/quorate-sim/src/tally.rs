@@ -64,6 +64,8 @@ tally! {
     disk_errors: "fault: disk errors",
     damages: "fault: damage to disks",
     refused: "starts refused",
+    reused: "crashes in a reused segment",
+    reused_shared: "crashes in a reused segment of groups",
     undetected: "undetectable damage",
     log_reads: "reads of the log",
     power_cuts: "fault: power cuts during disk operations",

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate::ChangeMembers;
 use quorate_log::Directory;
 use quorate_log::sim_disk::{Fault, PowerCut};
+use quorate_log::testing::SegmentView;
 
 use crate::invariants::quorum;
 use crate::library::cluster::{Damage, member};
@@ -66,8 +67,7 @@ impl<C: Types> Swarm<C> {
                 });
                 let files: Vec<(String, u64)> = files.collect();
                 let Some((name, len)) = self.rng.pick(&files).cloned() else { return };
-                let used = disk.contents(&name).unwrap_or_default();
-                let used = used.iter().rposition(|byte| *byte != 0).map_or(1, |at| at as u64 + 1);
+                let used = SegmentView::new(&disk.contents(&name).unwrap_or_default()).used();
                 let at = self.rng.below((used + 600).min(len));
                 self.rot(id, &name, at, kind)
             }

@@ -21,6 +21,7 @@ use crate::storage::machine::{
 };
 use crate::storage::model::{Contents, Model, Op};
 use crate::storage::node::{Node, Refused, drive, finish, unless_dropped};
+use crate::storage::reuse::{self, draw_segment_bytes};
 use crate::tally::Tally;
 use crate::trace::{Trace, TraceLine};
 use quorate_check::rng::SeededRng;
@@ -30,11 +31,6 @@ const STARTS_MAX: usize = 20;
 
 /// Upper bound for the bytes of a commit mark. It is written with the next batch, or without a sync after the last one.
 const MARK_BYTES: u64 = 100;
-
-/// Bytes of a segment: usually few, so that a schedule fills several segments.
-fn draw_segment_bytes(rng: &mut SeededRng) -> u64 {
-    if rng.chance(3, 4) { 16 * 1024 } else { 64 * 1024 }
-}
 
 type Builder = <Machine as RaftStateMachine<Types>>::SnapshotBuilder;
 type Flushed = <TokioOneshot as Oneshot>::Receiver<io::Result<()>>;
@@ -58,8 +54,11 @@ pub struct Chaos {
     pub damaged: bool,
     /// The last power cut left garbage where the disk was writing, which the log may mistake for damage.
     garbage: bool,
+    /// A power cut has torn writes since the last start.
+    torn: bool,
     /// Acknowledged data may be missing if its loss cannot be detected.
     pub lenient: bool,
+    seed: u64,
     options: Options,
     node: Option<Node>,
     model: Model,
@@ -106,7 +105,9 @@ impl Chaos {
             ailing: false,
             damaged: false,
             garbage: false,
+            torn: false,
             lenient: false,
+            seed,
             options,
             node: None,
             model: Model::new(),
@@ -136,6 +137,12 @@ impl Chaos {
                 chaos.failed(&error);
             }
             chaos.disk.cut_power_at(None);
+        }
+        for _ in 0..reuse::aging_compactions(seed) {
+            if !chaos.over {
+                let done = chaos.append(30).and_then(|()| chaos.compact());
+                chaos.conclude(done);
+            }
         }
         chaos
     }
@@ -192,6 +199,11 @@ impl Chaos {
                 Ok(())
             }
         };
+        self.conclude(done);
+    }
+
+    /// Handles the outcome of a step, and a power failure during it.
+    fn conclude(&mut self, done: io::Result<()>) {
         if let Err(error) = done {
             self.failed(&error);
         }
@@ -652,6 +664,8 @@ impl Chaos {
         self.failures_left = None;
         self.waiting.clear();
         self.disk.restart(cut);
+        self.torn |= matches!(cut, PowerCut::Tear { .. });
+        self.tally.reused += u64::from(reuse::ends_in_reused_file(&self.disk));
         self.garbage = matches!(cut, PowerCut::Tear { left: Left::Garbage, .. });
         self.trouble_down();
         if self.rng.chance(1, 8) {
@@ -669,6 +683,7 @@ impl Chaos {
             }
             let opened = Node::open(&self.disk, self.options.clone());
             let opened = opened.and_then(|node| {
+                node.log.log().reuse_segments(reuse::is_allowed(self.seed, &self.disk));
                 self.node = Some(node);
                 self.found().map_err(Refused::Snapshots)
             });
@@ -680,10 +695,15 @@ impl Chaos {
                 }
                 self.say(|| format!("the power fails during the start: {cut:?}"));
                 self.disk.restart(cut);
+                self.torn |= matches!(cut, PowerCut::Tear { .. });
                 continue;
             }
             self.disk.cut_power_at(None);
             let Err(refused) = opened else {
+                // Old records in a reused file would show as a torn tail.
+                let cut = self.node().log.report().cut.clone();
+                let is_excused = std::mem::take(&mut self.torn) || self.ailing || self.damaged;
+                assert!(cut.is_none() || is_excused, "I16: {cut:?}, although no write was torn");
                 self.sealed = self.last_segment();
                 return;
             };

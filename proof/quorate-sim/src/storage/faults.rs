@@ -4,6 +4,7 @@ use std::io;
 
 use quorate_log::Directory;
 use quorate_log::sim_disk::{Fault, Left, PowerCut};
+use quorate_log::testing::SegmentView;
 
 use crate::storage::chaos::Chaos;
 use quorate_check::rng::SeededRng;
@@ -142,11 +143,11 @@ impl Chaos {
             let _ = self.disk.sync();
             return;
         }
-        let bytes = self.disk.contents(&name).unwrap_or_default();
+        let view = SegmentView::new(&self.disk.contents(&name).unwrap_or_default());
         // The used part, and a little more.
-        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |at| at as u64 + 1);
+        let end = view.used();
         let (from, to) = if name.ends_with(".seg") && self.rng.chance(1, 4) {
-            self.damage_record(&name, &bytes)
+            self.damage_record(&name, &view)
         } else {
             self.damage_place(&name, (end + 600).min(len).max(1))
         };
@@ -158,14 +159,14 @@ impl Chaos {
     }
 
     /// Flips a bit in the header of a record.
-    fn damage_record(&mut self, name: &str, bytes: &[u8]) -> (u64, u64) {
-        let records = records(bytes);
+    fn damage_record(&mut self, name: &str, view: &SegmentView) -> (u64, u64) {
+        let records = records(&view.bytes);
         let record = self.rng.pick(&records).copied().unwrap_or(SEGMENT_HEADER);
         let (byte, bit) = match self.rng.below(3) {
             0 => (RECORD_KIND, self.rng.below(3)),
             _ => (self.rng.below(RECORD_HEADER as u64) as usize, self.rng.below(8)),
         };
-        let at = (record + byte) as u64;
+        let at = view.file_offset((record + byte) as u64);
         self.disk.rot(name, at, |byte| byte ^ 1 << bit);
         (at, at + 1)
     }

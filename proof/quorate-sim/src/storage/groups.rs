@@ -15,6 +15,7 @@ use quorate_log::{Directory, LogError, Writer};
 use crate::plan::Plan;
 use crate::run::Outcome;
 use crate::storage::ledger::{Ledger, Write};
+use crate::storage::reuse;
 use crate::tally::Tally;
 use crate::trace::{Trace, TraceLine};
 use quorate_check::rng::SeededRng;
@@ -40,6 +41,7 @@ struct Groups {
     tally: Tally,
     class: Class,
     disk: SimDisk,
+    seed: u64,
     options: Options,
     owner: Owner,
     open: Option<Open>,
@@ -91,6 +93,7 @@ impl Groups {
             tally: Tally::default(),
             class,
             disk: SimDisk::new(seed),
+            seed,
             options,
             owner: Owner { id: seed.into(), openings: 0 },
             open: None,
@@ -100,7 +103,23 @@ impl Groups {
         };
         groups.say(|| format!("seed {seed}, many groups, class {class:?}"));
         groups.start();
+        if reuse::begins_aged(seed) {
+            groups.age().expect("the disk has no faults yet");
+        }
         groups
+    }
+
+    /// Fills and collects several segments.
+    fn age(&mut self) -> Result<(), LogError> {
+        // The first group may be the lagging one, which stays.
+        self.create()?;
+        for _ in 0..2 {
+            self.create()?;
+            (0..40).try_for_each(|_| self.append(self.key))?;
+            self.write(Write::Remove(self.key))?;
+            self.settle()?;
+        }
+        Ok(())
     }
 
     fn step(&mut self) {
@@ -335,7 +354,7 @@ impl Groups {
         let is_written = self.ledger.is_durable() && self.open().log.queued_bytes() == 0;
         assert!(is_written, "I18: writes wait, although no entry was appended without space");
         let names = self.disk.list().unwrap_or_default();
-        let is_segment = |name: &&String| name.ends_with(".seg") || *name == "spare.tmp";
+        let is_segment = |name: &&String| name.ends_with(".seg") || name.starts_with("spare");
         let bytes: u64 = names.iter().filter(is_segment).filter_map(|name| self.disk.file_len(name)).sum();
         let lagging = self.lagging.map_or(0, |key| self.ledger.now.bytes_of(key));
         let can_shrink =
@@ -415,6 +434,7 @@ impl Groups {
         self.say(|| format!("crash: {cut:?}"));
         self.open = None;
         self.disk.restart(cut);
+        self.tally.reused_shared += u64::from(reuse::ends_in_reused_file(&self.disk));
     }
 
     /// Opens the log, through crashes at its writes, and compares it with the ledger.
@@ -436,6 +456,7 @@ impl Groups {
         };
         self.disk.cut_power_at(None);
         self.owner = owner;
+        log.reuse_segments(reuse::is_allowed(self.seed, &self.disk));
         self.ledger.reopened(&log, &snapshots);
         let is_notified = Arc::new(AtomicBool::new(false));
         let hook = is_notified.clone();
