@@ -28,7 +28,9 @@ async fn a_few_large_entries_are_compacted_like_many_small_ones() {
     let node = place.start(place.builder(1).log_bytes_min(4 * MIB).bootstrap()).await;
     let log_bytes = || -> u64 {
         let files = fs::list(place.dir(1).join("log")).unwrap();
-        files.iter().map(|file| fs::metadata(&file.path).unwrap().len).sum()
+        // Files that wait for reuse keep the size of an earlier peak.
+        let files = files.iter().filter(|file| !file.name().starts_with("spare-"));
+        files.map(|file| fs::metadata(&file.path).unwrap().len).sum()
     };
     let mut written = 0;
     // Snapshots may lag behind the writes. Without snapshots, the log would only grow.

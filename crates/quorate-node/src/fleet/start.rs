@@ -97,6 +97,7 @@ pub(crate) async fn start(
         #[cfg(feature = "testing")]
         probe: super::probe::PROBE.try_with(Arc::clone).ok(),
     };
+    setup.log.reuse_segments(inner.local.state().version.clone().allows_stamps());
     let setup = with_shared_parts(setup, inner.local.state().version.clone());
     let (dir, cluster) = (builder.data_dir.clone(), node.cluster_id());
     let checkpoints =

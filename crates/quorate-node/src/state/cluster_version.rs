@@ -3,7 +3,7 @@
 //! | version | read since | adds |
 //! |---|---|---|
 //! | 3 | 0.1.3 | all formats up to that release. A cluster has this version until it is raised |
-//! | 4 | 0.1.4 | the entry that raises the version; the named encoding; snapshot 6; Raft metadata 5 |
+//! | 4 | 0.1.4 | the entry that raises the version; the named encoding; snapshot 6; Raft metadata 5; sector stamps in the logs |
 //!
 //! A bootstrap raises the version at once, unless the application sets `BY_POSITION` and writes its own snapshots.
 //!
@@ -14,6 +14,7 @@
 //! entry, and each version has its own format of snapshots and of Raft metadata, which that program refuses.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde::{Deserialize, Serialize};
@@ -82,6 +83,11 @@ impl AppliedVersion {
     /// Whether all members read the named encoding.
     pub(crate) fn has_names(&self) -> bool {
         self.version.load(Ordering::Relaxed) >= ClusterVersion::V4.0
+    }
+
+    /// Tells a log whether it may reuse its segments: this node can no longer go back to a release that refuses their sector stamps.
+    pub(crate) fn allows_stamps(self: Arc<Self>) -> impl Fn() -> bool + Send + Sync {
+        move || self.version.load(Ordering::Relaxed) >= ClusterVersion::V4.0
     }
 }
 

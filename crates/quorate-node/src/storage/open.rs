@@ -167,6 +167,7 @@ impl NodeStorage {
                 ReplicatedState::on_disk(location, state).1
             }
         };
+        log.log().reuse_segments(replicated.version.clone().allows_stamps());
         let reached = log.log().clone();
         let reaches = move |index| {
             reached.bounds().is_ok_and(|bounds| bounds.purged.is_none_or(|(purged, _)| purged <= index))
