@@ -2,6 +2,8 @@
 //!
 //! All write batches of entries, one at a time, each durable before the next. The log has its writer on a thread of its
 //! own, as a node has it. Its own benchmark, `cargo bench -p quorate-log`, also measures other ways of calling it.
+//!
+//! Both logs are purged at the same intervals, as after snapshots, and are measured once they overwrite the files that they have purged.
 
 use std::fs::File;
 use std::mem::replace;
@@ -10,13 +12,19 @@ use std::sync::{Arc, mpsc};
 
 use quorate_log::{DiskDirectory, EntryBatch, Opened, Options, shared};
 use raft::eraftpb::Entry;
-use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
+use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize};
 
 use crate::load::{Load, Outcome};
 
 const ENTRY_BYTES: usize = 256;
 const FILE_BYTES: usize = 16 << 20;
 const WARMING_BATCH: u64 = 1024;
+/// Entries between two purges, as between two snapshots of a node with a small state.
+const PURGE_EVERY: u64 = 100_000;
+/// Entries that a purge leaves, as on a node.
+const KEPT: u64 = 10_000;
+/// Purges until both logs have all the files that they need.
+const WARMING_PURGES: u64 = 6;
 
 /// A folder on the disk of the working directory. The system's folder for temporary files may be in memory.
 fn folder() -> tempfile::TempDir {
@@ -42,21 +50,34 @@ pub fn plain_file(load: Load) -> Outcome {
     })
 }
 
-/// Measures after the first file is full, because a log prepares or reuses only the later ones. `write` gets the size of a batch.
-fn warmed(load: Load, mut write: impl FnMut(u64)) -> Outcome {
-    (0..=(FILE_BYTES / ENTRY_BYTES) as u64 / WARMING_BATCH).for_each(|_| write(WARMING_BATCH));
-    load.repeat(|| write(load.size))
+/// Measures after the first purges. `write` gets the size of a batch, and at times the number of all entries to purge before it.
+fn warmed(load: Load, mut write: impl FnMut(u64, Option<u64>)) -> Outcome {
+    let (mut written, mut purged_at) = (0, 0);
+    let mut batch = |size| {
+        let is_due = written - purged_at >= PURGE_EVERY;
+        if is_due {
+            purged_at = written;
+        }
+        write(size, is_due.then(|| written - KEPT));
+        written += size;
+    };
+    (0..=WARMING_PURGES * PURGE_EVERY.div_ceil(WARMING_BATCH)).for_each(|_| batch(WARMING_BATCH));
+    load.repeat(|| batch(load.size))
 }
 
 pub fn quorate_log(load: Load) -> Outcome {
     let folder = folder();
     let directory = DiskDirectory::open(folder.path()).unwrap();
     let Opened { log, writer, .. } = quorate_log::open(directory, Options::default()).unwrap();
+    log.reuse_segments(|| true);
     let thread = writer.spawn().unwrap();
     let (done, durable) = mpsc::channel();
     let mut entries = EntryBatch::new();
     let mut next = 1;
-    let outcome = warmed(load, |size| {
+    let outcome = warmed(load, |size, purged| {
+        if let Some(purged) = purged {
+            log.purge(purged, b"", Box::new(drop)).unwrap();
+        }
         entries.clear();
         (next..next + size).for_each(|index| entries.push(index, 1, &[7; ENTRY_BYTES]));
         next += size;
@@ -76,11 +97,15 @@ pub fn shared_log(load: Load, groups: u64) -> Outcome {
         (DiskDirectory::open(folder.path()).unwrap(), shared::Options::with_limit(256 << 20));
     let shared::Opened { log, writer, .. } =
         shared::open(directory, shared::Owner::default(), options).unwrap();
+    log.reuse_segments(|| true);
     let (thread, caller) = (writer.spawn().unwrap(), std::thread::current());
     log.on_durable(move || caller.unpark());
     (1..=groups).for_each(|group| _ = log.create(group, b"").unwrap());
     let (entry, mut numbers) = ([vec![7; ENTRY_BYTES].into()], 0..);
-    let outcome = warmed(load, |size| {
+    let outcome = warmed(load, |size, purged| {
+        if let Some(purged) = purged {
+            (1..=groups).for_each(|group| _ = log.purge(group, purged / groups - 1, b"").unwrap());
+        }
         let batch = numbers.by_ref().take(size as usize);
         let end = batch.map(|number| log.append(1 + number % groups, number / groups, &entry).unwrap()).max();
         log.flush();
@@ -134,24 +159,29 @@ fn with_raft_engine(load: Load, groups: u64, mut write: impl FnMut(&Arc<Engine>,
         dir: folder.path().display().to_string(),
         // These entries would shrink to nothing.
         batch_compression_threshold: ReadableSize(0),
-        // After a while in production, it overwrites old files, which is faster than to extend new ones.
         target_file_size: ReadableSize(FILE_BYTES as u64),
+        enable_log_recycle: true,
+        // It frees files only above this size, and keeps up to six for reuse. With fewer, it would go on creating files.
+        purge_threshold: ReadableSize(4 * FILE_BYTES as u64),
         prefill_for_recycle: true,
-        prefill_limit: Some(ReadableSize::mb(384)),
         ..Config::default()
     };
     let (engine, mut batch) = (Arc::new(Engine::open(config).unwrap()), LogBatch::default());
-    for file in std::fs::read_dir(folder.path()).unwrap() {
-        File::open(file.unwrap().path()).unwrap().sync_all().unwrap();
-    }
     let entry = Entry { term: 1, data: vec![7; ENTRY_BYTES].into(), ..Entry::default() };
     let (mut entries, mut next) = (vec![entry; load.size.max(WARMING_BATCH) as usize], 0);
-    warmed(load, |size| {
+    warmed(load, |size, purged| {
+        if let Some(purged) = purged {
+            (1..=groups)
+                .for_each(|group| batch.add_command(group, Command::Compact { index: purged / groups + 1 }));
+        }
         for run in entries[..size as usize].chunks_mut(if groups == 1 { size as usize } else { 1 }) {
             run.iter_mut().zip(1 + next / groups..).for_each(|(entry, index)| entry.index = index);
             batch.add_entries::<RaftRsEntries>(1 + next % groups, run).unwrap();
             next += run.len() as u64;
         }
         write(&engine, &mut batch);
+        if purged.is_some() {
+            engine.purge_expired_files().unwrap();
+        }
     })
 }
