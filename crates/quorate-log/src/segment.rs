@@ -81,21 +81,17 @@ pub(crate) fn make_spare<D: Directory>(
     })
 }
 
-/// Opens the file of a purged segment, if a stamped segment like `next` can overwrite it without zeroes.
+/// Returns the file of a purged segment, if a stamped segment like `next` can overwrite it without zeroes.
 ///
 /// Each of its sectors must read as unwritten. So it must have been an earlier stamped segment of this log. In a segment without stamps,
 /// records lie in their place.
-pub(crate) fn open_reusable<D: Directory>(
-    directory: &D,
-    name: &str,
-    next: &SegmentHeader,
-) -> Option<D::File> {
+pub(crate) fn if_reusable<F: StoredFile>(file: F, next: &SegmentHeader) -> Option<F> {
     if !next.is_stamped {
         return None;
     }
-    let (file, mut block) = (directory.open(name).ok()?, [0; FILE_HEADER]);
+    let mut block = [0; FILE_HEADER];
     file.read_at(&mut block, 0).ok()?;
-    let (old, _) = SegmentHeader::decode(name, &block).ok()?;
+    let (old, _) = SegmentHeader::decode("", &block).ok()?;
     let is_earlier = old.log_id == next.log_id && old.sequence < next.sequence;
     let has_size = old.file_len == next.file_len && file.size().ok()? == next.file_len;
     (old.is_stamped && is_earlier && has_size).then_some(file)

@@ -87,6 +87,16 @@ fn the_pool_is_bounded_and_gives_way() {
 }
 
 #[test]
+fn a_reusable_spare_needs_no_further_descriptor() {
+    let disk = reused(1).0;
+    let mut opened = open_reusing(&disk).unwrap();
+    append(&mut opened, 1, 40_000);
+    disk.set_out_of_descriptors(true);
+    append(&mut opened, 1, 40_000);
+    assert_eq!(disk.file_len("spare.tmp"), None);
+}
+
+#[test]
 fn a_file_whose_new_name_is_not_durable_is_not_reused() {
     let disk = SimDisk::new(1);
     let mut opened = open_reusing(&disk).unwrap();
