@@ -241,7 +241,7 @@ pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Resul
     };
     let log = SharedLog { log, inner: Arc::new(inner) };
     let deferred = defers_snapshots.then(|| snapshots.clone());
-    writer.files_max = collect::files_max(bytes_max, log.log.shared.options.segment_bytes);
+    writer.bytes_max = bytes_max.max(collect::SEGMENTS_MIN * log.log.shared.options.segment_bytes);
     writer.layer = Some(Box::new(Collector::new(log.clone(), bytes_max, deferred)));
     Ok(Opened { log, snapshots, writer, owner, report })
 }
@@ -520,7 +520,7 @@ impl<D: Directory> SharedLog<D> {
 
     /// Size of all segment files, in bytes.
     pub fn bytes(&self) -> u64 {
-        let segments: u64 = self.log.shared.lock().files.iter().map(|(bytes, _)| bytes).sum();
+        let segments = self.log.shared.lock().file_bytes();
         segments.saturating_add(self.inner.spare_bytes.load(Ordering::Relaxed))
     }
 

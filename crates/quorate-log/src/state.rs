@@ -169,6 +169,11 @@ impl LogBuffer {
         self.starts.get(at).map_or(0, |(_, start)| *start)
     }
 
+    /// Size of the files of all segments.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.files.iter().map(|(bytes, _)| bytes).sum()
+    }
+
     pub(crate) fn layout_of(&self, segment: u64) -> SectorLayout {
         let at = self.starts.partition_point(|(sequence, _)| *sequence < segment);
         self.files.get(at).map_or(SectorLayout::Plain, |(_, layout)| *layout)

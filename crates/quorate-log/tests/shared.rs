@@ -39,12 +39,22 @@ fn files(disk: &SimDisk) -> BTreeMap<String, Vec<u8>> {
 
 #[test]
 fn files_that_wait_for_reuse_count_for_the_limit() {
-    let Opened { log, mut writer, .. } = open(&SimDisk::new(1));
-    log.reuse_segments(|| true);
-    log.create(1, b"").and_then(|_| log.append(1, 0, &vec![entry(1, 0, 7000); 40])).unwrap();
-    log.remove(1).unwrap();
-    while writer.step().unwrap() {}
-    assert_eq!(log.bytes(), LIMIT);
+    for (limit, quota) in [(LIMIT, u64::MAX), (4 * LIMIT, 3 * LIMIT)] {
+        let (disk, mut options) = (SimDisk::new(1), Options::with_limit(LIMIT));
+        options.bytes_max = limit;
+        disk.set_quota(quota);
+        let Opened { log, mut writer, .. } = shared::open(disk, OWNER, options).unwrap();
+        log.reuse_segments(|| true);
+        log.create(1, b"").and_then(|_| log.append(1, 0, &vec![entry(1, 0, 7000); 40])).unwrap();
+        log.remove(1).unwrap();
+        while writer.step().unwrap() {}
+        assert!((LIMIT..=limit).contains(&log.bytes()));
+
+        // An enlarged segment takes the space of several files. Only its first attempt may fail under the quota.
+        log.create(2, b"").and_then(|_| log.append(2, 0, &[entry(2, 0, limit as usize / 4)])).unwrap();
+        writer.step().and_then(|_| writer.step()).unwrap();
+        assert!(log.queued_bytes() == 0 && log.bytes() <= limit, "{} of {limit}", log.bytes());
+    }
 }
 
 /// Stages a small group, then three segments of garbage. The collector copies the group then.

@@ -28,7 +28,7 @@ use crate::state::LogBuffer;
 use crate::writer::Layer;
 
 /// Minimum size limit, in segments.
-const SEGMENTS_MIN: u64 = 8;
+pub(super) const SEGMENTS_MIN: u64 = 8;
 /// Segments of the limit that are set aside: the newest, the spare, the copies of the oldest, and one for rounding.
 const SEGMENTS_ASIDE: u64 = 4;
 /// Number of steps over which the copying of a full segment is spread. The writes of the groups wait for each.
@@ -138,7 +138,7 @@ impl<D: Directory> Collector<D> {
     pub(super) fn new(log: SharedLog<D>, bytes_max: u64, snapshots: Option<Snapshots<D>>) -> Self {
         let has_space = log.has_space();
         let state = log.log.shared.lock();
-        let segments = files_max(bytes_max, state.segment_bytes);
+        let segments = bytes_max.checked_div(state.segment_bytes).unwrap_or(0).max(SEGMENTS_MIN);
         let segment_bytes = capacity(state.segment_bytes, true).saturating_sub(FILE_HEADER as u64);
         let limit = (segments - SEGMENTS_ASIDE).saturating_mul(segment_bytes);
         let oldest = state.starts.front().map_or(0, |(segment, _)| *segment);
@@ -369,11 +369,6 @@ impl Layout {
     fn bytes(&self) -> u64 {
         self.starts.first().map_or(0, |(_, start)| self.end.saturating_sub(*start))
     }
-}
-
-/// The size limit, in segments.
-pub(super) fn files_max(bytes_max: u64, segment_bytes: u64) -> u64 {
-    bytes_max.checked_div(segment_bytes).unwrap_or(0).max(SEGMENTS_MIN)
 }
 
 /// With `snapshots`, a group does not count as pinning while its entries are smaller than its snapshot.
