@@ -343,8 +343,8 @@ impl<D: Directory> Log<D> {
     /// **Release 0.1.3 refuses such segments**, with [`LogError::UnknownFeatures`]. So reuse begins only when `is_allowed` returns
     /// true; the writer asks at each step. Pass `|| true` if you will not go back to that release.
     ///
-    /// Up to 64 files wait for reuse. They take at most an eighth of the space that is free beyond [`Log::leave_free`], and are removed
-    /// if the log needs none for a minute.
+    /// Up to 64 files wait for reuse. They take at most an eighth of the space that is free beyond [`Log::leave_free`], and each is
+    /// removed after a minute.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;

@@ -16,14 +16,14 @@ const PREFIX: &str = "spare-";
 const FILES_MAX: u64 = 64;
 /// The largest share of the free space that the files take, as a divisor.
 const FREE_DIVISOR: u64 = 8;
-/// The pool is emptied if no file has entered it or was taken for this time. So slow a log gains little, and the free space does not
-/// show a quota under which a snapshot may need the space.
+/// A file is removed after this time in the pool. Otherwise a busy log would keep the size of its largest peak, and the free space does
+/// not show a quota under which a snapshot may need that space.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(crate) struct SegmentPool {
-    names: Vec<String>,
-    used_at: Duration,
+    /// With the time at which each file was added, oldest first.
+    names: Vec<(String, Duration)>,
 }
 
 impl SegmentPool {
@@ -39,30 +39,26 @@ impl SegmentPool {
             let is_taken = self.len() < FILES_MAX
                 && directory.open(segment).and_then(|file| file.size()).is_ok_and(|size| size == bytes)
                 && directory.rename(segment, &name).is_ok();
-            self.names.extend(is_taken.then_some(name));
+            self.names.extend(is_taken.then_some((name, directory.now())));
             !is_taken
         });
         // A file must not be written to while a power failure can give it the name of a segment again.
         if self.names.len() > before && directory.sync().is_err() {
-            purged.extend(self.names.drain(before..));
+            purged.extend(self.names.drain(before..).map(|(name, _)| name));
         }
-        self.used_at = directory.now();
     }
 
-    /// Makes a file the spare. Returns whether it did.
+    /// Makes the newest file the spare. Returns whether it did.
     pub(crate) fn take(&mut self, directory: &impl Directory) -> bool {
-        let is_taken = self.names.pop_if(|name| directory.rename(name, &spare_name()).is_ok()).is_some();
-        if is_taken {
-            self.used_at = directory.now();
-        }
-        is_taken
+        self.names.pop_if(|(name, _)| directory.rename(name, &spare_name()).is_ok()).is_some()
     }
 
     /// Returns the names of the files to remove, if the disk has space for `free` segments, and the log may keep `allowed` more.
     pub(crate) fn trim(&mut self, now: Duration, free: u64, allowed: u64) -> Vec<String> {
-        let is_unused = now.saturating_sub(self.used_at) >= UNUSED_MAX;
-        let kept = if is_unused { 0 } else { allowed.min(free / FREE_DIVISOR) };
-        self.names.split_off(kept.min(self.len()) as usize)
+        let expired = self.names.partition_point(|(_, added)| now.saturating_sub(*added) >= UNUSED_MAX);
+        let kept = allowed.min(free / FREE_DIVISOR);
+        let excess = self.len().saturating_sub(kept) as usize;
+        self.names.drain(..expired.max(excess)).map(|(name, _)| name).collect()
     }
 }
 
@@ -80,8 +76,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unused_pool_is_emptied() {
-        let mut pool = SegmentPool { names: vec!["file".into()], used_at: UNUSED_MAX };
+    fn an_unused_file_is_removed_while_others_are_added() {
+        let mut pool =
+            SegmentPool { names: vec![("file".into(), UNUSED_MAX), ("new".into(), UNUSED_MAX * 3 / 2)] };
         assert!(pool.trim(UNUSED_MAX * 3 / 2, u64::MAX, u64::MAX).is_empty());
         assert_eq!(pool.trim(UNUSED_MAX * 2, u64::MAX, u64::MAX), ["file"]);
     }
