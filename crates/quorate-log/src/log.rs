@@ -344,7 +344,8 @@ impl<D: Directory> Log<D> {
     /// true; the writer asks at each step. Pass `|| true` if you will not go back to that release.
     ///
     /// Up to 64 files wait for reuse. They take at most an eighth of the space that is free beyond [`Log::leave_free`], and each is
-    /// removed after a minute.
+    /// removed after a minute. The free space does not show a disk quota. So let `is_allowed` return false while a snapshot lacks space,
+    /// which removes these files at once. New segments are still stamped then.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;

@@ -1,6 +1,7 @@
 //! Reuse of segment files: what it saves, the space that it takes, and damage among old records.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use quorate_log::sim_disk::{Fault, PowerCut, SimDisk};
 use quorate_log::testing::SegmentView;
@@ -94,6 +95,18 @@ fn a_reusable_spare_needs_no_further_descriptor() {
     disk.set_out_of_descriptors(true);
     append(&mut opened, 1, 40_000);
     assert_eq!(disk.file_len("spare.tmp"), None);
+}
+
+#[test]
+fn the_pool_is_emptied_when_reuse_is_no_longer_allowed() {
+    let (disk, permit) = (SimDisk::new(1), Arc::new(()));
+    let (mut opened, weak) = (open(&disk).unwrap(), Arc::downgrade(&permit));
+    opened.log.reuse_segments(move || weak.strong_count() > 0);
+    turn_over(&mut opened, 5);
+    assert!(pooled(&disk) > 0);
+    drop(permit);
+    opened.writer.idle().unwrap();
+    assert_eq!(pooled(&disk), 0);
 }
 
 #[test]
