@@ -60,7 +60,10 @@
 //!
 //! With [`Log::reuse_segments`], a segment overwrites the file of a purged one instead, so each byte is written once. Each sector of
 //! 512 bytes then ends with a stamp of 8 bytes that names its segment. A sector with the stamp of another segment counts as
-//! unwritten, as a zeroed one does. Guarantees and recovery are the same, and a log may have segments of both kinds.
+//! unwritten, as a zeroed one does. The rules of recovery are the same, and a log may have segments of both kinds.
+//!
+//! A damaged stamp stays in a reused file until its sector is overwritten. Until then, an opening reports the sector as a torn tail, or
+//! refuses the log if a power failure has lost the write to that very sector. No acknowledged entry is cut.
 //!
 //! # Guarantees
 //!
@@ -95,7 +98,7 @@
 //!
 //! Two kinds of damage go undetected, if the power failed before the log was idle, or before its marks reached the disk:
 //!
-//! - Damage to the last batch that looks like a torn write.
+//! - Damage to the last batch that looks like a torn write, such as a sector of zeroes or with the stamp of another segment.
 //! - Removal of the newest segment, if the seal record of the previous segment had not reached the disk either, and the
 //!   log was not opened in between.
 #![forbid(unsafe_code)]
