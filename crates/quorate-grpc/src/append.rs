@@ -33,8 +33,8 @@ type Head<C> = (VoteOf<C>, Option<LogIdOf<C>>, Option<LogIdOf<C>>);
 
 /// Returns the encoded form of an entry that keeps it.
 pub(crate) type EntryBytes<C> = fn(&<C as RaftTypeConfig>::Entry) -> Option<&Bytes>;
-/// See [`PeerService::decode_entry`](crate::PeerService::decode_entry).
-pub(crate) type DecodeEntry<C> = fn(&[u8]) -> Option<<C as RaftTypeConfig>::Entry>;
+/// See [`PeerService::decode_shared`](crate::PeerService::decode_shared).
+pub(crate) type DecodeEntry<C> = fn(&Bytes) -> Option<<C as RaftTypeConfig>::Entry>;
 
 /// A part of a request that fits into one message.
 pub(crate) struct RequestPart<C: RaftTypeConfig> {

@@ -48,7 +48,7 @@ pub(crate) async fn serve<C: RaftTypeConfig, P: PeerService<C>>(
         }
     });
     let mut responses =
-        Box::pin(raft.stream_append(AppendDecoder::new(requests, Arc::clone(&window), P::decode_entry)));
+        Box::pin(raft.stream_append(AppendDecoder::new(requests, Arc::clone(&window), P::decode_shared)));
     let idle_max = options.keep_alive_interval.saturating_add(options.keep_alive_timeout);
     let (mut idle, mut has_ended) = (pin!(sleep(idle_max)), false);
     let mut poll_respond = |cx: &mut Context<'_>| -> Poll<Result<(), TransportError>> {

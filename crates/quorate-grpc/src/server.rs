@@ -315,7 +315,7 @@ where
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::Message>, Status> {
         self.admit(&request, RequestKind::Raft)?;
-        let rpc = append::read_request::<C>(request.get_ref(), P::decode_entry)
+        let rpc = append::read_request::<C>(request.get_ref(), P::decode_shared)
             .map_err(|error| self.refuse(&error))?;
         answer(self.raft.append_entries(rpc).await, write_append_response)
     }
@@ -329,7 +329,7 @@ where
         let window = AppendWindow::new(options.append_in_flight_max, options.append_in_flight_bytes_max);
         let messages =
             request.into_inner().map(|read| read.map_err(|status| TransportError::from_status(&status)));
-        let requests = AppendDecoder::<C, _>::new(messages, Arc::clone(&window), P::decode_entry);
+        let requests = AppendDecoder::<C, _>::new(messages, Arc::clone(&window), P::decode_shared);
         let answered = Arc::clone(&window);
         let answers = self.raft.stream_append(requests).map(move |result| {
             answered.pop();

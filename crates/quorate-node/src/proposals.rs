@@ -1,5 +1,5 @@
 //! Proposals that are applied at most once. This is the caller's side: it sends each command to the present leader until its result is
-//! known, or the time is over. [`forward`] carries commands to another node; [`append`] and [`append_many`] are the leader's side.
+//! known, or the time is over. [`forward`] carries commands to another node; [`append`] is the leader's side.
 //!
 //! A retry alone would apply commands twice. A follower forwards "add 1", the leader replicates it, and crashes before it responds. The
 //! follower cannot know whether the entry has survived, and sends the command to the next leader, whose log then has it twice. So the
@@ -9,7 +9,7 @@
 //! A remote client brings its own id. It may retry through another node, which would otherwise assign a second id to the same command.
 
 mod append;
-mod append_many;
+mod checks;
 mod forward;
 mod group_stamps;
 mod keyed;
@@ -23,9 +23,10 @@ use bytes::Bytes;
 use quorate::sessions;
 use quorate::sessions::RequestId;
 use tokio::time::timeout;
+use tracing::Span;
 
 use self::append::LeaderId;
-pub(crate) use self::append_many::Checked;
+use self::checks::check_each;
 use self::forward::Forwarder;
 use crate::api::builder::GroupLimits;
 use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError, Unanswered};
@@ -35,7 +36,8 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, Peers, Proposed, Redirect};
 use crate::leadership::{Leadership, RequestAttempts, RequestEffect};
 use crate::reads::Reads;
-use crate::state::admission::{ProposalPermit, ProposalsInFlight};
+pub(crate) use crate::state::admission::Checked;
+use crate::state::admission::{BatchPermit, ProposalsInFlight};
 use crate::state::command::{CallerRequest as Once, LogCommand};
 use crate::state::replicated_metadata::ReplicatedMetadata;
 use crate::state::window::ApplyWindow;
@@ -48,7 +50,7 @@ struct Proposal<'a> {
     command: LogCommand,
     caller: RequestOrigin<'a>,
     result: Option<Proposed>,
-    _permit: ProposalPermit,
+    _span: Span,
 }
 
 /// Who gave the request its id.
@@ -140,8 +142,8 @@ impl Proposals {
     ) -> Proposed {
         let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
         let mut checked = Ok(command);
-        let within = self.check_types(slice::from_mut(&mut checked), within).await;
-        let mut proposal = self.begin(checked?, id)?;
+        let (_permit, within) = self.admit(slice::from_mut(&mut checked), within).await;
+        let mut proposal = self.begin(checked?, id);
         // A leader writes to its own log. Any other node sends the command to the leader.
         if proposal.result.is_none()
             && self.local.raft().is_leader()
@@ -161,8 +163,8 @@ impl Proposals {
     ) -> Proposed {
         let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
         let mut checked = Ok(command);
-        let within = self.check_types(slice::from_mut(&mut checked), within).await;
-        let mut proposal = self.begin(checked?, None)?;
+        let (_permit, within) = self.admit(slice::from_mut(&mut checked), within).await;
+        let mut proposal = self.begin(checked?, None);
         if let Some(request) = &mut proposal.command.request {
             request.leader = Some(leader.token());
         }
@@ -197,8 +199,8 @@ impl Proposals {
     ) -> Vec<Proposed> {
         let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
         let (ids, mut commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
-        self.check_types(&mut commands, within).await;
-        let begin = |(id, command): (_, Checked)| command.and_then(|command| self.begin(command, id));
+        let (_permit, _) = self.admit(&mut commands, within).await;
+        let begin = |(id, command): (_, Checked)| command.map(|command| self.begin(command, id));
         let mut proposals: Vec<Result<Proposal<'_>, ProposeError>> =
             ids.into_iter().zip(commands).map(begin).collect();
         let is_open = |proposal: &&mut Proposal<'_>| proposal.result.is_none();
@@ -213,10 +215,18 @@ impl Proposals {
         proposals.into_iter().map(|proposal| self.end(proposal?, waited)).collect()
     }
 
-    /// Admits a command of a caller, and gives it a request id.
-    fn begin(&self, command: LogCommand, id: Option<RequestId>) -> Result<Proposal<'_>, ProposeError> {
-        let permit = self.check_size(&command).and_then(|()| self.in_flight.admit(&command));
-        let permit = permit.inspect_err(|_| self.meter.count_failure())?;
+    /// Checks and admits the commands of a caller. Also returns the time that is left.
+    async fn admit(&self, commands: &mut [Checked], within: Duration) -> (BatchPermit, Duration) {
+        let within = self.check_types(commands, within).await;
+        let offered = commands.iter().flatten().count();
+        check_each(commands, |command| self.check_size(command));
+        let permit = self.in_flight.admit(commands);
+        (commands.iter().flatten().count()..offered).for_each(|_| self.meter.count_failure());
+        (permit, within)
+    }
+
+    /// Gives a command its request id.
+    fn begin(&self, command: LogCommand, id: Option<RequestId>) -> Proposal<'_> {
         let (id, caller) = match id {
             Some(id) => (id, RequestOrigin::Remote { is_in_doubt: false }),
             None => {
@@ -224,10 +234,10 @@ impl Proposals {
                 (request.id(), RequestOrigin::Local(request))
             }
         };
-        let permit = permit.traced(tracing::debug_span!("propose", request = %id));
+        let span = tracing::debug_span!("propose", request = %id);
         let command = command.with_request(Once { id, leader: None });
         let result = self.known_result(&command);
-        Ok(Proposal { command, caller, result, _permit: permit })
+        Proposal { command, caller, result, _span: span }
     }
 
     async fn finish(&self, attempts: &mut RequestAttempts, mut proposal: Proposal<'_>) -> Proposed {
@@ -291,13 +301,12 @@ impl Proposals {
             return Ok(());
         }
         attempts.check()?;
-        let commands: Vec<LogCommand> = open.iter().map(|proposal| proposal.command.clone()).collect();
-        let commands = &commands;
+        let commands = || open.iter().map(|proposal| proposal.command.clone());
         let here = |within| async move {
-            merge_redirects(self.propose_many_here(commands.iter().cloned().map(Ok).collect(), within).await?)
+            merge_redirects(self.propose_many_here(commands().map(Ok).collect(), None, within).await?)
         };
         let there = |id, member, within| async move {
-            Ok(merge_redirects(self.forwarder.propose((id, &member), commands.clone(), within).await?)?)
+            Ok(merge_redirects(self.forwarder.propose((id, &member), commands().collect(), within).await?)?)
         };
         let outcomes = self.leadership.ask(attempts, here, there).await;
         if attempts.take_doubt() {
@@ -445,9 +454,8 @@ mod tests {
         for (is_in_doubt, expected) in
             [(false, ProposeError::Expired { index: 7 }), (true, OutcomeUnknown::Expired.into())]
         {
-            let permit = ProposalsInFlight::new(1, 1).admit(&LogCommand::new(Bytes::new())).unwrap();
             let (command, caller) = (LogCommand::new(Bytes::new()), RequestOrigin::Remote { is_in_doubt });
-            let mut proposal = Proposal { command, caller, result: None, _permit: permit };
+            let mut proposal = Proposal { command, caller, result: None, _span: Span::none() };
             proposal.settle(Err(ProposeError::Expired { index: 7 }));
             assert_eq!(proposal.into_result(), Err(expected));
         }
@@ -456,9 +464,8 @@ mod tests {
     #[test]
     fn a_retry_of_this_node_is_never_rejected_as_reused() {
         let (client, command) = (sessions::Client::new(1), LogCommand::new(Bytes::new()));
-        let permit = ProposalsInFlight::new(1, 1).admit(&command).unwrap();
         let caller = RequestOrigin::Local(client.begin(1));
-        let mut proposal = Proposal { command, caller, result: None, _permit: permit };
+        let mut proposal = Proposal { command, caller, result: None, _span: Span::none() };
         proposal.settle(Err(NotAccepted::Reused.into()));
         assert!(proposal.result.is_none() && proposal.is_in_doubt());
     }
@@ -466,9 +473,8 @@ mod tests {
     #[test]
     fn an_applied_command_keeps_its_response_when_its_batch_times_out() {
         let (command, waited) = (LogCommand::new(Bytes::new()), Duration::ZERO);
-        let permit = ProposalsInFlight::new(1, 1).admit(&command).unwrap();
         let caller = RequestOrigin::Remote { is_in_doubt: false };
-        let mut proposal = Proposal { command, caller, result: None, _permit: permit };
+        let mut proposal = Proposal { command, caller, result: None, _span: Span::none() };
         proposal.settle(Ok(EncodedResponse::plain(Bytes::from_static(b"done"))));
         proposal.fail(&Unanswered::NotAccepted(NotAccepted::NoLeader { waited }), waited);
         assert_eq!(proposal.into_result(), Ok(EncodedResponse::plain(Bytes::from_static(b"done"))));

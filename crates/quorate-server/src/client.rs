@@ -8,6 +8,7 @@ mod lock;
 mod shared;
 mod watch;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,7 +26,8 @@ pub use self::watch::WatchStream;
 use crate::api::{
     CasRequest, Deleted, ErrorBody, EventId, KeyInfoPage, Outcome, Pair, REVISION_HEADER, RangePage, Written,
 };
-use crate::machine::{Command, Expect, KEY_BYTES_MAX, KeyError, Value};
+use crate::binary_batch::{BatchWrite, ByteSlice};
+use crate::machine::{Expect, KEY_BYTES_MAX, KeyError, Value};
 
 /// Maximum size of the parameters in a URL, in bytes. It leaves space for headers in the head of a request.
 const QUERY_BYTES_MAX: usize = 62 * 1024;
@@ -87,8 +89,8 @@ impl Client {
     ///
     /// [`ClientError`]. After [`ClientError::OutcomeUnknown`], the key may have the new value, or may get it later.
     pub async fn put(&self, key: &str, value: Bytes) -> Result<Written, ClientError> {
-        let write = Command::Put { key: key.to_owned(), value: value.clone() };
-        let body = Some((value, "application/octet-stream"));
+        let write = BatchWrite::Put(key, ByteSlice(&value));
+        let body = Some((value.clone(), "application/octet-stream"));
         let (method, path, query) = (Method::PUT, "/v1/kv", vec![("key", key)]);
         self.json(
             &Call::new(method, path, CallKind::Write).with_query(query).with_body(body),
@@ -103,7 +105,7 @@ impl Client {
     ///
     /// As [`put`](Self::put).
     pub async fn delete(&self, key: &str) -> Result<Deleted, ClientError> {
-        let write = Command::Delete { key: key.to_owned() };
+        let write = BatchWrite::Delete(key);
         let (method, path, query) = (Method::DELETE, "/v1/kv", vec![("key", key)]);
         self.json(
             &Call::new(method, path, CallKind::Write).with_query(query),
@@ -119,8 +121,7 @@ impl Client {
     /// As [`put`](Self::put).
     pub async fn cas(&self, key: &str, expect: &Expect, value: &[u8]) -> Result<Written, ClientError> {
         let request = CasRequest { key: key.to_owned(), expect: expect.into(), value: value.into() };
-        let (expect, value) = (expect.clone(), Bytes::copy_from_slice(value));
-        let write = Command::Cas { key: key.to_owned(), expect, value };
+        let write = BatchWrite::Cas(key, expect.clone(), ByteSlice(value));
         self.post("/v1/cas", &request, CallKind::Write, Some(BatchOperation::Write(&write))).await
     }
 
@@ -142,7 +143,7 @@ impl Client {
             let Pair { value, revision, .. } = decode(&response)?;
             Ok(Value { bytes: value.into_bytes().map_err(|error| error.to_string())?, revision })
         };
-        match self.send(&call, operation, read).await {
+        match self.gather(&call, operation, read).await {
             Err(ClientError::Refused(body)) if body.code == "not_found" => Ok(None),
             other => other.map(Some),
         }
@@ -228,18 +229,34 @@ impl Client {
         call: &Call<'_>,
         operation: Option<BatchOperation<'_>>,
     ) -> Result<T, ClientError> {
-        self.send(call, operation, |_, response| decode(&response)).await
+        self.gather(call, operation, |_, response| decode(&response)).await
     }
 
-    /// Sends the request until a server answers it, or the time is up. `operation` is the same request as a part of a batch.
+    /// Sends the request until a server answers it, or the time is up.
     async fn send<T>(
+        &self,
+        call: &Call<'_>,
+        read: impl Fn(&str, HttpResponse) -> Result<T, String>,
+    ) -> Result<T, ClientError> {
+        check_url(call)?;
+        self.service.send_with(call, |attempt| self.service.deliver(call, attempt), read).await
+    }
+
+    /// As [`send`](Self::send). `operation` is the same request as a part of a batch, and `T` its result in a binary one.
+    async fn gather<T: DeserializeOwned>(
         &self,
         call: &Call<'_>,
         operation: Option<BatchOperation<'_>>,
         read: impl Fn(&str, HttpResponse) -> Result<T, String>,
     ) -> Result<T, ClientError> {
         check_url(call)?;
-        self.service.send_with(call, |attempt| self.deliver(call, operation, attempt), read).await
+        // Whether the response to the present attempt is a part of a binary batch.
+        let is_binary = AtomicBool::new(false);
+        let read = |server: &str, response: HttpResponse| match is_binary.load(Ordering::Relaxed) {
+            true => postcard::from_bytes(&response.content()).map_err(|error| error.to_string()),
+            false => read(server, response),
+        };
+        self.service.send_with(call, |attempt| self.deliver(call, operation, attempt, &is_binary), read).await
     }
 
     /// Sends the request, or lets it join others that wait for the same server.
@@ -248,6 +265,7 @@ impl Client {
         call: &Call<'_>,
         operation: Option<BatchOperation<'_>>,
         attempt: Attempt,
+        is_binary: &AtomicBool,
     ) -> Result<HttpResponse, NoResponse> {
         let lane = operation.and_then(|operation| {
             self.lanes.of(&self.service, &attempt.server, operation).map(|lane| (operation, lane))
@@ -257,13 +275,18 @@ impl Client {
             match lane.way() {
                 Way::Alone(permit) => place = permit,
                 Way::Gathered => {
-                    if let Some(response) = lane.send(*operation, attempt.id, attempt.deadline).await? {
+                    if let Some((response, binary)) =
+                        lane.send(*operation, attempt.id, attempt.deadline).await?
+                    {
+                        is_binary.store(binary, Ordering::Relaxed);
                         return Ok(response);
                     }
                 }
             }
         }
-        let response = self.service.deliver(call, attempt).await?;
+        is_binary.store(false, Ordering::Relaxed);
+        // This future is large. Without the box, each operation of a batch would move it several times.
+        let response = Box::pin(self.service.deliver(call, attempt)).await?;
         drop(place);
         if let Some((_, lane)) = lane {
             lane.learn(&response);

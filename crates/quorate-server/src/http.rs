@@ -5,6 +5,7 @@
 
 mod app;
 mod authorize;
+mod batch;
 mod conditions;
 mod error;
 mod events;

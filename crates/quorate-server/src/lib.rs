@@ -14,6 +14,8 @@ pub mod access;
 pub mod api;
 #[cfg(feature = "http")]
 pub mod backups;
+#[cfg(feature = "http")]
+mod binary_batch;
 mod budget;
 #[cfg(feature = "http")]
 #[doc(hidden)]

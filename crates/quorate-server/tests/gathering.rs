@@ -15,6 +15,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
+const BINARY: &str = "application/vnd.quorate.batch.v1";
 const LONG: Duration = Duration::from_secs(60);
 
 type Put = JoinHandle<Result<Written, ClientError>>;
@@ -42,6 +43,10 @@ impl Slow {
                 if headers.get(REQUEST_HEADER).is_some_and(|id| id.as_bytes().ends_with(b"-0")) {
                     let body = json!({"code": "expired", "outcome": "not_accepted", "error": "", "index": 1});
                     return (StatusCode::CONFLICT, body.to_string()).into_response();
+                }
+                if headers.get("content-type").is_some_and(|it| it == BINARY) {
+                    seen.lock().unwrap().push(vec![BINARY.to_owned()]);
+                    return StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response();
                 }
                 let is_batch = ["/v1/batch", "/v1/read"].contains(&uri.path());
                 let keys = if is_batch { keys(&body) } else { vec![uri.query().unwrap()[4..].to_owned()] };
@@ -197,6 +202,29 @@ async fn a_server_that_does_not_know_batches_gets_single_requests() {
         }
         let rejected = old.requests.lock().unwrap().iter().filter(|keys| keys.len() > 1).count();
         assert!(batches.contains(&rejected), "{rejected}");
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_goes_back_to_an_older_release_gets_json_again() {
+    static IS_OLD: AtomicBool = AtomicBool::new(false);
+    let slow = Slow::new(|keys| {
+        if IS_OLD.swap(true, Ordering::SeqCst) {
+            return all_written(keys);
+        }
+        let results = keys.iter().flat_map(|key| [200, 1, 2, key.parse().unwrap(), 0]);
+        ([("content-type", BINARY)], Vec::<u8>::from_iter(results)).into_response()
+    })
+    .await;
+    let client = slow.client(LONG).await;
+    slow.answers.add_permits(1000);
+    for is_binary in [false, true, false] {
+        for (put, key) in puts(&client, 1..=10).await.into_iter().zip(1..) {
+            assert_eq!(revision(put).await, key);
+        }
+        let requests = std::mem::take(&mut *slow.requests.lock().unwrap());
+        assert_eq!(requests.iter().any(|keys| keys == &[BINARY]), is_binary, "{requests:?}");
+        assert_eq!(requests.iter().any(|keys| keys.len() > 1), !is_binary, "{requests:?}");
     }
 }
 

@@ -1,5 +1,6 @@
 //! HTTP API of a single node, as used with `curl`.
 
+mod binary;
 mod conditions;
 mod idempotency;
 mod limits;

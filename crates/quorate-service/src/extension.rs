@@ -50,11 +50,11 @@ pub mod http {
     //! }
     //! ```
 
-    pub use crate::http::app::{App, Requested, request_id, time_limit};
+    pub use crate::http::app::{App, Requested, check_request_id, parse_request_id, request_id, time_limit};
     pub use crate::http::authorize::Grant;
     pub use crate::http::headers::wants_json;
     pub use crate::http::idempotency::Keyed;
-    pub use crate::http::json::{JsonBody, without_mark};
+    pub use crate::http::json::{JsonBody, whole_body, without_mark};
     pub use crate::http::memory::Reserved;
     pub use crate::http::query::{Params, percent_decode};
     pub use crate::http::routes::{JSON_BYTES_MAX, Terms, TermsTable, guard, strict};

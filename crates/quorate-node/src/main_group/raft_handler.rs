@@ -73,8 +73,8 @@ impl RaftRequests {
 impl PeerService<NodeConfig> for RaftRequests {
     type SnapshotData = SnapshotFile;
 
-    fn decode_entry(bytes: &[u8]) -> Option<StoredEntry> {
-        StoredEntry::sealed(&bytes::Bytes::copy_from_slice(bytes))
+    fn decode_shared(bytes: &bytes::Bytes) -> Option<StoredEntry> {
+        StoredEntry::sealed(bytes)
     }
 
     async fn append_entries(

@@ -1,28 +1,25 @@
 //! The leader's side of proposals: writes commands to the log, and waits until they are applied.
 //!
-//! A command passes these steps before the library gets it: detection of a retry, admission, the [window](crate::state::window),
+//! A batch passes these steps before the library gets it: detection of a retry, admission, the [window](crate::state::window),
 //! disk space, and a [timestamp](crate::time) if it needs one. Detecting retries here only saves log entries. The sessions in
 //! the replicated state guarantee that a command is applied at most once.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::async_runtime::WatchReceiver as _;
 use quorate::errors::ClientWriteError;
+use quorate::raft::ClientWriteResult;
 use quorate::vote::leader_id_adv;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
-use tracing::debug_span;
 
-use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError};
-use crate::api::member::{Member, NodeId};
-use crate::cluster::peers::{Proposed, Redirect};
-use crate::cluster::type_exchange::{admission_deadline, admit};
+use super::checks::check_each;
+use crate::api::error::{OutcomeUnknown, ProposeError};
+use crate::api::member::NodeId;
+use crate::cluster::peers::{Outcomes, Proposed, Redirect};
 use crate::leadership::forward_to;
 use crate::proposals::{Checked, Proposals};
-use crate::state::admission::{ProposalPermit, ProposalResponder, RETRY_AFTER};
-use crate::state::command::{ApplyReply, LogCommand};
-use crate::state::divergences::MAIN;
+use crate::state::admission::{BatchPermit, LoggedBatch, RETRY_AFTER};
+use crate::state::command::LogCommand;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated_metadata::SMALL_BYTES_MAX;
 use crate::state::window::{ApplyWindow, WindowSlot};
@@ -35,18 +32,15 @@ const LARGE_BYTES: usize = 16 * 1024;
 /// Maximum size of a command that waits for no window, such as the renewal of an application's lease, in bytes.
 const TINY_BYTES_MAX: usize = 256;
 
-/// The result of a command in the log.
-pub(crate) type Written = Result<ApplyReply, ClientWriteError<NodeConfig>>;
-
 impl Proposals {
-    /// Checks a command of a peer again, because an entry that cannot be read would stop every member.
-    pub(crate) fn check_of_peer(&self, command: &LogCommand) -> Result<(), ProposeError> {
-        self.check_size(command)?;
-        self.check_readers(command.version, [])?;
-        if command.metadata().is_some() {
-            return Ok(());
-        }
-        self.local.state().application.check(command).map_err(|cause| NotAccepted::Invalid { cause }.into())
+    /// Proposes the commands of another node, if this one leads.
+    pub(crate) async fn propose_for_peer(&self, commands: Vec<LogCommand>, within: Duration) -> Outcomes {
+        let (number, check) = (commands.len(), |command| self.check_of_peer(&command).map(|()| command));
+        let mut commands: Vec<Checked> = commands.into_iter().map(check).collect();
+        let within = self.check_types(&mut commands, within).await;
+        let outcomes = self.propose_many_here(commands, None, within).await;
+        // A batch is answered command by command: its sender accepts nothing else.
+        outcomes.unwrap_or_else(|redirect| vec![Err(redirect); number])
     }
 
     /// Writes an entry that wakes the state, if this node leads, and waits until it is applied.
@@ -63,53 +57,135 @@ impl Proposals {
             || self.local.state().application.frees_space(command)
     }
 
-    /// Writes a command to the log of this node, and waits until it is applied. Fails if this node does not lead, or
-    /// does not lead as `leader`, if that is given.
+    /// As [`propose_many_here`](Self::propose_many_here), for one command.
     pub(crate) async fn propose_here(
         &self,
-        mut command: LogCommand,
+        command: LogCommand,
         leader: Option<LeaderId>,
         within: Duration,
     ) -> Result<Proposed, Redirect> {
-        if self.is_repeated(&command) {
-            return Ok(self.result_of_first(&command, within).await);
-        }
-        let mut permit = match self.admit_here(&command)? {
-            Ok(permit) => permit,
-            Err(error) => return Ok(Err(error)),
-        };
-        let started = Instant::now();
-        match self.enter_window(command.payload.len(), within).await? {
-            Ok(slot) => permit.hold(slot),
-            Err(error) => return Ok(Err(error)),
-        }
-        let (responder, answered) = ProposalResponder::new(permit);
-        let frees_space = || self.may_use_reserved_space(&command);
-        if let Err(full) = self
-            .space
-            .admit(|| self.proposed_bytes(), frees_space, within.saturating_sub(started.elapsed()))
-            .await
-            && self.local.raft().is_leader()
-        {
-            return Ok(Err(full.into()));
-        }
-        if command.stamp().is_some() {
-            command.set_stamp(Box::pin(self.time.stamp(within.saturating_sub(started.elapsed()))).await?);
-            if let Err(error) = self.check_key_bytes(&command) {
-                return Ok(Err(error));
+        let mut outcomes = self.propose_many_here(vec![Ok(command)], leader, within).await?;
+        outcomes.pop().unwrap_or_else(|| Ok(Err(OutcomeUnknown::LeaderChanged.into())))
+    }
+
+    /// Writes commands to the log of this node in one step, in order, and waits until they are applied. Each has its own result.
+    ///
+    /// It proposes none of them if this node does not lead, or does not lead as `leader`, if that is given.
+    pub(super) async fn propose_many_here(
+        &self,
+        mut commands: Vec<Checked>,
+        leader: Option<LeaderId>,
+        within: Duration,
+    ) -> Result<Outcomes, Redirect> {
+        let (started, mut repeated) = (Instant::now(), Vec::new());
+        for (position, checked) in commands.iter_mut().enumerate() {
+            if checked.as_ref().is_ok_and(|command| self.is_repeated(command)) {
+                // The error keeps the copy out of the log, until the result of the first one replaces it.
+                let copy = std::mem::replace(checked, Err(OutcomeUnknown::LeaderChanged.into()));
+                repeated.extend(copy.map(|command| (position, command)));
             }
         }
-        let proposed = match leader {
-            None => self.local.raft().client_write_ff(command, Some(responder)).await,
-            Some(leader) => self.local.raft().write(command).responder(responder).with_leader(leader).await,
+        let left = || within.saturating_sub(started.elapsed());
+        let mut outcomes = self.write(commands, leader, left, within).await?;
+        for (position, command) in repeated {
+            if let Some(outcome) = outcomes.get_mut(position) {
+                *outcome = Ok(self.result_of_first(&command, left()).await);
+            }
+        }
+        Ok(outcomes)
+    }
+
+    /// `left` returns the rest of the time `within`.
+    async fn write(
+        &self,
+        mut commands: Vec<Checked>,
+        leader: Option<LeaderId>,
+        left: impl Fn() -> Duration,
+        within: Duration,
+    ) -> Result<Outcomes, Redirect> {
+        self.check_here(&mut commands)?;
+        let permit = self.proposed.admit(&mut commands);
+        // Urgent commands do not count beside others, so that they never push their batch into the window of large commands.
+        let waiting = commands.iter().flatten().filter(|command| commands.len() == 1 || !command.is_urgent());
+        let bytes = waiting.map(|command| command.payload.len()).sum();
+        let slot = self.enter_window(bytes, within).await?.unwrap_or_else(|refusal| {
+            check_each(&mut commands, |_| Err(refusal.clone()));
+            None
+        });
+        let permit = self.check_space(&mut commands, permit, left()).await;
+        if commands.iter().flatten().any(|command| command.stamp().is_some()) {
+            let time = Box::pin(self.time.stamp(left())).await?;
+            commands.iter_mut().flatten().for_each(|command| command.set_stamp(time));
+            // The capacity for idempotency keys depends on the stamp.
+            check_each(&mut commands, |command| self.check_key_bytes(command));
+        }
+        let (batch, results) = LoggedBatch::new(commands.len(), permit, slot);
+        let (count, mut refusals) = (commands.len(), Vec::new());
+        let writes = commands.into_iter().enumerate().filter_map(|(position, checked)| {
+            let command = checked.map_err(|refusal| refusals.push((position, refusal))).ok()?;
+            let responder = batch.responder(position, &command);
+            Some((command, Some(responder)))
+        });
+        let mut request = self.local.raft().write_many(writes);
+        drop(batch);
+        if let Some(leader) = leader {
+            request = request.with_leader(leader);
+        }
+        if refusals.len() < count {
+            request.await.map_err(|stopped| self.leadership.redirect(stopped.to_string()))?;
+        }
+        let (results, has_ended) = results.wait(left()).await;
+        let mut refusals = refusals.into_iter().peekable();
+        let outcome = |(position, result)| match (refusals.next_if(|(at, _)| *at == position), result) {
+            (Some((_, refusal)), _) => Ok(Err(refusal)),
+            (None, None) if !has_ended => Ok(Err(OutcomeUnknown::Timeout { waited: within }.into())),
+            (None, result) => self.outcome_of(result),
         };
-        proposed.map_err(|stopped| self.leadership.redirect(stopped.to_string()))?;
-        let written = async { Ok(answered.await?.map(|written| written.data)) };
-        self.applied(written, started, within).await
+        Ok(results.into_iter().enumerate().map(outcome).collect())
+    }
+
+    /// Without a result, the library has dropped the responder.
+    fn outcome_of(&self, result: Option<ClientWriteResult<NodeConfig>>) -> Result<Proposed, Redirect> {
+        let stopped = |cause: &str| OutcomeUnknown::Stopped(self.local.cause_of_stop(cause));
+        let unknown = match result {
+            Some(Ok(written)) => return Ok(written.data.into_result()),
+            Some(Err(ClientWriteError::ForwardToLeader(forward))) => return Err(forward_to(forward)),
+            Some(Err(ClientWriteError::LogEntryDiscarded(_))) => OutcomeUnknown::LeaderChanged,
+            Some(Err(error)) => stopped(&error.to_string()),
+            None => stopped("the node is stopping"),
+        };
+        Ok(Err(unknown.into()))
+    }
+
+    /// Rejects commands for which the disk has no space. Returns the permit of the others.
+    async fn check_space(
+        &self,
+        commands: &mut [Checked],
+        permit: BatchPermit,
+        within: Duration,
+    ) -> BatchPermit {
+        let bytes = || self.proposed.usage().1 as u64;
+        let all_free_space = || commands.iter().flatten().all(|command| self.may_use_reserved_space(command));
+        let full = match self.space.admit(bytes, all_free_space, within).await {
+            // A follower's full disk is no reason to reject commands: they are redirected to the leader in a later step.
+            Err(full) if self.local.raft().is_leader() => Err(ProposeError::from(full)),
+            _ => return permit,
+        };
+        // Those that free space may still fit, without the others.
+        check_each(
+            commands,
+            |command| if self.may_use_reserved_space(command) { Ok(()) } else { full.clone() },
+        );
+        drop(permit);
+        let permit = self.proposed.admit(commands);
+        if self.space.admit(bytes, || true, Duration::ZERO).await.is_err() {
+            check_each(commands, |_| full.clone());
+        }
+        permit
     }
 
     /// Waits until the window has capacity for commands of this size. Tiny ones do not wait.
-    pub(crate) async fn enter_window(
+    async fn enter_window(
         &self,
         bytes: usize,
         within: Duration,
@@ -147,7 +223,7 @@ impl Proposals {
     ///
     /// Callers that waited for a while propose their command again, often through another node. On a slow link, each copy
     /// in the log would delay all commands behind it, whose callers then do the same.
-    pub(crate) fn is_repeated(&self, command: &LogCommand) -> bool {
+    fn is_repeated(&self, command: &LogCommand) -> bool {
         let Some(request) = &command.request else { return false };
         self.proposed.contains(&request.id) && self.local.raft().is_leader()
             || self.known_result(command).is_some()
@@ -163,7 +239,7 @@ impl Proposals {
     }
 
     /// Waits for the result of the first copy of a command.
-    pub(crate) async fn result_of_first(&self, command: &LogCommand, within: Duration) -> Proposed {
+    async fn result_of_first(&self, command: &LogCommand, within: Duration) -> Proposed {
         if let Some(request) = &command.request
             && timeout(within, self.proposed.end_of(&request.id)).await.is_err()
         {
@@ -171,146 +247,5 @@ impl Proposals {
         }
         let reply = self.local.state().reply_to(command);
         reply.map_or(Err(OutcomeUnknown::LeaderChanged.into()), |reply| reply.into_result())
-    }
-
-    /// Admits a command to the log of this node, within the limits, unless a member is known not to read it.
-    pub(crate) fn admit_here(
-        &self,
-        command: &LogCommand,
-    ) -> Result<Result<ProposalPermit, ProposeError>, Redirect> {
-        if !self.local.state().divergences.serves(MAIN) {
-            return Err(self.leadership.redirect("its state differs from that of the majority"));
-        }
-        if self.local.state().is_halted() {
-            return Err(self.leadership.redirect("its state is damaged, and it applies no commands"));
-        }
-        if command.version > 0 {
-            let server = self.local.raft().server_metrics().borrow_watched().clone();
-            // Only the leader knows which command version each member reads.
-            if !server.state.is_leader() {
-                return Err(self.leadership.redirect("this node does not lead"));
-            }
-            if let Err(error) = self.check_readers(command.version, server.membership_config.nodes()) {
-                return Ok(Err(error));
-            }
-        }
-        if let Some(node) = self.leaving_target(command) {
-            let cause =
-                format!("node {node} is leaving the cluster, or has left it; place the group on other nodes");
-            return Ok(Err(NotAccepted::Invalid { cause }.into()));
-        }
-        if let Some(cause) = self.objection(command) {
-            return Ok(Err(NotAccepted::Invalid { cause }.into()));
-        }
-        let permit = self.proposed.admit(command);
-        Ok(match &command.request {
-            Some(request) => {
-                let span = debug_span!(parent: None, "replicate", request = %request.id);
-                permit.map(|permit| permit.traced(span).for_request(request.id))
-            }
-            None => permit,
-        })
-    }
-
-    /// Why a command would replace a group of a fleet without the replica of a member. That member's join may not be applied yet.
-    fn objection(&self, command: &LogCommand) -> Option<String> {
-        let placements = self.local.placements()?;
-        let published = self.local.raft().server_metrics().borrow_watched().membership_config.clone();
-        placements.objection(command, &self.local.state().members(), &published)
-    }
-
-    /// A node on which a command would place a group of a fleet, although it is being removed.
-    ///
-    /// The removal has checked that the node holds no replica. A group that is created there before the removal is committed would have
-    /// no quorum from its start.
-    fn leaving_target(&self, command: &LogCommand) -> Option<NodeId> {
-        let targets = self.local.placements()?.targets_of(command);
-        // The log may hold a removal that is not applied yet, also one of an earlier leader. Metrics are published with a delay.
-        let (applied, published) = (
-            self.local.state().members(),
-            self.local.raft().server_metrics().borrow_watched().membership_config.clone(),
-        );
-        let newest =
-            if published.log_id() > applied.membership.log_id() { &*published } else { &applied.membership };
-        let configs = newest.get_joint_config();
-        let leaves = |node: &NodeId| {
-            configs
-                .first()
-                .zip(configs.last())
-                .is_some_and(|(old, new)| old.contains(node) && !new.contains(node))
-        };
-        targets.into_iter().find(|node| {
-            newest.get_node(node).is_none() || leaves(node) || self.local.fleet().is_draining(*node)
-        })
-    }
-
-    /// The bytes of all proposals in the log of this node that are not applied yet.
-    pub(crate) fn proposed_bytes(&self) -> u64 {
-        self.proposed.usage().1 as u64
-    }
-
-    /// Waits until a command that was proposed at `started` is applied.
-    pub(crate) async fn applied(
-        &self,
-        written: impl Future<Output = Result<Written, oneshot::error::RecvError>>,
-        started: Instant,
-        within: Duration,
-    ) -> Result<Proposed, Redirect> {
-        let stopped = |cause: String| OutcomeUnknown::Stopped(self.local.cause_of_stop(&cause));
-        let unknown = match timeout(within.saturating_sub(started.elapsed()), written).await {
-            Ok(Ok(Ok(reply))) => return Ok(reply.into_result()),
-            Ok(Ok(Err(ClientWriteError::ForwardToLeader(forward)))) => return Err(forward_to(forward)),
-            Ok(Ok(Err(ClientWriteError::LogEntryDiscarded(_)))) => OutcomeUnknown::LeaderChanged,
-            Ok(Ok(Err(error))) => stopped(error.to_string()),
-            Ok(Err(_)) => stopped("the node is stopping".to_owned()),
-            Err(_) => OutcomeUnknown::Timeout { waited: within },
-        };
-        Ok(Err(unknown.into()))
-    }
-
-    pub(crate) fn check_size(&self, command: &LogCommand) -> Result<(), ProposeError> {
-        let (size, max) = (command.payload.len(), self.command_bytes_max);
-        if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
-    }
-
-    /// Rejects the commands with a variant or field that a member may not read. Returns the time that is left.
-    ///
-    /// The caller's node checks, because a leader with the older program cannot tell an unknown variant from garbage. The leader checks
-    /// again, because it may know more members.
-    pub(super) async fn check_types(&self, commands: &mut [Checked], within: Duration) -> Duration {
-        let Some(types) = self.local.state().own_command_types() else { return within };
-        let mut times = None;
-        for checked in commands {
-            if let Ok(command) = checked
-                && self.check_size(command).is_ok()
-                && types.needs_admission(command)
-            {
-                let (_, deadline) =
-                    *times.get_or_insert_with(|| (Instant::now(), admission_deadline(&self.local, within)));
-                if let Err(error) = Box::pin(admit(&self.local, &self.peers, command, deadline)).await {
-                    self.meter.count_failure();
-                    *checked = Err(error);
-                }
-            }
-        }
-        times.map_or(within, |(started, _)| within.saturating_sub(started.elapsed()))
-    }
-
-    /// Rejects a command that this node or one of these members cannot read.
-    pub(crate) fn check_readers<'a>(
-        &self,
-        version: u32,
-        members: impl IntoIterator<Item = (&'a NodeId, &'a Member)>,
-    ) -> Result<(), ProposeError> {
-        let own = self.local.id();
-        let others = members.into_iter().filter(|(id, _)| **id != own);
-        let readers = others.filter_map(|(id, member)| Some((*id, member.command_version?)));
-        match readers
-            .chain([(own, self.local.state().application.command_version())])
-            .min_by_key(|(_, reads)| *reads)
-        {
-            Some((member, reads)) if reads < version => Err(ProposeError::TooNew { version, member, reads }),
-            _ => Ok(()),
-        }
     }
 }

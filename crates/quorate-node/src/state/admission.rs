@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate::RaftTypeConfig;
 use quorate::rt::nonpoison::Mutex;
 use quorate::sessions::RequestId;
 use tokio::sync::{Notify, oneshot};
-use tracing::Span;
+use tokio::time::timeout;
+use tracing::{Span, debug_span};
 
 use crate::api::error::ProposeError;
 use crate::state::command::LogCommand;
@@ -24,54 +24,58 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Urgent proposals (`LogCommand::is_urgent`) may exceed the limits by `1 / RESERVE_PARTS`.
 const RESERVE_PARTS: usize = 16;
 
-/// Counts proposals from their admission to their answer.
+/// A command that passed its checks, or why it was rejected.
+pub(crate) type Checked = Result<LogCommand, ProposeError>;
+
+/// Counts proposals from their admission to the answer of their batch.
 #[derive(Debug)]
 pub(crate) struct ProposalsInFlight {
-    proposals: AtomicUsize,
-    bytes: AtomicUsize,
+    admitted: Mutex<AdmittedProposals>,
     proposals_max: usize,
     bytes_max: usize,
-    requests: Mutex<BTreeSet<RequestId>>,
-    /// Notified when a request has ended.
+    /// Notified when requests have ended.
     ended: Notify,
+}
+
+#[derive(Debug, Default)]
+struct AdmittedProposals {
+    count: usize,
+    bytes: usize,
+    requests: BTreeSet<RequestId>,
 }
 
 impl ProposalsInFlight {
     pub(crate) fn new(proposals_max: usize, bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self {
-            proposals: AtomicUsize::new(0),
-            bytes: AtomicUsize::new(0),
-            proposals_max,
-            bytes_max,
-            requests: Mutex::default(),
-            ended: Notify::new(),
-        })
+        Arc::new(Self { admitted: Mutex::default(), proposals_max, bytes_max, ended: Notify::new() })
     }
 
-    /// Admits a proposal until the result is dropped, or rejects it.
-    pub(crate) fn admit(self: &Arc<Self>, command: &LogCommand) -> Result<ProposalPermit, ProposeError> {
-        self.admit_bytes(command.payload.len(), command.is_urgent())
-    }
-
-    fn admit_bytes(self: &Arc<Self>, bytes: usize, is_urgent: bool) -> Result<ProposalPermit, ProposeError> {
-        let limit = |max: usize| if is_urgent { max.saturating_add(max / RESERVE_PARTS) } else { max };
-        // Count first, then check: if two proposals race for the last permit, both may be rejected, but never
-        // both admitted.
-        let admitted =
-            ProposalPermit { in_flight: self.clone(), bytes, request: None, span: Span::none(), slot: None };
-        let proposals = self.proposals.fetch_add(1, Ordering::Relaxed);
-        let bytes_before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        if proposals >= limit(self.proposals_max)
-            || bytes_before.saturating_add(bytes) > limit(self.bytes_max)
-        {
-            return Err(ProposeError::Overloaded { retry_after: RETRY_AFTER });
+    /// Admits commands until the result is dropped, and rejects those that exceed a limit.
+    pub(crate) fn admit(self: &Arc<Self>, commands: &mut [Checked]) -> BatchPermit {
+        let mut permit = BatchPermit { in_flight: self.clone(), count: 0, bytes: 0, requests: Vec::new() };
+        let mut all = self.admitted.lock();
+        for checked in commands {
+            let Ok(command) = checked else { continue };
+            let (bytes, is_urgent) = (command.payload.len(), command.is_urgent());
+            let limit = |max: usize| if is_urgent { max.saturating_add(max / RESERVE_PARTS) } else { max };
+            if all.count >= limit(self.proposals_max)
+                || all.bytes.saturating_add(bytes) > limit(self.bytes_max)
+            {
+                *checked = Err(ProposeError::Overloaded { retry_after: RETRY_AFTER });
+                continue;
+            }
+            (all.count, all.bytes) = (all.count + 1, all.bytes + bytes);
+            (permit.count, permit.bytes) = (permit.count + 1, permit.bytes + bytes);
+            // If the request is in flight already, it ends with its first copy.
+            permit
+                .requests
+                .extend(command.request.map(|request| request.id).filter(|id| all.requests.insert(*id)));
         }
-        Ok(admitted)
+        permit
     }
 
     /// Whether a request is in flight.
     pub(crate) fn contains(&self, request: &RequestId) -> bool {
-        self.requests.lock().contains(request)
+        self.admitted.lock().requests.contains(request)
     }
 
     /// Waits until a request is not in flight.
@@ -92,73 +96,81 @@ impl ProposalsInFlight {
 
     /// The proposals in flight, and their bytes.
     pub(crate) fn usage(&self) -> (usize, usize) {
-        (self.proposals.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
+        let all = self.admitted.lock();
+        (all.count, all.bytes)
     }
 }
 
-/// The share of one proposal in the limits. It is released when dropped.
+/// The share of a batch of proposals in the limits. It is released when dropped.
 #[derive(Debug)]
-pub(crate) struct ProposalPermit {
+pub(crate) struct BatchPermit {
     in_flight: Arc<ProposalsInFlight>,
+    count: usize,
     bytes: usize,
-    request: Option<RequestId>,
-    span: Span,
-    slot: Option<WindowSlot>,
+    requests: Vec<RequestId>,
 }
 
-impl ProposalPermit {
-    /// Sets the request of the proposal, unless it is in flight already.
-    pub(crate) fn for_request(mut self, request: RequestId) -> Self {
-        if self.in_flight.requests.lock().insert(request) {
-            self.request = Some(request);
-        }
-        self
-    }
-
-    /// Keeps this slot in the leader's window until the proposal ends.
-    pub(crate) fn hold(&mut self, slot: Option<WindowSlot>) {
-        self.slot = slot;
-    }
-
-    /// Ends this span together with the proposal.
-    pub(crate) fn traced(mut self, span: Span) -> Self {
-        self.span = span;
-        self
-    }
-}
-
-impl Drop for ProposalPermit {
+impl Drop for BatchPermit {
     fn drop(&mut self) {
-        self.in_flight.proposals.fetch_sub(1, Ordering::Relaxed);
-        self.in_flight.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        if let Some(request) = &self.request {
-            self.in_flight.requests.lock().remove(request);
+        let mut all = self.in_flight.admitted.lock();
+        (all.count, all.bytes) = (all.count - self.count, all.bytes - self.bytes);
+        self.requests.iter().for_each(|request| _ = all.requests.remove(request));
+        drop(all);
+        if !self.requests.is_empty() {
             self.in_flight.ended.notify_waiters();
         }
     }
 }
 
-/// Sends the result of a proposal to its caller, and keeps the permit of the proposal until then.
+/// A batch in the leader's log. Its responders share it, so it ends with the last of them, and wakes its caller once.
 ///
-/// The log holds the command until it is applied, whether its caller waits or not. So the permit cannot belong to the
+/// The log holds the commands until they are applied, whether the caller waits or not. So the permit cannot belong to the
 /// caller: callers that give up and try again would fill the memory of a leader whose disk hangs.
-pub struct ProposalResponder<T> {
-    answer: oneshot::Sender<T>,
-    admitted: ProposalPermit,
+pub(crate) struct LoggedBatch<T> {
+    results: Arc<Mutex<Vec<Option<T>>>>,
+    _permit: BatchPermit,
+    _slot: Option<WindowSlot>,
+    /// Dropped last, because the caller may propose again at once.
+    _end: oneshot::Sender<()>,
 }
 
-impl<T> ProposalResponder<T> {
-    pub(crate) fn new(admitted: ProposalPermit) -> (Self, oneshot::Receiver<T>) {
-        let (answer, answered) = oneshot::channel();
-        (Self { answer, admitted }, answered)
+/// The caller's end of a [`LoggedBatch`].
+pub(crate) struct BatchResults<T> {
+    results: Arc<Mutex<Vec<Option<T>>>>,
+    ended: oneshot::Receiver<()>,
+}
+
+/// Stores the result of one proposal in its batch.
+pub struct ProposalResponder<T> {
+    batch: Arc<LoggedBatch<T>>,
+    position: usize,
+    _span: Option<Span>,
+}
+
+impl<T> LoggedBatch<T> {
+    pub(crate) fn new(
+        len: usize,
+        permit: BatchPermit,
+        slot: Option<WindowSlot>,
+    ) -> (Arc<Self>, BatchResults<T>) {
+        let (results, (end, ended)) =
+            (Arc::new(Mutex::new((0..len).map(|_| None).collect())), oneshot::channel());
+        let batch = Self { results: Arc::clone(&results), _permit: permit, _slot: slot, _end: end };
+        (Arc::new(batch), BatchResults { results, ended })
     }
 
-    /// Ends the proposal.
-    pub(crate) fn end(self, result: T) {
-        // Release the permit first, because the caller may propose again at once.
-        drop(self.admitted);
-        // Ignore callers that gave up.
-        let _ = self.answer.send(result);
+    pub(crate) fn responder(self: &Arc<Self>, position: usize, command: &LogCommand) -> ProposalResponder<T> {
+        let span =
+            command.request.map(|request| debug_span!(parent: None, "replicate", request = %request.id));
+        ProposalResponder { batch: self.clone(), position, _span: span }
+    }
+}
+
+impl<T> BatchResults<T> {
+    /// Returns the results that have arrived in time, and whether the batch has ended.
+    pub(crate) async fn wait(self, within: Duration) -> (Vec<Option<T>>, bool) {
+        let has_ended = timeout(within, self.ended).await.is_ok();
+        (std::mem::take(&mut self.results.lock()), has_ended)
     }
 }
 
@@ -166,37 +178,46 @@ impl<C: RaftTypeConfig, T: Send + 'static> quorate::raft::responder::Responder<C
     for ProposalResponder<T>
 {
     fn on_complete(self, result: T) {
-        self.end(result);
+        // A caller that has given up has taken the list.
+        if let Some(stored) = self.batch.results.lock().get_mut(self.position) {
+            *stored = Some(result);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use quorate::raft::responder::Responder;
 
     use super::*;
+    use crate::state::command::CallerRequest;
+    use crate::state::raft_types::NodeConfig;
+
+    fn command(bytes: usize) -> LogCommand {
+        LogCommand::new(vec![0; bytes].into())
+    }
 
     #[test]
-    fn one_too_many_is_refused_and_leaves_no_trace() {
-        let in_flight = ProposalsInFlight::new(2, 100);
-        let first = in_flight.admit_bytes(10, false).unwrap();
-        let _second = in_flight.admit_bytes(10, false).unwrap();
-        let refused = in_flight.admit_bytes(10, false).unwrap_err();
-        assert_eq!(refused, ProposeError::Overloaded { retry_after: RETRY_AFTER });
-        assert_eq!(in_flight.usage(), (2, 20));
-        drop(first);
+    fn commands_beyond_a_limit_are_refused_and_leave_no_trace() {
+        let in_flight = ProposalsInFlight::new(3, 100);
+        let _first = in_flight.admit(&mut [Ok(command(10))]);
+        let mut commands = [10, 81, 80, 0].map(command).map(Ok);
+        let batch = in_flight.admit(&mut commands);
+        let refused = || Err(ProposeError::Overloaded { retry_after: RETRY_AFTER });
+        assert_eq!(commands, [Ok(command(10)), refused(), Ok(command(80)), refused()]);
+        assert_eq!(in_flight.usage(), (3, 100));
+        drop(batch);
         assert_eq!(in_flight.usage(), (1, 10));
-        assert!(in_flight.admit_bytes(10, false).is_ok());
     }
 
     #[test]
     fn a_request_is_in_flight_until_its_first_proposal_ends() {
         let in_flight = ProposalsInFlight::new(9, 9);
         let id = RequestId { client: 1, session: 0, number: 1, after: 0 };
-        let (first, second) = (
-            in_flight.admit_bytes(1, false).unwrap().for_request(id),
-            in_flight.admit_bytes(1, false).unwrap().for_request(id),
-        );
+        let admit =
+            || in_flight.admit(&mut [Ok(command(1).with_request(CallerRequest { id, leader: None }))]);
+        let (first, second) = (admit(), admit());
         drop(second);
         assert!(in_flight.contains(&id) && in_flight.end_of(&id).now_or_never().is_none());
         let mut waits = Box::pin(in_flight.end_of(&id));
@@ -208,17 +229,20 @@ mod tests {
     #[test]
     fn urgent_proposals_have_a_reserve() {
         let in_flight = ProposalsInFlight::new(32, 100);
-        let admitted = [false, true].map(|is_urgent| {
-            std::iter::from_fn(|| in_flight.admit_bytes(1, is_urgent).ok()).collect::<Vec<_>>()
-        });
-        assert_eq!(admitted.each_ref().map(Vec::len), [32, 2]);
+        let permits =
+            [command(1), command(1).with_empty_stamp()].map(|it| in_flight.admit(&mut vec![Ok(it); 40]));
+        assert_eq!(permits.map(|permit| permit.count), [32, 2]);
     }
 
-    #[test]
-    fn bytes_are_limited_too() {
-        let in_flight = ProposalsInFlight::new(10, 100);
-        let _most = in_flight.admit_bytes(100, false).unwrap();
-        assert!(in_flight.admit_bytes(1, false).is_err());
-        assert!(in_flight.admit_bytes(usize::MAX, false).is_err());
+    #[tokio::test(start_paused = true)]
+    async fn a_batch_that_times_out_returns_its_results_so_far_and_keeps_its_permit() {
+        let in_flight = ProposalsInFlight::new(9, 9);
+        let (batch, results) = LoggedBatch::new(2, in_flight.admit(&mut [1, 1].map(command).map(Ok)), None);
+        let [first, second] = [0, 1].map(move |position| batch.responder(position, &command(1)));
+        Responder::<NodeConfig, _>::on_complete(first, 7);
+        assert_eq!(results.wait(RETRY_AFTER).await, (vec![Some(7), None], false));
+        assert_eq!(in_flight.usage(), (2, 2));
+        Responder::<NodeConfig, _>::on_complete(second, 8);
+        assert_eq!(in_flight.usage(), (0, 0));
     }
 }

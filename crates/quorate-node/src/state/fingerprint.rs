@@ -197,7 +197,12 @@ impl<const MODE: u8> Serializer for DigestSerializer<MODE> {
     }
 
     fn serialize_bytes(self, value: &[u8]) -> Result<u64, Error> {
-        Ok(if MODE == RESPONSE { self.collect_seq(value)? } else { mix_bytes(self.kind(2), value) })
+        match MODE {
+            RESPONSE => self.collect_seq(value),
+            KEYED => Ok(mix_bytes(self.kind(2), value)),
+            // These digests are never stored, so they can use a faster function.
+            _ => Ok(mix(self.hash, xxhash_rust::xxh3::xxh3_64(value))),
+        }
     }
 
     fn serialize_none(self) -> Result<u64, Error> {

@@ -96,15 +96,15 @@ pub(crate) async fn run(
     source: Source,
     progress: Arc<LoadProgress>,
 ) -> Result<Histogram<u64>, Failure> {
-    let mut workers = JoinSet::new();
+    // A histogram for each client would not fit into the processor's cache.
+    let (mut workers, latencies) = (JoinSet::new(), Arc::new(Mutex::new(histogram()?)));
     for _ in 0..clients {
-        workers.spawn(work(client.clone(), timeout, source.clone(), progress.clone()));
+        workers.spawn(work(client.clone(), timeout, source.clone(), progress.clone(), latencies.clone()));
     }
-    let mut all = histogram()?;
     while let Some(done) = workers.join_next().await {
-        all.add(done.map_err(Failure::other)??).map_err(Failure::other)?;
+        done.map_err(Failure::other)??;
     }
-    Ok(all)
+    Ok(latencies.lock().clone())
 }
 
 async fn work(
@@ -112,8 +112,8 @@ async fn work(
     timeout: Duration,
     source: Source,
     progress: Arc<LoadProgress>,
-) -> Result<Histogram<u64>, Failure> {
-    let mut latencies = histogram()?;
+    latencies: Arc<Mutex<Histogram<u64>>>,
+) -> Result<(), Failure> {
     while let Some((key, value)) = progress.take(&source) {
         let started = Instant::now();
         let mut begun = started;
@@ -133,9 +133,9 @@ async fn work(
             begun = Instant::now();
         }
         progress.acknowledge(begun);
-        latencies.saturating_record(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
+        latencies.lock().saturating_record(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
     }
-    Ok(latencies)
+    Ok(())
 }
 
 fn histogram() -> Result<Histogram<u64>, Failure> {

@@ -4,7 +4,6 @@
 //! Retries and errors are not decided here. Each operation gets the response that it would have got in a request of its
 //! own, or the same reason why there is none.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{self, HeaderName};
-use hyper::http::Error as InvalidRequest;
 use hyper::{Request, StatusCode};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
@@ -25,10 +23,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::{
-    BATCH_FORMAT, BATCH_HEADER, BATCH_MAX, BatchReply, CLUSTER_HEADER, LEADER_HEADER, LEADER_ID_HEADER,
-    TIMEOUT_HEADER, Write,
+    BATCH_FORMAT, BATCH_HEADER, BATCH_MAX, BatchReply, BatchRequest, CLUSTER_HEADER, LEADER_HEADER,
+    LEADER_ID_HEADER, ReadRequest, TIMEOUT_HEADER, Write,
 };
-use crate::machine::{Command, Expect};
+use crate::binary_batch::{self, BatchWrite, MEDIA_TYPE};
+use crate::machine::Expect;
 
 /// Maximum requests in flight of one lane. Further operations wait for the next batch.
 const REQUESTS_MAX: usize = 2;
@@ -37,8 +36,10 @@ const REQUESTS_MAX: usize = 2;
 /// cheaper.
 const OPERATION_BYTES_MAX: usize = 16 * 1024;
 
-/// Size at which a batch is full, in bytes of JSON.
+/// Size at which a batch is full, in bytes of the binary form. In JSON, a byte of a key may take six.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum size of an operation in the binary form without its key and values, in bytes.
+const OPERATION_OVERHEAD: usize = 56;
 
 /// Maximum number of queued operations of one lane: 16 MiB of keys and values. Further callers wait.
 const QUEUE_MAX: usize = 1024;
@@ -49,32 +50,35 @@ const LANES_MAX: usize = 128;
 /// Two queues per server, for writes and for reads, so that a server that hangs delays only its own operations.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Lanes {
-    queues: Arc<Mutex<HashMap<BatchTarget, BatchQueue>>>,
+    queues: Arc<Mutex<Vec<Arc<BatchQueue>>>>,
 }
 
 /// An operation that may be sent in a batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum BatchOperation<'a> {
-    Write(&'a Command),
+    Write(&'a BatchWrite<'a>),
     /// A linearizable read of this key.
     Read(&'a str),
 }
 
 /// Where the batches of a lane go.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug)]
 struct BatchTarget {
     server: String,
     reads: bool,
+    requests: Arc<Semaphore>,
+    /// Whether the server accepts batches. An older one never gets any: it would close the connection without reading
+    /// them, and leave the next request on it in doubt.
+    accepts: AtomicBool,
+    /// Whether the last response to a batch had the binary form.
+    accepts_binary: AtomicBool,
 }
 
 /// The writes for one server, or the reads.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct BatchQueue {
-    requests: Arc<Semaphore>,
+    target: Arc<BatchTarget>,
     queue: mpsc::Sender<QueuedOperation>,
-    /// Whether the server accepts batches. An older one never gets any: it would close the connection without reading
-    /// them, and leave the next request on it in doubt.
-    accepts: Arc<AtomicBool>,
 }
 
 /// How to send an operation.
@@ -84,14 +88,12 @@ pub(super) enum Way {
     Gathered,
 }
 
-/// The response to one operation; `None` if it must be sent in a request of its own.
-type Answer = Result<Option<HttpResponse>, NoResponse>;
+/// The response to one operation, and whether its batch had the binary form. `None` if it must be sent in a request of its own.
+type Answer = Result<Option<(HttpResponse, bool)>, NoResponse>;
 
 /// A queued operation.
 struct QueuedOperation {
     operation: PendingOperation,
-    /// The id of a write.
-    id: Option<RequestId>,
     since: Instant,
     deadline: Instant,
     reply: oneshot::Sender<Answer>,
@@ -100,9 +102,8 @@ struct QueuedOperation {
 /// Operations that are sent together.
 #[derive(Default)]
 struct RequestBatch {
+    /// In the binary form.
     body: Vec<u8>,
-    /// The ids of the writes, in JSON.
-    ids: Vec<String>,
     replies: Vec<oneshot::Sender<Answer>>,
     /// The first and the last deadline.
     deadlines: Option<(Instant, Instant)>,
@@ -115,27 +116,30 @@ impl Lanes {
         client: &Client,
         server: &str,
         operation: BatchOperation<'_>,
-    ) -> Option<BatchQueue> {
-        let target =
-            BatchTarget { server: server.to_owned(), reads: matches!(operation, BatchOperation::Read(_)) };
-        (operation.size() <= OPERATION_BYTES_MAX).then(|| self.to(client, target))
+    ) -> Option<Arc<BatchQueue>> {
+        let reads = matches!(operation, BatchOperation::Read(_));
+        (operation.size() <= OPERATION_BYTES_MAX).then(|| self.to(client, server, reads))
     }
 
-    fn to(&self, client: &Client, target: BatchTarget) -> BatchQueue {
+    fn to(&self, client: &Client, server: &str, reads: bool) -> Arc<BatchQueue> {
         let mut lanes = self.queues.lock();
+        let mut matching =
+            lanes.iter().filter(|lane| lane.target.reads == reads && lane.target.server == server);
         // The queue is closed if the runtime that served it has ended.
-        if let Some(lane) = lanes.get(&target).filter(|lane| !lane.queue.is_closed()) {
+        if let Some(lane) = matching.find(|lane| !lane.queue.is_closed()) {
             return lane.clone();
         }
         if lanes.len() >= LANES_MAX {
             lanes.clear();
         }
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
-        let lane =
-            BatchQueue { requests: Arc::new(Semaphore::new(REQUESTS_MAX)), queue, accepts: Arc::default() };
-        let (requests, accepts) = (lane.requests.clone(), lane.accepts.clone());
-        TokioRuntime::spawn(run(Arc::new(client.clone()), target.clone(), requests, accepts, queued));
-        lanes.insert(target, lane.clone());
+        let (requests, (accepts, accepts_binary)) =
+            (Arc::new(Semaphore::new(REQUESTS_MAX)), Default::default());
+        let target =
+            Arc::new(BatchTarget { server: server.to_owned(), reads, requests, accepts, accepts_binary });
+        TokioRuntime::spawn(run(Arc::new(client.clone()), target.clone(), queued));
+        let lane = Arc::new(BatchQueue { target, queue });
+        lanes.push(lane.clone());
         lane
     }
 }
@@ -143,19 +147,23 @@ impl Lanes {
 impl BatchQueue {
     /// An operation is sent at once if no other one is in flight.
     pub(super) fn way(&self) -> Way {
-        if !self.accepts.load(Ordering::Relaxed) {
+        if !self.target.accepts.load(Ordering::Relaxed) {
             return Way::Alone(None);
         }
-        if self.requests.available_permits() < REQUESTS_MAX {
+        if self.target.requests.available_permits() < REQUESTS_MAX {
             return Way::Gathered;
         }
-        self.requests.clone().try_acquire_owned().map_or(Way::Gathered, |place| Way::Alone(Some(place)))
+        self.target
+            .requests
+            .clone()
+            .try_acquire_owned()
+            .map_or(Way::Gathered, |place| Way::Alone(Some(place)))
     }
 
     /// Learns from the response to a single request whether the server accepts batches.
     pub(super) fn learn(&self, response: &HttpResponse) {
         if response.header(BATCH_HEADER) == Some(BATCH_FORMAT) {
-            self.accepts.store(true, Ordering::Relaxed);
+            self.target.accepts.store(true, Ordering::Relaxed);
         }
     }
 
@@ -167,10 +175,9 @@ impl BatchQueue {
         deadline: Instant,
     ) -> Answer {
         let (reply, answer) = oneshot::channel();
-        let offer = PendingOperation::new(operation.json().map_err(NoResponse::unsent)?);
+        let offer = PendingOperation::new(operation.encode(id));
         let _withdrawn = OperationGuard(&offer);
-        let waiting =
-            QueuedOperation { operation: offer.clone(), id, since: Instant::now(), deadline, reply };
+        let waiting = QueuedOperation { operation: offer.clone(), since: Instant::now(), deadline, reply };
         let answered = async { self.queue.send(waiting).await.ok().map(|()| answer)?.await.ok() };
         match timeout_at(deadline, answered).await {
             Ok(Some(answer)) => answer,
@@ -182,13 +189,7 @@ impl BatchQueue {
 }
 
 /// Sends queued operations in batches until all senders are dropped.
-async fn run(
-    client: Arc<Client>,
-    target: BatchTarget,
-    requests: Arc<Semaphore>,
-    accepts: Arc<AtomicBool>,
-    mut queue: mpsc::Receiver<QueuedOperation>,
-) {
+async fn run(client: Arc<Client>, target: Arc<BatchTarget>, mut queue: mpsc::Receiver<QueuedOperation>) {
     let mut next = None;
     loop {
         let first = match next.take() {
@@ -198,7 +199,7 @@ async fn run(
                 None => return,
             },
         };
-        let Ok(place) = requests.clone().acquire_owned().await else { return };
+        let Ok(place) = target.requests.clone().acquire_owned().await else { return };
         // Callers whose responses have just arrived often continue at once.
         tokio::task::yield_now().await;
         let mut batch = RequestBatch::default();
@@ -208,9 +209,9 @@ async fn run(
         {
             next = batch.add(waiting);
         }
-        let (client, target, accepts) = (client.clone(), target.clone(), accepts.clone());
+        let (client, target) = (client.clone(), target.clone());
         TokioRuntime::spawn(async move {
-            batch.deliver(&client, &target, &accepts).await;
+            batch.deliver(&client, &target).await;
             drop(place);
         });
     }
@@ -238,11 +239,7 @@ impl RequestBatch {
             return Some(waiting);
         }
         if let Some(operation) = waiting.operation.take() {
-            if !self.body.is_empty() {
-                self.body.push(b',');
-            }
             self.body.extend_from_slice(&operation);
-            self.ids.extend(waiting.id.map(|id| format!("\"{id}\"")));
             self.replies.push(waiting.reply);
             self.deadlines = Some((first, last));
         }
@@ -250,41 +247,48 @@ impl RequestBatch {
     }
 
     /// Sends the batch, and passes the responses on.
-    async fn deliver(self, client: &Client, target: &BatchTarget, accepts: &AtomicBool) {
+    async fn deliver(self, client: &Client, target: &BatchTarget) {
         let Some((first, last)) = self.deadlines else { return };
         let within = served_within(first.saturating_duration_since(Instant::now()));
+        let sends_binary = !target.reads && target.accepts_binary.load(Ordering::Relaxed);
         let answered = async {
-            let request = target.request(within, &self.body, &self.ids).map_err(NoResponse::unsent)?;
+            let request = target.request(within, self.body.into(), sends_binary)?;
             let response = client.send_unless_replaced(&target.server, request, last).await?;
             let (status, mut headers) = (response.status, response.headers.clone());
+            let is_binary = binary_batch::is_named(&headers, header::CONTENT_TYPE);
             // The others describe the body.
             headers = [LEADER_HEADER, LEADER_ID_HEADER, CLUSTER_HEADER]
                 .into_iter()
                 .filter_map(|name| Some((HeaderName::from_static(name), headers.remove(name)?)))
                 .collect();
             let body = response.bytes().await.map_err(NoResponse::lost)?;
-            Ok::<_, NoResponse>((status, headers, body))
+            Ok::<_, NoResponse>((status, headers, body, is_binary))
         };
-        let (status, headers, body) = match answered.await {
+        let (status, headers, body, is_binary) = match answered.await {
             Ok(answered) => answered,
             Err(failed) => {
                 self.replies.into_iter().for_each(|reply| drop(reply.send(Err(failed.clone()))));
                 return;
             }
         };
-        if [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&status) {
+        target.accepts_binary.store(is_binary, Ordering::Relaxed);
+        if [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::UNSUPPORTED_MEDIA_TYPE]
+            .contains(&status)
+        {
             // The server was replaced by an older one.
-            accepts.store(false, Ordering::Relaxed);
+            target.accepts.store(false, Ordering::Relaxed);
             self.replies.into_iter().for_each(|reply| drop(reply.send(Ok(None))));
             return;
         }
         // Without a result for each operation, the response to the batch is the response to each of them.
-        let mut results = split(status, &body, self.replies.len()).unwrap_or_default().into_iter();
+        let results = split(status, &body, is_binary, self.replies.len());
+        let (is_binary, mut results) = (is_binary && results.is_some(), results.into_iter().flatten());
         for reply in self.replies {
             let (status, body) = results.next().unwrap_or_else(|| (status, body.clone()));
             // The values of a batch of reads are limited together.
             let is_over = target.reads && status == StatusCode::PAYLOAD_TOO_LARGE;
-            let response = (!is_over).then(|| HttpResponse::whole(status, headers.clone(), body));
+            let response =
+                (!is_over).then(|| (HttpResponse::whole(status, headers.clone(), body), is_binary));
             // Ignore callers that gave up.
             let _ = reply.send(Ok(response));
         }
@@ -297,23 +301,35 @@ fn too_late() -> NoResponse {
 }
 
 impl BatchTarget {
-    /// The request for a batch of operations, which are separated by commas.
     fn request(
         &self,
         within: Duration,
-        operations: &[u8],
-        ids: &[String],
-    ) -> Result<Request<Full<Bytes>>, InvalidRequest> {
-        let (path, start, end) = if self.reads {
-            ("read", "{\"keys\":[", "]}".to_owned())
-        } else {
-            ("batch", "{\"writes\":[", format!("],\"requests\":[{}]}}", ids.join(",")))
+        operations: Bytes,
+        is_binary: bool,
+    ) -> Result<Request<Full<Bytes>>, NoResponse> {
+        let (body, media_type) = match is_binary {
+            true => (operations, MEDIA_TYPE),
+            false => (self.json(&operations).map_err(NoResponse::unsent)?.into(), "application/json"),
         };
-        let body = [start.as_bytes(), operations, end.as_bytes()].concat();
-        Request::post(format!("http://{}/v1/{path}", self.server))
+        Request::post(format!("http://{}/v1/{}", self.server, if self.reads { "read" } else { "batch" }))
             .header(TIMEOUT_HEADER, within.as_millis().to_string())
-            .header(header::CONTENT_TYPE, "application/json")
-            .body(Full::new(body.into()))
+            .header(header::CONTENT_TYPE, media_type)
+            .header(header::ACCEPT, format!("{MEDIA_TYPE}, application/json"))
+            .body(Full::new(body))
+            .map_err(NoResponse::unsent)
+    }
+
+    /// Converts operations from the binary form.
+    fn json(&self, operations: &Bytes) -> Result<Vec<u8>, Box<dyn std::error::Error>> {
+        if self.reads {
+            return Ok(serde_json::to_vec(&ReadRequest { keys: binary_batch::decode_all(operations)? })?);
+        }
+        let converted = |(id, write): (RequestId, BatchWrite<'_>)| {
+            Some((id.to_string(), Write::of(&write.into_command(operations))?))
+        };
+        let (requests, writes) =
+            binary_batch::decode_all(operations)?.into_iter().filter_map(converted).unzip();
+        Ok(serde_json::to_vec(&BatchRequest { writes, requests })?)
     }
 }
 
@@ -321,44 +337,53 @@ impl BatchOperation<'_> {
     /// Bytes of keys and values.
     fn size(self) -> usize {
         match self {
-            Self::Read(key) => key.len(),
-            Self::Write(Command::Delete { key }) => key.len(),
-            Self::Write(Command::Put { key, value }) => key.len().saturating_add(value.len()),
-            Self::Write(Command::Cas { key, expect, value }) => {
-                let expected = if let Expect::Value(bytes) = expect { bytes.len() } else { 0 };
-                key.len().saturating_add(value.len()).saturating_add(expected)
+            Self::Read(key) | Self::Write(&BatchWrite::Delete(key)) => key.len(),
+            Self::Write(BatchWrite::Cas(key, Expect::Value(old), value)) => {
+                key.len() + old.len() + value.0.len()
             }
-            // It has no form in a batch.
-            Self::Write(_) => usize::MAX,
+            Self::Write(BatchWrite::Put(key, value) | BatchWrite::Cas(key, _, value)) => {
+                key.len() + value.0.len()
+            }
         }
     }
 
-    fn json(self) -> serde_json::Result<Vec<u8>> {
+    /// Each write has an id, and no read has one.
+    fn encode(self, id: Option<RequestId>) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(self.size() + OPERATION_OVERHEAD);
+        id.inspect(|id| binary_batch::append(&mut bytes, id));
         match self {
-            Self::Write(command) => serde_json::to_vec(&Write::of(command)),
-            Self::Read(key) => serde_json::to_vec(key),
+            Self::Write(write) => binary_batch::append(&mut bytes, write),
+            Self::Read(key) => binary_batch::append(&mut bytes, &key),
         }
+        bytes
     }
 }
 
 /// Splits the response to a batch into the status and the body for each operation.
-fn split(status: StatusCode, body: &Bytes, number: usize) -> Option<Vec<(StatusCode, Bytes)>> {
-    let reply: BatchReply<&RawValue> = status.is_success().then(|| serde_json::from_slice(body).ok())??;
-    let results = reply.results.into_iter().map(|result| {
-        let status = StatusCode::from_u16(result.status).ok()?;
-        Some((status, body.slice_ref(result.body.get().as_bytes())))
-    });
-    results.collect::<Option<Vec<_>>>().filter(|results| results.len() == number)
+fn split(
+    status: StatusCode,
+    body: &Bytes,
+    is_binary: bool,
+    number: usize,
+) -> Option<Vec<(StatusCode, Bytes)>> {
+    let part = |(status, bytes)| Some((StatusCode::from_u16(status).ok()?, body.slice_ref(bytes)));
+    let results: Option<Vec<_>> = if is_binary {
+        binary_batch::decode_all(body).ok()?.into_iter().map(part).collect()
+    } else {
+        let reply: BatchReply<&RawValue> = serde_json::from_slice(body).ok()?;
+        reply.results.into_iter().map(|result| part((result.status, result.body.get().as_bytes()))).collect()
+    };
+    results.filter(|results| status.is_success() && results.len() == number)
 }
 
-/// An operation in JSON. It is taken once: by the task that sends it, or by its caller when it gives up. So an operation
+/// An encoded operation. It is taken once: by the task that sends it, or by its caller when it gives up. So an operation
 /// that was given up first is certainly never sent, and uses no memory in the queue.
 #[derive(Debug, Clone)]
 struct PendingOperation(Arc<Mutex<Option<Vec<u8>>>>);
 
 impl PendingOperation {
-    fn new(json: Vec<u8>) -> Self {
-        Self(Arc::new(Mutex::new(Some(json))))
+    fn new(bytes: Vec<u8>) -> Self {
+        Self(Arc::new(Mutex::new(Some(bytes))))
     }
 
     fn take(&self) -> Option<Vec<u8>> {
@@ -379,13 +404,13 @@ impl Drop for OperationGuard<'_> {
 mod tests {
     use super::*;
 
-    fn waiting(json: &[u8], left: Duration) -> (QueuedOperation, oneshot::Receiver<Answer>) {
+    fn waiting(bytes: &[u8], left: Duration) -> (QueuedOperation, oneshot::Receiver<Answer>) {
         let (reply, answer) = oneshot::channel();
         let since = Instant::now();
         (
             QueuedOperation {
-                operation: PendingOperation::new(json.to_vec()),
-                id: None,
+                operation: PendingOperation::new(bytes.to_vec()),
+
                 since,
                 deadline: since + left,
                 reply,
@@ -441,10 +466,10 @@ mod tests {
     fn each_write_gets_its_own_part_of_the_response() {
         let body =
             Bytes::from_static(br#"{"results":[{"status":200,"body":{"a":1}},{"status":412,"body":[]}]}"#);
-        let parts = split(StatusCode::OK, &body, 2).unwrap();
+        let parts = split(StatusCode::OK, &body, false, 2).unwrap();
         assert_eq!(parts[0], (StatusCode::OK, Bytes::from_static(br#"{"a":1}"#)));
         assert_eq!(parts[1], (StatusCode::PRECONDITION_FAILED, Bytes::from_static(b"[]")));
-        assert!(split(StatusCode::OK, &body, 3).is_none(), "a result is missing");
-        assert!(split(StatusCode::SERVICE_UNAVAILABLE, &body, 2).is_none());
+        assert!(split(StatusCode::OK, &body, false, 3).is_none(), "a result is missing");
+        assert!(split(StatusCode::SERVICE_UNAVAILABLE, &body, false, 2).is_none());
     }
 }

@@ -73,7 +73,7 @@ impl Client {
                 .map_err(|cause| ClientError::Protocol { server: server.to_owned(), cause });
             decode(&response).map(|granted: LeaseGranted| (granted.id, check))
         };
-        let (id, check) = self.send(&grant_call(ttl)?, None, read).await?;
+        let (id, check) = self.send(&grant_call(ttl)?, read).await?;
         if check.is_err() {
             drop(self.revoke_lease(id).await);
         }
@@ -91,7 +91,7 @@ impl Client {
         let read = |_: &str, response: HttpResponse| {
             check_sender(&response).and_then(|()| decode::<Done>(&response))
         };
-        Ok(unless_ended(self.send(&call, None, read).await)?.is_some())
+        Ok(unless_ended(self.send(&call, read).await)?.is_some())
     }
 
     /// Ends a lease, and deletes its keys. Returns `false` if the lease had ended before.

@@ -143,7 +143,7 @@ impl WatchStream {
             let period = response.header(PROGRESS_HEADER).and_then(|value| value.parse::<u32>().ok());
             Ok((server.to_owned(), period.ok_or("the progress header is missing")?, response))
         };
-        let ask = |member| async move { Client::over(member).send(call, None, read).await };
+        let ask = |member| async move { Client::over(member).send(call, read).await };
         let (server, period, response) = self.client.service.on_any_member(ask).await?;
         let silence_max = Duration::from_millis(period.into()).saturating_mul(PERIODS_MAX);
         Ok(WatchConnection {

@@ -8,8 +8,8 @@ use axum::extract::{FromRef, FromRequestParts};
 use axum::http::request::Parts;
 use futures_util::future::BoxFuture;
 use quorate_node::Node;
+pub(super) use quorate_service::extension::http::Keyed;
 use quorate_service::extension::http::{self as service, time_limit};
-pub(super) use quorate_service::extension::http::{Keyed, request_id};
 use quorate_service::extension::{Gauge, Hosted, TokenChange, TokenRequest, TokenSource};
 
 use super::authorize::WatchAuthorizer;

@@ -1,28 +1,24 @@
 //! Key-value API: put, get, delete, range, compare-and-set.
 
-use std::sync::Arc;
-
+use axum::Json;
 use axum::extract::rejection::BytesRejection;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use bytes::Bytes;
 use quorate_node::{Node, Time};
-use quorate_service::extension::http::{JsonBody, Reserved, wants_json};
-use serde::Serialize;
+use quorate_service::extension::http::{JsonBody, wants_json};
 
-use super::app::{Keyed, KvCaller, Requested, request_id};
+use super::app::{KvCaller, Requested};
 use super::authorize::KvGrant;
 use super::conditions::{Conditions, ReadVerdict, entity_tag};
-use super::error::{ApiError, response_full, unreceived};
+use super::error::{ApiError, unreceived};
 use super::leases::{expiry, remaining_ms, token_of};
 use super::query::{Params, key};
 use super::transaction::rejected;
-use crate::access::{AccessError, View};
+use crate::access::AccessError;
 use crate::api::{
-    BatchReply, BatchRequest, BatchResult, Blob, CasRequest, Deleted, ErrorBody, KeyInfo, KeyInfoPage,
-    LEASE_HEADER, Pair, RANGE_BYTES_MAX, RANGE_LIMIT_MAX, REMAINING_HEADER, REVISION_HEADER, ReadRequest,
-    Write, Written,
+    Blob, CasRequest, Deleted, KeyInfo, KeyInfoPage, LEASE_HEADER, Pair, RANGE_BYTES_MAX, RANGE_LIMIT_MAX,
+    REMAINING_HEADER, REVISION_HEADER, Write, Written,
 };
 use crate::machine::{
     Command, Expect, Range, Readable, Rejection, Response as Applied, VALUE_BYTES_MAX, Value, check_key,
@@ -31,11 +27,8 @@ use crate::machine::{
 /// Default number of pairs in a page.
 const RANGE_LIMIT: usize = 100;
 
-/// Memory that a write in a batch needs beside its key and value, in bytes: its command, and then its result.
-const WRITE_OVERHEAD: usize = 512;
-
 /// When a key ends, and its lease; `None` if it is permanent.
-type KeyEnd = Option<(Time, Option<u64>)>;
+pub(super) type KeyEnd = Option<(Time, Option<u64>)>;
 
 pub(super) async fn get(
     KvCaller(node): KvCaller,
@@ -75,11 +68,11 @@ fn tagged(entity_tag: String) -> Option<(HeaderName, HeaderValue)> {
     HeaderValue::try_from(entity_tag).ok().map(|entity_tag| (header::ETAG, entity_tag))
 }
 
-fn absent(key: &str) -> ApiError {
+pub(super) fn absent(key: &str) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "not_found", format!("there is no key {key:?}"))
 }
 
-fn key_info(node: &Node<()>, key: &str, value: &Value, end: KeyEnd) -> KeyInfo {
+pub(super) fn key_info(node: &Node<()>, key: &str, value: &Value, end: KeyEnd) -> KeyInfo {
     KeyInfo {
         pair: Pair { key: key.to_owned(), value: Blob::from(&*value.bytes), revision: value.revision },
         lease: end.and_then(|(_, lease)| lease),
@@ -154,15 +147,30 @@ pub(super) async fn cas(
     Ok(Json(written(node.propose_for_client(id, command).await?)?))
 }
 
-pub(super) fn cas_command(CasRequest { key, expect, value }: CasRequest) -> Result<Command, ApiError> {
-    check_key(&key)?;
-    let expect = Expect::try_from(expect)?;
-    if let Expect::Value(bytes) = &expect {
-        check_value(bytes)?;
+pub(super) fn cas_command(request: CasRequest) -> Result<Command, ApiError> {
+    checked(write_command(Write::Cas(request))?)
+}
+
+pub(super) fn write_command(write: Write) -> Result<Command, ApiError> {
+    Ok(match write {
+        Write::Put { key, value } => Command::Put { key, value: value.into_bytes()? },
+        Write::Delete { key } => Command::Delete { key },
+        Write::Cas(CasRequest { key, expect, value }) => {
+            Command::Cas { key, expect: expect.try_into()?, value: value.into_bytes()? }
+        }
+    })
+}
+
+/// Checks the key and the values of a put, a deletion or a compare-and-set.
+pub(super) fn checked(command: Command) -> Result<Command, ApiError> {
+    command.keys().try_for_each(check_key)?;
+    if let Command::Cas { expect: Expect::Value(expected), .. } = &command {
+        check_value(expected)?;
     }
-    let value = value.into_bytes()?;
-    check_value(&value)?;
-    Ok(Command::Cas { key, expect, value })
+    if let Command::Put { value, .. } | Command::Cas { value, .. } = &command {
+        check_value(value)?;
+    }
+    Ok(command)
 }
 
 pub(super) fn check_value(value: &Bytes) -> Result<(), ApiError> {
@@ -170,138 +178,6 @@ pub(super) fn check_value(value: &Bytes) -> Result<(), ApiError> {
         return Err(ApiError::too_large(value.len(), VALUE_BYTES_MAX));
     }
     Ok(())
-}
-
-/// The body of the response to a write.
-#[derive(Debug, Serialize)]
-#[serde(untagged)]
-pub(super) enum WriteReply {
-    Written(Written),
-    Deleted(Deleted),
-    Failed(ErrorBody),
-}
-
-/// A batch has its request ids in the body. One in the header has no effect, and so must not displace an idempotency key.
-pub(super) async fn without_request_id(mut request: axum::extract::Request) -> axum::extract::Request {
-    request.headers_mut().remove(crate::api::REQUEST_HEADER);
-    request
-}
-
-pub(super) async fn batch(
-    KvCaller(node): KvCaller,
-    grant: KvGrant,
-    Extension(memory): Extension<Arc<Reserved>>,
-    key: Result<Keyed, ApiError>,
-    JsonBody(BatchRequest { writes, requests }): JsonBody<BatchRequest>,
-) -> Result<Json<BatchReply<WriteReply>>, ApiError> {
-    let key = if requests.is_empty() { key?.0 } else { None };
-    if !requests.is_empty() && requests.len() != writes.len() {
-        let error = format!("{} requests for {} writes: give an id for each", requests.len(), writes.len());
-        return Err(ApiError::invalid(error));
-    }
-    if !memory.grow(writes.len().saturating_mul(WRITE_OVERHEAD)) {
-        return Err(memory.refusal());
-    }
-    let mut ids = requests.iter();
-    let mut commands = Vec::with_capacity(writes.len());
-    let mut checked: Vec<Result<(), ApiError>> = Vec::with_capacity(writes.len());
-    for write in writes {
-        let id = match ids.next() {
-            Some(id) => request_id(&node, id).await.map(Some),
-            None => Ok(None),
-        };
-        let command = write_command(write).and_then(|command| Ok(grant.command(command)?));
-        checked.push(id.and_then(|id| command.map(|command| commands.push((id, command)))));
-    }
-    let applied = match key {
-        Some(key) => {
-            node.propose_many_with_key(key, commands.into_iter().map(|(_, command)| command).collect())
-                .await?
-        }
-        None => node.propose_many_for_clients(commands).await,
-    };
-    let mut applied = applied.into_iter();
-    let result = |checked: Result<(), ApiError>| {
-        // There is a result for each command that passed its checks.
-        let applied = checked.and_then(|()| Ok(applied.next().ok_or_else(ApiError::no_result)??));
-        let reply = applied.and_then(|applied| match applied {
-            Applied::Deleted { previous } => Ok(WriteReply::Deleted(deleted(previous))),
-            other => written(other).map(WriteReply::Written),
-        });
-        match reply {
-            Ok(body) => BatchResult { status: StatusCode::OK.as_u16(), body },
-            Err(error) => BatchResult { status: error.status(), body: WriteReply::Failed(error.body()) },
-        }
-    };
-    Ok(Json(BatchReply { results: checked.into_iter().map(result).collect() }))
-}
-
-pub(super) fn write_command(write: Write) -> Result<Command, ApiError> {
-    match write {
-        Write::Put { key, value } => {
-            check_key(&key)?;
-            let value = value.into_bytes()?;
-            check_value(&value)?;
-            Ok(Command::Put { key, value })
-        }
-        Write::Delete { key } => {
-            check_key(&key)?;
-            Ok(Command::Delete { key })
-        }
-        Write::Cas(request) => cas_command(request),
-    }
-}
-
-/// The body of the response to a read.
-#[derive(Debug, Serialize)]
-#[serde(untagged)]
-pub(super) enum ReadReply {
-    Found(KeyInfo),
-    Failed(ErrorBody),
-}
-
-/// Reads several keys from one state.
-pub(super) async fn read_many(
-    KvCaller(node): KvCaller,
-    grant: KvGrant,
-    JsonBody(ReadRequest { keys }): JsonBody<ReadRequest>,
-) -> Result<Json<BatchReply<ReadReply>>, ApiError> {
-    let read = move |state: &dyn Readable| {
-        let view = grant.view(state)?;
-        let mut bytes = 0_usize;
-        let values: Vec<_> = keys
-            .iter()
-            .map(|key| Ok(read_next(&view, key, &mut bytes)?.map(|value| (value, view.end_of(key)))))
-            .collect();
-        Ok::<_, AccessError>((keys, values))
-    };
-    let (keys, values) = node.query(false, read).await??;
-    let result = |(key, value): (&String, Result<Option<(Value, KeyEnd)>, ApiError>)| match value
-        .and_then(|value| value.ok_or_else(|| absent(key)))
-    {
-        Ok((value, end)) => BatchResult {
-            status: StatusCode::OK.as_u16(),
-            body: ReadReply::Found(key_info(&node, key, &value, end)),
-        },
-        Err(error) => BatchResult { status: error.status(), body: ReadReply::Failed(error.body()) },
-    };
-    Ok(Json(BatchReply { results: keys.iter().zip(values).map(result).collect() }))
-}
-
-/// Reads a key if it fits into a response that has `bytes` of keys and values, and adds it to these.
-fn read_next(view: &View<'_>, key: &str, bytes: &mut usize) -> Result<Option<Value>, ApiError> {
-    check_key(key)?;
-    let with_key = bytes.saturating_add(key.len());
-    // The first value is returned even if it is larger, so that each can be read in a request of its own.
-    let bytes_left = if *bytes == 0 { Some(usize::MAX) } else { RANGE_BYTES_MAX.checked_sub(with_key) };
-    match view.get_within(key, bytes_left.unwrap_or(0))? {
-        None => Ok(None),
-        Some(Ok(value)) if bytes_left.is_some() => {
-            *bytes = with_key.saturating_add(value.bytes.len());
-            Ok(Some(value))
-        }
-        Some(_) => Err(response_full()),
-    }
 }
 
 pub(super) async fn range(
@@ -344,11 +220,11 @@ pub(super) fn range_of(mut params: Params) -> Result<(Range, bool), ApiError> {
     Ok((range, stale))
 }
 
-fn deleted(previous: Option<u64>) -> Deleted {
+pub(super) fn deleted(previous: Option<u64>) -> Deleted {
     Deleted { deleted: previous.is_some(), previous }
 }
 
-fn written(applied: Applied) -> Result<Written, ApiError> {
+pub(super) fn written(applied: Applied) -> Result<Written, ApiError> {
     match applied {
         Applied::Written { revision, previous } => Ok(Written { revision, previous }),
         other => Err(unexpected(other)),

@@ -7,7 +7,7 @@ use quorate_service::extension::Profile;
 use quorate_service::extension::http::{JSON_BYTES_MAX, Terms, guard, strict};
 
 use super::app::KvApp;
-use super::{kv, leases, transaction, watch};
+use super::{batch, kv, leases, transaction, watch};
 use crate::access::TokenRole;
 use crate::api::{BATCH_FORMAT, BATCH_HEADER};
 use crate::config::COMMAND_BYTES_MAX;
@@ -53,11 +53,11 @@ pub(super) fn terms(method: &Method, route: &str) -> Terms {
 }
 
 pub(super) fn router(app: KvApp) -> Router {
-    let batch = post(kv::batch).route_layer(axum::middleware::map_request(kv::without_request_id));
+    let batch = post(batch::write_many).route_layer(axum::middleware::map_request(batch::without_request_id));
     let without_parameters = Router::new()
         .route("/v1/cas", post(kv::cas))
         .route("/v1/batch", batch)
-        .route("/v1/read", post(kv::read_many))
+        .route("/v1/read", post(batch::read_many))
         .route("/v1/transaction", post(transaction::transaction))
         .route("/v1/delete-prefix", post(transaction::delete_prefix))
         .route("/v1/leases", post(leases::grant))

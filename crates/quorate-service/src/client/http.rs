@@ -241,10 +241,12 @@ impl HttpResponse {
     }
 
     /// Waits for the whole body.
-    pub(crate) async fn complete(self) -> Result<Self, String> {
-        let (status, headers) = (self.status, self.headers.clone());
-        let body = Either::Right(Full::new(self.bytes().await?));
-        Ok(Self { status, headers, body, deadline: None })
+    pub(crate) async fn complete(mut self) -> Result<Self, String> {
+        if matches!(self.body, Either::Right(_)) {
+            return Ok(self);
+        }
+        let (status, headers) = (self.status, std::mem::take(&mut self.headers));
+        Ok(Self::whole(status, headers, Box::pin(self.bytes()).await?))
     }
 
     /// Reads the whole body.

@@ -142,7 +142,11 @@ where
 /// If `text` is no id, or names no log index. A client knows no index before its first write, and the error `expired` gives it one. Such
 /// a write must not be proposed: later, it could not be distinguished from a delayed copy.
 pub async fn request_id(node: &Node<()>, text: &str) -> Result<RequestId, ApiError> {
-    let id = parse_request_id(text)?;
+    check_request_id(node, parse_request_id(text)?).await
+}
+
+/// The second half of [`request_id`]: rejects an id that names no log index.
+pub async fn check_request_id(node: &Node<()>, id: RequestId) -> Result<RequestId, ApiError> {
     if id.after > 0 {
         return Ok(id);
     }
@@ -154,6 +158,7 @@ pub async fn request_id(node: &Node<()>, text: &str) -> Result<RequestId, ApiErr
     Err(ApiError::expired(applied(), "the request id names no log index yet"))
 }
 
-pub(crate) fn parse_request_id(text: &str) -> Result<RequestId, ApiError> {
+/// The first half of [`request_id`].
+pub fn parse_request_id(text: &str) -> Result<RequestId, ApiError> {
     text.parse().map_err(|error| ApiError::invalid(format!("{REQUEST_HEADER} is {text:?}: {error}")))
 }

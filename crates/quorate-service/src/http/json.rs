@@ -40,8 +40,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     }
 }
 
-/// Reads a body.
-pub(crate) async fn whole_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes, ApiError> {
+/// Reads a body, within the limit of its route.
+pub async fn whole_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes, ApiError> {
     let limit = request.extensions().get::<BodyLimit>().copied();
     Bytes::from_request(request, state).await.map_err(|rejection| match (rejection.status(), limit) {
         (StatusCode::PAYLOAD_TOO_LARGE, Some(BodyLimit(max))) => ApiError::too_large("too many", max),

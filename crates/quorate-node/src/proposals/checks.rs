@@ -1,0 +1,142 @@
+//! Checks a command before it enters the log: its size, whether all members can read it, and where it would place groups of a fleet.
+
+use std::time::Duration;
+
+use quorate::async_runtime::WatchReceiver as _;
+use tokio::time::Instant;
+
+use crate::api::error::{NotAccepted, ProposeError};
+use crate::api::member::{Member, NodeId};
+use crate::cluster::peers::Redirect;
+use crate::cluster::type_exchange::{admission_deadline, admit};
+use crate::proposals::{Checked, Proposals};
+use crate::state::command::LogCommand;
+use crate::state::divergences::MAIN;
+
+/// Rejects the commands that fail a check.
+pub(super) fn check_each(commands: &mut [Checked], check: impl Fn(&LogCommand) -> Result<(), ProposeError>) {
+    for checked in commands {
+        if let Ok(Err(error)) = checked.as_ref().map(&check) {
+            *checked = Err(error);
+        }
+    }
+}
+
+impl Proposals {
+    /// Checks a command of a peer again, because an entry that cannot be read would stop every member.
+    pub(crate) fn check_of_peer(&self, command: &LogCommand) -> Result<(), ProposeError> {
+        self.check_size(command)?;
+        self.check_readers(command.version, [])?;
+        if command.metadata().is_some() {
+            return Ok(());
+        }
+        self.local.state().application.check(command).map_err(|cause| NotAccepted::Invalid { cause }.into())
+    }
+
+    /// The leader's checks. A redirect applies to all commands, so that none overtakes another.
+    pub(super) fn check_here(&self, commands: &mut [Checked]) -> Result<(), Redirect> {
+        if !self.local.state().divergences.serves(MAIN) {
+            return Err(self.leadership.redirect("its state differs from that of the majority"));
+        }
+        if self.local.state().is_halted() {
+            return Err(self.leadership.redirect("its state is damaged, and it applies no commands"));
+        }
+        if commands.iter().flatten().any(|command| command.version > 0) {
+            let server = self.local.raft().server_metrics().borrow_watched().clone();
+            // Only the leader knows which command version each member reads.
+            if !server.state.is_leader() {
+                return Err(self.leadership.redirect("this node does not lead"));
+            }
+            check_each(commands, |command| {
+                self.check_readers(command.version, server.membership_config.nodes())
+            });
+        }
+        check_each(commands, |command| {
+            let leaving = self.leaving_target(command).map(|node| {
+                format!("node {node} is leaving the cluster, or has left it; place the group on other nodes")
+            });
+            leaving
+                .or_else(|| self.objection(command))
+                .map_or(Ok(()), |cause| Err(NotAccepted::Invalid { cause }.into()))
+        });
+        Ok(())
+    }
+
+    /// Why a command would replace a group of a fleet without the replica of a member. That member's join may not be applied yet.
+    fn objection(&self, command: &LogCommand) -> Option<String> {
+        let placements = self.local.placements()?;
+        let published = self.local.raft().server_metrics().borrow_watched().membership_config.clone();
+        placements.objection(command, &self.local.state().members(), &published)
+    }
+
+    /// A node on which a command would place a group of a fleet, although it is being removed.
+    ///
+    /// The removal has checked that the node holds no replica. A group that is created there before the removal is committed would have
+    /// no quorum from its start.
+    fn leaving_target(&self, command: &LogCommand) -> Option<NodeId> {
+        let targets = self.local.placements()?.targets_of(command);
+        // The log may hold a removal that is not applied yet, also one of an earlier leader. Metrics are published with a delay.
+        let (applied, published) = (
+            self.local.state().members(),
+            self.local.raft().server_metrics().borrow_watched().membership_config.clone(),
+        );
+        let newest =
+            if published.log_id() > applied.membership.log_id() { &*published } else { &applied.membership };
+        let configs = newest.get_joint_config();
+        let leaves = |node: &NodeId| {
+            configs
+                .first()
+                .zip(configs.last())
+                .is_some_and(|(old, new)| old.contains(node) && !new.contains(node))
+        };
+        targets.into_iter().find(|node| {
+            newest.get_node(node).is_none() || leaves(node) || self.local.fleet().is_draining(*node)
+        })
+    }
+
+    pub(crate) fn check_size(&self, command: &LogCommand) -> Result<(), ProposeError> {
+        let (size, max) = (command.payload.len(), self.command_bytes_max);
+        if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
+    }
+
+    /// Rejects the commands with a variant or field that a member may not read. Returns the time that is left.
+    ///
+    /// The caller's node checks, because a leader with the older program cannot tell an unknown variant from garbage. The leader checks
+    /// again, because it may know more members.
+    pub(super) async fn check_types(&self, commands: &mut [Checked], within: Duration) -> Duration {
+        let Some(types) = self.local.state().own_command_types() else { return within };
+        let mut times = None;
+        for checked in commands {
+            if let Ok(command) = checked
+                && self.check_size(command).is_ok()
+                && types.needs_admission(command)
+            {
+                let (_, deadline) =
+                    *times.get_or_insert_with(|| (Instant::now(), admission_deadline(&self.local, within)));
+                if let Err(error) = Box::pin(admit(&self.local, &self.peers, command, deadline)).await {
+                    self.meter.count_failure();
+                    *checked = Err(error);
+                }
+            }
+        }
+        times.map_or(within, |(started, _)| within.saturating_sub(started.elapsed()))
+    }
+
+    /// Rejects a command that this node or one of these members cannot read.
+    pub(crate) fn check_readers<'a>(
+        &self,
+        version: u32,
+        members: impl IntoIterator<Item = (&'a NodeId, &'a Member)>,
+    ) -> Result<(), ProposeError> {
+        let own = self.local.id();
+        let others = members.into_iter().filter(|(id, _)| **id != own);
+        let readers = others.filter_map(|(id, member)| Some((*id, member.command_version?)));
+        match readers
+            .chain([(own, self.local.state().application.command_version())])
+            .min_by_key(|(_, reads)| *reads)
+        {
+            Some((member, reads)) if reads < version => Err(ProposeError::TooNew { version, member, reads }),
+            _ => Ok(()),
+        }
+    }
+}
