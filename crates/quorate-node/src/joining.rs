@@ -86,9 +86,8 @@ impl Joining {
         options: &Builder,
         seed_addrs: Vec<String>,
     ) -> Self {
-        let keeps_formats = options.begins_as_upgraded || local.state().application.is_by_position();
         Self {
-            first_version: if keeps_formats { ClusterVersion::V3 } else { peers.own_version },
+            first_version: if options.begins_as_upgraded { ClusterVersion::V3 } else { peers.own_version },
             local,
             leadership,
             peers,

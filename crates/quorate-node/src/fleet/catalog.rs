@@ -492,8 +492,6 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
 
     /// In JSON, the commands of an application that is not a fleet fail to decode. Postcard might misread them as catalog commands.
     const FORMAT: Format = Format::Json;
-    /// Decides the version of a new cluster. The catalog's own commands are always JSON.
-    const BY_POSITION: bool = crate::state::cluster_version::needs_no_names::<S>();
     const COMMAND_VERSION: u32 = S::COMMAND_VERSION;
 
     /// Command versions are those of `S`. Nodes report the catalog's own [`VERSION`] separately, in their status.

@@ -14,7 +14,7 @@ use crate::api::error::StartError;
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::atomic_files::create_whole;
 use crate::state::application::{ApplicationState, UntypedStateMachine as _};
-use crate::state::cluster_version::{AppliedVersion, ClusterVersion, needs_no_names};
+use crate::state::cluster_version::{AppliedVersion, ClusterVersion};
 use crate::state::header::FrozenState;
 use crate::state::raft_types::{AppliedPosition, KnownMembers, StoredMembership};
 use crate::state::state_machine::StateMachine;
@@ -94,7 +94,7 @@ fn create_in<S: StateMachine>(
     let membership = <StoredMembership>::new(Some(last), Membership::from(nodes));
     let members = Arc::new(KnownMembers { membership, ..KnownMembers::default() });
     let mut position = AppliedPosition { applied: Some(last), members, ..AppliedPosition::default() };
-    position.extras.version = if needs_no_names::<S>() { ClusterVersion::V3 } else { ClusterVersion::NEWEST };
+    position.extras.version = ClusterVersion::NEWEST;
     state.follow_version(AppliedVersion::new(position.extras.version).into());
     for (identity, _) in &identities {
         let dir = member_dir(dir, identity.node_id());

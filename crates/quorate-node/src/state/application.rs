@@ -15,7 +15,7 @@ use quorate_codec::Outline;
 use crate::api::member::EntryId;
 use crate::api::time::Time;
 use crate::state::audit::{Schemes, response_checksum};
-use crate::state::cluster_version::{AppliedVersion, needs_no_names};
+use crate::state::cluster_version::AppliedVersion;
 use crate::state::command::{ApplyReply, Encoding, LogCommand, SessionReply, encode, unpanicked};
 use crate::state::command_types::layout::{ValueLayout, defaults_hash, signature};
 use crate::state::fingerprint::request_digest;
@@ -81,11 +81,6 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
 
     /// The digest of what a client [requested](StateMachine::requested) with a command. `None` if it is not compared.
     fn requested(&self, command: &LogCommand) -> Option<u64>;
-
-    /// Whether neither commands nor snapshots ever have the named encoding.
-    fn is_by_position(&self) -> bool {
-        true
-    }
 
     /// Gives the state the cluster version of its node or of its data. Until then, it writes the formats of version 3.
     fn follow_version(&self, _version: Arc<AppliedVersion>) {}
@@ -339,10 +334,6 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
 
     fn requested(&self, command: &LogCommand) -> Option<u64> {
         digest_of_request::<S>(&command.decode().ok()?)
-    }
-
-    fn is_by_position(&self) -> bool {
-        needs_no_names::<S>()
     }
 
     fn follow_version(&self, version: Arc<AppliedVersion>) {

@@ -5,7 +5,7 @@
 //! | 3 | 0.1.3 | all formats up to that release. A cluster has this version until it is raised |
 //! | 4 | 0.1.4 | the entry that raises the version; the named encoding; snapshot 6; Raft metadata 5; sector stamps in the logs |
 //!
-//! A bootstrap raises the version at once, unless the application sets `BY_POSITION` and writes its own snapshots.
+//! A bootstrap raises the version at once.
 //!
 //! Code that writes a new format checks `ReplicatedState::cluster_version` first. Only an operator raises an existing cluster. The leader
 //! commits that change only after each member has reported that it reads the version. The version never falls.
@@ -20,8 +20,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde::{Deserialize, Serialize};
 
 use crate::api::member::NodeId;
-use crate::state::audit::BY_NAME;
-use crate::state::state_machine::StateMachine;
 
 /// The remedy for a value that needs the named encoding.
 pub(crate) const RAISE_REMEDY: &str =
@@ -89,11 +87,6 @@ impl AppliedVersion {
     pub(crate) fn allows_stamps(self: Arc<Self>) -> impl Fn() -> bool + Send + Sync {
         move || self.version.load(Ordering::Relaxed) >= ClusterVersion::V4.0
     }
-}
-
-/// Whether a new cluster stays at version 3. A state with serde's traits could lose its names there.
-pub(crate) const fn needs_no_names<S: StateMachine>() -> bool {
-    S::BY_POSITION && S::DIGEST_VERSION != BY_NAME
 }
 
 /// The cause and the remedy if `who` runs an unsupported release.
