@@ -6,7 +6,8 @@
 //! threads that may block.
 //!
 //! If an application's commands and routes are [short](crate::application::Application::is_short), they run on the protocol
-//! thread too, and a request needs no second thread. When several connections leave that thread no rest, they move to the pool.
+//! thread too, and a request needs no second thread. While that thread works more than half of the time, and several connections are
+//! active, they move to the pool. It then parses, checks and encodes their requests and responses.
 
 use std::future::poll_fn;
 use std::io;
@@ -21,9 +22,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Minimum time without work that counts as a rest. A look at the sockets takes less.
-const REST_MIN: Duration = Duration::from_micros(20);
-/// Time without a rest after which the protocol thread is busy.
+/// Excess of work over rest from which the protocol thread is busy.
 const WORK_MAX: Duration = Duration::from_millis(10);
 /// How long a connection stays on the pool before it tries the protocol thread again.
 const AWAY: Duration = Duration::from_millis(200);
@@ -97,45 +96,46 @@ impl Drop for ProtocolThread {
 
 /// Tells whether the thread has time for guests: the work that it is lent to.
 #[derive(Debug)]
-struct Rests(Mutex<Shift>);
+struct Rests(Mutex<RecentLoad>);
 
-/// The work since the last rest.
 #[derive(Debug)]
-struct Shift {
-    begun: Instant,
-    /// When the thread last ran out of work.
-    paused: Instant,
-    first_guest: Option<u64>,
-    is_crowded: bool,
-}
-
-impl Shift {
-    fn new(now: Instant) -> Self {
-        Self { begun: now, paused: now, first_guest: None, is_crowded: false }
-    }
+struct RecentLoad {
+    /// Work minus rest, until `changed`. Its limit lets the guests return soon after a long load.
+    excess: Duration,
+    /// When the thread last began or ended a rest.
+    changed: Instant,
+    last_guest: Option<u64>,
+    crowded_until: Instant,
 }
 
 impl Rests {
     fn new(now: Instant) -> Self {
-        Self(Mutex::new(Shift::new(now)))
+        Self(Mutex::new(RecentLoad {
+            excess: Duration::ZERO,
+            changed: now,
+            last_guest: None,
+            crowded_until: now,
+        }))
     }
 
     fn begin(&self, now: Instant) {
-        self.0.lock().paused = now;
+        let load = &mut *self.0.lock();
+        (load.excess, load.changed) = ((load.excess + (now - load.changed)).min(2 * WORK_MAX), now);
     }
 
     fn end(&self, now: Instant) {
-        let mut shift = self.0.lock();
-        if now.saturating_duration_since(shift.paused) >= REST_MIN {
-            *shift = Shift::new(now);
-        }
+        let load = &mut *self.0.lock();
+        (load.excess, load.changed) = (load.excess.saturating_sub(now - load.changed), now);
     }
 
     /// Whether a guest that has work must leave. A single one stays: it would only wait for the other thread.
     fn turns_away(&self, guest: u64, now: Instant) -> bool {
-        let mut shift = self.0.lock();
-        shift.is_crowded |= *shift.first_guest.get_or_insert(guest) != guest;
-        shift.is_crowded && now.saturating_duration_since(shift.begun) >= WORK_MAX
+        let mut load = self.0.lock();
+        if load.last_guest.replace(guest).is_some_and(|last| last != guest) {
+            // A guest that has left still counts, because it asks again within this time.
+            load.crowded_until = now + 2 * AWAY;
+        }
+        now < load.crowded_until && load.excess + (now - load.changed) >= WORK_MAX
     }
 }
 
@@ -166,17 +166,22 @@ mod tests {
     }
 
     #[test]
-    fn guests_are_turned_away_if_several_leave_the_thread_no_real_rest() {
-        let start = Instant::now();
-        let (rests, half, late) = (Rests::new(start), start + WORK_MAX / 2, start + WORK_MAX);
-        assert!(!rests.turns_away(1, half) && !rests.turns_away(2, half));
-        rests.begin(half);
-        rests.end(half + REST_MIN / 2);
-        assert!(rests.turns_away(1, late) && rests.turns_away(2, late));
-        rests.begin(late);
-        rests.end(late + REST_MIN);
-        assert!(!rests.turns_away(1, late + WORK_MAX * 10));
-        assert!(rests.turns_away(2, late + WORK_MAX * 10));
+    fn several_guests_are_turned_away_while_the_thread_works_more_than_it_rests() {
+        let mut now = Instant::now();
+        let rests = Rests::new(now);
+        let mut is_turned_away = |work_ms, rest_ms, guests| {
+            let turn = |number| {
+                rests.begin(now + Duration::from_millis(work_ms));
+                now += Duration::from_millis(work_ms + rest_ms);
+                rests.end(now);
+                rests.turns_away(number % guests, now)
+            };
+            (0..200_u64).map(turn).fold(false, |_, last| last)
+        };
+        assert!(is_turned_away(3, 2, 2));
+        assert!(!is_turned_away(2, 3, 2));
+        assert!(!is_turned_away(5, 0, 1), "the second guest has gone");
+        assert!(is_turned_away(5, 0, 2));
     }
 
     #[tokio::test]
