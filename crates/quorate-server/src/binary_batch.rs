@@ -52,9 +52,8 @@ impl BatchWrite<'_> {
 
 /// Whether the first media type in this header is that of the binary form.
 pub(crate) fn is_named(headers: &HeaderMap, name: HeaderName) -> bool {
-    headers.get(name).is_some_and(|types| {
-        types.as_bytes().split(|byte| *byte == b',').next() == Some(MEDIA_TYPE.as_bytes())
-    })
+    let first = headers.get(name).and_then(|types| types.to_str().ok()?.split([',', ';']).next());
+    first.is_some_and(|first| first.trim().eq_ignore_ascii_case(MEDIA_TYPE))
 }
 
 /// Adds a value to a body.

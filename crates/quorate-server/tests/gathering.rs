@@ -206,19 +206,16 @@ async fn a_server_that_does_not_know_batches_gets_single_requests() {
 }
 
 #[tokio::test]
-async fn a_server_that_goes_back_to_an_older_release_gets_json_again() {
-    static IS_OLD: AtomicBool = AtomicBool::new(false);
+async fn after_a_refusal_of_the_binary_form_batches_stay_in_json() {
     let slow = Slow::new(|keys| {
-        if IS_OLD.swap(true, Ordering::SeqCst) {
-            return all_written(keys);
-        }
         let results = keys.iter().flat_map(|key| [200, 1, 2, key.parse().unwrap(), 0]);
-        ([("content-type", BINARY)], Vec::<u8>::from_iter(results)).into_response()
+        ([("content-type", format!("{BINARY}; charset=utf-8"))], Vec::<u8>::from_iter(results))
+            .into_response()
     })
     .await;
     let client = slow.client(LONG).await;
     slow.answers.add_permits(1000);
-    for is_binary in [false, true, false] {
+    for is_binary in [false, true, false, false] {
         for (put, key) in puts(&client, 1..=10).await.into_iter().zip(1..) {
             assert_eq!(revision(put).await, key);
         }

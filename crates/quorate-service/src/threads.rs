@@ -7,7 +7,7 @@
 //!
 //! If an application's commands and routes are [short](crate::application::Application::is_short), they run on the protocol
 //! thread too, and a request needs no second thread. While that thread works more than half of the time, and several connections are
-//! active, they move to the pool. It then parses, checks and encodes their requests and responses.
+//! active, they move to the pool. The pool then parses, checks and encodes their requests and responses.
 
 use std::future::poll_fn;
 use std::io;
@@ -132,7 +132,7 @@ impl Rests {
     fn turns_away(&self, guest: u64, now: Instant) -> bool {
         let mut load = self.0.lock();
         if load.last_guest.replace(guest).is_some_and(|last| last != guest) {
-            // A guest that has left still counts, because it asks again within this time.
+            // A guest that has left still counts, because it asks again within this time. So does a frequent health check.
             load.crowded_until = now + 2 * AWAY;
         }
         now < load.crowded_until && load.excess + (now - load.changed) >= WORK_MAX

@@ -105,6 +105,13 @@ impl Proposals {
     ) -> Result<Outcomes, Redirect> {
         self.check_here(&mut commands)?;
         let permit = self.proposed.admit(&mut commands);
+        if commands.iter().all(Result::is_err) {
+            return Ok(commands
+                .into_iter()
+                .filter_map(Result::err)
+                .map(|refusal| Ok(Err(refusal)))
+                .collect());
+        }
         // Urgent commands do not count beside others, so that they never push their batch into the window of large commands.
         let waiting = commands.iter().flatten().filter(|command| commands.len() == 1 || !command.is_urgent());
         let bytes = waiting.map(|command| command.payload.len()).sum();
@@ -171,7 +178,7 @@ impl Proposals {
             Err(full) if self.local.raft().is_leader() => Err(ProposeError::from(full)),
             _ => return permit,
         };
-        // Those that free space may still fit, without the others.
+        // Those that free space may still fit, without the others. A retry that waits for the old permit only proposes its command again.
         check_each(
             commands,
             |command| if self.may_use_reserved_space(command) { Ok(()) } else { full.clone() },

@@ -36,7 +36,7 @@ const REQUESTS_MAX: usize = 2;
 /// cheaper.
 const OPERATION_BYTES_MAX: usize = 16 * 1024;
 
-/// Size at which a batch is full, in bytes of the binary form. In JSON, a byte of a key may take six.
+/// Size at which a batch is full, in bytes.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum size of an operation in the binary form without its key and values, in bytes.
 const OPERATION_OVERHEAD: usize = 56;
@@ -70,8 +70,10 @@ struct BatchTarget {
     /// Whether the server accepts batches. An older one never gets any: it would close the connection without reading
     /// them, and leave the next request on it in doubt.
     accepts: AtomicBool,
-    /// Whether the last response to a batch had the binary form.
-    accepts_binary: AtomicBool,
+    /// Whether a response had the binary form.
+    knows_binary: AtomicBool,
+    /// Whether a request was refused in that form, by a proxy or by an older server that has taken the address.
+    refuses_binary: AtomicBool,
 }
 
 /// The writes for one server, or the reads.
@@ -104,6 +106,8 @@ struct QueuedOperation {
 struct RequestBatch {
     /// In the binary form.
     body: Vec<u8>,
+    /// Whether it is sent in that form too.
+    is_binary: bool,
     replies: Vec<oneshot::Sender<Answer>>,
     /// The first and the last deadline.
     deadlines: Option<(Instant, Instant)>,
@@ -133,10 +137,16 @@ impl Lanes {
             lanes.clear();
         }
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
-        let (requests, (accepts, accepts_binary)) =
+        let (requests, (accepts, knows_binary, refuses_binary)) =
             (Arc::new(Semaphore::new(REQUESTS_MAX)), Default::default());
-        let target =
-            Arc::new(BatchTarget { server: server.to_owned(), reads, requests, accepts, accepts_binary });
+        let target = Arc::new(BatchTarget {
+            server: server.to_owned(),
+            reads,
+            requests,
+            accepts,
+            knows_binary,
+            refuses_binary,
+        });
         TokioRuntime::spawn(run(Arc::new(client.clone()), target.clone(), queued));
         let lane = Arc::new(BatchQueue { target, queue });
         lanes.push(lane.clone());
@@ -202,7 +212,7 @@ async fn run(client: Arc<Client>, target: Arc<BatchTarget>, mut queue: mpsc::Rec
         let Ok(place) = target.requests.clone().acquire_owned().await else { return };
         // Callers whose responses have just arrived often continue at once.
         tokio::task::yield_now().await;
-        let mut batch = RequestBatch::default();
+        let mut batch = RequestBatch { is_binary: target.takes_binary(), ..RequestBatch::default() };
         next = batch.add(first);
         while next.is_none()
             && let Ok(waiting) = queue.try_recv()
@@ -220,7 +230,9 @@ async fn run(client: Arc<Client>, target: Arc<BatchTarget>, mut queue: mpsc::Rec
 impl RequestBatch {
     /// Adds an operation, unless its caller has given up. Returns it if it belongs into the next batch.
     fn add(&mut self, waiting: QueuedOperation) -> Option<QueuedOperation> {
-        if self.replies.len() >= BATCH_MAX || self.body.len() >= BATCH_BYTES_MAX {
+        // In JSON, a byte of a key may take six.
+        let bytes = self.body.len() * if self.is_binary { 1 } else { 6 };
+        if self.replies.len() >= BATCH_MAX || bytes >= BATCH_BYTES_MAX {
             return Some(waiting);
         }
         let now = Instant::now();
@@ -250,7 +262,7 @@ impl RequestBatch {
     async fn deliver(self, client: &Client, target: &BatchTarget) {
         let Some((first, last)) = self.deadlines else { return };
         let within = served_within(first.saturating_duration_since(Instant::now()));
-        let sends_binary = !target.reads && target.accepts_binary.load(Ordering::Relaxed);
+        let sends_binary = self.is_binary;
         let answered = async {
             let request = target.request(within, self.body.into(), sends_binary)?;
             let response = client.send_unless_replaced(&target.server, request, last).await?;
@@ -271,12 +283,14 @@ impl RequestBatch {
                 return;
             }
         };
-        target.accepts_binary.store(is_binary, Ordering::Relaxed);
-        if [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::UNSUPPORTED_MEDIA_TYPE]
-            .contains(&status)
-        {
-            // The server was replaced by an older one.
-            target.accepts.store(false, Ordering::Relaxed);
+        target.knows_binary.fetch_or(is_binary, Ordering::Relaxed);
+        // The server was replaced by one without batches.
+        let is_unknown = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&status);
+        let is_refused =
+            sends_binary && [StatusCode::FORBIDDEN, StatusCode::UNSUPPORTED_MEDIA_TYPE].contains(&status);
+        if is_unknown || is_refused {
+            target.accepts.fetch_and(!is_unknown, Ordering::Relaxed);
+            target.refuses_binary.fetch_or(is_refused, Ordering::Relaxed);
             self.replies.into_iter().for_each(|reply| drop(reply.send(Ok(None))));
             return;
         }
@@ -301,6 +315,12 @@ fn too_late() -> NoResponse {
 }
 
 impl BatchTarget {
+    fn takes_binary(&self) -> bool {
+        !self.reads
+            && self.knows_binary.load(Ordering::Relaxed)
+            && !self.refuses_binary.load(Ordering::Relaxed)
+    }
+
     fn request(
         &self,
         within: Duration,
@@ -410,7 +430,6 @@ mod tests {
         (
             QueuedOperation {
                 operation: PendingOperation::new(bytes.to_vec()),
-
                 since,
                 deadline: since + left,
                 reply,
@@ -429,7 +448,7 @@ mod tests {
         }
         assert!(batch.add(waiting(b"1", SECOND).0).is_some());
         let mut batch = RequestBatch::default();
-        assert!(batch.add(waiting(&[b'1'; BATCH_BYTES_MAX], SECOND).0).is_none());
+        assert!(batch.add(waiting(&[b'1'; BATCH_BYTES_MAX / 5], SECOND).0).is_none());
         assert!(batch.add(waiting(b"1", SECOND).0).is_some());
     }
 

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::app::{Keyed, KvCaller};
 use super::authorize::KvGrant;
 use super::error::{ApiError, response_full};
-use super::kv::{KeyEnd, absent, checked, deleted, key_info, write_command, written};
+use super::kv::{KeyEnd, absent, checked, deleted, key_info, unchecked_command, written};
 use crate::access::{AccessError, View};
 use crate::api::{
     BatchReply, BatchRequest, BatchResult, Deleted, ErrorBody, RANGE_BYTES_MAX, ReadRequest, Written,
@@ -111,7 +111,7 @@ impl<S: Send + Sync> FromRequest<S> for BatchWrites {
             return Err(ApiError::invalid(error));
         }
         let mut ids = requests.iter().map(|id| parse_request_id(id));
-        let writes = writes.into_iter().map(|write| Ok((ids.next().transpose()?, write_command(write)?)));
+        let writes = writes.into_iter().map(|write| Ok((ids.next().transpose()?, unchecked_command(write)?)));
         Ok(Self { writes: writes.collect(), has_ids })
     }
 }

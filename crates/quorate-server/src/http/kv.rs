@@ -148,10 +148,10 @@ pub(super) async fn cas(
 }
 
 pub(super) fn cas_command(request: CasRequest) -> Result<Command, ApiError> {
-    checked(write_command(Write::Cas(request))?)
+    checked(unchecked_command(Write::Cas(request))?)
 }
 
-pub(super) fn write_command(write: Write) -> Result<Command, ApiError> {
+pub(super) fn unchecked_command(write: Write) -> Result<Command, ApiError> {
     Ok(match write {
         Write::Put { key, value } => Command::Put { key, value: value.into_bytes()? },
         Write::Delete { key } => Command::Delete { key },

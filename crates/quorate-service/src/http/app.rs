@@ -145,7 +145,7 @@ pub async fn request_id(node: &Node<()>, text: &str) -> Result<RequestId, ApiErr
     check_request_id(node, parse_request_id(text)?).await
 }
 
-/// The second half of [`request_id`]: rejects an id that names no log index.
+/// Rejects an id that names no log index, as [`request_id`] does.
 pub async fn check_request_id(node: &Node<()>, id: RequestId) -> Result<RequestId, ApiError> {
     if id.after > 0 {
         return Ok(id);
@@ -158,7 +158,7 @@ pub async fn check_request_id(node: &Node<()>, id: RequestId) -> Result<RequestI
     Err(ApiError::expired(applied(), "the request id names no log index yet"))
 }
 
-/// The first half of [`request_id`].
+/// Parses the id of a write. Unlike [`request_id`], it does not [check](check_request_id) it.
 pub fn parse_request_id(text: &str) -> Result<RequestId, ApiError> {
     text.parse().map_err(|error| ApiError::invalid(format!("{REQUEST_HEADER} is {text:?}: {error}")))
 }
