@@ -98,7 +98,7 @@
 //!
 //! Two kinds of damage go undetected, if the power failed before the log was idle, or before its marks reached the disk:
 //!
-//! - Damage to the last batch that looks like a torn write, such as a sector of zeroes or with the stamp of another segment.
+//! - Damage to the last batch that looks like a torn write, such as a sector of zeroes or with its earlier contents.
 //! - Removal of the newest segment, if the seal record of the previous segment had not reached the disk either, and the
 //!   log was not opened in between.
 #![forbid(unsafe_code)]

@@ -2,7 +2,7 @@
 //!
 //! Recovery must tell a sector that a crash left unwritten from a damaged one. In a zeroed file, the unwritten sector holds zeroes. In
 //! a reused file it would hold old records, which look like damage. So each sector after the header block of a *stamped* segment ends
-//! with a stamp: the number of the segment that wrote it, and a checksum of that number.
+//! with a stamp: the number of the segment that wrote it, and a checksum of that number and of the sector's place in the file.
 //!
 //! [`SegmentFile`] hides the stamps, and **reads a sector with the intact stamp of another segment as zeroes**. To all code above it, a
 //! reused file is a zeroed file with shorter sectors. Every other sector is read as it is, also if its stamp is damaged. The checksums
@@ -51,7 +51,10 @@ impl<F: StoredFile> SegmentFile<F> {
     pub(crate) fn detect(file: F, seed: u32, sequence: u64) -> io::Result<Self> {
         let (mut page, mut at) = ([0; PAGE as usize], HEADER);
         while file.read_at(&mut page, at)? > 0 {
-            let mut writers = page.chunks(SECTOR).filter_map(|sector| stamped_by(sector, seed));
+            let mut writers = page
+                .chunks(SECTOR)
+                .zip((at..).step_by(SECTOR))
+                .filter_map(|(sector, at)| stamped_by(sector, seed, at));
             if writers.any(|writer| u64::from(writer) <= sequence) {
                 return Ok(Self::new(file, SectorLayout::stamped(seed, sequence)));
             }
@@ -78,22 +81,22 @@ impl<F: StoredFile> SegmentFile<F> {
             return self.file.write_at(buffer, position);
         };
         let (stamp, begin) = (stamp(seed, sequence), self.layout.file_offset(position));
+        let end = |buffer: &[u8]| begin.saturating_add(buffer.len() as u64);
         let mut left = DATA - within_sector(position);
         for piece in pieces {
             let mut rest = piece.as_ref();
             while let Some((data, after)) = rest.split_at_checked(left) {
                 buffer.extend_from_slice(data);
-                buffer.extend_from_slice(&stamp);
+                buffer.extend_from_slice(&stamp(end(buffer)));
                 (rest, left) = (after, DATA);
             }
             buffer.extend_from_slice(rest);
             left -= rest.len();
         }
         // The new stamp makes the whole sector readable, so zeroes must replace the old records in the rest of it.
-        let end = |buffer: &[u8]| begin.saturating_add(buffer.len() as u64);
         while left < DATA || end(buffer) % PAGE != 0 && end(buffer) + SECTOR as u64 <= file_len {
             buffer.extend_from_slice([0; DATA].get(..left).unwrap_or_default());
-            buffer.extend_from_slice(&stamp);
+            buffer.extend_from_slice(&stamp(end(buffer)));
             left = DATA;
         }
         self.file.write_at(buffer, begin)
@@ -108,11 +111,12 @@ impl<F: StoredFile> StoredFile for SegmentFile<F> {
         };
         let (own, mut skip) = (stamp(seed, sequence), within_sector(position));
         let mut sectors = vec![0; (skip + buf.len()).div_ceil(DATA) * SECTOR];
-        let len = self.file.read_at(&mut sectors, self.layout.file_offset(position - skip as u64))?;
+        let begin = self.layout.file_offset(position - skip as u64);
+        let len = self.file.read_at(&mut sectors, begin)?;
         sectors.truncate(len);
         let mut done = 0;
-        for sector in sectors.as_chunks::<SECTOR>().0 {
-            let is_old = !sector.ends_with(&own) && stamped_by(sector, seed).is_some();
+        for (sector, at) in sectors.as_chunks::<SECTOR>().0.iter().zip((begin..).step_by(SECTOR)) {
+            let is_old = !sector.ends_with(&own(at)) && stamped_by(sector, seed, at).is_some();
             let sector = if is_old { &[0; SECTOR] } else { sector };
             let mut data = sector.get(std::mem::take(&mut skip)..DATA).unwrap_or_default();
             done += io::Read::read(&mut data, buf.get_mut(done..).unwrap_or_default())?;
@@ -187,15 +191,17 @@ fn within_sector(position: u64) -> usize {
     (position.saturating_sub(HEADER) % DATA as u64) as usize
 }
 
-/// The number is inverted, so that zeroes are far from every stamp in use.
-fn stamp(seed: u32, sequence: u32) -> [u8; STAMP] {
+/// Returns the stamp of the sector that holds a byte of the file. The number is inverted, so that zeroes are far from every stamp in use.
+///
+/// The place counts too. Otherwise a misdirected write of another segment would make a written sector pass for an unwritten one.
+fn stamp(seed: u32, sequence: u32) -> impl Fn(u64) -> [u8; STAMP] {
     let crc = crc32c::crc32c_append(seed, &sequence.to_le_bytes());
-    (u64::from(crc) << 32 | u64::from(!sequence)).to_le_bytes()
+    move |at| ((u64::from(crc) ^ (at / SECTOR as u64)) << 32 | u64::from(!sequence)).to_le_bytes()
 }
 
 /// The number in the stamp of a sector, if the stamp is intact.
-fn stamped_by(sector: &[u8], seed: u32) -> Option<u32> {
+fn stamped_by(sector: &[u8], seed: u32, at: u64) -> Option<u32> {
     let found = *sector.last_chunk::<STAMP>()?;
     let sequence = !(u64::from_le_bytes(found) as u32);
-    (found == stamp(seed, sequence)).then_some(sequence)
+    (found == stamp(seed, sequence)(at)).then_some(sequence)
 }

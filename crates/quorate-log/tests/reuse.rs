@@ -180,6 +180,8 @@ fn in_the_last_batch_an_old_sector_is_cut_and_a_flipped_bit_is_refused() {
             }
         }
         let (torn, sector) = (disk.copy(), record(number).next_multiple_of(512));
+        torn.rot_all(&name, sector..sector + 512, |at, _| old[at as usize + 512]);
+        assert!(matches!(open(&torn), Err(LogError::Corrupt { .. })), "the old sector is from another place");
         torn.rot_all(&name, sector..sector + 512, |at, _| old[at as usize]);
         let opened = open(&torn).unwrap();
         assert_eq!(next(&opened), before.next() + number);
