@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, MutexGuard, OnceLock};
 
 use bytes::Bytes;
@@ -344,8 +344,7 @@ impl<D: Directory> Log<D> {
     /// true; the writer asks at each step. Pass `|| true` if you will not go back to that release.
     ///
     /// Up to 64 files wait for reuse. They take at most an eighth of the space that is free beyond [`Log::leave_free`], and each is
-    /// removed after a minute. The free space does not show a disk quota. So let `is_allowed` return false while a snapshot lacks space,
-    /// which removes these files at once. New segments are still stamped then.
+    /// removed after a minute. See also [`Log::release_reusable_files`].
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -357,6 +356,12 @@ impl<D: Directory> Log<D> {
     /// ```
     pub fn reuse_segments(&self, is_allowed: impl Fn() -> bool + Send + Sync + 'static) -> bool {
         self.shared.may_reuse.set(Box::new(is_allowed)).is_ok()
+    }
+
+    /// Lets the writer remove the files that wait for [reuse](Self::reuse_segments). Call it when a snapshot lacks space: the free space does
+    /// not show a disk quota, and without the snapshot the log would fill these files and never be purged.
+    pub fn release_reusable_files(&self) {
+        self.shared.must_empty_pool.store(true, Ordering::Relaxed);
     }
 
     /// Passes each vote to `copy` before the log stores it, on the thread that steps the writer. So the last copy is never
@@ -463,6 +468,8 @@ pub(crate) struct LogInner<D: Directory> {
     pub(crate) reserve: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// See [`Log::reuse_segments`].
     pub(crate) may_reuse: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// See [`Log::release_reusable_files`]. A writer with such files wakes up by itself.
+    pub(crate) must_empty_pool: AtomicBool,
     /// See [`Log::copy_votes`].
     pub(crate) vote_copy: OnceLock<VoteCopy>,
     /// See [`Log::syncs`]; recorded by the writer.
@@ -483,6 +490,7 @@ impl<D: Directory> LogInner<D> {
             available_bytes_max: AtomicU64::new(0),
             reserve: OnceLock::new(),
             may_reuse: OnceLock::new(),
+            must_empty_pool: AtomicBool::new(false),
             vote_copy: OnceLock::new(),
             syncs: LatencyHistogram::default(),
         }

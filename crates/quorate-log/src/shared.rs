@@ -473,6 +473,11 @@ impl<D: Directory> SharedLog<D> {
         self.log.reuse_segments(is_allowed)
     }
 
+    /// Same as [`Log::release_reusable_files`].
+    pub fn release_reusable_files(&self) {
+        self.log.release_reusable_files();
+    }
+
     /// Bytes that the disk has for further entries, without the space that [`has_space`](Self::has_space) keeps free.
     pub fn bytes_for_entries(&self) -> u64 {
         self.free_for_entries(&self.log.shared.lock())

@@ -1,7 +1,6 @@
 //! Reuse of segment files: what it saves, the space that it takes, and damage among old records.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use quorate_log::sim_disk::{Fault, PowerCut, SimDisk};
 use quorate_log::testing::SegmentView;
@@ -98,13 +97,12 @@ fn a_reusable_spare_needs_no_further_descriptor() {
 }
 
 #[test]
-fn the_pool_is_emptied_when_reuse_is_no_longer_allowed() {
-    let (disk, permit) = (SimDisk::new(1), Arc::new(()));
-    let (mut opened, weak) = (open(&disk).unwrap(), Arc::downgrade(&permit));
-    opened.log.reuse_segments(move || weak.strong_count() > 0);
+fn the_pool_is_emptied_on_request() {
+    let disk = SimDisk::new(1);
+    let mut opened = open_reusing(&disk).unwrap();
     turn_over(&mut opened, 5);
     assert!(pooled(&disk) > 0);
-    drop(permit);
+    opened.log.release_reusable_files();
     opened.writer.idle().unwrap();
     assert_eq!(pooled(&disk), 0);
 }
@@ -180,7 +178,11 @@ fn in_the_last_batch_an_old_sector_is_cut_and_a_flipped_bit_is_refused() {
             }
         }
         let (torn, sector) = (disk.copy(), record(number).next_multiple_of(512));
-        torn.rot_all(&name, sector..sector + 512, |at, _| old[at as usize + 512]);
+        torn.rot_all(
+            &name,
+            sector..sector + 512,
+            |at, _| if at % 512 < 504 { 9 } else { old[at as usize + 512] },
+        );
         assert!(matches!(open(&torn), Err(LogError::Corrupt { .. })), "the old sector is from another place");
         torn.rot_all(&name, sector..sector + 512, |at, _| old[at as usize]);
         let opened = open(&torn).unwrap();

@@ -64,6 +64,7 @@ impl<'a> Compactor<'a> {
             // An error means that the node is stopping.
             let _ = self.raft.trigger().snapshot().await;
         }
+        space.release_after_failure();
         space.set_tight(usage.is_tight());
         // Keep `kept` bytes for members that lag, and up to `kept_max` while a member needs the entries after the snapshot that it gets.
         let (kept, kept_max) = usage.kept();

@@ -503,7 +503,10 @@ impl FleetDriver {
             JobResult::Checkpoint(results) => return self.finish_checkpoint(results),
             JobResult::SlotsDestroyed => return self.finish_destroying(),
             JobResult::DeletionFailed => return self.undeleted.push(key),
-            JobResult::Built(Err(SnapshotWriteError::NoSpace)) => self.discard_interrupted(),
+            JobResult::Built(Err(SnapshotWriteError::NoSpace)) => {
+                self.context.setup.log.release_reusable_files();
+                self.discard_interrupted();
+            }
             _ => {}
         }
         if self.replicas.contains_key(&key) {

@@ -231,6 +231,13 @@ impl Space {
         self.log.last_before(kept).ok().flatten()
     }
 
+    /// Gives a failed snapshot the space of the files that the log keeps for reuse.
+    pub(crate) fn release_after_failure(&self) {
+        if self.snapshots.failure().is_some() {
+            self.log.release_reusable_files();
+        }
+    }
+
     pub(crate) fn set_tight(&self, is_tight: bool) {
         self.is_tight.store(is_tight, Ordering::Relaxed);
     }
