@@ -10,12 +10,13 @@ use std::time::Duration;
 use quorate::RaftTypeConfig;
 use quorate::rt::nonpoison::Mutex;
 use quorate::sessions::RequestId;
+use quorate::type_config::TypeConfigExt as _;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::timeout;
 use tracing::{Span, debug_span};
 
 use crate::api::error::ProposeError;
 use crate::state::command::LogCommand;
+use crate::state::raft_types::NodeConfig;
 use crate::state::window::WindowSlot;
 
 /// Suggested pause for rejected callers: the time in which a healthy cluster finishes a batch.
@@ -169,7 +170,7 @@ impl<T> LoggedBatch<T> {
 impl<T> BatchResults<T> {
     /// Returns the results that have arrived in time, and whether the batch has ended.
     pub(crate) async fn wait(self, within: Duration) -> (Vec<Option<T>>, bool) {
-        let has_ended = timeout(within, self.ended).await.is_ok();
+        let has_ended = NodeConfig::timeout(within, self.ended).await.is_ok();
         (std::mem::take(&mut self.results.lock()), has_ended)
     }
 }
@@ -192,7 +193,6 @@ mod tests {
 
     use super::*;
     use crate::state::command::CallerRequest;
-    use crate::state::raft_types::NodeConfig;
 
     fn command(bytes: usize) -> LogCommand {
         LogCommand::new(vec![0; bytes].into())

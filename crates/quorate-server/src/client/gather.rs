@@ -262,9 +262,8 @@ impl RequestBatch {
     async fn deliver(self, client: &Client, target: &BatchTarget) {
         let Some((first, last)) = self.deadlines else { return };
         let within = served_within(first.saturating_duration_since(Instant::now()));
-        let sends_binary = self.is_binary;
         let answered = async {
-            let request = target.request(within, self.body.into(), sends_binary)?;
+            let request = target.request(within, self.body.into(), self.is_binary)?;
             let response = client.send_unless_replaced(&target.server, request, last).await?;
             let (status, mut headers) = (response.status, response.headers.clone());
             let is_binary = binary_batch::is_named(&headers, header::CONTENT_TYPE);
@@ -287,7 +286,7 @@ impl RequestBatch {
         // The server was replaced by one without batches.
         let is_unknown = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&status);
         let is_refused =
-            sends_binary && [StatusCode::FORBIDDEN, StatusCode::UNSUPPORTED_MEDIA_TYPE].contains(&status);
+            self.is_binary && [StatusCode::FORBIDDEN, StatusCode::UNSUPPORTED_MEDIA_TYPE].contains(&status);
         if is_unknown || is_refused {
             target.accepts.fetch_and(!is_unknown, Ordering::Relaxed);
             target.refuses_binary.fetch_or(is_refused, Ordering::Relaxed);
