@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_check::linearizability::{Operation, What};
 use quorate_server::client::{ClientError, Consistency};
 use quorate_server::machine::{Expect, Value};
@@ -15,6 +16,9 @@ use crate::server::notebook::{Edit, Title};
 /// Number of keys. They are few, so that operations meet.
 const KEYS: u64 = 3;
 
+/// Number of operations that a client of the key-value server sometimes begins together. It sends batches only for concurrent operations.
+const GATHERED: usize = 6;
+
 /// Timeout of each copy of a write with an idempotency key.
 const KEYED_TIMEOUT: Duration = Duration::from_millis(700);
 
@@ -23,20 +27,28 @@ impl Worker {
         // The value that this client has last seen or written in each key.
         let mut last = BTreeMap::new();
         while self.proceed().await {
-            let (key, new) = (self.rng.below(KEYS), self.shared.fresh_value());
-            let what = match self.rng.below(if mostly_reads { 25 } else { 10 }) {
-                0..3 => What::Put(new),
-                3..6 => What::Cas { expect: last.get(&key).copied().flatten(), new, met: true },
-                6 => What::Delete,
-                _ => What::Get(None),
-            };
-            let seen = match perform(&client, &self.shared, (self.number, key), what).await {
-                Some(What::Put(value) | What::Cas { new: value, met: true, .. }) => Some(value),
-                Some(What::Get(found)) => found,
-                _ => None,
-            };
-            last.insert(key, seen);
+            let gathers = matches!(client, AnyClient::Server(_)) && self.rng.chance(1, 4);
+            let count = if gathers { GATHERED } else { 1 };
+            let drawn = Vec::from_iter((0..count).map(|_| self.draw(&last, mostly_reads)));
+            let seen =
+                async |(key, what)| match perform(&client, &self.shared, (self.number, key), what).await {
+                    Some(What::Put(value) | What::Cas { new: value, met: true, .. }) => (key, Some(value)),
+                    Some(What::Get(found)) => (key, found),
+                    _ => (key, None),
+                };
+            last.extend(join_all(drawn.into_iter().map(seen)).await);
         }
+    }
+
+    fn draw(&mut self, last: &BTreeMap<u64, Option<u64>>, mostly_reads: bool) -> (u64, What<u64>) {
+        let (key, new) = (self.rng.below(KEYS), self.shared.fresh_value());
+        let what = match self.rng.below(if mostly_reads { 25 } else { 10 }) {
+            0..3 => What::Put(new),
+            3..6 => What::Cas { expect: last.get(&key).copied().flatten(), new, met: true },
+            6 => What::Delete,
+            _ => What::Get(None),
+        };
+        (key, what)
     }
 }
 
