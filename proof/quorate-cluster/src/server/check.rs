@@ -235,6 +235,7 @@ impl World {
         let awake = self.awake_uids();
         let gets_writes = !self.serving().is_empty() && self.model.must_serve(&awake).contains(&report.uid);
         let is_calm = self.is_calm(&report.uid);
+        let has_successor = self.model.clusters() == 1 && !self.serving().is_empty();
         let has_moved = self.disk(number).is_on_disk && !self.disk(number).is_log_only;
         let wants_to_vote =
             self.disk(number).joins && !self.disk(number).is_added && !self.model.has_voted(&report.uid);
@@ -253,6 +254,8 @@ impl World {
             "has a full disk, and no alarm says so"
         } else if machine.has_expired && !texts.iter().any(|text| text.contains("has expired")) {
             "has a certificate that has expired, and no alarm says so"
+        } else if machine.has_expired && report.leads() && has_successor {
+            "leads with a certificate that has expired, although the others could serve without it"
         } else if gets_writes && !is_ready && kinds.is_empty() {
             "is not ready, and no alarm says why"
         } else if must_answer && has_moved && machine.state_files().is_empty() {
