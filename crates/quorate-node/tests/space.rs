@@ -1,14 +1,16 @@
 //! The log does not use more disk space than the size of the state justifies.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use quorate_grpc::Incoming;
 use quorate_host::{Host, fs};
-use quorate_node::Node;
+use quorate_node::fleet::{Fleet, Limits, Placement};
 use quorate_node::testing::World;
+use quorate_node::{Node, NotAccepted};
 use tokio::io::{AsyncReadExt as _, copy, split};
 use tokio::sync::Notify;
 
@@ -69,6 +71,92 @@ fn a_node_without_a_free_byte_removes_its_older_snapshot() {
         node.snapshot().await.map(drop)
     });
     assert_eq!(taken, Some(Ok(())));
+}
+
+/// A command has the new size of the state, and padding for the log.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Resizable(String);
+
+impl quorate_node::StateMachine for Resizable {
+    type Command = (u64, String);
+    type Response = ();
+
+    fn apply(&mut self, _: u64, (bytes, _): (u64, String)) {
+        self.0 = "x".repeat(bytes as usize);
+    }
+
+    fn frees_space((bytes, _): &(u64, String)) -> bool {
+        *bytes == 0
+    }
+}
+
+fn resize(bytes: u64) -> (u64, String) {
+    (bytes, String::new())
+}
+
+/// Disk space of the files below a folder whose names have this prefix.
+fn file_bytes(folder: &Path, prefix: &str) -> u64 {
+    let bytes = fs::list(folder).unwrap().into_iter().map(|file| match file.is_dir {
+        true => file_bytes(&file.path, prefix),
+        false if file.name().starts_with(prefix) => {
+            fs::metadata(&file.path).unwrap().len.next_multiple_of(4096)
+        }
+        false => 0,
+    });
+    bytes.sum()
+}
+
+/// Writes until the log keeps files for reuse. Then sets a quota under which a snapshot of 2 MiB needs their space.
+async fn fill_quota_with_reusable_files(folder: &Path, propose: impl AsyncFn((u64, String))) {
+    within(async {
+        while file_bytes(folder, "spare-") < 4 * MIB {
+            propose((1, "p".repeat(250_000))).await;
+            World::pass(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+    World::pass(Duration::from_secs(1)).await;
+    world::machine().disk(folder).set_quota(file_bytes(folder, "") + MIB / 2);
+}
+
+#[tokio::test(crate = "world")]
+async fn the_snapshot_of_a_node_gets_the_space_of_reusable_files() {
+    let place = Place::new();
+    let builder = place.builder(1).bootstrap().log_bytes_min(32 * MIB).snapshot_keep(0);
+    let node = within(builder.start(Resizable::default())).await.unwrap();
+    fill_quota_with_reusable_files(&place.dir(1), async |it| node.propose(it).await.unwrap()).await;
+    node.propose(resize(2 * MIB)).await.unwrap();
+    // The first attempt discovers the quota.
+    _ = node.snapshot().await;
+    node.snapshot().await.unwrap();
+}
+
+#[tokio::test(crate = "world")]
+async fn the_snapshot_of_a_group_gets_the_space_of_reusable_files() {
+    let (place, mut limits) = (Place::new(), Limits::default());
+    limits.log_bytes = 32 * MIB;
+    let builder = place.builder(1).bootstrap().snapshot_every(200).snapshot_keep(0);
+    let fleet = within(Fleet::start_with(builder, limits, |_| Resizable::default())).await.unwrap();
+    let group = fleet.create(1, Placement::voters([1])).await.unwrap();
+    fill_quota_with_reusable_files(&place.dir(1), async |it| group.propose(it).await.unwrap()).await;
+    for _ in 0..200 {
+        group.propose(resize(2 * MIB)).await.unwrap();
+    }
+    // After a minute, the files would expire by themselves.
+    World::pass(Duration::from_secs(30)).await;
+    assert!(group.status().await.unwrap().snapshot_bytes > MIB);
+}
+
+#[tokio::test(crate = "world")]
+async fn a_full_disk_takes_only_those_commands_of_a_batch_that_free_space() {
+    let place = Place::new();
+    let node = within(place.builder(1).bootstrap().start(Resizable::default())).await.unwrap();
+    world::machine().disk(place.dir(1)).set_capacity(Some(0));
+    within(async { while node.propose((1, "p".repeat(250_000))).await.is_ok() {} }).await;
+    let results = node.propose_many(vec![(2, "p".repeat(250_000)), resize(0), resize(3)]).await;
+    let rejected = Err(NotAccepted::NoSpace.into());
+    assert_eq!(results, [rejected.clone(), Ok(()), rejected]);
+    assert_eq!(node.read(|state| state.0.len()).await.unwrap(), 0);
 }
 
 /// Also lets time pass, in which the node looks at the size of its log.

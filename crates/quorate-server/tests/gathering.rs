@@ -46,7 +46,7 @@ impl Slow {
                 }
                 if headers.get("content-type").is_some_and(|it| it == BINARY) {
                     seen.lock().unwrap().push(vec![BINARY.to_owned()]);
-                    return StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response();
+                    return answer(&[BINARY.to_owned()]);
                 }
                 let is_batch = ["/v1/batch", "/v1/read"].contains(&uri.path());
                 let keys = if is_batch { keys(&body) } else { vec![uri.query().unwrap()[4..].to_owned()] };
@@ -207,7 +207,15 @@ async fn a_server_that_does_not_know_batches_gets_single_requests() {
 
 #[tokio::test]
 async fn after_a_refusal_of_the_binary_form_batches_stay_in_json() {
+    refuse_binary_batches::<403>().await;
+    refuse_binary_batches::<415>().await;
+}
+
+async fn refuse_binary_batches<const STATUS: u16>() {
     let slow = Slow::new(|keys| {
+        if keys == [BINARY] {
+            return StatusCode::from_u16(STATUS).unwrap().into_response();
+        }
         let results = keys.iter().flat_map(|key| [200, 1, 2, key.parse().unwrap(), 0]);
         ([("content-type", format!("{BINARY}; charset=utf-8"))], Vec::<u8>::from_iter(results))
             .into_response()

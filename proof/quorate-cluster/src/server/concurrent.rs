@@ -37,7 +37,7 @@ const ROAMING: usize = 4;
 /// Clients with transactions and leases. Another one watches their keys.
 const TRANSACTORS: usize = 2;
 
-/// Requests of each client for each act, and the longest pause between two: in a simulation, and with processes. Without such a budget,
+/// Turns of each client for each act, and the longest pause between two: in a simulation, and with processes. Without such a budget,
 /// acts that wait for minutes would make the histories too long to check.
 const PACES: [(u64, Duration); 2] = [(8, Duration::from_millis(200)), (60, Duration::from_millis(25))];
 
@@ -48,7 +48,7 @@ const HEAD_START: Duration = Duration::from_millis(30);
 pub(crate) struct Concurrent {
     cluster: ClusterId,
     history: Arc<SharedHistory>,
-    /// The number of requests that each client may have sent. They end when it is dropped.
+    /// The number of turns that each client may have taken. The clients end when it is dropped.
     budget: Option<watch::Sender<u64>>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -265,7 +265,7 @@ impl World {
 }
 
 impl Worker {
-    /// Waits for the time of the next request. Returns false if there is none.
+    /// Waits for the time of the next turn. Returns false if there is none.
     async fn proceed(&mut self) -> bool {
         sleep(self.pause_max.mul_f64(self.rng.below(1000) as f64 / 1000.0)).await;
         self.sent += 1;

@@ -16,8 +16,8 @@ use crate::server::notebook::{Edit, Title};
 /// Number of keys. They are few, so that operations meet.
 const KEYS: u64 = 3;
 
-/// Number of operations that a client of the key-value server sometimes begins together. It sends batches only for concurrent operations.
-const GATHERED: usize = 6;
+/// Operations that a client of the key-value server begins together in some turns. Only concurrent operations travel in a batch.
+const CONCURRENT_OPERATIONS: usize = 6;
 
 /// Timeout of each copy of a write with an idempotency key.
 const KEYED_TIMEOUT: Duration = Duration::from_millis(700);
@@ -28,7 +28,7 @@ impl Worker {
         let mut last = BTreeMap::new();
         while self.proceed().await {
             let gathers = matches!(client, AnyClient::Server(_)) && self.rng.chance(1, 4);
-            let count = if gathers { GATHERED } else { 1 };
+            let count = if gathers { CONCURRENT_OPERATIONS } else { 1 };
             let drawn = Vec::from_iter((0..count).map(|_| self.draw(&last, mostly_reads)));
             let seen =
                 async |(key, what)| match perform(&client, &self.shared, (self.number, key), what).await {
