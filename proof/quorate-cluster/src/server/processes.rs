@@ -1,6 +1,5 @@
 //! Machines whose nodes and commands are real processes of `quorate`, with real files and sockets, in real time.
 
-mod dialler;
 mod faults;
 mod files;
 mod journal;
@@ -98,9 +97,8 @@ impl Programs {
         let can_mount =
             mounts::enter_namespace().inspect_err(|why| eprintln!("no full disks here: {why}")).is_ok();
         let library = match Library::build(include_str!("processes/preload.c")) {
-            Err(why) => {
-                skip("faults of disks, power failures or expired certificates", &why).map(|()| None)?
-            }
+            Err(why) => skip("faults of links or disks, power failures or expired certificates", &why)
+                .map(|()| None)?,
             library => library.ok(),
         };
         Ok(Self { workload, newer, older, library, can_mount })
@@ -240,9 +238,7 @@ impl Backend for Processes {
             .stdout(log.try_clone()?)
             .stderr(log)
             .process_group(0);
-        let child = command.spawn()?;
-        self.equipment.borrow().proxy.iter().for_each(|proxy| proxy.knows(machine.number, child.id()));
-        Ok(Box::new(Running(Some(child))))
+        Ok(Box::new(Running(Some(command.spawn()?))))
     }
 
     fn command(&self, arguments: &[String]) -> io::Result<Box<dyn Process>> {

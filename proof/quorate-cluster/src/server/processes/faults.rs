@@ -1,6 +1,7 @@
 //! Faults of real machines: small disks in memory, proxies between them, and what the preloaded library does.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use super::Processes;
 use super::journal::undo;
 use super::mounts::Mount;
-use super::proxy::{Cut, Gate, Proxy};
+use super::proxy::{Cut, Gate, Proxy, source_of};
 use crate::acts::{Acts, Verb};
 use crate::faults::Faults;
 use crate::preload::Library;
@@ -27,7 +28,7 @@ pub(super) struct Equipment {
     can_mount: bool,
     /// Decides how links are cut.
     seed: u64,
-    pub(super) proxy: Option<Arc<Proxy>>,
+    proxy: Option<Arc<Proxy>>,
     gates: BTreeMap<u8, Gate>,
     library: Option<PathBuf>,
     journals: bool,
@@ -43,11 +44,14 @@ impl Equipment {
     }
 
     /// The variables for the preloaded library.
-    pub(super) fn environment(&self, machine: &Machine) -> Vec<(&'static str, PathBuf)> {
+    pub(super) fn environment(&self, machine: &Machine) -> Vec<(&'static str, OsString)> {
         let Some(library) = self.library.clone() else { return Vec::new() };
-        let mut all =
-            vec![("LD_PRELOAD", library), ("QUORATE_CLUSTER_SWITCHES", machine.dir.join("switches"))];
-        all.extend(self.journals.then(|| ("QUORATE_CLUSTER_JOURNAL", journal(machine))));
+        let mut all = vec![
+            ("LD_PRELOAD", library.into()),
+            ("QUORATE_CLUSTER_SWITCHES", machine.dir.join("switches").into()),
+            ("QUORATE_CLUSTER_SOURCE", source_of(machine.number).to_string().into()),
+        ];
+        all.extend(self.journals.then(|| ("QUORATE_CLUSTER_JOURNAL", journal(machine).into())));
         all
     }
 }
@@ -72,9 +76,10 @@ impl Hardware for Processes {
     fn equip(&self, machines: &[Machine], acts: &Acts) -> io::Result<()> {
         let mut equipment = self.equipment.borrow_mut();
         let journals = acts.has(&[Verb::PowerFail, Verb::PowerFailAll]);
-        let preloads = journals || acts.has(&[Verb::Hang, Verb::Slow, Verb::NoFiles, Verb::Expire]);
+        let cuts = acts.0.iter().any(|act| (Verb::Cut..=Verb::Mend).contains(&act.verb));
+        let preloads = journals || cuts || acts.has(&[Verb::Hang, Verb::Slow, Verb::NoFiles, Verb::Expire]);
         equipment.library.take_if(|_| !preloads);
-        equipment.proxy = acts.0.iter().any(|act| is_of_links(act.verb)).then(Arc::default);
+        equipment.proxy = cuts.then(Arc::default);
         equipment.journals = journals && equipment.library.is_some();
         for machine in machines {
             fs::create_dir_all(machine.volume())?;
@@ -90,7 +95,7 @@ impl Hardware for Processes {
     fn supports(&self, verb: Verb) -> bool {
         let needs_simulation = matches!(verb, Verb::Throttle | Verb::ClockAhead | Verb::ClockBack)
             || (Verb::DropLarge..=Verb::Lookups).contains(&verb);
-        is_of_links(verb) || !needs_simulation && self.equipment.borrow().library.is_some()
+        !needs_simulation && self.equipment.borrow().library.is_some()
     }
 
     fn impose(&self, machines: &[Machine], faults: &Faults) -> io::Result<()> {
@@ -163,10 +168,6 @@ impl Hardware for Processes {
     fn has_power_failed(&self, _: &Machine) -> bool {
         false
     }
-}
-
-fn is_of_links(verb: Verb) -> bool {
-    (Verb::Cut..=Verb::Mend).contains(&verb)
 }
 
 /// The file with what a power failure would undo.

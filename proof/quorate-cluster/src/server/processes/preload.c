@@ -1,9 +1,11 @@
 /* Loaded into each node with LD_PRELOAD: the faults of its machine that no signal and no file can cause.
  *
  * QUORATE_CLUSTER_SWITCHES names a file that the checker changes while the node runs (`faults.rs`).
+ * QUORATE_CLUSTER_SOURCE is the address from which the node connects (`proxy.rs`).
  * QUORATE_CLUSTER_JOURNAL names a file for what a power failure would undo (`journal.rs`). */
 
 #define _GNU_SOURCE
+#include <arpa/inet.h>
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -15,6 +17,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/uio.h>
 #include <time.h>
@@ -32,6 +35,7 @@ struct record { uint64_t kind, inode, first, second, bytes; };
 static const struct switches NONE;
 static const volatile struct switches *switches = &NONE;
 static int journal = -1;
+static struct sockaddr_in source = {.sin_family = AF_INET};
 
 __attribute__((constructor)) static void begin(void) {
     const char *path = getenv("QUORATE_CLUSTER_SWITCHES");
@@ -40,6 +44,8 @@ __attribute__((constructor)) static void begin(void) {
     if (mapped != MAP_FAILED) switches = mapped;
     path = getenv("QUORATE_CLUSTER_JOURNAL");
     if (path) journal = REAL(open64)(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+    const char *address = getenv("QUORATE_CLUSTER_SOURCE");
+    if (address) source.sin_addr.s_addr = inet_addr(address);
 }
 
 /* The calendar. */
@@ -48,6 +54,13 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     int result = REAL(clock_gettime)(clock, time);
     if (result == 0 && clock == CLOCK_REALTIME) time->tv_sec += switches->days_ahead * 86400L;
     return result;
+}
+
+/* Links. */
+
+int connect(int socket, const struct sockaddr *target, socklen_t bytes) {
+    if (target->sa_family == AF_INET && bind(socket, &source, sizeof source)) return -1;
+    return REAL(connect)(socket, target, bytes);
 }
 
 /* Disks. */

@@ -1,25 +1,22 @@
 //! The faults of links between real processes: a proxy in front of each node's port for members.
 //!
-//! A node has one address for all others, so the proxy asks the system which process is at the other end of a connection
-//! ([`dialler`]). Data from one node to another travels on the connections that it opened and on those that it accepted. A fault of a
+//! A node has one address for all others, so the proxy knows the other end of a connection by its source address
+//! ([`source_of`]). Data from one node to another travels on the connections that it opened and on those that it accepted. A fault of a
 //! link affects both, and nothing else.
 //!
 //! A connection is accepted before the proxy knows its link. So a node whose link is cut sees an open but silent connection, never an
 //! unanswered one.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use quorate::rt::nonpoison::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::dialler;
 use crate::faults::Faults;
 
 /// Bytes forwarded at a time. A slow link delays each such chunk.
@@ -43,8 +40,6 @@ pub(super) enum Cut {
 #[derive(Default)]
 pub(super) struct Proxy {
     faults: watch::Sender<(Faults, Cut)>,
-    /// The process id of each machine's node.
-    pids: Mutex<BTreeMap<u8, u32>>,
 }
 
 /// The proxy in front of one port. Closed on drop.
@@ -54,10 +49,6 @@ pub(super) struct Gate {
 }
 
 impl Proxy {
-    pub(super) fn knows(&self, machine: u8, pid: u32) {
-        self.pids.lock().insert(machine, pid);
-    }
-
     pub(super) fn impose(&self, faults: &Faults, cut: Cut) {
         self.faults.send_replace((faults.clone(), cut));
     }
@@ -87,10 +78,8 @@ impl Proxy {
     }
 
     async fn forward(self: Arc<Self>, stream: TcpStream, to: u8, target: SocketAddr) -> io::Result<()> {
-        let (dialler, gate) = (stream.peer_addr()?, stream.local_addr()?);
-        let pids = self.pids.lock().clone();
-        // This reads files, which may block.
-        let from = tokio::task::spawn_blocking(move || dialler::of(dialler, gate, &pids)).await?.unwrap_or(0);
+        let source = stream.peer_addr()?.ip();
+        let from = (1..=u8::MAX).find(|machine| source_of(*machine) == source).unwrap_or(0);
         let mut faults = self.faults.subscribe();
         let is_reset = async {
             faults.wait_for(|(faults, cut)| *cut == Cut::Reset && faults.is_cut(from, to)).await.is_ok()
@@ -149,9 +138,16 @@ impl Drop for Gate {
     }
 }
 
+/// The loopback address from which the node of a machine connects (`preload.c`).
+pub(super) fn source_of(machine: u8) -> IpAddr {
+    [127, 0, 1, machine].into()
+}
+
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use std::time::Duration;
+
+    use tokio::net::TcpSocket;
 
     use super::*;
     use crate::acts::Workload;
@@ -173,7 +169,6 @@ mod tests {
                 tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
             }
         });
-        proxy.knows(1, std::process::id());
         let gate = proxy.clone().gate(2, (target.ip(), 0).into(), target).await.unwrap();
         let impose = |act: &str, cut| {
             let mut faults = Faults::default();
@@ -181,7 +176,9 @@ mod tests {
             proxy.impose(&faults, cut);
         };
         for cut in [Cut::Hold, Cut::Lose, Cut::Reset] {
-            let mut stream = TcpStream::connect(gate.address).await.unwrap();
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind((source_of(1), 0).into()).unwrap();
+            let mut stream = socket.connect(gate.address).await.unwrap();
             impose("cut 2 3", cut);
             assert_eq!(echo(&mut stream, 1, long).await.unwrap().unwrap(), 1);
             impose("block from=2 to=1", cut);
