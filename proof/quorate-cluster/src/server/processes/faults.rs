@@ -76,10 +76,11 @@ impl Hardware for Processes {
     fn equip(&self, machines: &[Machine], acts: &Acts) -> io::Result<()> {
         let mut equipment = self.equipment.borrow_mut();
         let journals = acts.has(&[Verb::PowerFail, Verb::PowerFailAll]);
-        let cuts = acts.0.iter().any(|act| (Verb::Cut..=Verb::Mend).contains(&act.verb));
-        let preloads = journals || cuts || acts.has(&[Verb::Hang, Verb::Slow, Verb::NoFiles, Verb::Expire]);
+        let has_link_faults = acts.0.iter().any(|act| (Verb::Cut..=Verb::Mend).contains(&act.verb));
+        let preloads =
+            journals || has_link_faults || acts.has(&[Verb::Hang, Verb::Slow, Verb::NoFiles, Verb::Expire]);
         equipment.library.take_if(|_| !preloads);
-        equipment.proxy = cuts.then(Arc::default);
+        equipment.proxy = has_link_faults.then(Arc::default);
         equipment.journals = journals && equipment.library.is_some();
         for machine in machines {
             fs::create_dir_all(machine.volume())?;

@@ -58,8 +58,13 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 
 /* Links. */
 
+/* The source address tells the proxy which machine connects. */
 int connect(int socket, const struct sockaddr *target, socklen_t bytes) {
-    if (target->sa_family == AF_INET && bind(socket, &source, sizeof source)) return -1;
+    if (target->sa_family == AF_INET) {
+        /* Otherwise each connection would reserve its port for all targets, until a minute after its end. */
+        setsockopt(socket, IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, &(int){1}, sizeof(int));
+        if (bind(socket, &source, sizeof source)) return -1;
+    }
     return REAL(connect)(socket, target, bytes);
 }
 

@@ -1,6 +1,6 @@
 //! The faults of links between real processes: a proxy in front of each node's port for members.
 //!
-//! A node has one address for all others, so the proxy knows the other end of a connection by its source address
+//! A node has one address for all others, so the proxy identifies the other end of a connection by its source address
 //! ([`source_of`]). Data from one node to another travels on the connections that it opened and on those that it accepted. A fault of a
 //! link affects both, and nothing else.
 //!
@@ -79,7 +79,13 @@ impl Proxy {
 
     async fn forward(self: Arc<Self>, stream: TcpStream, to: u8, target: SocketAddr) -> io::Result<()> {
         let source = stream.peer_addr()?.ip();
-        let from = (1..=u8::MAX).find(|machine| source_of(*machine) == source).unwrap_or(0);
+        let Some(from) = (1..=u8::MAX).find(|machine| source_of(*machine) == source) else {
+            // No cut would affect this connection, and the run would pass without its faults.
+            eprintln!(
+                "the proxy refuses {source}: nodes must load preload.so; check TMPDIR, and link them dynamically"
+            );
+            return Ok(());
+        };
         let mut faults = self.faults.subscribe();
         let is_reset = async {
             faults.wait_for(|(faults, cut)| *cut == Cut::Reset && faults.is_cut(from, to)).await.is_ok()
@@ -175,6 +181,8 @@ mod tests {
             faults.apply(Workload::Server.parse_act(act).unwrap(), &[1, 2, 3]);
             proxy.impose(&faults, cut);
         };
+        let mut unknown = TcpStream::connect(gate.address).await.unwrap();
+        assert!(echo(&mut unknown, 1, long).await.unwrap().is_err());
         for cut in [Cut::Hold, Cut::Lose, Cut::Reset] {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind((source_of(1), 0).into()).unwrap();
