@@ -136,7 +136,7 @@ impl<F: StoredFile> StoredFile for SegmentFile<F> {
         let begin = position - before.len() as u64;
         self.read_at(&mut before, begin)?;
         self.read_at(&mut after, end)?;
-        self.append(&[&before, buf, &after], begin, 0, &mut Vec::new())
+        self.append(&[before.as_slice(), buf, &after], begin, 0, &mut Vec::new())
     }
 
     fn sync_data(&self) -> io::Result<()> {
