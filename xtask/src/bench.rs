@@ -243,7 +243,7 @@ impl Bench {
         let name = comparison.line(size);
         let mut text = format!("ratio {name} {:.2}\n", ratio.median);
         for (subject, runs) in [(comparison.ours, &ours), (comparison.theirs, &theirs)] {
-            // Valgrind takes several seconds for each.
+            // Valgrind takes seconds for each, and minutes for the warm-up of `raft-engine` with many groups.
             let count = self.valgrind && comparison.kind == Kind::Short && (first || !self.quick);
             let instructions = if count { Some(self.instructions(subject, size)?) } else { None };
             text.push_str(&measure::row(subject, runs, instructions));
