@@ -87,7 +87,7 @@ struct Worker {
     shared: Arc<SharedHistory>,
     rng: SeededRng,
     budget: watch::Receiver<u64>,
-    sent: u64,
+    turns: u64,
     pause_max: Duration,
 }
 
@@ -120,7 +120,7 @@ impl World {
                 shared: history.clone(),
                 rng: SeededRng(rng.next_u64()),
                 budget: budget.subscribe(),
-                sent: 0,
+                turns: 0,
                 pause_max: self.pace().1,
             };
             tasks.push(match (place, self.any_client(number, own.unwrap_or(&servers), timeout)?) {
@@ -268,8 +268,9 @@ impl Worker {
     /// Waits for the time of the next turn. Returns false if there is none.
     async fn proceed(&mut self) -> bool {
         sleep(self.pause_max.mul_f64(self.rng.below(1000) as f64 / 1000.0)).await;
-        self.sent += 1;
-        self.budget.wait_for(|budget| self.sent <= *budget).await.is_ok() && self.budget.has_changed().is_ok()
+        self.turns += 1;
+        self.budget.wait_for(|budget| self.turns <= *budget).await.is_ok()
+            && self.budget.has_changed().is_ok()
     }
 }
 

@@ -80,7 +80,7 @@ impl Hardware for Processes {
         let preloads =
             journals || has_link_faults || acts.has(&[Verb::Hang, Verb::Slow, Verb::NoFiles, Verb::Expire]);
         equipment.library.take_if(|_| !preloads);
-        equipment.proxy = has_link_faults.then(Arc::default);
+        equipment.proxy = (has_link_faults && equipment.library.is_some()).then(Arc::default);
         equipment.journals = journals && equipment.library.is_some();
         for machine in machines {
             fs::create_dir_all(machine.volume())?;

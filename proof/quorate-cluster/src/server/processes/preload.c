@@ -61,7 +61,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 /* The source address tells the proxy which machine connects. */
 int connect(int socket, const struct sockaddr *target, socklen_t bytes) {
     if (target->sa_family == AF_INET) {
-        /* Otherwise each connection would reserve its port for all targets, until a minute after its end. */
+        /* Let `connect` choose the port. Otherwise each connection would reserve its port for all targets, until a minute after its end. */
         setsockopt(socket, IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, &(int){1}, sizeof(int));
         if (bind(socket, &source, sizeof source)) return -1;
     }

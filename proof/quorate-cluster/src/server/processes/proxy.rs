@@ -9,7 +9,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -40,6 +40,8 @@ pub(super) enum Cut {
 #[derive(Default)]
 pub(super) struct Proxy {
     faults: watch::Sender<(Faults, Cut)>,
+    /// Set when a refusal was printed. Nodes retry hundreds of times.
+    refusal: OnceLock<()>,
 }
 
 /// The proxy in front of one port. Closed on drop.
@@ -81,9 +83,12 @@ impl Proxy {
         let source = stream.peer_addr()?.ip();
         let Some(from) = (1..=u8::MAX).find(|machine| source_of(*machine) == source) else {
             // No cut would affect this connection, and the run would pass without its faults.
-            eprintln!(
-                "the proxy refuses {source}: nodes must load preload.so; check TMPDIR, and link them dynamically"
-            );
+            self.refusal.get_or_init(|| {
+                eprintln!(
+                    "the proxy refuses {source}, which has not loaded preload.so: link the nodes dynamically, \
+                     and use a TMPDIR that allows execution and has no space or colon"
+                );
+            });
             return Ok(());
         };
         let mut faults = self.faults.subscribe();
