@@ -1,6 +1,7 @@
 //! Clusters of real processes, for tests that stop, kill and damage them.
 
 use std::cell::RefCell;
+use std::io::{self, BufRead as _};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
@@ -198,7 +199,8 @@ impl Server {
 
     pub(crate) fn start(&mut self) {
         assert!(self.child.is_none(), "node {} is already running", self.id);
-        self.child = Some(self.serve().stdout(Stdio::null()).stderr(Stdio::inherit()).spawn().unwrap());
+        let log = captured(format!("node {} at {}", self.id, self.peer_addr));
+        self.child = Some(self.serve().stdout(Stdio::null()).stderr(log).spawn().unwrap());
     }
 
     /// Starts the process, and returns the lines of its standard error.
@@ -366,6 +368,21 @@ pub(crate) fn program(args: &[&str]) -> Command {
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
     command.env_remove("QUORATE_SERVER").env_remove("QUORATE_CA").env_remove("QUORATE_TOKEN");
     command
+}
+
+/// Returns a pipe for the output of a process. Its lines appear under `label` if the calling test fails, or with `--nocapture`.
+///
+/// The test harness does not capture what a process writes to an inherited descriptor. It does capture `eprintln!`, also in the threads
+/// that a test starts.
+pub(crate) fn captured(label: impl Into<String>) -> Stdio {
+    let label = label.into();
+    let (reader, writer) = io::pipe().unwrap();
+    std::thread::spawn(move || {
+        for line in io::BufReader::new(reader).split(b'\n').map_while(Result::ok) {
+            eprintln!("[{label}] {}", String::from_utf8_lossy(&line));
+        }
+    });
+    writer.into()
 }
 
 /// Runs a command until it ends, which must be soon.

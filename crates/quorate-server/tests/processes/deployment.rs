@@ -7,15 +7,16 @@ use quorate_server::client::{Client, Consistency};
 use tempfile::TempDir;
 use tokio::process::Child;
 
-use crate::cluster::{LONG, free_address, program, quorate, signal, stderr, until};
+use crate::cluster::{LONG, captured, free_address, program, quorate, signal, stderr, until};
 
 const COMPOSE: &str = include_str!("../../../../deploy/compose.yaml");
 const KUBERNETES: &str = include_str!("../../../../deploy/kubernetes.yaml");
 const SYSTEMD: &str = include_str!("../../../../deploy/systemd/quorate.toml");
 
-fn start(arguments: &str) -> Child {
+fn start(id: usize, arguments: &str) -> Child {
     let arguments: Vec<&str> = arguments.split_whitespace().collect();
-    program(&arguments).env("QUORATE_LOG", "warn").stdout(Stdio::null()).spawn().unwrap()
+    let log = captured(format!("node {id}"));
+    program(&arguments).env("QUORATE_LOG", "warn").stdout(Stdio::null()).stderr(log).spawn().unwrap()
 }
 
 async fn voters(client: &Client) -> Vec<NodeId> {
@@ -62,7 +63,7 @@ impl Place {
 
     /// As [`try_out`](Self::try_out). Returns the nodes, which run.
     async fn form(&self, arguments: impl Fn(usize) -> String) -> [Child; 3] {
-        let start = |id| start(&arguments(id));
+        let start = |id| start(id, &arguments(id));
         let mut nodes = [1, 2, 3].map(start);
         // Without a timeout, the command would give the node only two seconds to start.
         let output = quorate(&["init", "--server", &self.clients[0], "--timeout", "60"]).await;
@@ -110,7 +111,7 @@ async fn the_stateful_set_makes_a_cluster() {
     let before = voters(&client).await;
     nodes[1].kill().await.unwrap();
     std::fs::remove_dir_all(place.dir.path().join("data-2")).unwrap();
-    nodes[1] = start(&arguments(2));
+    nodes[1] = start(2, &arguments(2));
     let is_replaced =
         |now: &[NodeId]| now.len() == 3 && now.iter().filter(|id| before.contains(id)).count() == 2;
     until("a new voter", async || is_replaced(&voters(&client).await)).await;

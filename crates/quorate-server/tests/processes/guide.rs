@@ -10,7 +10,7 @@ use quorate_server::client::{Client, Consistency, RangeQuery};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
-use crate::cluster::{LONG, PROGRAM, found, free_address, until};
+use crate::cluster::{LONG, PROGRAM, captured, found, free_address, until};
 
 const CLUSTER: &str = include_str!("../../../../docs/tutorials/cluster.md");
 const RECOVER: &str = include_str!("../../../../docs/how-to/recover.md");
@@ -82,10 +82,11 @@ impl Session {
             return String::new();
         }
         if let Some((command, assignment)) = line.split_once(" &") {
-            let server = self.shell(&format!("exec {command}")).stdout(Stdio::null()).spawn().unwrap();
+            let data = command.split("--data ").nth(1).unwrap().split(' ').next().unwrap();
+            let mut shell = self.shell(&format!("exec {command}"));
+            let server = shell.stdout(Stdio::null()).stderr(captured(data)).spawn().unwrap();
             self.variables
                 .push_str(&format!("{}\n", assignment.replace("$!", &server.id().unwrap().to_string())));
-            let data = command.split("--data ").nth(1).unwrap().split(' ').next().unwrap();
             self.servers.insert(data.to_owned(), server);
             return String::new();
         }

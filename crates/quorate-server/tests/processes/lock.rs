@@ -9,7 +9,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, LONG, Server, signal, stderr, until};
+use crate::cluster::{Cluster, LONG, Server, captured, signal, stderr, until};
+use crate::prerequisites::has_terminal;
 
 /// A script under the lock `l`, after it has printed its first line.
 struct Holder {
@@ -66,10 +67,11 @@ async fn exit_codes_are_those_of_timeout_only_on_request() {
 async fn the_lock_outlives_all_processes_and_they_get_signals_and_time() {
     let cluster = Cluster::of(1).await;
     let server = &cluster.servers[0];
-    // The script ends at once. Its worker takes two signals to end.
-    let worker = "trap 'echo hup' HUP; trap 'echo term; trap exit USR1; echo waiting' TERM; echo started; while :; do sleep 0.05; done";
+    // The script ends at once. Its worker takes two signals to end. SIGHUP and SIGQUIT would not do here: under `nohup` or in a
+    // background job, all processes inherit that they are ignored.
+    let worker = "trap 'echo usr2' USR2; trap 'echo term; trap exit USR1; echo waiting' TERM; echo started; while :; do sleep 0.05; done";
     let mut holder = Holder::start(server, &["--kill-after", "1h"], &format!("({worker}) &")).await;
-    for (name, lines) in [("HUP", &["hup"][..]), ("TERM", &["term", "waiting"])] {
+    for (name, lines) in [("USR2", &["usr2"][..]), ("TERM", &["term", "waiting"])] {
         signal(&holder.child, name).await;
         for line in lines {
             assert_eq!(holder.next_line().await.as_deref(), Some(*line));
@@ -149,6 +151,7 @@ async fn the_lock_is_not_held_for_a_child_from_before_the_command() {
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!(r#"{program}; ({sidecar}) >/dev/null 2>&1 & exec "$@""#), "sh"]);
     shell.arg(lock.as_std().get_program()).args(lock.as_std().get_args()).current_dir(&dir);
+    shell.stdin(Stdio::null()).stderr(captured("lock"));
     assert!(timeout(LONG, shell.status()).await.expect("it hangs").unwrap().success());
 }
 
@@ -194,6 +197,9 @@ async fn an_operator_finds_and_deletes_the_expiring_keys_of_a_token() {
 /// `script` of util-linux provides the terminal. The shell reads from it again afterwards.
 #[tokio::test]
 async fn the_program_can_read_the_terminal() {
+    if !has_terminal() {
+        return;
+    }
     let cluster = Cluster::of(1).await;
     let (program, address) = (quoted(env!("CARGO_BIN_EXE_quorate")), &cluster.servers[0].client_addr);
     let line = format!("{program} -s {address} lock l -- sh -c 'read a; echo got-$a'; read b; echo got-$b");

@@ -19,6 +19,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use self::disk::{CALLS, Disk, read_calls};
+use crate::cluster::captured;
 use crate::prerequisites::has_program;
 
 /// The variable with the folder of the recorded node.
@@ -94,6 +95,7 @@ async fn a_power_failure_loses_nothing_acknowledged() {
     strace.args(["-f", "-y", "-xx", "-s", "1000000", "-e", &format!("trace={CALLS}"), "-o"]).arg(&recording);
     strace.arg(env::current_exe().unwrap()).env(FOLDER, &recorded);
     strace.args(["--exact", "power::a_power_failure_loses_nothing_acknowledged", "--nocapture"]);
+    strace.stdout(captured("recorded")).stderr(captured("recorded"));
     assert!(strace.status().unwrap().success());
 
     let (calls, have_ended) = read_calls(&recording, &recorded);

@@ -17,6 +17,12 @@ pub(crate) fn has_program(name: &str) -> bool {
     succeeds(name, &["--version"], name)
 }
 
+/// Whether `script` of util-linux can run bash on a pseudoterminal. If not, the calling test is skipped.
+#[cfg(target_os = "linux")]
+pub(crate) fn has_terminal() -> bool {
+    has_program("script") && has_program("bash")
+}
+
 /// Whether a test can mount a disk in memory that only its own processes see. If not, the calling test is skipped.
 pub(crate) fn can_mount() -> bool {
     let dir = tempfile::tempdir().unwrap();

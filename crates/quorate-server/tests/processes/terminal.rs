@@ -4,6 +4,7 @@ use quorate_node::show::quoted;
 use tokio::process::Command;
 
 use crate::cluster::{Cluster, output, program, quorate, stderr};
+use crate::prerequisites::{has_program, has_terminal};
 
 /// Sets the title of a terminal, clears it, and begins a row of its own.
 const FORGED: &str = "\u{1b}]0;title\u{7}\u{9b}2J\nforged";
@@ -27,6 +28,9 @@ async fn a_terminal_gets_text_escaped_and_a_pipe_gets_it_unchanged() {
     assert_eq!(server.ok(&["get", FORGED]).await, FORGED);
     assert_eq!(server.ok(&["range"]).await, format!("{FORGED}\t{FORGED}\n"));
 
+    if !has_terminal() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join(FORGED).to_str().unwrap().to_owned();
     let on_screen = async |args: &[&str]| screen(&[&["-s", &server.client_addr], args].concat()).await;
@@ -61,6 +65,9 @@ async fn a_command_to_copy_is_quoted() {
 
 #[tokio::test]
 async fn progress_is_only_for_terminals_and_leaves_nothing_behind() {
+    if !has_terminal() {
+        return;
+    }
     let cluster = Cluster::of(1).await;
     let (server, dir) = (&cluster.servers[0], tempfile::tempdir().unwrap());
     let [dump, backup] = ["dump", "backup"].map(|name| dir.path().join(name).to_str().unwrap().to_owned());
@@ -111,6 +118,9 @@ async fn variables_stand_in_for_options_and_disturb_no_other_command() {
 
 #[tokio::test]
 async fn bash_completes_commands_and_options() {
+    if !has_program("bash") {
+        return;
+    }
     let script = r#"source <("$0" completions bash)
         try() { COMP_WORDS=(quorate "$@"); COMP_CWORD=$#; _quorate quorate "${@: -1}" "${COMP_WORDS[$# - 1]}"; echo "${COMPREPLY[*]}"; }
         try mem; try member li; try serve --peer-li; try serve --state m; try serve --in"#;
