@@ -2,8 +2,10 @@
 
 use std::io::{Read as _, Write as _};
 use std::path::Path;
+use std::time::Duration;
 
 use quorate_log::{DiskDirectory, SnapshotStore};
+use quorate_server::client::ClientError;
 use quorate_service::Client;
 
 use crate::cluster::{Cluster, LONG, fetch, quorate, until};
@@ -59,8 +61,15 @@ async fn a_flipped_bit_is_found_and_refilled() {
             .contains("token")
     );
     let client = client.with_token(&quorate_service::secret::Secret::read(Path::new(token)).unwrap());
-    let refused = client.refill(2, None).await.unwrap_err().to_string();
-    assert!(refused.contains("differs"), "it cannot check the token for another node: {refused}");
+    // The client retries this refusal until its timeout. On a busy machine, a short timeout can pass without any response.
+    let client = client.with_timeout(Duration::from_secs(1));
+    until("a refusal, because node 3 cannot check the token for another node", async || {
+        match client.refill(2, None).await.unwrap_err() {
+            ClientError::Refused(body) => panic!("{body:?}"),
+            error => error.to_string().contains("differs"),
+        }
+    })
+    .await;
 
     let refilled = third.ok(&["member", "refill", "3", "--json", "--token-file", token]).await;
     let refilled: quorate_node::Refilled = serde_json::from_str(&refilled).unwrap();
