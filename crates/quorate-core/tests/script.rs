@@ -1,7 +1,10 @@
 //! Runs every text script in `tests/scripts`: commands, then `----`, then the expected trace.
 //!
 //! `REWRITE=1 cargo test -p quorate-core script::` rewrites the traces; review the diff before you keep it. The
-//! commands are listed in `proof/quorate-sim/src/core/script.rs`.
+//! commands are listed in `proof/quorate-sim/src/core/script.rs`. Every invariant is checked after each step.
+//!
+//! A script with a number is a scenario: a schedule that made another Raft implementation lose data, elect two leaders or stop. A letter
+//! after the number marks a variant. Scenarios that need the whole library are in `crates/quorate/tests/scenarios`.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};

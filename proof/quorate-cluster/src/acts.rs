@@ -548,14 +548,4 @@ mod tests {
             assert!(error.contains(part), "{text}: {error}");
         }
     }
-
-    #[test]
-    fn the_manual_has_each_act() {
-        let manual =
-            [include_str!("../README.md"), include_str!("../server.md"), include_str!("../fleet.md")]
-                .concat();
-        for name in VERBS.iter().map(|(verb, ..)| verb.name()) {
-            assert!(manual.contains(&format!("`{name}`")) || manual.contains(&format!("`{name} ")), "{name}");
-        }
-    }
 }

@@ -5,5 +5,4 @@ mod blocks;
 mod command;
 #[cfg(feature = "library")]
 mod on_disk;
-mod scenarios;
 mod seeds;

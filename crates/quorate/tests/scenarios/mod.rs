@@ -1,5 +1,5 @@
 //! Schedules that broke other implementations, run against the whole library. These are the numbered scenarios that
-//! need more than the core. `proof/quorate-sim/SCENARIOS.md` lists all of them, with the text scripts.
+//! need more than the core. The others are the numbered scripts in `crates/quorate-core/tests/scripts`.
 
 mod clients;
 mod combined;
