@@ -12,7 +12,7 @@ use crate::repo::{git, top};
 /// Upgrade a server cluster and a fleet from an older build, node by node, and back
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// The number of a release, such as 0.1.3, or a commit [default: the newest release]
+    /// The number of the newest release, or a later commit [default: the newest release]
     #[arg(long, value_name = "RELEASE")]
     from: Option<String>,
     /// Skip the tests if the clone lacks the revision; with QUORATE_NO_SKIPS set, only a shallow clone may
@@ -26,8 +26,6 @@ const FILTER: &str = "a_cluster_is_upgraded";
 /// A program whose clusters are upgraded.
 struct Program {
     name: &'static str,
-    /// The folder of its crate. Older revisions may lack it.
-    folder: &'static str,
     /// The test program with its upgrade test.
     test: &'static str,
     /// The variable in which that test gets the path of the older build.
@@ -35,18 +33,8 @@ struct Program {
 }
 
 const PROGRAMS: [Program; 2] = [
-    Program {
-        name: "quorate",
-        folder: "crates/quorate-server",
-        test: "processes",
-        variable: "QUORATE_OLDER_SERVER",
-    },
-    Program {
-        name: "sharded-kv",
-        folder: "examples/sharded-kv",
-        test: "sharded_processes",
-        variable: "QUORATE_OLDER_FLEET",
-    },
+    Program { name: "quorate", test: "processes", variable: "QUORATE_OLDER_SERVER" },
+    Program { name: "sharded-kv", test: "sharded_processes", variable: "QUORATE_OLDER_FLEET" },
 ];
 
 /// Runs the tests with the older programs.
@@ -64,15 +52,9 @@ pub(crate) fn run(Options { from, allow_missing }: Options) -> Result<bool, Stri
         };
     };
     let commit = commit.trim_end();
-    let exists =
-        |program: &&Program| git(&["cat-file", "-e", &format!("{commit}:{}", program.folder)]).is_ok();
-    let programs: Vec<_> = PROGRAMS.iter().filter(exists).collect();
-    if programs.is_empty() {
-        return Err(format!("revision {from} has no server; give a later one"));
-    }
     let mut test = crate::cargo("test", Path::new(&top()?))?;
     test.args(["--workspace", FILTER]);
-    for (program, older) in programs.iter().zip(build(commit, &programs)?) {
+    for (program, older) in PROGRAMS.iter().zip(build(commit, &PROGRAMS)?) {
         crate::print(&format!("upgrade: from {from}, {}\n", older.display()))?;
         test.args(["--test", program.test]).env(program.variable, older);
     }
@@ -81,7 +63,7 @@ pub(crate) fn run(Options { from, allow_missing }: Options) -> Result<bool, Stri
     let report = String::from_utf8_lossy(&output.stdout);
     crate::print(&report)?;
     // Cargo also succeeds if the filter matches no test.
-    if output.status.success() && programs_tested(&report) < programs.len() {
+    if output.status.success() && programs_tested(&report) < PROGRAMS.len() {
         return Err(format!("a test program ran no test; each needs one whose name contains `{FILTER}`"));
     }
     Ok(output.status.success())
@@ -97,17 +79,20 @@ fn resolve<'a>(from: Option<&'a str>, changelog: &'a str) -> Result<(&'a str, &'
     let mut releases = changelog
         .lines()
         .filter_map(|line| line.strip_prefix("## ")?.strip_suffix(')')?.split_once(" (commit "));
+    let newest = releases.next().ok_or("CHANGELOG.md names no release")?;
     match from {
-        None => releases.next().ok_or_else(|| "CHANGELOG.md names no release; pass --from".to_owned()),
-        Some(number) if number.contains('.') && number.starts_with(char::is_numeric) => releases
-            .find(|(released, _)| *released == number)
-            .ok_or_else(|| format!("{number} is not released; CHANGELOG.md lists the releases")),
+        None => Ok(newest),
+        Some(number) if number == newest.0 => Ok(newest),
+        Some(number) if number.contains('.') && number.starts_with(char::is_numeric) => Err(format!(
+            "cannot upgrade from {number}: this build shares a cluster only with release {}; omit --from",
+            newest.0
+        )),
         Some(revision) => Ok((revision, revision)),
     }
 }
 
 /// Builds the programs of a commit, unless that was done before. Returns their paths.
-fn build(commit: &str, programs: &[&Program]) -> Result<Vec<PathBuf>, String> {
+fn build(commit: &str, programs: &[Program]) -> Result<Vec<PathBuf>, String> {
     let folder = crate::target()?.join("upgrade");
     let copies: Vec<_> =
         programs.iter().map(|program| folder.join(format!("{}-{commit}", program.name))).collect();
@@ -170,7 +155,8 @@ mod tests {
     fn the_changelog_maps_releases_to_commits() {
         let changelog = "## 0.1.2 (unreleased)\n## 0.1.1 (commit b)\n## 0.1.0 (commit a)\n";
         assert_eq!(resolve(None, changelog), Ok(("0.1.1", "b")));
-        assert_eq!(resolve(Some("0.1.0"), changelog), Ok(("0.1.0", "a")));
+        assert_eq!(resolve(Some("0.1.1"), changelog), Ok(("0.1.1", "b")));
+        assert!(resolve(Some("0.1.0"), changelog).is_err());
         assert_eq!(resolve(Some("1c"), changelog), Ok(("1c", "1c")));
         assert!(resolve(Some("0.1.2"), changelog).is_err());
     }
