@@ -73,6 +73,9 @@ impl Family {
             "quorate_rt",
             "quorate_rt_tokio",
             "quorate_v010",
+            "quorate_v010_legacy",
+            "quorate_v010_memstore",
+            "quorate_v010_multi",
         ];
         let names = names.into_iter().filter(|name| self.crates.contains_key(*name));
         names.map(|name| Ok(self.walk(name, name)?.surface)).collect()

@@ -49,13 +49,13 @@ struct Pair {
 enum Build {
     /// The library with its default features.
     Default,
-    /// All published crates with all features that have a stable API, except those that need a nightly toolchain.
+    /// The published crates outside `V09` and `V010All`, with all features that have a stable API and need no nightly toolchain.
     All,
     /// The interface of openraft 0.9, and the crates that it re-exports from. Its types have the names of the library's.
     V09,
     /// The interface of openraft 0.10.2 with its default features.
     V010Default,
-    /// The same with the features of `All`.
+    /// That interface and its companion crates, with the features of `All`.
     V010All,
 }
 
@@ -64,9 +64,18 @@ impl Build {
         match self {
             Build::Default => &["quorate", "quorate-core", "quorate-rt", "quorate-rt-tokio"],
             Build::V09 => &["quorate", "quorate-core", "quorate-legacy", "quorate-macros", "quorate-v09"],
-            Build::V010Default | Build::V010All => {
-                &["quorate-core", "quorate-rt", "quorate-rt-tokio", "quorate-v010"]
-            }
+            Build::V010Default => &["quorate-core", "quorate-rt", "quorate-rt-tokio", "quorate-v010"],
+            Build::V010All => &[
+                "quorate-core",
+                "quorate-rt",
+                "quorate-rt-tokio",
+                "quorate-v010",
+                "quorate-v010-grpc",
+                "quorate-v010-legacy",
+                "quorate-v010-log",
+                "quorate-v010-memstore",
+                "quorate-v010-multi",
+            ],
             Build::All => &[
                 "quorate",
                 "quorate-codec",
@@ -97,6 +106,8 @@ impl Build {
                 "quorate-v010/runtime-stats",
                 "quorate-v010/serde",
                 "quorate-v010/type-alias",
+                "quorate-v010-legacy/serde",
+                "quorate-v010-log/testing",
             ],
             Build::V09 => &["quorate-v09/compat"],
             Build::All => &[
@@ -106,8 +117,10 @@ impl Build {
                 "quorate/serde",
                 "quorate/tracing-log",
                 "quorate/type-alias",
+                "quorate-host/testing",
                 "quorate-legacy/serde",
                 "quorate-log/testing",
+                "quorate-node/testing",
                 "quorate-node/tls",
             ],
         }

@@ -30,10 +30,17 @@ pub(crate) fn compare(workspace: &Workspace, records: bool) -> Result<bool, Stri
     let aliases = crate::aliases(family.surfaces()?.iter());
     let v09 = Family::of(workspace, Build::V09)?;
     let v09_aliases = crate::aliases([v09.own_surface("quorate_v09")?].iter());
-    let crates = Build::All.packages().iter().map(|name| (*name, &family, &aliases));
+    let v010 = Family::of(workspace, Build::V010All)?;
+    let v010_aliases = crate::aliases(v010.surfaces()?.iter());
+
+    let mut crates: Vec<_> = Build::All.packages().iter().map(|name| (*name, &family, &aliases)).collect();
+    crates.push(("quorate-v09", &v09, &v09_aliases));
+    let v010_names = Build::V010All.packages().iter().filter(|name| !Build::All.packages().contains(name));
+    crates.extend(v010_names.map(|name| (*name, &v010, &v010_aliases)));
+
     let mut total = Comparison::default();
     let (mut renames, mut lists) = (Renames::default(), Vec::new());
-    for (name, family, aliases) in crates.chain([("quorate-v09", &v09, &v09_aliases)]) {
+    for (name, family, aliases) in crates {
         let package = workspace.package(name)?;
         let mut today = items(family, package, aliases)?;
         let path = crate::folder().join("released").join(format!("{name}.txt"));
