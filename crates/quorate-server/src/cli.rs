@@ -211,6 +211,7 @@ mod tests {
         accepts_all_of(include_str!("../tests/golden/commands-0.1.1.txt"));
         accepts_all_of(include_str!("../tests/golden/commands-0.1.2.txt"));
         accepts_all_of(include_str!("../tests/golden/commands-0.1.3.txt"));
+        accepts_all_of(include_str!("../tests/golden/commands-0.1.4.txt"));
     }
 
     fn accepts_all_of(release: &str) {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,12 +19,17 @@ use crate::cluster::{Cluster, PROGRAM, Server, Writer, copy_dir, found, quorate,
 /// When a format in it changes, add a directory: `GOLDEN=1 cargo test -p quorate-server --test processes data_of`.
 const DATA: [&str; 2] = ["data-1", "data-2"];
 
-/// Offset of the file size in the header of a segment of the log.
+/// Offsets in the header of a log segment: its feature bits, its number, and the size of its file.
+const SEGMENT_FEATURES_AT: usize = 16;
+const SEGMENT_NUMBER_AT: usize = 40;
 const SEGMENT_SIZE_AT: usize = 64;
 
 /// The server program of an older version; `cargo xtask upgrade` builds and sets it. Without it, the cluster is
 /// restarted node by node with the same program.
 const OLDER: &str = "QUORATE_OLDER_SERVER";
+
+/// The version of a cluster that the last release has created. An upgrade does not change it.
+const CLUSTER_VERSION: u32 = 4;
 
 /// Snapshots are frequent and replace the whole log, so that a restarted node needs one from another node, and both
 /// builds read snapshots of the other.
@@ -36,7 +42,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test]
 async fn a_cluster_is_upgraded_node_by_node_and_back() {
-    let older = std::env::var_os(OLDER).map(PathBuf::from);
+    let older = older_program();
     let is_other = older.is_some();
     let older = older.unwrap_or_else(|| PROGRAM.into());
     let mut cluster = Cluster::with(3, older.clone(), &FLAGS).await;
@@ -45,6 +51,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     let reads = members.members.iter().map(|listed| listed.member.command_version).min().flatten();
     let reads_less = reads != Some(KeyValue::COMMAND_VERSION);
     assert_eq!(version != env!("CARGO_PKG_VERSION") || reads_less, is_other);
+    has_cluster_version(cluster.server(1), CLUSTER_VERSION).await;
     let lease = cluster.client.grant_lease(HOUR).await.unwrap();
     let writer = Writer::start(&cluster);
     for id in 1..=3 {
@@ -61,6 +68,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     }
     for id in 1..=3 {
         assert_eq!(cluster.server(id).status().await.version, env!("CARGO_PKG_VERSION"));
+        has_cluster_version(cluster.server(id), CLUSTER_VERSION).await;
         writer.compare(cluster.server(id)).await;
     }
     // No new format was used, so the way back is open.
@@ -71,6 +79,26 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
         writer.compare(cluster.server(id)).await;
     }
     writer.check(cluster.server(1)).await;
+}
+
+/// The older program. If none is set, prints that the calling test checks no upgrade.
+fn older_program() -> Option<PathBuf> {
+    let older = std::env::var_os(OLDER).map(PathBuf::from);
+    if older.is_none() {
+        let test = std::thread::current().name().unwrap_or("a test").to_owned();
+        let note = format!(
+            "NOTE {test}: restarts one build only; `cargo xtask upgrade` starts from the last release\n"
+        );
+        // The harness would capture `eprintln!`, and show it only after a failure.
+        io::stderr().write_all(note.as_bytes()).unwrap();
+    }
+    older
+}
+
+async fn has_cluster_version(server: &Server, version: u32) {
+    let metrics = send(server, "GET /metrics", ("accept", "text/plain"), "").await;
+    let metric = metrics.lines().find(|line| line.starts_with("quorate_cluster_version")).unwrap();
+    assert!(metric.ends_with(&format!(" {version}")), "{metric}");
 }
 
 /// Waits until a node raises the alarm about members with different versions, or ends it.
@@ -276,15 +304,37 @@ struct Golden {
     release: &'static str,
     /// Whether the deletions by prefix had idempotency keys, and the leases count for the share of the token.
     has_keys_and_shares: bool,
+    cluster_version: u32,
+    /// The two prefixes of the keys, each with the id of its lease.
+    parts: [(&'static str, u64); 2],
 }
 
-const GOLDEN: [Golden; 2] = [
-    Golden { release: "0.1.2", has_keys_and_shares: false },
-    Golden { release: "0.1.3", has_keys_and_shares: true },
+const GOLDEN: [Golden; 3] = [
+    Golden {
+        release: "0.1.2",
+        has_keys_and_shares: false,
+        cluster_version: 3,
+        parts: [("early", 6), ("late", 17)],
+    },
+    Golden {
+        release: "0.1.3",
+        has_keys_and_shares: true,
+        cluster_version: 3,
+        parts: [("early", 6), ("late", 17)],
+    },
+    GOLDEN_0_1_4,
 ];
 
-/// The two prefixes of their keys, each with the id of its lease.
-const PARTS: [(&str, u64); 2] = [("early", 6), ("late", 17)];
+/// Before node 1 joined, failing conditional writes with the word `stale` filled the log of node 2 until it reused the file of a purged
+/// segment. The golden file keeps 8 KiB of the stale records after the end of the log. This release also wrote a dump.
+///
+/// The server stores its commands by position. `proof/quorate-promise/tests/v0_1_4` has data with values by name.
+const GOLDEN_0_1_4: Golden = Golden {
+    release: "0.1.4",
+    has_keys_and_shares: true,
+    cluster_version: 4,
+    parts: [("early", 224), ("late", 235)],
+};
 
 impl Golden {
     fn path(&self, name: &str) -> PathBuf {
@@ -312,7 +362,7 @@ async fn has_the_state_of(golden: &Golden, server: &Server, token: &str) {
     let page = client.range(&RangeQuery::default(), Consistency::Linearizable).await.unwrap();
     let found = page.entries.into_iter().map(|pair| (pair.key, pair.value.text.unwrap(), pair.revision));
     let mut expected = Vec::new();
-    for (part, lease) in PARTS {
+    for (part, lease) in golden.parts {
         let pairs =
             [("b", "4", 6), ("leased", "2", 4), ("lock", "holder", 2), ("once", "5", 10), ("timed", "3", 4)];
         expected.extend(
@@ -335,6 +385,7 @@ async fn has_the_state_of(golden: &Golden, server: &Server, token: &str) {
         }
     }
     assert_eq!(found.collect::<Vec<_>>(), expected);
+    has_cluster_version(server, golden.cluster_version).await;
     // A dump leaves out the keys that expire.
     let dump = server.ok(&["dump", "--token-file", token]).await;
     let permanent: Vec<_> =
@@ -349,6 +400,35 @@ async fn the_data_and_the_backups_of_0_1_2_and_later_are_read() {
         read_cluster(golden).await;
         read_backup(golden).await;
     }
+}
+
+#[test]
+fn the_data_of_0_1_4_has_writes_in_a_reused_segment() {
+    let segment = fs::read(GOLDEN_0_1_4.path("node-2/log/log-0000000000000004.seg")).unwrap();
+    assert_is_reused(&segment);
+    assert!(String::from_utf8_lossy(&segment).contains("late/once"));
+}
+
+/// Checks that a segment has sector stamps, and that its last sector holds a stale record of an earlier segment.
+fn assert_is_reused(segment: &[u8]) {
+    let number_at = |at: usize| u32::from_le_bytes(segment[at..][..4].try_into().unwrap());
+    assert_eq!(number_at(SEGMENT_FEATURES_AT), 1, "the segment has no stamps");
+    // A stamp is the last 8 bytes of a sector. It begins with the complement of the number of the segment that wrote the sector.
+    let last_writer = !number_at(segment.len() - 8);
+    assert!((1..number_at(SEGMENT_NUMBER_AT)).contains(&last_writer), "{last_writer}");
+    assert!(String::from_utf8_lossy(&segment[segment.len() - 512..]).contains("stale stale"));
+}
+
+#[tokio::test]
+async fn the_dump_of_0_1_4_is_read() {
+    let [backup, dump] = ["backup", "dump"].map(|name| GOLDEN_0_1_4.path(name).to_str().unwrap().to_owned());
+    assert_eq!(quorate(&["dump", "--from", &backup]).await.stdout, fs::read(&dump).unwrap());
+    let cluster = Cluster::of(1).await;
+    cluster.servers[0].ok(&["load", &dump]).await;
+    assert_eq!(
+        cluster.servers[0].ok(&["range"]).await,
+        "early/b\t4\nearly/once\t5\nlate/b\t4\nlate/once\t5\n"
+    );
 }
 
 /// Node 1 has its state on disk, and node 2 in memory.
@@ -370,7 +450,7 @@ async fn read_cluster(golden: &Golden) {
             server.ok(&["snapshot", "--token-file", &token]).await;
         }
         // The sessions still have the responses to these requests.
-        for (slot, (part, lease)) in PARTS.into_iter().enumerate() {
+        for (slot, (part, lease)) in golden.parts.into_iter().enumerate() {
             let (id, revision) = (format!("9f3a01bc22de8d01-{slot}-1-{lease}"), lease + 10);
             let request = format!("PUT /v1/kv/{part}/once");
             let response = send(&servers[0], &request, ("quorate-request", &id), "5").await;
@@ -378,7 +458,7 @@ async fn read_cluster(golden: &Golden) {
         }
         if is_last {
             servers[0].ok(&["verify", "--token-file", &token]).await;
-            assert!(servers[0].client().with_token(&secret).revoke_lease(6).await.unwrap());
+            assert!(servers[0].client().with_token(&secret).revoke_lease(golden.parts[0].1).await.unwrap());
             for server in &servers {
                 server.fails(4, &["get", "early/lock", "--token-file", &token]).await;
             }
