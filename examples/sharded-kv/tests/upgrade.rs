@@ -1,6 +1,7 @@
 //! Fleets of older versions: their data directories, backups and command lines, and clusters that are upgraded node by node.
 
 use std::fs;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -10,7 +11,7 @@ use quorate_node::{Disk, IdempotencyKey, Node};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, DEADLINE, NODES, PROGRAM, until};
-use crate::engine::Engine;
+use crate::engine::{Engine, Table};
 use crate::range::{self, FIRST, Range};
 use crate::{Change, Run};
 
@@ -18,43 +19,51 @@ use crate::{Change, Run};
 /// the same program.
 const OLDER: &str = "QUORATE_OLDER_FLEET";
 
-/// Offset of the file size in the header of a log segment.
+/// The version of a cluster that the last release has created. An upgrade does not change it.
+const CLUSTER_VERSION: u32 = 4;
+
+/// Offsets in the header of a log segment: its feature bits, its number, and the size of its file.
+const SEGMENT_FEATURES_AT: usize = 16;
+const SEGMENT_NUMBER_AT: usize = 40;
 const SEGMENT_SIZE_AT: usize = 64;
 
-/// The first letter of the keys of each range in the golden data, with its group. Group 13, from `z` on, was removed.
-const RANGES: [(char, u64); 3] = [('a', 0), ('h', 21), ('p', 17)];
-
-/// Node 4 runs in this process, because the example never raises the version.
-#[tokio::test]
-async fn a_cluster_is_upgraded_before_its_version_rises() {
-    let older = std::env::var(OLDER).ok();
-    let run = Run::start(Path::new(older.as_deref().unwrap_or(PROGRAM))).await;
-    let cluster = &run.cluster;
-    let fleet = start_in_process(cluster).await;
-    let raise = async || fleet.node().raise_cluster_version().await.map_err(|error| error.to_string());
-    let says = |text: String, part| if text.contains(part) { Ok(()) } else { Err(text) };
-    cluster.program.replace(PROGRAM.into());
-    for id in (1..=3).filter(|_| older.is_some()) {
-        until(async |_| says(raise().await.unwrap_err(), "reads cluster version 3")).await;
-        cluster.terminate(id).await;
-        cluster.start(id);
-        until(async |_| cluster.ask(id, "GET /readyz", "", DEADLINE).await).await;
-    }
-    until(async |_| raise().await).await;
-    if let Some(older) = older {
-        cluster.terminate(3).await;
-        cluster.program.replace(older.into());
-        cluster.start(3);
-        let log = || fs::read_to_string(cluster.data(3).with_extension("log")).unwrap();
-        until(async |_| says(log(), "start the node with the program of the other members")).await;
-    }
-    fleet.abort().await;
+/// The golden data of a release.
+struct Golden {
+    release: &'static str,
+    /// The group of the range from `h` on.
+    middle: u64,
+    /// The group of the range from `p` on. A further range, from `z` on, was removed.
+    last: u64,
 }
+
+impl Golden {
+    fn path(&self, name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/data-{}/{name}", self.release))
+    }
+
+    /// The first letter of the keys of each range, with its group.
+    fn ranges(&self) -> [(char, u64); 3] {
+        [('a', FIRST), ('h', self.middle), ('p', self.last)]
+    }
+}
+
+const GOLDEN_0_1_2: Golden = Golden { release: "0.1.2", middle: 21, last: 17 };
+
+/// This cluster also has groups that it places itself, a token for one group, request ids and idempotency keys. Its wall clocks were 100
+/// years ahead and its boot id was random, so that the keys never expire in a test. The program of node 4 had an additional route for the
+/// requests with ids and keys.
+const GOLDEN_0_1_3: Golden = Golden { release: "0.1.3", middle: 21, last: 17 };
+
+/// As for 0.1.3, at cluster version 4 and with the ranges on disk. Commands and stored responses are encoded by name.
+///
+/// At first, a temporary group filled the shared logs of nodes 1 to 3 with the word `stale`, until each log reused the file of a purged
+/// segment. The golden files keep 8 KiB of the stale records after the end of each log. The journals of fjall lack their final zeroes.
+const GOLDEN_0_1_4: Golden = Golden { release: "0.1.4", middle: 20, last: 15 };
 
 /// After each restart, a range splits and another one moves, so both builds exchange changes of the catalog, entries and snapshots.
 #[tokio::test]
 async fn a_cluster_is_upgraded_node_by_node_and_back() {
-    let older = std::env::var_os(OLDER).map(PathBuf::from);
+    let older = older_program();
     let run = Run::start(older.as_deref().unwrap_or(Path::new(PROGRAM))).await;
     let operator = async {
         run.cluster.start(4);
@@ -70,9 +79,6 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
             .flat_map(|program| NODES.map(|id| (program, id)));
         for (step, (program, id)) in restarts.enumerate() {
             println!("node {id} restarts with {}", program.display());
-            if program != Path::new(PROGRAM) {
-                move_ranges_away(&run, id, step).await;
-            }
             run.cluster.terminate(id).await;
             run.writes(30).await;
             run.cluster.program.replace(program.to_owned());
@@ -89,25 +95,24 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     run.write_during(operator).await;
 }
 
-/// Up to 0.1.3, the example cannot read ranges on disk. So a node goes back only with its catalog and its logs, and receives ranges later.
-async fn move_ranges_away(run: &Run, id: usize, step: usize) {
-    for range in (0..=step as u64).map(|split| 5000 + 500 * split).chain([0]) {
-        run.change(Change::Move { range, without: id, leader: id % NODES.len() + 1 }, step).await;
+/// The older program. If none is set, prints that the calling test checks no upgrade.
+fn older_program() -> Option<PathBuf> {
+    let older = std::env::var_os(OLDER).map(PathBuf::from);
+    if older.is_none() {
+        let test = std::thread::current().name().unwrap_or("a test").to_owned();
+        let note = format!(
+            "NOTE {test}: restarts one build only; `cargo xtask upgrade` starts from the last release\n"
+        );
+        // The harness would capture `eprintln!`, and show it only after a failure.
+        io::stderr().write_all(note.as_bytes()).unwrap();
     }
-    until(async |_| {
-        let mut files =
-            run.cluster.data(id).join("groups").read_dir().unwrap().map(|file| file.unwrap().path());
-        let left = files.find(|file| file.extension().is_some_and(|kind| kind == "snap"));
-        left.map_or(Ok(()), |file| Err(format!("{} is left", file.display())))
-    })
-    .await;
+    older
 }
 
 /// Node 4 runs in this process, because the example does not use these features.
 #[tokio::test]
 async fn a_cluster_is_upgraded_while_it_uses_keys_and_automatic_placement() {
-    let older = std::env::var(OLDER).ok();
-    let run = Run::start(Path::new(older.as_deref().unwrap_or(PROGRAM))).await;
+    let run = Run::start(older_program().as_deref().unwrap_or(Path::new(PROGRAM))).await;
     let cluster = &run.cluster;
     let fleet = start_in_process(cluster).await;
     let all_work = async |_| {
@@ -118,9 +123,10 @@ async fn a_cluster_is_upgraded_while_it_uses_keys_and_automatic_placement() {
     };
     until(all_work).await;
     assert_eq!(cluster.send("GET /kv/new", "").await, "value");
+    assert_eq!(fleet.node().cluster_version(), CLUSTER_VERSION);
     cluster.send("PUT /kv/new", "later").await;
     cluster.program.replace(PROGRAM.into());
-    for id in (1..=3).filter(|_| older.is_some()) {
+    for id in 1..=3 {
         until(all_work).await;
         run.wait_for(&[1, 2, 3], "ill_count", 0).await;
         cluster.terminate(id).await;
@@ -131,21 +137,83 @@ async fn a_cluster_is_upgraded_while_it_uses_keys_and_automatic_placement() {
     assert_eq!(cluster.send("GET /kv/new", "").await, "later", "the retries have no effect");
     assert_eq!(settled_placement(cluster, FIRST).await["copies"], 3);
     assert_eq!(fleet.groups(), [FIRST, 101, 102]);
+    assert_eq!(fleet.node().cluster_version(), CLUSTER_VERSION);
     fleet.abort().await;
 }
 
 #[tokio::test]
 async fn the_data_and_the_backup_of_0_1_2_are_read() {
-    read_data("0.1.2").await;
-    read_backup("0.1.2").await;
+    read_data(&GOLDEN_0_1_2).await;
+    read_backup(&GOLDEN_0_1_2).await;
 }
 
-/// This cluster also has groups that it places itself, a token for one group, request ids and idempotency keys. Its wall clocks were 100
-/// years ahead and its boot id was random, so that the keys never expire in a test. The program of node 4 had an additional route for the
-/// requests with ids and keys.
 #[tokio::test]
 async fn the_data_and_the_backup_of_0_1_3_are_read() {
-    let cluster = read_data("0.1.3").await;
+    read_with_keys(&GOLDEN_0_1_3, async |fleet| {
+        assert_eq!(fleet.node().cluster_version(), 3);
+        until(async |_| fleet.node().raise_cluster_version().await.map_err(|error| error.to_string())).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_data_and_the_backup_of_0_1_4_are_read() {
+    read_with_keys(&GOLDEN_0_1_4, async |fleet| {
+        assert_eq!(fleet.node().cluster_version(), 4);
+        // These reads ran before the deletions of the pair, so only their stored responses have the value.
+        for key in ["get-1", "get-2"] {
+            let key = IdempotencyKey::new(None, key).unwrap();
+            let get = range::Command::Get { key: "a-once".to_owned() };
+            let response = fleet.group(FIRST).propose_with_key(key, get).await.unwrap();
+            assert!(
+                matches!(&response, range::Response::Value(Some(value)) if value == "value"),
+                "{response:?}"
+            );
+        }
+    })
+    .await;
+}
+
+#[test]
+fn the_data_of_0_1_4_has_reused_segments_slots_and_values_by_name() {
+    let contains = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+    for id in 1..=3 {
+        let groups = GOLDEN_0_1_4.path(&format!("node-{id}/groups"));
+        let segment = fs::read(groups.join("log-0000000000000005.seg")).unwrap();
+        let journal = fs::read(groups.join("state/0.jnl")).unwrap();
+        assert_is_reused(&segment);
+        // In CBOR, `0x60 + n` begins a text of `n` bytes, and `0xbf` a map.
+        assert!(contains(&segment, b"\x63Set\xbf\x63key\x63a17"), "a command by name");
+        assert!(contains(&journal, b"\x65Value\x65value"), "a stored response by name");
+
+        let files = groups.read_dir().unwrap().map(|file| file.unwrap().path());
+        let snapshots = files.filter(|file| file.extension().is_some_and(|kind| kind == "snap"));
+        let mut slots_with_pairs = 0;
+        for snapshot in snapshots.map(|file| fs::read(file).unwrap()) {
+            // A marker is the format 3 and a slot.
+            let [3, slot @ ..] = *snapshot.last_chunk::<9>().unwrap() else {
+                panic!("a snapshot is no marker")
+            };
+            let prefix = [&u64::from_le_bytes(slot).to_be_bytes()[..], &[Table::Data as u8]].concat();
+            slots_with_pairs += usize::from(contains(&journal, &prefix));
+        }
+        assert_eq!(slots_with_pairs, if id == 3 { 3 } else { 2 });
+    }
+}
+
+/// Checks that a segment has sector stamps, and that its last sector holds a stale record of an earlier segment.
+fn assert_is_reused(segment: &[u8]) {
+    let number_at = |at: usize| u32::from_le_bytes(segment[at..][..4].try_into().unwrap());
+    assert_eq!(number_at(SEGMENT_FEATURES_AT), 1, "the segment has no stamps");
+    // A stamp is the last 8 bytes of a sector. It begins with the complement of the number of the segment that wrote the sector.
+    let last_writer = !number_at(segment.len() - 8);
+    assert!((1..number_at(SEGMENT_NUMBER_AT)).contains(&last_writer), "{last_writer}");
+    assert!(String::from_utf8_lossy(&segment[segment.len() - 512..]).contains("stale stale"));
+}
+
+/// Reads the data and the backup of a release with idempotency keys. `check` gets node 4, which then runs in this process.
+async fn read_with_keys(golden: &Golden, check: impl AsyncFnOnce(&Fleet<Disk<Range>>)) {
+    let cluster = read_data(golden).await;
     (1..=3).for_each(|id| cluster.start(id));
     let fleet = start_in_process(&cluster).await;
     // Request 1 is in the snapshot of the group, and request 2 in its log. The pair was deleted after each.
@@ -156,6 +224,7 @@ async fn the_data_and_the_backup_of_0_1_3_are_read() {
         fleet.group(FIRST).propose_for_client(Some(id), set()).await.unwrap();
         fleet.group(FIRST).propose_with_key(key, set()).await.unwrap();
     }
+    check(&fleet).await;
     fleet.abort().await;
     assert_eq!(
         cluster.send_or("GET /kv/a-once", "", Some("no_key")).await,
@@ -167,29 +236,29 @@ async fn the_data_and_the_backup_of_0_1_3_are_read() {
     let has_copies_and_token = async |cluster: Cluster| {
         assert_eq!(settled_placement(&cluster, 101).await["copies"], 3);
         let tokens = cluster.send("POST /v1/admin/list-tokens", "{}").await;
-        assert!(tokens.contains("groups:17"), "{tokens}");
+        assert!(tokens.contains(&format!("groups:{}", golden.last)), "{tokens}");
     };
     has_copies_and_token(cluster).await;
-    has_copies_and_token(read_backup("0.1.3").await).await;
+    has_copies_and_token(read_backup(golden).await).await;
 }
 
-/// Four nodes were killed. The catalog and each range have a snapshot with sessions, and later entries in the log. Group 21 was
+/// Four nodes were killed. The catalog and each range have a snapshot with sessions, and later entries in the log. The middle range was
 /// moving to node 4, which was down. The cluster has an access token. Returns the cluster, stopped.
-async fn read_data(release: &str) -> Cluster {
+async fn read_data(golden: &Golden) -> Cluster {
     let cluster = Cluster::stopped();
     for id in NODES {
-        copy_golden(&golden(&format!("data-{release}/node-{id}")), &cluster.data(id));
+        copy_golden(&golden.path(&format!("node-{id}")), &cluster.data(id));
     }
     // The second start reads what the first one has changed.
     for start in ["first", "second"] {
         NODES.into_iter().for_each(|id| cluster.start(id));
-        has_the_keys(&cluster, 18).await;
+        has_the_keys(&cluster, golden, 18).await;
         let placements = [
             json!({"voters": [1, 2, 3], "learners": [], "preferred": 1}),
             json!({"voters": [2, 3, 4], "learners": [], "preferred": 2}),
             json!({"voters": [3], "learners": [4], "preferred": null}),
         ];
-        for ((letter, id), placement) in RANGES.into_iter().zip(placements) {
+        for ((letter, id), placement) in golden.ranges().into_iter().zip(placements) {
             assert_eq!(settled_placement(&cluster, id).await, placement);
             // A stored session must not take the command of a restarted node for a repeat.
             for node in NODES {
@@ -203,17 +272,17 @@ async fn read_data(release: &str) -> Cluster {
     cluster
 }
 
-/// The backup of that cluster, from before its last writes and the move of group 21.
-async fn read_backup(release: &str) -> Cluster {
+/// The backup of that cluster, from before its last writes and the move of the middle range.
+async fn read_backup(golden: &Golden) -> Cluster {
     let cluster = Cluster::new(Path::new(PROGRAM)).await;
     cluster.start(4);
     cluster.run(&["member", "promote", "4"]).await;
-    let backup = golden(&format!("data-{release}/backup"));
+    let backup = golden.path("backup");
     cluster.run(&["group", "restore", "--from", backup.to_str().unwrap()]).await;
-    has_the_keys(&cluster, 15).await;
-    assert_eq!(settled_placement(&cluster, 21).await["voters"], json!([1, 2, 3]));
+    has_the_keys(&cluster, golden, 15).await;
+    assert_eq!(settled_placement(&cluster, golden.middle).await["voters"], json!([1, 2, 3]));
     assert_eq!(
-        settled_placement(&cluster, 17).await,
+        settled_placement(&cluster, golden.last).await,
         json!({"voters": [3], "learners": [4], "preferred": null})
     );
     cluster
@@ -224,6 +293,7 @@ async fn read_backup(release: &str) -> Cluster {
 fn command_lines_of_releases_work() {
     accepts_all_of(include_str!("golden/commands-0.1.2.txt"));
     accepts_all_of(include_str!("golden/commands-0.1.3.txt"));
+    accepts_all_of(include_str!("golden/commands-0.1.4.txt"));
 }
 
 fn accepts_all_of(released: &str) {
@@ -263,10 +333,6 @@ async fn use_keys_and_placement(fleet: &Fleet<Disk<Range>>) -> [Result<(), Group
     ]
 }
 
-fn golden(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
-}
-
 /// Copies a golden directory, and appends the zeroes that its log segments leave out.
 fn copy_golden(golden: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
@@ -286,8 +352,8 @@ fn copy_golden(golden: &Path, to: &Path) {
 }
 
 /// Each range has the keys with the numbers below `end`. Those with the number 0 were deleted.
-async fn has_the_keys(cluster: &Cluster, end: u64) {
-    for (letter, group) in RANGES {
+async fn has_the_keys(cluster: &Cluster, golden: &Golden, end: u64) {
+    for (letter, group) in golden.ranges() {
         assert_eq!(cluster.send(&format!("GET /range/{letter}"), "").await, group.to_string());
         for number in 0..=end {
             let found = cluster.send_or(&format!("GET /kv/{letter}{number}"), "", Some("no_key")).await;
