@@ -8,3 +8,5 @@ mod v0_1_1;
 mod v0_1_2;
 #[path = "v0_1_3/main.rs"]
 mod v0_1_3;
+#[path = "v0_1_4/main.rs"]
+mod v0_1_4;
