@@ -10,7 +10,7 @@ use quorate_server::api::{Done, MemberId, NewMember};
 use quorate_server::client::ClientError;
 use tokio::net::TcpListener;
 
-use crate::cluster::{Cluster, Server, quorate, stderr};
+use crate::cluster::{Cluster, Server, quorate, stderr, until};
 
 fn server(id: u64, dir: &Path) -> Server {
     Server::new(id, dir.join("data"))
@@ -45,6 +45,14 @@ async fn a_copied_data_directory() {
     let original = cluster.server(id);
     original.start();
     original.caught_up().await;
+
+    // So far, only the leader must have met this start. If the other follower met the copy first, it would refuse the original.
+    let node = original.status().await.node;
+    let start = format!("{} {} ", node.uid, node.incarnation);
+    for other in cluster.servers.iter().filter(|server| server.id != id) {
+        let starts = || fs::read_to_string(other.data.join("starts")).unwrap_or_default();
+        until("each member has met the original", async || starts().contains(&start)).await;
+    }
     copy.start();
     assert_eq!(copy.ended().await, Some(3));
     cluster.put("k", "v").await;
@@ -186,7 +194,8 @@ async fn a_removed_node_and_its_number() {
     again.start();
     again.status().await;
     let member = cluster.server(leader).peer_addr.clone();
-    let said = again.fails(1, &["join", &member]).await;
+    // Without a timeout, the command would give up on a busy node after two seconds.
+    let said = again.fails(1, &["join", &member, "--timeout", "50"]).await;
     assert!(said.contains("ids are never used again"), "{said}");
 }
 

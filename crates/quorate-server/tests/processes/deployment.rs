@@ -7,7 +7,7 @@ use quorate_server::client::{Client, Consistency};
 use tempfile::TempDir;
 use tokio::process::Child;
 
-use crate::cluster::{LONG, captured, free_address, program, quorate, signal, stderr, until};
+use crate::cluster::{LONG, captured, found, free_address, program, quorate, signal, stderr, until};
 
 const COMPOSE: &str = include_str!("../../../../deploy/compose.yaml");
 const KUBERNETES: &str = include_str!("../../../../deploy/kubernetes.yaml");
@@ -19,8 +19,12 @@ fn start(id: usize, arguments: &str) -> Child {
     program(&arguments).env("QUORATE_LOG", "warn").stdout(Stdio::null()).stderr(log).spawn().unwrap()
 }
 
+/// Waits until the membership is not joint, and returns its voters.
+///
+/// A joint membership already lists the third voter, but still needs both others. If a test wiped one of those, the quorum would be lost.
 async fn voters(client: &Client) -> Vec<NodeId> {
-    let members = client.status(true).await.unwrap().members.members;
+    let uniform = async || Some(client.status(true).await.unwrap().members).filter(|listed| !listed.joint);
+    let members = found("the end of a membership change", uniform).await.members;
     members.iter().filter(|member| member.kind == MemberKind::Voter).map(|member| member.id).collect()
 }
 
