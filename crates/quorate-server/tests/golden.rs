@@ -1,7 +1,8 @@
 //! Commands, responses and snapshots of the key-value state as each version wrote them. `tests/golden` holds one file
 //! for each.
 //!
-//! To add the files of a new version, run `GOLDEN=1 cargo test -p quorate-server golden::`.
+//! To add the files of a new version, run `GOLDEN=1 cargo test -p quorate-server --test golden`.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

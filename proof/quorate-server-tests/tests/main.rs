@@ -4,14 +4,9 @@
 mod access;
 mod client;
 mod gathering;
-mod golden;
 mod http;
 mod leases;
-#[cfg(all(feature = "disk", feature = "testing"))]
 mod locks;
-#[cfg(all(feature = "disk", feature = "testing"))]
 mod operators;
-#[cfg(all(feature = "disk", feature = "testing"))]
 mod simulated;
-#[cfg(all(feature = "disk", feature = "testing"))]
 mod verify_groups;

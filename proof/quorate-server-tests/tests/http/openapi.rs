@@ -6,10 +6,10 @@ use super::*;
 
 /// The files with the routes of the server.
 const ROUTES: [(&str, &str); 4] = [
-    ("", include_str!("../../src/http/routes.rs")),
-    ("", include_str!("../../../quorate-service/src/http/routes.rs")),
-    ("/v1/admin", include_str!("../../../quorate-service/src/http/admin.rs")),
-    ("", include_str!("../../../quorate-service/src/http/page.rs")),
+    ("", include_str!("../../../../crates/quorate-server/src/http/routes.rs")),
+    ("", include_str!("../../../../crates/quorate-service/src/http/routes.rs")),
+    ("/v1/admin", include_str!("../../../../crates/quorate-service/src/http/admin.rs")),
+    ("", include_str!("../../../../crates/quorate-service/src/http/page.rs")),
 ];
 
 /// Files that only the page for browsers reads.
@@ -125,7 +125,9 @@ fn objects(value: &Value) -> Vec<&Value> {
 
 #[test]
 fn generators_can_make_a_client_of_the_description() {
-    let document: Value = serde_json::from_str(include_str!("../../src/http/openapi.json")).unwrap();
+    let document: Value =
+        serde_json::from_str(include_str!("../../../../crates/quorate-server/src/http/openapi.json"))
+            .unwrap();
     let resolved = |value: &Value| match value["$ref"].as_str() {
         Some(name) => document.pointer(&name[1..]).unwrap_or_else(|| panic!("no {name}")).clone(),
         None => value.clone(),
