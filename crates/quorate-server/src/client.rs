@@ -1,7 +1,7 @@
 //! Client for the HTTP API. It finds the leader, and sends a request until it is answered or the time is over. A write is
 //! applied once, however often it is sent.
 
-mod gather;
+pub(crate) mod gather;
 mod kept_lease;
 mod leases;
 mod lock;

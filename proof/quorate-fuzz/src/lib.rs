@@ -18,6 +18,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 #![forbid(unsafe_code)]
 
+pub mod batch;
+pub mod codec;
 pub mod conversation;
 pub mod family;
 pub mod input;
@@ -69,6 +71,12 @@ pub const TARGETS: &[Target] = &[
     target("node_entries", node::entries, 8 * MIB, 1000),
     target("server_config", server::config, MIB, 300),
     target("server_request", server::request, MIB, 2000),
+    target("batch_request", batch::request, 4 * MIB, 2000),
+    target("batch_response", batch::response, MIB, 2000),
+    target("codec_value", codec::value, 4 * MIB, 500),
+    target("codec_json", codec::json, 4 * MIB, 500),
+    target("codec_state", codec::state, 8 * MIB, 200),
+    target("codec_versions", codec::versions, 4 * MIB, 30),
     target("family_forms", family::forms, MIB, 1000),
     target("family_chunk", family::chunk, MIB, 2000),
     target("conversation", conversation::run, 8 * MIB, 300),

@@ -65,6 +65,12 @@ pub fn seeds() -> Vec<Seed> {
     add("node_entries", [6, 9].map(|count| lengthened((0..count).map(node_entry))).to_vec());
     add("server_config", configs());
     add("server_request", requests());
+    add("batch_request", crate::batch::request_seeds());
+    add("batch_response", crate::batch::response_seeds());
+    add("codec_value", crate::codec::value_seeds());
+    add("codec_json", crate::codec::json_seeds());
+    add("codec_state", crate::codec::state_seeds());
+    add("codec_versions", plays(4));
     add("family_forms", forms());
     add("family_chunk", chunks());
     add("conversation", plays(12));

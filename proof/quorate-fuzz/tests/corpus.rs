@@ -71,7 +71,8 @@ targets! {
     wire_append wire_message wire_snapshot wire_hello wire_handshake wire_frames wire_call
     log_codec log_directory log_votes
     log_shared snapshot_file snapshot_content node_identity node_call node_groups node_entries server_config
-    server_request family_forms family_chunk conversation raft_handlers
+    server_request batch_request batch_response codec_value codec_json codec_state codec_versions
+    family_forms family_chunk conversation raft_handlers
 }
 
 #[test]

@@ -379,7 +379,7 @@ impl BatchOperation<'_> {
 }
 
 /// Splits the response to a batch into the status and the body for each operation.
-fn split(
+pub(crate) fn split(
     status: StatusCode,
     body: &Bytes,
     is_binary: bool,

@@ -1,7 +1,9 @@
-//! Request parsers of the server, for fuzzers.
+//! Parsers of the server and its client, for fuzzers.
 
 use axum::Json;
-use axum::http::Uri;
+use axum::http::{StatusCode, Uri};
+use bytes::Bytes;
+use quorate_node::sessions::RequestId;
 use quorate_service::extension::http::without_mark;
 use serde::de::DeserializeOwned;
 
@@ -11,6 +13,8 @@ use super::query::Params;
 use super::transaction::transaction_command;
 use super::watch::watched;
 use crate::api::{CasRequest, ErrorBody};
+use crate::binary_batch::{self, BatchWrite};
+use crate::client::gather;
 use crate::machine::{Command, Range};
 
 /// Parses the key to read, and whether the value may be stale. `None` if `uri` is not a valid URI.
@@ -42,6 +46,21 @@ pub fn transaction(bytes: &[u8]) -> Result<Command, ErrorBody> {
 /// The error response that the client would get.
 pub fn cas(bytes: &[u8]) -> Result<Command, ErrorBody> {
     cas_command(body::<CasRequest>(bytes)?).map_err(ApiError::body)
+}
+
+/// Parses a binary batch of writes.
+///
+/// # Errors
+/// The message that the client would get.
+pub fn batch_writes(body: &Bytes) -> Result<Vec<(RequestId, Command)>, String> {
+    let writes = binary_batch::decode_all::<(_, BatchWrite<'_>)>(body)?;
+    Ok(writes.into_iter().map(|(id, write)| (id, write.into_command(body))).collect())
+}
+
+/// Splits the binary response to a batch of `count` operations into their statuses and bodies. `None` if the client rejects it.
+pub fn batch_results(body: &Bytes, count: usize) -> Option<Vec<(u16, Bytes)>> {
+    let results = gather::split(StatusCode::OK, body, true, count)?;
+    Some(results.into_iter().map(|(status, body)| (status.as_u16(), body)).collect())
 }
 
 /// Parses any JSON body.
