@@ -224,7 +224,6 @@ verbs! {
     AwaitMove "await-move" &[Fleet],
     Balanced "balanced" &[Fleet],
     Serve "serve [within=<n>ms]" &[Fleet],
-    RunRelease "run-release <node> previous|current" &[Fleet],
     RaiseVersion "raise-version <node>" &[Fleet],
     Prompt "prompt" &[Fleet],
 }

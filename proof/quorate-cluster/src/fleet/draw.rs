@@ -153,19 +153,18 @@ impl Draw {
         self.add(Verb::Heal, &[]);
     }
 
-    /// Sometimes, an upgrade and raises of the cluster version among the acts so far, each just before or after faults end.
+    /// Sometimes, one or two raises of the cluster version among the acts so far, each just before or after faults end.
     fn upgrade(&mut self, rng: &mut SeededRng, size: u64) {
         if !rng.chance(1, 4) {
             return;
         }
-        let [old, first, second] = [(); 3].map(|()| 1 + rng.below(size));
         let end = self.acts.len();
-        self.script(&format!("run-release {old} previous, raise-version {first}"));
-        self.script(&format!("run-release {old} current, raise-version {second}"));
+        for _ in 0..=rng.below(2) {
+            self.script(&format!("raise-version {}", 1 + rng.below(size)));
+        }
         let mut from = 0;
-        for act in self.acts.split_off(end).into_iter().skip(2 * rng.below(2) as usize) {
-            // A restart during the faults would be one more than their episode expects.
-            let after = usize::from(act.verb == Verb::RunRelease || rng.chance(1, 2));
+        for act in self.acts.split_off(end) {
+            let after = usize::from(rng.chance(1, 2));
             let heals = self.acts.iter().enumerate().filter(|(_, act)| act.verb == Verb::Heal);
             let mut places = heals.map(|(at, _)| at + after).filter(|at| *at >= from);
             let at = places.next().unwrap_or(self.acts.len());

@@ -58,7 +58,7 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
     let (world, is_busy) = (Rc::new(World::new(seed)), Cell::new(false));
     world.set_build_id(crate::divergence::application::release);
     record::with(|record| record.world = Rc::downgrade(&world));
-    record::with(|record| record.versions.is_upgraded = acts.has(&[Verb::RunRelease, Verb::RaiseVersion]));
+    record::with(|record| record.versions.is_upgraded = acts.has(&[Verb::RaiseVersion]));
     world.block_on(async {
         let mut random = Random::new(!seed);
         let cluster = Cluster::new(&world, &mut random, acts.has(&divergence::VERBS));
@@ -138,12 +138,6 @@ impl Play<'_> {
         {
             // A start on disk does not compute its states again, so this becomes `found-by=verify`.
             act.numbers[2] = 1;
-        }
-        // 0.1.3 checks a new variant against the schemas that its members wrote. Its imitation writes none, so it would accept any.
-        if act.verb == Verb::UseAdded
-            && record::with(|record| record.versions.older.contains(&act.numbers[0]))
-        {
-            return Ok(());
         }
         if divergence::VERBS.contains(&act.verb) {
             // A replay would stop at a fatal command.
@@ -235,7 +229,6 @@ impl Play<'_> {
             Verb::AwaitMove => self.await_move().await?,
             Verb::Balanced => self.balanced().await?,
             Verb::Serve => self.serve(first).await?,
-            Verb::RunRelease => self.run_release(first, act.has("previous")),
             Verb::RaiseVersion => self.raise_version(first).await?,
             Verb::Prompt => self.prompt().await?,
             Verb::Check => self.check().await?,

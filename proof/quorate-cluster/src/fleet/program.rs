@@ -17,7 +17,7 @@ use crate::fleet::any_fleet::AnyFleet;
 use crate::fleet::clients::Job;
 use crate::fleet::on_disk::INJECTED;
 use crate::fleet::record::{self, count};
-use crate::fleet::version::{PREVIOUS, versions};
+use crate::fleet::version::versions;
 use crate::simulation::{MACHINE_IDS, address, name};
 
 pub(crate) const DATA: &str = "/data";
@@ -82,8 +82,6 @@ impl Program {
             None => builder,
         };
         let builder = if self.verifies_often { builder.verify_every(Some(VERIFY_EVERY)) } else { builder };
-        let is_older = versions(|versions| versions.older.contains(&machine));
-        let builder = if is_older { builder.report_cluster_version(PREVIOUS) } else { builder };
         let builder =
             if versions(|versions| versions.is_upgraded) { builder.begin_as_upgraded() } else { builder };
         let builder = if self.has_tls { builder.tls(tls_files()) } else { builder.insecure_peers() };

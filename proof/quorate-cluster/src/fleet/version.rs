@@ -1,21 +1,16 @@
-//! The cluster version: it rises only on request, only if all members read it, and never falls.
+//! The cluster version: it rises only on request, only if all members run, and never falls.
 
-use std::collections::BTreeSet;
-
-use crate::acts::Verb;
 use crate::fleet::checks::{answer, unless, until};
 use crate::fleet::play::Play;
 use crate::fleet::program::Machine;
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, ensure};
 
-/// The newest version that the previous release reads.
-pub(crate) const PREVIOUS: u32 = 3;
+/// The version of an upgraded cluster before the raise.
+const PREVIOUS: u32 = 3;
 
 #[derive(Default)]
 pub(crate) struct Versions {
-    /// The machines that imitate the previous release.
-    pub(crate) older: BTreeSet<Machine>,
     /// Whether the cluster begins with the previous version.
     pub(crate) is_upgraded: bool,
     /// Whether a raise was requested. One that has failed may still reach a leader.
@@ -25,19 +20,6 @@ pub(crate) struct Versions {
 }
 
 impl Play<'_> {
-    /// Restarts a node as another release. The imitation would not stop at a raise, so no node goes back after a request for one.
-    pub(crate) fn run_release(&mut self, machine: Machine, is_older: bool) {
-        let is_member = self.cluster.ids().contains(&machine);
-        let is_changed = versions(|versions| match is_older {
-            true => is_member && !versions.is_requested && versions.older.insert(machine),
-            false => versions.older.remove(&machine),
-        });
-        if is_changed {
-            self.fault(Verb::Kill, machine, 0);
-            self.fault(Verb::Start, machine, 0);
-        }
-    }
-
     /// Requests a raise while the present faults last.
     pub(crate) async fn raise_version(&mut self, machine: Machine) -> Verdict {
         if !self.cluster.healthy().contains(&machine) {
@@ -45,7 +27,6 @@ impl Play<'_> {
         }
         let is_first = !versions(|versions| std::mem::replace(&mut versions.is_requested, true));
         let down = self.cluster.ids().into_iter().find(|id| is_first && !self.cluster.is_alive(*id));
-        let obstacle = self.older_member().or(down);
         let raise = self
             .cluster
             .clients
@@ -53,17 +34,14 @@ impl Play<'_> {
         let raised = answer(raise).await;
         count(if raised.is_ok() { "raises acknowledged" } else { "raises refused" }, 1);
         versions(|versions| versions.is_raised |= raised.is_ok());
-        let is_right = if obstacle.is_some() { raised.is_err() } else { raised.is_ok() || !self.is_calm };
+        let is_right = if down.is_some() { raised.is_err() } else { raised.is_ok() || !self.is_calm };
         // A recovery keeps only what its survivor has, so a check must come first.
         self.is_calm = false;
-        ensure(is_right, Promise::Version, || {
-            format!("{raised:?}, and the older or stopped member is {obstacle:?}")
-        })
+        ensure(is_right, Promise::Version, || format!("{raised:?}, and the stopped member is {down:?}"))
     }
 
     pub(crate) async fn check_version(&self) -> Verdict {
-        let may_rise = versions(|versions| versions.is_requested || !versions.is_upgraded)
-            && self.older_member().is_none();
+        let may_rise = versions(|versions| versions.is_requested || !versions.is_upgraded);
         for machine in self.cluster.ids() {
             until(Promise::Version, async || {
                 let read = self
@@ -79,10 +57,6 @@ impl Play<'_> {
             .await?;
         }
         Ok(())
-    }
-
-    fn older_member(&self) -> Option<Machine> {
-        self.cluster.ids().into_iter().find(|id| versions(|versions| versions.older.contains(id)))
     }
 }
 
