@@ -110,7 +110,8 @@ impl MainGroup {
         let seed_addrs =
             || options.members.iter().filter(|addr| **addr != local.member().peer_addr).cloned().collect();
 
-        let peers = Arc::new(Peers::new(transport, local.timeouts().election_max, options.reported_version));
+        let peers =
+            Arc::new(Peers::new(transport, local.timeouts().election_max, options.imitates_unsupported));
         let leadership = Arc::new(Leadership::new(local.clone(), peers.clone(), limits.learner_lag));
         let (me, leader, others) = (|| local.clone(), || leadership.clone(), || peers.clone());
         let foreign_nodes = Arc::new(ForeignNodes::new(me(), others(), parts.reports, seed_addrs()));

@@ -9,48 +9,51 @@ use quorate_node::{AlarmKind, Builder, Node, NodeId, recover, restore};
 
 use crate::common::{Place, Words, fleet, refused, until, within, words, world};
 
+type Release = fn(Builder) -> Builder;
+const CURRENT: Release = std::convert::identity;
+const UNSUPPORTED: Release = Builder::imitate_unsupported_release;
+
 #[track_caller]
 pub(crate) fn assert_says(error: impl ToString, text: &str) {
     assert!(error.to_string().contains(text), "{}", error.to_string());
 }
 
-async fn restart_as(place: &Place, nodes: &mut [Node<Words>], id: NodeId, version: u32) {
+async fn restart_as(place: &Place, nodes: &mut [Node<Words>], id: NodeId, release: Release) {
     let node = &mut nodes[id as usize - 1];
     node.shutdown().await;
-    *node = place.start(place.builder(id).report_cluster_version(version)).await;
-    words(node).await;
+    *node = place.start(release(place.builder(id))).await;
 }
 
 fn has_alarm(node: &Node<Words>) -> bool {
     let mut alarms = node.status().alarms.into_iter();
     alarms.any(|alarm| {
-        alarm.kind == AlarmKind::MixedVersions && alarm.text.contains("node 3 runs Quorate 0.1.2")
+        alarm.kind == AlarmKind::MixedVersions && alarm.text.contains("node 3 runs Quorate 0.1.3")
     })
 }
 
 #[tokio::test(crate = "world")]
-async fn a_raise_needs_every_member_and_then_keeps_older_nodes_out() {
+async fn a_raise_needs_every_member() {
     let place = Place::new();
-    let mut nodes = place.cluster_of(2, Builder::begin_as_upgraded).await;
-    let joining = |id| place.builder(id).report_cluster_version(3).join_as_learner(place.addr(1));
-    let third = place.start(joining(3).log_only()).await;
-    assert_says(nodes[1].raise_cluster_version().await.unwrap_err(), "node 3 reads cluster version 3");
+    let nodes = place.cluster_of(2, Builder::begin_as_upgraded).await;
+    let third = place.start(place.builder(3).join_as_learner(place.addr(1)).log_only()).await;
     third.shutdown().await;
     assert_says(nodes[1].raise_cluster_version().await.unwrap_err(), "node 3 does not report");
-    let third = place.restart(3).await;
-    restart_as(&place, &mut nodes, 1, 3).await;
-    nodes[0].transfer_leader(1).await.unwrap();
+
+    let third = place.start(place.builder(3).imitate_unsupported_release()).await;
+    World::pass(Duration::from_secs(2)).await;
     for node in &nodes {
-        assert_says(node.raise_cluster_version().await.unwrap_err(), "node 1 reads cluster version 3");
+        assert_says(node.raise_cluster_version().await.unwrap_err(), "node 3 runs Quorate 0.1.3");
         assert_eq!(node.cluster_version(), 3);
     }
-    restart_as(&place, &mut nodes, 1, 4).await;
+    third.shutdown().await;
+
+    let third = place.restart(3).await;
+    World::pass(Duration::from_secs(2)).await;
     nodes[1].raise_cluster_version().await.unwrap();
     until(|| nodes.iter().chain([&third]).all(|node| node.cluster_version() == 4)).await;
     assert_says(third.prometheus(), "quorate_cluster_version 4");
     third.shutdown().await;
     nodes[1].raise_cluster_version().await.expect("a repetition asks no member");
-    assert_says(refused(joining(4)).await, "node 4 reads cluster version 3, and 4 is needed");
 }
 
 #[tokio::test(crate = "world")]
@@ -69,10 +72,14 @@ async fn the_version_survives_a_restore_and_a_recovery() {
 
 #[tokio::test(crate = "world")]
 async fn an_unsupported_release_neither_joins_nor_is_joined() {
-    for (first, second, text) in [(4, 2, "node 2 runs Quorate 0.1.2"), (2, 4, "runs Quorate 0.1.2")] {
+    for (first, second, text) in
+        [(CURRENT, UNSUPPORTED, "node 2 runs Quorate 0.1.3"), (UNSUPPORTED, CURRENT, "runs Quorate 0.1.3")]
+    {
         let place = Place::new();
-        let node = place.start(place.builder(1).report_cluster_version(first).bootstrap()).await;
-        assert_says(refused(place.builder(2).report_cluster_version(second).join(place.addr(1))).await, text);
+        let node = place.start(first(place.builder(1)).begin_as_upgraded().bootstrap()).await;
+        let error = refused(second(place.builder(2)).join(place.addr(1))).await;
+        assert_says(&error, text);
+        assert_says(&error, "to 0.1.4 first");
         assert_eq!(node.members().members.len(), 1);
     }
 }
@@ -82,11 +89,11 @@ async fn an_unsupported_minority_raises_an_alarm_and_does_not_lead_and_a_majorit
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
     World::pass(Duration::from_secs(2)).await;
-    restart_as(&place, &mut nodes, 3, 2).await;
+    restart_as(&place, &mut nodes, 3, UNSUPPORTED).await;
     until(|| nodes[..2].iter().all(has_alarm)).await;
     assert_says(nodes[0].transfer_leader(3).await.unwrap_err(), "no longer supported");
-    assert_says(nodes[2].propose("old".into()).await.unwrap_err(), "node 3 runs Quorate 0.1.2");
-    assert_says(nodes[2].read(|_| ()).await.unwrap_err(), "node 3 runs Quorate 0.1.2");
+    assert_says(nodes[2].propose("old".into()).await.unwrap_err(), "node 3 runs Quorate 0.1.3");
+    assert_says(nodes[2].read(|_| ()).await.unwrap_err(), "node 3 runs Quorate 0.1.3");
 
     // Only node 3 has the last entry, so only node 3 could win an election.
     nodes[1].abort().await;
@@ -95,13 +102,14 @@ async fn an_unsupported_minority_raises_an_alarm_and_does_not_lead_and_a_majorit
     nodes[1] = place.restart(2).await;
     World::pass(Duration::from_secs(5)).await;
     assert_eq!((nodes[2].status().leader, has_alarm(&nodes[1])), (None, true));
-    restart_as(&place, &mut nodes, 3, 3).await;
+    restart_as(&place, &mut nodes, 3, CURRENT).await;
+    words(&nodes[2]).await;
     assert!(!has_alarm(&nodes[1]));
 
-    nodes[0] = place.start(place.builder(1).report_cluster_version(2)).await;
+    nodes[0] = place.start(place.builder(1).imitate_unsupported_release()).await;
     nodes[2].abort().await;
-    nodes[2] = place.start(place.builder(3).report_cluster_version(2)).await;
-    assert_says(within(nodes[1].stopped()).await, "a majority of the voters, [1, 3], runs Quorate 0.1.2");
+    nodes[2] = place.start(place.builder(3).imitate_unsupported_release()).await;
+    assert_says(within(nodes[1].stopped()).await, "a majority of the voters, [1, 3], runs Quorate 0.1.3");
 }
 
 #[tokio::test(crate = "world")]
@@ -109,7 +117,7 @@ async fn a_new_node_is_not_blamed_for_the_release_of_a_removed_member_with_its_i
     let place = Place::new();
     let mut nodes = place.cluster(3).await;
     World::pass(Duration::from_secs(2)).await;
-    restart_as(&place, &mut nodes, 3, 2).await;
+    restart_as(&place, &mut nodes, 3, UNSUPPORTED).await;
     until(|| nodes[..2].iter().all(has_alarm)).await;
     nodes[2].shutdown().await;
     nodes[0].remove(3).await.unwrap();

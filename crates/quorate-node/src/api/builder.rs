@@ -60,8 +60,8 @@ pub struct Builder {
     pub(crate) stops_serving_if_diverged: bool,
     /// Whether the state is the catalog of a fleet.
     pub(crate) has_groups: bool,
-    /// Set by tests that imitate an older release.
-    pub(crate) reported_version: Option<u32>,
+    /// Set by tests that imitate an unsupported release.
+    pub(crate) imitates_unsupported: bool,
     pub(crate) begins_as_upgraded: bool,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::TlsFiles>,
@@ -125,7 +125,7 @@ impl Builder {
             verify_every: Some(Duration::from_secs(3600)),
             stops_serving_if_diverged: false,
             has_groups: false,
-            reported_version: None,
+            imitates_unsupported: false,
             begins_as_upgraded: false,
             #[cfg(feature = "tls")]
             tls: None,
@@ -189,10 +189,10 @@ impl Builder {
         self
     }
 
-    /// Responds to questions about its version like a release that reads only this cluster version. For tests; not a stable API.
+    /// Rejects the requests by which other nodes recognize a supported release. For tests; not a stable API.
     #[doc(hidden)]
-    pub fn report_cluster_version(mut self, version: u32) -> Self {
-        self.reported_version = Some(version);
+    pub fn imitate_unsupported_release(mut self) -> Self {
+        self.imitates_unsupported = true;
         self
     }
 

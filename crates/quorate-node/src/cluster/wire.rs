@@ -53,7 +53,7 @@ pub(crate) enum PeerRequest {
     HasSpace,
     /// Ask for the time since the node was started, to measure the drift of its clock or to check that it responds.
     Clock,
-    /// Ask whether the settings say that the node is log-only, if it is. For 0.1.3, any response also confirms that it reads settings.
+    /// Ask whether the settings say that the node is log-only, if it is.
     ReadsSettings,
     /// Ask the leader which entries all members with a state hold.
     PurgeWatermark,
@@ -63,7 +63,7 @@ pub(crate) enum PeerRequest {
     HoldsState,
     /// Ask the node to send its state to a member, when it has applied this index. It responds after the transfer.
     SendState { to: NodeId, applied: u64 },
-    /// Ask whether the node knows a cluster time. Only 0.1.2 sends a time along, which is ignored.
+    /// Ask whether the node knows a cluster time. The field is always `None`, and remains a part of the encoding.
     Time(Option<TimeBroadcast>),
     /// Ask the leader for a timestamp for the groups of a fleet.
     GroupStamp,

@@ -197,7 +197,6 @@ pub(crate) enum NetworkEvent {
 impl Links {
     pub(crate) fn new(inner: UntypedNode, unreachable: Arc<UnreachableNodes>) -> Self {
         Self {
-            // This comes first: if 0.1.3 has a link, and its snapshot is rejected, it sends only parts on that link, which are refused.
             snapshots: inner.peers.accept_snapshots(),
             snapshot_events: mpsc::unbounded_channel(),
             installing: BTreeMap::new(),

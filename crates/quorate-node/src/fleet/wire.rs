@@ -17,8 +17,7 @@ use crate::state::response::EncodedResponse;
 /// The version of the messages.
 pub(crate) const PROTOCOL: u8 = 1;
 
-/// This bit in the number of a call asks a follower to pass the call on to its leader. A node of 0.1.3 only repeats it in its refusal,
-/// whereas it would end the stream after an unknown request.
+/// This bit in the number of a call asks a follower to pass the call on to its leader.
 pub(crate) const PASS_ON: u64 = 1 << 63;
 
 /// The message of the transport's error `NotStored` that means [`ReplicaResponse::NO_SPACE`]. Senders compare it, so it cannot change.
@@ -138,7 +137,7 @@ impl LinkResponse {
     /// Precedes each [`CoalescedHeartbeat`](Self::CoalescedHeartbeat) of a node whose disk is full. No request has the number 0.
     pub(crate) const DISK_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::NO_SPACE };
 
-    /// The same for a node that loads states, and for a disk that hangs. A node of 0.1.3 ignores both.
+    /// The same for a node that loads states, and for a disk that hangs.
     pub(crate) const LOADING: Self = Self::Replica { number: 0, response: ReplicaResponse::Received };
     pub(crate) const DISK_HANGS: Self = Self::Replica { number: 0, response: ReplicaResponse::Refused };
 

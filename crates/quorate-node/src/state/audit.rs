@@ -328,10 +328,10 @@ impl<'a> Applying<'a> {
             return Err(StopReason::TooOld { index, version, reads }.into());
         }
         types.map_or(Ok(()), |types| types.before_apply(command))?;
-        let mut answer = apply()?;
+        let answer = apply()?;
         self.gate.responses.push((index, replica.schemes().entry_checksum(index, answer.checksum)));
         replica.audit().observer.get().inspect(|observe| observe(replica, at, command, &answer));
-        types.map_or(Ok(()), |types| types.after_apply(command, &mut answer))?;
+        types.map_or(Ok(()), |types| types.after_apply(command, &answer))?;
         Ok(answer)
     }
 

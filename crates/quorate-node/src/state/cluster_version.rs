@@ -34,7 +34,7 @@ pub(crate) const RAISE_FIRST: &str = ". In a cluster from 0.1.3, raise the clust
 pub(crate) struct ClusterVersion(pub(crate) u32);
 
 impl ClusterVersion {
-    /// Stands for releases 0.1.0 to 0.1.2, which are no longer supported as members.
+    /// Stands for releases 0.1.0 to 0.1.3, which report no version. It is below the version of every cluster, so none admits them.
     pub(crate) const UNSUPPORTED: Self = Self(2);
     pub(crate) const V3: Self = Self(3);
     pub(crate) const V4: Self = Self(4);
@@ -92,7 +92,7 @@ impl AppliedVersion {
 /// The cause and the remedy if `who` runs an unsupported release.
 pub(crate) fn unsupported(who: impl fmt::Display) -> String {
     format!(
-        "{who} runs Quorate 0.1.2 or older, which cannot share a cluster with this release; upgrade each such node to 0.1.3 first, or \
-         stop them all and start them with this release"
+        "{who} runs Quorate 0.1.3 or older, which cannot share a cluster with this release; upgrade each such node release by \
+         release to 0.1.4 first, or stop them all and start them with this release"
     )
 }

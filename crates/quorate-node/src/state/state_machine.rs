@@ -85,8 +85,7 @@ use crate::state::serde_snapshot::{self, Scratch};
 ///
 /// With [`BY_POSITION`](Self::BY_POSITION), and in a cluster from 0.1.3 until its version is raised, commands and responses have
 /// [`FORMAT`](Self::FORMAT). In postcard, the only legal change is a new variant at the end of an enum. Other changes are refused as above,
-/// except in a response that no member has given yet, and in data from before 0.1.3. During the upgrade from 0.1.3, a response with other
-/// names or positions gives `NoResponse`.
+/// except in a response that no member has given yet, and in data from before 0.1.3.
 ///
 /// # Example
 ///

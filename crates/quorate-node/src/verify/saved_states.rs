@@ -25,7 +25,7 @@ impl Verifier {
     /// be installed.
     ///
     /// The receiver's own alarm is not enough: a member that was down during a faulty upgrade has the last right state, and no alarm. A
-    /// sender that does not respond counts as undisputed, because releases before 0.1.3 do not know the query.
+    /// sender that does not respond counts as undisputed.
     pub(crate) async fn prepare_install(
         self: &Arc<Self>,
         group: Option<u64>,

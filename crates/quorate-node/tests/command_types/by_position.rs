@@ -1,4 +1,4 @@
-//! Data by position, and the data and members of release 0.1.3.
+//! Data by position, and the data of release 0.1.3.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::marker::PhantomData;
@@ -6,8 +6,9 @@ use std::net::IpAddr;
 
 use quorate_host::fs;
 use quorate_node::testing::{Program, TestCluster, World};
-use quorate_node::{Format, Node, NotAccepted, StateMachine};
+use quorate_node::{Format, Node, NodeId, NotAccepted, StateMachine};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use super::{
     Count, Data, Extended, First, Job, Moved, SECONDS, TimedJob, assert_refused, assert_too_new, code_in,
@@ -71,24 +72,38 @@ async fn released(place: &Place, orders: &[Order], takes_snapshot: bool) {
     fs::write(place.dir(1).join("commands"), COMMANDS).unwrap();
 }
 
-/// Leaves node 1 of a fleet with the record of 0.1.3.
-fn leave_released_fleet(place: &Place) {
-    let json = str::from_utf8(COMMANDS).unwrap().lines().nth(1).unwrap();
-    let json = json.replace(r#""has_groups":false"#, r#""has_groups":true"#);
+/// Replaces the record of a stopped node with an edited one of 0.1.3.
+fn leave_released_record(place: &Place, id: NodeId, edit: impl FnOnce(&mut Value)) {
+    let mut record: Value = str::from_utf8(COMMANDS).unwrap().lines().nth(1).unwrap().parse().unwrap();
+    record["node"] = id.into();
+    edit(&mut record);
+    let json = record.to_string();
     let file = format!("{:08x}\n{json}\n", crc32c::crc32c(json.as_bytes()));
-    fs::write(place.dir(1).join("commands"), file.as_bytes()).unwrap();
-    fs::remove_file(place.dir(1).join("examples")).unwrap();
+    fs::write(place.dir(id).join("commands"), file.as_bytes()).unwrap();
+    fs::remove_file(place.dir(id).join("examples")).unwrap();
 }
 
-/// Two voters, beside one with 0.1.3 that is down.
-async fn beside_released<S: StateMachine + Clone>(place: &Place, state: S) -> [Node<S>; 2] {
-    released(place, &[], false).await;
-    let old = place.builder(1).report_cluster_version(3).start(Bank::default()).await.unwrap();
-    let join = |id| place.builder(id).join(place.addr(1)).start(state.clone());
-    let new = [join(2).await.unwrap(), join(3).await.unwrap()];
-    old.shutdown().await;
-    assert_eq!(fs::read(place.dir(1).join("commands")).unwrap(), COMMANDS);
-    new
+/// Leaves node 1 of a fleet with the record of 0.1.3.
+fn leave_released_fleet(place: &Place) {
+    leave_released_record(place, 1, |record| record["program"]["has_groups"] = true.into());
+}
+
+/// Stops three voters, leaves them with records of 0.1.3, and starts nodes 2 and 3 with this state.
+async fn upgrade_two_of_three<S: StateMachine + Clone>(place: &Place, state: S) -> [Node<S>; 2] {
+    let first = place.builder(1).bootstrap().begin_as_upgraded().start(Bank::default()).await.unwrap();
+    let join = |id| place.builder(id).join(place.addr(1)).start(Bank::default());
+    let nodes = [first, join(2).await.unwrap(), join(3).await.unwrap()];
+    World::pass(SECONDS).await;
+
+    for (id, node) in (1..).zip(nodes) {
+        node.shutdown().await;
+        let others = (1..=3).filter(|other| *other != id);
+        let members = others.map(|other| (other.to_string(), json!({"incarnation": 1, "program": null})));
+        leave_released_record(place, id, |record| record["members"] = members.collect());
+    }
+
+    let start = |id| place.builder(id).start(state.clone());
+    [start(2).await.unwrap(), start(3).await.unwrap()]
 }
 
 fn all_orders() -> [Order; 4] {
@@ -99,30 +114,30 @@ fn all_orders() -> [Order; 4] {
 #[tokio::test(crate = "world")]
 async fn unchanged_types_are_not_refused_while_a_released_member_is_down() {
     let places = [Place::new(), Place::new()];
-    let [postcard, _other] = beside_released(&places[0], Bank::default()).await;
-    let [json, _other] = beside_released(&places[1], Silent::<Order, true>(PhantomData)).await;
+    let [postcard, _other] = upgrade_two_of_three(&places[0], Bank::default()).await;
+    let [json, _other] = upgrade_two_of_three(&places[1], Silent::<Order, true>(PhantomData)).await;
     for order in all_orders() {
         postcard.propose(order.clone()).await.unwrap();
         json.propose(order).await.unwrap();
     }
+    let last = places[0].builder(1).start(Bank::default()).await.unwrap();
+    assert_eq!(last.read(|bank| bank.pairs.len()).await, Ok(1));
 }
 
 #[tokio::test(crate = "world")]
-async fn a_released_member_gets_no_command_that_it_would_misread() {
-    let places = [Place::new(), Place::new()];
-    let [node, _other] = beside_released(&places[0], Silent::<Changed>(PhantomData)).await;
-    let moved = |fee| Changed::Move { to: 1, from: 1, fee };
+async fn a_command_cannot_give_a_released_position_another_meaning() {
+    let place = Place::new();
+    let [node, _other] = upgrade_two_of_three(&place, Silent::<Changed>(PhantomData)).await;
+    let moved = Changed::Move { to: 1, from: 1, fee: 0 };
     for (command, cause) in
-        [(Changed::Add(1), "another type"), (Changed::Mul(1), "had `Sub`"), (moved(0), "`Move.")]
+        [(Changed::Add(1), "another type"), (Changed::Mul(1), "had `Sub`"), (moved, "`Move.")]
     {
         assert_refused(node.propose(command).await, cause);
     }
-    assert_too_new(node.propose(Changed::Many(vec![Some(Changed::Last)])).await);
-    let [node, _other] = beside_released(&places[1], Silent::<Changed, true>(PhantomData)).await;
-    node.propose(moved(0)).await.unwrap();
-    for command in [Changed::Last, Changed::Mul(1), moved(1), Changed::Many(vec![Some(moved(1))])] {
-        assert_too_new(node.propose(command).await);
-    }
+
+    // A new position does not wait for node 1. That member compares its program when it starts.
+    node.propose(Changed::Last).await.unwrap();
+    assert_refused(place.builder(1).start(Bank::default()).await, "cannot be read");
 }
 
 #[tokio::test(crate = "world")]
@@ -283,30 +298,6 @@ async fn the_replay_of_a_fleet_checks_released_positions() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_renamed_response_does_not_stop_a_majority_that_has_started() {
-    types! { enum Renamed { Granted, #[serde(rename = "Refused")] Denied } #[derive(Default)] struct Polite { pairs: BTreeMap<(u8, u8), u8> } }
-    bank!(Polite Renamed);
-    let place = Place::new();
-    let [two, three] = beside_released(&place, Polite::default()).await;
-    assert_refused(two.propose(Order::Add(1)).await, "other names or positions");
-    World::pass(SECONDS).await;
-    assert_eq!((two.read(|_| ()).await, three.read(|_| ()).await), (Ok(()), Ok(())));
-}
-
-#[tokio::test(crate = "world")]
-async fn a_released_member_gets_no_json_of_another_type() {
-    types! { enum Texts { Add(String), Sub(u64), Move(u8), Many(bool), At } }
-    let place = Place::new();
-    let [node, _other] = beside_released(&place, Silent::<Texts, true>(PhantomData)).await;
-    for command in
-        [Texts::Add("1.50".into()), Texts::Sub(1 << 63), Texts::Move(1), Texts::Many(true), Texts::At]
-    {
-        assert_too_new(node.propose(command).await);
-    }
-    node.propose(Texts::Sub(1)).await.unwrap();
-}
-
-#[tokio::test(crate = "world")]
 async fn a_request_id_with_other_bytes_is_refused_and_a_retry_is_not() {
     types! { #[serde(from = "Listed", into = "Listed")] struct Tags(HashSet<u8>); struct Listed(Vec<u8>); }
     types! { struct Pay(Vec<u8>, HashSet<u8>, HashMap<u8, u8>, Tags); }
@@ -352,16 +343,6 @@ async fn a_response_that_normalizes_does_not_end_the_way_back() {
     assert_refused(node.propose("Ann".into()).await, "does not read back");
     World::pass(SECONDS).await;
     assert_eq!(node.cluster_version(), 3);
-}
-
-#[tokio::test(crate = "world")]
-async fn a_caller_does_not_misread_the_response_of_a_released_leader() {
-    let place = Place::new();
-    released(&place, &[], false).await;
-    let _old = place.builder(1).report_cluster_version(3).start(Bank::default()).await.unwrap();
-    let new = place.builder(2).join(place.addr(1)).start(Lenient::default()).await.unwrap();
-    assert_refused(new.propose(Order::Add(1)).await, "had `Denied`");
-    assert_eq!(new.read(|bank| bank.pairs.len()).await, Ok(1));
 }
 
 #[tokio::test(crate = "world")]

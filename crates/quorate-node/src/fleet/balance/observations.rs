@@ -19,7 +19,7 @@ use crate::leadership::Lasting;
 /// its snapshot does not fit, and would otherwise begin again at once.
 const REPORT_TIMEOUTS: u32 = 20;
 
-/// What a node tells the balancer besides its status. A node of 0.1.3 tells none of this.
+/// What a node tells the balancer besides its status.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct BalanceReport {
     pub(crate) space: SpaceReport,

@@ -94,8 +94,7 @@ enum FleetQuery {
     Balance,
     Availability,
     Replica(GroupId),
-    /// `is_stale` is always false, but 0.1.3 requires the field. 0.1.2 names no generation, and gets no response: it would take the
-    /// extras for a part of the state.
+    /// `is_stale` is always false, but 0.1.4 requires the field.
     State {
         group: GroupId,
         is_stale: bool,

@@ -333,7 +333,7 @@ impl GroupReplica {
                     Err(refusal) => context.respond(requester, refusal),
                 }
             }
-            // Only 0.1.2 sends a snapshot in parts to a node that accepts streams.
+            // Supported releases send snapshots as streams. The variant only keeps its number on the wire.
             ReplicaRequest::Snapshot { .. } => context.respond(requester, ReplicaResponse::Refused),
             ReplicaRequest::Call(_) if requester.number & PASS_ON != 0 && !self.leads() => {
                 self.pass_on(context, requester, request)

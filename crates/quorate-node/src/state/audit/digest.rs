@@ -24,7 +24,7 @@ const RESPONSE_FIELDS: u64 = 0xffff;
 /// The same in the digest of a state.
 const STATE_FIELDS: u64 = 0xff_ffff;
 
-/// How a program computes its checksums. A member of 0.1.3 sends this back in its queries, so it cannot get further fields.
+/// How a program computes its checksums. Members send this back in their queries, and an older release would drop a new field.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schemes {
     /// The version of the checksums and, if they are by name, the program id.
