@@ -24,6 +24,9 @@ pub struct Hello {
     /// Earlier starts on the same data directory: for each, 8 bytes of `incarnation` (big-endian) and 16 of `boot`.
     #[prost(bytes = "bytes", tag = "9")]
     pub earlier_starts: ::prost::bytes::Bytes,
+    /// The sender's release of Quorate, such as "0.1.5". Empty up to 0.1.4.
+    #[prost(string, tag = "10")]
+    pub release: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeIdentity {

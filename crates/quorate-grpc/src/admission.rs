@@ -47,6 +47,8 @@ pub(crate) struct AcceptedConnection {
     pub(crate) purpose: ConnectionPurpose,
     /// The newest protocol version of both ends.
     pub(crate) protocol: u32,
+    /// See [`Introduction::release`].
+    pub(crate) release: Option<String>,
     /// Maximum message size that both ends accept, in bytes.
     pub(crate) message_size_max: usize,
     pub(crate) gate: Arc<CloseHandle>,
@@ -113,6 +115,7 @@ impl Admission {
             message_size_max: self.message_size_max,
             is_established: self.roster.is_established(),
             earlier_starts: self.earlier_starts.clone(),
+            release: Some(env!("CARGO_PKG_VERSION").to_owned()),
         };
         let mut hello = introduction.write();
         hello.features |= if self.roster.is_restored() { RESTORED } else { 0 };
@@ -378,6 +381,7 @@ impl Admission {
             peer,
             purpose,
             protocol,
+            release: other.release,
             message_size_max,
             gate,
             certificate,
@@ -535,12 +539,16 @@ pub(crate) struct Introduction {
     pub(crate) is_established: bool,
     /// See [`Roster::own_starts`].
     pub(crate) earlier_starts: Vec<NodeStart>,
+    /// The sender's release of Quorate, which is safe to log. Releases up to 0.1.4 name none.
+    pub(crate) release: Option<String>,
 }
 
 /// The bit of an established start among the features in a Hello.
 const ESTABLISHED: u64 = 1;
 /// The bit of [`Roster::is_restored`].
 const RESTORED: u64 = 2;
+/// Maximum length of the release in a Hello, in bytes. It leaves room for a commit hash as build metadata.
+const RELEASE_LEN_MAX: usize = 64;
 
 impl Introduction {
     pub(crate) fn write(self) -> wire::Hello {
@@ -566,6 +574,7 @@ impl Introduction {
             purpose: if self.purpose == ConnectionPurpose::Raft { 1 } else { 0 },
             message_size_max: u64::try_from(self.message_size_max).unwrap_or(u64::MAX),
             earlier_starts: self.earlier_starts.iter().flat_map(start_to_wire).collect(),
+            release: self.release.unwrap_or_default(),
         }
     }
 
@@ -597,8 +606,18 @@ impl Introduction {
             message_size_max: usize::try_from(hello.message_size_max).unwrap_or(usize::MAX),
             is_established: hello.features & ESTABLISHED != 0,
             earlier_starts: starts_from_wire(hello.earlier_starts).collect(),
+            release: release_from_wire(hello.release),
         })
     }
+}
+
+/// Keeps only a short text with the characters of a semantic version, so that a peer cannot forge or flood log lines.
+///
+/// Any other text counts as no release. It does not fail the handshake, because the protocol versions decide about compatibility.
+fn release_from_wire(release: String) -> Option<String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".+-".contains(&byte);
+    let is_valid = (1..=RELEASE_LEN_MAX).contains(&release.len()) && release.bytes().all(is_allowed);
+    is_valid.then_some(release)
 }
 
 fn start_to_wire(start: &NodeStart) -> impl Iterator<Item = u8> {

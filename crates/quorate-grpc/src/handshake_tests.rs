@@ -480,8 +480,35 @@ fn hello(id: u64, cluster: Option<u128>) -> wire::Hello {
         message_size_max: 1024,
         is_established: false,
         earlier_starts: Vec::new(),
+        release: None,
     };
     introduction.write()
+}
+
+#[tokio::test]
+async fn both_ends_learn_the_release_of_the_other() {
+    let dialer = Node::new(1).admission();
+    let listener = Node::new(2).admission();
+    let (dialing, listening) = meet(&dialer, Some(&tag(2)), &listener).await;
+    for (session, _connection) in [let_in(dialing), let_in(listening)] {
+        assert_eq!(session.release.as_deref(), Some(env!("CARGO_PKG_VERSION")));
+    }
+}
+
+#[tokio::test]
+async fn a_release_that_is_missing_or_unfit_for_a_log_is_ignored() {
+    let accepted_as = async |release: &str| {
+        let hello = wire::Hello { release: release.to_owned(), ..hello(1, Some(CLUSTER)) };
+        let listener = Node::new(2).admission();
+        let session = listener.judge_dialer(hello, &mut guarded(tokio::io::empty())).await.unwrap();
+        session.release.clone()
+    };
+    for release in ["0.1.5", "1.0.0-rc.1+04614506", &"1".repeat(64)] {
+        assert_eq!(accepted_as(release).await.as_deref(), Some(release));
+    }
+    for release in ["", "0.1.5\nERROR", "0.1.5 is down", "\u{1b}[2J", "0.1.\u{202e}5", &"1".repeat(65)] {
+        assert_eq!(accepted_as(release).await, None, "{release:?}");
+    }
 }
 
 #[test]

@@ -291,9 +291,10 @@ impl Peer {
             Err(_) => ConnectionSlot::Idle,
         };
         match result {
-            Ok(_) => {
+            Ok(link) => {
                 self.seen_alive();
-                self.change(Reachability::Up, &"");
+                let release = link.session.release.as_deref().unwrap_or("0.1.4 or older");
+                self.change(Reachability::Up, &format_args!("it runs Quorate {release}"));
             }
             Err(error) => {
                 let Some(inner) = self.inner.upgrade() else { return };
@@ -338,7 +339,7 @@ impl Peer {
         self.health.lock().has_logged_malformed = false;
         let (peer, address) = (&self.tag.node_id, &self.address);
         match new {
-            Reachability::Up => tracing::info!("peer {peer} at {address} is up"),
+            Reachability::Up => tracing::info!("peer {peer} at {address} is up: {reason}"),
             Reachability::Down => tracing::warn!("peer {peer} at {address} is down: {reason}"),
             Reachability::Refused(_) => {
                 tracing::warn!("handshake with peer {peer} at {address} refused: {reason}")

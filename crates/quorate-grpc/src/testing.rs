@@ -280,6 +280,7 @@ impl From<Hello> for Introduction {
             message_size_max: hello.message_size_max,
             is_established: false,
             earlier_starts: Vec::new(),
+            release: None,
         }
     }
 }

@@ -72,7 +72,8 @@ async fn a_peer_that_goes_and_comes_is_one_line_each() {
     network.append_entries(append(1, 1, 10), ttl()).await.unwrap();
     let up = lines.take();
     assert_eq!(up.len(), 1, "{up:?}");
-    assert!(up[0].contains(&format!("peer 2 at {address} is up")), "{up:?}");
+    let release = env!("CARGO_PKG_VERSION");
+    assert!(up[0].contains(&format!("peer 2 at {address} is up: it runs Quorate {release}")), "{up:?}");
     b.shutdown().await;
     dials = a.transport.metrics().dials.get();
     while a.transport.metrics().dials.get() < dials + 5 {
