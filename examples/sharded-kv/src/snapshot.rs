@@ -1,6 +1,6 @@
 //! The snapshot of a range, as a stream: the byte [`POSTCARD`], and the fields of [`InMemory`] in postcard.
 //!
-//! Releases up to 0.1.3 kept that struct in memory, and read these bytes too. So a cluster can be upgraded node by node. A new
+//! Releases up to 0.1.3 kept that struct in memory, so their snapshots and backups have this format. A new
 //! application would only write its rows one after the other.
 
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
