@@ -53,6 +53,14 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 /// Maximum time without progress in catching up before this node requests its promotion again.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 
+/// What a join does about the node's intent to vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum VoteIntent {
+    Unchanged,
+    /// Records the intent, unless the cluster has this node as a learner already.
+    UnlessMember,
+}
+
 /// Joins or bootstraps a cluster for this node.
 pub(crate) struct Joining {
     local: Arc<LocalMember>,
@@ -120,7 +128,12 @@ impl Joining {
     }
 
     /// Asks the members at these addresses to add this node to their cluster, and stores the cluster's id.
-    pub(crate) async fn join(&self, members: &[String], within: Duration) -> Result<(), JoinError> {
+    pub(crate) async fn join(
+        &self,
+        members: &[String],
+        intent: VoteIntent,
+        within: Duration,
+    ) -> Result<(), JoinError> {
         // No node is reached with a password in its address, and each attempt would log it.
         let hidden = |addr: String| if addr.contains('@') { HIDDEN.to_owned() } else { addr };
         let others: Vec<String> = members
@@ -132,7 +145,8 @@ impl Joining {
         if others.is_empty() {
             return Err(JoinError::SelfConnection { addr: self.local.member().peer_addr.clone() });
         }
-        let (addr, theirs) = self.ask_to_join(&others, within.min(self.local.timeouts().join)).await?;
+        let (addr, theirs) =
+            self.ask_to_join(&others, intent, within.min(self.local.timeouts().join)).await?;
         let adopted = adopt(self.local.identity(), theirs, false).await;
         let ours = adopted.map_err(|error| JoinError::Io { cause: error.to_string() })?;
         if ours != theirs {
@@ -146,6 +160,7 @@ impl Joining {
     async fn ask_to_join(
         &self,
         members: &[String],
+        intent: VoteIntent,
         within: Duration,
     ) -> Result<(String, ClusterId), JoinError> {
         let started = Instant::now();
@@ -175,7 +190,7 @@ impl Joining {
                 return Ok((addr, cluster));
             }
             let asked = Instant::now();
-            let cause = match self.join_at(&addr, deadline.saturating_duration_since(asked)).await {
+            let cause = match self.attempt(&addr, intent, deadline).await? {
                 Ok(Ok(cluster_id)) => return Ok((addr, cluster_id)),
                 Err(PeerCallError::Redirect(Redirect { leader: next, cause })) => {
                     // The named leader may be this node itself, if it led before it lost its disk.
@@ -209,6 +224,34 @@ impl Joining {
                 _ = timeout_at(deadline, backoff.wait()) => {}
             }
         }
+    }
+
+    /// Makes one attempt to join. The outer error is a failure of this node's disk.
+    async fn attempt(
+        &self,
+        addr: &str,
+        intent: VoteIntent,
+        deadline: Instant,
+    ) -> Result<Result<Joined, PeerCallError>, JoinError> {
+        let remaining = || deadline.saturating_duration_since(Instant::now()).min(ATTEMPT_MAX);
+
+        // An operator may have added this node as a learner during an earlier start, while the leader could not reach it. Its directory
+        // shows nothing of that, so it asks the leader. It must ask before the join request: afterwards it is a member in either case.
+        if intent == VoteIntent::UnlessMember && !self.is_joining().await {
+            match self.peers.is_member_at(addr, self.local.id(), remaining()).await {
+                Ok(false) => self.record_intent_to_vote().await?,
+                Ok(true) => {
+                    tracing::info!("this node was added as a learner, and stays one until it is promoted")
+                }
+                Err(PeerCallError::Unsupported(_)) => tracing::warn!(
+                    %addr,
+                    "a member with release 0.1.4 cannot tell whether this node was added as a learner; \
+                     if this node stays a learner and should vote, promote it"
+                ),
+                Err(failure) => return Ok(Err(failure)),
+            }
+        }
+        Ok(self.join_at(addr, remaining()).await)
     }
 
     /// Whether this node knows itself as a member.
@@ -324,8 +367,15 @@ impl Joining {
         })
     }
 
-    /// Stores whether this node [is joining](Self::is_joining).
-    pub(crate) async fn set_joining(&self, wanted: bool) -> io::Result<()> {
+    /// Stores that this node [is joining](Self::is_joining).
+    pub(crate) async fn record_intent_to_vote(&self) -> Result<(), JoinError> {
+        self.set_joining(true).await.map_err(|error| match self.local.lifecycle().stop_reason() {
+            Some(reason) => JoinError::Stopped(reason),
+            None => JoinError::Io { cause: error.to_string() },
+        })
+    }
+
+    async fn set_joining(&self, wanted: bool) -> io::Result<()> {
         let dir = self.data_dir.clone();
         self.local.change_directory(move || join_file::set_joining(&dir, wanted)).await
     }

@@ -32,6 +32,7 @@ use crate::api::metrics::Metrics;
 use crate::api::status::{Members, PeerCounters, QuorumStatus, Role, Status};
 use crate::api::time::Time;
 use crate::api::verification::{Divergence, RefillError, Refilled, Verification};
+use crate::joining::VoteIntent;
 use crate::node::start::RunningNode;
 use crate::node::subscription::Subscription;
 use crate::node::untyped::UntypedNode;
@@ -547,14 +548,19 @@ impl<S: StateMachine> Node<S> {
     /// [`JoinError`].
     pub async fn join(&self, members: &[String]) -> Result<(), JoinError> {
         let _pending = self.inner.joining.begin_promotion();
-        self.inner.joining.set_joining(true).await.map_err(|error| {
-            match self.inner.local.lifecycle().stop_reason() {
-                Some(reason) => JoinError::Stopped(reason),
-                None => JoinError::Io { cause: error.to_string() },
-            }
-        })?;
-        self.join_as_learner(members).await?;
-        self.inner.vote_when_ready(self.timeout.min(self.inner.local.timeouts().join)).await;
+        self.inner.joining.record_intent_to_vote().await?;
+        self.join_keeping_role(members).await
+    }
+
+    /// As [`join`](Self::join), but a node that was added as a learner stays one, as with [`Builder::join`]. For `quorate-service`; not a
+    /// stable API.
+    #[doc(hidden)]
+    pub async fn join_keeping_role(&self, members: &[String]) -> Result<(), JoinError> {
+        let _pending = self.inner.joining.begin_promotion();
+        self.inner.join(members, VoteIntent::UnlessMember, self.timeout).await?;
+        if self.inner.joining.is_joining().await {
+            self.inner.vote_when_ready(self.timeout.min(self.inner.local.timeouts().join)).await;
+        }
         Ok(())
     }
 
@@ -564,7 +570,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`JoinError`].
     pub async fn join_as_learner(&self, members: &[String]) -> Result<(), JoinError> {
-        self.inner.join(members, self.timeout).await
+        self.inner.join(members, VoteIntent::Unchanged, self.timeout).await
     }
 
     /// Adds a learner: a member that receives the log and does not vote. Works on any node; the leader decides.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::api::membership_change::MembershipChange;
+use crate::joining::VoteIntent;
 use crate::main_group::MainGroup;
 use crate::node::start::{RunningNode, open, open_identity};
 use crate::state::application::ApplicationState;
@@ -93,7 +94,7 @@ impl TestGroup {
 
     /// Joins node 1 as a learner.
     pub(crate) async fn joined(self) -> Self {
-        self.joining.join(&[builder(1).listen_addr], LONG).await.unwrap();
+        self.joining.join(&[builder(1).listen_addr], VoteIntent::Unchanged, LONG).await.unwrap();
         self
     }
 

@@ -99,6 +99,23 @@ async fn a_learner_stays_one_when_it_restarts_with_the_list_of_members() {
 }
 
 #[tokio::test(crate = "world")]
+async fn a_node_that_has_never_met_its_cluster_votes_only_if_it_was_not_added_as_a_learner() {
+    let place = Place::new();
+    let first = place.cluster(1).await.remove(0);
+    let added = place.start(place.builder(2).uninitialized().advertise_addr(place.addr(4))).await;
+    within(first.add_learner(2, added.member().clone())).await.unwrap();
+    assert_eq!(added.status().cluster_id, None, "the leader cannot reach that address");
+    within(added.abort()).await;
+    within(place.start(place.builder(3).uninitialized()).await.abort()).await;
+
+    // The start of a node without a cluster waits for its promotion, if it asks for one.
+    let _added = place.start(place.builder(2).join(place.addr(1))).await;
+    let _new = place.start(place.builder(3).join(place.addr(1))).await;
+    until(|| kind_of(&first, 3) == Some(MemberKind::Voter)).await;
+    assert_eq!(kind_of(&first, 2), Some(MemberKind::Learner));
+}
+
+#[tokio::test(crate = "world")]
 async fn a_node_that_is_not_promoted_says_why_and_completes_its_join_after_a_restart() {
     let place = Place::new();
     let mut nodes = vec![place.start(place.builder(1).zone("a").bootstrap()).await];

@@ -69,6 +69,8 @@ pub(crate) enum PeerRequest {
     GroupStamp,
     /// Ask a member to fetch that timestamp from the leader.
     RelayGroupStamp,
+    /// Ask the leader whether the caller, which has this id, is a member already. Unknown to 0.1.4.
+    IsMember { id: NodeId },
 }
 
 /// The response to a [`PeerRequest`]. Add new variants at the end.
@@ -102,6 +104,8 @@ pub(crate) enum PeerResponse {
     Time(TimeReply),
     /// The timestamp.
     GroupStamp(Result<Time, ProposeError>),
+    /// Whether the caller is a member.
+    IsMember(bool),
 }
 
 impl From<Redirect> for PeerResponse {

@@ -19,6 +19,7 @@ use crate::cluster::fleet_hooks::FleetRole;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::roster::{ForeignHandshakes, NodeRoster};
 use crate::cluster::type_exchange;
+use crate::joining::VoteIntent;
 use crate::lifecycle::Lifecycle;
 use crate::main_group::{MainGroup, OpenedResources};
 use crate::network::certificates::Certificates;
@@ -281,8 +282,10 @@ pub(crate) async fn open_identity(options: Builder) -> Result<DirectoryIdentity,
     let opened = Host::default()
         .blocking(move || {
             let identity = DirectoryIdentity::open(&dir, id, format)?;
-            // Before the node listens: from then on, it can get a cluster at any moment.
-            if identity.cluster_id().is_none() {
+            // Before the node listens: from then on, it can get a cluster at any moment. A directory that has run before may be a
+            // learner without knowing it, so it gets the intent to vote only from its join (`VoteIntent::UnlessMember`).
+            let is_first_start = identity.incarnation() == 1;
+            if identity.cluster_id().is_none() && (is_first_start || !votes) {
                 join_file::set_joining(&dir, votes).map_err(|error| StartError::io("write", &dir, &error))?;
             }
             file_system::warn_of(&dir);
@@ -303,18 +306,19 @@ async fn enter(
     is_program_changed: bool,
 ) -> Result<(), StartError> {
     let joining = &group.joining;
+    let intent = if options.votes { VoteIntent::UnlessMember } else { VoteIntent::Unchanged };
     match &options.fresh {
         Fresh::Bootstrap if is_fresh => match joining.bootstrap(Duration::MAX).await {
             // All nodes can be started with the same options: one of them bootstraps the cluster, and the
             // others join it.
             Err(BootstrapError::OthersHaveCluster { .. }) => {
-                joining.join(&options.members, Duration::MAX).await?
+                joining.join(&options.members, intent, Duration::MAX).await?
             }
             // A member has added this node since.
             Err(BootstrapError::AlreadyInitialized { .. }) => {}
             bootstrapped => bootstrapped?,
         },
-        Fresh::Join if is_fresh => joining.join(&options.members, Duration::MAX).await?,
+        Fresh::Join if is_fresh => joining.join(&options.members, intent, Duration::MAX).await?,
         // The node may have crashed after it stored the cluster id, and before it wrote the first entry.
         _ if has_bootstrapped && !group.log_repair.is_running() => joining.complete_bootstrap().await?,
         _ => {}

@@ -20,6 +20,7 @@ use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
 use crate::api::verification::{RefillError, Refilled, Verification};
 use crate::cluster::peers::Proposed;
+use crate::joining::VoteIntent;
 use crate::main_group::MainGroup;
 use crate::node::start::{RunningNode, start};
 use crate::observe::ready::{NotReady, ready};
@@ -135,9 +136,10 @@ impl UntypedNode {
     pub(crate) fn join<'a>(
         &'a self,
         members: &'a [String],
+        intent: VoteIntent,
         within: Duration,
     ) -> BoxFuture<'a, Result<(), JoinError>> {
-        Box::pin(self.0.joining.join(members, within))
+        Box::pin(self.0.joining.join(members, intent, within))
     }
 
     pub(crate) fn vote_when_ready(&self, within: Duration) -> BoxFuture<'_, ()> {

@@ -355,7 +355,7 @@ async fn begin(settings: &Settings, node: &Node<()>) -> Failure {
         let pause = tokio::time::sleep(JOIN_INTERVAL);
         let joined = match settings.learner {
             true => node.join_as_learner(&settings.join).await,
-            false => node.join(&settings.join).await,
+            false => node.join_keeping_role(&settings.join).await,
         };
         has_joined = joined.is_ok();
         match joined {

@@ -84,9 +84,7 @@ impl World {
         self.observe()?;
         if done.is_ok() && !votes {
             self.disk(number).is_added = self.model.clusters() == 1;
-            // A node that the leader cannot reach does not know that it was added. After a restart with `--join`, it asks to vote.
-            let is_cut = self.awake().into_iter().any(|other| self.faults.borrow().is_cut(number, other));
-            if let Some(uid) = self.disk(number).uid.clone().filter(|_| !is_cut) {
+            if let Some(uid) = self.disk(number).uid.clone() {
                 self.model.learns(&uid);
             }
         }
