@@ -58,7 +58,9 @@ impl IncomingSnapshot {
             Ok(Some(wire::snapshot_up::Part::Header(header))) => {
                 return Some(Self { from, header, up, down });
             }
-            Ok(_) => malformed("a snapshot without a header"),
+            Ok(Some(_)) => malformed("a snapshot without a header"),
+            // The sender has given up before its header was sent, for example because it has lost its leadership.
+            Ok(None) => sender_left(),
             Err(error) => error,
         };
         count(inner, &error);
@@ -297,7 +299,7 @@ impl<I: SnapshotInstaller<Data = F::Data>, F: SnapshotFiles> SnapshotReceiver<I,
                     self.store(stage, data).await?
                 }
                 Some(wire::snapshot_up::Part::Header(_)) => return Err(malformed("a second header")),
-                None => return Err(TransportError::Lost { message: "the sender left".into() }),
+                None => return Err(sender_left()),
             };
             acknowledge(down, received).await;
         }
@@ -386,7 +388,7 @@ impl<I: SnapshotInstaller<Data = F::Data>, F: SnapshotFiles> SnapshotReceiver<I,
                 Err(_) => {
                     let part = wire::snapshot_down::Part::Installing(true);
                     if down.send(Ok(wire::SnapshotDown { part: Some(part) })).await.is_err() {
-                        return Err(TransportError::Lost { message: "the sender left".into() });
+                        return Err(sender_left());
                     }
                 }
             }
@@ -513,6 +515,10 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, TransportError> {
     let failed = |error: io::Error| TransportError::NotStored { message: error.to_string() };
     TokioRuntime::spawn_blocking(work).await.and_then(|result| result).map_err(failed)
+}
+
+fn sender_left() -> TransportError {
+    TransportError::Lost { message: "the sender left".into() }
 }
 
 fn malformed(what: &str) -> TransportError {

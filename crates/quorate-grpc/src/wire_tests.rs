@@ -141,6 +141,16 @@ async fn refusal(link: &mut PeerConnection, parts: Vec<wire::snapshot_up::Part>)
 }
 
 #[tokio::test]
+async fn a_transfer_that_ends_before_its_header_is_no_malformed_message() {
+    let node = Node::start(2, options()).await;
+    let mut link = link_to(&node, ConnectionPurpose::Raft).await;
+    let mut down = link.client.install_snapshot(stream::empty()).await.unwrap().into_inner();
+    let error = error_of(down.message().await);
+    assert!(error.to_string().contains("the sender left"), "{error:?}");
+    assert_eq!(node.transport.metrics().malformed.get(), 0);
+}
+
+#[tokio::test]
 async fn pieces_of_a_snapshot_out_of_place_are_refused() {
     let node = Node::start(2, options()).await;
     let header = header(10, false);
