@@ -106,8 +106,8 @@ pub(crate) struct AuditRecord {
     pub(crate) savable: u64,
     /// Whether a mismatch was found or has ended since the checkpoint was stored.
     pub(crate) is_checkpoint_due: bool,
-    /// Whether a mismatch has ended since the last verdict.
-    pub(crate) has_mismatch_ended: bool,
+    /// Whether the stored checkpoint would raise a false alarm: its mismatch has ended, or other members have contradicted its results.
+    pub(crate) is_checkpoint_wrong: bool,
 }
 
 /// What a replica had computed when its node stopped, or shortly before a crash.
@@ -197,7 +197,7 @@ impl AuditRecord {
     /// Accepts the replay, because the checkpoint was wrong or belongs to a state that is replaced.
     pub(crate) fn forget_replay_mismatch(&mut self) {
         if self.replay_mismatch.take().is_some() {
-            (self.earlier, self.is_checkpoint_due, self.has_mismatch_ended) = (None, true, true);
+            (self.earlier, self.is_checkpoint_due, self.is_checkpoint_wrong) = (None, true, true);
         }
     }
 
@@ -298,7 +298,7 @@ impl dyn Audited {
         } else if end >= earlier_end {
             let mut record = self.audit().record();
             if record.earlier.take().is_some_and(|earlier| earlier.mismatch.is_some()) {
-                (record.is_checkpoint_due, record.has_mismatch_ended) = (true, true);
+                (record.is_checkpoint_due, record.is_checkpoint_wrong) = (true, true);
             }
         }
     }

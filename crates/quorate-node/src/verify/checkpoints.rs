@@ -41,10 +41,13 @@ impl Verifier {
         }
     }
 
-    /// Stores the end of a replica's mismatch at once. Otherwise a crash before the next periodic checkpoint would bring its alarm back.
-    pub(super) async fn store_end_of_mismatch(&self, replica: &dyn Audited) {
-        let has_ended = std::mem::take(&mut replica.audit().record().has_mismatch_ended);
-        if has_ended && self.write_checkpoints(false).await.is_err() {
+    /// Replaces the stored checkpoint of a replica at once, if a verdict has shown it to be wrong.
+    ///
+    /// The next periodic checkpoint would be too late. An operator refills the replica, and the node crashes. Its next start would compare
+    /// the right state with the checkpoint of the wrong one, and raise the alarm again.
+    pub(super) async fn replace_wrong_checkpoint(&self, replica: &dyn Audited) {
+        let is_wrong = std::mem::take(&mut replica.audit().record().is_checkpoint_wrong);
+        if is_wrong && self.interval.is_some() && self.write_checkpoints(false).await.is_err() {
             replica.audit().record().is_checkpoint_due = true;
         }
     }

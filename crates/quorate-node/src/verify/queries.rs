@@ -146,7 +146,7 @@ impl Verifier {
             AuditQuery::Verdict(notice) => {
                 self.accept(key, &*replica, notice);
                 self.store_divergences().await;
-                self.store_end_of_mismatch(&*replica).await;
+                self.replace_wrong_checkpoint(&*replica).await;
                 json(Ok(()))
             }
             AuditQuery::Refill { group, donors } => {
@@ -205,8 +205,9 @@ impl Verifier {
                 (end, self.peers.listening_since().elapsed().checked_add(pause));
             record.undecided = 0;
         }
-        record.is_checkpoint_due |=
-            record.is_contradicted.replace(notice.is_contradicted).unwrap_or(false) != notice.is_contradicted;
+        let was_contradicted = record.is_contradicted.replace(notice.is_contradicted).unwrap_or(false);
+        record.is_checkpoint_due |= notice.is_contradicted != was_contradicted;
+        record.is_checkpoint_wrong |= notice.is_contradicted && !was_contradicted;
         if notice.confirms_replay {
             record.forget_replay_mismatch();
         }
