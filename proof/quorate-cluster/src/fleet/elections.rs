@@ -1,10 +1,8 @@
 //! Counts the needless elections of a fleet: the terms that a reset or the restart of a proxy begins in a calm cluster.
 
-use std::ops::RangeInclusive;
-
 use tokio::time::sleep;
 
-use crate::acts::Act;
+use crate::acts::{Act, Verb};
 use crate::divergence::application::deployment;
 use crate::faults::{SHORT_OUTAGE_MS, outage_ms};
 use crate::fleet::checks::{CONNECT_MAX, settled_groups, until};
@@ -13,8 +11,8 @@ use crate::fleet::record::count;
 use crate::promise::{Promise, Verdict, Violation, ensure};
 use crate::simulation::events::note;
 
-/// Long outages that leaders must survive too. The leases end during them, so the followers notice that they cannot reach each other.
-const BEYOND_LEASE_MS: RangeInclusive<u64> = 1250..=1500;
+/// The longest outage of all links that leaders must survive. Followers hold their pre-votes back for three leases, and no longer.
+const OUTAGE_MS_MAX: u64 = 2500;
 
 impl Play<'_> {
     pub(crate) async fn interrupt(&mut self, act: Act) -> Verdict {
@@ -30,11 +28,8 @@ impl Play<'_> {
         self.is_calm = outage_ms(act) <= SHORT_OUTAGE_MS;
         count("needless elections after a long outage", if self.is_calm { 0 } else { elections });
         note(format_args!("{elections} needless elections after {act}"));
-        ensure(
-            elections == 0 || !(self.is_calm || BEYOND_LEASE_MS.contains(&outage_ms(act))),
-            Promise::Elects,
-            || format!("it causes {elections} elections"),
-        )
+        let has_cause = act.verb == Verb::RestartProxies && outage_ms(act) > OUTAGE_MS_MAX;
+        ensure(elections == 0 || has_cause, Promise::Elects, || format!("it causes {elections} elections"))
     }
 
     /// Asks one voter of each group.
