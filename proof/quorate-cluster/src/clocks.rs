@@ -37,6 +37,9 @@ const WRONG_LEADER_DELAY: Duration = Duration::from_millis(500);
 /// A new leader that needs a voter which has just returned may wait this long for an absent one: two election timeouts.
 const ABSENT_VOTER_WAIT: Duration = Duration::from_secs(2);
 
+/// Time in which a new leader commits its first entry, and reads the clocks.
+const FIRST_ROUND_MAX: Duration = Duration::from_millis(300);
+
 /// What a stop of all members may cost.
 const RESTART_LOSS: Duration = Duration::from_millis(1500);
 
@@ -256,7 +259,9 @@ impl Sequence {
             self.pass(Duration::from_millis(1200))?;
             self.cluster.heal();
         }
-        self.await_leader()
+        self.await_leader()?;
+        // A voter that left before the leader's first round would be a late one, without the excuses above.
+        self.pass(FIRST_ROUND_MAX)
     }
 
     /// Takes a member away, often the leader, and mostly brings another one back at the same moment.

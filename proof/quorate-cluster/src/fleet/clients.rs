@@ -10,7 +10,7 @@ use quorate_node::fleet::{GroupError, GroupId, GroupSnapshot, Placement};
 use quorate_node::{MembershipError, Snapshot as _};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::divergence::application::Mark;
+use crate::divergence::application::{Mark, release_of};
 use crate::fleet::any_fleet::{AnyFleet, typed};
 use crate::fleet::ledger::{Command, Ledger, Load};
 use crate::fleet::model::{Before, Change, View};
@@ -94,12 +94,15 @@ impl Clients {
             let has_replica =
                 fleet.placement(group).is_some_and(|placed| placed.nodes().any(|at| machine_of(at) == node));
             let is_added = load == Load::Marked(Mark::Added);
+            let variant = (id_of(node), std::mem::discriminant(&load));
+            let is_first_use = record::with(|record| !record.used_variants.contains(&variant));
             let command = Command { group, id: before.id, load };
             let result = typed!(fleet => fleet.group(group).propose(command).await).map(|(view, _)| view);
             note(format_args!("command {} of group {group}: {result:?}", before.id));
             match &result {
                 Ok(view) => {
                     record::check(|model| model.acknowledged(&before, *view));
+                    record::with(|record| record.used_variants.insert(variant));
                     count("commands acknowledged", 1);
                     count("commands acknowledged without a replica", (!has_replica).into());
                     let others = clients.ids().into_iter().filter(|at| echoes && *at != node);
@@ -109,7 +112,9 @@ impl Clients {
                 Err(error) => {
                     record::check(|model| model.refused(&before, &error.to_string()));
                     count("commands refused", 1);
-                    if !is_added {
+                    // The first use of any variant is refused while no member of another release answers.
+                    let may_be_too_new = is_added || is_first_use && names_other_release(error, node);
+                    if !may_be_too_new {
                         failed(&before, error);
                     }
                 }
@@ -214,6 +219,10 @@ async fn change_on(fleet: &AnyFleet, group: GroupId, change: Change, index: u64)
     }
     result.iter().for_each(|()| count(event, 1));
     result.inspect_err(|error| failed(&before, error))
+}
+
+fn names_other_release(error: &GroupError, node: Machine) -> bool {
+    matches!(error, GroupError::TooNew { member, .. } if release_of(machine_of(*member)) != release_of(node))
 }
 
 fn failed(before: &Before, error: &GroupError) {

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::acts::Workload;
+use crate::divergence::application::release_of;
 use crate::promise::{Promise, Trouble, broken, fail};
 use crate::server::machine::FreeSpace;
 use crate::server::model::Uid;
@@ -148,7 +150,7 @@ impl World {
             if self.disk(number).is_log_only {
                 continue;
             }
-            let served = self.read(number)? && self.write(number)?;
+            let served = self.read(number)? && (self.write(number)? || self.awaits_other_release(number));
             any |= served;
             if !served && late.is_none() {
                 late = self.must_answer(number).map(|promise| (promise, number, "does not serve".to_owned()));
@@ -177,6 +179,33 @@ impl World {
         })
     }
 
+    /// Whether the cluster of this machine may refuse its very first write: a member of each release must read the first command of a
+    /// kind, and no member of some release serves.
+    fn awaits_other_release(&mut self, number: u8) -> bool {
+        let uid = self.uid(number);
+        let Some(cluster) = self.model.directory(&uid).cluster else { return false };
+        let serving = self.serving();
+        let mut deployed = BTreeSet::new();
+        let mut answering = BTreeSet::new();
+        for (machine, disk) in (1..).zip(&self.disks) {
+            let Some(uid) = &disk.uid else { continue };
+            deployed.insert(release_of(machine));
+            if serving.contains(uid) && self.model.directory(uid).cluster.as_ref() == Some(&cluster) {
+                answering.insert(release_of(machine));
+            }
+        }
+        self.model.writes(&cluster).is_empty() && deployed.len() > 1 && answering != deployed
+    }
+
+    /// Whether this machine has a replica of a group without a quorum. A node that starts is ready only when its replicas have caught up.
+    /// The group of the registers is on all machines but the first, so it can lack a quorum while the cluster has one.
+    fn has_group_without_quorum(&self, number: u8) -> bool {
+        let serving = self.serving();
+        let voters = Vec::from_iter(self.disks.iter().skip(1).filter_map(|disk| disk.uid.as_ref()));
+        let has_quorum = 2 * voters.iter().filter(|uid| serving.contains(**uid)).count() > voters.len();
+        self.terms.workload == Workload::ServiceFleet && number != 1 && !has_quorum
+    }
+
     /// The promise that is broken if this machine never serves.
     fn must_answer(&mut self, number: u8) -> Option<Promise> {
         let serving = self.serving();
@@ -190,7 +219,23 @@ impl World {
         }
         let is_new = self.disk(number).joins || self.disk(number).is_added;
         let is_healthy = self.machine(number).is_healthy(FreeSpace::Plenty) && self.excuse(number).is_none();
-        (is_new && is_healthy && !serving.is_empty()).then_some(Promise::Joins)
+        (is_new && is_healthy && !serving.is_empty() && !self.is_stranded(number)).then_some(Promise::Joins)
+    }
+
+    /// Whether a node joins by itself, is no member yet, and no voter serves at an address of its `--join`. It cannot find the cluster
+    /// then, and the cluster does not know it.
+    fn is_stranded(&mut self, number: u8) -> bool {
+        let uid = self.uid(number);
+        if !self.disk(number).joins || self.model.admitted.contains(&uid) {
+            return false;
+        }
+        let flags = self.machine(number).started_with.clone().unwrap_or_default();
+        let seeds = flags.iter().find_map(|flag| flag.strip_prefix("--join=")).unwrap_or_default();
+        let serving = self.serving();
+        let mut members = self.awake();
+        members.retain(|other| self.is_among(*other, &serving));
+        let is_seed = |machine| seeds.split(',').any(|seed| seed == self.seed_address(machine));
+        !self.machines.iter().filter(|machine| members.contains(&machine.number)).any(is_seed)
     }
 
     /// A machine whose readiness, alarms or status are not true.
@@ -202,7 +247,8 @@ impl World {
             if let Some(report) = report.as_ref().filter(|_| is_ready && self.disk(number).is_log_only) {
                 self.note_caught_up(report);
             }
-            let lie = if must_answer && !(is_ready && self.has_metrics(number)?) {
+            let may_be_unready = self.has_group_without_quorum(number);
+            let lie = if must_answer && !((is_ready || may_be_unready) && self.has_metrics(number)?) {
                 Some("is healthy, but /readyz or /metrics fails".to_owned())
             } else if must_answer && self.disk(number).is_log_only && !self.names_leader(number) {
                 Some("is log-only, and does not send clients to the leader".to_owned())

@@ -93,6 +93,8 @@ pub(crate) struct Model {
     voted: BTreeSet<Uid>,
     /// All directories that have ever been seen as members. A node may die before it learns that it was added.
     listed: BTreeSet<Uid>,
+    /// Those of them that were seen in a committed membership. Each later leader knows them.
+    pub(crate) admitted: BTreeSet<Uid>,
     /// The learners that an operator has added, and not promoted.
     learners: BTreeSet<Uid>,
 }

@@ -174,6 +174,7 @@ impl World {
             quorums.is_none() || report.body.pointer("/members/joint") == Some(&Value::Bool(true));
         if !is_changing && report.number("/node/committed") >= Some(index) {
             self.committed.insert(cluster.clone(), index);
+            self.model.admitted.extend(members.iter().map(|member| member.uid.clone()));
         }
         Ok(Some((cluster, quorums.unwrap_or_default(), is_changing)))
     }

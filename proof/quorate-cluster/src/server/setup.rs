@@ -59,15 +59,21 @@ impl World {
 
     /// The flag with the addresses of these machines, if there are any.
     pub(crate) fn seeds_flag<'a>(&self, machines: impl Iterator<Item = &'a Machine>) -> Vec<String> {
-        let seed = |machine: &Machine| match self.setup.shared_port.zip(self.faults.borrow().shared_name) {
+        let mut seen = BTreeSet::new();
+        let seeds = Vec::from_iter(
+            machines.map(|machine| self.seed_address(machine)).filter(|seed| seen.insert(seed.clone())),
+        );
+        if seeds.is_empty() { Vec::new() } else { vec![format!("--join={}", seeds.join(","))] }
+    }
+
+    /// The address by which `--join` names this machine.
+    pub(crate) fn seed_address(&self, machine: &Machine) -> String {
+        match self.setup.shared_port.zip(self.faults.borrow().shared_name) {
             Some((port, count)) if machine.number <= count && machine.addresses[1].port() == port => {
                 format!("{SHARED_NAME}:{port}")
             }
             _ => machine.peer(),
-        };
-        let mut seen = BTreeSet::new();
-        let seeds = Vec::from_iter(machines.map(seed).filter(|seed| seen.insert(seed.clone())));
-        if seeds.is_empty() { Vec::new() } else { vec![format!("--join={}", seeds.join(","))] }
+        }
     }
 
     /// Changes the setup of all nodes, which is possible only before the first start.
