@@ -162,6 +162,7 @@ pub fn search(
     let work = || {
         while let Some(run) = next() {
             let outcome = play(checker, &run, options.twice || run.seed.is_multiple_of(REPEAT_EVERY));
+            let outcome = outcome.map_err(|why| format!("{why}\n  {}", run.command(checker)));
             let violation = outcome.as_ref().ok().and_then(|outcome| outcome.violation.clone());
             let progress = found.lock().unwrap().add(&run, outcome);
             if let Some(violation) = violation.filter(|_| run.is_reported) {

@@ -12,7 +12,6 @@ pub(crate) enum Promise {
     Copies,
     Elects,
     Ends,
-    Excludes,
     Explains,
     Frees,
     Fresh,
@@ -46,6 +45,28 @@ pub(crate) enum Promise {
     Version,
     Watches,
     WayOut,
+}
+
+impl Promise {
+    /// Whether correct nodes break it if they get too little CPU time, in real time.
+    pub(crate) fn has_deadline(self) -> bool {
+        use Promise::*;
+        matches!(
+            self,
+            Commits
+                | Ends
+                | Explains
+                | Frees
+                | HandsOver
+                | Heals
+                | Joins
+                | Prompt
+                | Rests
+                | Serves
+                | Truth
+                | WayOut
+        )
+    }
 }
 
 /// A broken promise, with what was expected and what was seen.

@@ -4,12 +4,12 @@
 //! process, so only there can `seeded.c` answer them from the seed of the sequence.
 
 pub(crate) mod events;
+mod watchdog;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_check::runner::print;
@@ -29,10 +29,6 @@ pub(crate) const OPERATOR: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Number of node ids that [`quorate_node::id_on_machine`] has for each machine.
 pub(crate) const MACHINE_IDS: u64 = 1_000_000;
-
-/// Real time after which a sequence counts as endless, unless it has [reported progress](report_progress).
-const JOB_MAX: Duration = Duration::from_secs(900);
-static HAS_PROGRESSED: AtomicBool = AtomicBool::new(true);
 
 /// Maximum memory of a sequence. A leak then ends its own process as a violation, before the system kills any process that it likes.
 const MEMORY_BYTES_MAX: u64 = 6 << 30;
@@ -155,7 +151,7 @@ pub(crate) fn cpu_time() -> Duration {
 
 /// Prints a step of a run that takes minutes.
 pub(crate) fn report_progress(step: &str) {
-    HAS_PROGRESSED.store(true, Ordering::Relaxed);
+    watchdog::note_progress();
     eprintln!("[{:4} s of CPU time] {step}", cpu_time().as_secs());
 }
 
@@ -188,13 +184,7 @@ pub(crate) fn play_job(
     is_verbose: bool,
     play: impl FnOnce(&Run, &mut Tally) -> Result<(), Trouble>,
 ) -> ! {
-    std::thread::spawn(|| {
-        while HAS_PROGRESSED.swap(false, Ordering::Relaxed) {
-            std::thread::sleep(JOB_MAX);
-        }
-        eprintln!("a simulation is stuck, or takes more than {} s", JOB_MAX.as_secs());
-        std::process::exit(2);
-    });
+    watchdog::start();
     let outcome = serde_json::from_str(job).map_err(|error| error.to_string()).and_then(|run: Run| {
         mutants::switch_on(run.mutant)?;
         let limit = getrlimit(Resource::Data);

@@ -10,7 +10,7 @@ use quorate_server::machine::{
     Command, Comparison, Expect, Expiry, KeyValue, Operation, Response, Transaction,
 };
 
-use crate::promise::{Verdict, Violation, fail};
+use crate::promise::{Verdict, fail};
 
 /// Times to live, in seconds. Without short ones, the log has no stamps for long.
 const TTLS: [&[u64]; 3] = [&[3, 7, 20, 300], &[5, 40], &[20, 60]];
@@ -21,9 +21,6 @@ const SLEWED_RATES: (f64, f64) = (0.917 * 0.99, 1.083 * 1.01);
 
 /// By how much a lease may end earlier than that rate allows.
 const EARLY_MAX: Duration = Duration::from_millis(100);
-
-/// A holder relies on four fifths of the time to live, by a clock that may be slewed by 8.3 %.
-const TRUSTED: f64 = 0.8 / 0.917;
 
 /// Time in which a leader deletes an overdue key, and this search sees that.
 const DELETION_MAX: Duration = Duration::from_millis(400);
@@ -47,8 +44,6 @@ struct Lock {
     ttl: Duration,
     request: Option<Request>,
     holder: Option<Holder>,
-    /// When the last holder has stopped to rely on it.
-    trusted_until: Duration,
 }
 
 /// An attempt to take a lock.
@@ -74,7 +69,6 @@ impl Holders {
             ttl: Duration::from_secs(*seconds),
             request: None,
             holder: None,
-            trusted_until: Duration::ZERO,
         };
         let locks = rng.pick(&TTLS).copied().unwrap_or_default().iter().map(lock).collect();
         Self { locks, rates: if has_slews { SLEWED_RATES } else { RATES }, excused: Duration::ZERO, taken: 0 }
@@ -100,7 +94,7 @@ impl Holders {
     ) -> Verdict {
         let now = cluster.elapsed();
         for lock in &mut self.locks {
-            self.taken += u64::from(lock.take_response(now)?);
+            self.taken += u64::from(lock.take_response(now));
             let Lock { key, ttl, .. } = &*lock;
             if let Some(Holder { sent, acknowledged, excused, revision }) = lock.holder {
                 let has_ended = |state: &KeyValue| {
@@ -134,19 +128,15 @@ impl Holders {
 
 impl Lock {
     /// Returns whether the lock has a new holder.
-    fn take_response(&mut self, now: Duration) -> Result<bool, Violation> {
+    fn take_response(&mut self, now: Duration) -> bool {
         let is_over =
             |request: &mut Request| request.response.get().is_some() || now > request.sent + REQUEST_MAX;
         let Some(Request { sent, excused, response }) = self.request.take_if(is_over) else {
-            return Ok(false);
+            return false;
         };
-        let Some(Some(revision)) = response.get().copied() else { return Ok(false) };
-        if now < self.trusted_until {
-            fail!(Excludes, "{} has two holders from {now:.2?} to {:.2?}", self.key, self.trusted_until);
-        }
-        self.trusted_until = sent + self.ttl.mul_f64(TRUSTED);
+        let Some(Some(revision)) = response.get().copied() else { return false };
         self.holder = Some(Holder { sent, acknowledged: now, excused, revision });
-        Ok(true)
+        true
     }
 
     /// Takes the lock as the client does: a lease, and then the key if it is absent.

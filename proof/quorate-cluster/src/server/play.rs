@@ -351,7 +351,7 @@ impl World {
 
     fn await_end(&mut self, number: u8) -> Result<(), Trouble> {
         if !self.machine(number).await_end() {
-            fail!(Runs, "machine {number} cannot be stopped");
+            fail!(Prompt, "machine {number} cannot be stopped");
         }
         // A signal ends a process whose disk hangs, and one that has only just started.
         let code = self.machine(number).ended().and_then(|outcome| outcome.code);

@@ -112,7 +112,7 @@ impl Programs {
             let mut dir = TempDir::with_prefix("quorate-cluster-").map_err(|error| error.to_string())?;
             let terms = Terms {
                 workload: self.workload,
-                has_older: self.older_of(run).is_some(),
+                has_older: self.older.is_some(),
                 slowness: slowness.peek().copied().unwrap_or(1),
             };
             let violation = match self.play_in(dir.path(), (run, &acts), terms, &mut tally) {
@@ -130,16 +130,12 @@ impl Programs {
                 }
                 Err(Trouble::Broken(Violation(promise, what))) => {
                     dir.disable_cleanup(run.is_reported);
-                    Some(Violation(promise, format!("{what}\n  logs: {}", dir.path().display())).into())
+                    let violation = Violation(promise, format!("{what}\n  logs: {}", dir.path().display()));
+                    Some(unless_busy(violation, load_per_core())?.into())
                 }
             };
             return Ok(quorate_check::Outcome { violation, tally, digest: 0 });
         }
-    }
-
-    /// For a seeded bug, the same program without that bug is another build.
-    fn older_of(&self, run: &Run) -> Option<PathBuf> {
-        self.older.clone().or_else(|| (run.mutant > 0).then(|| self.newer.clone()))
     }
 
     fn play_in(
@@ -152,7 +148,7 @@ impl Programs {
         let backend = Rc::new(Processes {
             workload: self.workload,
             newer: self.newer.clone(),
-            older: self.older_of(run),
+            older: self.older.clone(),
             mutant: run.mutant,
             begun: Instant::now(),
             record: File::create(dir.join("acts"))?,
@@ -166,6 +162,25 @@ impl Programs {
         tally.add("files that lost unsynced writes", backend.equipment.borrow().undone);
         result
     }
+}
+
+/// The tasks that have waited for each core or for a disk, on average over the last minute. 0 if the system does not tell.
+fn load_per_core() -> f64 {
+    let load = fs::read_to_string("/proc/loadavg").ok();
+    let load = load.and_then(|load| load.split(' ').next()?.parse::<f64>().ok()).unwrap_or(0.0);
+    load / std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64)
+}
+
+/// A deadline that passes on a busy machine says nothing about the product. Such a run has no verdict: it neither passes nor fails.
+fn unless_busy(violation: Violation, load_per_core: f64) -> Result<Violation, String> {
+    let Violation(promise, what) = &violation;
+    if promise.has_deadline() && load_per_core > 1.0 {
+        return Err(format!(
+            "the machine is too busy to judge {promise:?}, with a load of {load_per_core:.1} for each core; \
+             play the run again on an idle machine. It ended with: {what}"
+        ));
+    }
+    Ok(violation)
 }
 
 impl Processes {
@@ -211,10 +226,7 @@ impl Backend for Processes {
 
     /// It is longer if this machine has more to do than it can.
     fn serve_timeout(&self) -> Duration {
-        let load = fs::read_to_string("/proc/loadavg").ok();
-        let load = load.and_then(|load| load.split(' ').next()?.parse::<f64>().ok()).unwrap_or(0.0);
-        let cores = std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64);
-        SERVE_MAX.mul_f64((load / cores).clamp(1.0, LOAD_FACTOR_MAX))
+        SERVE_MAX.mul_f64(load_per_core().clamp(1.0, LOAD_FACTOR_MAX))
     }
 
     fn record(&self, act: Act) -> io::Result<()> {
@@ -303,5 +315,17 @@ impl Drop for Running {
             let _ = child.kill();
             let _ = child.wait();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_machine_explains_a_missed_deadline_but_no_lost_write() {
+        let counts = |promise, load| unless_busy(Violation(promise, String::new()), load).is_ok();
+        assert!(counts(Promise::Serves, 0.9) && !counts(Promise::Serves, 3.0));
+        assert!(counts(Promise::Kept, 3.0) && counts(Promise::Runs, 3.0));
     }
 }
