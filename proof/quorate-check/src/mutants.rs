@@ -22,6 +22,8 @@ pub struct Mutant {
     pub number: u32,
     /// The names of the checkers that must find it.
     pub checkers: Vec<&'static str>,
+    /// The oracle that it shows to work. The bugs of the core and of the storage name none, and may break any.
+    pub oracle: Option<&'static str>,
     /// What it does wrong.
     pub what: &'static str,
 }
@@ -29,9 +31,13 @@ pub struct Mutant {
 /// All seeded bugs.
 pub fn all() -> impl Iterator<Item = Mutant> {
     LIST.lines().take_while(|line| !line.starts_with("=== ")).filter_map(|line| {
-        let (head, what) = line.split_once(": ")?;
+        let (head, rest) = line.split_once(": ")?;
+        let (oracle, what) = match rest.split_once(": ") {
+            Some((oracle, what)) if !oracle.contains(' ') => (Some(oracle), what),
+            _ => (None, rest),
+        };
         let mut words = head.split(' ');
-        Some(Mutant { number: words.next()?.parse().ok()?, checkers: words.collect(), what })
+        Some(Mutant { number: words.next()?.parse().ok()?, checkers: words.collect(), oracle, what })
     })
 }
 
@@ -59,9 +65,9 @@ pub(crate) fn find_all(checkers: &[&dyn Checker], options: &Options) -> Result<b
         "| bug | what it does | checker | breaks | found by | runs | seconds |\n|--:|---|---|---|---|--:|--:|\n",
     );
     let mut by_stage = [0; STAGES.len()];
-    for (checker, Mutant { number, what, .. }) in &chosen {
+    for (checker, mutant @ Mutant { number, what, .. }) in &chosen {
         let (begun, mut runs) = (Instant::now(), 0);
-        let (rule, by) = match find(*checker, *number, options, &mut runs)? {
+        let (rule, by) = match find(*checker, mutant, options, &mut runs)? {
             None => (String::new(), "**NOT FOUND**".to_owned()),
             // The product itself is broken then, and the violation says nothing about the seeded bug.
             Some((run, _, _)) if checker.play(&Run { mutant: 0, ..run.clone() })?.violation.is_some() => {
@@ -81,9 +87,11 @@ pub(crate) fn find_all(checkers: &[&dyn Checker], options: &Options) -> Result<b
 }
 
 /// Returns the first run that fails with a bug, and its place in [`STAGES`].
+///
+/// The fixed case must break the oracle that the bug names. For a bug without a case, a drawn run must.
 fn find(
     checker: &dyn Checker,
-    mutant: u32,
+    &Mutant { number: mutant, oracle, .. }: &Mutant,
     options: &Options,
     played: &mut u64,
 ) -> Result<Option<(Run, Violation, usize)>, String> {
@@ -100,12 +108,21 @@ fn find(
     let stages: [Box<dyn Iterator<Item = Run> + Send>; STAGES.len()] =
         [Box::new(within(options.minutes, drawn)), Box::new(fixed)];
     let (options, mut errors) = (Options { go_on: false, ..options.clone() }, Vec::new());
-    for (stage, runs) in stages.into_iter().enumerate() {
-        let result = search(checker, runs, &options);
-        *played += result.runs;
-        errors.extend(result.errors);
-        if let Some((run, violation)) = result.failures.into_iter().next() {
-            return Ok(Some((run, violation, stage)));
+    for (stage, mut runs) in stages.into_iter().enumerate() {
+        let required = if stage > 0 || own.is_empty() { oracle } else { None };
+        let counts = |violation: &Violation| required.is_none_or(|oracle| violation.rule == oracle);
+        loop {
+            let result = search(checker, &mut runs, &options);
+            *played += result.runs;
+            errors.extend(result.errors);
+            if result.failures.is_empty() {
+                break;
+            }
+            if let Some((run, violation)) =
+                result.failures.into_iter().find(|(_, violation)| counts(violation))
+            {
+                return Ok(Some((run, violation, stage)));
+            }
         }
     }
     SearchResult { runs: *played, errors, ..SearchResult::default() }.ensure_played().map(|()| None)

@@ -53,7 +53,7 @@ impl Checker for Scripted {
     }
 
     fn cases(&self) -> &'static str {
-        "# Why.\nform 1\n\n306 307: form 2"
+        "# Why.\nform 1\n\n306 310: form 2"
     }
 
     fn floor(&self) -> &'static [(&'static str, u64)] {
@@ -66,7 +66,7 @@ impl Checker for Scripted {
 }
 
 fn outcome(fails: bool) -> Result<Outcome, String> {
-    let violation = fails.then(|| Violation { rule: "Kept".to_owned(), what: String::new() });
+    let violation = fails.then(|| Violation { rule: "Lasts".to_owned(), what: String::new() });
     let mut outcome = Outcome { violation, ..Outcome::default() };
     outcome.tally.add("writes", 1);
     Ok(outcome)
@@ -132,10 +132,29 @@ fn a_seeded_bug_is_found_only_by_a_run_that_passes_without_it() {
 }
 
 #[test]
+fn a_seeded_bug_must_break_the_oracle_that_it_names() {
+    let breaks_lasts = |run: &Run, _| outcome(run.mutant > 0);
+    assert_eq!(run("--mutants --cases --mutant 306", breaks_lasts).0, 0);
+    assert_eq!(seeds(run("--mutants --cases --mutant 315", breaks_lasts)), (1, vec![1, 2, 3, 4, 5]));
+}
+
+#[test]
+fn above_the_core_and_the_log_an_oracle_has_at_most_three_seeded_bugs() {
+    for checker in ["library", "server", "service", "fleet", "clocks"] {
+        let own = Vec::from_iter(mutants::all().filter(|mutant| mutant.checkers.contains(&checker)));
+        for mutant in &own {
+            let count = own.iter().filter(|other| other.oracle == mutant.oracle).count();
+            assert!(mutant.oracle.is_some() && count <= 3, "{mutant:?}");
+        }
+    }
+}
+
+#[test]
 fn the_parts_have_each_seeded_bug_once() {
     let own = mutants::all().filter(|mutant| mutant.checkers.contains(&"clocks"));
-    let part = |part| run(&format!("--mutants --part {part}/5"), |run, _| outcome(run.mutant > 0)).1;
-    let mut found = Vec::from_iter((1..=5).flat_map(part).map(|run| run.mutant).filter(|it| *it > 0));
+    let part =
+        |part| run(&format!("--mutants --seeds 1 --part {part}/3"), |run, _| outcome(run.mutant > 0)).1;
+    let mut found = Vec::from_iter((1..=3).flat_map(part).map(|run| run.mutant).filter(|it| *it > 0));
     found.sort_unstable();
     assert_eq!(found, Vec::from_iter(own.map(|mutant| mutant.number)));
 }
@@ -163,10 +182,10 @@ fn the_list_has_exactly_the_bugs_of_the_edits() {
         "storage",
         "server",
         "service",
-        "processes",
         "fleet",
         "clocks",
-        "tests",
+        "core-tests",
+        "log-tests",
     ];
     let mut seen = BTreeSet::new();
     for mutant in mutants::all() {
