@@ -19,6 +19,9 @@ use std::process::{self, ExitCode};
 
 use clap::{Args, Parser};
 
+/// Always selected together, so that their dependencies have the same features, and the node is optimized only once.
+const CHECKERS: &[&str] = &["--package=quorate-cluster", "--package=quorate-server", "--package=quorate-sim"];
+
 /// Commands for developers.
 #[derive(Parser)]
 #[command(
@@ -88,18 +91,30 @@ fn sim(arguments: &[String]) -> Result<bool, String> {
     }
     // The core alone builds in seconds, the whole library in minutes.
     let whole = has(&["library", "storage"]) || mutants && !has(&["core", "--exhaustive", "--replay"]);
-    let mut which = vec!["--release", "--package", "quorate-sim"];
-    which.extend((!whole).then_some("--no-default-features"));
-    run_program(&source(mutants)?, &which, arguments)
+    if whole {
+        return build_and_run(
+            "quorate-sim",
+            "search",
+            &[&["--profile=search"], CHECKERS].concat(),
+            arguments,
+        );
+    }
+    run_program(
+        &source(mutants)?,
+        &["--release", "--package=quorate-sim", "--no-default-features"],
+        arguments,
+    )
 }
 
-/// Without `--release`, the checker and the server are debug builds, which check more invariants.
 fn cluster(arguments: &[String]) -> Result<bool, String> {
     let has = |words: &[&str]| has_any(arguments, words);
-    let (profile, mut options) = match has(&["--release"]) {
-        true => ("release", vec!["--release", "--package=quorate-cluster", "--package=quorate-server"]),
+    let (profile, mut options) = if has(&["--debug"]) {
         // With the features of the whole workspace, as for the tests, which have built most of this.
-        false => ("debug", vec!["--workspace"]),
+        ("debug", vec!["--workspace"])
+    } else if has(&["--release"]) {
+        ("release", [&["--release"], CHECKERS].concat())
+    } else {
+        ("search", [&["--profile=search"], CHECKERS].concat())
     };
     // Both together, so that the server is next to the program that starts it.
     options.extend(has(&["--processes"]).then_some("--bin=quorate"));

@@ -51,7 +51,13 @@ struct Arguments {
     /// Begin each sequence of `fleet` with `on-disk`, also the fixed cases
     #[arg(long, conflicts_with_all = ["processes", "measure"])]
     on_disk: bool,
-    /// Use optimized builds, which check fewer invariants
+    /// Draw only fleets of 10 to 30 nodes
+    #[arg(long, conflicts_with_all = ["processes", "measure", "acts"])]
+    large: bool,
+    /// Use the build of the tests, which needs no further build and runs slower
+    #[arg(long, conflicts_with = "release")]
+    debug: bool,
+    /// Use fully optimized builds, which check fewer invariants
     #[arg(long)]
     release: bool,
     /// Instead of a search, print the messages, bytes and CPU time of the nodes of a fleet of this size
@@ -69,6 +75,7 @@ struct Cluster {
     backend: Backend,
     /// The options that choose the programs, for the command that repeats a run.
     flags: String,
+    draws_large_fleets: bool,
 }
 
 enum Backend {
@@ -85,10 +92,22 @@ fn main() -> ExitCode {
             notebook::fleet().main()
         };
     }
-    let Arguments { workload, processes, binary, older, verbose, job, options, release, measure, on_disk } =
-        Arguments::parse();
-    if on_disk && workload != Workload::Fleet {
-        return error("only the workload `fleet` has --on-disk".to_owned());
+    let Arguments {
+        workload,
+        processes,
+        binary,
+        older,
+        verbose,
+        job,
+        options,
+        release,
+        measure,
+        on_disk,
+        large,
+        debug,
+    } = Arguments::parse();
+    if (on_disk || large) && workload != Workload::Fleet {
+        return error("only the workload `fleet` has --on-disk and --large".to_owned());
     }
     if let [nodes, groups] = measure[..] {
         return match workload {
@@ -108,9 +127,10 @@ fn main() -> ExitCode {
             _ => server::simulate(workload, run, tally),
         });
     }
-    let switches = [(processes, " --processes"), (release, " --release"), (on_disk, " --on-disk")]
-        .into_iter()
-        .filter(|(is_on, _)| *is_on);
+    let switches =
+        [(processes, " --processes"), (debug, " --debug"), (release, " --release"), (on_disk, " --on-disk")]
+            .into_iter()
+            .filter(|(is_on, _)| *is_on);
     let paths = [("binary", &binary), ("older", &older)].into_iter().filter_map(|(name, path)| {
         Some(format!(" --{name} '{}'", path.as_ref()?.display().to_string().replace('\'', r"'\''")))
     });
@@ -126,7 +146,9 @@ fn main() -> ExitCode {
         },
     };
     match backend {
-        Ok(backend) => runner::main(&[&Cluster { workload, backend, flags }], &options),
+        Ok(backend) => {
+            runner::main(&[&Cluster { workload, backend, flags, draws_large_fleets: large }], &options)
+        }
         Err(why) => error(why),
     }
 }
@@ -154,10 +176,7 @@ impl Cluster {
 
 impl Checker for Cluster {
     fn name(&self) -> String {
-        match (&self.backend, self.workload) {
-            (Backend::Processes(_), Workload::Server) => "processes".to_owned(),
-            (_, workload) => workload.name(),
-        }
+        self.workload.name()
     }
 
     fn command(&self) -> String {
@@ -166,7 +185,7 @@ impl Checker for Cluster {
 
     fn draw(&self, seed: u64) -> String {
         match self.workload {
-            Workload::Fleet => fleet::draw(seed).to_string(),
+            Workload::Fleet => fleet::draw(seed, self.draws_large_fleets).to_string(),
             Workload::Clocks => String::new(),
             _ => server::draw(self.workload, seed).to_string(),
         }
@@ -256,17 +275,12 @@ mod tests {
 
     #[test]
     fn each_case_can_be_played_and_names_seeded_bugs_of_its_workload() {
-        for (workload, names) in [
-            (Workload::Server, &["server", "processes"][..]),
-            (Workload::Service, &["service"]),
-            (Workload::ServiceFleet, &[]),
-            (Workload::Fleet, &["fleet"]),
-        ] {
-            for (numbers, acts) in
-                cases(Cluster { workload, backend: Backend::Simulated(None), flags: String::new() }.cases())
-            {
+        for workload in [Workload::Server, Workload::Service, Workload::ServiceFleet, Workload::Fleet] {
+            let backend = Backend::Simulated(None);
+            let cluster = Cluster { workload, backend, flags: String::new(), draws_large_fleets: false };
+            for (numbers, acts) in cases(cluster.cases()) {
                 assert_eq!(workload.parse(acts).map(|acts| acts.to_string()).as_deref(), Ok(acts));
-                let own = mutants::all().filter(|it| it.checkers.iter().any(|name| names.contains(name)));
+                let own = mutants::all().filter(|it| it.checkers.contains(&&*cluster.name()));
                 assert_eq!(own.filter(|it| numbers.contains(&it.number)).count(), numbers.len(), "{acts}");
             }
         }

@@ -30,7 +30,7 @@ struct Arguments {
     /// Play a script from standard input, such as a counterexample of --exhaustive, and print its trace
     #[arg(long, conflicts_with_all = ["layer", "trace", "exhaustive", "mutants", "seeds", "minutes"])]
     replay: bool,
-    /// Use the build of the tests, which is slower and checks more invariants
+    /// Use the build of the tests, which needs no further build and runs slower
     #[arg(long)]
     debug: bool,
     #[command(flatten)]

@@ -18,6 +18,7 @@ const GROUPS_MAX: u64 = 6;
 const LEARNERS_EVERY: u64 = 16;
 /// Maximum nodes of such a cluster. Its CPU time grows with their square, so most have far fewer.
 const NODES_MAX: u64 = 30;
+const LARGE_NODES_MIN: u64 = 10;
 /// One seed in this many runs on disk.
 const ON_DISK_EVERY: u64 = 3;
 
@@ -30,8 +31,9 @@ struct Draw {
     has_machine_ids: bool,
 }
 
-pub(crate) fn draw(seed: u64) -> Acts {
-    let Acts(mut acts) = draw_in_memory(seed);
+/// With `is_large`, each seed draws a cluster of at least [`LARGE_NODES_MIN`] nodes.
+pub(crate) fn draw(seed: u64, is_large: bool) -> Acts {
+    let Acts(mut acts) = draw_in_memory(seed, is_large);
     if seed.is_multiple_of(ON_DISK_EVERY) {
         put_on_disk(&mut acts, Random::new(SeededRng::of(seed, 0, 6).below(u64::MAX)));
     }
@@ -62,14 +64,14 @@ fn put_on_disk(acts: &mut Vec<Act>, random: Random) {
     acts.splice(created..created, draw.acts);
 }
 
-fn draw_in_memory(seed: u64) -> Acts {
+fn draw_in_memory(seed: u64, is_large: bool) -> Acts {
     let mut random = Random::new(seed);
     let (size, groups) = (random.pick([3, 3, 4, 4, 5]), 2 + random.below(GROUPS_MAX - 1));
     let (has_machine_ids, has_tls) = (random.below(2) == 0, random.below(5) == 0);
     let nodes = (1..=size).collect();
     let mut draw = Draw { random, acts: Vec::new(), nodes, last_node: size, groups, has_machine_ids };
-    if seed.is_multiple_of(LEARNERS_EVERY) {
-        return draw.with_learners();
+    if is_large || seed.is_multiple_of(LEARNERS_EVERY) {
+        return draw.with_learners(is_large);
     }
     draw.add(Verb::FleetForm, &[size, has_machine_ids.into(), has_tls.into()]);
     (1..=groups).for_each(|group| draw.place(Verb::Create, group));
@@ -614,8 +616,12 @@ impl Draw {
 
 /// Clusters with learners of the catalog. They get no operations, which count on the vote of each node.
 impl Draw {
-    fn with_learners(mut self) -> Acts {
-        let size = if self.chance(6) { NODES_MAX - self.random.below(21) } else { 5 + self.random.below(5) };
+    fn with_learners(mut self, is_large: bool) -> Acts {
+        let size = if is_large || self.chance(6) {
+            NODES_MAX - self.random.below(NODES_MAX - LARGE_NODES_MIN + 1)
+        } else {
+            5 + self.random.below(5)
+        };
         let voters = self.random.pick([3, 3, 5]);
         self.nodes = (1..=size).collect();
         self.add(Verb::Names, &[]);
