@@ -159,6 +159,21 @@ fn after_a_clock_in_apply_the_operator_chooses_the_state() {
 }
 
 #[test]
+fn a_crash_right_after_a_refill_raises_no_alarm() {
+    let (mut cluster, _) = cluster_after(3, [Order::Pay(10)]);
+    cluster.read_stale(3, |account| account.memory.flip());
+    cluster.run(3, async |node| node.snapshot().await.unwrap());
+    // This stores a checkpoint of the wrong state.
+    cluster.shutdown(3);
+    cluster.restart(3);
+    assert!(cluster.run(3, async |node| node.refill(3, None).await).unwrap().verification.all_agree());
+
+    cluster.fail_power(3);
+    cluster.restart(3);
+    assert_eq!(alarm(&mut cluster, 3), "");
+}
+
+#[test]
 fn the_schedule_finds_a_flipped_bit_and_the_member_serves_again_after_its_refill() {
     let program = Program::new(<Account>::default)
         .options(|_, builder| builder.verify_every(Some(MINUTE)).stop_serving_if_diverged());

@@ -155,7 +155,7 @@ impl Builder {
     ///
     /// With a fresh data directory, the node joins the cluster of these members, and becomes a voter once it has caught
     /// up. A directory that holds a node is resumed; the addresses then help to find members that moved. The node completes a join
-    /// that was interrupted, but stays a learner if it was added as one.
+    /// that was interrupted, but stays a learner if it was added as one before it tried to join as a voter.
     pub fn join(mut self, addr: impl Into<String>) -> Self {
         self.votes = true;
         self.join_as_learner(addr)

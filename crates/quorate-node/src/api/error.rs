@@ -450,7 +450,7 @@ pub(crate) fn too_new(version: u32, noun: &str, member: NodeId, reads: u32) -> S
     if reads < version {
         format!("the command has version {version}, and {noun} {member} reads up to version {reads}")
     } else {
-        format!("the command has a variant or field that {noun} {member} does not know")
+        format!("the command has a variant or field that {noun} {member} does not know, or has not confirmed")
     }
 }
 
