@@ -261,14 +261,12 @@ impl SearchResult {
         self.runs
     }
 
-    /// A search without violations proves nothing if it was cut short, or if many of its runs could not be played.
+    /// A search without violations proves nothing if it was cut short, or if a run has no verdict.
     pub(crate) fn ensure_played(&self) -> Result<(), String> {
         match self.errors.first() {
             _ if is_interrupted() => Err("interrupted".to_owned()),
             None if self.runs == 0 => Err("the options choose no run".to_owned()),
-            Some(why) if self.errors.len() as u64 * 20 > self.runs => {
-                Err(format!("{} runs could not be played; the first was {why}", self.errors.len()))
-            }
+            Some(why) => Err(format!("{} runs could not be played; the first was {why}", self.errors.len())),
             _ => Ok(()),
         }
     }

@@ -107,7 +107,7 @@ fn a_search_that_proves_nothing_fails() {
     assert_eq!(run("--seeds 2 --floor", |_, _| outcome(false)).0, 1);
     assert_eq!(run("--seeds 0", |_, _| outcome(false)).0, 2);
     assert_eq!(
-        run("--seeds 9", |run, _| if run.seed == 2 { Err("busy".into()) } else { outcome(false) }).0,
+        run("--seeds 99", |run, _| if run.seed == 2 { Err("busy".into()) } else { outcome(false) }).0,
         2
     );
 }

@@ -61,6 +61,14 @@ struct Sequence {
     leader: Option<(NodeId, Duration)>,
     /// Whether a member has returned since a leader was last seen.
     has_returned: bool,
+    cold_start: Option<ColdStart>,
+}
+
+/// The last start of all members.
+#[derive(Clone, Copy)]
+struct ColdStart {
+    first_round_end: Duration,
+    downtime: Duration,
 }
 
 #[derive(Clone, Copy)]
@@ -104,6 +112,7 @@ pub(crate) fn simulate(Run { seed, .. }: &Run, tally: &mut Tally) -> Result<(), 
         away: BTreeMap::new(),
         leader: None,
         has_returned: false,
+        cold_start: None,
     };
     let result = sequence.play();
     tally.add("locks taken", sequence.holders.taken());
@@ -260,8 +269,11 @@ impl Sequence {
             self.cluster.heal();
         }
         self.await_leader()?;
-        // A voter that left before the leader's first round would be a late one, without the excuses above.
-        self.pass(FIRST_ROUND_MAX)
+        self.cold_start = Some(ColdStart {
+            first_round_end: self.cluster.elapsed() + FIRST_ROUND_MAX,
+            downtime: Duration::from_secs(time),
+        });
+        Ok(())
     }
 
     /// Takes a member away, often the leader, and mostly brings another one back at the same moment.
@@ -315,6 +327,14 @@ impl Sequence {
             Absence::Cut => self.cluster.cut(&[id]),
         }
         self.away.insert(id, absence);
+        // A voter that leaves before the leader's first round is as absent as one that starts late. So the leader counts as new again.
+        if let Some(start) = self.cold_start.filter(|start| self.cluster.elapsed() < start.first_round_end) {
+            self.leader = None;
+            self.has_returned = true;
+            if !self.wrong.is_empty() {
+                self.holders.excuse(start.downtime);
+            }
+        }
         if self.leader.take_if(|(leader, _)| *leader == id).is_none() && self.away.len() < self.clocks.len() {
             self.holders.excuse(self.election_loss());
         }

@@ -47,28 +47,6 @@ pub(crate) enum Promise {
     WayOut,
 }
 
-impl Promise {
-    /// Whether correct nodes break it if they get too little CPU time, in real time.
-    pub(crate) fn has_deadline(self) -> bool {
-        use Promise::*;
-        matches!(
-            self,
-            Commits
-                | Ends
-                | Explains
-                | Frees
-                | HandsOver
-                | Heals
-                | Joins
-                | Prompt
-                | Rests
-                | Serves
-                | Truth
-                | WayOut
-        )
-    }
-}
-
 /// A broken promise, with what was expected and what was seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Violation(pub(crate) Promise, pub(crate) String);
@@ -79,6 +57,8 @@ pub(crate) type Verdict = Result<(), Violation>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
     Broken(Violation),
+    /// A deadline has passed. In real time, the cause may be a busy machine.
+    Late(Violation),
     /// The sequence cannot be played here.
     Cannot(String),
 }
@@ -90,6 +70,11 @@ macro_rules! fail {
     };
 }
 pub(crate) use fail;
+
+/// As [`broken`], for a deadline that has passed.
+pub(crate) fn overdue<T>(promise: Promise, what: String) -> Result<T, Trouble> {
+    Err(Trouble::Late(Violation(promise, what)))
+}
 
 pub(crate) fn ensure(holds: bool, promise: Promise, what: impl FnOnce() -> String) -> Verdict {
     if holds { Ok(()) } else { Err(Violation(promise, what())) }

@@ -197,7 +197,7 @@ pub(crate) fn play_job(
         // A panic comes first, because it may have caused any other violation.
         let violation = match events::first_panic().map_or(result, |panic| broken(Promise::Runs, panic)) {
             Ok(()) => None,
-            Err(Trouble::Broken(violation)) => Some(violation.into()),
+            Err(Trouble::Broken(violation) | Trouble::Late(violation)) => Some(violation.into()),
             Err(Trouble::Cannot(why)) => return Err(why),
         };
         Ok(Outcome { violation, tally, digest: events::digest() })

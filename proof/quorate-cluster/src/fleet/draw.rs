@@ -762,7 +762,7 @@ mod tests {
 
     #[test]
     fn seeds_draw_all_acts_but_those_that_others_include() {
-        let drawn: Vec<Acts> = (0..300).map(draw).collect();
+        let drawn: Vec<Acts> = (0..300).map(|seed| draw(seed, false)).collect();
         assert!(drawn.iter().all(|acts| Workload::Fleet.parse(&acts.to_string()).as_ref() == Ok(acts)));
         let missing = Workload::Fleet.verbs().filter(|verb| !drawn.iter().any(|acts| acts.has(&[*verb])));
         assert_eq!(

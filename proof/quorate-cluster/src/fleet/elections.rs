@@ -14,6 +14,9 @@ use crate::simulation::events::note;
 /// The longest outage of all links that leaders must survive. Followers hold their pre-votes back for three leases, and no longer.
 const OUTAGE_MS_MAX: u64 = 2500;
 
+/// The same for the proxy of one node. A leader that accepts no connections may give way after four election timeouts.
+const PROXY_OUTAGE_MS_MAX: u64 = 4000;
+
 impl Play<'_> {
     pub(crate) async fn interrupt(&mut self, act: Act) -> Verdict {
         let is_calm = self.is_undisturbed() && deployment(|all| all.defect.is_none());
@@ -28,7 +31,8 @@ impl Play<'_> {
         self.is_calm = outage_ms(act) <= SHORT_OUTAGE_MS;
         count("needless elections after a long outage", if self.is_calm { 0 } else { elections });
         note(format_args!("{elections} needless elections after {act}"));
-        let has_cause = act.verb == Verb::RestartProxies && outage_ms(act) > OUTAGE_MS_MAX;
+        let survived_ms = if act.verb == Verb::RestartProxies { OUTAGE_MS_MAX } else { PROXY_OUTAGE_MS_MAX };
+        let has_cause = outage_ms(act) > survived_ms;
         ensure(elections == 0 || has_cause, Promise::Elects, || format!("it causes {elections} elections"))
     }
 

@@ -126,7 +126,7 @@ pub(crate) fn pick(random: &mut Random, ids: &[u64]) -> u64 {
 impl Play<'_> {
     async fn act_beside_defect(&mut self, mut act: Act) -> Verdict {
         let violation = |trouble| match trouble {
-            Trouble::Broken(violation) => violation,
+            Trouble::Broken(violation) | Trouble::Late(violation) => violation,
             Trouble::Cannot(why) => Violation(Promise::Runs, why),
         };
         if !keeps_defect(act.verb) {

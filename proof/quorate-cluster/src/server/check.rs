@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::acts::Workload;
 use crate::divergence::application::release_of;
-use crate::promise::{Promise, Trouble, broken, fail};
+use crate::promise::{Promise, Trouble, fail, overdue};
 use crate::server::machine::FreeSpace;
 use crate::server::model::Uid;
 use crate::server::observe::Report;
@@ -113,7 +113,7 @@ impl World {
             let Some((promise, number, what)) = late else { return Ok(()) };
             if self.backend.now() > deadline {
                 let words = self.machine(number).last_words();
-                return broken(promise, format!("machine {number} {what}:\n{words}"));
+                return overdue(promise, format!("machine {number} {what}:\n{words}"));
             }
             self.backend.pause(PAUSES);
         }
@@ -150,7 +150,9 @@ impl World {
             if self.disk(number).is_log_only {
                 continue;
             }
-            let served = self.read(number)? && (self.write(number)? || self.awaits_other_release(number));
+            let served = self.read(number)?
+                && (self.write(number)?
+                    || self.awaits_other_release(number) && self.refuses_as_too_new(number)?);
             any |= served;
             if !served && late.is_none() {
                 late = self.must_answer(number).map(|promise| (promise, number, "does not serve".to_owned()));
@@ -247,7 +249,9 @@ impl World {
             if let Some(report) = report.as_ref().filter(|_| is_ready && self.disk(number).is_log_only) {
                 self.note_caught_up(report);
             }
-            let may_be_unready = self.has_group_without_quorum(number);
+            let uid = self.uid(number);
+            let has_restarted = self.model.starts.iter().any(|(started, _)| *started == uid);
+            let may_be_unready = has_restarted && self.has_group_without_quorum(number);
             let lie = if must_answer && !((is_ready || may_be_unready) && self.has_metrics(number)?) {
                 Some("is healthy, but /readyz or /metrics fails".to_owned())
             } else if must_answer && self.disk(number).is_log_only && !self.names_leader(number) {

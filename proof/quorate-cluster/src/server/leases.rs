@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_check::revisions::{Expiry, Operation, Pair, Request, Response};
 
-use crate::promise::{Trouble, fail};
+use crate::promise::{Promise, Trouble, overdue};
 use crate::server::model::Uid;
 use crate::server::observe::Report;
 use crate::server::store::{JSON, SECOND};
@@ -158,7 +158,10 @@ impl World {
             let is_late = asked > deadline && overdue_reads > OVERDUE_READS_MIN;
             let due = serves_since.zip(end.latest).map(|(since, latest)| since.max(latest));
             if is_exact && due.is_some_and(|due| now > due + LATE_MAX) || is_late {
-                fail!(Ends, "{key} has a lifetime of {} s, and does not expire", end.lifetime / SECOND);
+                return overdue(
+                    Promise::Ends,
+                    format!("{key} has a lifetime of {} s, and does not expire", end.lifetime / SECOND),
+                );
             }
             (any, overdue_reads) = (true, overdue_reads + u32::from(now > end.earliest));
             // The clock of histories is fast.
@@ -194,7 +197,10 @@ impl World {
                 // A new leader writes an entry.
                 (Some((term, first)), Some((same, last))) if term == same && first < last => {
                     if self.backend.now() > deadline {
-                        fail!(Rests, "the log of an idle cluster grows from {first} to {last}");
+                        return overdue(
+                            Promise::Rests,
+                            format!("the log of an idle cluster grows from {first} to {last}"),
+                        );
                     }
                 }
                 _ => break,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::acts::Workload;
-use crate::promise::{Trouble, fail};
+use crate::promise::{Promise, Trouble, broken, overdue};
 use crate::server::backend::Outcome;
 use crate::server::machine::FreeSpace;
 use crate::server::model::{Uid, Writes};
@@ -41,7 +41,7 @@ impl World {
         let is_fleet = self.terms.workload == Workload::ServiceFleet;
         while !self.model.has_voters(&cluster, all.len()) || is_fleet && !self.post(1, "/notes/groups", "") {
             if self.backend.now() > deadline {
-                fail!(Joins, "{nodes} new nodes formed no cluster in time");
+                return overdue(Promise::Joins, format!("{nodes} new nodes formed no cluster in time"));
             }
             self.backend.pause(1);
             self.observe()?;
@@ -78,7 +78,7 @@ impl World {
                 return Ok(false);
             }
             if self.backend.now() > deadline {
-                fail!(WayOut, "machine {number} takes no backup: {}", done.error);
+                return overdue(Promise::WayOut, format!("machine {number} takes no backup: {}", done.error));
             }
             self.backend.pause(1);
         }
@@ -97,7 +97,7 @@ impl World {
         }
         let done = self.offline(number, &arguments)?;
         let Some(cluster) = done.field("cluster_id").filter(|_| done.is_ok()) else {
-            fail!(WayOut, "a backup cannot be restored: {}", done.error);
+            return no_way_out("a backup cannot be restored", &done);
         };
         self.guarded.extend(is_guarded.then(|| cluster.clone()));
         self.begin(number, &cluster, (&from, writes, self.store.backup.clone(), tokens))
@@ -132,7 +132,10 @@ impl World {
         }
         let Some(uid) = self.disk(number).uid.clone() else {
             let words = self.machine(number).last_words();
-            fail!(WayOut, "the first node of the new cluster does not answer: {words}");
+            return overdue(
+                Promise::WayOut,
+                format!("the first node of the new cluster does not answer: {words}"),
+            );
         };
         self.model.begins(cluster, &uid, Some((from, writes)));
         Ok(true)
@@ -183,7 +186,7 @@ impl World {
                 return Ok(false);
             }
             let when = if cut.is_some() { "when it is repeated" } else { "at first" };
-            fail!(WayOut, "`recover` fails {when}: {}", done.error);
+            return no_way_out(&format!("`recover` fails {when}"), &done);
         };
         let mut writes = self.model.writes(&from);
         writes.retain(|key, revision| before.holds.get(key) == Some(revision));
@@ -191,4 +194,10 @@ impl World {
         let ledger = self.copy_ledger(&from, Some(before.revision));
         self.begin(number, &cluster, (&from, writes, ledger, tokens))
     }
+}
+
+/// The trouble of an offline command that has failed, or was killed at its time limit.
+fn no_way_out<T>(what: &str, done: &Outcome) -> Result<T, Trouble> {
+    let what = format!("{what}: {}", done.error);
+    if done.code.is_none() { overdue(Promise::WayOut, what) } else { broken(Promise::WayOut, what) }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::acts::{Act, Acts, SET_BASE, Verb};
 use crate::divergence::{self, end_defect, keeps_defect};
-use crate::promise::{Trouble, fail};
+use crate::promise::{Promise, Trouble, overdue};
 use crate::server::backend::Signal;
 use crate::server::damage::Part;
 use crate::server::features::pairs;
@@ -150,7 +150,10 @@ impl World {
         self.observe()?;
         if is_calm && is_done && self.serving().contains(&uid) {
             if wait.as_millis() >= self.election_ms().into() {
-                fail!(HandsOver, "`{act}` stopped writes for {} ms", wait.as_millis());
+                return overdue(
+                    Promise::HandsOver,
+                    format!("`{act}` stopped writes for {} ms", wait.as_millis()),
+                );
             }
             let has_changed = leader != self.leader(0)?;
             self.tally.add("handovers while a client wrote", has_changed.into());
@@ -351,7 +354,7 @@ impl World {
 
     fn await_end(&mut self, number: u8) -> Result<(), Trouble> {
         if !self.machine(number).await_end() {
-            fail!(Prompt, "machine {number} cannot be stopped");
+            return overdue(Promise::Runs, format!("machine {number} cannot be stopped"));
         }
         // A signal ends a process whose disk hangs, and one that has only just started.
         let code = self.machine(number).ended().and_then(|outcome| outcome.code);

@@ -104,37 +104,57 @@ impl Programs {
         Ok(Self { workload, newer, older, library, can_mount })
     }
 
-    /// Plays a sequence. A handover that looks wrong counts only if it does so with longer timeouts too.
+    /// Plays a sequence. A missed deadline counts only if the machine is not busy, and the sequence fails again: the load shows neither a
+    /// short burst nor a paused virtual machine. Otherwise the run has no verdict, and neither passes nor counts as a violation.
     pub(crate) fn play(&self, run: &Run) -> Result<quorate_check::Outcome, String> {
-        let (acts, mut tally) = (self.workload.parse(&run.acts)?, Tally::default());
+        let acts = self.workload.parse(&run.acts)?;
+        let mut tally = Tally::default();
+        let violation = match self.play_patiently(run, &acts, &mut tally) {
+            Ok(()) => None,
+            Err(Trouble::Cannot(why)) => return Err(why),
+            Err(Trouble::Broken(violation)) => Some(violation),
+            Err(Trouble::Late(Violation(promise, what))) => {
+                let again = (!is_busy()).then(|| self.play_patiently(run, &acts, &mut tally));
+                match again {
+                    Some(Err(Trouble::Broken(violation))) => Some(violation),
+                    Some(Err(Trouble::Late(violation))) if !is_busy() => Some(violation),
+                    _ => {
+                        return Err(format!(
+                            "a deadline of {promise:?} has passed, but only once or on a busy machine; \
+                             play the run again on an idle machine. It ended with: {what}"
+                        ));
+                    }
+                }
+            }
+        };
+        Ok(quorate_check::Outcome { violation: violation.map(Into::into), tally, digest: 0 })
+    }
+
+    /// Repeats a sequence whose ports are taken. A handover that looks wrong counts only if it does so with longer timeouts too.
+    fn play_patiently(&self, run: &Run, acts: &Acts, tally: &mut Tally) -> Result<(), Trouble> {
         let (mut slowness, mut attempts) = (SLOWNESS.into_iter().peekable(), 0);
         loop {
-            let mut dir = TempDir::with_prefix("quorate-cluster-").map_err(|error| error.to_string())?;
+            let mut dir = TempDir::with_prefix("quorate-cluster-")?;
             let terms = Terms {
                 workload: self.workload,
                 has_older: self.older.is_some(),
                 slowness: slowness.peek().copied().unwrap_or(1),
             };
-            let violation = match self.play_in(dir.path(), (run, &acts), terms, &mut tally) {
-                Ok(()) => None,
-                Err(_) if is_interrupted() => return Err("interrupted".to_owned()),
-                Err(Trouble::Cannot(why)) if attempts + 1 == ATTEMPTS_MAX => return Err(why),
-                Err(Trouble::Cannot(_)) => {
-                    attempts += 1;
-                    continue;
-                }
-                Err(Trouble::Broken(Violation(Promise::HandsOver, _))) if slowness.len() > 1 => {
+            let Err(mut trouble) = self.play_in(dir.path(), (run, acts), terms, tally) else { return Ok(()) };
+            match &mut trouble {
+                _ if is_interrupted() => return Err(Trouble::Cannot("interrupted".to_owned())),
+                Trouble::Cannot(_) if attempts + 1 == ATTEMPTS_MAX => return Err(trouble),
+                Trouble::Cannot(_) => attempts += 1,
+                Trouble::Broken(Violation(promise, what)) | Trouble::Late(Violation(promise, what)) => {
+                    if *promise != Promise::HandsOver || slowness.len() == 1 {
+                        dir.disable_cleanup(run.is_reported);
+                        what.push_str(&format!("\n  logs: {}", dir.path().display()));
+                        return Err(trouble);
+                    }
                     tally.add("runs repeated with longer timeouts", 1);
                     slowness.next();
-                    continue;
                 }
-                Err(Trouble::Broken(Violation(promise, what))) => {
-                    dir.disable_cleanup(run.is_reported);
-                    let violation = Violation(promise, format!("{what}\n  logs: {}", dir.path().display()));
-                    Some(unless_busy(violation, load_per_core())?.into())
-                }
-            };
-            return Ok(quorate_check::Outcome { violation, tally, digest: 0 });
+            }
         }
     }
 
@@ -171,16 +191,8 @@ fn load_per_core() -> f64 {
     load / std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64)
 }
 
-/// A deadline that passes on a busy machine says nothing about the product. Such a run has no verdict: it neither passes nor fails.
-fn unless_busy(violation: Violation, load_per_core: f64) -> Result<Violation, String> {
-    let Violation(promise, what) = &violation;
-    if promise.has_deadline() && load_per_core > 1.0 {
-        return Err(format!(
-            "the machine is too busy to judge {promise:?}, with a load of {load_per_core:.1} for each core; \
-             play the run again on an idle machine. It ended with: {what}"
-        ));
-    }
-    Ok(violation)
+fn is_busy() -> bool {
+    load_per_core() > 1.0
 }
 
 impl Processes {
@@ -315,17 +327,5 @@ impl Drop for Running {
             let _ = child.kill();
             let _ = child.wait();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_busy_machine_explains_a_missed_deadline_but_no_lost_write() {
-        let counts = |promise, load| unless_busy(Violation(promise, String::new()), load).is_ok();
-        assert!(counts(Promise::Serves, 0.9) && !counts(Promise::Serves, 3.0));
-        assert!(counts(Promise::Kept, 3.0) && counts(Promise::Runs, 3.0));
     }
 }

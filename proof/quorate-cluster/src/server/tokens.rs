@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use quorate_server::secret::Secret;
 
 use crate::acts::Workload;
-use crate::promise::{Trouble, fail};
+use crate::promise::{Promise, Trouble, fail, overdue};
 use crate::server::http::Request;
 use crate::server::store::JSON;
 use crate::server::world::{ANSWER_MAX, World};
@@ -93,7 +93,10 @@ impl World {
                 return Ok(false);
             }
             if self.backend.now() > deadline {
-                fail!(WayOut, "machine {number} creates no token with --admin-token");
+                return overdue(
+                    Promise::WayOut,
+                    format!("machine {number} creates no token with --admin-token"),
+                );
             }
             self.backend.pause(1);
         }
