@@ -75,6 +75,8 @@ fn run_target(top: &Path, target: &str, seconds: u64) -> Result<(bool, u64), Str
             .map_err(|error| format!("cannot create {folder}: {error}"))?;
     }
     let mut command = fuzz(top, &["run", "--fuzz-dir", FUZZER, "fuzzer", &found, &kept, "--"]);
+    // This check moves local variables to the heap. The codec measures its stack by their addresses, and would refuse ordinary values.
+    command.env("ASAN_OPTIONS", "detect_stack_use_after_return=0");
     command.env("TARGET", target).args([
         format!("-artifact_prefix={failed}"),
         format!("-max_total_time={seconds}"),
@@ -83,6 +85,8 @@ fn run_target(top: &Path, target: &str, seconds: u64) -> Result<(bool, u64), Str
         format!("-rss_limit_mb={MEMORY_MIB_MAX}"),
         format!("-timeout={INPUT_SECONDS_MAX}"),
         "-print_final_stats=1".to_owned(),
+        // Looking up the names of new functions takes seconds of each target's time.
+        "-print_funcs=0".to_owned(),
     ]);
     let cannot = |error| format!("cannot run cargo: {error}");
     let mut fuzzer = command.stderr(Stdio::piped()).spawn().map_err(cannot)?;
