@@ -244,7 +244,13 @@ impl World {
     fn late_truth(&mut self) -> Result<Late, Trouble> {
         for number in self.awake() {
             let must_answer = self.must_answer(number).is_some();
-            let is_ready = self.get(number, "/readyz").is_ok_and(|it| it.status == 200);
+            let readiness = self.get(number, "/readyz");
+            let is_ready = readiness.as_ref().is_ok_and(|it| it.status == 200);
+            // A removed node has stopped its probes, and its process ends only when its last write returns.
+            let has_stopped = readiness.is_ok_and(|it| it.text.starts_with("stopped"));
+            if has_stopped && self.machine(number).condition().hangs && self.excuse(number).is_some() {
+                continue;
+            }
             let report = self.report(number)?;
             if let Some(report) = report.as_ref().filter(|_| is_ready && self.disk(number).is_log_only) {
                 self.note_caught_up(report);
@@ -325,6 +331,10 @@ impl World {
     /// What a leader promises, although too few voters run with a disk that works.
     fn false_hope(&mut self, number: u8, report: &Report) -> Option<String> {
         let cluster = report.cluster.as_ref().filter(|_| report.leads())?;
+        // For example, two copies of a sole voter each go on with their own members. The model knows only one of these memberships.
+        if self.model.is_given_up(cluster) {
+            return None;
+        }
         let answer = self.get(number, "/v1/quorum").ok()?;
         let claims = |name| answer.body.get(name).and_then(Value::as_bool) == Some(true);
         let is_late = report.alarms.iter().any(|(kind, _)| kind == "membership_change");
