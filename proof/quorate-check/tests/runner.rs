@@ -156,7 +156,7 @@ fn the_parts_have_each_seeded_bug_once() {
         |part| run(&format!("--mutants --seeds 1 --part {part}/3"), |run, _| outcome(run.mutant > 0)).1;
     let mut found = Vec::from_iter((1..=3).flat_map(part).map(|run| run.mutant).filter(|it| *it > 0));
     found.sort_unstable();
-    assert_eq!(found, Vec::from_iter(own.map(|mutant| mutant.number)));
+    assert_eq!(found, Vec::from_iter(BTreeSet::from_iter(own.map(|mutant| mutant.number))));
 }
 
 #[test]
