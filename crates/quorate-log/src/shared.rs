@@ -128,7 +128,7 @@ struct GroupTable {
     pinning: BTreeSet<u64>,
     /// Key, index and place of the last entry that the collector found damaged.
     damaged: Option<(u64, u64, RecordPosition)>,
-    /// Number of purges, truncations and removals since the collector looked.
+    /// Number of purges, truncations, removals and shrunken snapshots since the collector looked.
     deletions: usize,
     /// The position of the last write.
     position: Position,
@@ -216,7 +216,7 @@ pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Resul
     let crate::Opened { log, mut writer, report } = open_with(directory.clone(), options, Some(&mut replay))?;
     let (table, owner) = replay.finish()?;
 
-    let snapshots = Snapshots::open(directory, owner.id)?;
+    let mut snapshots = Snapshots::open(directory, owner.id)?;
     // Below this, the writer takes a spare and watches the disk. It lies above the point at which entries stop.
     let (reserved, largest) =
         (log.shared.options.segment_bytes.saturating_mul(SEGMENTS_RESERVED), snapshots.largest());
@@ -240,6 +240,7 @@ pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Resul
         left_free,
     };
     let log = SharedLog { log, inner: Arc::new(inner) };
+    snapshots.on_shrink = defers_snapshots.then(|| collect::survey_hook(&log));
     let deferred = defers_snapshots.then(|| snapshots.clone());
     writer.bytes_max = bytes_max.max(collect::SEGMENTS_MIN * log.log.shared.options.segment_bytes);
     writer.layer = Some(Box::new(Collector::new(log.clone(), bytes_max, deferred)));

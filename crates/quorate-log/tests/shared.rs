@@ -182,6 +182,27 @@ fn a_snapshot_is_deferred_until_the_entries_are_as_large_if_the_disk_has_space()
 }
 
 #[test]
+fn a_group_whose_snapshot_shrinks_is_named_without_another_write() {
+    let mut options = Options::with_limit(LIMIT);
+    options.defers_snapshots = true;
+    let Opened { log, snapshots, mut writer, .. } = shared::open(SimDisk::new(1), OWNER, options).unwrap();
+    log.create(0, b"").unwrap();
+    snapshots.save(0, &vec![0; 4 * LIMIT as usize]).unwrap();
+    for index in (0..).take_while(|_| log.bytes_of(0) < 2 * LIMIT) {
+        log.append(0, index, &[entry(0, index, 967)]).unwrap();
+        while writer.step().unwrap() {}
+    }
+    assert!(log.pinning().is_empty());
+
+    let (wake, woken) = std::sync::mpsc::channel();
+    writer.on_work(move || _ = wake.send(()));
+    snapshots.save(0, b"").unwrap();
+    writer.step().unwrap();
+    assert_eq!(log.pinning(), [0]);
+    assert!(woken.try_recv().is_ok());
+}
+
+#[test]
 fn a_damaged_entry_is_not_copied_and_its_group_is_named() {
     let disk = SimDisk::new(1);
     let Opened { log, mut writer, .. } = open(&disk);

@@ -16,9 +16,12 @@
 //! is a later record of the same log, so recovery never sees it without the copies.
 
 use std::collections::BTreeSet;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::record::{LogChange, PREFIX, RecordPosition, stage};
+use super::snapshots::ShrinkHook;
 use super::{GroupTable, Position, SharedLog, Snapshots, read};
 use crate::error::LogError;
 use crate::files::Directory;
@@ -413,6 +416,23 @@ fn survey(
         count(place.segment(*newest), place.size());
     }
     Survey { live, deferred, pinning }
+}
+
+/// Asks for a survey when a snapshot shrinks.
+///
+/// A group may keep as many bytes of entries as its snapshot has. Suppose that it deletes its data, and takes a small snapshot without a
+/// purge. An idle log would otherwise keep all those entries, far above its limit.
+pub(super) fn survey_hook<D: Directory>(log: &SharedLog<D>) -> ShrinkHook {
+    let inner = AssertUnwindSafe(Arc::downgrade(&log.inner));
+    let shared = AssertUnwindSafe(Arc::downgrade(&log.log.shared));
+    ShrinkHook(Arc::new(move || {
+        let (Some(inner), Some(shared)) = (inner.upgrade(), shared.upgrade()) else { return };
+        inner.table.lock().deletions += 1;
+        // With many groups, the survey waits until the writer is idle again.
+        let mut state = shared.lock();
+        state.quiet = false;
+        shared.wake(state);
+    }))
 }
 
 /// Whether a group has entries in a segment.

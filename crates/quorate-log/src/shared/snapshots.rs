@@ -1,7 +1,9 @@
 //! The snapshots of the groups of a shared log: one file for each key, with the writer and the reader of all snapshot files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::io::{self, Read, Write};
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -26,6 +28,17 @@ pub struct Snapshots<D: Directory> {
     sizes: Arc<Mutex<Sizes>>,
     /// The largest of these sizes. The log leaves that much space free, so it must fall when that snapshot shrinks or goes.
     largest: Arc<AtomicU64>,
+    pub(super) on_shrink: Option<ShrinkHook>,
+}
+
+/// Called after a snapshot was replaced by a smaller one.
+#[derive(Clone)]
+pub(super) struct ShrinkHook(pub(super) Arc<dyn Fn() + Send + Sync + RefUnwindSafe>);
+
+impl fmt::Debug for ShrinkHook {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ShrinkHook")
+    }
 }
 
 /// The sizes of the snapshots that were saved or loaded and still exist, in bytes.
@@ -39,8 +52,14 @@ struct Sizes {
 impl<D: Directory> Snapshots<D> {
     /// Removes unfinished files. The caller holds the lock of the directory.
     pub(super) fn open(directory: D, owner: u128) -> Result<Self, LogError> {
-        let snapshots =
-            Self { directory, owner, saves: Arc::default(), sizes: Arc::default(), largest: Arc::default() };
+        let snapshots = Self {
+            directory,
+            owner,
+            saves: Arc::default(),
+            sizes: Arc::default(),
+            largest: Arc::default(),
+            on_shrink: None,
+        };
         for name in snapshots.list()? {
             if name.starts_with(PREFIX) && name.ends_with(TEMPORARY) {
                 snapshots.directory.remove(&name).map_err(|error| LogError::io("removing", &name, &error))?;
@@ -159,7 +178,11 @@ impl<D: Directory> Snapshots<D> {
         let failed = |error| LogError::io_or_full("publishing", &name, &self.directory, &error);
         let reader = SnapshotReader::verified(self.directory.open(temporary).map_err(failed)?, name.clone())?;
         self.directory.rename(temporary, &name).map_err(failed)?;
+        let has_shrunk = reader.data_len() < self.size(key);
         self.set_size(key, Some(reader.data_len()));
+        if has_shrunk && let Some(ShrinkHook(hook)) = &self.on_shrink {
+            hook();
+        }
         Ok(reader)
     }
 
