@@ -59,6 +59,8 @@ pub(super) struct Collector<D: Directory> {
     unreadable: Option<u64>,
     /// The newest segment at the last survey, and whether the disk was nearly full. `None` if another survey is due.
     surveyed: Option<(u64, bool)>,
+    /// Whether the writer was idle before this step.
+    was_idle: bool,
     /// Whether the file of the next segment exists.
     has_spare: bool,
     /// The end of the log after the last step.
@@ -124,9 +126,7 @@ impl<D: Directory> Layer for Collector<D> {
 
     fn idle(&mut self) {
         let mut table = self.log.table();
-        if table.deletions > 0 {
-            self.surveyed = None;
-        }
+        self.was_idle = true;
         if let Ok(mut state) = self.log.log.shared.state() {
             self.log.stage_commits(&mut table, &mut state);
         }
@@ -156,6 +156,7 @@ impl<D: Directory> Collector<D> {
             plan: Vec::new(),
             unreadable: None,
             surveyed: None,
+            was_idle: false,
             has_spare: false,
             end,
             notified,
@@ -192,7 +193,9 @@ impl<D: Directory> Collector<D> {
         let is_short = free_bytes < state.record_max().saturating_mul(2);
         let is_same = self.surveyed.replace((newest, is_short)) == Some((newest, is_short));
         // A survey visits every group, so with many groups it waits for several deletions, or until the log is idle.
-        if is_same && table.deletions <= table.groups.len() / GROUPS_PER_DELETION {
+        let was_idle = std::mem::take(&mut self.was_idle);
+        let deletions_max = if was_idle { 0 } else { table.groups.len() / GROUPS_PER_DELETION };
+        if is_same && table.deletions <= deletions_max {
             return Ok(());
         }
         table.deletions = 0;
@@ -426,9 +429,11 @@ pub(super) fn survey_hook<D: Directory>(log: &SharedLog<D>) -> ShrinkHook {
     let inner = AssertUnwindSafe(Arc::downgrade(&log.inner));
     let shared = AssertUnwindSafe(Arc::downgrade(&log.log.shared));
     ShrinkHook(Arc::new(move || {
-        let (Some(inner), Some(shared)) = (inner.upgrade(), shared.upgrade()) else { return };
+        let Some(inner) = inner.upgrade() else { return };
         inner.table.lock().deletions += 1;
+
         // With many groups, the survey waits until the writer is idle again.
+        let Some(shared) = shared.upgrade() else { return };
         let mut state = shared.lock();
         state.quiet = false;
         shared.wake(state);

@@ -31,7 +31,7 @@ pub struct Snapshots<D: Directory> {
     pub(super) on_shrink: Option<ShrinkHook>,
 }
 
-/// Called after a snapshot was replaced by a smaller one.
+/// Called after a snapshot was removed, or replaced by a smaller one.
 #[derive(Clone)]
 pub(super) struct ShrinkHook(pub(super) Arc<dyn Fn() + Send + Sync + RefUnwindSafe>);
 
@@ -163,6 +163,14 @@ impl<D: Directory> Snapshots<D> {
     }
 
     fn set_size(&self, key: u64, size: Option<u64>) {
+        let has_shrunk = size.unwrap_or(0) < self.size(key);
+        self.record_size(key, size);
+        if has_shrunk && let Some(ShrinkHook(hook)) = &self.on_shrink {
+            hook();
+        }
+    }
+
+    fn record_size(&self, key: u64, size: Option<u64>) {
         let Sizes { by_key, ordered } = &mut *self.sizes.lock();
         if let Some(old) = by_key.remove(&key) {
             ordered.remove(&(old, key));
@@ -178,11 +186,7 @@ impl<D: Directory> Snapshots<D> {
         let failed = |error| LogError::io_or_full("publishing", &name, &self.directory, &error);
         let reader = SnapshotReader::verified(self.directory.open(temporary).map_err(failed)?, name.clone())?;
         self.directory.rename(temporary, &name).map_err(failed)?;
-        let has_shrunk = reader.data_len() < self.size(key);
         self.set_size(key, Some(reader.data_len()));
-        if has_shrunk && let Some(ShrinkHook(hook)) = &self.on_shrink {
-            hook();
-        }
         Ok(reader)
     }
 
