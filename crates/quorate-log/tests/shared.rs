@@ -182,11 +182,34 @@ fn a_snapshot_is_deferred_until_the_entries_are_as_large_if_the_disk_has_space()
 }
 
 #[test]
+fn the_spare_outlasts_a_power_failure() {
+    let disk = SimDisk::new(1);
+    let Opened { log, mut writer, .. } = open(&disk);
+    log.create(0, b"").unwrap();
+    for index in (0..).take_while(|_| disk.file_len("spare.tmp").is_none()) {
+        log.append(0, index, &[entry(0, index, 967)]).unwrap();
+        writer.step().unwrap();
+    }
+    let spare = disk.file_len("spare.tmp");
+    disk.restart(PowerCut::LoseAll);
+    assert_eq!(disk.file_len("spare.tmp"), spare);
+}
+
+#[test]
 fn a_group_whose_snapshot_shrinks_is_named_without_another_write() {
+    for groups in [1, 100] {
+        shrink_snapshot(groups, |snapshots| snapshots.save(0, b"").unwrap());
+        shrink_snapshot(groups, |snapshots| snapshots.remove(0).unwrap());
+    }
+}
+
+fn shrink_snapshot(groups: u64, shrink: fn(&shared::Snapshots<SimDisk>)) {
     let mut options = Options::with_limit(LIMIT);
     options.defers_snapshots = true;
     let Opened { log, snapshots, mut writer, .. } = shared::open(SimDisk::new(1), OWNER, options).unwrap();
-    log.create(0, b"").unwrap();
+    for key in 0..groups {
+        log.create(key, b"").unwrap();
+    }
     snapshots.save(0, &vec![0; 4 * LIMIT as usize]).unwrap();
     for index in (0..).take_while(|_| log.bytes_of(0) < 2 * LIMIT) {
         log.append(0, index, &[entry(0, index, 967)]).unwrap();
@@ -196,7 +219,9 @@ fn a_group_whose_snapshot_shrinks_is_named_without_another_write() {
 
     let (wake, woken) = std::sync::mpsc::channel();
     writer.on_work(move || _ = wake.send(()));
-    snapshots.save(0, b"").unwrap();
+    // The snapshot shrinks just as the writer has become idle.
+    writer.idle().unwrap();
+    shrink(&snapshots);
     writer.step().unwrap();
     assert_eq!(log.pinning(), [0]);
     assert!(woken.try_recv().is_ok());
