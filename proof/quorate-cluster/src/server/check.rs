@@ -221,7 +221,11 @@ impl World {
         }
         let is_new = self.disk(number).joins || self.disk(number).is_added;
         let is_healthy = self.machine(number).is_healthy(FreeSpace::Plenty) && self.excuse(number).is_none();
-        (is_new && is_healthy && !serving.is_empty() && !self.is_stranded(number)).then_some(Promise::Joins)
+        // After a restore, the members that serve may all belong to another cluster.
+        let cluster = self.model.directory(&uid).cluster;
+        let has_quorum =
+            serving.iter().any(|member| cluster.is_none() || self.model.directory(member).cluster == cluster);
+        (is_new && is_healthy && has_quorum && !self.is_stranded(number)).then_some(Promise::Joins)
     }
 
     /// Whether a node joins by itself, is no member yet, and no voter serves at an address of its `--join`. It cannot find the cluster
@@ -248,14 +252,15 @@ impl World {
             let is_ready = readiness.as_ref().is_ok_and(|it| it.status == 200);
             // A removed node has stopped its probes, and its process ends only when its last write returns.
             let has_stopped = readiness.is_ok_and(|it| it.text.starts_with("stopped"));
-            if has_stopped && self.machine(number).condition().hangs && self.excuse(number).is_some() {
+            let uid = self.uid(number);
+            let is_removed = self.model.directory(&uid).out.is_some();
+            if has_stopped && is_removed && self.machine(number).condition().hangs {
                 continue;
             }
             let report = self.report(number)?;
             if let Some(report) = report.as_ref().filter(|_| is_ready && self.disk(number).is_log_only) {
                 self.note_caught_up(report);
             }
-            let uid = self.uid(number);
             let has_restarted = self.model.starts.iter().any(|(started, _)| *started == uid);
             let may_be_unready = has_restarted && self.has_group_without_quorum(number);
             let lie = if must_answer && !((is_ready || may_be_unready) && self.has_metrics(number)?) {
