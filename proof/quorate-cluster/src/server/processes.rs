@@ -6,6 +6,7 @@ mod journal;
 mod mounts;
 mod ports;
 mod proxy;
+mod verdict;
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -27,13 +28,13 @@ use self::faults::Equipment;
 use self::ports::Ports;
 use crate::acts::{Act, Acts, Workload};
 use crate::preload::Library;
-use crate::promise::{Promise, Trouble, Violation};
+use crate::promise::{Trouble, Violation};
 use crate::server::backend::{Backend, Outcome, Process, Signal};
 use crate::server::machine::Machine;
 use crate::server::network::Network;
 use crate::server::notebook;
 use crate::server::operate::CUT_MAX;
-use crate::server::world::{Terms, World};
+use crate::server::world::{PORT_TAKEN, Terms, World};
 use crate::skip;
 
 /// Within this time, a healthy majority serves and new nodes are members.
@@ -47,10 +48,6 @@ const LOOK_PAUSE: Duration = Duration::from_millis(10);
 
 /// Attempts to play a sequence: another program may have taken one of its ports.
 const ATTEMPTS_MAX: usize = 3;
-
-/// Factors for the election timeouts, with which a sequence is played while a handover takes too long. A busy machine delays a handover
-/// by the same time in each run. An election takes longer with the timeouts.
-const SLOWNESS: [u32; 3] = [1, 4, 8];
 
 /// The programs to play with, and what this system offers for their faults.
 pub(crate) struct Programs {
@@ -104,55 +101,37 @@ impl Programs {
         Ok(Self { workload, newer, older, library, can_mount })
     }
 
-    /// Plays a sequence. A missed deadline counts only if the machine is not busy, and the sequence fails again: the load shows neither a
-    /// short burst nor a paused virtual machine. Otherwise the run has no verdict, and neither passes nor counts as a violation.
     pub(crate) fn play(&self, run: &Run) -> Result<quorate_check::Outcome, String> {
         let acts = self.workload.parse(&run.acts)?;
         let mut tally = Tally::default();
-        let violation = match self.play_patiently(run, &acts, &mut tally) {
-            Ok(()) => None,
-            Err(Trouble::Cannot(why)) => return Err(why),
-            Err(Trouble::Broken(violation)) => Some(violation),
-            Err(Trouble::Late(Violation(promise, what))) => {
-                let again = (!is_busy()).then(|| self.play_patiently(run, &acts, &mut tally));
-                match again {
-                    Some(Err(Trouble::Broken(violation))) => Some(violation),
-                    Some(Err(Trouble::Late(violation))) if !is_busy() => Some(violation),
-                    _ => {
-                        return Err(format!(
-                            "a deadline of {promise:?} has passed, but only once or on a busy machine; \
-                             play the run again on an idle machine. It ended with: {what}"
-                        ));
-                    }
-                }
-            }
-        };
+        let play = |slowness| self.play_on_free_ports(run, &acts, slowness, &mut tally);
+        let violation = verdict::judge(play, is_busy)?;
         Ok(quorate_check::Outcome { violation: violation.map(Into::into), tally, digest: 0 })
     }
 
-    /// Repeats a sequence whose ports are taken. A handover that looks wrong counts only if it does so with longer timeouts too.
-    fn play_patiently(&self, run: &Run, acts: &Acts, tally: &mut Tally) -> Result<(), Trouble> {
-        let (mut slowness, mut attempts) = (SLOWNESS.into_iter().peekable(), 0);
+    fn play_on_free_ports(
+        &self,
+        run: &Run,
+        acts: &Acts,
+        slowness: u32,
+        tally: &mut Tally,
+    ) -> Result<(), Trouble> {
+        if slowness > 1 {
+            tally.add("runs repeated with longer timeouts", 1);
+        }
+        let mut attempts = 1;
         loop {
             let mut dir = TempDir::with_prefix("quorate-cluster-")?;
-            let terms = Terms {
-                workload: self.workload,
-                has_older: self.older.is_some(),
-                slowness: slowness.peek().copied().unwrap_or(1),
-            };
+            let terms = Terms { workload: self.workload, has_older: self.older.is_some(), slowness };
             let Err(mut trouble) = self.play_in(dir.path(), (run, acts), terms, tally) else { return Ok(()) };
             match &mut trouble {
                 _ if is_interrupted() => return Err(Trouble::Cannot("interrupted".to_owned())),
-                Trouble::Cannot(_) if attempts + 1 == ATTEMPTS_MAX => return Err(trouble),
-                Trouble::Cannot(_) => attempts += 1,
-                Trouble::Broken(Violation(promise, what)) | Trouble::Late(Violation(promise, what)) => {
-                    if *promise != Promise::HandsOver || slowness.len() == 1 {
-                        dir.disable_cleanup(run.is_reported);
-                        what.push_str(&format!("\n  logs: {}", dir.path().display()));
-                        return Err(trouble);
-                    }
-                    tally.add("runs repeated with longer timeouts", 1);
-                    slowness.next();
+                Trouble::Cannot(why) if why.contains(PORT_TAKEN) && attempts < ATTEMPTS_MAX => attempts += 1,
+                Trouble::Cannot(_) => return Err(trouble),
+                Trouble::Broken(Violation(_, what)) | Trouble::Late(Violation(_, what)) => {
+                    dir.disable_cleanup(run.is_reported);
+                    what.push_str(&format!("\n  logs: {}", dir.path().display()));
+                    return Err(trouble);
                 }
             }
         }

@@ -27,6 +27,11 @@ use quorate_check::Tally;
 /// Time for a node to answer a request.
 pub(crate) const ANSWER_MAX: Duration = Duration::from_millis(1500);
 
+/// Part of the error of a node whose port another program has taken.
+pub(crate) const PORT_TAKEN: &str = "cannot listen on";
+
+const PANIC_EXIT_CODE: i32 = 101;
+
 /// Maximum time for a command of the operator.
 const COMMAND_MAX: Duration = Duration::from_secs(20);
 
@@ -373,7 +378,7 @@ impl World {
     pub(crate) fn judge_exit(&mut self, number: u8, code: Option<i32>) -> Result<(), Trouble> {
         let status = code.map_or("a signal".to_owned(), |code| format!("exit code {code}"));
         let words = self.machine(number).last_words();
-        if words.contains("cannot listen on") {
+        if words.contains(PORT_TAKEN) {
             return Err(Trouble::Cannot(words));
         }
         let excuse = self.excuse(number);
@@ -493,7 +498,14 @@ impl World {
         {
             self.backend.sleep(COMMAND_PAUSE);
         }
-        Ok(command.end())
+        let has_ended = command.has_ended();
+        let outcome = command.end();
+        // A simulation reports each panic itself, and there a power failure ends a command without an exit code.
+        let has_crashed = has_ended && matches!(outcome.code, None | Some(PANIC_EXIT_CODE));
+        if has_crashed && !self.backend.is_virtual() {
+            fail!(Runs, "the command `{}` has crashed: {}", arguments.join(" "), outcome.error);
+        }
+        Ok(outcome)
     }
 
     pub(crate) fn spawn(&mut self, arguments: &[&str], servers: &[u8]) -> Result<Box<dyn Process>, Trouble> {

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::faults::Faults;
+use crate::server::world::PORT_TAKEN;
 
 /// Bytes forwarded at a time. A slow link delays each such chunk.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -62,7 +63,9 @@ impl Proxy {
         address: SocketAddr,
         target: SocketAddr,
     ) -> io::Result<Gate> {
-        let listener = TcpListener::bind(address).await?;
+        let listener = TcpListener::bind(address)
+            .await
+            .map_err(|error| io::Error::other(format!("{PORT_TAKEN} {address}: {error}")))?;
         let address = listener.local_addr()?;
         let accepting = tokio::spawn(async move {
             // Connections belong to this task, so that they end with the gate. One that fails has simply ended.
