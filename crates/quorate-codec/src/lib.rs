@@ -77,6 +77,9 @@ pub use walker::{Digest, digest, write_stream};
 ///
 /// Serde is recursive, and a command that overflows the stack would crash every member. A type with dozens of fields at each level may be
 /// refused earlier, above all in a debug build.
+///
+/// The codec measures its stack by the addresses of local variables. Under AddressSanitizer, set
+/// `ASAN_OPTIONS=detect_stack_use_after_return=0`, because that check moves them to the heap, and ordinary values would be refused.
 pub const DEPTH_MAX: usize = 576;
 
 type Result<T, E = Error> = std::result::Result<T, E>;

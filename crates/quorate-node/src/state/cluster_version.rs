@@ -34,7 +34,7 @@ pub(crate) const RAISE_FIRST: &str = ". In a cluster from 0.1.3, raise the clust
 pub(crate) struct ClusterVersion(pub(crate) u32);
 
 impl ClusterVersion {
-    /// Stands for releases 0.1.0 to 0.1.3, which report no version. It is below the version of every cluster, so none admits them.
+    /// Version assumed for releases 0.1.0 to 0.1.3, which report none. Every cluster has a higher version, and refuses such members.
     pub(crate) const UNSUPPORTED: Self = Self(2);
     pub(crate) const V3: Self = Self(3);
     pub(crate) const V4: Self = Self(4);
