@@ -82,8 +82,8 @@ impl<'de> Arena<'de> {
     }
 }
 
-struct Decoder<'de> {
-    input: Input<'de>,
+pub(crate) struct Decoder<'de> {
+    pub(crate) input: Input<'de>,
     arena: Arena<'de>,
     depth: Depth,
     stack_start: usize,
@@ -112,7 +112,7 @@ enum Token<'a, 'de> {
 }
 
 impl<'de> Decoder<'de> {
-    fn new(input: Input<'de>, arena: Arena<'de>) -> Self {
+    pub(crate) fn new(input: Input<'de>, arena: Arena<'de>) -> Self {
         let path = Vec::with_capacity(64);
         Self {
             input,

@@ -21,6 +21,7 @@
 //! | subject | items |
 //! |---|---|
 //! | commands and responses | [`encode`], [`decode`], [`json`] |
+//! | queries, answers and events | [`one_way`] |
 //! | first use of a field or variant | [`Encoded::names`], [`example`] |
 //! | states | [`StateHeader`], [`write_stream`], [`read_stream`] |
 //! | comparison | [`digest`], [`check_same`], [`Outline`] |
@@ -60,6 +61,7 @@ mod decoder;
 mod error;
 pub mod json;
 mod loss;
+pub mod one_way;
 mod outline;
 mod state;
 mod value;

@@ -5,6 +5,7 @@ mod changes;
 mod format;
 mod generators;
 mod json;
+mod one_way;
 mod values;
 
 use quorate_codec::{Error, StateHeader, decode, encode, read_stream, write_stream};
