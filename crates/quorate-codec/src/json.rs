@@ -4,12 +4,14 @@
 //! replacing it does not change the decoded value.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::cbor::{Scalar, part};
-use crate::loss::Tree;
+use crate::comparison::{Comparison, Trials};
+use crate::tree::{Document, Kind, NodeSet, Syntax, Token};
 use crate::{Digest, Error, Result, digest};
 
 /// Where JSON comes from.
@@ -30,7 +32,7 @@ pub enum Source {
 pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8], source: Source) -> Result<T> {
     let value = serde_json::from_slice(bytes).map_err(Error::new)?;
     let again = serde_json::to_vec(&value).map_err(Error::new)?;
-    let lost = if again == bytes { Vec::new() } else { lost(bytes, &again, source, decoded_digest::<T>)? };
+    let lost = if again == bytes { Vec::new() } else { lost(bytes, again, source, decoded_digest::<T>)? };
     Error::refuse_lost(lost).map(|()| value)
 }
 
@@ -40,22 +42,24 @@ fn decoded_digest<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Diges
 
 fn lost(
     bytes: &[u8],
-    again: &[u8],
+    mut again: Vec<u8>,
     source: Source,
     decode: fn(&[u8]) -> Option<Digest>,
 ) -> Result<Vec<String>> {
-    let mut tree = parse(bytes)?;
-    let (mut suspects, changed) = tree.compare(parse(again)?);
-    suspects.extend(changed);
+    serde_json::from_slice::<IgnoredAny>(bytes).map_err(Error::new)?;
+    if has_same_tokens(bytes, &again) {
+        return Ok(Vec::new());
+    }
+
+    again.shrink_to_fit();
+    let comparison = Comparison::new(Document::new(bytes, &Json, &[]), Document::new(&again, &Json, &[]))?;
+    drop(again);
+    let suspects = comparison.missing.union(&comparison.changed);
     if suspects.is_empty() {
         return Ok(Vec::new());
     }
-    if source == Source::Stored {
-        tree.mark_empty(|node| match part(bytes, node.value.clone()) {
-            [b'{', ..] => true,
-            value => matches!(value, b"null" | b"false" | b"0" | b"0.0" | b"\"\"" | b"[]"),
-        });
-    }
+
+    let marked = if source == Source::Stored { empty_fields(&comparison)? } else { NodeSet::default() };
     // A string is replaced by a string, to find an unknown variant that `serde(other)` accepts.
     let replace = |value: &[u8]| -> &'static [u8] {
         match value {
@@ -72,36 +76,93 @@ fn lost(
     let original = decode(bytes).filter(|first| decode(bytes) == Some(*first));
     let is_same =
         |bytes: &[u8]| decode(bytes).is_some_and(|other| original.is_none_or(|original| original == other));
-    Ok(tree.paths(&tree.ignored(bytes, suspects, &[], replace, &is_same)?))
+    let trials = Trials { marked: &marked, omitted: &NodeSet::default(), replace, is_same: &is_same };
+    Ok(comparison.tree.paths(&comparison.ignored(&suspects, &trials)?))
 }
 
-/// Finds the parts in the text. A `serde_json::Value` would round large numbers and drop repeated keys.
-fn parse(bytes: &[u8]) -> Result<Tree<'_>> {
-    serde_json::from_slice::<IgnoredAny>(bytes).map_err(Error::new)?;
-    let (mut tree, mut offset, mut name) = (Tree::default(), 0, None);
-    while let Some(&first) = bytes.get(offset) {
-        let start = offset;
-        offset += 1;
-        match first {
-            b'[' | b'{' => tree.begin(name.take(), start, first.into())?,
-            b']' | b'}' => tree.end(offset),
-            b',' | b':' | ..=b' ' => {}
-            _ => {
-                let mut values = serde_json::Deserializer::from_slice(part(bytes, start..bytes.len()))
-                    .into_iter::<IgnoredAny>();
-                values.next().transpose().map_err(Error::new)?;
-                offset = start + values.byte_offset();
-                let text = part(bytes, start..offset);
-                if part(bytes, offset..bytes.len()).trim_ascii_start().starts_with(b":") {
-                    name = Some((start, normalize(text)));
-                } else {
-                    tree.begin(name.take(), start, Scalar::Text(&normalize(text)).digest())?;
-                    tree.end(offset);
-                }
-            }
+/// Whether two valid texts differ only in white space.
+fn has_same_tokens(ours: &[u8], theirs: &[u8]) -> bool {
+    let mut token = next_token(ours, 0);
+    let mut twin = next_token(theirs, 0);
+    while part(ours, token.clone()) == part(theirs, twin.clone()) {
+        if token.is_empty() {
+            return true;
+        }
+        token = next_token(ours, token.end);
+        twin = next_token(theirs, twin.end);
+    }
+    false
+}
+
+/// The fields that are empty, and have only such fields. A field beside a gained one may be its former name, and does not count.
+fn empty_fields(Comparison { tree, extended, .. }: &Comparison) -> Result<NodeSet> {
+    let mut fields = NodeSet::default();
+    // The start of the last node that did not count. Descendants come right before their node, and have a higher start.
+    let mut rejected_start = 0;
+    tree.document.scan(&mut |node, parent| {
+        let is_empty = match tree.value(node) {
+            [b'{', ..] => rejected_start < node.start,
+            value => matches!(value, b"null" | b"false" | b"0" | b"0.0" | b"\"\"" | b"[]"),
+        };
+        if is_empty && node.is_named() && !extended.contains(parent) {
+            fields.insert(node);
+        } else {
+            rejected_start = node.start;
+        }
+    })?;
+    Ok(fields)
+}
+
+/// Finds the parts in valid text. A `serde_json::Value` would round large numbers and drop repeated keys.
+struct Json;
+
+impl Syntax for Json {
+    fn token(&self, bytes: &[u8], offset: usize, parent: Kind) -> Result<Token> {
+        let digest = |token: &Range<usize>| Scalar::Text(&normalize(part(bytes, token.clone()))).digest();
+        let mut head = next_token(bytes, offset);
+        let mut name = 0;
+        if parent == Kind::Map && matches!(bytes.get(head.start), Some(b'"')) {
+            name = digest(&head);
+            head = next_token(bytes, head.end);
+        }
+        match bytes.get(head.start) {
+            Some(b'[') => Ok(Token::Begin { kind: Kind::Array, name, head, own: b'['.into() }),
+            Some(b'{') => Ok(Token::Begin { kind: Kind::Map, name, head, own: b'{'.into() }),
+            Some(b']' | b'}') => Ok(Token::End { end: head.end }),
+            Some(_) => Ok(Token::Begin { kind: Kind::Scalar, name, own: digest(&head), head }),
+            None => Err(Error::new("the text ends within a value")),
         }
     }
-    Ok(tree)
+
+    fn name<'a>(&self, bytes: &'a [u8], start: usize) -> Cow<'a, [u8]> {
+        normalize(part(bytes, next_token(bytes, start)))
+    }
+}
+
+/// The next bracket, brace or scalar of valid text. Empty at the end.
+fn next_token(bytes: &[u8], offset: usize) -> Range<usize> {
+    let mut rest = part(bytes, offset..bytes.len());
+    while let [b',' | b':' | ..=b' ', tail @ ..] = rest {
+        rest = tail;
+    }
+    let start = bytes.len() - rest.len();
+    let length = match rest {
+        [b'[' | b']' | b'{' | b'}', ..] => 1,
+        [b'"', content @ ..] => rest.len() - after_string(content).len(),
+        _ => rest.iter().position(|byte| matches!(byte, b',' | b']' | b'}' | ..=b' ')).unwrap_or(rest.len()),
+    };
+    start..start + length
+}
+
+/// The text after the closing quote.
+fn after_string(mut text: &[u8]) -> &[u8] {
+    loop {
+        match text {
+            [b'"', rest @ ..] => return rest,
+            [b'\\', _, rest @ ..] | [_, rest @ ..] => text = rest,
+            [] => return text,
+        }
+    }
 }
 
 /// A string without quotes and escapes, or the shortest form of a fraction. These need no trials. A large map would take too many.

@@ -47,6 +47,11 @@
 //! The *key marks* follow, and tell keys from fields: the complement of the offset of each text key in a map of unknown length, such as a
 //! flattened one, and of each other map whose first key is text.
 //!
+//! # Memory
+//!
+//! Checking a large value takes at most 16 times its encoded size, besides two decoded values. If the reader adds fields, the size is
+//! that of the reader's encoding. Each distinct [`Name`] takes a few hundred bytes more.
+//!
 //! # Undetected changes
 //!
 //! No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or the order of a list that
@@ -57,13 +62,17 @@
 //! A default is recognized by its bytes, so an older type may refuse a new field whose default is a hash map with several entries.
 
 mod cbor;
+mod comparison;
 mod decoder;
 mod error;
+mod index;
 pub mod json;
 mod loss;
 pub mod one_way;
 mod outline;
+mod range_log;
 mod state;
+mod tree;
 mod value;
 mod walker;
 

@@ -4,26 +4,20 @@
 //! has lost it, or only skips it. A trial tells which: if other bytes in its place make no difference, the reader ignores it.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
-use std::iter::successors;
-use std::ops::Range;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cbor::{ARRAY, END, Input, MAP, SOME, Scalar, mix, part, splice, without};
+use crate::cbor::{ARRAY, END, Input, MAP, SOME, Scalar, mix, part};
+use crate::comparison::{Comparison, Trials};
 use crate::decoder::{Recode, read, recode};
 use crate::error::Cause;
+use crate::tree::{Document, Kind, NodeSet, Syntax, Token, Tree};
 use crate::walker::{Walked, write};
-use crate::{DEPTH_MAX, Depth, Error, Result};
+use crate::{Depth, Error, Result};
 
 /// A value that few types accept, and none has as its default.
 pub(crate) const UNEXPECTED: &[u8] = &[ARRAY, ARRAY, 0x61, b'?', END, 0xf5, END];
-/// Maximum lost paths that are reported, and maximum bytes of a name in them. The keys of a map can give each entry its own path.
-const PATHS_MAX: usize = 256;
-const NAME_BYTES_MAX: usize = 100;
-/// Maximum names that a reader writes in a struct. More of them are the keys of a map, which share their trials.
-const FIELDS_MAX: usize = 128;
 
 /// Maximum number of times that a check decodes a changed copy of `bytes`.
 pub(crate) fn trials_max(bytes: &[u8]) -> usize {
@@ -37,10 +31,10 @@ pub(crate) fn trials_max(bytes: &[u8]) -> usize {
 /// If the bytes are no such value, or the value has [lost](Error::lost) more than fields with the writer's default.
 pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let mut value: T = read(bytes).or_else(|error| read(&without_denied(bytes, error, recode::<T>)?))?;
-    let mut found = loss(bytes, &write(&&value, None)?, recode::<T>)?;
-    if !found.collected_defaults.is_empty() {
-        value = read(&without(bytes, found.collected_defaults))?;
-        found = loss(bytes, &write(&&value, None)?, recode::<T>)?;
+    let mut found = loss(bytes, write(&&value, None)?, recode::<T>)?;
+    if let Some(rest) = found.without_collected_defaults {
+        value = read(&rest)?;
+        found = loss(bytes, write(&&value, None)?, recode::<T>)?;
     }
     Error::refuse_lost(found.paths).map(|()| value)
 }
@@ -58,21 +52,22 @@ pub fn default_marks(bytes: &[u8]) -> &[u8] {
 
 /// Removes the marked fields that a type with `deny_unknown_fields` rejects.
 fn without_denied(bytes: &[u8], mut error: Error, recode: Recode) -> Result<Vec<u8>> {
-    let Ok(tree) = Tree::parse(bytes) else { return Err(error) };
-    let mut denied = BTreeSet::new();
+    let Ok(tree) = Tree::parse(Document::new(bytes, &Cbor, &[]), &mut |_| ()) else { return Err(error) };
+    let Ok(marked) = marked_nodes(&tree) else { return Err(error) };
+    let mut denied = NodeSet::default();
     for _ in 0..trials_max(bytes) {
         // An untagged enum does not tell which field it has rejected.
         let name = if let Cause::UnknownField(name) = error.cause() { Some(name.as_bytes()) } else { None };
-        let fields = tree
-            .nodes
-            .iter()
-            .filter(|node| node.is_marked && (name.is_none() || node.name.as_deref() == name));
         let count = denied.len();
-        denied.extend(fields.map(|node| (node.start, node.value.end)));
+        tree.visit(&marked, |node, _| {
+            if node.is_named() && (name.is_none() || tree.name(node).as_deref() == name) {
+                denied.insert(node);
+            }
+        });
         if denied.len() == count {
             break;
         }
-        let rest = without(bytes, denied.iter().map(|(start, end)| *start..*end));
+        let rest = tree.without(&denied);
         match recode(&rest, None) {
             Ok(_) => return Ok(rest),
             Err(_) if name.is_none() => break,
@@ -86,11 +81,11 @@ fn without_denied(bytes: &[u8], mut error: Error, recode: Recode) -> Result<Vec<
 #[derive(Default)]
 struct Loss {
     paths: Vec<String>,
-    /// The fields with the writer's default that a flattened map has collected, sorted. They are among the `paths`.
-    collected_defaults: Vec<Range<usize>>,
+    /// The bytes without the marked fields that a flattened map has collected, if there are any. These are among the `paths`.
+    without_collected_defaults: Option<Vec<u8>>,
 }
 
-fn loss(bytes: &[u8], again: &Walked, recode: Recode) -> Result<Loss> {
+fn loss(bytes: &[u8], again: Walked, recode: Recode) -> Result<Loss> {
     let mut input = Input::new(bytes);
     let is_equal = if bytes.starts_with(&again.bytes) {
         input.offset = again.bytes.len();
@@ -103,26 +98,44 @@ fn loss(bytes: &[u8], again: &Walked, recode: Recode) -> Result<Loss> {
     if is_equal && keys_hash(bytes, &key_marks)? == keys_hash(&again.bytes, &again.key_marks)? {
         return Ok(Loss::default());
     }
-    let (mut tree, mut other) = (Tree::parse(bytes)?, Tree::parse(&again.bytes)?);
-    tree.assign_roles(&key_marks);
-    other.assign_roles(&again.key_marks);
-    let (missing, mut lost) = tree.compare(other);
-    let defaults = tree.nodes.iter().filter(|node| node.is_marked && node.has_other_role);
-    let collected_defaults = defaults.map(Node::range).collect();
-    // A key is data, even if the reader has a field of that name and skips its value.
-    lost.extend(missing.iter().filter(|node| tree.node(**node).role == Role::Collected));
-    let is_same = |bytes: &[u8]| recode(bytes, None).is_ok_and(|other| other.digest == again.digest);
+
+    let comparison = Comparison::new(
+        Document::new(bytes, &Cbor, &key_marks),
+        Document::new(&again.bytes, &Cbor, &again.key_marks),
+    )?;
+    let Comparison { tree, missing, changed, with_other_role, .. } = &comparison;
+    let digest = again.digest;
+    drop(again);
+
+    let marked = marked_nodes(tree)?;
+    let is_same = |bytes: &[u8]| recode(bytes, None).is_ok_and(|other| other.digest == digest);
+    let mut lost = missing.difference(&marked);
     // A skipped field holds the reader's default. One that was renamed with an alias does not.
-    if missing.iter().any(|node| !tree.node(*node).is_marked) {
-        if is_same(&without(bytes, missing.iter().map(|node| tree.node(*node).range()))) {
-            // A marked field that the reader rejects or collects would make a difference in every trial.
-            let marked = Vec::from_iter(missing.iter().copied().filter(|node| tree.node(*node).is_marked));
-            lost.extend(tree.ignored(bytes, missing, &marked, |_| UNEXPECTED, &is_same)?);
-        } else {
-            lost.extend(missing.into_iter().filter(|node| !tree.node(*node).is_marked));
-        }
+    if !lost.is_empty() && is_same(&tree.without(missing)) {
+        // A marked field that the reader rejects or collects would make a difference in every trial.
+        let omitted = missing.intersection(&marked);
+        let trials =
+            Trials { marked: &marked, omitted: &omitted, replace: |_| UNEXPECTED, is_same: &is_same };
+        lost = comparison.ignored(&lost, &trials)?;
     }
-    Ok(Loss { paths: tree.paths(&lost), collected_defaults })
+
+    let collected_defaults = with_other_role.intersection(&marked);
+    Ok(Loss {
+        paths: tree.paths(&lost.union(changed)),
+        without_collected_defaults: (!collected_defaults.is_empty())
+            .then(|| tree.without(&collected_defaults)),
+    })
+}
+
+/// The nodes with a default mark. Damaged marks may point at unnamed nodes, or at none.
+fn marked_nodes(tree: &Tree) -> Result<NodeSet> {
+    let mut marked = NodeSet::default();
+    read_marks(input_at(tree.document.bytes, tree.root.end), |offset| {
+        if offset < tree.root.end {
+            marked.insert_named(offset);
+        }
+    })?;
+    Ok(marked)
 }
 
 /// A hash of the collected keys among these key marks, in any order.
@@ -157,306 +170,49 @@ fn read_marks(mut input: Input, mut mark: impl FnMut(usize)) -> Result<Vec<usize
     Ok(key_marks)
 }
 
-/// The parts of encoded bytes, in their order. No operation on it is recursive.
-#[derive(Default)]
-pub(crate) struct Tree<'a> {
-    nodes: Vec<Node<'a>>,
-    open: Vec<usize>,
+fn input_at(bytes: &[u8], offset: usize) -> Input<'_> {
+    let mut input = Input::new(bytes);
+    input.offset = offset;
+    input
 }
 
-/// The meaning of a name.
-#[derive(Clone, Copy, Default, PartialEq)]
-enum Role {
-    /// A key of a plain map, which may stand for either of the others, as in `serde_json::Value`.
-    #[default]
-    Key,
-    Field,
-    /// A key of a flattened map.
-    Collected,
-}
+struct Cbor;
 
-/// A scalar, a container, or a map entry whose key is no text. Such an entry has the key and the value as its children.
-#[derive(Default)]
-pub(crate) struct Node<'a> {
-    name: Option<Cow<'a, [u8]>>,
-    /// Offset of the name, or else of the value.
-    pub(crate) start: usize,
-    pub(crate) value: Range<usize>,
-    /// Digest of the content without the children.
-    own: u64,
-    is_marked: bool,
-    role: Role,
-    /// Whether it is a field in one tree, and collected in the other.
-    has_other_role: bool,
-    is_map: bool,
-    /// Whether it has a further field in the other tree.
-    has_gained: bool,
-    parent: usize,
-    /// Index after the last descendant.
-    end: usize,
-    path: u64,
-    /// Hash of the names of the children.
-    fields: u64,
-    /// Orders elements alike in both trees.
-    order: u64,
-}
-
-impl Node<'_> {
-    fn range(&self) -> Range<usize> {
-        self.start..self.value.end
-    }
-
-    fn name_hash(&self) -> u64 {
-        self.name.as_deref().map_or(0, |name| Scalar::Text(name).digest())
-    }
-}
-
-#[expect(clippy::indexing_slicing, reason = "all indexes come from `begin`, and nodes are never removed")]
-impl<'a> Tree<'a> {
-    fn node(&self, index: usize) -> &Node<'a> {
-        &self.nodes[index]
-    }
-
-    /// Opens a node. A name comes with its offset.
-    pub(crate) fn begin(
-        &mut self,
-        name: Option<(usize, Cow<'a, [u8]>)>,
-        offset: usize,
-        own: u64,
-    ) -> Result<()> {
-        if self.open.len() > 2 * DEPTH_MAX {
-            return Err(Error::too_deep());
+impl Syntax for Cbor {
+    fn token(&self, bytes: &[u8], offset: usize, parent: Kind) -> Result<Token> {
+        let mut input = input_at(bytes, offset);
+        if matches!(parent, Kind::Array | Kind::Map) && input.accept(END)? {
+            return Ok(Token::End { end: input.offset });
         }
-        let (start, name) = name.unzip();
-        let mut node =
-            Node { name, start: start.unwrap_or(offset), value: offset..offset, own, ..Node::default() };
-        if let Some(&parent) = self.open.last() {
-            (node.parent, node.path) = (parent, mix(self.nodes[parent].path, node.name_hash()));
-            self.nodes[parent].fields ^= node.name_hash();
-        }
-        self.open.push(self.nodes.len());
-        self.nodes.push(node);
-        Ok(())
-    }
 
-    pub(crate) fn end(&mut self, offset: usize) {
-        if let Some(index) = self.open.pop() {
-            self.nodes[index].end = self.nodes.len();
-            self.nodes[index].value.end = offset;
-        }
-    }
-
-    fn parse(bytes: &'a [u8]) -> Result<Self> {
-        const ENTRY: u8 = 0;
-        let (mut tree, mut input) = (Self::default(), Input::new(bytes));
-        // The kind of each open node, and the number of its parts.
-        let mut open: Vec<(u8, usize)> = Vec::new();
-        while tree.nodes.is_empty() || !open.is_empty() {
-            let (start, mut name) = (input.offset, None);
-            match open.last().copied() {
-                Some((kind, count))
-                    if match kind {
-                        ENTRY => count == 2,
-                        SOME => count == 1,
-                        _ => input.accept(END)?,
-                    } =>
-                {
-                    tree.end(input.offset);
-                    open.pop();
-                    continue;
-                }
-                Some((MAP, _)) => {
-                    if let Ok(Scalar::Text(text)) = input.scalar() {
-                        let length = text.len();
-                        name = Some((start, part(bytes, input.offset - length..input.offset).into()));
-                    } else {
-                        input.offset = start;
-                        tree.begin(None, start, ENTRY.into())?;
-                        open.push((ENTRY, 0));
-                    }
-                }
-                _ => {}
-            }
-            let outer = open.last_mut().map(|(kind, count)| {
-                *count += 1;
-                *kind
-            });
-            let (offset, first) = (input.offset, input.peek()?);
-            if matches!(first, ARRAY | MAP | SOME) {
-                input.offset += 1;
-                tree.begin(name, offset, first.into())?;
-                open.push((first, 0));
-            } else if let (Some(ARRAY), Some(&array)) = (outer, tree.open.last()) {
-                tree.nodes[array].own = tree.nodes[array].own.wrapping_add(input.scalar()?.digest());
-            } else {
-                tree.begin(name, offset, input.scalar()?.digest())?;
-                tree.end(input.offset);
+        let mut name = 0;
+        if parent == Kind::Map {
+            match input.scalar() {
+                Ok(text @ Scalar::Text(_)) => name = text.digest(),
+                _ => return Ok(Token::Begin { kind: Kind::Entry, name, head: offset..offset, own: 0 }),
             }
         }
-        read_marks(input, |offset| {
-            if let Ok(index) = tree.nodes.binary_search_by_key(&offset, |node| node.start) {
-                tree.nodes[index].is_marked = tree.nodes[index].name.is_some();
+
+        let start = input.offset;
+        let container =
+            |kind, first: u8| Token::Begin { kind, name, head: start..start + 1, own: first.into() };
+        Ok(match input.peek()? {
+            ARRAY => container(Kind::Array, ARRAY),
+            MAP => container(Kind::Map, MAP),
+            SOME => container(Kind::Some, SOME),
+            _ if parent == Kind::Array => {
+                Token::Folded { digest: input.scalar()?.digest(), end: input.offset }
             }
-        })?;
-        Ok(tree)
-    }
-
-    fn assign_roles(&mut self, key_marks: &[usize]) {
-        let has_mark = |offset| key_marks.binary_search(&offset).is_ok();
-        for index in 0..self.nodes.len() {
-            let node = &self.nodes[index];
-            if node.name.is_some() && !has_mark(self.nodes[node.parent].value.start) {
-                self.nodes[index].role = if has_mark(node.start) { Role::Collected } else { Role::Field };
+            _ => {
+                let own = input.scalar()?.digest();
+                Token::Begin { kind: Kind::Scalar, name, head: start..input.offset, own }
             }
-        }
+        })
     }
 
-    /// Marks the fields that are empty, and have only such fields. A field beside a gained one may be its former name, and gets no mark.
-    pub(crate) fn mark_empty(&mut self, is_empty: impl Fn(&Node) -> bool) {
-        for index in (0..self.nodes.len()).rev() {
-            let node = &self.nodes[index];
-            let is_marked = node.name.is_some()
-                && !self.nodes[node.parent].has_gained
-                && is_empty(node)
-                && self.children(index).all(|child| self.nodes[child].is_marked);
-            self.nodes[index].is_marked = is_marked;
-        }
-    }
-
-    fn children(&self, index: usize) -> impl Iterator<Item = usize> {
-        let inside = move |child: usize| (child < self.nodes[index].end).then_some(child);
-        successors(inside(index + 1), move |child| inside(self.nodes[*child].end))
-    }
-
-    /// Sets and maps may come back in another order, and their elements with other fields. So elements are paired by a digest of only
-    /// those values that are equally frequent at their path in both trees.
-    fn order(&mut self, other: &mut Tree) {
-        let mut balance = BTreeMap::<u64, isize>::new();
-        for (nodes, sign) in [(self.nodes.as_slice(), 1), (other.nodes.as_slice(), -1)] {
-            for node in nodes {
-                *balance.entry(mix(node.path, node.own)).or_default() += sign;
-            }
-        }
-        let assign = |nodes: &mut [Node]| {
-            for index in (1..nodes.len()).rev() {
-                let Node { path, own, order, parent, .. } = nodes[index];
-                let sum = order.wrapping_add(if balance.get(&mix(path, own)) == Some(&0) { own } else { 0 });
-                // Tells the key of an entry from its value.
-                let is_key = nodes[parent].start == nodes[index].start;
-                nodes[index].order = if sum == 0 { 0 } else { mix(path ^ u64::from(is_key), sum) };
-                nodes[parent].order = nodes[parent].order.wrapping_add(nodes[index].order);
-                if nodes[parent].own == 0 {
-                    nodes[index].order = is_key.into();
-                }
-            }
-        };
-        assign(&mut self.nodes);
-        assign(&mut other.nodes);
-    }
-
-    /// The named nodes that `other` lacks, sorted, and the nodes that differ there.
-    pub(crate) fn compare(&mut self, mut other: Tree) -> (Vec<usize>, Vec<usize>) {
-        self.order(&mut other);
-        let sorted = |tree: &Tree, index| {
-            let key = |child: usize| (tree.nodes[child].name_hash(), tree.nodes[child].order, child);
-            let mut children: Vec<_> = tree.children(index).map(key).collect();
-            children.sort_unstable();
-            children
-        };
-        let (mut missing, mut changed, mut pairs) = (Vec::new(), Vec::new(), vec![(0, 0)]);
-        while let Some((index, twin)) = pairs.pop() {
-            let (ours, theirs) = (sorted(self, index), sorted(&other, twin));
-            self.nodes[index].is_map = theirs.len() > FIELDS_MAX;
-            let unnamed = |children: &[(u64, u64, usize)]| children.partition_point(|child| child.0 == 0);
-            self.nodes[index].has_other_role = matches!(
-                (self.nodes[index].role, other.nodes[twin].role),
-                (Role::Field, Role::Collected) | (Role::Collected, Role::Field)
-            );
-            if self.nodes[index].has_other_role
-                || self.nodes[index].own != other.nodes[twin].own
-                || unnamed(&ours) != unnamed(&theirs)
-            {
-                changed.push(index);
-                continue;
-            }
-            self.nodes[index].has_gained =
-                theirs.iter().any(|twin| ours.binary_search_by_key(&twin.0, |child| child.0).is_err());
-            let mut theirs = theirs.into_iter().peekable();
-            for (name, _, child) in ours {
-                while theirs.next_if(|twin| twin.0 < name).is_some() {}
-                match theirs.next_if(|twin| twin.0 == name) {
-                    Some(twin) => pairs.push((child, twin.2)),
-                    None => missing.push(child),
-                }
-            }
-        }
-        missing.sort_unstable();
-        (missing, changed)
-    }
-
-    /// The unmarked suspects, or parts of them, whose replacement makes no difference to the reader. No trial has the `omitted` nodes.
-    pub(crate) fn ignored(
-        &self,
-        bytes: &[u8],
-        mut suspects: Vec<usize>,
-        omitted: &[usize],
-        replace: fn(&[u8]) -> &'static [u8],
-        is_same: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Vec<usize>> {
-        let (mut ignored, mut trials) = (Vec::new(), trials_max(bytes));
-        while !suspects.is_empty() {
-            suspects.retain(|index| !self.nodes[*index].is_marked);
-            // Too many suspects are tried in groups: those with the same name, neighbours and replacement.
-            let is_grouped = suspects.len() > trials / 2;
-            let group = |index: &usize| {
-                let node = &self.nodes[*index];
-                let parent = &self.nodes[node.parent];
-                (
-                    (!parent.is_map).then_some((&node.name, parent.fields)),
-                    replace(part(bytes, node.value.clone())),
-                )
-            };
-            suspects.sort_unstable_by_key(|index| (group(index), *index));
-            let mut inner = Vec::new();
-            for group in suspects.chunk_by(|a, b| is_grouped && group(a) == group(b)) {
-                trials = trials.checked_sub(1).ok_or_else(|| {
-                    Error::new("too many parts are not written as this program writes them, for example")
-                        .at(&self.path(group[0]))
-                })?;
-                let values = group.iter().map(|index| self.nodes[*index].value.clone());
-                let mut edits =
-                    Vec::from_iter(values.map(|range| (range.clone(), replace(part(bytes, range)))));
-                edits.extend(omitted.iter().map(|index| (self.nodes[*index].range(), &[][..])));
-                edits.sort_by_key(|(range, _)| range.start);
-                if is_same(&splice(bytes, edits)) {
-                    ignored.extend(group);
-                } else {
-                    inner.extend(group.iter().flat_map(|index| self.children(*index)));
-                }
-            }
-            suspects = inner;
-        }
-        Ok(ignored)
-    }
-
-    /// The distinct paths of nodes, sorted.
-    pub(crate) fn paths(&self, nodes: &[usize]) -> Vec<String> {
-        let distinct: BTreeMap<_, _> = nodes.iter().map(|index| (self.nodes[*index].path, *index)).collect();
-        Vec::from_iter(
-            distinct.values().take(PATHS_MAX).map(|index| self.path(*index)).collect::<BTreeSet<_>>(),
-        )
-    }
-
-    fn path(&self, index: usize) -> String {
-        let nodes =
-            successors(Some(index), |index| Some(self.nodes[*index].parent)).take_while(|index| *index > 0);
-        let label = |node: &Node| match node.name.as_deref() {
-            Some(name) => format!(".{}", String::from_utf8_lossy(name.get(..NAME_BYTES_MAX).unwrap_or(name))),
-            None if self.nodes[node.parent].own == 0 => String::new(),
-            None => "[]".to_owned(),
-        };
-        let mut labels: Vec<_> = nodes.map(|index| label(&self.nodes[index])).collect();
-        labels.reverse();
-        labels.concat().trim_start_matches('.').to_owned()
+    fn name<'a>(&self, bytes: &'a [u8], start: usize) -> Cow<'a, [u8]> {
+        let mut input = input_at(bytes, start);
+        let length = if let Ok(Scalar::Text(text)) = input.scalar() { text.len() } else { 0 };
+        part(bytes, input.offset - length..input.offset).into()
     }
 }

@@ -9,13 +9,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::Result;
-use crate::cbor::{Input, Scalar, is_f32, mix, part, splice, without};
+use crate::cbor::{Input, Scalar, is_f32, part, without};
 use crate::decoder::{Recode, read, recode};
 use crate::error::Cause;
+use crate::index::{FieldId, Index, Part, Role, width};
 use crate::loss::trials_max;
 use crate::outline::difference;
-use crate::walker::{Container, Content, Observer, Step, Walk, Walked, Walker, write};
+use crate::range_log::{Entry, RangeLog};
+use crate::walker::{Walk, Walked, Walker, write};
+use crate::{Digest, Result};
 
 /// Maximum size of [`DEFAULTS`].
 const DEFAULTS_MAX: usize = 1 << 14;
@@ -34,7 +36,11 @@ thread_local! {
 pub struct Encoded {
     /// The input of [`decode`](crate::decode).
     pub bytes: Vec<u8>,
-    items: Vec<Item>,
+    parts: RangeLog<Part>,
+    /// See [`Index::skipped`].
+    skipped: BTreeMap<u64, usize>,
+    /// The fields that hold their default, sorted. A range inside another one is extended to the end of the outer one.
+    marked: Vec<Range<usize>>,
 }
 
 /// Something that a reader must know: a field or variant in its context, with the kind and the width of its value.
@@ -59,7 +65,7 @@ pub fn encode<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Result<En
     let mut index = Index::new();
     let walked = write(&value, Some(&mut index))?;
     check(&value, &walked, &&read::<T>(&walked.bytes)?)?;
-    Ok(Encoded::marked(walked, index.items, TypeId::of::<T>(), recode::<T>))
+    Ok(Encoded::marked(walked, index, TypeId::of::<T>(), recode::<T>))
 }
 
 /// A small value with the same [names](Encoded::names). Its strings and numbers are replaced, unless the type rejects the replacement.
@@ -69,12 +75,15 @@ pub fn encode<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Result<En
 /// As [`encode`].
 pub fn example<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Result<T> {
     let normalize = |bytes: &[u8]| encode(&read::<T>(bytes)?);
-    read(
-        &encode(value)?
-            .shrink(Encoded::repetitions, normalize)
-            .shrink(Encoded::placeholders, normalize)
-            .bytes,
-    )
+    let encoded = encode(value)?;
+    let firsts = encoded.first_uses();
+    let count = encoded.repetitions(&firsts).count();
+    let short = encoded.shrink(count, &|edits| encoded.without_repetitions(&firsts, edits), normalize);
+    let short = short.unwrap_or(encoded);
+
+    let count = short.placeholders().count();
+    let replaced = short.shrink(count, &|edits| short.with_placeholders(edits), normalize);
+    read(&replaced.unwrap_or(short).bytes)
 }
 
 fn check(value: &dyn Walk, walked: &Walked, decoded: &dyn Walk) -> Result<()> {
@@ -88,152 +97,143 @@ fn check(value: &dyn Walk, walked: &Walked, decoded: &dyn Walk) -> Result<()> {
     }
 }
 
-/// The origin and the context of a field, and the names of its siblings.
-type FieldId = (u64, u64, Option<u64>);
-type Edit = (Range<usize>, Vec<u8>);
+/// The positions of some edits among all edits of a phase of shrinking.
+type Selection = [Range<usize>];
+
+struct Placeholder {
+    range: Range<usize>,
+    bytes: Vec<u8>,
+}
 
 impl Encoded {
     /// The names that the value uses outside of fields that hold their default, sorted.
     pub fn names(&self) -> Vec<Name> {
-        let mut names: Vec<_> = self
-            .unmarked()
-            .map(|item| Name { hash: item.name, stem: item.stem, open_parent: item.open_parent })
-            .collect();
+        let mut names = if self.marked.is_empty() {
+            Vec::from_iter(self.parts.labels().iter().map(|part| part.name))
+        } else {
+            Vec::from_iter(self.first_names().map(|(part, _)| part.name))
+        };
         names.sort_unstable();
         names.dedup_by_key(|name| name.hash);
         names
     }
 
-    /// A hash for each field that holds its default or is skipped. None equals that of a [`Name`].
+    /// The distinct hashes of the fields that hold their default or are skipped. None equals that of a [`Name`].
     pub fn defaults(&self) -> impl Iterator<Item = u64> {
-        self.items.iter().flat_map(Item::defaults)
+        let mut hashes = Vec::from_iter(self.skipped.keys().copied());
+        if !self.marked.is_empty() {
+            hashes.extend(self.first_defaults().map(|(part, _)| !part.name.hash));
+            hashes.sort_unstable();
+            hashes.dedup();
+        }
+        hashes.into_iter()
     }
 
-    fn unmarked(&self) -> impl Iterator<Item = &Item> {
-        let mut end = 0;
-        self.items.iter().filter(move |item| {
-            if item.is_default {
-                end = end.max(item.range.end);
-            }
-            item.range.start >= end
-        })
-    }
-
-    /// A field holds its default if the value decodes the same without it. One trial proves that for all fields that equal a known default.
-    fn marked(walked: Walked, mut items: Vec<Item>, type_id: TypeId, recode: Recode) -> Self {
+    fn marked(walked: Walked, index: Index, type_id: TypeId, recode: Recode) -> Self {
         let Walked { mut bytes, digest, key_marks, .. } = walked;
-        let pruned = |fields: &[&Item]| without(&bytes, fields.iter().map(|item| item.range.clone()));
-        let (mut trials, mut futile_trials) =
-            (8 * trials_max(&bytes), FUTILE_TRIALS_MAX.min(trials_max(&bytes)));
-        let mut learn = |id: FieldId, group: &[&Item]| {
-            trials = trials.checked_sub(1).filter(|_| futile_trials > 0)?;
-            let mut index = Index::new();
-            let default = match recode(&pruned(group), Some(&mut index)) {
-                Ok(again) => {
-                    let filled = index
-                        .items
-                        .iter()
-                        .find(|item| item.role == Role::Field && item.group(&index.items) == id);
-                    futile_trials -= usize::from(filled.is_none());
-                    filled.map(|item| xxh3_64(item.of(&again.bytes)))
-                }
-                Err(error) if matches!(error.cause(), Cause::MissingField(_)) => None,
-                // The error may depend on the other values.
-                Err(_) => {
-                    futile_trials -= 1;
-                    return None;
-                }
-            };
-            DEFAULTS.with_borrow_mut(|defaults| {
-                if defaults.len() == DEFAULTS_MAX {
-                    defaults.clear();
-                }
-                defaults.insert((id, type_id), default);
-            });
-            default
+        let search = DefaultSearch {
+            bytes: &bytes,
+            digest,
+            fields: index.fields,
+            type_id,
+            recode,
+            trials: 8 * trials_max(&bytes),
+            futile_trials: FUTILE_TRIALS_MAX.min(trials_max(&bytes)),
         };
-        let mut fields: Vec<_> = items.iter().filter(|item| item.role == Role::Field).collect();
-        fields.sort_by_key(|item| item.group(&items));
-        let is_same_field = |a: &&Item, b: &&Item| a.group(&items) == b.group(&items);
-        let mut candidates: Vec<&Item> = Vec::new();
-        for group in fields.chunk_by(is_same_field) {
-            let Some(id) = group.first().map(|first| first.group(&items)) else { continue };
-            let known = DEFAULTS.with_borrow(|defaults| defaults.get(&(id, type_id)).copied());
-            if let Some(default) = known.unwrap_or_else(|| learn(id, group)) {
-                candidates.extend(group.iter().filter(|item| xxh3_64(item.of(&bytes)) == default));
-            }
-        }
-        let is_proven = |fields: &[&Item]| {
-            let mut fields = fields.to_vec();
-            fields.sort_by_key(|item| item.range.start);
-            recode(&pruned(&fields), None).is_ok_and(|again| again.digest == digest)
-        };
-        if !candidates.is_empty() && !is_proven(&candidates) {
-            let groups = candidates.chunk_by(is_same_field).take(trials_max(&bytes));
-            candidates = groups.filter(|group| is_proven(group)).flatten().copied().collect();
-        }
-        let mut marks = Vec::from_iter(candidates.iter().map(|item| item.range.start));
-        marks.sort_unstable();
-        for item in items.iter_mut().filter(|item| marks.binary_search(&item.range.start).is_ok()) {
-            item.is_default = true;
-            Scalar::Unsigned(item.range.start as u128).write(&mut bytes);
+        let mut marked = search.run();
+
+        let mut end = 0;
+        for field in &mut marked {
+            Scalar::Unsigned(field.start as u128).write(&mut bytes);
+            end = field.end.max(end);
+            field.end = end;
         }
         for offset in key_marks {
             Scalar::Negative(offset as u128).write(&mut bytes);
         }
-        Self { bytes, items }
+        Self { bytes, parts: index.parts, skipped: index.skipped, marked }
     }
 
-    /// Applies the edits that keep the names, which it finds by bisection.
-    fn shrink(self, edits: fn(&Self) -> Vec<Edit>, normalize: fn(&[u8]) -> Result<Self>) -> Self {
-        let (edits, names) = (edits(&self), self.names());
-        let (mut pending, mut accepted, mut best) = (vec![edits.as_slice()], Vec::new(), None);
+    /// Whether an offset is outside of the fields that hold their default.
+    fn is_unmarked(&self, offset: usize) -> bool {
+        let next = self.marked.partition_point(|field| field.end <= offset);
+        self.marked.get(next).is_none_or(|field| offset < field.start)
+    }
+
+    fn first_names(&self) -> impl Iterator<Item = (&Part, usize)> {
+        self.parts.first_starts(|start| self.is_unmarked(start))
+    }
+
+    fn first_defaults(&self) -> impl Iterator<Item = (&Part, usize)> {
+        self.parts.first_starts(|start| self.marked.binary_search_by_key(&start, |field| field.start).is_ok())
+    }
+
+    /// Applies those of `count` edits that keep the names, which it finds by bisection. `None` if there are none.
+    fn shrink(
+        &self,
+        count: usize,
+        apply: &dyn Fn(&Selection) -> Vec<u8>,
+        normalize: fn(&[u8]) -> Result<Self>,
+    ) -> Option<Self> {
+        let names = self.names();
+        let mut pending = Vec::from_iter(std::iter::once(0..count));
+        let mut selection = Vec::new();
+        let mut best = None;
         for _ in 0..CANDIDATES_MAX.min(trials_max(&self.bytes)) {
             let Some(next) = pending.pop() else { break };
-            let all = accepted
-                .iter()
-                .copied()
-                .chain(next)
-                .map(|(range, bytes): &Edit| (range.clone(), bytes.as_slice()));
-            match normalize(&splice(&self.bytes, all)) {
-                Ok(candidate) if candidate.names() == names => {
-                    accepted.extend(next);
-                    best = Some(candidate);
+            selection.push(next.clone());
+            match normalize(&apply(&selection)) {
+                Ok(candidate) if candidate.names() == names => best = Some(candidate),
+                _ => {
+                    selection.pop();
+                    if next.len() > 1 {
+                        let middle = next.start + next.len().div_ceil(2);
+                        pending.extend([middle..next.end, next.start..middle]);
+                    }
                 }
-                _ if next.len() > 1 => pending.extend(next.chunks(next.len().div_ceil(2)).rev()),
-                _ => {}
             }
         }
-        best.unwrap_or(self)
+        best
     }
 
-    /// Removes the elements and map entries that have no new name.
-    fn repetitions(&self) -> Vec<Edit> {
-        let mut seen = BTreeSet::new();
-        let defaults = self.items.iter().flat_map(|item| item.defaults().map(move |name| (name, item)));
-        let names = self.unmarked().map(|item| (item.name, item)).chain(defaults);
-        let firsts: BTreeSet<_> =
-            names.filter(|(name, _)| seen.insert(*name)).map(|(_, item)| item.range.start).collect();
-        let ranges = self.unmarked().filter_map(|item| match item.role {
-            Role::Element => Some(item.range.clone()),
-            Role::Key => {
-                let value =
-                    self.items.get(self.items.partition_point(|next| next.range.start < item.range.end))?;
-                Some(item.range.start..value.range.end)
+    /// The offsets at which a name or a default is first used.
+    fn first_uses(&self) -> BTreeSet<usize> {
+        let names = self.first_names().map(|(part, start)| (part.name.hash, start));
+        let defaults = self.first_defaults().map(|(part, start)| (!part.name.hash, start));
+        let mut firsts = self.skipped.clone();
+        for (hash, start) in names.chain(defaults) {
+            let first = firsts.entry(hash).or_insert(start);
+            *first = start.min(*first);
+        }
+        firsts.into_values().collect()
+    }
+
+    /// The elements and map entries that have no new name. Each follows the ones inside it.
+    fn repetitions(&self, firsts: &BTreeSet<usize>) -> impl Iterator<Item = Range<usize>> {
+        self.parts
+            .iter()
+            .filter(|item| item.label.role == Role::Element)
+            .map(|item| item.range)
+            .filter(|range| firsts.range(range.clone()).next().is_none() && self.is_unmarked(range.start))
+    }
+
+    fn without_repetitions(&self, firsts: &BTreeSet<usize>, selection: &Selection) -> Vec<u8> {
+        // Nested and adjacent ranges are merged, so that the rest of a long list is one range.
+        let mut merged: Vec<Range<usize>> = Vec::new();
+        for mut range in select(self.repetitions(firsts), selection) {
+            while let Some(last) = merged.pop_if(|last| last.end >= range.start) {
+                range.start = range.start.min(last.start);
             }
-            _ => None,
-        });
-        ranges
-            .filter(|range| firsts.range(range.clone()).next().is_none())
-            .map(|range| (range, Vec::new()))
-            .collect()
+            merged.push(range);
+        }
+        without(&self.bytes, merged)
     }
 
     /// Replaces scalars. Neighbours get different values, so that an example by position shows if they swap.
-    fn placeholders(&self) -> Vec<Edit> {
-        let edit = |(item, ordinal): (&Item, u8)| {
-            let mut input = Input::new(item.of(&self.bytes));
-            if matches!(item.role, Role::Field | Role::Variant) {
+    fn placeholders(&self) -> impl Iterator<Item = Placeholder> {
+        let edit = |(item, ordinal): (Entry<Part>, u8)| {
+            let mut input = Input::new(part(&self.bytes, item.range.clone()));
+            if matches!(item.label.role, Role::Field | Role::Variant) {
                 input.scalar().ok()?;
             }
             let (range, text) = (item.range.start + input.offset..item.range.end, ordinal.to_string());
@@ -249,137 +249,132 @@ impl Encoded {
                 Scalar::Packed(_) => Scalar::Packed(text.as_bytes()),
                 Scalar::Null(_) | Scalar::Bool(_) => return None,
             };
-            Some((range, placeholder.to_bytes()))
+            Some(Placeholder { range, bytes: placeholder.to_bytes() })
         };
-        self.unmarked().filter(|item| item.is_data).zip((1..127).cycle()).filter_map(edit).collect()
-    }
-}
-
-/// The bits of the narrowest integer type that holds a number, without the sign.
-fn width(number: u128) -> u32 {
-    let bits = 128 - number.leading_zeros();
-    bits.max(bits.max(8).next_power_of_two() - 1)
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-enum Role {
-    Field,
-    Variant,
-    Element,
-    Key,
-    #[default]
-    Other,
-}
-
-/// A part of a value.
-#[derive(Debug, Default)]
-struct Item {
-    parent: usize,
-    role: Role,
-    /// Includes the name of a field or variant.
-    range: Range<usize>,
-    /// Hash of the first step, which tells the variants of a command apart at any depth.
-    origin: u64,
-    /// Hash of the last three names and tags, so that a recursive type has a limited number of contexts.
-    context: u64,
-    /// Hash of the tags among the parts so far.
-    tags: u64,
-    /// Hash of the names of its fields, which tells untagged variants apart.
-    fields: u64,
-    name: u64,
-    stem: u64,
-    open_parent: Option<u64>,
-    is_data: bool,
-    is_default: bool,
-    /// The names of the fields that it skips.
-    skipped: Vec<u64>,
-}
-
-impl Item {
-    fn defaults(&self) -> impl Iterator<Item = u64> {
-        self.skipped
-            .iter()
-            .map(|field| !mix(self.context, *field))
-            .chain(self.is_default.then_some(!self.name))
+        let scalars =
+            self.parts.iter().filter(|item| item.label.is_data && self.is_unmarked(item.range.start));
+        scalars.zip((1..127).cycle()).filter_map(edit)
     }
 
-    fn of<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
-        part(bytes, self.range.clone())
-    }
-
-    fn group(&self, items: &[Self]) -> FieldId {
-        (self.origin, self.context, items.get(self.parent).map(|parent| parent.fields))
-    }
-}
-
-/// Lists the parts of a value in the order of their bytes.
-struct Index {
-    items: Vec<Item>,
-    current: usize,
-}
-
-impl Index {
-    fn new() -> Self {
-        Self { items: Vec::with_capacity(8), current: 0 }
-    }
-}
-
-impl Observer for Index {
-    fn enter(&mut self, step: Step, hash: u64, offset: usize) {
-        let role = match step {
-            Step::Field(_) | Step::Flattened(_) => Role::Field,
-            Step::Variant(_) => Role::Variant,
-            Step::Element => Role::Element,
-            Step::Key => Role::Key,
-            _ => Role::Other,
-        };
-        let mut item = Item { parent: self.current, role, range: offset..offset, ..Item::default() };
-        if let Some(parent) = self.items.get_mut(self.current) {
-            let tagged = mix(parent.tags, hash);
-            let is_repeated = matches!(step, Step::Element | Step::Key | Step::Value(_));
-            item.origin = if self.current == 0 { tagged } else { parent.origin };
-            item.context = if is_repeated { parent.context } else { parent.context << 22 ^ tagged };
-            item.name = mix(item.context, hash);
-            let is_open = parent.tags != 0 || matches!(step, Step::Flattened(_));
-            item.open_parent = parent.open_parent.or(is_open.then_some(parent.context));
-            parent.fields ^= if step.is_field() { hash } else { 0 };
+    fn with_placeholders(&self, selection: &Selection) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.bytes.len());
+        let mut offset = 0;
+        for Placeholder { range, bytes } in select(self.placeholders(), selection) {
+            out.extend_from_slice(part(&self.bytes, offset..range.start));
+            out.extend(bytes);
+            offset = range.end;
         }
-        self.current = self.items.len();
-        self.items.push(item);
+        out.extend_from_slice(part(&self.bytes, offset..self.bytes.len()));
+        out
     }
+}
 
-    fn leave(&mut self, content: &Content, digest: u64, out: &mut Vec<u8>) {
-        let Some(item) = self.items.get_mut(self.current) else { return };
-        let (kind, detail) = match *content {
-            Content::UnitVariant | Content::Tag | Content::Scalar(Scalar::Null(_)) => (0, digest),
-            Content::Scalar(Scalar::Bool(_)) => (1, 0),
-            Content::Scalar(Scalar::Unsigned(number)) => (2, width(number).into()),
-            Content::Scalar(Scalar::Negative(number)) => (3, width(number).into()),
-            Content::Scalar(Scalar::Float(number)) => (4, is_f32(number).into()),
-            Content::Scalar(Scalar::Text(_)) => (5, 0),
-            Content::Scalar(Scalar::Bytes(_)) => (6, 0),
-            Content::Scalar(Scalar::Packed(_)) => (2, 7),
-            Content::Container(Container::Tuple, length) => (7, length),
-            Content::Container(container, _) => (8, container as u64),
-        };
-        let bare = item.name;
-        item.name = mix(bare, mix(kind, detail));
-        item.stem = if (2..=4).contains(&kind) { bare } else { item.name };
-        item.is_data = matches!(content, Content::Scalar(_));
-        item.range.end = out.len();
-        self.current = item.parent;
-        if matches!(content, Content::Tag) {
-            item.open_parent.get_or_insert(item.context);
-            if let Some(parent) = self.items.get_mut(self.current) {
-                parent.tags ^= digest;
+fn select<T>(edits: impl Iterator<Item = T>, selection: &Selection) -> impl Iterator<Item = T> {
+    edits
+        .enumerate()
+        .filter(|(position, _)| selection.iter().any(|range| range.contains(position)))
+        .map(|(_, edit)| edit)
+}
+
+/// Finds the fields that hold their default. A field does so if the value decodes the same without it.
+struct DefaultSearch<'a> {
+    bytes: &'a [u8],
+    digest: Digest,
+    fields: RangeLog<FieldId>,
+    type_id: TypeId,
+    recode: Recode,
+    /// Remaining trials that learn a default.
+    trials: usize,
+    /// The remainder of [`FUTILE_TRIALS_MAX`].
+    futile_trials: usize,
+}
+
+struct KnownDefault {
+    id: FieldId,
+    hash: u64,
+}
+
+impl DefaultSearch<'_> {
+    /// Returns the fields, sorted. One trial proves all fields that equal a known default.
+    fn run(mut self) -> Vec<Range<usize>> {
+        let mut ids = self.fields.labels().to_vec();
+        ids.sort_unstable();
+        ids.dedup();
+        // Sorted by id.
+        let mut defaults = Vec::new();
+        for id in ids {
+            let known = DEFAULTS.with_borrow(|defaults| defaults.get(&(id, self.type_id)).copied());
+            if let Some(default) = known.unwrap_or_else(|| self.learn(id)) {
+                defaults.push(KnownDefault { id, hash: default });
             }
         }
+        if defaults.is_empty() {
+            return Vec::new();
+        }
+
+        let is_candidate = |field: &Entry<FieldId>| {
+            let Ok(index) = defaults.binary_search_by(|default| default.id.cmp(field.label)) else {
+                return false;
+            };
+            let hash = xxh3_64(part(self.bytes, field.range.clone()));
+            defaults.get(index).is_some_and(|default| default.hash == hash)
+        };
+        let candidates = self.ranges(&is_candidate);
+        if candidates.is_empty() || self.is_proven(&candidates) {
+            return candidates;
+        }
+        drop(candidates);
+
+        // `collect` would first buffer the id of each candidate.
+        let mut ids = BTreeSet::new();
+        ids.extend(self.fields.iter().filter(is_candidate).map(|field| *field.label));
+        let is_proven =
+            |id: &FieldId| self.is_proven(&self.ranges(&|field| field.label == id && is_candidate(field)));
+        let proven = BTreeSet::from_iter(ids.into_iter().take(trials_max(self.bytes)).filter(is_proven));
+        self.ranges(&|field| proven.contains(field.label) && is_candidate(field))
     }
 
-    fn skip(&mut self, _: &str, hash: u64) {
-        if let Some(parent) = self.items.get_mut(self.current) {
-            parent.fields ^= hash;
-            parent.skipped.push(hash);
+    /// The hash of the bytes that the type fills in for a field.
+    fn learn(&mut self, id: FieldId) -> Option<u64> {
+        if self.trials == 0 || self.futile_trials == 0 {
+            return None;
         }
+        self.trials -= 1;
+
+        let pruned = without(self.bytes, self.ranges(&|field| *field.label == id));
+        let mut index = Index::of_fields();
+        let default = match (self.recode)(&pruned, Some(&mut index)) {
+            Ok(again) => {
+                let filled = index.fields.iter().filter(|field| *field.label == id);
+                let first = filled.min_by_key(|field| field.range.start);
+                self.futile_trials -= usize::from(first.is_none());
+                first.map(|field| xxh3_64(part(&again.bytes, field.range)))
+            }
+            Err(error) if matches!(error.cause(), Cause::MissingField(_)) => None,
+            // The error may depend on the other values.
+            Err(_) => {
+                self.futile_trials -= 1;
+                return None;
+            }
+        };
+        DEFAULTS.with_borrow_mut(|defaults| {
+            if defaults.len() == DEFAULTS_MAX {
+                defaults.clear();
+            }
+            defaults.insert((id, self.type_id), default);
+        });
+        default
+    }
+
+    fn is_proven(&self, fields: &[Range<usize>]) -> bool {
+        let pruned = without(self.bytes, fields.iter().cloned());
+        (self.recode)(&pruned, None).is_ok_and(|again| again.digest == self.digest)
+    }
+
+    /// The ranges of the accepted fields, sorted.
+    fn ranges(&self, accepts: &dyn Fn(&Entry<FieldId>) -> bool) -> Vec<Range<usize>> {
+        let mut ranges = Vec::from_iter(self.fields.iter().filter(accepts).map(|field| field.range));
+        ranges.sort_unstable_by_key(|range| range.start);
+        ranges
     }
 }
