@@ -24,7 +24,7 @@
 //! | queries, answers and events | [`one_way`] |
 //! | first use of a field or variant | [`Encoded::names`], [`example`] |
 //! | states | [`StateHeader`], [`write_stream`], [`read_stream`] |
-//! | comparison | [`digest`], [`check_same`], [`Outline`] |
+//! | comparison | [`digest`], [`ordered_digest`], [`request_digest`], [`check_same`], [`Outline`] |
 //!
 //! A panic in the `Serialize` or `Deserialize` of a type reaches the caller, except in the trials for defaults and losses by name.
 //!
@@ -64,6 +64,7 @@
 mod cbor;
 mod comparison;
 mod decoder;
+mod digests;
 mod error;
 mod index;
 pub mod json;
@@ -77,10 +78,11 @@ mod value;
 mod walker;
 
 pub use decoder::{Arena, read_stream};
+pub use digests::{comparison_digest, ordered_digest, request_digest};
 pub use error::Error;
 pub use loss::{decode, default_marks};
 pub use outline::{Outline, check_same};
-pub use state::StateHeader;
+pub use state::{StateHeader, allow_trials, are_trials_allowed};
 pub use value::{Encoded, Name, encode, example};
 pub use walker::{Digest, digest, write_stream};
 

@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,27 @@ use crate::{Digest, Error, Outline, Result};
 
 /// The size up to which a state is its own sample if its type rejects a pruned one, in bytes.
 const COPY_BYTES_MAX: usize = 1 << 20;
+
+/// It is global, as the panic strategy and the panic hook are.
+static ARE_TRIALS_ALLOWED: AtomicBool = AtomicBool::new(cfg!(panic = "unwind"));
+
+/// Sets whether this process may pass pruned or changed copies of a state to its `Deserialize`. By default, it may if panics unwind.
+///
+/// These *trials* find out which fields hold their default, so that an older program can read a state with a new field. A `Deserialize` that
+/// relies on an invariant, for example with `serde(from)`, may panic in a trial. The trial catches the panic, but the panic hook sees it.
+///
+/// - If your panic hook ends the process, pass `false`.
+/// - With `panic = "abort"`, pass `true` if no `Deserialize` of your state and commands can panic.
+///
+/// Without trials, a field counts as its default if it is `None`, `false`, zero or empty. So give new fields such a default.
+pub fn allow_trials(is_allowed: bool) {
+    ARE_TRIALS_ALLOWED.store(is_allowed, Ordering::Relaxed);
+}
+
+/// See [`allow_trials`].
+pub fn are_trials_allowed() -> bool {
+    ARE_TRIALS_ALLOWED.load(Ordering::Relaxed)
+}
 
 /// What a reader needs to check a state in any format: its digest, its outline with default marks, and a small sample of it.
 ///
@@ -47,7 +69,21 @@ impl StateHeader {
     ///
     /// As [`digest`](crate::digest).
     pub fn of<S: Serialize + DeserializeOwned>(state: &S) -> Result<Self> {
-        Self::new(&state, recode::<S>)
+        if are_trials_allowed() { Self::new(&state, recode::<S>) } else { Self::without_trials(state) }
+    }
+
+    /// As [`of`](Self::of), but never calls `Deserialize`; see [`allow_trials`].
+    ///
+    /// # Errors
+    ///
+    /// As [`digest`](crate::digest).
+    pub fn without_trials<S: Serialize>(state: &S) -> Result<Self> {
+        let (outliner, walked) = Outliner::fitting(&state, Purpose::Sample)?;
+        let (outline, mut sampled) = outliner.finish();
+        for (row, sampled) in outline.rows.iter().zip(&mut sampled) {
+            sampled.is_default = row.count > 0 && row.filled == 0;
+        }
+        Ok(Self { digest: walked.compact_digest(&state)?, outline, sampled, sample: walked.bytes })
     }
 
     /// The digest of the state that was written.
@@ -171,7 +207,8 @@ struct Trials<'a> {
 
 impl<'a> Trials<'a> {
     fn new(sample: &'a [u8], recode: Recode) -> Self {
-        Self { sample, recode, unchanged: recode(sample, None).ok(), remaining: 4 * trials_max(sample) }
+        let unchanged = if are_trials_allowed() { recode(sample, None).ok() } else { None };
+        Self { sample, recode, unchanged, remaining: 4 * trials_max(sample) }
     }
 
     fn is_default(&mut self, field: &Sampled) -> bool {

@@ -42,8 +42,12 @@ pub fn write_stream<T: Serialize>(value: &T, out: &mut dyn Write) -> Result<()> 
 }
 
 pub(crate) fn compact_digest(value: &dyn Walk) -> Result<Digest> {
+    Ok(walk_compact(value)?.digest)
+}
+
+pub(crate) fn walk_compact(value: &dyn Walk) -> Result<Walked> {
     let walked = Walker { is_compact: true, ..Walker::default() }.run(value);
-    Ok(walked.or_else(|_| Walker::default().run(value))?.digest)
+    walked.or_else(|_| Walker::default().run(value))
 }
 
 pub(crate) fn write(value: &dyn Walk, observer: Option<&mut (dyn Observer + 'static)>) -> Result<Walked> {
@@ -68,12 +72,13 @@ pub(crate) struct Walked {
     /// Empty if no bytes are kept.
     pub(crate) key_marks: Vec<usize>,
     pub(crate) collected_count: usize,
-    has_two_forms: bool,
+    /// Number of values that have a compact and a human-readable form.
+    pub(crate) two_form_count: u64,
 }
 
 impl Walked {
     pub(crate) fn compact_digest(&self, value: &dyn Walk) -> Result<Digest> {
-        if self.has_two_forms { compact_digest(value) } else { Ok(self.digest) }
+        if self.two_form_count > 0 { compact_digest(value) } else { Ok(self.digest) }
     }
 }
 
@@ -135,6 +140,8 @@ pub(crate) trait Observer {
     fn leave(&mut self, content: &Content, digest: u64, out: &mut Vec<u8>);
     /// `skip_serializing_if` omits a field. Serde does not report this with `flatten`.
     fn skip(&mut self, _name: &str, _hash: u64) {}
+    /// The Rust type of the list that has just begun, if serde tells it.
+    fn list_type(&mut self, _type_name: &'static str) {}
 }
 
 /// Follows the path, for an error.
@@ -151,7 +158,7 @@ impl Observer for Vec<String> {
 #[derive(Default)]
 pub(crate) struct Walker<'a> {
     is_compact: bool,
-    has_two_forms: Cell<bool>,
+    two_form_count: Cell<u64>,
     writes: bool,
     out: Vec<u8>,
     stream: Option<&'a mut dyn Write>,
@@ -203,7 +210,7 @@ impl<'a> Walker<'a> {
             digest,
             key_marks: self.key_marks,
             collected_count: self.collected_count,
-            has_two_forms: self.has_two_forms.get(),
+            two_form_count: self.two_form_count.get(),
         })
     }
 
@@ -450,6 +457,17 @@ impl Serializer for &mut Walker<'_> {
         self.open(Container::List)
     }
 
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result<()> {
+        let mut list = self.open(Container::List)?;
+        if let Some(observer) = &mut list.observer {
+            observer.list_type(std::any::type_name::<I>());
+        }
+        for element in elements {
+            ser::SerializeSeq::serialize_element(&mut list, &element)?;
+        }
+        list.close(1)
+    }
+
     fn serialize_tuple(self, _: usize) -> Result<Self> {
         self.open(Container::Tuple)
     }
@@ -477,7 +495,7 @@ impl Serializer for &mut Walker<'_> {
     }
 
     fn is_human_readable(&self) -> bool {
-        self.has_two_forms.set(true);
+        self.two_form_count.set(self.two_form_count.get() + 1);
         !self.is_compact
     }
 }
