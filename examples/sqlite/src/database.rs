@@ -177,7 +177,7 @@ impl DiskStateMachine for Database {
             }
             let (order, table) = (if without_rowid { "1" } else { "_rowid_" }, quoted(&name, '"'));
             let insert = quoted(&format!("INSERT INTO {table}({}) VALUES(", columns.join(",")), '\'');
-            let values = format!("quote({})", columns.join(") || ',' || quote("));
+            let values = Vec::from_iter(columns.iter().map(|column| literal(column))).join(" || ',' || ");
             write(&format!("SELECT {insert} || {values} || ')' FROM {table} ORDER BY {order}"))?;
         }
         write("SELECT sql FROM sqlite_schema WHERE type <> 'table' AND sql IS NOT NULL ORDER BY rowid")
@@ -193,6 +193,13 @@ impl DiskStateMachine for Database {
         tx.commit()?;
         Ok(db.execute_batch("PRAGMA foreign_keys = ON")?)
     }
+}
+
+/// An expression for the SQL literal of a column's value. `quote` alone would cut a text at its first NUL.
+fn literal(column: &str) -> String {
+    let bytes = format!("CAST({column} AS BLOB)");
+    let has_nul = format!("typeof({column}) = 'text' AND instr({bytes}, x'00')");
+    format!("iif({has_nul}, 'CAST(' || quote({bytes}) || ' AS TEXT)', quote({column}))")
 }
 
 /// Runs a statement. An answer of SQLite that is the same on every node is a response, and only other errors stop the node.
@@ -290,5 +297,18 @@ mod tests {
             "no SQL",
         ];
         quorate_node::check_disk_state_machine(Database::open, statements.map(str::to_owned)).unwrap();
+    }
+
+    #[test]
+    fn a_literal_keeps_a_text_with_nul() {
+        let db = Connection::open_in_memory().unwrap();
+        for text in ["", "it's", "before\0after"] {
+            let sql: String =
+                db.query_row(&format!("SELECT {}", literal("?1")), [text], |row| row.get(0)).unwrap();
+            assert_eq!(
+                db.query_row(&format!("SELECT {sql}"), [], |row| row.get::<_, String>(0)).unwrap(),
+                text
+            );
+        }
     }
 }
