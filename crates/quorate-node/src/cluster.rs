@@ -8,6 +8,7 @@ pub(crate) mod foreign_nodes;
 pub(crate) mod history_store;
 pub(crate) mod local_member;
 pub(crate) mod peers;
+pub(crate) mod readers;
 pub(crate) mod roster;
 pub(crate) mod seeds;
 pub(crate) mod type_exchange;

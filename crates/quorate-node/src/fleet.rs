@@ -284,7 +284,7 @@ impl<S: StateMachine> Fleet<S> {
         snapshot: GroupSnapshot,
     ) -> Result<Group<S>, GroupError> {
         let placement = self.resolve(id, placement, &self.client.retry_budget(self.timeout)).await?;
-        self.create_in_place_of(None, id, placement, snapshot.into()).await
+        self.create_in_place_of(None, id, placement, snapshot.into(), None).await
     }
 
     /// As [`create_from`](Self::create_from). `old` is the group to replace, with those of its nodes whose logs the recovery did not
@@ -295,6 +295,7 @@ impl<S: StateMachine> Fleet<S> {
         id: GroupId,
         placement: Placement,
         snapshot: SavedState,
+        source: Option<u64>,
     ) -> Result<Group<S>, GroupError> {
         let (client, budget) = (&self.client, self.client.retry_budget(self.timeout));
         let (old, unasked) = old.unzip();
@@ -309,7 +310,7 @@ impl<S: StateMachine> Fleet<S> {
             return Err(GroupError::NoSpace { group: id });
         }
         let (setup, node, began) = (client.setup.clone(), client.setup.node, Instant::now());
-        let loaded = client.setup.host.blocking(move || Self::load(&setup, id, snapshot)).await;
+        let loaded = client.setup.host.blocking(move || Self::load(&setup, id, snapshot, source)).await;
         let (machine, index) = loaded
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|cause| GroupError::Invalid { cause })?;
@@ -494,7 +495,12 @@ impl<S: StateMachine> Fleet<S> {
     }
 
     /// Reads the first state of a group, and returns it with its index. Blocks.
-    fn load(setup: &Setup, id: GroupId, mut snapshot: SavedState) -> Result<(ReplicaState, u64), String> {
+    fn load(
+        setup: &Setup,
+        id: GroupId,
+        mut snapshot: SavedState,
+        source: Option<u64>,
+    ) -> Result<(ReplicaState, u64), String> {
         if snapshot.index > SEED_INDEX_MAX {
             return Err(format!("the snapshot has index {}, the limit is {SEED_INDEX_MAX}", snapshot.index));
         }
@@ -503,7 +509,7 @@ impl<S: StateMachine> Fleet<S> {
             .map_err(|error| error.to_string())?;
         read_checked(snapshot.bytes, |state| machine.install_state(state))
             .map_err(|error| error.to_string())??;
-        machine.inherit(extras);
+        machine.inherit(GroupExtras { source: source.or(extras.source), ..extras });
         if snapshot.index == 0 {
             return Ok((machine, 0));
         }

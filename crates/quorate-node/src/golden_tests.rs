@@ -324,7 +324,7 @@ fn cluster_version_4_is_written_and_read_as_its_golden_files() {
     let row = encode_row(Uid(1), &position, &Default::default()).unwrap();
     assert_eq!(read_header(&mut snapshot.as_slice()).unwrap(), position);
     assert_eq!(decode_row(&row).unwrap().1, position);
-    let command = LogCommand::for_cluster::<u64>(&300, false, true, usize::MAX).unwrap();
+    let command = LogCommand::for_cluster::<u64>(&300, false, ClusterVersion::V4, usize::MAX).unwrap();
     let reply = ApplyReply::of(&Ok::<_, ()>(Duration::from_secs(1)), command.format, Format::Postcard);
     let written = [
         ("command", encode(&command).unwrap().to_vec()),
@@ -342,7 +342,24 @@ fn cluster_version_4_is_written_and_read_as_its_golden_files() {
     let response = decode::<ApplyReply>(&stored["reply"]).unwrap().into_result().unwrap();
     assert_eq!(response.decode(command.format), Ok(Ok::<_, ()>(Duration::from_secs(1))));
     let newer = ClusterCommand::of(&raise(ClusterVersion(99))).unwrap().unwrap_err();
-    assert!(newer.contains("cluster version 99, this program reads up to 4"), "{newer}");
+    assert!(newer.contains("cluster version 99, this program reads up to 5"), "{newer}");
+}
+
+#[test]
+fn cluster_version_5_is_written_and_read_as_its_golden_files() {
+    let mut position = AppliedPosition::<NodeConfig>::default().with_extras(used_extras());
+    position.extras.version = ClusterVersion::V5;
+    let mut snapshot = Vec::new();
+    FrozenState::new(position.clone(), Box::new(|_| Ok(()))).write(&mut snapshot).unwrap();
+    let row = encode_row(Uid(1), &position, &Default::default()).unwrap();
+    assert_eq!(read_header(&mut snapshot.as_slice()).unwrap(), position);
+    assert_eq!(decode_row(&row).unwrap().1, position);
+    let written = [("snapshot".to_owned(), snapshot), ("row".to_owned(), row)];
+    golden::check(&folder("cluster-5"), &written.into()).unwrap();
+
+    // Only the reader is pinned, because another version of the compressor may choose other blocks.
+    let compressed = [0xff, 0x01, 0x03, 0x00, 0xfc, 0xff, 0x19, 0x01, 0x2c];
+    assert_eq!(crate::state::command::Encoding::Named.decode(&compressed), Ok(300_u64));
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! components of the [main group](crate::main_group).
 
 mod encoding;
+mod reading;
 pub(crate) mod start;
 pub(crate) mod subscription;
 pub(crate) mod untyped;
@@ -46,7 +47,7 @@ use crate::state::command_types::ProgramCommands;
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::divergences::MAIN;
 use crate::state::feed::Feed;
-use crate::state::idempotency::digest_of;
+use crate::state::idempotency::RequestDigests;
 use crate::state::on_disk::{StoreFactory, StoreOpener};
 use crate::state::replicated_metadata::ReplicatedMetadata;
 use crate::state::response::EncodedResponse;
@@ -155,8 +156,10 @@ impl<S: StateMachine> Node<S> {
 
     /// Reads the current state of this node, which may lack commands that other nodes have acknowledged.
     ///
-    /// Never waits for the network, and works without a leader. Keep `read` short: commands wait for it.
+    /// Never waits for the network, and works without a leader. Keep `read` short: commands wait for it. With a state on
+    /// disk, the calling thread waits for the present transaction.
     pub fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> T {
+        let _no_transaction = S::IS_ON_DISK.then(|| self.state.transactions.read_blocking());
         read(&self.state.read())
     }
 }
@@ -190,11 +193,11 @@ impl<S: StateMachine> Node<S> {
     ///
     /// As [`read`](Self::read).
     pub async fn read_within<T>(&self, read: impl FnOnce(&S) -> T, within: Duration) -> Result<T, ReadError> {
-        self.inner.wait_linearizable(within).await?;
-        match self.state.read_whole() {
-            Some(state) => Ok(read(&state)),
-            None => Err(ReadError::Stopped(self.inner.local.cause_of_stop("the state machine panicked"))),
+        if S::IS_ON_DISK {
+            return Box::pin(self.read_between_transactions(read, within)).await;
         }
+        self.inner.wait_linearizable(within).await?;
+        self.read_whole(read)
     }
 }
 
@@ -208,10 +211,9 @@ impl<S: StateMachine> Node<S> {
     /// [cluster time](crate::Time), also in snapshots and backups. **After that, a copy may be applied again.** It keeps up to 200,000
     /// keys, and 64 MiB of keys and responses. [`propose_for_client`](Self::propose_for_client) is faster, and has no such limit.
     ///
-    /// Copies are compared by their values, the names of their variants and fields, and the order of all sequences except a plain
-    /// `HashSet`. The order of a map does not count. So a true retry can be rejected as reused after an upgrade that adds a field, renames
-    /// something or changes a type, or if `transparent` or custom serde code writes a hash table as a list: prefer a `BTreeSet`. It was
-    /// applied once then.
+    /// Copies are compared by their values, the names of their variants and fields, and the order of all sequences except a `HashSet`. From
+    /// cluster version 5 on, a retry is also recognized after an upgrade that adds a field with a default, or reorders fields. If your own
+    /// serde code writes a hash table as a list, a retry can be rejected as reused: prefer a `BTreeSet`. It was applied once then.
     ///
     /// # Errors
     ///
@@ -239,12 +241,12 @@ impl<S: StateMachine> Node<S> {
         key: IdempotencyKey,
         commands: Vec<S::Command>,
     ) -> Result<Vec<Result<S::Response, ProposeError>>, ProposeError> {
-        let digest = digest_of::<S>(&commands).map_err(|cause| NotAccepted::Invalid { cause })?;
+        let digests = RequestDigests::of::<S>(&commands).map_err(|cause| NotAccepted::Invalid { cause })?;
         let (mut encoded, mut within) = (Vec::with_capacity(commands.len()), self.request_timeout());
         for command in commands {
             encoded.push(self.encode(command, key.envelope_bytes(), &mut within).await?);
         }
-        let results = self.inner.propose_with_key(key, digest, encoded, within).await;
+        let results = self.inner.propose_with_key(key, digests, encoded, within).await;
         let results = results.map_err(|error| self.explained(error))?;
         Ok(results.into_iter().map(|result| self.decode(result.map(EncodedResponse::keyed))).collect())
     }
@@ -299,14 +301,11 @@ impl<S: StateMachine> Node<S> {
 impl<S: StateMachine> Node<S> {
     /// As [`read`](Self::read), and also returns the index of the state, after which to [`subscribe`](Self::subscribe).
     ///
-    /// A state on disk goes on while it is read. So `read` may see the effects of later events there, too.
-    ///
     /// # Errors
     ///
     /// As [`read`](Self::read).
     pub async fn read_at<T>(&self, read: impl FnOnce(&S) -> T) -> Result<(T, u64), ReadError> {
-        let index = || self.state.index().max(self.applied().unwrap_or(0));
-        self.read(|state| (index(), read(state))).await.map(|(index, value)| (value, index))
+        self.read(|state| (read(state), self.index_of_state())).await
     }
 
     /// Subscribes to the events after a log index in a [`Feed`] of the state. Indexes are the same on all members, so a caller can

@@ -37,7 +37,7 @@ use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, Peers, Propose
 use crate::leadership::{Leadership, RequestAttempts, RequestEffect};
 use crate::reads::Reads;
 pub(crate) use crate::state::admission::Checked;
-use crate::state::admission::{BatchPermit, ProposalsInFlight};
+use crate::state::admission::{BatchPermit, ProposalsInFlight, RETRY_AFTER};
 use crate::state::command::{CallerRequest as Once, LogCommand};
 use crate::state::replicated_metadata::ReplicatedMetadata;
 use crate::state::window::ApplyWindow;
@@ -256,12 +256,13 @@ impl Proposals {
 
     /// Proposes commands that fit into one message, until each has a result or the time is over.
     async fn settle(&self, attempts: &mut RequestAttempts, mut open: Vec<&mut Proposal<'_>>) {
-        while !open.is_empty() {
+        while open.iter().any(|proposal| proposal.result.is_none()) {
             self.look_up(attempts, &mut open).await;
+            end_overtaken(&mut open);
+            open.retain(|proposal| proposal.result.is_none());
             if let Err(unanswered) = self.attempt(attempts, &mut open).await {
                 open.iter_mut().for_each(|proposal| proposal.fail(&unanswered, attempts.elapsed()));
             }
-            open.retain(|proposal| proposal.result.is_none());
         }
     }
 
@@ -270,8 +271,8 @@ impl Proposals {
     /// This spares most of the repeated log entries. It also protects the cluster from a command at which the state machine
     /// panics: this node tries to apply the first copy itself before it proposes another. That is best effort: if it gets no read index,
     /// or does not apply up to it in time, the command may be proposed again.
-    async fn look_up(&self, attempts: &RequestAttempts, open: &mut Vec<&mut Proposal<'_>>) {
-        if !open.iter().any(|proposal| proposal.is_in_doubt()) {
+    async fn look_up(&self, attempts: &RequestAttempts, open: &mut [&mut Proposal<'_>]) {
+        if !open.iter().any(|proposal| proposal.result.is_none() && proposal.is_in_doubt()) {
             return;
         }
         let Ok(entry) = self.reads.index(attempts.remaining()).await else { return };
@@ -280,7 +281,7 @@ impl Proposals {
         if timeout(apply_timeout, self.local.state().wait_applied(&entry)).await.is_err() {
             return;
         }
-        for proposal in open.iter_mut() {
+        for proposal in open.iter_mut().filter(|proposal| proposal.result.is_none()) {
             let reply = match &proposal.caller {
                 RequestOrigin::Local(request) => self.local.state().reply_to_own(request.id()),
                 RequestOrigin::Remote { .. } => self.local.state().reply_to(&proposal.command),
@@ -289,7 +290,6 @@ impl Proposals {
                 proposal.settle(reply.into_result());
             }
         }
-        open.retain(|proposal| proposal.result.is_none());
     }
 
     async fn attempt(
@@ -308,9 +308,14 @@ impl Proposals {
         let there = |id, member, within| async move {
             Ok(merge_redirects(self.forwarder.propose((id, &member), commands().collect(), within).await?)?)
         };
+        // A lost answer may hide that a leader has applied only the end of a batch, so `look_up` must come before the next copy.
+        attempts.ends_at_doubt = open.len() > 1;
         let outcomes = self.leadership.ask(attempts, here, there).await;
         if attempts.take_doubt() {
             open.iter_mut().for_each(|proposal| proposal.unanswered());
+        }
+        if matches!(outcomes, Err(Unanswered::OutcomeUnknown(OutcomeUnknown::LeaderChanged))) {
+            return Ok(());
         }
         for (proposal, outcome) in open.iter_mut().zip(outcomes?) {
             let Ok(mut result) = outcome else { continue };
@@ -408,6 +413,23 @@ impl Proposal<'_> {
     fn into_result(self) -> Proposed {
         // Each proposal is settled, or has failed.
         self.result.unwrap_or_else(|| Err(OutcomeUnknown::LeaderChanged.into()))
+    }
+}
+
+/// Gives up the open commands of a batch that come before an applied one.
+///
+/// A leader may refuse a large put, and admit the small delete after it. If the put were proposed again, it would undo that delete.
+fn end_overtaken(batch: &mut [&mut Proposal<'_>]) {
+    let is_applied = |proposal: &&mut Proposal<'_>| {
+        matches!(proposal.result, Some(Ok(_) | Err(ProposeError::NoResponse { .. })))
+    };
+    let Some(last_applied) = batch.iter().rposition(is_applied) else { return };
+    for proposal in batch.iter_mut().take(last_applied) {
+        let error = match proposal.is_in_doubt() {
+            true => OutcomeUnknown::LeaderChanged.into(),
+            false => ProposeError::Overloaded { retry_after: RETRY_AFTER },
+        };
+        proposal.result.get_or_insert(Err(error));
     }
 }
 

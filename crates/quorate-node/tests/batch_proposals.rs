@@ -1,8 +1,10 @@
 //! Several commands in one call.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use quorate_node::{Node, NotAccepted, ProposeError};
+use quorate_node::testing::{Program, TestCluster};
+use quorate_node::{Builder, Node, NotAccepted, ProposeError};
 
 use crate::common::{Place, Words, leader_of, numbered, until, within, words, world};
 
@@ -99,4 +101,28 @@ async fn the_leader_dies_while_others_forward_to_it() {
         assert!(found.is_disjoint(&refused), "node {} applied a rejected word", node.status().id);
     }
     assert!(acknowledged.len() > 8 * 8, "{}", acknowledged.len());
+}
+
+/// The leader fails while both followers wait. The next one has space for only one of the two large commands, but for both small ones.
+#[test]
+fn a_batch_keeps_its_order_in_a_failover() {
+    let mut overtaken = 0;
+    for seed in 1..=4 {
+        let limited = |_, builder: Builder| builder.command_bytes_max(1000).in_flight_max(100, 1000);
+        let mut cluster = TestCluster::start(seed, 3, Program::new(Words::default).options(limited));
+        cluster.run(1, async |node| node.transfer_leader(1).await).unwrap();
+        cluster.pass(Duration::from_secs(1));
+        cluster.halt(1);
+        let batches = [2, 3].map(|id| {
+            let batch = vec![id.to_string().repeat(600), id.to_string()];
+            cluster.spawn(id, async move |node| node.propose_many(batch).await)
+        });
+        for batch in batches {
+            match cluster.wait(batch).unwrap()[..] {
+                [Ok(large), Ok(small)] => assert!(large < small, "seed {seed}"),
+                _ => overtaken += 1,
+            }
+        }
+    }
+    assert!(overtaken > 0, "no leader has refused a large command");
 }

@@ -50,8 +50,8 @@ async fn a_raise_needs_every_member() {
     let third = place.restart(3).await;
     World::pass(Duration::from_secs(2)).await;
     nodes[1].raise_cluster_version().await.unwrap();
-    until(|| nodes.iter().chain([&third]).all(|node| node.cluster_version() == 4)).await;
-    assert_says(third.prometheus(), "quorate_cluster_version 4");
+    until(|| nodes.iter().chain([&third]).all(|node| node.cluster_version() == 5)).await;
+    assert_says(third.prometheus(), "quorate_cluster_version 5");
     third.shutdown().await;
     nodes[1].raise_cluster_version().await.expect("a repetition asks no member");
 }
@@ -66,7 +66,7 @@ async fn the_version_survives_a_restore_and_a_recovery() {
     recover(place.dir(1), &[], 0, Words::default()).unwrap();
     restore(place.path("backup"), place.dir(2), 2, Words::default()).unwrap();
     for id in [1, 2] {
-        assert_eq!(place.restart(id).await.cluster_version(), 4);
+        assert_eq!(place.restart(id).await.cluster_version(), 5);
     }
 }
 

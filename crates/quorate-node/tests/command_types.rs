@@ -25,6 +25,7 @@ macro_rules! types {
 
 mod by_position;
 mod drawn;
+mod readers;
 
 types! {
     enum First { Add(i64), Sub(i64) }
@@ -159,7 +160,6 @@ fn a_forgotten_version_makes_only_the_new_variant_wait() {
         assert_too_new(cluster.propose_on(2, new()));
         assert_eq!(cluster.propose_on(2, Extended::Sub(2)), Ok(leader));
     }
-    cluster.kill(3);
     cluster.restart(1);
     cluster.restart(2);
     assert_refused(cluster.propose(new()), "member 3 does not know");
@@ -210,25 +210,25 @@ async fn an_older_version_neither_starts_nor_recovers_nor_restores() {
 }
 
 #[test]
-fn a_member_that_is_down_blocks_neither_its_own_program_nor_used_commands() {
+fn by_position_a_member_that_is_down_blocks_only_first_uses_of_another_program() {
     let log_only = |id, builder: Builder| if id == 4 { builder.log_only() } else { builder };
-    let mut cluster = TestCluster::start(1, 5, Program::new(Count::<First>::new).options(log_only));
+    let mut cluster = TestCluster::start(1, 5, Program::new(Count::<First, 1>::new).options(log_only));
     cluster.kill(4);
     cluster.kill(5);
     assert_eq!(cluster.propose(First::Add(1)), Ok(1));
-    let mut cluster = cluster.deploy(Count::<Moved>::new);
+    let mut cluster = cluster.deploy(Count::<Extended, 1>::new);
     cluster.restart(1);
-    assert_eq!(cluster.propose_on(1, Moved::Sub(1)), Ok(2), "another member answers for its program");
+    assert_eq!(cluster.propose_on(1, Extended::Sub(1)), Ok(2), "another member answers for its program");
     cluster.restart(2);
     cluster.restart(3);
-    assert_eq!(cluster.propose(Moved::Add(i64::MIN)), Ok(3));
-    assert_refused(cluster.propose(Moved::Mul(1)), "member 5");
+    assert_eq!(cluster.propose(Extended::Add(i64::MIN)), Ok(3));
+    assert_refused(cluster.propose(Extended::Mul(1)), "member 5");
     // With a full disk, it reaches only one member, which tells the others.
     cluster.fill_disk(5);
     cluster.restart(5);
     cluster.kill(5);
     cluster.pass(SECONDS);
-    assert_eq!(cluster.propose(Moved::Mul(1)), Ok(4), "a log-only member reads no commands");
+    assert_eq!(cluster.propose(Extended::Mul(1)), Ok(4), "a log-only member reads no commands");
 }
 
 #[test]

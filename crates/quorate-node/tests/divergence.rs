@@ -594,3 +594,49 @@ fn settle_finds_what_a_snapshot_of_a_state_on_disk_omits() {
         .unwrap_err();
     assert!(failure.to_string().contains("a snapshot does not restore"), "{failure}");
 }
+
+#[test]
+fn an_ordered_state_notices_the_order_of_a_hash_set_in_a_list() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Queue {
+        waiting: HashSet<u32>,
+        ready: Vec<u32>,
+    }
+    impl StateMachine for Queue {
+        type Command = HashSet<u32>;
+        type Response = ();
+        const IS_ORDERED: bool = true;
+        fn apply(&mut self, _: u64, jobs: HashSet<u32>) {
+            self.ready.extend(std::mem::replace(&mut self.waiting, jobs));
+        }
+    }
+    let mut cluster = TestCluster::start(1, 3, Queue::default);
+    for agrees in [true, false] {
+        cluster.propose((0..50).collect()).unwrap();
+        assert_eq!(cluster.run(1, async |node| node.verify().await.all_agree()), agrees);
+    }
+}
+
+#[test]
+fn a_string_may_become_a_type_with_a_compact_form() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Owner<T>(Option<T>);
+    impl<T: Clone + Serialize + serde::de::DeserializeOwned + std::str::FromStr + Send + Sync + 'static>
+        StateMachine for Owner<T>
+    {
+        type Command = String;
+        type Response = Option<T>;
+        fn apply(&mut self, _: u64, address: String) -> Option<T> {
+            self.0 = address.parse().ok();
+            self.0.clone()
+        }
+    }
+    let mut cluster = TestCluster::start(1, 3, || Owner::<String>(None));
+    cluster.propose("127.0.0.1".to_owned()).unwrap();
+    cluster.pass(Duration::from_secs(1));
+    let mut cluster = cluster.deploy(|| Owner::<std::net::Ipv4Addr>(None));
+    cluster.shutdown(3);
+    cluster.restart(3);
+    assert_eq!(cluster.run(3, async |node| node.verify().await.divergences().count()), 0);
+    assert_eq!(cluster.run(3, async |node| alarm_of(node)), "");
+}

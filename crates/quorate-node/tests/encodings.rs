@@ -118,7 +118,7 @@ fn a_command_with_names_needs_the_raise_and_earlier_requests_keep_their_response
     raise(&mut cluster);
     assert_eq!(cluster.propose_on(2, NULL), Ok((3, NULL)));
     cluster.pass(Duration::from_secs(1));
-    assert_eq!(repeat(&mut cluster), 4);
+    assert_eq!(repeat(&mut cluster), 5);
 }
 
 #[tokio::test(crate = "world")]
@@ -127,7 +127,7 @@ async fn a_group_needs_the_raise_and_keeps_its_responses_too() {
     let [one, two] =
         fleet::fleets_of::<Echo, 2>(&place, Limits::default(), &Builder::begin_as_upgraded).await;
     one.create(1, Placement::voters([1])).await.unwrap();
-    for version in [3, 4] {
+    for version in [3, 5] {
         until(|| two.node().cluster_version() == version).await;
         let (group, (id, key), item) = (two.group(1), request(0), Item::Number(7));
         assert_eq!(group.propose_for_client(id, item.clone()).await, Ok((1, item.clone())));

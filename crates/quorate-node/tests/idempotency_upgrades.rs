@@ -166,11 +166,12 @@ fn json_variants_may_be_reordered_between_two_copies() {
 }
 
 #[test]
-fn a_copy_with_an_added_field_is_rejected_and_not_applied() {
+fn a_copy_with_an_added_field_is_a_repetition() {
     let mut cluster = TestCluster::start(1, 1, Count::<Job, true>::new);
     send(&mut cluster, "k", Job { name: 1 }).unwrap();
     let mut cluster = cluster.upgrade(Count::<TimedJob, true>::new);
-    assert_eq!(send(&mut cluster, "k", TimedJob { seconds: 0, name: 1 }), Err(REUSED));
+    assert_eq!(send(&mut cluster, "k", TimedJob { seconds: 0, name: 1 }), Ok(1));
+    assert_eq!(send(&mut cluster, "k", TimedJob { seconds: 5, name: 1 }), Err(REUSED));
     assert_eq!(cluster.read(|count| count.0).unwrap(), 1);
 }
 

@@ -370,3 +370,36 @@ async fn a_survivor_on_disk_goes_on_without_the_majority() {
 fn open(dir: &Path) -> Result<Book, Failed> {
     Book::open(dir, &Arc::default())
 }
+
+/// The state on disk would lose a field of the snapshot, or fails at the command that follows it.
+#[tokio::test(crate = "world")]
+async fn a_move_to_disk_that_fails_leaves_the_state_in_memory() {
+    async fn fails_with<S: StateMachine<Command = String> + Default>(cause: &str) {
+        let place = Place::new();
+        let node = place.builder(1).bootstrap().start(S::default()).await.unwrap();
+        node.propose_many(vec!["twice".to_owned(); 2]).await;
+        node.snapshot().await.unwrap();
+        assert!(node.propose("fail".to_owned()).await.is_ok());
+        node.shutdown().await;
+
+        let error = place.builder(1).start_on_disk(|dir| Book::open(dir, &Arc::default())).await.unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+        assert!(!has_state_on_disk(place.dir(1)));
+        let node = place.builder(1).start(S::default()).await.unwrap();
+        node.read(|_| ()).await.unwrap();
+        assert!(node.status().snapshot.is_some() && node.divergences().is_empty());
+        node.shutdown().await;
+    }
+
+    #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    struct List(Vec<String>);
+    impl StateMachine for List {
+        type Command = String;
+        type Response = ();
+        fn apply(&mut self, _: u64, word: String) {
+            self.0.push(word);
+        }
+    }
+    fails_with::<List>("decoding loses").await;
+    fails_with::<Words>("asked to fail").await;
+}

@@ -248,7 +248,7 @@ async fn a_field_is_dropped_only_on_purpose() {
 fn released_json_of_any_size_is_checked_for_loss() {
     let read = |json: String, dropped: &[&str]| {
         let empty = (BTreeMap::<u8, Result<Terms, ()>>::new(), None::<Forgetful>, String::new());
-        empty.read_snapshot_whole(&mut format!("\u{2}{json}").as_bytes(), dropped).map(drop)
+        empty.read_snapshot_dropping(&mut format!("\u{2}{json}").as_bytes(), dropped).map(drop)
     };
     for padding in [String::new(), "x".repeat(1 << 20)] {
         let json = |fee| format!(r#"[{{"7":{{"Ok":{{"limit":1.5,"fee":{fee}}}}}}},null,"{padding}"]"#);
@@ -267,7 +267,7 @@ fn released_json_does_not_lose_an_empty_value_in_a_rename() {
         open: Option<bool>,
     }
     let read = |json: &str, dropped: &[&str]| {
-        Door { open: None }.read_snapshot_whole(&mut format!("\u{2}{json}").as_bytes(), dropped)
+        Door { open: None }.read_snapshot_dropping(&mut format!("\u{2}{json}").as_bytes(), dropped)
     };
     for empty in ["null", "false", "0", r#""""#, "[]", "{}"] {
         let renamed = format!(r#"{{"unlocked":{empty}}}"#);
@@ -304,7 +304,8 @@ fn released_json_loses_nothing_behind_a_tag_or_in_another_variant() {
     }
     let read = |entry: &str, season: &str| {
         let json = format!(r#"[[{{"type":"Sale","price":"-0.00"}},{entry}],"{season}"]"#);
-        (Vec::<Entry>::new(), Season::Summer).read_snapshot_whole(&mut format!("\u{2}{json}").as_bytes(), &[])
+        (Vec::<Entry>::new(), Season::Summer)
+            .read_snapshot_dropping(&mut format!("\u{2}{json}").as_bytes(), &[])
     };
     read(r#"{"type":"Gift","note":""}"#, "Summer").unwrap();
     assert_says(read(r#"{"type":"Gift","price":"1.00"}"#, "Summer").unwrap_err(), "`[][].price`");
@@ -325,7 +326,7 @@ fn a_field_that_is_only_written_is_no_loss() {
     for length in [1, 1 << 20] {
         let (state, mut json) = (vec![Invoice { text: "x".repeat(length) }], Vec::new());
         Vec::write_snapshot(state.clone(), &mut json).unwrap();
-        assert!(state.read_snapshot_whole(&mut &json[..], &[]).unwrap() == state);
+        assert!(state.read_snapshot_dropping(&mut &json[..], &[]).unwrap() == state);
     }
 }
 
@@ -343,5 +344,5 @@ fn a_state_that_relies_on_its_invariants_is_saved() {
     }
     let (state, mut bytes) = (Playlist::from((vec!["title".into(); 1000], 999)), Vec::new());
     Playlist::write_snapshot(state.clone(), &mut bytes).unwrap();
-    assert_eq!(state.read_snapshot_whole(&mut &bytes[..], &[]).unwrap(), state);
+    assert_eq!(state.read_snapshot_dropping(&mut &bytes[..], &[]).unwrap(), state);
 }

@@ -206,7 +206,7 @@ impl KeyValueNode {
         match &self.typed {
             Typed::Memory(node) => node.read_stale(|state| state.lease_usage.clone()),
             #[cfg(feature = "disk")]
-            Typed::Disk(node, _) => node.read_stale(|state| state.lease_usage()),
+            Typed::Disk(node, _) => node.live_state().lease_usage(),
         }
     }
 
@@ -244,10 +244,10 @@ impl KeyValueNode {
     #[cfg(feature = "disk")]
     async fn check(&self, command: &Command) -> Result<(), ProposeError> {
         let Typed::Disk(node, reads) = &self.typed else { return Ok(()) };
-        if node.read_stale(|state| state.damage().is_none()) {
+        if node.live_state().damage().is_none() {
             return Ok(());
         }
-        let (state, command, _place) = (node.read_stale(Disk::clone), command.clone(), reads.acquire().await);
+        let (state, command, _place) = (node.live_state(), command.clone(), reads.acquire().await);
         let rehearsed =
             TokioRuntime::spawn_blocking(move || state.rehearse(command)).await.and_then(|done| done);
         rehearsed.map_err(|error| NotAccepted::DamagedState { cause: error.to_string() }.into())
@@ -277,8 +277,11 @@ impl KeyValueNode {
             Typed::Memory(node) => Ok(node.read(|state| read(state)).await?),
             #[cfg(feature = "disk")]
             Typed::Disk(node, reads) => {
-                let state =
-                    if is_stale { node.read_stale(Disk::clone) } else { node.read(Disk::clone).await? };
+                if !is_stale {
+                    node.catch_up().await?;
+                }
+                // This state isolates each read itself.
+                let state = node.live_state();
                 let place = reads.clone().acquire_owned().await;
                 // The place stays with the values, also if the caller gives up.
                 let (result, _place) =
@@ -293,13 +296,17 @@ impl KeyValueNode {
         match &self.typed {
             Typed::Memory(node) => node.read_stale(|state| (state.len() as u64, state.revision())),
             #[cfg(feature = "disk")]
-            Typed::Disk(node, _) => node.read_stale(|state| state.size()),
+            Typed::Disk(node, _) => node.live_state().size(),
         }
     }
 
     /// Watches the access tokens. After a linearizable read, they are at least as new as that.
     pub(crate) fn watch_tokens(&self) -> Receiver<Tokens> {
-        either!(&self.typed, node => node.read_stale(|state| state.watch_tokens()))
+        match &self.typed {
+            Typed::Memory(node) => node.read_stale(|state| state.watch_tokens()),
+            #[cfg(feature = "disk")]
+            Typed::Disk(node, _) => node.live_state().watch_tokens(),
+        }
     }
 }
 

@@ -24,6 +24,7 @@ use std::time::Duration;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use quorate::rt::nonpoison::Mutex;
+use quorate_codec::one_way::UnknownFields;
 use quorate_node::backoff::Backoff;
 use quorate_node::fleet::{GroupId, GroupSurvey};
 use quorate_node::sessions;
@@ -63,6 +64,8 @@ pub struct Client<S = ()> {
     route: Arc<Mutex<Route>>,
     ids: Arc<RequestIds>,
     group: Option<ChosenGroup>,
+    /// The fields of answers and events that the types of the caller may ignore.
+    unknown_fields: UnknownFields,
     timeout: Duration,
     unreachable_max: Duration,
     attempt_max: Duration,
@@ -183,6 +186,7 @@ impl<S> Client<S> {
             route,
             ids: Arc::default(),
             group: None,
+            unknown_fields: UnknownFields::Any,
             timeout,
             unreachable_max: Duration::MAX,
             attempt_max: ATTEMPT_MAX,

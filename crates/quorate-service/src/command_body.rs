@@ -1,7 +1,7 @@
 //! Commands and responses in the bodies of `/v1/command`. Each arrives as it was sent, or is refused.
 //!
 //! `Client` uses the named encoding, which holds every serde type, and tells an older reader which fields have their default. Other
-//! programs, and servers of 0.1.3, use JSON.
+//! programs use JSON.
 
 use bytes::Bytes;
 use quorate_codec::json::{self, Source};
@@ -24,7 +24,7 @@ pub(crate) fn encode<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Re
 }
 
 /// JSON that decodes to the same value.
-pub(crate) fn exact_json<T: Serialize + DeserializeOwned>(value: &T) -> Result<TypedBody, String> {
+fn exact_json<T: Serialize + DeserializeOwned>(value: &T) -> Result<TypedBody, String> {
     let encode = || -> Result<_, Box<dyn std::error::Error>> {
         let bytes = serde_json::to_vec(value)?;
         quorate_codec::check_same(value, &serde_json::from_slice(&bytes)?)?;

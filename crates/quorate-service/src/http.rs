@@ -18,6 +18,7 @@ pub(crate) mod headers;
 pub(crate) mod idempotency;
 pub(crate) mod json;
 mod listener;
+pub(crate) mod lossless;
 pub(crate) mod memory;
 mod metrics;
 mod nested;

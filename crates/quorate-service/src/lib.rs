@@ -76,6 +76,8 @@ mod http;
 #[cfg(feature = "http")]
 mod path_prefix;
 #[cfg(feature = "http")]
+mod read_body;
+#[cfg(feature = "http")]
 pub mod secret;
 #[cfg(feature = "http")]
 mod service;
@@ -94,7 +96,8 @@ pub use self::{
     client::{Client, ClientError},
     http::Server,
     http::error::ApiError,
-    service::{FleetService, Service},
+    http::lossless::Lossless,
+    service::{FleetService, Service, group_reader::GroupReader},
 };
 
 /// Compiles the example of the README.

@@ -1,6 +1,8 @@
 //! An application, described once for its command line and its HTTP interface.
 
 pub(crate) mod command_line;
+pub(crate) mod group_reader;
+mod read_messages;
 mod reads;
 mod relay;
 mod running;
@@ -238,7 +240,8 @@ macro_rules! service_methods {
 
             /// Answers the queries that clients send to `/v1/query`. A service has one type of query: use an enum for several kinds.
             ///
-            /// In memory, commands wait while `answer` runs. On disk, it runs on a thread that may block.
+            /// `answer` sees one state, so commands wait while it runs. On disk, it runs on a thread that may block; for long queries,
+            /// use [`query_view`](Self::query_view). A query with a field that `Q` ignores gets 422, unless that field is null.
             pub fn query<Q, A>(self, answer: impl Fn(&S, Q) -> A + Send + Sync + 'static) -> Self
             where
                 Q: DeserializeOwned + Send + 'static,
@@ -256,7 +259,7 @@ macro_rules! service_methods {
                 Q: DeserializeOwned + Send + 'static,
                 A: Serialize + Send + 'static,
             {
-                self.0.reads.query = Some(reads::query_handler(self.0.storage.detach(), answer));
+                self.0.reads.query = Some(reads::query_handler(answer));
                 self
             }
 
@@ -367,6 +370,21 @@ macro_rules! service_methods {
                     metrics: Vec::new(),
                     import: Arc::new(|_, _, _| no_import()),
                 })
+            }
+        }
+
+        impl<S: DiskStateMachine> $service<Disk<S>> {
+            /// As [`try_query`](Self::try_query), from a [view](DiskStateMachine::view). Commands go on while `answer` runs.
+            pub fn query_view<Q, A>(
+                mut self,
+                answer: impl Fn(&S::View, Q) -> Result<A, Failed> + Send + Sync + 'static,
+            ) -> Self
+            where
+                Q: DeserializeOwned + Send + 'static,
+                A: Serialize + Send + 'static,
+            {
+                self.0.reads.query = Some(reads::view_handler(answer));
+                self
             }
         }
 

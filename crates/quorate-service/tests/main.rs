@@ -10,5 +10,6 @@ mod extension;
 mod group_clients;
 mod groups;
 mod groups_on_disk;
+mod guarantees;
 mod operators;
 mod types;

@@ -2,7 +2,7 @@
 
 use quorate_node::{Node, StateMachine};
 use quorate_service::axum::{Json, Router, routing::post, serve};
-use quorate_service::{Client, ClientError, Server, Service};
+use quorate_service::{Client, ClientError, Lossless, Server, Service};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
@@ -58,7 +58,7 @@ async fn a_command_and_its_response_arrive_unchanged_or_are_refused() {
     let server = Server::start(listener);
     server.open(&Service::new("till", empty), node.clone());
     assert_eq!(curl(&address, "POST /v1/admin/raise-version", &[], "").await.0, 200);
-    assert_eq!(node.cluster_version(), 4);
+    assert_eq!(node.cluster_version(), 5);
 
     let new = Client::<Till<NewSale>>::new([address.clone()], LONG);
     let error = new.propose(&NewSale { price: 100.0, discount: 30 }).await.unwrap_err();
@@ -84,11 +84,12 @@ async fn a_command_and_its_response_arrive_unchanged_or_are_refused() {
 }
 
 #[tokio::test]
-async fn a_server_that_reads_only_json_gets_the_commands_that_json_holds() {
+async fn a_refusal_is_final() {
     let (address, listener) = listen().await;
-    let routes = Router::new().route("/v1/command", post(async |body: Json<Option<f64>>| body));
+    let routes = Router::new().route("/v1/command", post(async |Lossless(price): Lossless<f32>| Json(price)));
     tokio::spawn(serve(listener, routes).into_future());
-    let client = Client::<Till<Option<f64>>>::new([address], LONG);
-    assert_eq!(client.propose(&Some(1.5)).await, Ok(Some(1.5)));
-    assert!(client.propose(&Some(f64::INFINITY)).await.unwrap_err().to_string().contains("415"));
+    let client = Client::<Till<f64>>::new([address], LONG);
+    assert_eq!(client.propose(&1.5).await, Ok(1.5));
+    // In JSON, the server would round it.
+    assert!(matches!(client.propose(&20_000_000.99).await, Err(ClientError::Refused(_))));
 }

@@ -65,6 +65,7 @@ pub enum Response {
 impl StateMachine for Queue {
     type Command = Command;
     type Response = Response;
+    const IS_ORDERED: bool = true;
 
     fn apply(&mut self, index: u64, command: Command) -> Response {
         match command {

@@ -15,7 +15,7 @@ use quorate_service::axum::extract::{Path, State};
 use quorate_service::axum::http::StatusCode;
 use quorate_service::axum::routing::{get, post};
 use quorate_service::axum::{Json, Router};
-use quorate_service::{ApiError, Service, clap};
+use quorate_service::{ApiError, Lossless, Service, clap};
 
 use crate::engine::Engine;
 use crate::range::FIRST;
@@ -60,7 +60,10 @@ fn main() -> ExitCode {
 }
 
 /// Creates the first range.
-async fn create(State(store): State<Store>, Json(placement): Json<Placement>) -> Result<(), ApiError> {
+async fn create(
+    State(store): State<Store>,
+    Lossless(placement): Lossless<Placement>,
+) -> Result<(), ApiError> {
     store.fleet.create(FIRST, placement).await?;
     Ok(())
 }

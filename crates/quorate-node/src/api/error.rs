@@ -874,7 +874,7 @@ pub enum StartError {
     },
     /// The node has its state on disk, and was to be used with a state machine in memory.
     #[error(
-        "the state of this node is on disk, in {}; use `start_on_disk` and the other functions for states on disk. To move the state into memory, replace the member by a new one",
+        "the state of this node is on disk, in {}; use `start_on_disk` and the other functions for states on disk. A new member in memory can replace this one only if it reads the same snapshots",
         dir.display()
     )]
     StateOnDisk {

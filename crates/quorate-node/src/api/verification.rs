@@ -115,6 +115,20 @@ impl Verification {
 /// What differs, and what to do.
 impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write_finding(f)?;
+        if self.kind == DivergenceKind::State {
+            f.write_str(
+                ". A state on disk, or with its own snapshot format, is compared by its bytes. After an upgrade, only the bytes may \
+                 differ, for example by a new field with its default. No data is lost then: see Quorate's \
+                 docs/how-to/divergence.md#only-the-bytes-differ",
+            )?;
+        }
+        Ok(())
+    }
+}
+
+impl Divergence {
+    fn write_finding(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, group, index, .. } = self;
         if let Some(group) = group {
             write!(f, "in group {group}, ")?;
@@ -126,7 +140,7 @@ impl fmt::Display for Divergence {
         if self.differs_from.is_empty() {
             return f.write_str(
                 " than before its restart: `apply` has changed, or does not depend on the state and the command alone. Go back to the \
-                 former program; if the alarm stays, restore a backup. To accept the new result, stop the node, and remove the file `checksums` from its data directory",
+                 former program. To accept the new result, stop the node, and remove the file `checksums` from its data directory",
             );
         }
         let others: Vec<_> = self.differs_from.iter().map(|other| format!("node {other}")).collect();
@@ -144,7 +158,7 @@ impl fmt::Display for Divergence {
             (false, None) => {
                 f.write_str("choose the right member, and run `member refill ID --from RIGHT` for the others")
             }
-            (false, Some(_)) => f.write_str("remove the group, and restore it from a backup"),
+            (false, Some(_)) => f.write_str("stop the writes to the group, take a new backup, remove the group, and restore it from that backup"),
         }
     }
 }

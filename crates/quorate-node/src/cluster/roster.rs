@@ -168,7 +168,7 @@ impl Roster for NodeRoster {
             return Box::pin(std::future::ready(Ok(())));
         }
         if let (Some(types), Ok(id)) = (self.shared.command_types(), member.node_id.parse()) {
-            types.note_start(id);
+            types.ask_again(id);
         }
         // The directory of a machine's removed node may join again under a new id. An older copy of it must not.
         let known = self.shared.members();

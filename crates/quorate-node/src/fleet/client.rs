@@ -189,9 +189,9 @@ impl FleetClient {
             return Err(GroupError::TooLarge { size, max });
         }
         self.preparer.check_readers(&command)?;
-        self.preparer.check_types(&command, budget.left()).await?;
         let permit = self.admit(group, size)?;
         let mut plan = self.plan(group, &budget).await?;
+        self.preparer.check_types(&command, &plan.placement.voters, budget.left()).await?;
         if GroupExtras::are_used_by(&command) {
             Box::pin(self.preparer.prepare(&mut command, budget.left())).await?;
         }

@@ -30,8 +30,8 @@ pub(crate) struct GroupExtras {
     pub(crate) time: Option<Time>,
     pub(crate) keys: Option<IdempotencyTable>,
     pub(crate) clients: Option<ClientSessions>,
-    /// A digest that identifies the [import](super::Fleet::import) from which the group came.
-    pub(crate) import: Option<u64>,
+    /// A digest that identifies the import or the backup from which the group came.
+    pub(crate) source: Option<u64>,
 }
 
 /// The state of a group as a backup holds it.

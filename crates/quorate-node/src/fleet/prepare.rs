@@ -1,15 +1,18 @@
 //! What the command of a group needs from the main group: members that read it, and a timestamp.
 
+use std::collections::BTreeSet;
 use std::sync::Once;
 use std::time::Duration;
 
+use quorate_core::quorum::majority;
 use tokio::time::{Instant, timeout_at};
 
 use super::error::GroupError;
 use super::replica_state::ReplicaState;
 use crate::api::error::{NotAccepted, ProposeError};
+use crate::api::member::NodeId;
 use crate::api::time::Time;
-use crate::cluster::type_exchange;
+use crate::cluster::readers::ReaderCheck;
 use crate::node::untyped::UntypedNode;
 use crate::reads::shared_rounds::SharedRounds;
 use crate::state::cluster_version::RAISE_REMEDY;
@@ -30,15 +33,25 @@ impl CommandPreparer {
         Self { node, stamps: SharedRounds::new(), time_warning: Once::new() }
     }
 
-    /// Rejects a command with a variant or field that a node of the cluster may not read.
-    pub(crate) async fn check_types(&self, command: &LogCommand, within: Duration) -> Result<(), GroupError> {
+    /// Rejects a command that a node of the cluster may not read. `voters` are those of its group.
+    pub(crate) async fn check_types(
+        &self,
+        command: &LogCommand,
+        voters: &BTreeSet<NodeId>,
+        within: Duration,
+    ) -> Result<(), GroupError> {
         let local = &self.node.local;
-        if !local.state().command_types().is_some_and(|types| types.needs_admission(command)) {
+        let Some(types) = local.state().command_types().filter(|types| types.needs_admission(command)) else {
             return Ok(());
-        }
-        let deadline = type_exchange::admission_deadline(local, within);
-        let admitted = Box::pin(type_exchange::admit(local, &self.node.peers, command, deadline)).await;
-        admitted.map_err(refusal)
+        };
+        let check = ReaderCheck {
+            local,
+            peers: &self.node.peers,
+            types,
+            commands: std::slice::from_ref(command),
+            has_quorum_without: &|absent| voters.difference(absent).count() >= majority(voters.len()),
+        };
+        Box::pin(check.run(within)).await.into_iter().try_for_each(|verdict| verdict.map_err(refusal))
     }
 
     /// Rejects a command whose version a node of the cluster does not read.

@@ -469,6 +469,7 @@ impl ReplicaState {
         self.is_sealed.store(installed.is_sealed, Ordering::Release);
         self.published().loaded = installed.applied.map_or(0, |last| last.index);
         let applying = Applying::begin(self);
+        self.application.expect_snapshot(installed.applied.map_or(0, |last| last.index));
         replace_state()?;
         applying.replaced(installed.applied.map(|last| last.index));
         *header = installed;

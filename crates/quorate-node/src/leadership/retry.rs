@@ -99,6 +99,9 @@ impl Leadership {
                 _ => {}
             }
             self.pause(attempts).await?;
+            if attempts.is_in_doubt && attempts.ends_at_doubt {
+                return Err(Unanswered::OutcomeUnknown(OutcomeUnknown::LeaderChanged));
+            }
         }
     }
 
@@ -153,6 +156,8 @@ pub(crate) struct RequestAttempts {
     cause: String,
     /// Whether an attempt may have changed something.
     is_in_doubt: bool,
+    /// Whether `ask` returns [`OutcomeUnknown::LeaderChanged`] instead of repeating a request that may have arrived.
+    pub(crate) ends_at_doubt: bool,
 }
 
 impl RequestAttempts {
@@ -170,6 +175,7 @@ impl RequestAttempts {
             leader,
             cause,
             is_in_doubt: false,
+            ends_at_doubt: false,
         }
     }
 

@@ -35,15 +35,17 @@ use crate::state::on_disk::StoreFactory;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated::ReplicatedState;
 use crate::state::serde_snapshot::UNREADABLE;
+use crate::state::snapshots::NodeSnapshots;
 use crate::storage::audit_files::{CHECKSUMS, DIVERGED};
 use crate::storage::folders::FOLDERS;
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::incarnations::Incarnations;
+use crate::storage::log::unwritten;
 use crate::storage::open::NodeStorage;
 use crate::storage::quarantine::RepairMarker;
 use crate::storage::skip::skip;
 use crate::storage::time_file::TimeRecord;
-use crate::storage::{join_file, log_only};
+use crate::storage::{conversion, join_file, log_only};
 use quorate_host::probe::Probes;
 use quorate_host::{Host, file_system};
 
@@ -117,12 +119,10 @@ pub(crate) async fn open(
     let mut storage =
         when_free(options, |options| NodeStorage::open(options, identity.clone(), machines.clone())).await?;
     skip(&options.skipped, &identity, &mut storage).await?;
-    let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
+    let NodeStorage { replicated, mut log, snapshots, space, is_converting, .. } = storage;
     prepare_state(options, &identity, &replicated).await;
     snapshots.node.get_or_init(|| (Arc::downgrade(&replicated), options.timeouts.election_max));
-    // A state on disk has loaded its keys already.
-    types.iter().try_for_each(|types| types.check_keys(&replicated.position().extras.keys))?;
-    types.into_iter().for_each(|types| replicated.set_command_types(types));
+    attach_types(&replicated, types)?;
 
     // The roster notes handshakes with foreign nodes in `reports`, and the incarnations of other members in `starts`.
     let (lifecycle, reports) = (Lifecycle::default(), Arc::new(ForeignHandshakes::default()));
@@ -151,6 +151,9 @@ pub(crate) async fn open(
         NodeApplier::new(replicated.clone(), snapshots.clone()),
     );
     let raft = raft.await.map_err(|error| replicated.start_error(&error))?;
+    if is_converting {
+        finish_conversion(options, &identity, &replicated, &snapshots).await?;
+    }
     raft.runtime_config().failover(Failover::WithoutLease);
     // With this term, the roster can tell whether a leader was elected since the start.
     starts.begin(raft.metrics().borrow_watched().current_term);
@@ -199,6 +202,25 @@ async fn prepare_state(options: &Builder, identity: &DirectoryIdentity, state: &
     }
     #[cfg(feature = "testing")]
     drop(OBSERVER.try_with(|observer| state.audit().observer.set(observer.clone())));
+}
+
+fn attach_types(state: &ReplicatedState, types: Option<Arc<CommandTypes>>) -> Result<(), StopReason> {
+    let Some(types) = types else { return Ok(()) };
+    // A state on disk has loaded its keys already.
+    types.check_keys(&state.position().extras.keys)?;
+    state.set_command_types(types);
+    Ok(())
+}
+
+async fn finish_conversion(
+    options: &Builder,
+    identity: &Arc<DirectoryIdentity>,
+    state: &Arc<ReplicatedState>,
+    snapshots: &Arc<NodeSnapshots>,
+) -> Result<(), StartError> {
+    let (identity, state, snapshots) = (identity.clone(), state.clone(), snapshots.clone());
+    let finished = Host::default().blocking(move || conversion::finish(&identity, &state, &snapshots)).await;
+    finished.and_then(|finished| finished).map_err(|error| unwritten(&options.data_dir, &error))
 }
 
 async fn time_record(options: &Builder) -> Option<TimeRecord> {

@@ -32,6 +32,9 @@ const LARGE_BYTES: usize = 16 * 1024;
 /// Maximum size of a command that waits for no window, such as the renewal of an application's lease, in bytes.
 const TINY_BYTES_MAX: usize = 256;
 
+/// Maximum size of the responses in one message to a peer, in bytes. The rest of the message is for errors.
+const FORWARDED_RESPONSE_BYTES_MAX: usize = quorate_grpc::MESSAGE_SIZE_MAX - 256 * 1024;
+
 impl Proposals {
     /// Proposes the commands of another node, if this one leads.
     pub(crate) async fn propose_for_peer(&self, commands: Vec<LogCommand>, within: Duration) -> Outcomes {
@@ -40,7 +43,9 @@ impl Proposals {
         let within = self.check_types(&mut commands, within).await;
         let outcomes = self.propose_many_here(commands, None, within).await;
         // A batch is answered command by command: its sender accepts nothing else.
-        outcomes.unwrap_or_else(|redirect| vec![Err(redirect); number])
+        let mut outcomes = outcomes.unwrap_or_else(|redirect| vec![Err(redirect); number]);
+        fit_into_message(&mut outcomes);
+        outcomes
     }
 
     /// Writes an entry that wakes the state, if this node leads, and waits until it is applied.
@@ -254,5 +259,18 @@ impl Proposals {
         }
         let reply = self.local.state().reply_to(command);
         reply.map_or(Err(OutcomeUnknown::LeaderChanged.into()), |reply| reply.into_result())
+    }
+}
+
+/// Leaves out the responses that exceed a message. The caller's node then takes them from its own table of sessions. If the whole message
+/// failed instead, that node would send the same batch again until its callers time out.
+fn fit_into_message(outcomes: &mut Outcomes) {
+    let mut bytes = 0_usize;
+    for result in outcomes.iter_mut().flatten() {
+        let Ok(response) = result else { continue };
+        bytes = bytes.saturating_add(response.bytes.len());
+        if bytes > FORWARDED_RESPONSE_BYTES_MAX {
+            *result = Err(OutcomeUnknown::LeaderChanged.into());
+        }
     }
 }

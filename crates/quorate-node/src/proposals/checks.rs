@@ -1,5 +1,7 @@
 //! Checks a command before it enters the log: its size, whether all members can read it, and where it would place groups of a fleet.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver as _;
@@ -8,10 +10,12 @@ use tokio::time::Instant;
 use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::peers::Redirect;
-use crate::cluster::type_exchange::{admission_deadline, admit};
-use crate::proposals::{Checked, Proposals};
+use crate::cluster::readers::ReaderCheck;
+use crate::proposals::{Checked, Proposals, part_len};
 use crate::state::command::LogCommand;
+use crate::state::command_types::CommandTypes;
 use crate::state::divergences::MAIN;
+use crate::state::quorums::Quorums;
 
 /// Rejects the commands that fail a check.
 pub(super) fn check_each(commands: &mut [Checked], check: impl Fn(&LogCommand) -> Result<(), ProposeError>) {
@@ -99,27 +103,56 @@ impl Proposals {
         if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
     }
 
-    /// Rejects the commands with a variant or field that a member may not read. Returns the time that is left.
+    /// Rejects the commands that a member may not read. Returns the time that is left.
     ///
     /// The caller's node checks, because a leader with the older program cannot tell an unknown variant from garbage. The leader checks
     /// again, because it may know more members.
     pub(super) async fn check_types(&self, commands: &mut [Checked], within: Duration) -> Duration {
         let Some(types) = self.local.state().own_command_types() else { return within };
-        let mut times = None;
+        let mut doubtful = Vec::new();
         for checked in commands {
-            if let Ok(command) = checked
-                && self.check_size(command).is_ok()
-                && types.needs_admission(command)
+            if checked
+                .as_ref()
+                .is_ok_and(|command| self.check_size(command).is_ok() && types.needs_admission(command))
             {
-                let (_, deadline) =
-                    *times.get_or_insert_with(|| (Instant::now(), admission_deadline(&self.local, within)));
-                if let Err(error) = Box::pin(admit(&self.local, &self.peers, command, deadline)).await {
+                doubtful.push(checked);
+            }
+        }
+        if doubtful.is_empty() {
+            return within;
+        }
+        Box::pin(self.ask_readers(types, doubtful, within)).await
+    }
+
+    async fn ask_readers(
+        &self,
+        types: &Arc<CommandTypes>,
+        mut doubtful: Vec<&mut Checked>,
+        within: Duration,
+    ) -> Duration {
+        let started = Instant::now();
+        let quorums = Quorums::of(self.local.metrics().membership_config.membership());
+        let has_quorum_without = |absent: &BTreeSet<NodeId>| quorums.can_commit(|id| !absent.contains(id));
+        while !doubtful.is_empty() {
+            let commands = doubtful.iter().filter_map(|checked| checked.as_ref().ok());
+            let count = part_len(commands.clone().map(|command| command.payload.len()));
+            let part = Vec::from_iter(commands.take(count).cloned());
+            let check = ReaderCheck {
+                local: &self.local,
+                peers: &self.peers,
+                types,
+                commands: &part,
+                has_quorum_without: &has_quorum_without,
+            };
+            let verdicts = check.run(within.saturating_sub(started.elapsed())).await;
+            for (checked, verdict) in doubtful.drain(..count).zip(verdicts) {
+                if let Err(error) = verdict {
                     self.meter.count_failure();
                     *checked = Err(error);
                 }
             }
         }
-        times.map_or(within, |(started, _)| within.saturating_sub(started.elapsed()))
+        within.saturating_sub(started.elapsed())
     }
 
     /// Rejects a command that this node or one of these members cannot read.

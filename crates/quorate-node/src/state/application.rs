@@ -23,9 +23,13 @@ use crate::state::raft_types::NodeTypes;
 use crate::state::replicated_metadata::ApplyPoint;
 use crate::state::serde_snapshot::{Scratch, in_memory};
 use crate::state::state_machine::StateMachine;
+use crate::state::transaction_lock::TransactionLock;
 
 /// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
 pub(crate) type WriteSnapshot = Box<dyn FnMut(&mut dyn Write) -> io::Result<()> + Send>;
+
+/// Reads a state under its lock, and returns the result with the index of that state. Blocks.
+pub(crate) type PreparedRead<T> = Box<dyn FnOnce() -> (T, u64) + Send>;
 
 /// The operations of a state machine that the rest of this crate needs.
 pub trait UntypedStateMachine: Send + Sync + 'static {
@@ -51,7 +55,7 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// Why the command cannot be read, or the panic message of the state machine.
     fn apply(&self, at: ApplyPoint, command: &LogCommand, is_awaited: bool) -> Result<SessionReply, String>;
 
-    /// Locks readers out while `change` runs a transaction of a state on disk, which returns the index of its last entry.
+    /// Locks readers out while `change` runs a transaction of a fleet's replica on disk, which returns the index of its last entry.
     ///
     /// # Errors
     ///
@@ -59,6 +63,18 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     fn change(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
         change()
     }
+
+    /// As [`change`](Self::change), for the main group, whose callers read under a [`TransactionLock`].
+    ///
+    /// # Errors
+    ///
+    /// Those of `change`.
+    fn transact(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
+        change()
+    }
+
+    /// Announces the index of the snapshot that is installed next. Readers get that index as soon as they see its state.
+    fn expect_snapshot(&self, _index: u64) {}
 
     /// The command version that members need to wake the state. `None` if it uses no time.
     fn wake_version(&self) -> Option<u32> {
@@ -94,6 +110,15 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// As [`freeze`](Self::freeze), with this scratch in place of the one that was set.
     fn freeze_with(&self, _scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
         self.freeze()
+    }
+
+    /// Checks that a state with serde's traits can be saved and read back. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Those that a snapshot would have.
+    fn check_savable(&self) -> io::Result<()> {
+        Ok(())
     }
 
     /// Freezes the current state for [`Snapshot::write_compared`](crate::Snapshot::write_compared).
@@ -198,8 +223,11 @@ impl UntypedStateMachine for LogOnly {
 /// The state of an application, which callers read while commands are applied.
 pub struct ApplicationState<S> {
     machine: RwLock<S>,
-    /// The index of the last command. It changes only under the lock.
+    pub(crate) transactions: TransactionLock,
+    /// The index of the last command or snapshot. It changes only while readers are locked out.
     index: AtomicU64,
+    /// The index of the next state that replaces this one.
+    expected_index: AtomicU64,
     uses_time: bool,
     scratch: Mutex<Option<Arc<Scratch>>>,
     version: OnceLock<Arc<AppliedVersion>>,
@@ -217,23 +245,21 @@ impl<S: StateMachine> ApplicationState<S> {
         Arc::new(Self {
             uses_time: machine.uses_time(),
             machine: RwLock::new(machine),
+            transactions: TransactionLock::default(),
             index: 0.into(),
+            expected_index: 0.into(),
             scratch: Mutex::default(),
             version: OnceLock::new(),
         })
     }
 
-    /// Whether new commands and snapshots have the named encoding.
-    pub(crate) fn writes_names(&self) -> bool {
-        !S::BY_POSITION && self.version.get().is_some_and(|version| version.has_names())
-    }
-
     /// Encodes a command for this state; see [`LogCommand::for_cluster`].
     pub(crate) fn command(&self, command: &S::Command, bytes_max: usize) -> Result<LogCommand, String> {
-        LogCommand::for_cluster::<S>(command, self.uses_time, self.writes_names(), bytes_max)
+        let version = self.version.get().map(|version| version.get()).unwrap_or_default();
+        LogCommand::for_cluster::<S>(command, self.uses_time, version, bytes_max)
     }
 
-    /// The index of the last command that was applied here to a state in memory, or to that of a group.
+    /// The index of the last command or snapshot that has changed the state in this process.
     pub(crate) fn index(&self) -> u64 {
         self.index.load(Ordering::Relaxed)
     }
@@ -255,8 +281,10 @@ impl<S: StateMachine> ApplicationState<S> {
 
     /// Replaces the state.
     pub(crate) fn replace(&self, machine: S) {
-        let replaced =
-            std::mem::replace(&mut *self.machine.write().unwrap_or_else(PoisonError::into_inner), machine);
+        let mut present = self.machine.write().unwrap_or_else(PoisonError::into_inner);
+        let replaced = std::mem::replace(&mut *present, machine);
+        self.index.fetch_max(self.expected_index.swap(0, Ordering::Relaxed), Ordering::Relaxed);
+        drop(present);
         // Drop it outside of the lock: freeing a large state takes time.
         drop(replaced);
     }
@@ -317,6 +345,14 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         change().inspect(|last| self.index.store(*last, Ordering::Relaxed))
     }
 
+    fn transact(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
+        self.transactions.write(|| change().inspect(|last| self.index.store(*last, Ordering::Relaxed)))
+    }
+
+    fn expect_snapshot(&self, index: u64) {
+        self.expected_index.store(index, Ordering::Relaxed);
+    }
+
     fn wake_version(&self) -> Option<u32> {
         self.uses_time.then_some(S::WAKE_VERSION)
     }
@@ -365,10 +401,25 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         })
     }
 
+    fn check_savable(&self) -> io::Result<()> {
+        let frozen = self.read().freeze();
+        let scratch = self.scratch.lock().clone();
+        S::check_savable(
+            frozen,
+            scratch.as_deref().unwrap_or(&in_memory),
+            self.version.get().map(Arc::as_ref),
+        )
+    }
+
     fn freeze_compared(&self) -> WriteSnapshot {
         let mut frozen = Some(self.read().freeze());
         Box::new(move |out| {
-            S::write_compared(frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?, out)
+            let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
+            if S::IS_ORDERED {
+                S::write_compared_in_order(frozen, out)
+            } else {
+                S::write_compared(frozen, out)
+            }
         })
     }
 
@@ -398,11 +449,12 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         input.take(1).read_to_end(&mut first)?;
         let input = &mut first.chain(input);
         // Nothing else changes the state now: the library's task for the state machine waits here.
-        let machine =
-            unpanicked(|| self.read().read_snapshot_whole(input, S::DROPPED_FIELDS)).map_err(|panic| {
+        let machine = unpanicked(|| self.read().read_snapshot_dropping(input, S::DROPPED_FIELDS)).map_err(
+            |panic| {
                 let cause = format!("the state machine panicked while it read a snapshot: {panic}");
                 io::Error::new(io::ErrorKind::InvalidData, cause)
-            })??;
+            },
+        )??;
         // Only the last read of a file verifies its checksum.
         io::copy(input, &mut io::sink())?;
         if first == [Encoding::Postcard.number()] {
@@ -427,7 +479,11 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
     let (format, has_request) = (command.format, command.request.is_some());
     let defaults = defaults_hash(command);
     let command = (!command.is_wake()).then(|| command.decode()).transpose();
-    let command = command.map_err(|cause| format!("its command cannot be read: {cause}"))?;
+    let command = command.map_err(|cause| {
+        format!(
+            "its command cannot be read: {cause}. If the other members run a newer program, upgrade this node"
+        )
+    })?;
     let requested = command.as_ref().filter(|_| has_request).and_then(digest_of_request::<S>);
     let of_command = command.as_ref().map_or(0, |command| signature(command, defaults));
     let response = unpanicked(|| apply(command));

@@ -19,7 +19,9 @@ use quorate_codec::Outline;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-pub(crate) use self::digest::{BY_NAME, Schemes, program_id, response_checksum, state_digest};
+pub(crate) use self::digest::{
+    BY_NAME, Schemes, ordered_state_digest, program_id, response_checksum, state_digest,
+};
 use self::responses::ResponseSums;
 use crate::api::error::StopReason;
 use crate::api::verification::DivergenceKind;

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | 3 | 0.1.3 | all formats up to that release. A cluster has this version until it is raised |
 //! | 4 | 0.1.4 | the entry that raises the version; the named encoding; snapshot 6; Raft metadata 5; sector stamps in the logs |
+//! | 5 | 0.1.5 | compressed commands; digests of idempotency keys without default fields; snapshot 7; Raft metadata 6 |
 //!
 //! A bootstrap raises the version at once.
 //!
@@ -38,8 +39,9 @@ impl ClusterVersion {
     pub(crate) const UNSUPPORTED: Self = Self(2);
     pub(crate) const V3: Self = Self(3);
     pub(crate) const V4: Self = Self(4);
+    pub(crate) const V5: Self = Self(5);
     /// The newest version that this program reads.
-    pub(crate) const NEWEST: Self = Self::V4;
+    pub(crate) const NEWEST: Self = Self::V5;
 
     /// Fails with the remedy if node `id`, which reads up to `reads`, cannot be a member at this version.
     pub(crate) fn check_reader(self, id: NodeId, reads: Self) -> Result<(), String> {
@@ -78,14 +80,18 @@ impl AppliedVersion {
         self.version.store(version.0, Ordering::Relaxed);
     }
 
+    pub(crate) fn get(&self) -> ClusterVersion {
+        ClusterVersion(self.version.load(Ordering::Relaxed))
+    }
+
     /// Whether all members read the named encoding.
     pub(crate) fn has_names(&self) -> bool {
-        self.version.load(Ordering::Relaxed) >= ClusterVersion::V4.0
+        self.get() >= ClusterVersion::V4
     }
 
     /// Tells a log whether it may reuse its segments: this node can no longer go back to a release that refuses their sector stamps.
     pub(crate) fn allows_stamps(self: Arc<Self>) -> impl Fn() -> bool + Send + Sync {
-        move || self.version.load(Ordering::Relaxed) >= ClusterVersion::V4.0
+        move || self.get() >= ClusterVersion::V4
     }
 }
 

@@ -308,21 +308,54 @@ impl<S> fmt::Debug for Batch<'_, S> {
 
 /// The state of a [`Node<Disk<S>>`](crate::Node), which [`start_on_disk`](crate::Builder::start_on_disk) starts.
 ///
-/// [`Node::read`](crate::Node::read) passes `&Disk<S>`, which dereferences to `&S`. Clones refer to the same open state. So a
-/// slow read can take one to another thread, and commands do not wait for it:
+/// [`Node::read`](crate::Node::read) passes `&Disk<S>`, which dereferences to `&S`. No transaction runs during that call. For a long
+/// read, take a [`StateView`].
+///
+/// Clones refer to the same open state, which goes on changing: two reads through a clone may see different states. If the node receives
+/// the whole state from another member, it opens a new one. Clones then still show the old state, whose files stay until the last clone is gone.
+pub struct Disk<S>(Arc<(S, Option<Arc<DataGuard>>)>);
+
+/// One state on disk, which later commands neither change nor wait for. It dereferences to [`DiskStateMachine::View`].
 ///
 /// ```
-/// # use quorate_node::{Disk, DiskStateMachine, Node};
-/// # async fn slow<S: DiskStateMachine>(node: Node<Disk<S>>, count: fn(&S) -> u64) -> anyhow::Result<u64> {
-/// let state = node.read(Disk::clone).await?;
-/// let count = tokio::task::spawn_blocking(move || count(&state)).await?;
+/// # use quorate_node::{Disk, DiskStateMachine, Failed, Node};
+/// # async fn slow<S: DiskStateMachine>(node: Node<Disk<S>>, count: fn(&S::View) -> u64) -> Result<u64, Failed> {
+/// let (view, index) = node.read_at(Disk::take_view).await?;
+/// let view = view?;
+/// let count = tokio::task::spawn_blocking(move || count(&view)).await?;
 /// # Ok(count)
 /// # }
 /// ```
-///
-/// If the node receives the whole state from another member, it opens a new one. Clones then still show the old state, whose
-/// files stay until the last clone is gone.
-pub struct Disk<S>(Arc<(S, Option<Arc<DataGuard>>)>);
+pub struct StateView<S: DiskStateMachine> {
+    view: S::View,
+    /// Keeps the files, also if a snapshot replaces the state.
+    _state: Disk<S>,
+}
+
+impl<S: DiskStateMachine> Deref for StateView<S> {
+    type Target = S::View;
+
+    fn deref(&self) -> &S::View {
+        &self.view
+    }
+}
+
+impl<S: DiskStateMachine> fmt::Debug for StateView<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StateView").finish_non_exhaustive()
+    }
+}
+
+impl<S: DiskStateMachine> Disk<S> {
+    /// Takes a [`StateView`]. Pass this function to a read of a node or a group.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`DiskStateMachine::view`].
+    pub fn take_view(this: &Self) -> Result<StateView<S>, Failed> {
+        Ok(StateView { view: S::view(this)?, _state: this.clone() })
+    }
+}
 
 /// Keeps the data of a state from being deleted.
 type DataGuard = dyn Send + Sync + RefUnwindSafe;
@@ -404,6 +437,7 @@ impl<S: DiskStateMachine> Snapshot for Disk<S> {
     type Frozen = Result<S::View, Failed>;
 
     const IS_CANONICAL: bool = true;
+    const IS_ON_DISK: bool = true;
     const DIGEST_VERSION: u32 = 1;
 
     fn compared_version() -> u64 {

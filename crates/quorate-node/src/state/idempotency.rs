@@ -17,6 +17,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::api::alarm::LimitUsage;
 use crate::api::idempotency_key::{IdempotencyKey, KEPT_BYTES_MAX, KEYS_MAX, RETENTION};
 use crate::api::time::Time;
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{
     ApplyReply, ENVELOPE_KEYED, Encoding, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first,
     encode, invalid,
@@ -297,11 +298,37 @@ impl KeyIndexes {
     }
 }
 
-/// The [digest](KeyedRequest::digest) of a request with these commands.
-pub(crate) fn digest_of<S: StateMachine>(commands: &[S::Command]) -> Result<u64, String> {
-    commands.iter().try_fold(1_u64, |digest, command| {
-        S::requested(command).map_or(Ok(0), keyed_digest).map(|requested| mix(digest, requested))
-    })
+/// The [digests](KeyedRequest::digest) that the first copy of a request may have stored.
+#[derive(Clone, Copy)]
+pub(crate) struct RequestDigests {
+    /// Covers all fields in their order. The only digest up to cluster version 4.
+    exact: u64,
+    /// Outlasts the legal changes of a type. `None` for commands by position.
+    by_name: Option<u64>,
+}
+
+impl RequestDigests {
+    pub(crate) fn of<S: StateMachine>(commands: &[S::Command]) -> Result<Self, String> {
+        let mut exact = 1;
+        let mut by_name = (!S::BY_POSITION).then_some(2);
+        for requested in commands.iter().map(S::requested) {
+            exact = mix(exact, requested.map_or(Ok(0), keyed_digest)?);
+            by_name = by_name.and_then(|digest| {
+                Some(mix(digest, requested.map_or(Ok(0), quorate_codec::request_digest).ok()?))
+            });
+        }
+        Ok(Self { exact, by_name })
+    }
+
+    /// The digests to propose, each after [`ApplyReply::KeyReused`] for the one before. A new key stores the first. The second matches a
+    /// key that was used on the other side of a raise of the cluster version.
+    pub(crate) fn in_order(self, version: ClusterVersion) -> Vec<u64> {
+        match self.by_name {
+            None => vec![self.exact],
+            Some(by_name) if version >= ClusterVersion::V5 => vec![by_name, self.exact],
+            Some(by_name) => vec![self.exact, by_name],
+        }
+    }
 }
 
 fn is_over_share(own: usize, all: usize, max: usize) -> bool {
@@ -475,7 +502,7 @@ mod tests {
         assert_eq!(read_header(&mut golden["snapshot"].as_slice()).unwrap(), position);
         assert_eq!(MetadataRows::read(decode(&golden["rows"]).unwrap(), Uid(1)).unwrap().position, position);
 
-        position.extras.version = crate::state::cluster_version::ClusterVersion::V4;
+        position.extras.version = ClusterVersion::V4;
         let mut raised = Vec::new();
         FrozenState::new(position.clone(), Box::new(|_| Ok(()))).write(&mut raised).unwrap();
         assert_eq!(read_header(&mut raised.as_slice()).unwrap(), position);

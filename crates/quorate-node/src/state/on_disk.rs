@@ -261,6 +261,8 @@ struct StoreInFolder {
     store: Box<dyn StateStore>,
     folder: StoreFolder,
     damage: Arc<StateDamage>,
+    /// Locked while the marker is written.
+    is_marked: Mutex<bool>,
 }
 
 struct StoreFolder {
@@ -348,7 +350,7 @@ impl StoreLocation {
     fn open_folder(&self, path: PathBuf, is_kept: bool) -> io::Result<StoreInFolder> {
         let folder = StoreFolder { path, folders: self.folders.clone(), is_kept: AtomicBool::new(is_kept) };
         let store = call(|| self.opener.open(&folder.path))?;
-        Ok(StoreInFolder { store, folder, damage: Arc::default() })
+        Ok(StoreInFolder { store, folder, damage: Arc::default(), is_marked: Mutex::new(is_kept) })
     }
 }
 
@@ -402,15 +404,19 @@ impl<C: NodeTypes> Prepared<C> {
     ///
     /// Errors of the disk.
     pub(crate) fn keep(&self) -> io::Result<()> {
-        self.opened.mark(self.metadata.rows.owner(), &self.metadata.position)?;
-        self.opened.folder.is_kept.store(true, Ordering::Relaxed);
-        Ok(())
+        self.opened.mark(self.metadata.rows.owner(), &self.metadata.position)
     }
 }
 
 impl StoreInFolder {
     fn mark<C: NodeTypes>(&self, owner: Uid, position: &AppliedPosition<C>) -> io::Result<()> {
-        self.folder.folders.mark(&self.folder.path, &marker_of(owner, position)?)
+        let mut is_marked = self.is_marked.lock();
+        self.folder.folders.mark(&self.folder.path, &marker_of(owner, position)?)?;
+        // A later marker must not keep a store that was replaced in the meantime.
+        if !std::mem::replace(&mut *is_marked, true) {
+            self.folder.is_kept.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 }
 
@@ -461,7 +467,7 @@ impl Write for UntilClosed<'_, dyn Write + '_> {
 }
 
 impl DiskState {
-    /// Uses a state that is marked as complete, and shows it to callers.
+    /// Uses a state, and shows it to callers. If it has no marker yet, the first [`sync`](Self::sync) writes one.
     pub(crate) fn new<C: NodeTypes>(
         location: StoreLocation,
         prepared: Prepared<C>,

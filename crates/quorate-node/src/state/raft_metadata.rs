@@ -19,8 +19,11 @@ use crate::state::raft_types::{AppliedPosition, NodeTypes};
 use crate::state::replicated_metadata::TimeAndMetadata;
 use crate::state::settings::ClusterSettings;
 
-/// The newest format version of a row. It has the content of version 3, and means cluster version 4.
-pub(crate) const ROW_FORMAT: u32 = 5;
+/// The newest format version of a row. It has the content of version 3, and means cluster version 5.
+pub(crate) const ROW_FORMAT: u32 = 6;
+
+/// The same for cluster version 4.
+const ROW_FORMAT_V4: u32 = 5;
 
 /// This format version has the content of version 3, and says that there are rows of idempotency keys.
 const ROW_FORMAT_KEYS: u32 = 4;
@@ -177,7 +180,8 @@ pub(crate) fn encode_row<C: NodeTypes>(
     let (settings, extras) = (&position.members.settings, &position.extras);
     let (format, row) = if *extras != TimeAndMetadata::default() {
         let format = match extras.version {
-            ClusterVersion::V4 => ROW_FORMAT,
+            ClusterVersion::V5 => ROW_FORMAT,
+            ClusterVersion::V4 => ROW_FORMAT_V4,
             _ if extras.keys.is_used() => ROW_FORMAT_KEYS,
             _ => ROW_FORMAT_EXTRAS,
         };
@@ -199,7 +203,11 @@ pub(crate) fn decode_row<C: NodeTypes>(
     let decoded = match format {
         ROW_FORMAT_PLAIN => decode(row),
         ROW_FORMAT_EXTRAS..=ROW_FORMAT => {
-            let version = if format == ROW_FORMAT { ClusterVersion::V4 } else { ClusterVersion::V3 };
+            let version = match format {
+                ROW_FORMAT => ClusterVersion::V5,
+                ROW_FORMAT_V4 => ClusterVersion::V4,
+                _ => ClusterVersion::V3,
+            };
             decode::<(Uid, AppliedPosition<C>, ClusterSettings, TimeAndMetadata, Sessions<SessionReply>)>(row)
                 .map(|(owner, position, settings, extras, sessions)| {
                     (

@@ -36,7 +36,7 @@ use crate::state::disk_state_machine::{Disk, DiskStateMachine};
 use crate::state::divergences::{Divergences, MAIN};
 use crate::state::header::{FrozenState, read_whole_header};
 use crate::state::idempotency::IdempotencyTable;
-use crate::state::on_disk::{DiskState, Prepared, StoreLocation};
+use crate::state::on_disk::{DiskState, Prepared, StoreLocation, stopped};
 #[cfg(feature = "testing")]
 use crate::state::on_disk::{StoreFolders, StoreOpener};
 use crate::state::raft_types::{AppliedPosition, EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes};
@@ -334,30 +334,32 @@ impl<C: NodeTypes> ReplicatedState<C> {
         }
         let (mut position, mut replies) = (self.position(), Vec::with_capacity(entries.len()));
         let mut applying = Applying::begin(self);
-        let applied = on_disk.apply(|apply, rows| {
-            let (mut changed, begun) = (BTreeSet::new(), C::now());
-            for (entry, is_awaited) in entries {
-                replies.push(self.reply_to_entry(
-                    entry,
-                    &mut position.extras,
-                    *is_awaited,
-                    &mut self.audited(apply, &mut applying),
-                )?);
-                if let EntryPayload::Normal(LogCommand { request: Some(request), .. }) = &entry.payload {
-                    changed.insert((request.id.client, request.id.session));
+        let applied = self.application.transact(Box::new(|| {
+            on_disk.apply(|apply, rows| {
+                let (mut changed, begun) = (BTreeSet::new(), C::now());
+                for (entry, is_awaited) in entries {
+                    replies.push(self.reply_to_entry(
+                        entry,
+                        &mut position.extras,
+                        *is_awaited,
+                        &mut self.audited(apply, &mut applying),
+                    )?);
+                    if let EntryPayload::Normal(LogCommand { request: Some(request), .. }) = &entry.payload {
+                        changed.insert((request.id.client, request.id.session));
+                    }
+                    position.advance(entry);
+                    if begun.elapsed() >= time_max || applying.is_wanted_after(entry.log_id.index) {
+                        break;
+                    }
                 }
-                position.advance(entry);
-                if begun.elapsed() >= time_max || applying.is_wanted_after(entry.log_id.index) {
-                    break;
-                }
-            }
-            self.own_command_types().inspect(|types| types.store_version());
-            rows.add(&position, &self.sessions.lock(), changed)
-        });
-        if applied.is_ok() {
-            applying.finish(index_of(position.applied.as_ref()));
-        } else {
-            drop(applying);
+                self.own_command_types().inspect(|types| types.store_version());
+                rows.add(&position, &self.sessions.lock(), changed)
+            })?;
+            Ok(index_of(position.applied.as_ref()))
+        }));
+        match applied {
+            Ok(last) => applying.finish(last),
+            Err(_) => drop(applying),
         }
         if let Err(error) = applied {
             on_disk.damage().failed(&error);
@@ -559,6 +561,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         self.restart_feeds_after(position.applied.as_ref());
         let applying = Applying::begin(self);
         let check = |layout: &_| types.map_or(Ok(()), |types| types.check_state(layout)).map_err(fail);
+        self.application.expect_snapshot(index_of(position.applied.as_ref()));
         if let Err(error) = self.application.install_checked(input, &check) {
             applying.cancel();
             return Err(error);
@@ -581,7 +584,14 @@ impl<C: NodeTypes> ReplicatedState<C> {
         check_announced(state.position(), expected)?;
         self.restart_feeds_after(state.position().applied.as_ref());
         let applying = Applying::begin(self);
-        let (position, sessions) = on_disk.replace(state)?;
+        let index = index_of(state.position().applied.as_ref());
+        // A long read must be awaited here. At the lock of the state, this thread would make the node's own tasks wait behind it.
+        let mut replaced = Err(stopped());
+        self.application.transact(Box::new(|| {
+            replaced = Ok(on_disk.replace(state)?);
+            Ok(index)
+        }))?;
+        let (position, sessions) = replaced?;
         self.set(applying, position, sessions);
         Ok(())
     }

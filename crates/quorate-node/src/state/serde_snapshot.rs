@@ -23,7 +23,7 @@ use crate::state::command::{Encoding, invalid};
 use crate::state::stream::{read_checked, write_checked};
 
 /// The path of the whole state, as a dropped field.
-pub(super) const ALL_FIELDS: &[&str] = &[""];
+const ALL_FIELDS: &[&str] = &[""];
 
 /// Begins each error about a state that this program does not read.
 pub(crate) const UNREADABLE: &str = "the state cannot be read";
@@ -68,10 +68,30 @@ pub(super) fn write<S: Serialize + DeserializeOwned>(
 ) -> io::Result<()> {
     // This comes first, because it rejects a nesting at which JSON and postcard would overflow the stack.
     let header = StateHeader::of(state).map_err(unsavable)?;
+    write_with_header(state, &header, out, scratch, version)
+}
+
+/// As [`write`], without an output. No other program reads the result, so it needs no trials for the default marks.
+pub(super) fn check<S: Serialize + DeserializeOwned>(
+    state: &S,
+    scratch: &Scratch,
+    version: Option<&AppliedVersion>,
+) -> io::Result<()> {
+    let header = StateHeader::without_trials(state).map_err(unsavable)?;
+    write_with_header(state, &header, &mut io::sink(), scratch, version)
+}
+
+fn write_with_header<S: Serialize + DeserializeOwned>(
+    state: &S,
+    header: &StateHeader,
+    out: &mut dyn Write,
+    scratch: &Scratch,
+    version: Option<&AppliedVersion>,
+) -> io::Result<()> {
     let check = |encoding, input: &mut dyn Read| {
         header.check_same(&decode::<S>(encoding, input, ALL_FIELDS)?.0).map_err(text)
     };
-    write_first_layout(&header, &|encoding, out| encode(encoding, state, out), &check, out, scratch, version)
+    write_first_layout(header, &|encoding, out| encode(encoding, state, out), &check, out, scratch, version)
 }
 
 /// Refuses to lose a value, except at the paths that are `dropped`.
@@ -91,7 +111,8 @@ pub(super) fn read<S: Serialize + DeserializeOwned>(input: &mut dyn Read, droppe
     quorate_codec::Error::refuse_lost(lost).map(|()| state).map_err(|cause| {
         invalid(format!(
             "{UNREADABLE}: {cause}. Use the program that wrote it, or a newer one. Keep the name of a renamed field with `serde(rename)`. \
-             To drop or convert a field on purpose, add its path to StateMachine::DROPPED_FIELDS{advice}"
+             To drop or convert a field on purpose, add its path to StateMachine::DROPPED_FIELDS; in your own call of `read_snapshot`, \
+             use `read_snapshot_dropping`{advice}"
         ))
     })
 }
@@ -185,7 +206,9 @@ fn read_layout(input: &mut dyn Read) -> io::Result<Layout> {
     input.take(1).read_to_end(&mut number)?;
     let number = number.first().ok_or_else(|| invalid("the snapshot holds no state"))?;
     let layout = LAYOUTS.into_iter().find(|layout| layout.number == *number);
-    layout.ok_or_else(|| invalid(format!("the state has format {number}, which this version does not read")))
+    layout.ok_or_else(|| invalid(format!(
+            "{UNREADABLE}: it has format {number}, which this version does not read. A newer release has written it, or a program with \
+             its own snapshots, such as one with its state on disk; run that program")))
 }
 
 /// Also returns the untyped values of JSON, unless they are `dropped`.

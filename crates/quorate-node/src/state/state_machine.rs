@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::api::time::Time;
-use crate::state::audit::{BY_NAME, program_id, state_digest};
+use crate::state::audit::{BY_NAME, ordered_state_digest, program_id, state_digest};
 use crate::state::cluster_version::AppliedVersion;
 use crate::state::command::Format;
 use crate::state::command_types::layout::ValueLayout;
@@ -56,7 +56,7 @@ use crate::state::serde_snapshot::{self, Scratch};
 /// # What the node checks
 ///
 /// The data directory keeps a small example for each variant and field that a command has used, up to 1 MiB in all. Strings and numbers in
-/// an example are placeholders, unless `Deserialize` rejects those or panics abort.
+/// an example are placeholders, unless `Deserialize` rejects those or [trials are off](crate::allow_trials).
 ///
 /// | mistake | result |
 /// |---|---|
@@ -65,8 +65,11 @@ use crate::state::serde_snapshot::{self, Scratch};
 /// | a member would lose a part of an entry or of a snapshot | it stops, and names the path |
 /// | a caller would lose a part of a response | [`NoResponse`](crate::ProposeError::NoResponse) |
 ///
-/// The first use of a variant or field also gets `TooNew` while all members with some other executable are down. If a refusal of a start is
-/// wrong, for example because no log holds a removed variant any more, use [`accept_command_type`](crate::Builder::accept_command_type).
+/// While the members run different executables, one member with each other executable reads each command before it enters the log. If all
+/// members with an executable are down, a quorum of the others suffices. A member that returns, and cannot read such a command, stops and asks
+/// for its upgrade.
+///
+/// If a refusal of a start is wrong, for example because no log holds a removed variant any more, use [`accept_command_type`](crate::Builder::accept_command_type).
 /// For a backup, restore it with the program that wrote it, and then start the other one with that option.
 ///
 /// Only a named field can be added: a longer tuple is refused, and so is a unit variant that gets fields.
@@ -79,13 +82,17 @@ use crate::state::serde_snapshot::{self, Scratch};
 ///
 /// No check sees `untagged` variants of equal shape, swapped tuple fields of one type, or the lost order of a list that becomes a set.
 /// A state with `deny_unknown_fields` or a flattened map refuses the snapshots of a program with a further field.
-/// A new value of an enum that is written as a string is found only when a member applies the command.
 ///
 /// # Data by position
 ///
 /// With [`BY_POSITION`](Self::BY_POSITION), and in a cluster from 0.1.3 until its version is raised, commands and responses have
 /// [`FORMAT`](Self::FORMAT). In postcard, the only legal change is a new variant at the end of an enum. Other changes are refused as above,
-/// except in a response that no member has given yet, and in data from before 0.1.3.
+/// except in a response that no member has given yet, and in data from before 0.1.3. The first use of a variant gets `TooNew` while all
+/// members with some other executable are down. If a command is too large to keep as an example, and cannot be shrunk, each other executable
+/// needs [`accept_command_type`](crate::Builder::accept_command_type).
+///
+/// A command that exceeds [the limit](crate::Builder::command_bytes_max) only because of its names is compressed, from cluster version 5 on. If
+/// it is still too large, it is stored by position.
 ///
 /// # Example
 ///
@@ -140,6 +147,14 @@ pub trait StateMachine: Snapshot {
     ///
     /// The former program reads the new snapshots only if it has a default for the field.
     const DROPPED_FIELDS: &'static [&'static str] = &[];
+
+    /// Whether each list in the state has the same order on all members. If so, members [compare](crate::docs::divergence) that order too.
+    ///
+    /// Set this unless your own serde code, or a set from another crate, writes a hash table as a list. Maps, `HashSet` and `BinaryHeap`
+    /// are always compared without their order. By default, lists are too, so members with differently ordered queues raise no alarm.
+    ///
+    /// This is for a state with serde's traits. If you implement [`Snapshot`], set [`Snapshot::IS_CANONICAL`] instead.
+    const IS_ORDERED: bool = false;
 
     /// The newest version of [`Command`](Self::Command) that this program reads. Raise it by one if an old program
     /// would apply a new command differently; see [above](Self#changing-the-types-later).
@@ -294,8 +309,10 @@ pub trait StateMachine: Snapshot {
 /// cannot change. Moved fields are refused if 0.1.3 has run on the data, and otherwise raise the alarm `diverged`. So raise the cluster
 /// version at that warning.
 ///
-/// Your own calls of `write_snapshot` prefer these two formats in every cluster version, and your own calls
-/// of `read_snapshot` accept any loss.
+/// Your own calls of `write_snapshot` prefer these two formats in every cluster version. Your own calls of `read_snapshot` refuse
+/// each loss; to drop a field there, call [`read_snapshot_dropping`](Self::read_snapshot_dropping).
+///
+/// If a panic ends your process, see [`allow_trials`](crate::allow_trials).
 ///
 /// For a large state, implement this trait with a
 /// [`Frozen`](Self::Frozen) type that is cheap to create, such as a persistent map.
@@ -381,10 +398,24 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
         Self::write_snapshot(frozen, out)
     }
 
-    /// As [`read_snapshot`](Self::read_snapshot), but loses only the fields that are `dropped`.
-    #[doc(hidden)]
-    fn read_snapshot_whole(&self, input: &mut dyn io::Read, _dropped: &[&str]) -> io::Result<Self> {
+    /// As [`read_snapshot`](Self::read_snapshot), but a state with serde's traits may lose the fields with these paths, which are as in
+    /// [`StateMachine::DROPPED_FIELDS`]. For your own calls, in a conversion or an import.
+    ///
+    /// # Errors
+    ///
+    /// As [`read_snapshot`](Self::read_snapshot).
+    fn read_snapshot_dropping(&self, input: &mut dyn io::Read, _dropped: &[&str]) -> io::Result<Self> {
         self.read_snapshot(input)
+    }
+
+    /// Checks that a state with serde's traits can be saved and read back.
+    #[doc(hidden)]
+    fn check_savable(
+        _frozen: Self::Frozen,
+        _scratch: &Scratch,
+        _version: Option<&AppliedVersion>,
+    ) -> io::Result<()> {
+        Ok(())
     }
 
     /// Writes the bytes by which members [compare their states](crate::docs::divergence). By default, that is the snapshot.
@@ -397,6 +428,16 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
     fn write_compared(frozen: Self::Frozen, out: &mut dyn io::Write) -> io::Result<()> {
         Self::write_snapshot(frozen, out)
     }
+
+    /// As [`write_compared`](Self::write_compared), for a state that [is ordered](StateMachine::IS_ORDERED).
+    #[doc(hidden)]
+    fn write_compared_in_order(frozen: Self::Frozen, out: &mut dyn io::Write) -> io::Result<()> {
+        Self::write_compared(frozen, out)
+    }
+
+    /// Whether this is a [`Disk`](crate::Disk), whose reads may block.
+    #[doc(hidden)]
+    const IS_ON_DISK: bool = false;
 
     /// Whether [`write_compared`](Self::write_compared) gives equal states equal bytes, in the same order.
     ///
@@ -448,6 +489,10 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
         out.write_all(&state_digest(&frozen)?.to_le_bytes())
     }
 
+    fn write_compared_in_order(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
+        out.write_all(&ordered_state_digest(&frozen)?.to_le_bytes())
+    }
+
     fn freeze(&self) -> S {
         self.clone()
     }
@@ -457,10 +502,14 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<S> {
-        serde_snapshot::read(input, serde_snapshot::ALL_FIELDS)
+        serde_snapshot::read(input, &[])
     }
 
-    fn read_snapshot_whole(&self, input: &mut dyn io::Read, dropped: &[&str]) -> io::Result<S> {
+    fn check_savable(frozen: S, scratch: &Scratch, version: Option<&AppliedVersion>) -> io::Result<()> {
+        serde_snapshot::check(&frozen, scratch, version)
+    }
+
+    fn read_snapshot_dropping(&self, input: &mut dyn io::Read, dropped: &[&str]) -> io::Result<S> {
         serde_snapshot::read(input, dropped)
     }
 

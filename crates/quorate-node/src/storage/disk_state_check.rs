@@ -15,6 +15,7 @@ use quorate::vote::leader_id_adv::LeaderId;
 
 use crate::api::member::Uid;
 use crate::state::check::{digest, time_of};
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{ApplyReply, LogCommand};
 use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::old_formats::StoredEntry;
@@ -56,9 +57,9 @@ pub fn check_disk_state_machine<S: DiskStateMachine>(
         let open = open.clone();
         StoreOpener::new(move |folder: &Path| open(folder))
     };
-    let commands = commands
-        .into_iter()
-        .map(|command| LogCommand::for_cluster::<Disk<S>>(&command, S::USES_TIME, true, usize::MAX));
+    let commands = commands.into_iter().map(|command| {
+        LogCommand::for_cluster::<Disk<S>>(&command, S::USES_TIME, ClusterVersion::NEWEST, usize::MAX)
+    });
     check(&opener, commands, digest::<Disk<S>>)
 }
 

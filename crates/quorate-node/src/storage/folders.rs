@@ -146,6 +146,12 @@ pub(crate) fn had_state(dir: &Path) -> bool {
     matches!(read(&dir.join(FOUND_FILE)), Ok(Some(FoundFolders { state: true, .. })))
 }
 
+/// Whether the last start is known to have had no state on disk.
+pub(crate) fn had_state_in_memory(dir: &Path) -> bool {
+    matches!(read(&dir.join(FOUND_FILE)), Ok(Some(FoundFolders { state: false, .. })))
+        && !quarantine::is_running(dir)
+}
+
 /// The last start that has marked the log. `None` if it is unknown, or an older version was started since.
 pub(crate) fn last_marked(dir: &Path, last: &FolderOwner) -> Option<u64> {
     let found = read::<FoundFolders>(&dir.join(FOUND_FILE)).ok()??;

@@ -19,7 +19,7 @@ use crate::api::builder::Builder;
 use crate::api::error::{StartError, is_lack_of_space};
 use crate::atomic_files::replace_file;
 use crate::state::old_formats::EntryCodec;
-use crate::state::on_disk::{Prepared, StoreFactory, StoreLocation, UntypedStoreOpener};
+use crate::state::on_disk::{Prepared, StoreFactory, StoreLocation};
 use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig};
 use crate::state::replicated::ReplicatedState;
 use crate::state::snapshots::NodeSnapshots;
@@ -33,7 +33,7 @@ use crate::storage::replace::{self, DirectoryPart};
 use crate::storage::space::{NodeFolders, Space};
 use crate::storage::spool::Spool;
 use crate::storage::state_folders::{self, STATE, StateFolders};
-use crate::storage::vote_copy;
+use crate::storage::{conversion, vote_copy};
 use quorate_host::HostDirectory;
 
 /// The open log, snapshots and state.
@@ -45,6 +45,8 @@ pub(crate) struct NodeStorage {
     pub(crate) space: Arc<Space>,
     /// Whether no other voter was known when the node ran last.
     pub(crate) is_only_voter: bool,
+    /// Whether the state is on disk for the first time, until [`conversion::finish`].
+    pub(crate) is_converting: bool,
 }
 
 impl NodeStorage {
@@ -148,6 +150,7 @@ impl NodeStorage {
         }
         let state = at_once(log.get_log_state()).map_err(|error| OpenFailure::other(unusable(&error)))?;
         let purged = state.last_purged_log_id;
+        let mut is_converting = false;
         let replicated = match machines {
             StoreFactory::Memory(application) => {
                 state_folders::refuse(&options.data_dir).map_err(OpenFailure::other)?;
@@ -155,13 +158,23 @@ impl NodeStorage {
                 ReplicatedState::new(application.clone())
             }
             StoreFactory::Disk(opener) => {
-                let (location, state) = open_state(&options.data_dir, identity, opener.clone())?;
+                is_converting =
+                    identity.cluster_id().is_some() && state_folders::refuse(&options.data_dir).is_ok();
+                let folders = Arc::new(StateFolders::of(&options.data_dir));
+                let location = StoreLocation { opener: opener.clone(), folders, owner: identity.uid() };
+                let state = match is_converting {
+                    true => conversion::begin(&options.data_dir, &location, &snapshots)
+                        .map_err(OpenFailure::other)?,
+                    false => open_state(&options.data_dir, &location)?,
+                };
                 let applied = state.position().applied;
                 if applied < purged && snapshots.check_reach(purged.as_ref()).is_err() {
                     return Err(behind(&options.data_dir, applied, purged));
                 }
                 // A state on disk serves as its own snapshot. A file is needed only if it is newer.
-                if snapshots.newest().is_some_and(|newest| newest.position.applied <= applied) {
+                if !is_converting
+                    && snapshots.newest().is_some_and(|newest| newest.position.applied <= applied)
+                {
                     snapshots.clear().map_err(|error| OpenFailure::other(unusable(&error)))?;
                 }
                 ReplicatedState::on_disk(location, state).1
@@ -178,7 +191,7 @@ impl NodeStorage {
         let (space, snapshots) = Space::new(log.log().clone(), folders, snapshots, options.log_bytes_min);
         replicated.application.set_scratch(Spool::with_disk(Arc::downgrade(&snapshots)).scratch());
         let is_only_voter = quarantine::others(&options.data_dir).is_some_and(|others| others.is_empty());
-        Ok(Self { replicated, log, snapshots, space: Arc::new(space), is_only_voter })
+        Ok(Self { replicated, log, snapshots, space: Arc::new(space), is_only_voter, is_converting })
     }
 }
 
@@ -201,15 +214,9 @@ fn check_reach(data_dir: &Path, snapshots: &NodeSnapshots, purged: Option<LogId>
 }
 
 /// Opens the newest state on disk, or creates an empty one.
-fn open_state(
-    data_dir: &Path,
-    identity: &DirectoryIdentity,
-    opener: Arc<dyn UntypedStoreOpener>,
-) -> Result<(StoreLocation, Prepared<NodeConfig>), OpenFailure> {
-    let location =
-        StoreLocation { opener, folders: Arc::new(StateFolders::of(data_dir)), owner: identity.uid() };
+fn open_state(data_dir: &Path, location: &StoreLocation) -> Result<Prepared<NodeConfig>, OpenFailure> {
     match location.open_or_create(Sessions::default()) {
-        Ok(state) => Ok((location, state)),
+        Ok(state) => Ok(state),
         Err(error) if is_lack_of_space(&error) => {
             Err(OpenFailure::other(unwritten(&data_dir.join(STATE), &error)))
         }

@@ -196,7 +196,9 @@ pub(crate) fn exists(data_dir: &Path) -> io::Result<bool> {
 /// For programs that can start a node with either kind of state.
 pub fn has_state_on_disk(data_dir: impl AsRef<Path>) -> bool {
     let data_dir = data_dir.as_ref();
-    fs::is_dir(data_dir.join(STATE)) || folders::had_state(data_dir)
+    // A move to disk that has failed leaves the folder, but no complete state in it.
+    let is_in_memory = folders::had_state_in_memory(data_dir) && refuse(data_dir).is_ok();
+    !is_in_memory && (fs::is_dir(data_dir.join(STATE)) || folders::had_state(data_dir))
 }
 
 /// Fails if the state of a node is on disk, and must not be ignored. A node whose state is lost stays on disk too.

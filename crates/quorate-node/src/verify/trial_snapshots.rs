@@ -3,7 +3,6 @@
 //! One value can make a state impossible to save. Without these trials, that would show only at the next snapshot or backup, which may be
 //! weeks after the command that caused it.
 
-use std::io;
 use std::time::Duration;
 
 use quorate_host::Host;
@@ -55,7 +54,7 @@ impl Verifier {
 /// Blocks.
 fn try_snapshot(state: &dyn Audited) -> Result<(), String> {
     let changed = state.audit().record().changed;
-    match unpanicked(|| state.application().freeze()(&mut io::sink())) {
+    match unpanicked(|| state.application().check_savable()) {
         Ok(Ok(())) => state.audit().record().savable = changed,
         // The disk has alarms of its own.
         Ok(Err(error)) if is_scratch_error(&error) => {}

@@ -38,7 +38,7 @@ pub(crate) struct BalanceArgs {
     absence_max: Option<u64>,
 }
 
-async fn fetch_groups(client: &Client, node: Option<NodeId>) -> Result<Vec<ListedGroup>, Failure> {
+pub(super) async fn fetch_groups(client: &Client, node: Option<NodeId>) -> Result<Vec<ListedGroup>, Failure> {
     let (mut groups, mut next) = (Vec::new(), Some(0));
     while let Some(first) = next {
         let page: Vec<ListedGroup> = client.get_json(&format!("/v1/placements/{first}")).await?;

@@ -173,7 +173,7 @@ impl From<StartError> for Failure {
             }
             StartError::StateOnDisk { dir } => {
                 let message = format!(
-                    "the state of this node is on disk, in {}: leave out --state memory, or replace the node by a new one (member replace); a program for a state in memory, such as a server without the feature `disk`, cannot use it",
+                    "the state of this node is on disk, in {}: start it with a program for a state on disk. For the key-value server, that is a build with the feature `disk`: leave out --state memory. A new node in memory can replace this one (member replace) only if it reads the same snapshots",
                     dir.display()
                 );
                 Self::new(Exit::Usage, "state_on_disk", message)

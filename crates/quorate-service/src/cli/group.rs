@@ -243,7 +243,8 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
     let progress = Mutex::new((line, 0_u64, ids.clone()));
     let again = format!("then continue with `group restore --from {}`", quorate_node::show::quoted(&from));
     let (client, turn, progress_of, ids, again) = (&client, &turn, &progress, &ids, &again);
-    let restored = saved.restore_each(|group, state| async move {
+    let existing = super::balance::fetch_groups(client, None).await?.iter().map(|group| group.id).collect();
+    let restored = saved.restore_each(&existing, |group, state| async move {
         let (id, mut restored) = (group.id, Restored::default());
         if ids.is_empty() || ids.contains(&id) {
             let _turn = if state.size() > PIECE_BYTES as u64 { Some(turn.lock().await) } else { None };

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::ClientError;
 use super::http::{HttpResponse, NoResponse};
 use crate::api::{ErrorBody, Outcome, REQUEST_HEADER, TIMEOUT_HEADER};
+use crate::command_body::{JSON, NAMED};
 
 /// Maximum margin between the timeouts of server and client. The server gives up a tenth of the time earlier, so that
 /// its error response still arrives.
@@ -34,6 +35,8 @@ pub struct Call<'a> {
     pub kind: CallKind,
     /// The group of a fleet to which the request goes.
     pub(crate) group: Option<GroupId>,
+    /// Whether the response may be in the named encoding.
+    pub(crate) accepts_named: bool,
     /// Whether the server delays its response until it has events.
     pub(crate) is_long_poll: bool,
     /// For a request that is not sent again once a server may have begun it: the end of the wait for its response.
@@ -76,6 +79,7 @@ impl<'a> Call<'a> {
             body: None,
             kind,
             group: None,
+            accepts_named: false,
             is_long_poll: false,
             once_until: None,
         }
@@ -125,6 +129,9 @@ impl<'a> Call<'a> {
         if self.kind == CallKind::Stream {
             // Lets the application distinguish this client from older ones, which may not understand all events.
             request = request.header(header::USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
+        }
+        if self.accepts_named {
+            request = request.header(header::ACCEPT, format!("{JSON}, {NAMED}"));
         }
         let mut bytes = Bytes::new();
         if let Some((body, content_type)) = &self.body {

@@ -2,8 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use quorate_codec::json::Source;
+use quorate_codec::one_way::UnknownFields;
 use quorate_node::StateMachine;
 use quorate_node::fleet::GroupId;
 use serde::Serialize;
@@ -12,9 +13,10 @@ use tokio::time::Instant;
 
 use super::call::invalid;
 use super::http::HttpResponse;
-use super::{ATTEMPT_MAX, Attempt, Call, CallKind, Client, ClientError, decode};
+use super::{ATTEMPT_MAX, Call, CallKind, Client, ClientError};
 use crate::api::{FOREIGN_REQUEST, FeedPage, GENERATION_HEADER, INDEX_HEADER};
-use crate::command_body::{self, NAMED, TypedBody};
+use crate::command_body::{self, NAMED};
+use crate::read_body::ReadBody;
 
 const NO_GENERATION: &str =
     "the generation of this index is unknown: keep the client of `query_at`, or use `in_generation`";
@@ -46,6 +48,12 @@ impl<S: StateMachine> Client<S> {
         Some(self.group.as_ref()?.generation.load(Ordering::Relaxed)).filter(|generation| *generation > 0)
     }
 
+    /// Returns a client that refuses an answer or an event if its type ignores a field that is not empty, as [`propose`](Self::propose)
+    /// does for a response. By default, the type of an answer may choose some of the fields.
+    pub fn with_whole_answers(&self) -> Self {
+        Self { unknown_fields: UnknownFields::IfEmpty, ..self.clone() }
+    }
+
     /// Proposes a command, and returns its response. The command is applied once, however often it has to be sent.
     ///
     /// The members may run an older or newer program. They refuse a command if they would lose a part of it. A response is an error
@@ -59,7 +67,7 @@ impl<S: StateMachine> Client<S> {
         let path = self.path("command");
         let body = command_body::encode(command)
             .map_err(|cause| invalid(format!("the command cannot be sent: {cause}")))?;
-        let call = self.command_call(&path, body);
+        let call = self.addressed(Call::new(Method::POST, &path, CallKind::Write).with_body(Some(body)));
         let Some(group) = call.group else { return self.send_command(&call).await };
         let deadline = self.deadline();
         match self.propose_in(group, &call, deadline).await {
@@ -92,42 +100,24 @@ impl<S: StateMachine> Client<S> {
         timed().send_command(call).await
     }
 
-    fn command_call<'a>(&self, path: &'a str, body: TypedBody) -> Call<'a> {
-        self.addressed(Call::new(Method::POST, path, CallKind::Write).with_body(Some(body)))
-    }
-
-    /// Repeats a refused attempt in JSON, with the same request id. A server of 0.1.3 reads nothing else, and JSON allows aliases.
     async fn send_command(&self, call: &Call<'_>) -> Result<S::Response, ClientError> {
-        let in_json = || {
-            let (body, _) = call.body.as_ref().filter(|(_, kind)| *kind == NAMED)?;
-            command_body::exact_json(&quorate_codec::decode::<S::Command>(body).ok()?).ok()
-        };
-        let deliver = |attempt: Attempt| async move {
-            let response = self.deliver(call, Attempt { server: attempt.server.clone(), ..attempt }).await?;
-            let is_unread = matches!(
-                response.status,
-                StatusCode::UNSUPPORTED_MEDIA_TYPE | StatusCode::UNPROCESSABLE_ENTITY
-            );
-            match is_unread.then(in_json).flatten() {
-                Some(body) => self.deliver(&self.command_call(call.path, body), attempt).await,
-                None => Ok(response),
-            }
-        };
         let read = |_: &str, response: HttpResponse| {
             let is_named = response.header("content-type") == Some(NAMED);
             command_body::decode(&response.content(), is_named, Source::Stored)
                 .map_err(|error| error.to_string())
         };
-        self.send_with(call, deliver, read).await
+        self.send(call, read).await
     }
 
     /// Sends a [query](crate::Service::query). The answer includes every command that was acknowledged before.
+    ///
+    /// A member refuses the query if it would ignore a field that is not `None`. See also [`with_whole_answers`](Self::with_whole_answers).
     ///
     /// # Errors
     ///
     /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
     pub async fn query<A: DeserializeOwned>(&self, query: &impl Serialize) -> Result<A, ClientError> {
-        self.json(&self.addressed(Call::post(&self.path("query"), query, CallKind::Read)?)).await
+        self.fetch(&self.query_call(&self.path("query"), query)?).await
     }
 
     /// As [`query`](Self::query), from the local state of the contacted member, which may be outdated.
@@ -136,11 +126,7 @@ impl<S: StateMachine> Client<S> {
     ///
     /// As [`query`](Self::query).
     pub async fn query_stale<A: DeserializeOwned>(&self, query: &impl Serialize) -> Result<A, ClientError> {
-        self.json(&Call {
-            query: vec![("stale", "true")],
-            ..self.addressed(Call::post(&self.path("query"), query, CallKind::Read)?)
-        })
-        .await
+        self.fetch(&self.query_call(&self.path("query"), query)?.with_query(vec![("stale", "true")])).await
     }
 
     /// As [`query`](Self::query), and also returns the index after which to ask for [`events`](Self::events). See
@@ -153,12 +139,13 @@ impl<S: StateMachine> Client<S> {
         &self,
         query: &impl Serialize,
     ) -> Result<(A, u64), ClientError> {
-        self.send(&self.addressed(Call::post(&self.path("query"), query, CallKind::Read)?), |_, response| {
+        self.send(&self.query_call(&self.path("query"), query)?, |_, response| {
             let index = response.header(INDEX_HEADER).and_then(|index| index.parse().ok());
             let index = index.ok_or_else(|| format!("the header {INDEX_HEADER} is missing"))?;
-            Ok((self.decode_positioned(&response)?, index))
+            let answer = self.decode_answer(&response)?.inspect(|_| self.note_generation(&response));
+            Ok(answer.map(|answer| (answer, index)))
         })
-        .await
+        .await?
     }
 
     /// Waits for the next events of the [feed](crate::Service::feed) after an index, and advances that index. Continues on any
@@ -184,12 +171,12 @@ impl<S: StateMachine> Client<S> {
         let query =
             [("after", &*after)].into_iter().chain(generation.as_deref().map(|it| ("generation", it)));
         let call = Call::new(Method::GET, &path, CallKind::Read).with_query(query.collect());
-        let call = &self.addressed(Call { is_long_poll: true, ..call });
+        let call = &self.addressed(Call { is_long_poll: true, accepts_named: true, ..call });
         match call.group {
             Some(_) if generation.is_none() => Err(invalid(NO_GENERATION.to_owned())),
             // The server asks all replicas.
-            Some(_) => self.json(call).await,
-            None => self.on_any_member(|client| async move { client.json(call).await }).await,
+            Some(_) => self.fetch(call).await,
+            None => self.on_any_member(|client| async move { client.fetch(call).await }).await,
         }
     }
 
@@ -203,13 +190,38 @@ impl<S: StateMachine> Client<S> {
         Call { group: self.group.as_ref().map(|group| group.id), ..call }
     }
 
-    /// Decodes a response that gives the caller an index, and remembers the generation of that.
-    fn decode_positioned<T: DeserializeOwned>(&self, response: &HttpResponse) -> Result<T, String> {
-        let value = decode(response)?;
+    fn query_call<'a>(&self, path: &'a str, query: &impl Serialize) -> Result<Call<'a>, ClientError> {
+        let body =
+            ReadBody::encode(query).map_err(|cause| invalid(format!("the query cannot be sent: {cause}")))?;
+        let kind = body.content_type();
+        let call = Call::new(Method::POST, path, CallKind::Read).with_body(Some((body.bytes, kind)));
+        Ok(self.addressed(Call { accepts_named: true, ..call }))
+    }
+
+    async fn fetch<A: DeserializeOwned>(&self, call: &Call<'_>) -> Result<A, ClientError> {
+        self.send(call, |_, response| self.decode_answer(&response)).await?
+    }
+
+    /// A loss is final. After the outer error, the request goes on at another server.
+    fn decode_answer<A: DeserializeOwned>(
+        &self,
+        response: &HttpResponse,
+    ) -> Result<Result<A, ClientError>, String> {
+        let is_named = response.header("content-type") == Some(NAMED);
+        match ReadBody::received(response.content(), is_named).decode_answer(self.unknown_fields) {
+            Ok(answer) => Ok(Ok(answer)),
+            Err(error) if error.lost().is_empty() => Err(error.to_string()),
+            Err(error) => {
+                Ok(Err(invalid(format!("this client cannot read the answer: {error}; upgrade the client"))))
+            }
+        }
+    }
+
+    /// Remembers the generation of the index that a response gives the caller.
+    fn note_generation(&self, response: &HttpResponse) {
         if let Some((group, generation)) = self.group.as_ref().zip(response.header(GENERATION_HEADER)) {
             group.generation.store(generation.parse().unwrap_or(0), Ordering::Relaxed);
         }
-        Ok(value)
     }
 }
 

@@ -1,25 +1,25 @@
 //! Queries and requests for events on the local state, which is that of a node or of one replica of a group.
 //!
-//! Requests and answers hold JSON, and no types of the application. So a node can [relay](super::relay) them.
+//! Requests and answers hold bytes, and no types of the application. So a node can [relay](super::relay) them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::http::StatusCode;
 use futures_util::future::BoxFuture;
 use quorate_host::Host;
 use quorate_node::fleet::{Group, GroupError};
-use quorate_node::{Failed, Feed, FeedError, Node, StateMachine};
+use quorate_node::{Disk, DiskStateMachine, Failed, Feed, FeedError, Node, StateMachine};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::value::{RawValue, to_raw_value};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use super::storage::Detach;
+use super::read_messages::{AnswerMessage, QueryMessage};
 use crate::api::{FeedEvent, FeedPage};
 use crate::http::error::ApiError;
+use crate::http::lossless::unreadable;
+use crate::read_body::ReadBody;
 
 /// Maximum number of concurrent queries of a state on disk. Further ones wait, so that they leave threads for the log.
 const DISK_QUERIES_MAX: usize = 64;
@@ -32,9 +32,12 @@ pub(super) enum StateRead {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
+#[serde(into = "QueryMessage", try_from = "QueryMessage")]
 pub(super) struct QueryRead {
-    pub(super) query: Box<RawValue>,
+    pub(super) query: ReadBody,
     pub(super) is_stale: bool,
+    /// Whether the query was a Rust value.
+    pub(super) is_typed: bool,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -47,9 +50,10 @@ pub(super) struct FeedRead {
     pub(super) wait: Duration,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(into = "AnswerMessage", try_from = "AnswerMessage")]
 pub(super) struct StateAnswer {
-    pub(super) body: Box<RawValue>,
+    pub(super) body: ReadBody,
     /// The index of the state, after a linearizable query.
     pub(super) index: Option<u64>,
     pub(super) generation: Option<u64>,
@@ -63,7 +67,8 @@ pub(super) enum LocalState<S> {
     Group(Group<S>),
 }
 
-type ReadHandler<S, R> = Arc<dyn Fn(LocalState<S>, R) -> BoxFuture<'static, Answered> + Send + Sync>;
+pub(super) type ReadHandler<S, R> =
+    Arc<dyn Fn(LocalState<S>, R) -> BoxFuture<'static, Answered> + Send + Sync>;
 
 /// The reads that an application offers.
 pub(super) struct ReadHandlers<S> {
@@ -84,38 +89,67 @@ impl<S> ReadHandlers<S> {
     }
 }
 
-pub(super) fn query_handler<
+/// Answers under the lock of the state. Commands wait.
+pub(super) fn query_handler<S, Q, A>(
+    answer: impl Fn(&S, Q) -> Result<A, Failed> + Send + Sync + 'static,
+) -> ReadHandler<S, QueryRead>
+where
     S: StateMachine,
     Q: DeserializeOwned + Send + 'static,
     A: Serialize + Send + 'static,
->(
-    detach: Option<Detach<S>>,
-    answer: impl Fn(&S, Q) -> Result<A, Failed> + Send + Sync + 'static,
-) -> ReadHandler<S, QueryRead> {
-    let (answer, permits) = (Arc::new(answer), Arc::new(Semaphore::new(DISK_QUERIES_MAX)));
-    Arc::new(move |state, QueryRead { query, is_stale }| {
+{
+    let answer = Arc::new(answer);
+    let permits = Arc::new(Semaphore::new(DISK_QUERIES_MAX));
+    Arc::new(move |state, read| {
         let (answer, permits) = (answer.clone(), permits.clone());
         Box::pin(async move {
-            let Json(query) = Json::from_bytes(query.get().as_bytes())?;
-            let (answered, index) = match detach {
-                None => state.read(is_stale, |state| answer(state, query)).await?,
-                Some(detach) => {
-                    let (state, index) = state.read(is_stale, detach).await?;
-                    // The permit stays with the thread, also if the client gives up.
-                    let permit = permits.acquire_owned().await;
-                    let answered = Host::default().blocking(move || (answer(&state, query), permit)).await;
-                    (answered.map_err(ApiError::failed)?.0, index)
-                }
+            let query = read.decode()?;
+            let answer = move |state: &S| answer(state, query);
+            let (answered, index) = match S::IS_ON_DISK {
+                true => state.read_on_thread(read.is_stale, permits, answer).await?,
+                false => state.read(read.is_stale, answer).await?,
             };
-            let answered = answered.map_err(|error| {
-                ApiError::unavailable(
-                    "io",
-                    format!("this member cannot read its state: {error}; use another member"),
-                )
-            })?;
-            StateAnswer::of(&answered, index)
+            StateAnswer::of(&answered.map_err(unreadable_state)?, index)
         })
     })
+}
+
+/// Answers from a view. Commands go on.
+pub(super) fn view_handler<S, Q, A>(
+    answer: impl Fn(&S::View, Q) -> Result<A, Failed> + Send + Sync + 'static,
+) -> ReadHandler<Disk<S>, QueryRead>
+where
+    S: DiskStateMachine,
+    Q: DeserializeOwned + Send + 'static,
+    A: Serialize + Send + 'static,
+{
+    let answer = Arc::new(answer);
+    let permits = Arc::new(Semaphore::new(DISK_QUERIES_MAX));
+    Arc::new(move |state, read| {
+        let (answer, permits) = (answer.clone(), permits.clone());
+        Box::pin(async move {
+            let query = read.decode()?;
+            let (view, index) = state.read_on_thread(read.is_stale, permits.clone(), Disk::take_view).await?;
+            let view = view.map_err(unreadable_state)?;
+            let answered = on_thread(permits, move || answer(&view, query)).await?;
+            StateAnswer::of(&answered.map_err(unreadable_state)?, index)
+        })
+    })
+}
+
+/// The permit stays with the thread, also if the client gives up.
+async fn on_thread<T: Send + 'static>(
+    permits: Arc<Semaphore>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    let permit = permits.acquire_owned().await;
+    let (result, _permit) =
+        Host::default().blocking(move || (work(), permit)).await.map_err(ApiError::failed)?;
+    Ok(result)
+}
+
+fn unreadable_state(error: Failed) -> ApiError {
+    ApiError::unavailable("io", format!("this member cannot read its state: {error}; use another member"))
 }
 
 pub(super) fn feed_handler<S: StateMachine, E: Clone + Serialize + Send + 'static>(
@@ -164,11 +198,34 @@ impl<S: StateMachine> LocalState<S> {
         };
         Ok((value, Some(index)))
     }
+
+    /// As [`read`](Self::read), on a thread that may block.
+    async fn read_on_thread<T: Send + 'static>(
+        &self,
+        is_stale: bool,
+        permits: Arc<Semaphore>,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<(T, Option<u64>), ApiError> {
+        // The wait for a leader comes before the permit, so that a group without a quorum takes none from the others.
+        let (value, index) = match self {
+            Self::Node(node) => on_thread(permits, node.prepare_read(is_stale, read).await?).await?,
+            Self::Group(group) => {
+                on_thread(permits, group.prepare_read(is_stale, read).await.map_err(unread)?).await?
+            }
+        };
+        Ok((value, (!is_stale).then_some(index)))
+    }
+}
+
+impl QueryRead {
+    fn decode<Q: DeserializeOwned>(&self) -> Result<Q, ApiError> {
+        self.query.decode_query(self.is_typed).map_err(|error| unreadable("query", error))
+    }
 }
 
 impl StateAnswer {
     fn of(value: &impl Serialize, index: Option<u64>) -> Answered {
-        Ok(Self { body: to_raw_value(value).map_err(ApiError::failed)?, index, generation: None })
+        Ok(Self { body: ReadBody::encode(value).map_err(ApiError::failed)?, index, generation: None })
     }
 }
 

@@ -29,13 +29,15 @@ const PAUSE_DIVISOR: u32 = 10;
 /// Time for which a node is asked last after it did not respond.
 const AVOIDED_FOR: Duration = Duration::from_secs(10);
 
-const CHANNEL: u8 = 255;
+/// The channel of the service's own routes.
+pub(super) const SERVICE_CHANNEL: u8 = 255;
 
 /// The error code for a read that only a node with a replica can serve now.
 const NOT_RELAYED: &str = "not_relayed";
 
 pub(super) struct GroupReads<S> {
     pub(super) fleet: Fleet<S>,
+    channel: u8,
     handlers: ReadHandlers<S>,
     relayed: Arc<Mutex<RelayLoad>>,
 }
@@ -69,13 +71,20 @@ struct ReplicaRead {
 type RelayedAnswer = Result<StateAnswer, (u16, ErrorBody)>;
 
 impl<S: StateMachine> GroupReads<S> {
+    /// For the service's own routes.
     pub(super) fn new(fleet: Fleet<S>, handlers: ReadHandlers<S>) -> Self {
-        let relayed = Arc::<Mutex<RelayLoad>>::default();
-        let load = relayed.clone();
-        fleet.node().watch_limit("relayed_reads", "send clients to the nodes of their groups", move || {
-            (load.lock().total, RELAYED_MAX)
-        });
-        Self { fleet, handlers, relayed }
+        let reads = Self::on_channel(fleet, SERVICE_CHANNEL, handlers);
+        let load = reads.relayed.clone();
+        reads.fleet.node().watch_limit(
+            "relayed_reads",
+            "send clients to the nodes of their groups",
+            move || (load.lock().total, RELAYED_MAX),
+        );
+        reads
+    }
+
+    pub(super) fn on_channel(fleet: Fleet<S>, channel: u8, handlers: ReadHandlers<S>) -> Self {
+        Self { fleet, channel, handlers, relayed: Arc::default() }
     }
 
     /// Asks the replicas in turn, and again while one of them waits for a leader or catches up. Also returns the address to which the
@@ -171,7 +180,7 @@ impl<S: StateMachine> GroupReads<S> {
                 encode(Err(too_large("answer", RELAY_RESPONSE_BYTES_MAX)))
             }
         };
-        self.fleet.serve_relayed(CHANNEL, respond).await;
+        self.fleet.serve_relayed(self.channel, respond).await;
     }
 
     /// The nodes to ask, in order, with their addresses for clients. `None` is this node.
@@ -226,8 +235,12 @@ impl<S: StateMachine> GroupReads<S> {
             return Err(too_large("query", RELAY_REQUEST_BYTES_MAX));
         }
         let _permit = RelayPermit::take(&self.relayed, share)?;
-        let response =
-            self.fleet.with_timeout(within).relay(node, CHANNEL, encoded.into()).await.map_err(|error| {
+        let response = self
+            .fleet
+            .with_timeout(within)
+            .relay(node, self.channel, encoded.into())
+            .await
+            .map_err(|error| {
                 self.relayed.lock().silent.insert(node, Instant::now());
                 ApiError::unavailable("unreachable", format!("cannot read group {}: {error}", request.group))
             })?;
@@ -292,10 +305,10 @@ mod tests {
     use quorate_node::Feed;
     use quorate_node::fleet::Placement;
     use quorate_node::testing::{ManyGroups, Program, TestCluster};
-    use serde_json::value::RawValue;
     use tokio::time::sleep;
 
     use super::*;
+    use crate::read_body::ReadBody;
     use crate::service::reads::{FeedRead, feed_handler, query_handler};
 
     #[derive(Clone, Default, Serialize, Deserialize)]
@@ -309,7 +322,7 @@ mod tests {
     }
 
     fn reads(fleet: Fleet<Events>) -> Arc<GroupReads<Events>> {
-        let (query, feed) = (query_handler(None, |_, ()| Ok(())), feed_handler(|it: &Events| &it.0));
+        let (query, feed) = (query_handler(|_, ()| Ok(())), feed_handler(|it: &Events| &it.0));
         Arc::new(GroupReads::new(fleet, ReadHandlers { query: Some(query), feed: Some(feed) }))
     }
 
@@ -320,7 +333,11 @@ mod tests {
         let requests = (0..80).map(|number| async move {
             sleep(Duration::from_millis(10) * number).await;
             let read = match number % 2 {
-                0 => StateRead::Query(QueryRead { query: RawValue::NULL.to_owned(), is_stale: false }),
+                0 => StateRead::Query(QueryRead {
+                    query: ReadBody::encode(&()).unwrap(),
+                    is_typed: true,
+                    is_stale: false,
+                }),
                 _ => StateRead::Feed(FeedRead { after: None, generation: None, wait: Duration::ZERO }),
             };
             if is_here && number == 0 {

@@ -4,15 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{FromRequest as _, Request, State};
+use axum::Router;
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
-use quorate_codec::json::Source;
+use quorate_codec::one_way::Form;
 use quorate_node::fleet::{Group, GroupError, GroupId};
 use quorate_node::{FeedError, Node, NotAccepted, ProposeError, StateMachine};
-use serde_json::value::RawValue;
 
 use super::reads::{FeedRead, LocalState, QueryRead, ReadHandlers, StateAnswer, StateRead, unread};
 use super::relay::{GroupReads, RelayShare};
@@ -25,8 +24,9 @@ use crate::http::app::{App, parse_request_id, request_id, time_limit};
 use crate::http::authorize::Grant;
 use crate::http::error::ApiError;
 use crate::http::idempotency::Keyed;
-use crate::http::json::{JsonBody, whole_body};
+use crate::http::lossless::{Lossless, is_named, value_body};
 use crate::http::query::Params;
+use crate::read_body::ReadBody;
 
 /// The beginning of the routes of a group.
 const GROUP_ROUTES: &str = "/v1/groups/{group}";
@@ -72,9 +72,10 @@ impl<S: StateMachine> StateRoutes<S> {
         app: &App,
         grant: &Grant,
         uri: &Uri,
-        limit: Duration,
+        headers: &HeaderMap,
         read: StateRead,
     ) -> Result<Response, ApiError> {
+        let limit = limit_of(headers)?;
         let (answered, address) = match &self.states {
             ServedStates::Node(node) => {
                 (self.reads.answer(LocalState::Node(node.with_timeout(limit)), read).await, None)
@@ -89,17 +90,33 @@ impl<S: StateMachine> StateRoutes<S> {
         };
         // The read may have brought newer tokens.
         app.authorizer.check(grant)?;
-        let response = answered.map(|StateAnswer { body, index, generation }| {
-            let mut response = json(Box::<str>::from(body).into_string());
-            for (name, number) in [(INDEX_HEADER, index), (GENERATION_HEADER, generation)] {
-                response
-                    .headers_mut()
-                    .extend(number.map(|number| (HeaderName::from_static(name), number.into())));
-            }
-            response
-        });
+        let response = answered.and_then(|answer| respond(answer, accepts_named(headers)));
         Ok(with_replica(response.into_response(), app, address))
     }
+}
+
+fn respond(
+    StateAnswer { body, index, generation }: StateAnswer,
+    accepts_named: bool,
+) -> Result<Response, ApiError> {
+    if body.form == Form::Named && !accepts_named {
+        let error = "JSON cannot hold the answer, which has a value such as infinity or `Some(None)`; change its type, or use \
+            `quorate_service::Client` of release 0.1.5 or later";
+        return Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, "not_json", error));
+    }
+    let mut response = ([(header::CONTENT_TYPE, body.content_type())], body.bytes).into_response();
+    for (name, number) in [(INDEX_HEADER, index), (GENERATION_HEADER, generation)] {
+        response.headers_mut().extend(number.map(|number| (HeaderName::from_static(name), number.into())));
+    }
+    Ok(response)
+}
+
+/// Whether the request comes from the Rust client.
+fn accepts_named(headers: &HeaderMap) -> bool {
+    headers
+        .get(header::ACCEPT)
+        .and_then(|kinds| kinds.to_str().ok())
+        .is_some_and(|kinds| kinds.contains(NAMED))
 }
 
 /// Whether a route only reads, although its method is `POST`.
@@ -111,10 +128,9 @@ pub(super) fn is_query(route: &str) -> bool {
 async fn command<S: StateMachine>(
     State((routes, app)): RouteState<S>,
     (uri, headers, Keyed(key)): (Uri, HeaderMap, Keyed),
-    request: Request,
+    Lossless(command): Lossless<S::Command>,
 ) -> Result<Response, ApiError> {
-    let is_named = headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == NAMED);
-    let command = read_command::<S>(request, is_named).await?;
+    let is_named = is_named(&headers);
     Params::of(&uri)?.finish()?;
     if !(routes.accept)(&command) {
         let error = "the application does not accept this command from clients: use its own routes";
@@ -158,37 +174,18 @@ async fn command<S: StateMachine>(
     }
 }
 
-/// Refuses a command if this program would lose a part of it. Serde alone would drop a field that a newer client has set.
-async fn read_command<S: StateMachine>(request: Request, is_named: bool) -> Result<S::Command, ApiError> {
-    let body = if is_named {
-        whole_body(request, &()).await?
-    } else {
-        let JsonBody::<Box<RawValue>>(text) = JsonBody::from_request(request, &()).await?;
-        Box::<str>::from(text).into_string().into()
-    };
-    command_body::decode(&body, is_named, Source::Request).map_err(|error| {
-        // axum adds the path to an error of serde.
-        if !is_named && let Err(rejection) = Json::<S::Command>::from_bytes(&body) {
-            return rejection.into();
-        }
-        let error =
-            format!("this node cannot read the command: {error}; correct it, or upgrade all members first");
-        ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", error)
-    })
-}
-
 /// Answers a query, linearizably unless it has the parameter `stale`.
 async fn query<S: StateMachine>(
     State((routes, app)): RouteState<S>,
     (grant, uri, headers): (Grant, Uri, HeaderMap),
-    JsonBody(query): JsonBody<Box<RawValue>>,
+    request: Request,
 ) -> Result<Response, ApiError> {
+    let query = ReadBody::received(value_body(request).await?, is_named(&headers));
     let mut params = Params::of(&uri)?;
     let is_stale = params.flag("stale")?;
     params.finish()?;
-    routes
-        .read(&app, &grant, &uri, limit_of(&headers)?, StateRead::Query(QueryRead { query, is_stale }))
-        .await
+    let read = QueryRead { query, is_stale, is_typed: accepts_named(&headers) };
+    routes.read(&app, &grant, &uri, &headers, StateRead::Query(read)).await
 }
 
 /// Returns the next events after the index in the parameter `after`, or none if there are none for a while. Without the
@@ -206,7 +203,7 @@ async fn feed<S: StateMachine>(
     let wait = if after.is_some() { FEED_WAIT_MAX.min(limit / 2) } else { Duration::ZERO };
     tokio::select! {
         biased;
-        response = routes.read(&app, &grant, &uri, limit, StateRead::Feed(FeedRead { after, generation, wait })) => response,
+        response = routes.read(&app, &grant, &uri, &headers, StateRead::Feed(FeedRead { after, generation, wait })) => response,
         () = app.closed() => Err(FeedError::Stopped.into()),
     }
 }

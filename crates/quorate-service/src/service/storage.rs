@@ -18,9 +18,6 @@ use super::running::RunningService;
 use crate::application::{Application, Hosted, Profile};
 use crate::config::StatePlace;
 
-/// Returns a handle of a state that can be read on another thread, without a lock.
-pub(super) type Detach<S> = fn(&S) -> S;
-
 pub(super) trait ServiceStorage<S, H = Node<S>>: Send + Sync {
     fn place(&self) -> &'static StatePlace {
         &StatePlace::Memory
@@ -28,11 +25,6 @@ pub(super) trait ServiceStorage<S, H = Node<S>>: Send + Sync {
 
     fn profile(&self) -> &'static Profile {
         &Profile::SERVICE
-    }
-
-    /// `None` if the state is read in place.
-    fn detach(&self) -> Option<Detach<S>> {
-        None
     }
 
     fn has_groups(&self) -> bool {
@@ -76,7 +68,7 @@ pub(super) struct InGroups<S> {
 enum GroupStates<S> {
     /// Creates the empty state of a group.
     Memory(Arc<dyn Fn(GroupId) -> S + Send + Sync>),
-    Disk(Detach<S>),
+    Disk,
 }
 
 /// Runs a fleet that only the application's routes reach.
@@ -119,10 +111,6 @@ impl<S: DiskStateMachine> DiskStorage<S> {
 impl<S: DiskStateMachine> ServiceStorage<Disk<S>> for DiskStorage<S> {
     fn place(&self) -> &'static StatePlace {
         &StatePlace::Disk
-    }
-
-    fn detach(&self) -> Option<Detach<Disk<S>>> {
-        Some(Disk::clone)
     }
 
     fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<Disk<S>>, StartError>> {
@@ -195,7 +183,7 @@ impl<S: DiskStateMachine> InGroups<Disk<S>> {
     ) -> Self {
         let open = Arc::new(open);
         Self {
-            states: GroupStates::Disk(Disk::clone),
+            states: GroupStates::Disk,
             start: Box::new(move |builder| {
                 let open = open.clone();
                 Box::pin(Fleet::start_on_disk(builder, limits, move |folder: &Path| open(folder)))
@@ -208,14 +196,7 @@ impl<S: StateMachine> ServiceStorage<S, Fleet<S>> for InGroups<S> {
     fn place(&self) -> &'static StatePlace {
         match self.states {
             GroupStates::Memory(_) => &StatePlace::Memory,
-            GroupStates::Disk(_) => &StatePlace::Disk,
-        }
-    }
-
-    fn detach(&self) -> Option<Detach<S>> {
-        match self.states {
-            GroupStates::Memory(_) => None,
-            GroupStates::Disk(detach) => Some(detach),
+            GroupStates::Disk => &StatePlace::Disk,
         }
     }
 

@@ -112,8 +112,10 @@ impl Clients {
                 Err(error) => {
                     record::check(|model| model.refused(&before, &error.to_string()));
                     count("commands refused", 1);
-                    // The first use of any variant is refused while no member of another release answers.
-                    let may_be_too_new = is_added || is_first_use && names_other_release(error, node);
+                    // By position, the first use of any variant is refused while no member of another release answers.
+                    let is_by_position = record::with(|record| record.versions.is_upgraded);
+                    let may_be_too_new =
+                        is_added || is_by_position && is_first_use && names_other_release(error, node);
                     if !may_be_too_new {
                         failed(&before, error);
                     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::acts::Workload;
-use crate::divergence::application::release_of;
 use crate::promise::{Promise, Trouble, fail, overdue};
 use crate::server::machine::FreeSpace;
 use crate::server::model::Uid;
@@ -150,9 +149,7 @@ impl World {
             if self.disk(number).is_log_only {
                 continue;
             }
-            let served = self.read(number)?
-                && (self.write(number)?
-                    || self.awaits_other_release(number) && self.refuses_as_too_new(number)?);
+            let served = self.read(number)? && self.write(number)?;
             any |= served;
             if !served && late.is_none() {
                 late = self.must_answer(number).map(|promise| (promise, number, "does not serve".to_owned()));
@@ -179,24 +176,6 @@ impl World {
             let serves = |number: &u8| self.is_among(*number, &serving) && !self.disk(*number).is_log_only;
             chosen.into_iter().filter(|_| !is_cut).find(serves).filter(|_| is_partitioned)
         })
-    }
-
-    /// Whether the cluster of this machine may refuse its very first write: a member of each release must read the first command of a
-    /// kind, and no member of some release serves.
-    fn awaits_other_release(&mut self, number: u8) -> bool {
-        let uid = self.uid(number);
-        let Some(cluster) = self.model.directory(&uid).cluster else { return false };
-        let serving = self.serving();
-        let mut deployed = BTreeSet::new();
-        let mut answering = BTreeSet::new();
-        for (machine, disk) in (1..).zip(&self.disks) {
-            let Some(uid) = &disk.uid else { continue };
-            deployed.insert(release_of(machine));
-            if serving.contains(uid) && self.model.directory(uid).cluster.as_ref() == Some(&cluster) {
-                answering.insert(release_of(machine));
-            }
-        }
-        self.model.writes(&cluster).is_empty() && deployed.len() > 1 && answering != deployed
     }
 
     /// Whether this machine has a replica of a group without a quorum. A node that starts is ready only when its replicas have caught up.

@@ -58,14 +58,6 @@ impl World {
         Ok(true)
     }
 
-    /// Whether a write through this machine is refused because a member may not read it.
-    pub(crate) fn refuses_as_too_new(&mut self, number: u8) -> Result<bool, Trouble> {
-        let key = format!("k{}", self.next());
-        let Some((cluster, answer)) = self.put(number, &key, "")? else { return Ok(false) };
-        self.judge_write(&cluster, &key, &answer)?;
-        Ok(answer.is_ok_and(|answer| answer.body.get("code").is_some_and(|code| code == "too_new")))
-    }
-
     /// Sends a write. Returns the cluster that answered, if that is known.
     fn put(
         &mut self,

@@ -17,7 +17,7 @@ use crate::fleet::Fleet;
 use crate::fleet::catalog::CatalogCommand;
 use crate::fleet::entry::extend;
 use crate::fleet::error::GroupError;
-use crate::fleet::extras::{GroupExtras, SavedState};
+use crate::fleet::extras::GroupExtras;
 use crate::fleet::types::{GroupId, Placement};
 use crate::offline::restore::read_for_import;
 use crate::state::application::ApplicationState;
@@ -30,7 +30,7 @@ use crate::state::state_machine::StateMachine;
 use crate::state::stream::write_checked;
 use crate::storage::backup_file::{BackupError, BackupInfo, open_file, time_and_date, verify_opened};
 use crate::storage::spool::Spool;
-use crate::storage::state_bytes::{EncodedState, StateBytes};
+use crate::storage::state_bytes::StateBytes;
 
 /// The name in errors of a backup that has none.
 const UPLOAD: &str = "the upload";
@@ -261,7 +261,7 @@ impl SpooledParts {
         // A snapshot that was copied from a data directory has no cluster id.
         let (cluster_id, index) = (info.cluster_id.unwrap_or(ClusterId(0)), info.index);
         let digest = self.ids.into_iter().chain([cluster_id.0 as u64, index, info.bytes]).fold(1, mix);
-        let extras = GroupExtras { time: old.time, import: Some(digest), ..GroupExtras::default() };
+        let extras = GroupExtras { time: old.time, ..GroupExtras::default() };
         let extras = Bytes::from(extend(Vec::new(), &extras));
         let failed = |error: io::Error| BackupError::NotRestored {
             what: "the backup".to_owned(),
@@ -368,31 +368,7 @@ impl Fleet<()> {
     ) -> Result<Restored, GroupError> {
         // A restore would make do with fewer voters if a node has not joined yet.
         self.check(&group.placement, &self.client.retry_budget(self.timeout)).await?;
-        let restored = self.restore_group(origin, group.clone(), EncodedState(state.clone())).await?;
-        // A group from a rehearsal with an older backup must not pass for one of this import.
-        if restored.existing > 0 && self.extras_of(group.id).await?.import != Some(digest) {
-            let cause = "it exists, and is not from this backup with these groups; import into a new cluster"
-                .to_owned();
-            return Err(GroupError::Invalid { cause });
-        }
-        Ok(restored)
-    }
-
-    /// Fetches the whole state of a group, because no query returns only its extras.
-    async fn extras_of(&self, group: GroupId) -> Result<GroupExtras, GroupError> {
-        let plan = self.catalog().plan(group).ok_or(GroupError::NotFound { group })?;
-        let mut cause = "it has no replica".to_owned();
-        for node in self.hosts(&plan) {
-            match self.state_on(node, group, plan.generation).await {
-                Ok(SavedState { bytes, extras_bytes, .. }) => {
-                    let extras =
-                        bytes.unblocked(move |mut bytes| GroupExtras::read(&mut bytes, extras_bytes));
-                    return extras.await.map_err(|error| GroupError::Invalid { cause: error.to_string() });
-                }
-                Err(error) => cause = error.to_string(),
-            }
-        }
-        Err(GroupError::Invalid { cause: format!("it exists, and cannot be read: {cause}") })
+        self.restore_from(origin, Some(digest), group.clone(), state.clone()).await
     }
 }
 

@@ -17,11 +17,12 @@ use crate::fleet::Fleet;
 use crate::fleet::balance::planner::choose_target;
 use crate::fleet::catalog::{CatalogMachine, GroupPlan};
 use crate::fleet::error::GroupError;
-use crate::fleet::extras::SavedState;
+use crate::fleet::extras::{GroupExtras, SavedState};
 use crate::fleet::types::{GroupId, Limits, Placement};
 use crate::offline::inspect::Survivor;
 use crate::offline::recover::RecoverError;
 use crate::offline::restore::GAP_RANDOM;
+use crate::state::fingerprint::mix;
 use crate::state::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupFile, open_file};
 use crate::storage::group_backup_file::{BackupRecord, BackupTrailer, Decoder, Verified, verify};
@@ -81,7 +82,8 @@ pub struct SavedGroups {
     pub metadata: Bytes,
     /// The groups that the file names.
     named: Restored,
-    decoder: Decoder,
+    /// One for each pass of [`restore_each`](Self::restore_each).
+    decoders: [Decoder; 2],
 }
 
 impl<S: StateMachine> Fleet<S> {
@@ -94,7 +96,8 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// A group continues with greater indexes than the file has. They may be lower than those of an earlier restore of the same file.
     ///
-    /// A backup overwrites no state. A group that exists is left as it is, if it was created from a state or the backup is of this cluster.
+    /// A backup overwrites no state. A group that exists is left as it is, if it was restored from this backup or the backup is of this cluster.
+    /// If a group was restored from another backup, the call fails before it creates any group.
     /// Only the file of a recovery, or of superseded replicas, replaces the group that it was taken from, if that has lost its quorum.
     /// Of a [partial backup](Self::partial_backup), the result names the [missing](Restored::missing) groups.
     ///
@@ -136,7 +139,9 @@ impl<S: StateMachine> Fleet<S> {
             let what = format!("group {}{note}", group.id);
             fleet.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
         };
-        let mut restored = saved.restore_each(restore).await?;
+        fleet.read_catalog().await.map_err(|error| not_restored("the backup".to_owned(), &error))?;
+        let existing = fleet.groups().into_iter().collect();
+        let mut restored = saved.restore_each(&existing, restore).await?;
         if !metadata.is_empty() && ids.is_none() {
             restored.kept_metadata = !fleet
                 .restore_metadata(metadata)
@@ -233,6 +238,20 @@ impl Fleet<()> {
         saved: SavedGroup,
         EncodedState(state): EncodedState,
     ) -> Result<Restored, GroupError> {
+        // A recovery continues the group that it was taken from, and so keeps its source.
+        let parts = [origin.cluster_id.0 as u64, saved.id, saved.generation, saved.index];
+        let source = (!origin.is_stale).then(|| parts.into_iter().fold(2, mix));
+        self.restore_from(origin, source, saved, state).await
+    }
+
+    /// `source` identifies the saved state. The group keeps it, so that a repetition can be told from another backup.
+    pub(super) async fn restore_from(
+        &self,
+        origin: Origin,
+        source: Option<u64>,
+        saved: SavedGroup,
+        state: StateBytes,
+    ) -> Result<Restored, GroupError> {
         let SavedGroup { id, index, .. } = saved;
         // A group that was restored from this file before has used the indexes after the fixed gap.
         let index = index.saturating_add(self.client.setup.host.random() % GAP_RANDOM);
@@ -249,6 +268,9 @@ impl Fleet<()> {
                 RestoreVerdict::Keep => {
                     if is_unfinished(plan) {
                         self.place(id, adapt(id, &plan.placement, &self.candidates().await)).await?;
+                    }
+                    if let Some(source) = source {
+                        self.check_source(origin, source, &saved, plan).await?;
                     }
                     return Ok(Restored { existing: 1, ..Restored::default() });
                 }
@@ -272,8 +294,52 @@ impl Fleet<()> {
         let old = old.as_deref().map(|plan| (plan, unasked));
         let state =
             SavedState { index, extras_bytes: saved.extras_bytes.map_or(0, usize::from), bytes: state };
-        self.create_in_place_of(old, id, placement, state).await?;
+        self.create_in_place_of(old, id, placement, state, source).await?;
         Ok(Restored { created: 1, shrunk, truncated, ..Restored::default() })
+    }
+
+    /// Refuses to take a group from another backup for the saved one. After a rehearsal with Monday's backup, a restore of Tuesday's
+    /// would otherwise succeed, and leave Monday's data.
+    async fn check_source(
+        &self,
+        origin: Origin,
+        source: u64,
+        saved: &SavedGroup,
+        plan: &GroupPlan,
+    ) -> Result<(), GroupError> {
+        let is_ours = self.node().cluster_id() == Some(origin.cluster_id);
+        if is_ours && (plan.generation == saved.generation || !plan.is_seeded) {
+            return Ok(());
+        }
+        let cause = match self.extras_of(saved.id).await?.source {
+            Some(found) if found == source => return Ok(()),
+            // The application or a recovery has created the group after this cluster took the backup.
+            None if is_ours => return Ok(()),
+            Some(_) => "it exists, and is not from this backup with these groups",
+            None => "it exists, and is not from this backup, or release 0.1.4 has restored it",
+        };
+        Err(GroupError::Invalid {
+            cause: format!(
+                "{cause}; use a new cluster, or remove the group first. To keep it, restore only the other groups"
+            ),
+        })
+    }
+
+    /// Fetches the whole state of a group, because no query returns only its extras.
+    async fn extras_of(&self, group: GroupId) -> Result<GroupExtras, GroupError> {
+        let plan = self.catalog().plan(group).ok_or(GroupError::NotFound { group })?;
+        let mut cause = "it has no replica".to_owned();
+        for node in self.hosts(&plan) {
+            match self.state_on(node, group, plan.generation).await {
+                Ok(SavedState { bytes, extras_bytes, .. }) => {
+                    let extras =
+                        bytes.unblocked(move |mut bytes| GroupExtras::read(&mut bytes, extras_bytes));
+                    return extras.await.map_err(|error| GroupError::Invalid { cause: error.to_string() });
+                }
+                Err(error) => cause = error.to_string(),
+            }
+        }
+        Err(GroupError::Invalid { cause: format!("it exists, and cannot be read: {cause}") })
     }
 
     async fn candidates(&self) -> Candidates {
@@ -411,14 +477,15 @@ impl SavedGroups {
             let Verified {
                 end: BackupTrailer { groups, lost, sealed, stateless, truncated }, missing, ..
             } = verify(&path, file.clone())?;
-            let (decoder, head, metadata) = Decoder::open(&path, file)?;
+            let (decoder, head, metadata) = Decoder::open(&path, file.clone())?;
+            let decoders = [decoder, Decoder::open(&path, file)?.0];
             let origin = Origin {
                 cluster_id: head.cluster_id,
                 is_stale: head.is_stale,
                 time_and_date: head.time_and_date,
             };
             let named = Restored { lost, missing, truncated, sealed, stateless, ..Restored::default() };
-            Ok(Self { origin, count: groups, metadata, named, decoder })
+            Ok(Self { origin, count: groups, metadata, named, decoders })
         })
         .await
     }
@@ -433,11 +500,27 @@ impl SavedGroups {
     }
 
     /// Passes each group to `restore`, several small ones at once. A large state stays in the file.
+    ///
+    /// The `existing` groups come first, so that none is added to those of another backup.
     pub async fn restore_each<E: From<BackupError>, F: Future<Output = Result<Restored, E>>>(
         self,
+        existing: &BTreeSet<GroupId>,
         restore: impl Fn(SavedGroup, EncodedState) -> F,
     ) -> Result<Restored, E> {
-        let (mut decoder, mut total) = (self.decoder, self.named);
+        let [first, second] = self.decoders;
+        let mut total = self.named;
+        if !existing.is_empty() {
+            total = Self::restore_chosen(first, |id| existing.contains(id), &restore, total).await?;
+        }
+        Self::restore_chosen(second, |id| !existing.contains(id), &restore, total).await
+    }
+
+    async fn restore_chosen<E: From<BackupError>, F: Future<Output = Result<Restored, E>>>(
+        mut decoder: Decoder,
+        is_chosen: impl Fn(&GroupId) -> bool,
+        restore: &impl Fn(SavedGroup, EncodedState) -> F,
+        mut total: Restored,
+    ) -> Result<Restored, E> {
         let mut is_read = false;
         while !is_read {
             let groups;
@@ -446,8 +529,11 @@ impl SavedGroups {
                 Ok((decoder, groups, is_read))
             })
             .await?;
-            let running: FuturesUnordered<_> =
-                groups.into_iter().map(|(group, state)| restore(group, EncodedState(state))).collect();
+            let running: FuturesUnordered<_> = groups
+                .into_iter()
+                .filter(|(group, _)| is_chosen(&group.id))
+                .map(|(group, state)| restore(group, EncodedState(state)))
+                .collect();
             // Dropped halfway, the recovery of a group would leave it neither old nor new. So an error waits for the others.
             for one in running.collect::<Vec<_>>().await {
                 let one = one?;

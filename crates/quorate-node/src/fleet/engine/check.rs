@@ -12,6 +12,7 @@ use std::{fs, thread};
 use super::{Slot, StorageEngine};
 use crate::api::time::Time;
 use crate::state::check::{digest, time_of};
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::LogCommand;
 use crate::state::disk_state_machine::{
     ApplyCommand, Batch, Disk, DiskStateMachine, Failed, RaftMetadataChanges,
@@ -151,7 +152,12 @@ impl Reference {
         let (mut steps, mut states) = (Vec::new(), vec![SlotData::read(engine, 0, &state)?]);
         for (number, command) in (1..).zip(commands) {
             let failed = |cause: Failed| format!("command {number}: {cause}");
-            let command = LogCommand::for_cluster::<Disk<E::State>>(command, uses_time, true, usize::MAX);
+            let command = LogCommand::for_cluster::<Disk<E::State>>(
+                command,
+                uses_time,
+                ClusterVersion::NEWEST,
+                usize::MAX,
+            );
             let (command, time) =
                 (command.map_err(|cause| failed(cause.into()))?, uses_time.then(|| time_of(number)));
             let wake =

@@ -7,6 +7,7 @@ use std::any::TypeId;
 use std::hash::Hash as _;
 use std::io::{self, Write};
 
+use quorate_codec::{Digest, comparison_digest, ordered_digest};
 use quorate_host::Host;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
@@ -23,6 +24,9 @@ pub(crate) const BY_NAME: u32 = 3;
 const RESPONSE_FIELDS: u64 = 0xffff;
 /// The same in the digest of a state.
 const STATE_FIELDS: u64 = 0xff_ffff;
+
+/// Keeps digests with the order of lists apart from those without, in a field that older releases compare too.
+const ORDERED: u32 = 1 << 31;
 
 /// How a program computes its checksums. Members send this back in their queries, and an older release would drop a new field.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,17 +57,22 @@ pub(crate) fn response_checksum<S: StateMachine>(response: Option<&S::Response>)
     if responds_by_position::<S>() {
         response_digest(&response)
     } else {
-        by_name(&response, RESPONSE_FIELDS).unwrap_or(0)
+        comparison_digest(&response).map_or(0, |digest| by_name(digest, RESPONSE_FIELDS))
     }
 }
 
 /// The digest of a state with serde's traits.
 pub(crate) fn state_digest(state: &impl Serialize) -> io::Result<u64> {
-    by_name(state, STATE_FIELDS).map_err(io::Error::other)
+    Ok(by_name(comparison_digest(state).map_err(io::Error::other)?, STATE_FIELDS))
 }
 
-fn by_name(value: &impl Serialize, fields: u64) -> Result<u64, quorate_codec::Error> {
-    quorate_codec::digest(value).map(|digest| digest.values & !fields | mix(1, digest.fields) & fields)
+/// The same with the order of its lists.
+pub(crate) fn ordered_state_digest(state: &impl Serialize) -> io::Result<u64> {
+    Ok(by_name(ordered_digest(state).map_err(io::Error::other)?, STATE_FIELDS))
+}
+
+fn by_name(digest: Digest, fields: u64) -> u64 {
+    digest.values & !fields | mix(1, digest.fields) & fields
 }
 
 fn responds_by_position<S: StateMachine>() -> bool {
@@ -81,6 +90,9 @@ impl Schemes {
         // A value that is converted on purpose may keep the names of its fields.
         state.command_version ^=
             S::DROPPED_FIELDS.iter().fold(0, |hash, path| mix_bytes(hash ^ 1, path.as_bytes())) as u32;
+        if S::IS_ORDERED {
+            state.command_version ^= ORDERED;
+        }
         Self {
             responses: if responds_by_position::<S>() { (1, 0) } else { (BY_NAME, program_id::<S>()) },
             state,

@@ -69,6 +69,13 @@ impl ValueLayout {
         let _ = value.serialize(Walk::new(&mut layout));
         layout
     }
+
+    /// Whether this has each position of `other`. A list with elements covers an empty one, and `Some` covers `None`.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        other.paths.iter().all(|(hash, path)| {
+            self.paths.contains_key(hash) || self.paths.values().any(|own| own.starts_with(path))
+        })
+    }
 }
 
 /// A path such as `Move.to: Unsigned(8)`. Examples store it, so all versions must write the same.

@@ -1,0 +1,238 @@
+//! Keeps a command out of the log if a running member cannot read it, because that member would stop at the entry.
+//!
+//! While the members run different programs, one member of each other program reads the real command first. Its names would not tell
+//! enough: a new `untagged` variant may have only known fields, and a numeric variant is only another number.
+//!
+//! A program is *absent* if none of its members answers the [exchange of records](super::type_exchange). A command by name passes
+//! without that program, if the other members are a quorum. When a member returns, it reads the command whole, or stops and asks for its
+//! upgrade. A command by position could be misread without an error, so its first use needs each program.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, select_ok, try_join_all};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::api::error::{NotAccepted, ProposeError, is_lack_of_space};
+use crate::api::member::NodeId;
+use crate::cluster::local_member::LocalMember;
+use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
+use crate::cluster::type_exchange::store;
+use crate::state::admission::RETRY_AFTER;
+use crate::state::command::{Encoding, LogCommand, encode};
+use crate::state::command_types::{CommandTypes, ProbeAnswer};
+
+/// A member that was silent gets this fraction of a heartbeat interval, in case it has just returned.
+const SILENT_WAIT_DIVISOR: u32 = 5;
+/// Maximum size of a command that fits into the probe of 0.1.4, in bytes. That probe takes up to four bytes for each.
+const OLD_PROBE_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum wait of a caller without a timeout.
+const WAIT_MAX: Duration = Duration::from_secs(3600);
+
+/// Whether commands can be committed without these members.
+pub(crate) type HasQuorumWithout<'a> = &'a (dyn Fn(&BTreeSet<NodeId>) -> bool + Sync);
+
+/// The check of commands that fit into one message.
+pub(crate) struct ReaderCheck<'a> {
+    pub(crate) local: &'a LocalMember,
+    pub(crate) peers: &'a Peers,
+    pub(crate) types: &'a Arc<CommandTypes>,
+    pub(crate) commands: &'a [LogCommand],
+    pub(crate) has_quorum_without: HasQuorumWithout<'a>,
+}
+
+/// For each command, why a member does not read it.
+type Readings = Vec<Result<(), String>>;
+
+#[derive(Default)]
+struct ProgramAnswers {
+    /// One member for each program that has answered.
+    readings: BTreeMap<NodeId, Readings>,
+    /// The members of the other programs.
+    absent: BTreeSet<NodeId>,
+    /// Whether a member has changed its program, so that its answer does not hold for the former one.
+    is_outdated: bool,
+}
+
+impl ReaderCheck<'_> {
+    /// Returns the verdict on each command.
+    pub(crate) async fn run(&self, within: Duration) -> Vec<Result<(), ProposeError>> {
+        let deadline = Instant::now() + within.min(WAIT_MAX);
+        let mut answers = None;
+        let until_quorum = async {
+            while !self.is_decided(answers.insert(self.ask_programs(deadline).await)) {
+                sleep(self.local.timeouts().heartbeat).await;
+            }
+        };
+        // After a timeout, the last answers tell whether members are absent, or only slow.
+        drop(timeout_at(deadline, until_quorum).await);
+        let Some(answers) = answers.filter(|answers| !answers.is_outdated) else {
+            return vec![Err(ProposeError::Overloaded { retry_after: RETRY_AFTER }); self.commands.len()];
+        };
+
+        if !self.is_decided(&answers) {
+            // This node reaches no quorum, whatever the commands are.
+            return vec![Err(NotAccepted::NoLeader { waited: within }.into()); self.commands.len()];
+        }
+
+        let mut verdicts = Vec::new();
+        for (position, command) in self.commands.iter().enumerate() {
+            verdicts.push(self.judge(position, command, &answers, deadline).await);
+        }
+        verdicts
+    }
+
+    fn is_decided(&self, answers: &ProgramAnswers) -> bool {
+        !answers.is_outdated && (answers.absent.is_empty() || (self.has_quorum_without)(&answers.absent))
+    }
+
+    async fn judge(
+        &self,
+        position: usize,
+        command: &LogCommand,
+        answers: &ProgramAnswers,
+        deadline: Instant,
+    ) -> Result<(), ProposeError> {
+        let first_use = match command.format {
+            Encoding::Named => None,
+            _ => self
+                .types
+                .first_use(command)
+                .map_err(|reason| NotAccepted::Invalid { cause: reason.to_string() })?,
+        };
+        for (member, readings) in &answers.readings {
+            if let Some(Err(cause)) = readings.get(position) {
+                return Err(self.refuse(command, *member, cause));
+            }
+        }
+        let needs_all = first_use.as_ref().is_some_and(|first| first.has_new_stem());
+        if let Some(member) = answers.absent.first()
+            && needs_all
+        {
+            return Err(self.refuse(command, *member, "it runs another program, and does not answer"));
+        }
+
+        let Some(first_use) = first_use.filter(|_| command.format == Encoding::Postcard) else {
+            return Ok(());
+        };
+        // Only the stored example keeps a later program from misreading the entry.
+        first_use.keep_example(false);
+        match timeout_at(deadline, store(self.types)).await {
+            Ok(Ok(())) => Ok(()),
+            // A full disk must not stop commands that free space. `keep_stored` reports the error, and tries again.
+            Ok(Err(error)) if is_lack_of_space(&error) => Ok(()),
+            _ => Err(ProposeError::Overloaded { retry_after: RETRY_AFTER }),
+        }
+    }
+
+    fn refuse(&self, command: &LogCommand, member: NodeId, cause: &str) -> ProposeError {
+        if self.local.last_refusal.lock().replace(cause.to_owned()).as_deref() != Some(cause) {
+            tracing::warn!(member, cause, "rejecting commands that a member may not read");
+        }
+        let membership = self.local.metrics().membership_config;
+        let reads = membership.get_node(&member).and_then(|member| member.command_version);
+        ProposeError::TooNew { version: command.version, member, reads: reads.unwrap_or(command.version) }
+    }
+
+    async fn ask_programs(&self, deadline: Instant) -> ProgramAnswers {
+        let membership = self.local.metrics().membership_config;
+        let applied = self.local.state().members();
+        let mut programs = BTreeMap::<String, Vec<Recipient<'_>>>::new();
+        for (id, member) in membership.nodes() {
+            let reads_commands = self.types.has_groups() || !applied.settings.of(*id).log_only;
+            if reads_commands && let Some(program) = self.types.other_program(*id) {
+                programs.entry(program).or_default().push((*id, member));
+            }
+        }
+        let mut answers = ProgramAnswers::default();
+        if programs.is_empty() {
+            return answers;
+        }
+
+        let probes = Vec::from_iter(self.commands.iter().map(|command| self.types.probe(command)));
+        let request = encode(&probes).unwrap_or_default();
+        let mut questions = Vec::new();
+        for members in programs.values() {
+            questions
+                .push(select_ok(members.iter().map(|to| Box::pin(self.ask_member(*to, &request, deadline)))));
+        }
+        for ((program, members), answer) in programs.iter().zip(join_all(questions).await) {
+            match answer {
+                Ok(((member, readings), _)) => {
+                    answers.is_outdated |= self.types.other_program(member).as_ref() != Some(program);
+                    answers.readings.insert(member, readings);
+                }
+                Err(()) => answers.absent.extend(members.iter().map(|(id, _)| *id)),
+            }
+        }
+        answers
+    }
+
+    /// Asks until the member answers, or is silent. A slow or lost answer alone does not show that the member is down.
+    async fn ask_member(
+        &self,
+        to: Recipient<'_>,
+        request: &Bytes,
+        deadline: Instant,
+    ) -> Result<(NodeId, Readings), ()> {
+        let (id, _) = to;
+        let heartbeat = self.local.timeouts().heartbeat;
+        let is_silent = || self.types.silent.lock().contains(&id);
+        let mut answer = pin!(async {
+            loop {
+                match self.call(to, request, deadline.saturating_duration_since(Instant::now())).await {
+                    Ok(readings) => return Ok((id, readings)),
+                    Err(_) if is_silent() => return Err(()),
+                    Err(_) => self.types.ask_again(id),
+                }
+                sleep(heartbeat / SILENT_WAIT_DIVISOR).await;
+            }
+        });
+        loop {
+            let wait = if is_silent() { heartbeat / SILENT_WAIT_DIVISOR } else { heartbeat };
+            match timeout(wait, &mut answer).await {
+                Ok(answer) => return answer,
+                Err(_) if is_silent() => return Err(()),
+                Err(_) => self.types.ask_again(id),
+            }
+        }
+    }
+
+    async fn call(
+        &self,
+        to: Recipient<'_>,
+        request: &Bytes,
+        within: Duration,
+    ) -> Result<Readings, PeerCallError> {
+        let answers: Vec<ProbeAnswer> =
+            match self.peers.ask_with(to, Topic::Commands, request.clone(), within).await {
+                Err(PeerCallError::Unsupported(_)) => self.call_0_1_4(to, within).await?,
+                answers => answers?,
+            };
+        if answers.len() != self.commands.len() {
+            return Err(PeerCallError::Unexpected);
+        }
+        Ok(answers.into_iter().map(|answer| self.types.hear_probe(to.0, answer)).collect())
+    }
+
+    /// Release 0.1.4 reads one example at a time.
+    async fn call_0_1_4(
+        &self,
+        to: Recipient<'_>,
+        within: Duration,
+    ) -> Result<Vec<ProbeAnswer>, PeerCallError> {
+        let mut calls = Vec::new();
+        for command in self.commands {
+            let example = match command.payload.len() {
+                ..=OLD_PROBE_BYTES_MAX => self.types.probe(command),
+                _ => self.types.shrunk_probe(command),
+            };
+            let request = serde_json::to_vec(&example).map_err(|_| PeerCallError::Unexpected)?;
+            calls.push(self.peers.ask_with(to, Topic::Probe, request.into(), within));
+        }
+        try_join_all(calls).await
+    }
+}
