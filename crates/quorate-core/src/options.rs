@@ -62,7 +62,8 @@ pub struct Options {
     /// Skip the heartbeat to a peer that acknowledged a request sent within this time; zero skips none.
     pub heartbeat_min_interval: Duration,
     /// After its lease expires, a leader alternates between this long without sending and this long with sending.
-    /// With `None`, it first sends for a lease and an election timeout, and is then silent for a lease and three timeouts.
+    /// With `None`, it first sends for a lease and an election timeout, and is then silent for a lease and three timeouts;
+    /// four if some voter is no campaigner.
     pub quorum_loss_probe_interval: Option<Duration>,
     /// Maximum clock drift in parts per million. Lease reads shorten the lease accordingly (thesis §6.4.1).
     pub clock_drift_ppm: u32,

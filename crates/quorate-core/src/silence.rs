@@ -22,6 +22,9 @@ impl<L: RaftLeaderId> Replica<L> {
     /// Decides whether this leader sends nothing for now, because it has lost its quorum.
     pub(crate) fn fall_silent_if_lost(&mut self, now: Time) {
         let (lost, options) = (self.quorum_lost_at(now), &self.options);
+        // A voter that campaigns as a last resort waits for up to three timeouts, and may be the only one that can win.
+        let timeouts =
+            SILENT_TIMEOUTS.saturating_add((lost.is_some() && self.effective().has_last_resort()).into());
         let RoleState::Leader(leader) = &mut self.role else { return };
         if let Some(interval) = options.quorum_loss_probe_interval {
             let phase = lost.and_then(|lost| now.since(lost).as_nanos().checked_div(interval.as_nanos()));
@@ -34,8 +37,7 @@ impl<L: RaftLeaderId> Replica<L> {
         leader.probing_since = is_lost.then(|| leader.probing_since.unwrap_or(now));
         // It sends first, so that a short loss or a pause of its own costs no election.
         let sending = options.lease.saturating_add(options.election_timeout_max);
-        let silent =
-            options.lease.saturating_add(options.election_timeout_max.saturating_mul(SILENT_TIMEOUTS));
+        let silent = options.lease.saturating_add(options.election_timeout_max.saturating_mul(timeouts));
         let period = sending.saturating_add(silent).as_nanos();
         let at = leader.probing_since.and_then(|since| now.since(since).as_nanos().checked_rem(period));
         leader.quiet = at.is_some_and(|at| at >= sending.as_nanos());

@@ -57,3 +57,9 @@ fn the_storage_of_one_node_keeps_what_was_acknowledged() {
     assert!(tally.count(REPEATED) > 0, "no seed was run twice");
     assert!(tally.count("fault: crashes") > 100 && tally.count("writes acknowledged") > 100, "{tally}");
 }
+
+/// The only voter that can win is no campaigner, has drawn the longest timeout, and hears a leader without a quorum.
+#[test]
+fn a_lost_leader_is_silent_for_longer_than_a_last_resort_waits() {
+    assert!(search(Layer::Core, 19_627_264_007_346, 1).bridges > 0);
+}
