@@ -14,7 +14,7 @@ use crate::format::{FILE_HEADER, decode_block, encode_block, take_u32, take_u64}
 use crate::segment::TEMPORARY;
 use crate::shared::Snapshots;
 
-const MAGIC: [u8; 8] = *b"QRTSNAP\n";
+pub(crate) const MAGIC: [u8; 8] = *b"QRTSNAP\n";
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".snap";
 /// Size of the chunks in which data is written, in bytes.
@@ -459,7 +459,7 @@ impl<D: Directory> SnapshotReader<D> {
         Self::verified_shared(Arc::new(file), name)
     }
 
-    fn verified_shared(file: Arc<D::File>, name: String) -> Result<Self, LogError> {
+    pub(crate) fn verified_shared(file: Arc<D::File>, name: String) -> Result<Self, LogError> {
         let mut block = vec![0u8; FILE_HEADER];
         let got = file.read_at(&mut block, 0).map_err(|error| LogError::io(READING, &name, &error))?;
         block.truncate(got);

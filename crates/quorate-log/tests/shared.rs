@@ -402,3 +402,15 @@ fn version_1_is_read() {
     assert_eq!((log.note(), owner.openings), (Some("note".into()), 2));
     assert_eq!((snapshots.keys(), snapshots.load(u64::MAX)), (Ok(vec![u64::MAX]), Ok(Some("state".into()))));
 }
+
+#[test]
+fn a_flipped_bit_in_the_version_of_a_snapshot_is_damage() {
+    let disk = SimDisk::new(1);
+    let Opened { snapshots, .. } = open(&disk);
+    snapshots.save(7, b"state").unwrap();
+    let name = "group-00000000000000000007.snap";
+    disk.rot(name, 8, |version| version ^ 2);
+    assert!(matches!(snapshots.reader(7), Err(LogError::SnapshotCorrupt { .. })));
+    disk.rot(name, 12, |checksum| !checksum);
+    assert!(matches!(snapshots.reader(7), Err(LogError::FormatTooNew { found: 3, .. })));
+}

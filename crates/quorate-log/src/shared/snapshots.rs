@@ -12,8 +12,9 @@ use quorate::rt::nonpoison::Mutex;
 
 use crate::error::LogError;
 use crate::files::{Directory, StoredFile};
+use crate::format::{FILE_HEADER, FORMAT_VERSION, decode_block};
 use crate::segment::TEMPORARY;
-use crate::snapshot::{Destination, SnapshotReader, SnapshotWriter};
+use crate::snapshot::{Destination, MAGIC, SnapshotReader, SnapshotWriter};
 
 const PREFIX: &str = "group-";
 const SUFFIX: &str = ".snap";
@@ -113,7 +114,16 @@ impl<D: Directory> Snapshots<D> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(|error| LogError::io("opening", &name, &error))?,
         };
-        let reader = SnapshotReader::<D>::verified(file, name.clone())?;
+        let file = Arc::new(file);
+        let reader = match SnapshotReader::<D>::verified_shared(file.clone(), name.clone()) {
+            Err(LogError::FormatTooNew { .. }) if has_damaged_version(&*file) => {
+                return Err(LogError::SnapshotCorrupt {
+                    file: name,
+                    what: "its format version is damaged".into(),
+                });
+            }
+            verified => verified?,
+        };
         if reader.meta() != self.meta(key) {
             return Err(LogError::SnapshotCorrupt {
                 file: name,
@@ -210,6 +220,14 @@ impl<D: Directory> Snapshots<D> {
     pub(crate) fn sync(&self) -> Result<(), LogError> {
         self.directory.sync().map_err(|error| LogError::io("syncing", self.directory.location(), &error))
     }
+}
+
+/// The checksum of the header covers the version. If it holds with our version, no newer release has written the file.
+fn has_damaged_version(file: &impl StoredFile) -> bool {
+    let mut block = vec![0; FILE_HEADER];
+    let is_read = file.read_at(&mut block, 0).is_ok();
+    block.splice(8..12, FORMAT_VERSION.to_le_bytes());
+    is_read && decode_block("", MAGIC, &block).is_ok()
 }
 
 fn file_name(key: u64) -> String {
