@@ -187,6 +187,7 @@ impl<'a> Comparison<'a> {
                 compared,
                 confirms_replay,
                 is_contradicted,
+                predates_alarm: evidence.known(node).is_none(),
             };
             // A member that misses its verdict is still due, and compares itself.
             drop(self.verifier.ask::<()>(node, key, &AuditQuery::Verdict(notice)).await);
@@ -240,5 +241,31 @@ impl<'a> Comparison<'a> {
                 (node, verifier.ask_program(node, key, schemes, query).await)
             })
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::verification::Divergence;
+    use crate::state::divergences::MAIN;
+    use crate::test_group::{TestGroup, run};
+
+    #[test]
+    fn a_comparison_that_began_before_an_alarm_does_not_end_it() {
+        run(async |_| {
+            let [node] = TestGroup::voters().await;
+            let mut slow = Comparison::of_responses(&node.verifier, None).await;
+            node.add(7).await;
+            let state = node.local.state();
+            let wrong = from_replay(1, None, (DivergenceKind::Response, state.applied().unwrap()));
+            state.divergences.lock().insert(MAIN, Divergence { differs_from: vec![2], ..wrong });
+
+            slow.add_states().await;
+            assert!(slow.conclude().await.all_agree());
+            assert!(state.divergences.lock().contains_key(&MAIN));
+            node.verifier.verify(None).await;
+            assert!(state.divergences.lock().is_empty());
+        });
     }
 }

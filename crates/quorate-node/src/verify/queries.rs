@@ -75,6 +75,9 @@ pub(super) struct VerdictNotice {
     pub(super) confirms_replay: bool,
     /// See [`AuditRecord::is_contradicted`](crate::state::audit::AuditRecord::is_contradicted).
     pub(super) is_contradicted: bool,
+    /// Whether the member had no alarm when the comparison began.
+    #[serde(default)]
+    pub(super) predates_alarm: bool,
 }
 
 impl Verifier {
@@ -195,9 +198,14 @@ impl Verifier {
     }
 
     fn accept(&self, key: u64, replica: &dyn Audited, notice: VerdictNotice) {
+        let has_alarm = self.local.state().divergences.lock().contains_key(&key);
         let mut record = replica.audit().record();
         // A slow verification may end after the refill that another one has caused.
         if notice.epoch != (self.local.identity().incarnation(), record.loads) {
+            return;
+        }
+        // It may also have compared the responses before a wrong one, which another verification has found since.
+        if notice.predates_alarm && notice.verdict == Verdict::Agrees && has_alarm {
             return;
         }
         if let Some((end, pause)) = notice.compared {
