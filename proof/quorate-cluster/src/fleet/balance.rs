@@ -291,8 +291,12 @@ impl Play<'_> {
             })?;
         }
         let leads = |node| layout.leaders.get(&node).copied().unwrap_or(0);
+        // A full node that keeps its replica stays the preferred leader. The replica itself hands over while it has no space.
+        let stays = |node: &Machine| {
+            !leaves(node) || self.cluster.works(*node) && !self.balance.drained.contains(node)
+        };
         takers.intersection(voters).try_for_each(|new| {
-            unless(preferred.is_some_and(|old| !leaves(&old) && leads(old) <= leads(*new) + 1), || {
+            unless(preferred.is_some_and(|old| stays(&old) && leads(old) <= leads(*new) + 1), || {
                 format!("node {new} should lead")
             })
         })

@@ -327,7 +327,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Whether a node runs, and no fault but a full disk hinders it.
-    fn works(&self, id: Machine) -> bool {
+    pub(crate) fn works(&self, id: Machine) -> bool {
         let runs = |node: &Node| {
             node.process.is_alive() && !node.is_halted && !node.is_stopping && !node.loses_power
         };
