@@ -2,6 +2,7 @@
 #![cfg(test)]
 
 mod changes;
+mod digests;
 mod format;
 mod generators;
 mod json;
