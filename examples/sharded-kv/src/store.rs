@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_host::Host;
 use quorate_node::fleet::{Fleet, GroupError, GroupId, Placement};
-use quorate_node::{Disk, Failed};
+use quorate_node::{Disk, DiskStateMachine as _, Failed};
 
 use crate::range::{Command, FIRST, Part, Range, RangeView, Response, Starts};
 
@@ -77,11 +77,11 @@ impl Store {
     async fn read<T: Send + 'static>(
         &self,
         group: GroupId,
-        read: impl FnOnce(&RangeView) -> Result<T, Failed> + Send + 'static,
+        read: impl FnOnce(RangeView) -> Result<T, Failed> + Send + 'static,
     ) -> Result<T, GroupError> {
-        let view = self.fleet.group(group).read(Disk::take_view).await?;
+        let view = self.fleet.group(group).read(|range| range.view()).await?;
         // As `spawn_blocking`, but it also works in a test cluster.
-        let result = Host::default().blocking(move || read(&*view?)).await;
+        let result = Host::default().blocking(move || read(view?)).await;
         let result = result.unwrap_or_else(|panic| Err(panic.into()));
         result.map_err(|error| GroupError::Failed { group, cause: error.to_string() })
     }
