@@ -246,7 +246,8 @@ impl<S: StateMachine> Node<S> {
         for command in commands {
             encoded.push(self.encode(command, key.envelope_bytes(), &mut within).await?);
         }
-        let results = self.inner.propose_with_key(key, digests, encoded, within).await;
+        let digest = digests.for_cluster(self.inner.local.state().version.get());
+        let results = self.inner.propose_with_key(key, digest, encoded, within).await;
         let results = results.map_err(|error| self.explained(error))?;
         Ok(results.into_iter().map(|result| self.decode(result.map(EncodedResponse::keyed))).collect())
     }

@@ -198,3 +198,12 @@ fn the_type_of_a_json_value_counts_and_the_order_of_a_hash_set_does_not() {
     let results = values.map(|value| send(&mut cluster, "k", (value, (0..50).collect())));
     assert_eq!(results, [Ok(1), Ok(1), Err(REUSED)]);
 }
+
+#[test]
+fn a_copy_whose_field_has_got_a_default_is_a_repetition() {
+    types! { struct LenientJob { #[serde(default)] name: u8 } }
+    let mut cluster = TestCluster::start(1, 1, Count::<Job, true>::new);
+    send(&mut cluster, "k", Job { name: 0 }).unwrap();
+    let mut cluster = cluster.upgrade(Count::<LenientJob, true>::new);
+    assert_eq!(send(&mut cluster, "k", LenientJob { name: 0 }), Ok(1));
+}

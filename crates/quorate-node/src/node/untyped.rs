@@ -27,7 +27,6 @@ use crate::observe::ready::{NotReady, ready};
 use crate::proposals::Checked;
 use crate::state::command::LogCommand;
 use crate::state::command_types::ProgramCommands;
-use crate::state::idempotency::RequestDigests;
 use crate::state::on_disk::StoreFactory;
 use crate::storage::backup_file::{Backup, BackupError};
 
@@ -85,11 +84,11 @@ impl UntypedNode {
     pub(crate) fn propose_with_key(
         &self,
         key: IdempotencyKey,
-        digests: RequestDigests,
+        digest: u64,
         commands: Vec<LogCommand>,
         within: Duration,
     ) -> BoxFuture<'_, Result<Vec<Proposed>, ProposeError>> {
-        Box::pin(self.proposals.propose_with_key(key, digests, commands, within))
+        Box::pin(self.proposals.propose_with_key(key, digest, commands, within))
     }
 
     pub(crate) fn propose_as<'a>(

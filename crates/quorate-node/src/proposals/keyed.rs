@@ -9,31 +9,13 @@ use crate::api::idempotency_key::IdempotencyKey;
 use crate::cluster::peers::Proposed;
 use crate::proposals::Proposals;
 use crate::state::command::LogCommand;
-use crate::state::idempotency::{KeyedRequest, RequestDigests};
+use crate::state::idempotency::KeyedRequest;
 
 impl Proposals {
     /// Proposes the commands of one request with a key. If the first fails, the others are not proposed.
     pub(crate) async fn propose_with_key(
         &self,
         key: IdempotencyKey,
-        digests: RequestDigests,
-        commands: Vec<LogCommand>,
-        within: Duration,
-    ) -> Result<Vec<Proposed>, ProposeError> {
-        let started = Instant::now();
-        for digest in digests.in_order(self.local.state().version.get()) {
-            let remaining = within.saturating_sub(started.elapsed());
-            match self.propose_with_digest(&key, digest, commands.clone(), remaining).await {
-                Err(ProposeError::NotAccepted(NotAccepted::KeyReused)) => {}
-                result => return result,
-            }
-        }
-        Err(NotAccepted::KeyReused.into())
-    }
-
-    async fn propose_with_digest(
-        &self,
-        key: &IdempotencyKey,
         digest: u64,
         commands: Vec<LogCommand>,
         within: Duration,

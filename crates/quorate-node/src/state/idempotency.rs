@@ -35,6 +35,9 @@ const REMOVALS_MAX: usize = 256;
 /// One client can hold this many times what is still free: alone, three quarters of a limit.
 const SHARE_FACTOR: usize = 3;
 
+/// The bits of a digest that cover all fields in every cluster version.
+const EXACT_HALF: u64 = 0xffff_ffff;
+
 /// The first byte of the table's rows in the Raft metadata. An earlier version would take their keys for damage. They sort last, so it
 /// first reads an ordinary row, and reports its newer format. The row with only this byte holds the number of the others.
 pub(crate) const ROW_PREFIX: u8 = 0xff;
@@ -158,7 +161,7 @@ impl IdempotencyTable {
     pub(crate) fn stored_reply(&self, request: &KeyedRequest, now: Time) -> Option<ApplyReply> {
         let first =
             self.0.as_ref()?.by_key.get(&request.key).filter(|it| it.applied.0 >= oldest_kept(now))?;
-        Some(if first.request.digest == request.digest { first.reply.clone() } else { ApplyReply::KeyReused })
+        Some(if request.repeats(&first.request) { first.reply.clone() } else { ApplyReply::KeyReused })
     }
 
     /// Calls `apply`, unless the command has a key that is known, or for which there is no space.
@@ -177,7 +180,7 @@ impl IdempotencyTable {
             table.by_key.get(&request.key).is_some_and(|first| first.applied.0 < oldest_kept(now));
         table.expire(now, if is_expired { usize::MAX } else { REMOVALS_MAX });
         if let Some(first) = table.by_key.get(&request.key) {
-            let is_same = first.request.digest == request.digest;
+            let is_same = request.repeats(&first.request);
             return Ok(if is_same { first.reply.clone() } else { ApplyReply::KeyReused }.into());
         }
         let (own, all) = table.unexpired(request.key.client, now);
@@ -298,7 +301,7 @@ impl KeyIndexes {
     }
 }
 
-/// The [digests](KeyedRequest::digest) that the first copy of a request may have stored.
+/// The two parts of a [digest](KeyedRequest::digest).
 #[derive(Clone, Copy)]
 pub(crate) struct RequestDigests {
     /// Covers all fields in their order. The only digest up to cluster version 4.
@@ -320,14 +323,20 @@ impl RequestDigests {
         Ok(Self { exact, by_name })
     }
 
-    /// The digests to propose, each after [`ApplyReply::KeyReused`] for the one before. A new key stores the first. The second matches a
-    /// key that was used on the other side of a raise of the cluster version.
-    pub(crate) fn in_order(self, version: ClusterVersion) -> Vec<u64> {
+    /// The digest for the envelope. From cluster version 5 on, it has one half of each.
+    pub(crate) fn for_cluster(self, version: ClusterVersion) -> u64 {
         match self.by_name {
-            None => vec![self.exact],
-            Some(by_name) if version >= ClusterVersion::V5 => vec![by_name, self.exact],
-            Some(by_name) => vec![self.exact, by_name],
+            Some(by_name) if version >= ClusterVersion::V5 => by_name & !EXACT_HALF | self.exact & EXACT_HALF,
+            _ => self.exact,
         }
+    }
+}
+
+impl KeyedRequest {
+    /// One equal half suffices. An added field changes the exact half, and a new default of an old field changes the other.
+    fn repeats(&self, first: &Self) -> bool {
+        let difference = self.digest ^ first.digest;
+        difference & EXACT_HALF == 0 || difference & !EXACT_HALF == 0
     }
 }
 
