@@ -119,6 +119,16 @@ impl Outline {
         keys.filter(|row| ours.get(&row.id.0) != theirs.get(&row.id.0)).map(|row| row.parent).collect()
     }
 
+    /// The paths at which this outline has a field that is not empty, and that `written` lacks.
+    pub(crate) fn with_gained_values(&self, written: &Self) -> BTreeSet<PathId> {
+        let known = written.by_id();
+        self.rows
+            .iter()
+            .filter(|row| row.filled > 0 && !known.contains_key(&row.id))
+            .map(|row| row.parent)
+            .collect()
+    }
+
     fn by_id(&self) -> BTreeMap<PathId, &Row> {
         self.rows.iter().map(|row| (row.id, row)).collect()
     }

@@ -29,6 +29,8 @@ static ARE_TRIALS_ALLOWED: AtomicBool = AtomicBool::new(cfg!(panic = "unwind"));
 /// - With `panic = "abort"`, pass `true` if no `Deserialize` of your state and commands can panic.
 ///
 /// Without trials, a field counts as its default if it is `None`, `false`, zero or empty. So give new fields such a default.
+///
+/// In any case, a command or a response is also decoded without some of its fields, as an older client could send it.
 pub fn allow_trials(is_allowed: bool) {
     ARE_TRIALS_ALLOWED.store(is_allowed, Ordering::Relaxed);
 }
@@ -170,7 +172,11 @@ impl StateHeader {
         let mut trials = Trials::new(&self.sample, recode);
         let outline = outliner.finish().0;
         // A flattened map collects the fields that its struct does not know.
-        let collecting = outline.with_other_keys(&self.outline);
+        let mut collecting = outline.with_other_keys(&self.outline);
+        if !are_trials_allowed() {
+            // A mark then only says that the field is empty. If `enabled: false` is renamed, it comes back as its default `true`.
+            collecting.extend(outline.with_gained_values(&self.outline));
+        }
         Ok(self.outline.judge(&outline, &mut |index, written, read, outer| {
             let Some(sampled) = self.sampled.get(index) else { return Verdict::Differs };
             let is_partial = outer == Verdict::Partial;

@@ -36,3 +36,21 @@ fn a_loss_is_found_without_decoding_any_copy() -> Result<(), quorate_codec::Erro
     assert_eq!(DECODED.load(Ordering::Relaxed), 0);
     Ok(())
 }
+
+#[test]
+fn a_renamed_empty_field_does_not_take_another_default() -> Result<(), quorate_codec::Error> {
+    #[derive(Serialize, Deserialize)]
+    struct Switch {
+        enabled: bool,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Renamed {
+        is_enabled: bool,
+    }
+    allow_trials(false);
+    assert_eq!(
+        StateHeader::of(&Switch { enabled: false })?.lost(&Renamed { is_enabled: true })?,
+        ["enabled"]
+    );
+    Ok(())
+}
