@@ -81,3 +81,16 @@ async fn a_command_by_position_without_an_example_pins_its_program() {
     let refusal = assert_refused(place.builder(1).start(other()).await, "too large to keep as an example");
     place.builder(1).accept_command_type(code_in(&refusal)).start(other()).await.unwrap();
 }
+
+#[test]
+fn swapped_fields_with_deep_values_are_not_misread_by_position() {
+    type Deep = Vec<Vec<Vec<Vec<[[[[[u8; 1]; 1]; 1]; 1]; 1]>>>>;
+    types! {
+        struct Old { fee: Deep, debit: Deep, credit: Deep }
+        struct New { fee: Deep, credit: Deep, debit: Deep }
+    }
+    let deep = |cents| vec![vec![vec![vec![[[[[[cents]]]]]]]]];
+    let mut cluster = TestCluster::start(1, 1, Count::<Old, 1>::new);
+    cluster.propose(Old { fee: deep(1), debit: deep(2), credit: deep(3) }).unwrap();
+    assert_refused(cluster.deploy(Count::<New, 1>::new).try_restart(1), "has it at another one");
+}

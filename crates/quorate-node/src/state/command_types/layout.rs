@@ -9,10 +9,15 @@ use serde::{Deserialize, Serialize, Serializer, ser};
 
 use crate::state::command::{Encoding, LogCommand, unpanicked};
 
+/// The number of last steps of which a hash has enough bits to tell them from others.
+const COVERED_STEPS: usize = 5;
+
 /// The paths to the innermost parts of a value, by a hash of their last steps. So a recursive type has a limited number of them.
 #[derive(Debug, Default)]
 pub struct ValueLayout {
     pub(super) paths: BTreeMap<u64, Vec<Step>>,
+    /// The beginnings of longer paths, which those hashes do not cover, each by the same kind of hash.
+    pub(super) beginnings: BTreeMap<u64, Vec<Step>>,
     open: Vec<(Step, u64)>,
     is_innermost: bool,
 }
@@ -72,9 +77,10 @@ impl ValueLayout {
 
     /// Whether this has each position of `other`. A list with elements covers an empty one, and `Some` covers `None`.
     pub(super) fn covers(&self, other: &Self) -> bool {
-        other.paths.iter().all(|(hash, path)| {
-            self.paths.contains_key(hash) || self.paths.values().any(|own| own.starts_with(path))
-        })
+        other.beginnings.keys().all(|hash| self.beginnings.contains_key(hash))
+            && other.paths.iter().all(|(hash, path)| {
+                self.paths.contains_key(hash) || self.paths.values().any(|own| own.starts_with(path))
+            })
     }
 }
 
@@ -114,6 +120,11 @@ impl Observer for ValueLayout {
         };
         self.open.push((step, self.open.last().map_or(0, |(_, outer)| outer << 8) ^ hash));
         self.is_innermost = true;
+
+        let (beginning, _) = self.open.split_at(self.open.len().saturating_sub(COVERED_STEPS));
+        if let Some((_, hash)) = beginning.last() {
+            self.beginnings.entry(!hash).or_insert_with(|| beginning.iter().map(|(step, _)| *step).collect());
+        }
     }
 
     fn leave(&mut self) {
