@@ -3,9 +3,9 @@
 //! While the members run different programs, one member of each other program reads the real command first. Its names would not tell
 //! enough: a new `untagged` variant may have only known fields, and a numeric variant is only another number.
 //!
-//! A program is *absent* if none of its members answers the [exchange of records](super::type_exchange). A command by name passes
-//! without that program, if the other members are a quorum. When a member returns, it reads the command whole, or stops and asks for its
-//! upgrade. A command by position could be misread without an error, so its first use needs each program.
+//! A program is *absent* if none of its members has answered the [exchange of records](super::type_exchange) for an election timeout.
+//! A command by name passes without that program, if a quorum of the other members responds. When a member returns, it reads the command
+//! whole, or stops and asks for its upgrade. A command by position could be misread without an error, so its first use needs each program.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, select_ok, try_join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::api::error::{NotAccepted, ProposeError, is_lack_of_space};
@@ -61,22 +62,24 @@ impl ReaderCheck<'_> {
     /// Returns the verdict on each command.
     pub(crate) async fn run(&self, within: Duration) -> Vec<Result<(), ProposeError>> {
         let deadline = Instant::now() + within.min(WAIT_MAX);
-        let mut answers = None;
+        let mut error = ProposeError::Overloaded { retry_after: RETRY_AFTER };
         let until_quorum = async {
-            while !self.is_decided(answers.insert(self.ask_programs(deadline).await)) {
+            loop {
+                let answers = self.ask_programs(deadline).await;
+                if !answers.absent.is_empty() {
+                    error = NotAccepted::NoLeader { waited: within }.into();
+                }
+                if !answers.is_outdated
+                    && (answers.absent.is_empty() || self.quorum_responds(&answers.absent).await)
+                {
+                    return answers;
+                }
                 sleep(self.local.timeouts().heartbeat).await;
             }
         };
-        // After a timeout, the last answers tell whether members are absent, or only slow.
-        drop(timeout_at(deadline, until_quorum).await);
-        let Some(answers) = answers.filter(|answers| !answers.is_outdated) else {
-            return vec![Err(ProposeError::Overloaded { retry_after: RETRY_AFTER }); self.commands.len()];
+        let Ok(answers) = timeout_at(deadline, until_quorum).await else {
+            return vec![Err(error); self.commands.len()];
         };
-
-        if !self.is_decided(&answers) {
-            // This node reaches no quorum, whatever the commands are.
-            return vec![Err(NotAccepted::NoLeader { waited: within }.into()); self.commands.len()];
-        }
 
         let mut verdicts = Vec::new();
         for (position, command) in self.commands.iter().enumerate() {
@@ -85,8 +88,26 @@ impl ReaderCheck<'_> {
         verdicts
     }
 
-    fn is_decided(&self, answers: &ProgramAnswers) -> bool {
-        !answers.is_outdated && (answers.absent.is_empty() || (self.has_quorum_without)(&answers.absent))
+    /// Whether a quorum runs without the `absent` members. Otherwise the command would need one of them to be committed. That member
+    /// would then stop at it, and leave the cluster without a quorum.
+    async fn quorum_responds(&self, absent: &BTreeSet<NodeId>) -> bool {
+        let membership = self.local.metrics().membership_config;
+        let within = self.local.timeouts().election_max;
+        let mut missing = absent.clone();
+        let mut calls = FuturesUnordered::new();
+        for (id, member) in membership.nodes() {
+            if *id != self.local.id() && missing.insert(*id) {
+                calls.push(async move { self.peers.version_of((*id, member), within).await.map(|_| *id) });
+            }
+        }
+        while !(self.has_quorum_without)(&missing) {
+            match calls.next().await {
+                Some(Ok(id)) => _ = missing.remove(&id),
+                Some(Err(_)) => {}
+                None => return false,
+            }
+        }
+        true
     }
 
     async fn judge(
@@ -180,7 +201,9 @@ impl ReaderCheck<'_> {
     ) -> Result<(NodeId, Readings), ()> {
         let (id, _) = to;
         let heartbeat = self.local.timeouts().heartbeat;
-        let is_silent = || self.types.silent.lock().contains(&id);
+        let silence_min = self.local.timeouts().election_min;
+        let is_silent =
+            || self.types.silent.lock().get(&id).is_some_and(|since| since.elapsed() >= silence_min);
         let mut answer = pin!(async {
             loop {
                 match self.call(to, request, deadline.saturating_duration_since(Instant::now())).await {

@@ -94,3 +94,17 @@ fn swapped_fields_with_deep_values_are_not_misread_by_position() {
     cluster.propose(Old { fee: deep(1), debit: deep(2), credit: deep(3) }).unwrap();
     assert_refused(cluster.deploy(Count::<New, 1>::new).try_restart(1), "has it at another one");
 }
+
+#[test]
+fn a_member_that_is_down_is_no_part_of_the_quorum_of_readers() {
+    let mut cluster = TestCluster::start(1, 3, Count::<First>::new).deploy(Count::<Extended>::new);
+    cluster.restart(1);
+    cluster.restart(2);
+    cluster.run(1, async |node| node.transfer_leader(1).await).unwrap();
+    cluster.halt(3);
+    cluster.propose_on(1, Extended::Add(1)).unwrap();
+    cluster.kill(2);
+    assert_refused(cluster.propose_on(1, Extended::Mul(1)), "not accepted");
+    cluster.resume(3);
+    assert_eq!(cluster.propose_on(1, Extended::Add(1)), Ok(2));
+}
