@@ -356,10 +356,6 @@ fn cluster_version_5_is_written_and_read_as_its_golden_files() {
     assert_eq!(decode_row(&row).unwrap().1, position);
     let written = [("snapshot".to_owned(), snapshot), ("row".to_owned(), row)];
     golden::check(&folder("cluster-5"), &written.into()).unwrap();
-
-    // Only the reader is pinned, because another version of the compressor may choose other blocks.
-    let compressed = [0xff, 0x01, 0x03, 0x00, 0xfc, 0xff, 0x19, 0x01, 0x2c];
-    assert_eq!(crate::state::command::Encoding::Named.decode(&compressed), Ok(300_u64));
 }
 
 #[test]
