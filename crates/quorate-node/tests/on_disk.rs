@@ -374,15 +374,18 @@ fn open(dir: &Path) -> Result<Book, Failed> {
 /// The state on disk would lose a field of the snapshot, or fails at the command that follows it.
 #[tokio::test(crate = "world")]
 async fn a_move_to_disk_that_fails_leaves_the_state_in_memory() {
-    async fn fails_with<S: StateMachine<Command = String> + Default>(cause: &str) {
+    async fn fails_with<S: StateMachine<Command = String> + Default>(word: &str, cause: &str) {
         let place = Place::new();
         let node = place.builder(1).bootstrap().start(S::default()).await.unwrap();
         node.propose_many(vec!["twice".to_owned(); 2]).await;
         node.snapshot().await.unwrap();
-        assert!(node.propose("fail".to_owned()).await.is_ok());
+        assert!(node.propose(word.to_owned()).await.is_ok());
         node.shutdown().await;
 
-        let error = place.builder(1).start_on_disk(|dir| Book::open(dir, &Arc::default())).await.unwrap_err();
+        let open = |dir: &Path| {
+            Book::open(dir, &Arc::default()).inspect(|book| book.is_rotten.store(true, Ordering::Relaxed))
+        };
+        let error = place.builder(1).start_on_disk(open).await.unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");
         assert!(!has_state_on_disk(place.dir(1)));
         let node = place.builder(1).start(S::default()).await.unwrap();
@@ -400,6 +403,7 @@ async fn a_move_to_disk_that_fails_leaves_the_state_in_memory() {
             self.0.push(word);
         }
     }
-    fails_with::<List>("decoding loses").await;
-    fails_with::<Words>("asked to fail").await;
+    fails_with::<List>("word", "decoding loses").await;
+    fails_with::<Words>("fail", "asked to fail").await;
+    fails_with::<Words>("rotten", "a rotten page").await;
 }

@@ -35,17 +35,16 @@ use crate::state::on_disk::StoreFactory;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated::ReplicatedState;
 use crate::state::serde_snapshot::UNREADABLE;
-use crate::state::snapshots::NodeSnapshots;
 use crate::storage::audit_files::{CHECKSUMS, DIVERGED};
+use crate::storage::conversion::Conversion;
 use crate::storage::folders::FOLDERS;
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::incarnations::Incarnations;
-use crate::storage::log::unwritten;
 use crate::storage::open::NodeStorage;
 use crate::storage::quarantine::RepairMarker;
 use crate::storage::skip::skip;
 use crate::storage::time_file::TimeRecord;
-use crate::storage::{conversion, join_file, log_only};
+use crate::storage::{join_file, log_only};
 use quorate_host::probe::Probes;
 use quorate_host::{Host, file_system};
 
@@ -119,7 +118,8 @@ pub(crate) async fn open(
     let mut storage =
         when_free(options, |options| NodeStorage::open(options, identity.clone(), machines.clone())).await?;
     skip(&options.skipped, &identity, &mut storage).await?;
-    let NodeStorage { replicated, mut log, snapshots, space, is_converting, .. } = storage;
+    let conversion = Conversion::of(&storage, &identity)?;
+    let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
     prepare_state(options, &identity, &replicated).await;
     snapshots.node.get_or_init(|| (Arc::downgrade(&replicated), options.timeouts.election_max));
     attach_types(&replicated, types)?;
@@ -151,8 +151,8 @@ pub(crate) async fn open(
         NodeApplier::new(replicated.clone(), snapshots.clone()),
     );
     let raft = raft.await.map_err(|error| replicated.start_error(&error))?;
-    if is_converting {
-        finish_conversion(options, &identity, &replicated, &snapshots).await?;
+    if let Some(conversion) = conversion {
+        conversion.finish_after_replay(&options.data_dir, &lifecycle).await?;
     }
     raft.runtime_config().failover(Failover::WithoutLease);
     // With this term, the roster can tell whether a leader was elected since the start.
@@ -210,17 +210,6 @@ fn attach_types(state: &ReplicatedState, types: Option<Arc<CommandTypes>>) -> Re
     types.check_keys(&state.position().extras.keys)?;
     state.set_command_types(types);
     Ok(())
-}
-
-async fn finish_conversion(
-    options: &Builder,
-    identity: &Arc<DirectoryIdentity>,
-    state: &Arc<ReplicatedState>,
-    snapshots: &Arc<NodeSnapshots>,
-) -> Result<(), StartError> {
-    let (identity, state, snapshots) = (identity.clone(), state.clone(), snapshots.clone());
-    let finished = Host::default().blocking(move || conversion::finish(&identity, &state, &snapshots)).await;
-    finished.and_then(|finished| finished).map_err(|error| unwritten(&options.data_dir, &error))
 }
 
 async fn time_record(options: &Builder) -> Option<TimeRecord> {

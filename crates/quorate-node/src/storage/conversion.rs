@@ -1,22 +1,27 @@
-//! Moves a state from memory to disk, at the first start of a program with a state on disk. Functions block.
+//! Moves a state from memory to disk, at the first start of a program with a state on disk.
 //!
 //! The new store gets its marker only after it has read the snapshot and replayed the log. Until then, the snapshots stay. So after an
 //! error or a crash, the former program starts as before.
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use quorate::sessions::Sessions;
+use quorate_host::Host;
 
 use crate::api::error::{StartError, is_lack_of_space};
+use crate::lifecycle::Lifecycle;
 use crate::state::on_disk::{Prepared, StoreLocation};
 use crate::state::raft_types::{AppliedPosition, NodeConfig};
 use crate::state::replicated::ReplicatedState;
 use crate::state::snapshots::NodeSnapshots;
 use crate::storage::identity::DirectoryIdentity;
+use crate::storage::log::{unusable, unwritten};
+use crate::storage::open::NodeStorage;
 use crate::storage::state_folders::STATE;
 
-/// Reads the newest snapshot into a store without a marker, which is removed when it is dropped.
+/// Reads the newest snapshot into a store without a marker, which is removed when it is dropped. Blocks.
 pub(crate) fn begin(
     data_dir: &Path,
     location: &StoreLocation,
@@ -32,22 +37,74 @@ pub(crate) fn begin(
     };
     convert().map_err(|error: io::Error| match is_lack_of_space(&error) {
         true => StartError::NoSpace { path: data_dir.join(STATE) },
-        false => StartError::Storage {
-            cause: format!("the move of the state to disk has failed, and has changed nothing: {error}"),
-        },
+        false => failed(&error.to_string()),
     })
 }
 
-/// Makes the store the state of the directory, and removes the snapshots.
-pub(crate) fn finish(
-    identity: &DirectoryIdentity,
-    state: &ReplicatedState,
-    snapshots: &NodeSnapshots,
-) -> io::Result<()> {
-    if let Some(on_disk) = &state.on_disk {
-        on_disk.sync(&state.position())?;
+/// A store that has read the snapshot, and has no marker yet.
+pub(crate) struct Conversion {
+    identity: Arc<DirectoryIdentity>,
+    state: Arc<ReplicatedState>,
+    snapshots: Arc<NodeSnapshots>,
+    /// The last index of the log at the start.
+    last_index: Option<u64>,
+}
+
+impl Conversion {
+    /// `None` at any other start.
+    pub(crate) fn of(
+        storage: &NodeStorage,
+        identity: &Arc<DirectoryIdentity>,
+    ) -> Result<Option<Self>, StartError> {
+        if !storage.is_converting {
+            return Ok(None);
+        }
+        let bounds = storage.log.log().bounds().map_err(|error| unusable(&error))?;
+        Ok(Some(Self {
+            identity: identity.clone(),
+            state: storage.replicated.clone(),
+            snapshots: storage.snapshots.clone(),
+            last_index: bounds.entries.map(|(_, last)| last),
+        }))
     }
-    // Before the snapshots go, or a start after a crash would miss them.
-    identity.mark_parts()?;
-    snapshots.clear()
+
+    /// The library has applied the entries that it knows to be committed. After a crash, the last ones need a leader first. The
+    /// conversion then ends in the background.
+    pub(crate) async fn finish_after_replay(
+        self,
+        data_dir: &Path,
+        lifecycle: &Lifecycle,
+    ) -> Result<(), StartError> {
+        if let Some(damage) = self.state.damage() {
+            return Err(failed(damage.cause().unwrap_or_default()));
+        }
+        let Some(last) = self.last_index.filter(|last| self.state.applied() < Some(*last)) else {
+            return self.finish().await.map_err(|error| unwritten(data_dir, &error));
+        };
+        lifecycle.spawn(async move {
+            self.state.wait_applied_index(last).await;
+            if let Err(error) = self.finish().await {
+                tracing::warn!(%error, "cannot finish the move of the state to disk; the next start does");
+            }
+        });
+        Ok(())
+    }
+
+    /// Makes the store the state of the directory, and removes the snapshots.
+    async fn finish(self) -> io::Result<()> {
+        let finish = move || {
+            if let Some(on_disk) = &self.state.on_disk {
+                on_disk.sync(&self.state.position())?;
+            }
+            self.identity.mark_parts()?;
+            self.snapshots.clear()
+        };
+        Host::default().blocking(finish).await?
+    }
+}
+
+fn failed(cause: &str) -> StartError {
+    StartError::Storage {
+        cause: format!("the move of the state to disk has failed, and has changed nothing: {cause}"),
+    }
 }

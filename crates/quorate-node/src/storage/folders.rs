@@ -111,7 +111,13 @@ pub(crate) fn check(
         }
         tracing::warn!(dir = %state.display(), "the folder of the state is empty; filling it again");
     }
-    if found.is_some_and(|found| found.snapshots) && !removed.contains(&SNAPSHOTS) && !holds_snapshot(dir)? {
+    // A move to disk may have replaced the snapshots since the last start.
+    let has_state = state_folders::exists(dir).is_ok_and(|exists| exists);
+    if found.is_some_and(|found| found.snapshots)
+        && !has_state
+        && !removed.contains(&SNAPSHOTS)
+        && !holds_snapshot(dir)?
+    {
         return Err(missing(&dir.join(SNAPSHOTS), "holds no snapshot, and there was one"));
     }
     Ok(removed)

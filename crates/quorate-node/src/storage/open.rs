@@ -45,7 +45,7 @@ pub(crate) struct NodeStorage {
     pub(crate) space: Arc<Space>,
     /// Whether no other voter was known when the node ran last.
     pub(crate) is_only_voter: bool,
-    /// Whether the state is on disk for the first time, until [`conversion::finish`].
+    /// Whether the state is on disk for the first time, until its [`conversion`] ends.
     pub(crate) is_converting: bool,
 }
 
