@@ -221,7 +221,10 @@ async fn a_backup_restores_state_and_keys<S: Ledger>(old: Member<S>) {
     let receipt = old.propose(Way::Http, Some("key"), rows.clone()).await.unwrap();
     let books = old.books(Way::Handle).await.unwrap();
     old.ok(&format!("backup --to {dir}/monday")).await;
-    old.propose(Way::Handle, None, small).await.unwrap();
+    // In a fleet, the next backup differs only by a further group.
+    if groups == Groups::One {
+        old.propose(Way::Handle, None, small).await.unwrap();
+    }
 
     let new = match groups {
         Groups::One => {

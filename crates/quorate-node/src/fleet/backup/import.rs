@@ -275,7 +275,7 @@ impl SpooledParts {
             groups.push((group, all.split_range(size).map_err(failed)?.with_prefix(extras.clone())));
         }
         groups.sort_by_key(|(group, _)| group.id);
-        let origin = Origin { cluster_id, is_stale: false, time_and_date };
+        let origin = Origin { cluster_id, catalog_index: index, is_stale: false, time_and_date };
         Ok(DividedBackup { digest, origin, metadata: old.metadata.bytes, groups })
     }
 }

@@ -66,6 +66,9 @@ pub struct Restored {
 #[doc(hidden)]
 pub struct Origin {
     pub cluster_id: ClusterId,
+    /// The index of the catalog, which tells apart backups with other groups.
+    #[serde(default)]
+    pub catalog_index: u64,
     /// Whether a recovery wrote it.
     pub is_stale: bool,
     /// The cluster's time, if it uses one, and the date at that time.
@@ -239,7 +242,8 @@ impl Fleet<()> {
         EncodedState(state): EncodedState,
     ) -> Result<Restored, GroupError> {
         // A recovery continues the group that it was taken from, and so keeps its source.
-        let parts = [origin.cluster_id.0 as u64, saved.id, saved.generation, saved.index];
+        let parts =
+            [origin.cluster_id.0 as u64, origin.catalog_index, saved.id, saved.generation, saved.index];
         let source = (!origin.is_stale).then(|| parts.into_iter().fold(2, mix));
         self.restore_from(origin, source, saved, state).await
     }
@@ -481,6 +485,7 @@ impl SavedGroups {
             let decoders = [decoder, Decoder::open(&path, file)?.0];
             let origin = Origin {
                 cluster_id: head.cluster_id,
+                catalog_index: head.index,
                 is_stale: head.is_stale,
                 time_and_date: head.time_and_date,
             };
