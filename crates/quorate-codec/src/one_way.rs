@@ -20,7 +20,7 @@
 //!
 //! - What a type reads and then discards: an unknown variant with `serde(other)`, a repeated map key or set element, a conversion in
 //!   `serde(from)` or in a handwritten `Deserialize`. A flattened map takes a new field as an entry.
-//! - Rounding to `f64`, of an integer or a long decimal.
+//! - Rounding to `f64`, of an integer or a long decimal. `serde_json::Value` reads an infinite number as null.
 //! - A field that only a failed attempt reads: an earlier `untagged` variant, or a flattened `Option` that becomes `None`.
 //!   Also rounding, if another `untagged` variant reads the number as another type.
 //! - Buffered parts without a trial. The first part at each path gets one, for the outermost 256 paths. Further parts at a path get up

@@ -157,7 +157,7 @@ impl<S: StateMachine> Node<S> {
     /// Reads the current state of this node, which may lack commands that other nodes have acknowledged.
     ///
     /// Never waits for the network, and works without a leader. Keep `read` short: commands wait for it. With a state on
-    /// disk, the calling thread waits for the present transaction.
+    /// disk, the calling thread waits for the present transaction. Do not call this within another read: that can deadlock.
     pub fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> T {
         let _no_transaction = S::IS_ON_DISK.then(|| self.state.transactions.read_blocking());
         read(&self.state.read())

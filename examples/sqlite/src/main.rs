@@ -25,7 +25,7 @@ async fn main() -> anyhow::Result<()> {
     for line in std::io::stdin().lines() {
         let line = line?;
         if line.trim_start().to_ascii_uppercase().starts_with("SELECT") {
-            // Waits until this node has everything that was acknowledged, and then reads here.
+            // Waits until this node has everything that was acknowledged, and then reads here. SQLite gives one statement one state.
             let database = node.read(Disk::clone).await?;
             let rows = tokio::task::spawn_blocking(move || database.query(&line)).await?;
             match rows {

@@ -119,7 +119,7 @@ impl fmt::Display for Divergence {
         if self.kind == DivergenceKind::State {
             f.write_str(
                 ". A state on disk, or with its own snapshot format, is compared by its bytes. After an upgrade, only the bytes may \
-                 differ, for example by a new field with its default. No data is lost then: see Quorate's \
+                 differ, for example by a new field with its default. To tell that from a real difference, see Quorate's \
                  docs/how-to/divergence.md#only-the-bytes-differ",
             )?;
         }

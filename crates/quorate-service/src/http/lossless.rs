@@ -19,6 +19,8 @@ use crate::command_body::{self, NAMED};
 ///
 /// With `Json`, a node that is not upgraded yet would drop the new field of a newer client, and report success.
 ///
+/// The check serializes the value again, so a field with `skip_serializing` counts as lost. A number in JSON may be rounded to a float.
+///
 /// ```
 /// use quorate_service::Lossless;
 ///

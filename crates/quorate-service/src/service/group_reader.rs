@@ -10,7 +10,7 @@ use quorate_node::fleet::{Fleet, GroupId};
 use quorate_node::{Disk, DiskStateMachine, Failed, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
 use super::reads::{QueryRead, ReadHandler, ReadHandlers, StateRead, query_handler, view_handler};
 use super::relay::{GroupReads, RelayShare, SERVICE_CHANNEL};
@@ -19,7 +19,8 @@ use crate::read_body::ReadBody;
 
 /// Reads any group on any node, for your own routes. [`Group::read`](quorate_node::fleet::Group::read) needs a replica on its node.
 ///
-/// Start one on each node, and keep it: it also answers the other nodes, until its last clone is dropped.
+/// Start one on each node, and keep it: it also answers the other nodes, until its last clone is dropped. Between nodes, a query
+/// has at most 64 KiB, and an answer 4 MiB.
 ///
 /// ```
 /// # use quorate_node::{StateMachine, fleet::Fleet};
@@ -41,6 +42,8 @@ use crate::read_body::ReadBody;
 pub struct GroupReader<S, Q, A> {
     reads: Arc<GroupReads<S>>,
     server: Arc<JoinSet<()>>,
+    /// The task of `server`. It ends if another reader takes the channel.
+    task: AbortHandle,
     types: PhantomData<fn(Q) -> A>,
 }
 
@@ -84,6 +87,12 @@ where
         let (answered, _) = self.reads.answer((group, RelayShare::Group(group)), read, Duration::MAX).await;
 
         let answer = answered?;
+        if self.task.is_finished() && self.reads.fleet.node().stop_reason().is_none() {
+            // Other nodes would answer with the function of that reader.
+            return Err(ApiError::failed(
+                "another `GroupReader` has taken the channel of this one; give each its own",
+            ));
+        }
         let value = answer.body.decode_answer(UnknownFields::IfEmpty).map_err(|error| {
             ApiError::unavailable(
                 "too_new",
@@ -98,8 +107,9 @@ where
         let handlers = ReadHandlers { query: Some(handler), feed: None };
         let reads = Arc::new(GroupReads::on_channel(fleet, channel, handlers));
         let served = reads.clone();
-        let server = JoinSet::from_iter([async move { served.serve().await }]);
-        Self { reads, server: Arc::new(server), types: PhantomData }
+        let mut server = JoinSet::new();
+        let task = server.spawn(async move { served.serve().await });
+        Self { reads, server: Arc::new(server), task, types: PhantomData }
     }
 }
 
@@ -121,7 +131,12 @@ where
 
 impl<S, Q, A> Clone for GroupReader<S, Q, A> {
     fn clone(&self) -> Self {
-        Self { reads: self.reads.clone(), server: self.server.clone(), types: PhantomData }
+        Self {
+            reads: self.reads.clone(),
+            server: self.server.clone(),
+            task: self.task.clone(),
+            types: PhantomData,
+        }
     }
 }
 
