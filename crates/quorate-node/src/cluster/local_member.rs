@@ -1,7 +1,7 @@
 //! This node as a member of the main group: its identity, its `Raft` handle, its replicated state and its timeouts. The other
 //! components of the [main group](crate::main_group) share it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -34,6 +34,8 @@ pub(crate) struct LocalMember {
     pub(super) type_check_deadline: OnceLock<Instant>,
     /// Why the last command was rejected for its names. A repetition is not logged.
     pub(super) last_refusal: Mutex<Option<String>>,
+    /// The members with which the last exchange of command types has failed, and since when all exchanges have.
+    pub(super) silent: Mutex<BTreeMap<NodeId, Instant>>,
     /// The members whose last response showed an unsupported release.
     pub(super) unsupported: Mutex<BTreeSet<NodeId>>,
 }
@@ -58,6 +60,7 @@ impl LocalMember {
             fleet,
             type_check_deadline: OnceLock::new(),
             last_refusal: Mutex::default(),
+            silent: Mutex::default(),
             unsupported: Mutex::default(),
         }
     }

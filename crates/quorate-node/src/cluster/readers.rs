@@ -203,7 +203,7 @@ impl ReaderCheck<'_> {
         let heartbeat = self.local.timeouts().heartbeat;
         let silence_min = self.local.timeouts().election_min;
         let is_silent =
-            || self.types.silent.lock().get(&id).is_some_and(|since| since.elapsed() >= silence_min);
+            || self.local.silent.lock().get(&id).is_some_and(|since| since.elapsed() >= silence_min);
         let mut answer = pin!(async {
             loop {
                 match self.call(to, request, deadline.saturating_duration_since(Instant::now())).await {
@@ -238,6 +238,7 @@ impl ReaderCheck<'_> {
         if answers.len() != self.commands.len() {
             return Err(PeerCallError::Unexpected);
         }
+        self.local.silent.lock().remove(&to.0);
         Ok(answers.into_iter().map(|answer| self.types.hear_probe(to.0, answer)).collect())
     }
 

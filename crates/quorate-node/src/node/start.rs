@@ -120,9 +120,8 @@ pub(crate) async fn open(
     skip(&options.skipped, &identity, &mut storage).await?;
     let conversion = Conversion::of(&storage, &identity)?;
     let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
-    prepare_state(options, &identity, &replicated).await;
+    prepare_state(options, &identity, &replicated, types).await?;
     snapshots.node.get_or_init(|| (Arc::downgrade(&replicated), options.timeouts.election_max));
-    attach_types(&replicated, types)?;
 
     // The roster notes handshakes with foreign nodes in `reports`, and the incarnations of other members in `starts`.
     let (lifecycle, reports) = (Lifecycle::default(), Arc::new(ForeignHandshakes::default()));
@@ -190,7 +189,12 @@ tokio::task_local! {
 }
 
 /// Gives the state its options, and what the last run has left for comparisons. This must precede the replay of the log.
-async fn prepare_state(options: &Builder, identity: &DirectoryIdentity, state: &ReplicatedState) {
+async fn prepare_state(
+    options: &Builder,
+    identity: &DirectoryIdentity,
+    state: &ReplicatedState,
+    types: Option<Arc<CommandTypes>>,
+) -> Result<(), StopReason> {
     state.set_may_block(options.state_may_block);
     let (dir, cluster) = (options.data_dir.clone(), identity.cluster_id());
     let read = move || (CHECKSUMS.read(&dir, cluster).remove(&MAIN), DIVERGED.read(&dir, cluster));
@@ -202,9 +206,7 @@ async fn prepare_state(options: &Builder, identity: &DirectoryIdentity, state: &
     }
     #[cfg(feature = "testing")]
     drop(OBSERVER.try_with(|observer| state.audit().observer.set(observer.clone())));
-}
 
-fn attach_types(state: &ReplicatedState, types: Option<Arc<CommandTypes>>) -> Result<(), StopReason> {
     let Some(types) = types else { return Ok(()) };
     // A state on disk has loaded its keys already.
     types.check_keys(&state.position().extras.keys)?;
