@@ -119,14 +119,10 @@ impl Outline {
         keys.filter(|row| ours.get(&row.id.0) != theirs.get(&row.id.0)).map(|row| row.parent).collect()
     }
 
-    /// The paths at which this outline has a field that is not empty, and that `written` lacks.
-    pub(crate) fn with_gained_values(&self, written: &Self) -> BTreeSet<PathId> {
+    /// Whether this outline has a path that `written` lacks.
+    pub(crate) fn has_gained(&self, written: &Self) -> bool {
         let known = written.by_id();
-        self.rows
-            .iter()
-            .filter(|row| row.filled > 0 && !known.contains_key(&row.id))
-            .map(|row| row.parent)
-            .collect()
+        self.rows.iter().any(|row| !known.contains_key(&row.id))
     }
 
     fn by_id(&self) -> BTreeMap<PathId, &Row> {

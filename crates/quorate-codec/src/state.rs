@@ -172,11 +172,9 @@ impl StateHeader {
         let mut trials = Trials::new(&self.sample, recode);
         let outline = outliner.finish().0;
         // A flattened map collects the fields that its struct does not know.
-        let mut collecting = outline.with_other_keys(&self.outline);
-        if !are_trials_allowed() {
-            // A mark then only says that the field is empty. If `enabled: false` is renamed, it comes back as its default `true`.
-            collecting.extend(outline.with_gained_values(&self.outline));
-        }
+        let collecting = outline.with_other_keys(&self.outline);
+        // Without trials, a mark only says that the field is empty. If `enabled: false` is renamed, it comes back as its default `true`.
+        let may_be_renamed = !are_trials_allowed() && outline.has_gained(&self.outline);
         Ok(self.outline.judge(&outline, &mut |index, written, read, outer| {
             let Some(sampled) = self.sampled.get(index) else { return Verdict::Differs };
             let is_partial = outer == Verdict::Partial;
@@ -190,7 +188,9 @@ impl StateHeader {
                 }
                 Some(read) if written.is_partial(read) => Verdict::Partial,
                 Some(read) if written.sum == read.sum => Verdict::Same,
-                None if sampled.is_default && collecting.contains(&written.parent) => Verdict::Differs,
+                None if sampled.is_default && (may_be_renamed || collecting.contains(&written.parent)) => {
+                    Verdict::Differs
+                }
                 None if sampled.is_default || sampled.range.is_empty() => Verdict::Dropped,
                 None if is_partial && written.count == 0 => Verdict::Partial,
                 // The reader skips the field everywhere.

@@ -45,11 +45,11 @@ fn a_renamed_empty_field_does_not_take_another_default() -> Result<(), quorate_c
     }
     #[derive(Serialize, Deserialize)]
     struct Renamed {
-        is_enabled: bool,
+        is_enabled: Option<bool>,
     }
     allow_trials(false);
     assert_eq!(
-        StateHeader::of(&Switch { enabled: false })?.lost(&Renamed { is_enabled: true })?,
+        StateHeader::of(&Switch { enabled: false })?.lost(&Renamed { is_enabled: Some(false) })?,
         ["enabled"]
     );
     Ok(())
