@@ -198,14 +198,9 @@ impl Verifier {
     }
 
     fn accept(&self, key: u64, replica: &dyn Audited, notice: VerdictNotice) {
-        let has_alarm = self.local.state().divergences.lock().contains_key(&key);
         let mut record = replica.audit().record();
         // A slow verification may end after the refill that another one has caused.
         if notice.epoch != (self.local.identity().incarnation(), record.loads) {
-            return;
-        }
-        // It may also have compared the responses before a wrong one, which another verification has found since.
-        if notice.predates_alarm && notice.verdict == Verdict::Agrees && has_alarm {
             return;
         }
         if let Some((end, pause)) = notice.compared {
@@ -229,6 +224,8 @@ impl Verifier {
                 tracing::error!("{divergence}");
                 divergences.insert(key, divergence);
             }
+            // A slow verification may have compared the responses before a wrong one, which another has found since.
+            (Verdict::Agrees, _) if notice.predates_alarm => {}
             // An equal state at an earlier index says nothing about a later difference.
             (Verdict::Agrees, Some(known)) if notice.compared.is_some_and(|(end, _)| end > known.index) => {
                 tracing::info!(group = known.group, "the state agrees with the majority again");
