@@ -28,8 +28,9 @@ const SEGMENT_SIZE_AT: usize = 64;
 /// restarted node by node with the same program.
 const OLDER: &str = "QUORATE_OLDER_SERVER";
 
-/// The version of a cluster that the last release has created. An upgrade does not change it.
-const CLUSTER_VERSION: u32 = 4;
+/// The versions of a cluster that the last release creates, and that this build creates. An upgrade changes neither.
+const OLDER_CLUSTER_VERSION: u32 = 4;
+const CLUSTER_VERSION: u32 = 5;
 
 /// Snapshots are frequent and replace the whole log, so that a restarted node needs one from another node, and both
 /// builds read snapshots of the other.
@@ -44,6 +45,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 async fn a_cluster_is_upgraded_node_by_node_and_back() {
     let older = older_program();
     let is_other = older.is_some();
+    let cluster_version = if is_other { OLDER_CLUSTER_VERSION } else { CLUSTER_VERSION };
     let older = older.unwrap_or_else(|| PROGRAM.into());
     let mut cluster = Cluster::with(3, older.clone(), &FLAGS).await;
     // The alarm is about the versions of commands, which two builds may share.
@@ -51,7 +53,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     let reads = members.members.iter().map(|listed| listed.member.command_version).min().flatten();
     let reads_less = reads != Some(KeyValue::COMMAND_VERSION);
     assert_eq!(version != env!("CARGO_PKG_VERSION") || reads_less, is_other);
-    has_cluster_version(cluster.server(1), CLUSTER_VERSION).await;
+    has_cluster_version(cluster.server(1), cluster_version).await;
     let lease = cluster.client.grant_lease(HOUR).await.unwrap();
     let writer = Writer::start(&cluster);
     for id in 1..=3 {
@@ -68,7 +70,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     }
     for id in 1..=3 {
         assert_eq!(cluster.server(id).status().await.version, env!("CARGO_PKG_VERSION"));
-        has_cluster_version(cluster.server(id), CLUSTER_VERSION).await;
+        has_cluster_version(cluster.server(id), cluster_version).await;
         writer.compare(cluster.server(id)).await;
     }
     // No new format was used, so the way back is open.
