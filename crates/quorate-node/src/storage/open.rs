@@ -150,6 +150,7 @@ impl NodeStorage {
         }
         let state = at_once(log.get_log_state()).map_err(|error| OpenFailure::other(unusable(&error)))?;
         let purged = state.last_purged_log_id;
+        let last_log_id = state.last_log_id;
         let mut is_converting = false;
         let replicated = match machines {
             StoreFactory::Memory(application) => {
@@ -177,7 +178,17 @@ impl NodeStorage {
                 {
                     snapshots.clear().map_err(|error| OpenFailure::other(unusable(&error)))?;
                 }
-                ReplicatedState::on_disk(location, state).1
+                let (on_disk, replicated) = ReplicatedState::on_disk(location, state);
+                // The library purges a log that ends before the applied entries. As before any purge, the state must be durable and
+                // marked up to there. Otherwise a power failure, or `inspect`, would find a gap between the state and the log.
+                if !is_converting
+                    && applied > last_log_id
+                    && let Err(error) = on_disk.sync(&replicated.position())
+                    && !is_lack_of_space(&error)
+                {
+                    return Err(OpenFailure::other(unusable(&error)));
+                }
+                replicated
             }
         };
         log.log().reuse_segments(replicated.version.clone().allows_stamps());
