@@ -294,6 +294,7 @@ impl MainGroup {
         self.leadership.close();
         self.eligibility.probes().stop();
         self.proposals.close();
+        type_exchange::announce_stop(&self.local, &self.peers).await;
         self.peers.transport().close();
     }
 }

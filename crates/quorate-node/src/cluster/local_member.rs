@@ -34,8 +34,8 @@ pub(crate) struct LocalMember {
     pub(super) type_check_deadline: OnceLock<Instant>,
     /// Why the last command was rejected for its names. A repetition is not logged.
     pub(super) last_refusal: Mutex<Option<String>>,
-    /// The members with which the last exchange of command types has failed, and since when all exchanges have.
-    pub(super) silent: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The members that have stopped, or with which the last exchange of command types has failed, and from when each counts as down.
+    pub(super) down_from: Mutex<BTreeMap<NodeId, Instant>>,
     /// The members whose last response showed an unsupported release.
     pub(super) unsupported: Mutex<BTreeSet<NodeId>>,
 }
@@ -60,7 +60,7 @@ impl LocalMember {
             fleet,
             type_check_deadline: OnceLock::new(),
             last_refusal: Mutex::default(),
-            silent: Mutex::default(),
+            down_from: Mutex::default(),
             unsupported: Mutex::default(),
         }
     }

@@ -3,7 +3,8 @@
 //! While the members run different programs, one member of each other program reads the real command first. Its names would not tell
 //! enough: a new `untagged` variant may have only known fields, and a numeric variant is only another number.
 //!
-//! A program is *absent* if none of its members has answered the [exchange of records](super::type_exchange) for an election timeout.
+//! A program is *absent* if each of its members has announced its stop, or has not answered the
+//! [exchange of records](super::type_exchange) for an election timeout.
 //! A command by name passes without that program, if a quorum of the other members responds. When a member returns, it reads the command
 //! whole, or stops and asks for its upgrade. A command by position could be misread without an error, so its first use needs each program.
 
@@ -201,9 +202,7 @@ impl ReaderCheck<'_> {
     ) -> Result<(NodeId, Readings), ()> {
         let (id, _) = to;
         let heartbeat = self.local.timeouts().heartbeat;
-        let silence_min = self.local.timeouts().election_min;
-        let is_silent =
-            || self.local.silent.lock().get(&id).is_some_and(|since| since.elapsed() >= silence_min);
+        let is_silent = || self.local.down_from.lock().get(&id).is_some_and(|from| *from <= Instant::now());
         let mut answer = pin!(async {
             loop {
                 match self.call(to, request, deadline.saturating_duration_since(Instant::now())).await {
@@ -238,7 +237,7 @@ impl ReaderCheck<'_> {
         if answers.len() != self.commands.len() {
             return Err(PeerCallError::Unexpected);
         }
-        self.local.silent.lock().remove(&to.0);
+        self.local.down_from.lock().remove(&to.0);
         Ok(answers.into_iter().map(|answer| self.types.hear_probe(to.0, answer)).collect())
     }
 
