@@ -142,15 +142,9 @@ impl NodeStorage {
                 .run(writer)
                 .map_err(|error| OpenFailure::other(StartError::io("open", &log_dir, &error)))?,
         );
-        if let Some(cut) = &log.report().cut {
-            tracing::warn!(
-                ?cut,
-                "a crash interrupted the last write to the log, which is discarded; no acknowledged entry is lost"
-            );
-        }
+        report_cut(log.report());
         let state = at_once(log.get_log_state()).map_err(|error| OpenFailure::other(unusable(&error)))?;
-        let purged = state.last_purged_log_id;
-        let last_log_id = state.last_log_id;
+        let (purged, last_log_id) = (state.last_purged_log_id, state.last_log_id);
         let mut is_converting = false;
         let replicated = match machines {
             StoreFactory::Memory(application) => {
@@ -178,17 +172,8 @@ impl NodeStorage {
                 {
                     snapshots.clear().map_err(|error| OpenFailure::other(unusable(&error)))?;
                 }
-                let (on_disk, replicated) = ReplicatedState::on_disk(location, state);
-                // The library purges a log that ends before the applied entries. As before any purge, the state must be durable and
-                // marked up to there. Otherwise a power failure, or `inspect`, would find a gap between the state and the log.
-                if !is_converting
-                    && applied > last_log_id
-                    && let Err(error) = on_disk.sync(&replicated.position())
-                    && !is_lack_of_space(&error)
-                {
-                    return Err(OpenFailure::other(unusable(&error)));
-                }
-                replicated
+                let is_ahead = !is_converting && applied > last_log_id;
+                use_state(location, state, is_ahead)?
             }
         };
         log.log().reuse_segments(replicated.version.clone().allows_stamps());
@@ -204,6 +189,35 @@ impl NodeStorage {
         let is_only_voter = quarantine::others(&options.data_dir).is_some_and(|others| others.is_empty());
         Ok(Self { replicated, log, snapshots, space: Arc::new(space), is_only_voter, is_converting })
     }
+}
+
+fn report_cut(report: &quorate_log::OpenReport) {
+    if let Some(cut) = &report.cut {
+        tracing::warn!(
+            ?cut,
+            "a crash interrupted the last write to the log, which is discarded; no acknowledged entry is lost"
+        );
+    }
+}
+
+/// Puts a state on disk to use.
+///
+/// If the state `is_ahead` of the log, the library purges the log up to it. As before any purge, the state must be durable and marked up
+/// to there. Otherwise a power failure, or `inspect`, would find a gap between the state and the log.
+fn use_state(
+    location: StoreLocation,
+    state: Prepared<NodeConfig>,
+    is_ahead: bool,
+) -> Result<Arc<ReplicatedState>, OpenFailure> {
+    let (on_disk, replicated) = ReplicatedState::on_disk(location, state);
+    // A full disk does not prevent a start.
+    if is_ahead
+        && let Err(error) = on_disk.sync(&replicated.position())
+        && !is_lack_of_space(&error)
+    {
+        return Err(OpenFailure::other(unusable(&error)));
+    }
+    Ok(replicated)
 }
 
 /// Checks that no entry is missing between the newest snapshot and a log that begins after `purged`.
