@@ -239,7 +239,7 @@ impl<L: RaftLeaderId> Replica<L> {
         if now < due {
             self.succession.turn = Turn::At(due);
         } else {
-            self.campaign(now, random, true, false);
+            self.campaign(now, random, true, false, "the leader is lost, and it is the turn of this node");
         }
     }
 

@@ -156,7 +156,7 @@ impl Options {
     /// How long a leader may serve lease reads, counted from when it *sent* a request that a quorum acknowledged.
     ///
     /// The worst case is a leader's clock that is slow by the drift and a voter's clock that is fast by it.
-    pub(crate) fn read_lease(&self) -> Duration {
+    pub fn read_lease(&self) -> Duration {
         let drift = u128::from(self.clock_drift_ppm.min(1_000_000));
         let nanos = self.lease.as_nanos().saturating_mul(1_000_000_u128.saturating_sub(drift));
         let nanos = nanos / 1_000_000_u128.saturating_add(drift);

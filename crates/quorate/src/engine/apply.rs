@@ -12,6 +12,7 @@ use futures_util::{FutureExt, StreamExt};
 use quorate_core::message::Reply;
 use quorate_core::work::Apply;
 use quorate_rt::nonpoison::Mutex;
+use tracing::{Instrument, debug_span};
 
 use crate::base::{BoxAsyncOnceMut, OptionalSend};
 use crate::engine::clients::Taken;
@@ -28,6 +29,7 @@ use crate::type_config::alias::{
     CommittedLeaderIdOf, LogIdOf, MpscReceiverOf, OneshotSenderOf, SmSnapshotOf,
 };
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
+use crate::types::display::Opt;
 use crate::vote::Vote;
 
 /// Maximum time for which a busy state machine delays the stop of its node.
@@ -77,7 +79,7 @@ where
 /// The next work of the state machine.
 enum ApplyWork<C: RaftTypeConfig> {
     Install,
-    Build,
+    Build { reason: &'static str },
     Apply(Apply<CommittedLeaderIdOf<C>>, Taken<C>),
     Wait,
     Stop,
@@ -113,11 +115,14 @@ where
             }
             let done = match work {
                 ApplyWork::Install => self.install().await,
-                ApplyWork::Build => {
-                    self.build().await;
+                ApplyWork::Build { reason } => {
+                    self.build(reason).await;
                     Ok(())
                 }
-                ApplyWork::Apply(apply, clients) => self.apply(apply, clients).await,
+                ApplyWork::Apply(apply, clients) => {
+                    let span = debug_span!("apply", first = apply.first, last = %apply.last);
+                    self.apply(apply, clients).instrument(span).await
+                }
                 ApplyWork::Wait if has_more => Ok(()),
                 ApplyWork::Wait => {
                     self.engine.apply_work.wait().await;
@@ -134,12 +139,13 @@ where
 
     fn next_work(&self) -> ApplyWork<C> {
         self.engine.take(|state| {
+            let reason = state.replica.build_reason();
             if state.stopped.is_some() {
                 ApplyWork::Stop
             } else if state.replica.next_install().is_some() {
                 ApplyWork::Install
             } else if state.replica.next_build() {
-                ApplyWork::Build
+                ApplyWork::Build { reason }
             } else if let Some(apply) = state.replica.next_apply() {
                 let clients = state.clients.take_upto(apply.last.index);
                 ApplyWork::Apply(apply, clients)
@@ -216,7 +222,8 @@ where
         };
         self.engine.counting.command(CommandName::StateMachine(SMCommandName::InstallFullSnapshot));
         let meta = snapshot.meta;
-        let install = self.machine.install_snapshot(&meta, snapshot.snapshot);
+        let span = debug_span!("install_snapshot", last = %Opt(&meta.last_log_id));
+        let install = self.machine.install_snapshot(&meta, snapshot.snapshot).instrument(span);
         let Some(installed) = unless_stopped(&self.engine, install).await else { return Ok(()) };
         installed.map_err(|error| {
             StorageError::from_io_error(
@@ -239,17 +246,18 @@ where
     }
 
     /// Builds a snapshot in a separate task, so that entries can be applied at the same time.
-    async fn build(&mut self) {
+    async fn build(&mut self, reason: &'static str) {
         let engine = self.engine.clone();
         engine.counting.command(CommandName::StateMachine(SMCommandName::BuildSnapshot));
         let Some(mut builder) = self.machine.try_create_snapshot_builder(false).await else {
             engine.step(|state, _| state.replica.built(None));
             return;
         };
-        drop(C::spawn(async move {
+        let task = async move {
             let build = AssertUnwindSafe(builder.build_snapshot()).catch_unwind();
             match C::AsyncRuntime::select2(build, engine.until_stopped()).await {
                 Select2::First(Ok(Ok(snapshot))) => {
+                    tracing::info!(id = %engine.id, last = %Opt(&snapshot.meta.last_log_id), reason, "built a snapshot");
                     engine.counting.notification(NotificationName::StateMachine);
                     engine.step(|state, _| {
                         state.replica.built(snapshot.meta.last_log_id.clone());
@@ -267,7 +275,8 @@ where
                 Select2::First(Err(_)) => engine.stop(Fatal::Panicked),
                 Select2::Second(()) => {}
             }
-        }));
+        };
+        drop(C::spawn(task.instrument(debug_span!("build_snapshot"))));
     }
 }
 
@@ -301,9 +310,7 @@ fn with_client<C: RaftTypeConfig>(
         )));
     }
     *expected = expected.saturating_add(1);
-    let responder = clients.take(log_id.index).map(|client| {
-        client.on_commit(log_id.clone());
-        ApplyResponder::new(log_id, entry.get_membership(), client)
-    });
+    let client = clients.take(log_id.index).and_then(|client| client.committed(&log_id));
+    let responder = client.map(|client| ApplyResponder::new(log_id, entry.get_membership(), client));
     Ok((entry, responder))
 }

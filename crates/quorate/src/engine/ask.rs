@@ -6,20 +6,22 @@ use std::time::Duration;
 use quorate_core::Failover;
 use quorate_core::message::{Transfer, VoteReply};
 use quorate_core::work::Ask;
+use tracing::{Instrument, debug_span};
 
 use crate::engine::clock::random;
+use crate::engine::network::{guard_call, new_client};
 use crate::engine::peer::PeerHandle;
+use crate::engine::peer_health::CallKind;
 use crate::engine::state::Engine;
-use crate::errors::RPCError;
 use crate::network::{NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory};
-use crate::runtime::Mutex;
 use crate::stats::counting::{CommandName, NotificationName};
 use crate::type_config::alias::{MutexOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
+use crate::types::display::Opt;
 use crate::types::messages::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use crate::vote::RaftVote;
 
-/// Runs until the peer is removed or the node stops. Each request has its own client.
+/// Runs until the peer is [closed](PeerHandle::close). Each request has its own client.
 ///
 /// The network is given `election_timeout_min` for a call, or the rest of the election in a quick failover. A later response still
 /// counts: an overdue call is dropped only for the next request.
@@ -42,15 +44,17 @@ where
         };
         // Boxed, so that the idle loop is small.
         Box::pin(async {
-            let client = factory.lock().await.new_client(peer.id.clone(), &peer.node).await;
+            let Ok(client) = new_client(&peer, &factory, CallKind::Vote).await else { return };
             let superseded = async {
                 C::sleep(ttl).await;
                 while !peer.is_closed() && !engine.look(|state| state.replica.peer_ready(&peer.id).ask) {
                     peer.ask.wait().await;
                 }
+                peer.call_failed(CallKind::Vote, &"no response in time");
             };
             C::select2(put(&engine, &peer, client, ask, ttl), superseded).await;
         })
+        .instrument(debug_span!("request", term = %engine.term()))
         .await;
     }
 }
@@ -66,46 +70,63 @@ async fn put<C, N>(
     N: NetVote<C> + NetTransferLeader<C>,
 {
     let option = RPCOption::new(ttl);
-    let (asked, pre, answer) = match ask {
-        Ask::PreVote(request) => {
-            engine.counting.command(CommandName::SendPreVote);
-            let asked = request.vote.clone();
-            (asked, true, client.pre_vote(request_of(engine, request), option).await)
-        }
-        Ask::Vote(request) => {
-            engine.counting.command(CommandName::SendVote);
-            let asked = request.vote.clone();
-            (asked, false, client.vote(request_of(engine, request), option).await)
-        }
+    let (request, pre) = match ask {
+        Ask::PreVote(request) => (request, true),
+        Ask::Vote(request) => (request, false),
         Ask::Transfer(transfer) => {
             engine.counting.command(CommandName::BroadcastTransferLeader);
-            if let Err(error) = client.transfer_leader(transfer_of(transfer), option).await {
-                tracing::debug!(id = %engine.id, peer = %peer.id, %error, "failed to send a leadership transfer");
+            let call = async { client.transfer_leader(transfer_of(transfer), option).await };
+            if let Ok(Err(error)) = guard_call(peer, call).await {
+                tracing::debug!(%error, "failed to send a leadership transfer");
             }
             return;
         }
     };
-    match answer {
-        Ok(response) => {
-            engine.counting.notification(match pre {
-                true => NotificationName::PreVoteResponse,
-                false => NotificationName::VoteResponse,
-            });
-            let (random, reply) = (random::<C>(), reply_of(response));
-            engine.step(|state, now| {
-                if pre {
-                    state.replica.pre_vote_answer(now, random, &peer.id, &asked, &reply);
-                } else {
-                    state.replica.vote_answer(now, &peer.id, &asked, &reply);
-                }
-            });
-        }
-        Err(error) => unanswered(engine, peer, &error),
+
+    engine.counting.command(if pre { CommandName::SendPreVote } else { CommandName::SendVote });
+    let rpc = request_of(engine, request.clone());
+    let call =
+        async { if pre { client.pre_vote(rpc, option).await } else { client.vote(rpc, option).await } };
+    let reply = match guard_call(peer, call).await.unwrap_or_else(|panicked| Err(panicked.error())) {
+        Ok(response) => reply_of(response),
+        Err(error) => return peer.call_failed(CallKind::Vote, &error),
+    };
+    // By default, a network grants pre-votes without a call.
+    if !pre {
+        peer.call_succeeded(CallKind::Vote);
     }
+    if !reply.granted {
+        let reason = refusal_reason::<C>(&request, &reply);
+        tracing::debug!(pre, vote = %reply.vote, last = %Opt(&reply.last), reason, "the peer refused its vote");
+    }
+
+    engine.counting.notification(if pre {
+        NotificationName::PreVoteResponse
+    } else {
+        NotificationName::VoteResponse
+    });
+    let random = random::<C>();
+    engine.step(|state, now| {
+        if pre {
+            state.replica.pre_vote_answer(now, random, &peer.id, &request.vote, &reply);
+        } else {
+            state.replica.vote_answer(now, &peer.id, &request.vote, &reply);
+        }
+    });
 }
 
-fn unanswered<C: RaftTypeConfig>(engine: &Engine<C>, peer: &PeerHandle<C>, error: &RPCError<C>) {
-    tracing::debug!(id = %engine.id, peer = %peer.id, %error, "vote request failed");
+/// What a refusal shows of its reason. The voter logs the exact one.
+fn refusal_reason<C: RaftTypeConfig>(
+    request: &quorate_core::message::VoteRequest<C::LeaderId>,
+    reply: &VoteReply<C::LeaderId>,
+) -> &'static str {
+    if reply.last > request.last {
+        "its log is ahead"
+    } else if request.vote >= reply.vote {
+        "it probably still hears a leader; see its log"
+    } else {
+        "it has a later term, or another vote in this term"
+    }
 }
 
 fn request_of<C: RaftTypeConfig>(

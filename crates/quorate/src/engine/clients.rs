@@ -40,7 +40,7 @@ impl<C: RaftTypeConfig> Clients<C> {
         while self.end() < index {
             self.waiting.push_back(None);
         }
-        if let Some(CoreResponder::User(responder)) = &client {
+        if let Some(responder) = client.as_ref().and_then(CoreResponder::user) {
             self.uncommitted.push_back((index, responder.clone()));
         }
         self.waiting.push_back(client);

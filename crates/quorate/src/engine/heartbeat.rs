@@ -16,12 +16,16 @@ use futures_util::{Stream, StreamExt, TryFutureExt, stream};
 use quorate_core::message::{AppendReply, Ticket};
 use quorate_core::work::SendHeartbeat;
 use quorate_rt::nonpoison::Mutex;
+use tracing::{Instrument, debug_span};
 
 use crate::engine::append::reply_of;
+use crate::engine::network::{Panicked, guard, new_client, outgoing};
 use crate::engine::peer::{Outlet, PeerHandle};
+use crate::engine::peer_health::CallKind;
 use crate::engine::state::Engine;
+use crate::engine::sync::yield_now;
 use crate::network::{NetStreamAppend, RPCOption, RaftNetworkFactory};
-use crate::runtime::{Instant as _, Mutex as _};
+use crate::runtime::Instant as _;
 use crate::stats::counting::{CommandName, NotificationName};
 use crate::type_config::alias::{InstantOf, MutexOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
@@ -56,19 +60,34 @@ impl<C: RaftTypeConfig> HeartbeatStream<C> {
     }
 }
 
-/// Runs until the peer is removed or the node stops.
+/// Runs until the peer is [closed](PeerHandle::close).
 pub(crate) async fn run<C, NF>(engine: Arc<Engine<C>>, peer: Arc<PeerHandle<C>>, factory: Arc<MutexOf<C, NF>>)
 where
     C: RaftTypeConfig,
     NF: RaftNetworkFactory<C>,
 {
-    let mut client = factory.lock().await.new_heartbeat_client(peer.id.clone(), &peer.node).await;
+    let mut client = None;
     let mut timeout = engine.config.append_timeout();
     while let Some(heartbeat) = next(&engine, &peer).await {
+        if client.is_none() {
+            client = Box::pin(new_client(&peer, &factory, CallKind::Heartbeat)).await.ok();
+        }
         let heartbeats = Arc::new(HeartbeatStream::new(peer.heartbeat.open(), heartbeat.ticket));
-        // Boxed, so that the idle loop is small.
-        let has_worked =
-            Box::pin(stream(&engine, &peer, &mut client, &heartbeats, heartbeat, &mut timeout)).await;
+        let span = debug_span!("stream", term = %engine.term());
+        let outcome = match &mut client {
+            // Boxed, so that the idle loop is small.
+            Some(client) => {
+                Box::pin(
+                    stream(&engine, &peer, client, &heartbeats, heartbeat, &mut timeout).instrument(span),
+                )
+                .await
+            }
+            None => Err(Panicked),
+        };
+        let has_worked = outcome.unwrap_or_else(|Panicked| {
+            client = None;
+            false
+        });
         if !has_worked {
             // The network may be slower than before, or the next attempt may work. Try both.
             let (least, most) = (engine.config.append_timeout(), timeout_max(&engine));
@@ -81,7 +100,7 @@ where
     }
 }
 
-/// Waits until a heartbeat is due. `None` if the peer was removed or the node stops.
+/// Waits until a heartbeat is due. `None` if the peer is closed.
 async fn next<C: RaftTypeConfig>(
     engine: &Engine<C>,
     peer: &PeerHandle<C>,
@@ -111,55 +130,65 @@ async fn stream<C, N>(
     heartbeats: &Arc<HeartbeatStream<C>>,
     first: SendHeartbeat<C::LeaderId>,
     timeout: &mut Duration,
-) -> bool
+) -> Result<bool, Panicked>
 where
     C: RaftTypeConfig,
     N: NetStreamAppend<C>,
 {
-    let input = Box::pin(requests(engine.clone(), peer.clone(), heartbeats.clone(), first));
-    let opening = client.stream_append(input, RPCOption::new(*timeout));
+    let input = outgoing(engine.clone(), requests(engine.clone(), peer.clone(), heartbeats.clone(), first));
+    let opening = guard(peer, || client.stream_append(input, RPCOption::new(*timeout)))?;
     let mut answers = pin!(opening.try_flatten_stream());
     let (mut has_worked, mut taken) = (false, 0);
     // Runs while a heartbeat is due or in flight.
     let mut alarm = Some(Box::pin(C::sleep(*timeout)));
     loop {
         let answer = poll_fn(|cx| {
-            if let Poll::Ready(answer) = answers.poll_next_unpin(cx) {
-                return Poll::Ready(Some(answer));
+            if let Poll::Ready(answer) = guard(peer, || answers.poll_next_unpin(cx))? {
+                return Poll::Ready(Ok(Some(answer)));
             }
             if alarm.is_none() && peer.heartbeat_due.poll(cx).is_ready() {
                 alarm = Some(Box::pin(C::sleep(*timeout)));
             }
-            alarm.as_mut().map_or(Poll::Pending, |alarm| alarm.as_mut().poll(cx).map(|()| None))
+            alarm.as_mut().map_or(Poll::Pending, |alarm| alarm.as_mut().poll(cx).map(|()| Ok(None)))
         });
-        let answer = match answer.await {
+        let answer = match answer.await? {
             Some(Some(Ok(answer))) => answer,
-            Some(_) => return has_worked,
+            Some(Some(Err(error))) => {
+                peer.call_failed(CallKind::Heartbeat, &error);
+                return Ok(has_worked);
+            }
+            Some(None) => return Ok(has_worked),
             None => {
                 let before = replace(&mut taken, heartbeats.taken.load(Ordering::Relaxed));
                 let is_due = || engine.look(|state| state.replica.peer_ready(&peer.id).heartbeat);
                 alarm = match heartbeats.oldest().map(|sent| sent + *timeout) {
                     Some(deadline) if deadline > C::now() => Some(Box::pin(C::sleep_until(deadline))),
-                    // No response in time, or the network takes no more requests.
-                    Some(_) => return false,
-                    None if peer.is_closed() || is_due() && before == taken => return false,
+                    // The next stream gets more time.
+                    Some(_) if *timeout < timeout_max(engine) => return Ok(false),
+                    Some(_) => {
+                        peer.call_failed(CallKind::Heartbeat, &"no response in time");
+                        return Ok(false);
+                    }
+                    // The network takes no more requests.
+                    None if peer.is_closed() || is_due() && before == taken => return Ok(false),
                     None => None,
                 };
                 continue;
             }
         };
         // Without a request for this response, the network is out of step.
-        let Some((ticket, sent)) = heartbeats.lock().pop_front() else { return false };
+        let Some((ticket, sent)) = heartbeats.lock().pop_front() else { return Ok(false) };
         let time = C::now().saturating_duration_since(sent);
         *timeout = (engine.config.append_timeout() + time).min(timeout_max(engine));
         let (reply, _) = reply_of::<C>(answer);
+        peer.call_succeeded(CallKind::Heartbeat);
         engine.counting.notification(match &reply {
             AppendReply::HigherVote(_) => NotificationName::HigherVote,
             _ => NotificationName::HeartbeatProgress,
         });
         engine.step(|state, now| state.replica.heartbeat_answer(now, &peer.id, &ticket, Some(&reply)));
         // The responses end after any other one.
-        let AppendReply::Success(_) = reply else { return false };
+        let AppendReply::Success(_) = reply else { return Ok(false) };
         has_worked = true;
     }
 }
@@ -176,7 +205,7 @@ fn requests<C: RaftTypeConfig>(
             return Some((request_of(&engine, first), (engine, peer, heartbeats, None)));
         }
         let heartbeat = loop {
-            if heartbeats.outlet.has_ended() {
+            if heartbeats.outlet.has_ended() || peer.is_closed() {
                 return None;
             }
             let has_capacity = heartbeats.lock().len() < IN_FLIGHT_MAX;
@@ -185,6 +214,8 @@ fn requests<C: RaftTypeConfig>(
                 Some(heartbeat) => break heartbeat,
                 None => heartbeats.outlet.more.wait().await,
             }
+            // tokio runs a woken task next. The first reader would get a round of its own, while the others are ready to run.
+            yield_now().await;
         };
         heartbeats.taken.fetch_add(1, Ordering::Relaxed);
         heartbeats.lock().push_back((heartbeat.ticket, C::now()));

@@ -9,6 +9,7 @@ use quorate_core::Time;
 use quorate_core::message::WriteSeq;
 use quorate_core::work::Write;
 use quorate_rt::nonpoison::Mutex;
+use tracing::{Instrument, Span, debug_span};
 
 use crate::base::OptionalSend;
 use crate::engine::state::{Engine, EngineState, Pending};
@@ -21,6 +22,7 @@ use crate::stats::counting::{BatchOf, CommandName, NotificationName};
 use crate::storage::{IOFlushed, RaftLogStorage};
 use crate::type_config::alias::{InstantOf, OneshotSenderOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
+use crate::types::display::Opt;
 use crate::vote::RaftVote;
 
 /// Loops that wait for a reader of the log store. Only the owner of the store can create one.
@@ -106,7 +108,10 @@ where
         if matches!(write, Write::Append { .. }) {
             linger_until = None;
         }
-        match perform(&engine, &mut store, &mut appended, &write, entries).await {
+        let outcome = perform(&engine, &mut store, &mut appended, &write, entries)
+            .instrument(span_of::<C>(&write))
+            .await;
+        match outcome {
             Ok(done) => {
                 if done == WriteProgress::Flushed {
                     count_flush(&engine);
@@ -190,6 +195,16 @@ fn report<C: RaftTypeConfig>(
             state.has_compacted = true;
         }
         Write::Committed { commit } => state.replica.commit_saved(commit),
+    }
+}
+
+fn span_of<C: RaftTypeConfig>(write: &Write<C::LeaderId>) -> Span {
+    match write {
+        Write::Append { first, last, .. } => debug_span!("append", first, %last),
+        Write::Vote { vote, .. } => debug_span!("save_vote", %vote),
+        Write::Truncate { after, .. } => debug_span!("truncate", after = %Opt(after)),
+        Write::Purge { upto } => debug_span!("purge", %upto),
+        Write::Committed { commit } => debug_span!("save_committed", %commit),
     }
 }
 

@@ -1,6 +1,7 @@
 //! One other node, as shared by the engine and the peer's loops.
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use quorate_core::message::Ticket;
 use quorate_core::work::PeerReady;
 use quorate_rt::nonpoison::Mutex;
 
+use crate::engine::peer_health::{CallKind, PeerHealth};
 use crate::engine::sync::Signal;
 use crate::network::Progress;
 use crate::type_config::RaftTypeConfig;
@@ -78,6 +80,8 @@ impl StreamSignal {
 
 /// Id and data of a peer, and the signals of its loops.
 pub(crate) struct PeerHandle<C: RaftTypeConfig> {
+    /// The id of this node, for the log.
+    pub(crate) local_id: C::NodeId,
     pub(crate) id: C::NodeId,
     pub(crate) node: C::Node,
     pub(crate) append: StreamSignal,
@@ -97,11 +101,13 @@ pub(crate) struct PeerHandle<C: RaftTypeConfig> {
     closed: AtomicBool,
     /// This node stops: requests in flight may finish.
     draining: AtomicBool,
+    health: Mutex<PeerHealth>,
 }
 
 impl<C: RaftTypeConfig> PeerHandle<C> {
-    pub(crate) fn new(id: C::NodeId, node: C::Node) -> Self {
+    pub(crate) fn new(local_id: C::NodeId, id: C::NodeId, node: C::Node) -> Self {
         Self {
+            local_id,
             id,
             node,
             append: StreamSignal::default(),
@@ -116,6 +122,25 @@ impl<C: RaftTypeConfig> PeerHandle<C> {
             session: AtomicU64::new(0),
             closed: AtomicBool::new(false),
             draining: AtomicBool::new(false),
+            health: Mutex::default(),
+        }
+    }
+
+    /// Logs a failed call: as a warning if the peer begins to fail.
+    pub(crate) fn call_failed(&self, kind: CallKind, error: &dyn Display) {
+        let (id, peer, call) = (&self.local_id, &self.id, kind.name());
+        // As a string, because subscribers escape those. The text may come from the peer.
+        if !self.is_closed() && self.health.lock().failed(kind) {
+            tracing::warn!(%id, %peer, call, error = error.to_string(), "calls to a peer fail; trying again");
+        } else {
+            tracing::debug!(%id, %peer, call, error = error.to_string(), "a call to a peer failed");
+        }
+    }
+
+    /// Logs the recovery of a peer that got a warning.
+    pub(crate) fn call_succeeded(&self, kind: CallKind) {
+        if self.health.lock().succeeded(kind) {
+            tracing::info!(id = %self.local_id, peer = %self.id, "calls to a peer work again");
         }
     }
 
@@ -153,7 +178,7 @@ impl<C: RaftTypeConfig> PeerHandle<C> {
         self.session.load(Ordering::Acquire)
     }
 
-    /// Ends the peer's loops: the node was removed, or its data changed.
+    /// Ends the peer's loops: the peer was removed, its data changed, or this node no longer leads.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.session.store(0, Ordering::Release);
@@ -322,7 +347,7 @@ mod tests {
     /// same signal, the next stream was never woken again, and its peer received no entries until the leader changed.
     #[test]
     fn a_stream_that_is_over_takes_no_wake_from_the_next() {
-        let peer = PeerHandle::<Types>::new(2, crate::BasicNode::default());
+        let peer = PeerHandle::<Types>::new(1, 2, crate::BasicNode::default());
         let (stale, counted) = (Arc::new(Count::default()), Arc::new(Count::default()));
         let (stale_waker, waker) = (Waker::from(stale.clone()), Waker::from(counted.clone()));
         let (mut stale_cx, mut cx) = (Context::from_waker(&stale_waker), Context::from_waker(&waker));

@@ -4,19 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::work::SendSnapshot;
+use tracing::{Instrument, debug_span};
 
 use crate::base::OptionalSend;
 use crate::engine::apply::StateMachineCall;
+use crate::engine::network::{guard, guard_call, new_client};
 use crate::engine::peer::PeerHandle;
+use crate::engine::peer_health::CallKind;
 use crate::engine::state::Engine;
-use crate::engine::sync::Signal;
+use crate::engine::sync::{Signal, yield_now};
 use crate::errors::{ReplicationClosed, StreamingError};
 use crate::network::{Backoff, NetBackoff, NetSnapshot, RPCOption, RaftNetworkFactory};
-use crate::runtime::{AsyncRuntime, MpscSender, Mutex, OneshotSender, Select2};
+use crate::runtime::{AsyncRuntime, MpscSender, OneshotSender, Select2};
 use crate::stats::counting::{CommandName, NotificationName, SMCommandName};
 use crate::storage::RaftStateMachine;
 use crate::type_config::alias::{LogIdOf, MpscSenderOf, MutexOf, SmSnapshotOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
+use crate::types::display::Opt;
 use crate::vote::RaftVote;
 
 /// Maximum consecutive network failures that are retried at once.
@@ -25,7 +29,7 @@ const RETRIES_AT_ONCE_MAX: u32 = 10;
 /// Delay after the last one of a backoff.
 const BACKOFF_LAST: Duration = Duration::from_millis(500);
 
-/// Runs until the peer is removed or the node stops.
+/// Runs until the peer is [closed](PeerHandle::close).
 pub(crate) async fn run<C, NF, SM>(
     engine: Arc<Engine<C>>,
     peer: Arc<PeerHandle<C>>,
@@ -70,26 +74,40 @@ async fn attempt<C, NF, SM>(
     SM: RaftStateMachine<C>,
 {
     engine.counting.command(CommandName::ReplicateSnapshot);
-    let ticket = work.ticket;
-    let mut client = factory.lock().await.new_snapshot_client(peer.id.clone(), &peer.node).await;
-    let delay = match transfer(engine, peer, &mut client, commands, work).await {
+    let (ticket, session) = (work.ticket, peer.session());
+    if retries.failures == 0 {
+        tracing::info!(id = %engine.id, peer = %peer.id, reason = "the entries that it needs are purged", "sending a snapshot to a peer");
+    }
+    let mut client = None;
+    let outcome = match new_client(peer, factory, CallKind::Snapshot).await {
+        Ok(created) => transfer(engine, peer, client.insert(created), commands, work, session).await,
+        Err(panicked) => Err(panicked.error()),
+    };
+    let delay = match outcome {
         Ok(()) if engine.look(|state| state.replica.peer_ready(&peer.id).snapshot) => {
-            // The peer responded but still needs a snapshot. An immediate retry would not help.
+            tracing::debug!("the peer responded, but still needs a snapshot");
+            retries.failures = retries.failures.saturating_add(1);
+            // An immediate retry would not help.
             true
         }
         Ok(()) => {
+            peer.call_succeeded(CallKind::Snapshot);
             *retries = Retries::default();
             return;
         }
         Err(error) => {
-            tracing::debug!(id = %engine.id, peer = %peer.id, %error, "failed to send a snapshot");
+            peer.call_failed(CallKind::Snapshot, &error);
             retries.failures = retries.failures.saturating_add(1);
             matches!(error, StreamingError::Unreachable(_)) || retries.failures > RETRIES_AT_ONCE_MAX
         }
     };
     if delay {
-        let delays = || client.backoff().unwrap_or_else(|| engine.config.build_backoff());
-        let wait = retries.backoff.get_or_insert_with(delays).next().unwrap_or(BACKOFF_LAST);
+        let delays =
+            || client.as_ref().and_then(NetBackoff::backoff).unwrap_or_else(|| engine.config.build_backoff());
+        let wait = guard(peer, || retries.backoff.get_or_insert_with(delays).next())
+            .ok()
+            .flatten()
+            .unwrap_or(BACKOFF_LAST);
         let _ = C::AsyncRuntime::select2(C::sleep(wait), peer.snapshot_retry.wait()).await;
     }
     engine.step(|state, _| state.replica.peer_lost(&peer.id, &ticket));
@@ -101,33 +119,41 @@ async fn transfer<C, N, SM>(
     client: &mut N,
     commands: &MpscSenderOf<C, StateMachineCall<SM>>,
     work: SendSnapshot<C::LeaderId>,
+    session: u64,
 ) -> Result<(), StreamingError<C>>
 where
     C: RaftTypeConfig,
     N: NetSnapshot<C, SnapshotData = SM::SnapshotData>,
     SM: RaftStateMachine<C>,
 {
-    let closed = || StreamingError::Closed(ReplicationClosed::new("no snapshot can be read now"));
+    let closed = |cause| StreamingError::Closed(ReplicationClosed::new(cause));
     let snapshot = match current_snapshot(engine, commands).await {
         Some(snapshot) => snapshot,
         None => {
             // Entries are purged, so there was a snapshot. The application may have deleted it: build another one.
             engine.step(|state, _| state.replica.snapshot_now());
-            return Err(closed());
+            return Err(closed("no snapshot can be read now"));
         }
     };
     let last: Option<LogIdOf<C>> = snapshot.meta.last_log_id.clone();
     let vote = VoteOf::<C>::from_leader_id(work.vote.leader_id.clone(), work.vote.committed);
     let option = RPCOption::new(engine.config.install_snapshot_timeout());
     let option = option.with_snapshot_chunk_size(engine.config.snapshot_max_chunk_size as usize);
-    let session = peer.session();
     let cancel = Cancel::default();
-    let sending = client.full_snapshot(vote, snapshot, cancel.cancelled(), option);
+    let span = debug_span!("send_snapshot", term = %engine.term(), last = %Opt(&last));
+    let sending =
+        guard_call(peer, async { client.full_snapshot(vote, snapshot, cancel.cancelled(), option).await })
+            .instrument(span);
+    // The network may block this thread while it encodes. A yield wakes another thread of tokio, which then runs the timers.
+    yield_now().await;
     let answer = match C::AsyncRuntime::select2(sending, ended(peer, session)).await {
-        Select2::First(answer) => answer?,
-        Select2::Second(()) => return Err(closed()),
+        Select2::First(answer) => answer.unwrap_or_else(|panicked| Err(panicked.error()))?,
+        Select2::Second(()) => return Err(closed("the transfer is obsolete")),
     };
     let vote = answer.vote.to_owned_vote();
+    if vote == work.vote {
+        tracing::info!(id = %engine.id, peer = %peer.id, last = %Opt(&last), "the peer has received the snapshot");
+    }
     engine.counting.notification(NotificationName::ReplicationProgress);
     engine
         .step(|state, now| state.replica.snapshot_answer(now, &peer.id, &work.ticket, last.as_ref(), &vote));

@@ -12,12 +12,14 @@ use std::time::Duration;
 
 use quorate_core::message::WriteSeq;
 use quorate_core::work::{Event, InternalEntry};
-use quorate_core::{Broken, Refusal, Replica, ServerState, Time};
+use quorate_core::{Broken, EventReasons, Refusal, Replica, ServerState, Time};
 
 use crate::config::Config;
 use crate::engine::clients::Clients;
 use crate::engine::clock::Timers;
+use crate::engine::lease::SharedLease;
 use crate::engine::members::Members;
+use crate::engine::notices::{RoleChange, RoleSummary, log_event};
 use crate::engine::peer::PeerHandle;
 use crate::engine::sync::{EngineMutex, LockGuard, MarkWaiters, Signal, take_front};
 use crate::engine::waiting_reads::WaitingReads;
@@ -90,7 +92,9 @@ pub(crate) struct EngineState<C: RaftTypeConfig> {
     /// Maximum entries that clients wait for, and maximum entries queued for the log store.
     proposals_max: usize,
     /// What rarely changes in the replica, as of the last step.
-    known: Option<RoleSummary<C>>,
+    known: RoleSummary<C>,
+    /// Whether [`Engine::lease`] holds a copy.
+    pub(crate) is_lease_shared: bool,
     /// Whether the current step completed a snapshot or a purge.
     pub(crate) has_compacted: bool,
     /// Whether there was a commit to pass on, as of the last step.
@@ -101,16 +105,6 @@ pub(crate) struct EngineState<C: RaftTypeConfig> {
     pub(crate) stopped: Option<Fatal<C>>,
 }
 
-/// What rarely changes in a replica. Without such a change, a node that does not lead has no requests for its peers.
-struct RoleSummary<C: RaftTypeConfig> {
-    vote: Vote<C::LeaderId>,
-    durable_vote: Vote<C::LeaderId>,
-    committed_membership: Option<LogIdOf<C>>,
-    effective_membership: Option<LogIdOf<C>>,
-    /// A candidate may give up without an event or a new vote.
-    is_candidate: bool,
-}
-
 /// A node: its replica, its clients, and the signals of its loops.
 pub(crate) struct Engine<C: RaftTypeConfig> {
     pub(crate) id: C::NodeId,
@@ -118,6 +112,7 @@ pub(crate) struct Engine<C: RaftTypeConfig> {
     origin: InstantOf<C>,
     state: EngineMutex<EngineState<C>>,
     pub(crate) inbox: WriteInbox<C>,
+    pub(crate) lease: SharedLease<C>,
     /// Copy of the replica's value that can be read without the lock.
     flushed_seq: AtomicU64,
     /// Raised when the state machine gets the entries of several clients. Their next writes may follow each other closely.
@@ -141,6 +136,8 @@ pub(crate) struct Engine<C: RaftTypeConfig> {
 struct Aftermath<C: RaftTypeConfig> {
     wakers: Vec<Waker>,
     events: Vec<Event<C::LeaderId>>,
+    reasons: EventReasons,
+    role_change: Option<Box<RoleChange<C>>>,
     reads: Vec<(OneshotSenderOf<C, bool>, bool)>,
     discarded: Vec<CoreResponder<C>>,
     /// Payload of an entry that will never be written. Dropping it runs user code.
@@ -156,6 +153,8 @@ impl<C: RaftTypeConfig> Default for Aftermath<C> {
         Self {
             wakers: Vec::new(),
             events: Vec::new(),
+            reasons: EventReasons::default(),
+            role_change: None,
             reads: Vec::new(),
             discarded: Vec::new(),
             payload: None,
@@ -175,7 +174,8 @@ impl<C: RaftTypeConfig> Engine<C> {
         members: Members<C>,
         snapshot_meta: SnapshotMetaOf<C>,
     ) -> Self {
-        let state: EngineState<C> = EngineState {
+        let mut state: EngineState<C> = EngineState {
+            known: RoleSummary::of(&replica),
             replica,
             pending: VecDeque::new(),
             clients: Clients::new(),
@@ -196,13 +196,15 @@ impl<C: RaftTypeConfig> Engine<C> {
             election_waiters: MarkWaiters::default(),
             stop_waiters: MarkWaiters::default(),
             proposals_max: config.api_channel_size.map_or(PROPOSALS_MAX, |max| max.max(1) as usize),
-            known: None,
+            is_lease_shared: false,
             has_compacted: false,
             had_commit: false,
             timers: Timers::new(&config),
             clock_armed: None,
             stopped: None,
         };
+        state.members.follow(&state.replica);
+        state.update_peers();
         let next = state.replica.log().last().map_or(0, |last| last.index.saturating_add(1));
         let counting = Counting::new(next, config.log_stage_capacity);
         let engine = Self {
@@ -211,6 +213,7 @@ impl<C: RaftTypeConfig> Engine<C> {
             origin,
             state: EngineMutex::new(state),
             inbox: WriteInbox::default(),
+            lease: SharedLease::default(),
             flushed_seq: AtomicU64::new(0),
             many_clients: Signal::default(),
             log_work: Signal::default(),
@@ -250,8 +253,9 @@ impl<C: RaftTypeConfig> Engine<C> {
         }
     }
 
-    /// Runs `f` on the state under the lock, for changes that create no work, except for the caller. Wakes no task. Writes
-    /// that wait for the capacity that this frees are admitted by the next [`step`](Self::step).
+    /// Runs `f` on the state under the lock, for changes that create no work, except for the caller. Wakes no task. `f` must not
+    /// change the role, the commit or the applied entries, which the [lease](super::lease) copies. Writes that wait for the capacity that this
+    /// frees are admitted by the next [`step`](Self::step).
     pub(crate) fn take<T>(&self, f: impl FnOnce(&mut EngineState<C>) -> T) -> T {
         f(&mut self.lock())
     }
@@ -271,6 +275,11 @@ impl<C: RaftTypeConfig> Engine<C> {
     pub(crate) fn announce(&self) {
         self.news.raise();
         self.publish_work.raise();
+    }
+
+    /// The current term, for spans.
+    pub(crate) fn term(&self) -> C::Term {
+        self.look(|state| state.replica.vote().leader_id.term())
     }
 
     /// Reads the state without changing it.
@@ -386,6 +395,7 @@ impl<C: RaftTypeConfig> Engine<C> {
             let mut state = self.lock();
             let first = state.stopped.is_none();
             state.stopped.get_or_insert_with(|| fatal.clone());
+            self.withdraw_lease(&mut state);
             for peer in &state.peers {
                 peer.drain();
             }
@@ -424,10 +434,12 @@ impl<C: RaftTypeConfig> Engine<C> {
         began: InstantOf<C>,
         now: Time,
     ) -> Option<Box<Aftermath<C>>> {
+        self.withdraw_lease(state);
+        let reasons = state.replica.event_reasons();
         let events = state.replica.take_events();
         self.counting.stepped(began, &state.replica, &events);
         let eventful = !events.is_empty();
-        let mut left = eventful.then(|| state.handle(events));
+        let mut left = eventful.then(|| state.handle(events, reasons));
         state.keep_internal_entries();
         self.flushed_seq.store(state.replica.flushed_seq(), Ordering::Release);
         if state.inbox_is_open && state.replica.role_refusal().is_some() {
@@ -437,7 +449,10 @@ impl<C: RaftTypeConfig> Engine<C> {
         if state.has_waiters() {
             state.serve_waiters(now, left.get_or_insert_default());
         }
-        let changed = state.follow_changes() || eventful;
+        let changed = eventful || !state.known.is_current(&state.replica);
+        if changed {
+            left.get_or_insert_default().role_change = Some(state.follow_changes());
+        }
         self.raise_signals(state, changed);
         if take(&mut state.has_compacted) || changed {
             self.announce();
@@ -463,8 +478,19 @@ impl<C: RaftTypeConfig> Engine<C> {
     }
 
     fn finish(&self, aftermath: Aftermath<C>) {
-        let Aftermath { wakers, events, reads, discarded, payload, admitted, committed, forward, broken } =
-            aftermath;
+        let Aftermath {
+            wakers,
+            events,
+            reasons,
+            role_change,
+            reads,
+            discarded,
+            payload,
+            admitted,
+            committed,
+            forward,
+            broken,
+        } = aftermath;
         if let Some(broken) = broken {
             // No store failed, hence `ErrorSubject::None`.
             let error = StorageError::new(ErrorSubject::None, ErrorVerb::Read, C::err_from_error(&broken));
@@ -481,7 +507,11 @@ impl<C: RaftTypeConfig> Engine<C> {
             let _ = waiter.send(confirmed);
         }
         for event in &events {
-            self.tell(event);
+            log_event(&self.id, event, reasons);
+            self.react_to(event);
+        }
+        if let Some(change) = role_change {
+            change.log(&self.id);
         }
         for (log_id, client) in committed {
             client.on_commit(log_id);
@@ -514,21 +544,9 @@ impl<C: RaftTypeConfig> Engine<C> {
         }
     }
 
-    fn tell(&self, event: &Event<C::LeaderId>) {
-        let id = &self.id;
+    fn react_to(&self, event: &Event<C::LeaderId>) {
         match event {
-            Event::Campaign { vote, pre: true } => tracing::info!(%id, %vote, "requesting pre-votes"),
-            Event::Campaign { vote, pre: false } => tracing::info!(%id, %vote, "starting an election"),
-            Event::Leading(vote) => tracing::info!(%id, %vote, "became leader"),
-            Event::SteppedDown(vote) => {
-                tracing::info!(%id, %vote, "stepped down as leader");
-                self.deposed.raise();
-            }
-            Event::Truncated(index) => tracing::info!(%id, index, "removed conflicting entries"),
-            Event::Installed(last) => tracing::info!(%id, %last, "installed a snapshot"),
-            Event::Reverted { peer, .. } => {
-                tracing::error!(%id, %peer, "peer lost acknowledged entries; resending them; replace that node unless it is being repaired");
-            }
+            Event::SteppedDown(_) => self.deposed.raise(),
             // This node's log can never match the leader's again, and its state differs from the cluster's. Stop, so
             // that it is not read.
             Event::Contradiction(index) => self.stop(Fatal::StorageError(StorageError::new(
@@ -539,9 +557,7 @@ impl<C: RaftTypeConfig> Engine<C> {
                      put back, or two clusters met; keep this node's data, and replace it by a new node",
                 ),
             ))),
-            Event::TransferAbandoned(to) => {
-                tracing::warn!(%id, %to, "leadership transfer failed; this node still leads")
-            }
+            _ => {}
         }
     }
 }
@@ -621,12 +637,14 @@ impl<C: RaftTypeConfig> EngineState<C> {
 
     /// Finds the clients that `events` concern. Their entries were removed from this log, and their result is not known
     /// here.
-    fn handle(&mut self, events: Vec<Event<C::LeaderId>>) -> Box<Aftermath<C>> {
+    fn handle(&mut self, events: Vec<Event<C::LeaderId>>, reasons: EventReasons) -> Box<Aftermath<C>> {
         let mut left: Box<Aftermath<C>> = Box::default();
         for event in &events {
             match event {
                 Event::Truncated(index) => left.discarded.append(&mut self.clients.take_from(*index)),
                 Event::SteppedDown(_) => {
+                    // The loops end, and drop their clients. The next leadership gets new ones, with the addresses of that time.
+                    self.peers.drain(..).for_each(|peer| peer.close());
                     // The next leader ends the joint membership, if that is committed at all.
                     left.discarded.extend(self.finish_client.take());
                     left.payload = self.finish_payload.take();
@@ -644,6 +662,7 @@ impl<C: RaftTypeConfig> EngineState<C> {
             }
         }
         left.events = events;
+        left.reasons = reasons;
         left
     }
 
@@ -726,34 +745,15 @@ impl<C: RaftTypeConfig> EngineState<C> {
         }
     }
 
-    /// Updates the memberships and the peers. Returns whether a vote, the role or a membership changed since the last call.
-    fn follow_changes(&mut self) -> bool {
-        let replica = &self.replica;
-        let (committed, effective) =
-            (&replica.committed_membership().log_id, &replica.effective_membership().log_id);
-        if self.known.as_ref().is_some_and(|known| {
-            known.vote == *replica.vote()
-                && known.durable_vote == replica.flush_point().vote
-                && known.committed_membership == *committed
-                && known.effective_membership == *effective
-                && (!known.is_candidate || replica.server_state() == ServerState::Candidate)
-        }) {
-            return false;
-        }
-        let known = RoleSummary {
-            vote: replica.vote().clone(),
-            durable_vote: replica.flush_point().vote.clone(),
-            committed_membership: committed.clone(),
-            effective_membership: effective.clone(),
-            is_candidate: replica.server_state() == ServerState::Candidate,
-        };
+    /// Updates the memberships and the peers, after an event or a change of the [`RoleSummary`].
+    fn follow_changes(&mut self) -> Box<RoleChange<C>> {
+        let after = RoleSummary::of(&self.replica);
+        let before = replace(&mut self.known, after.clone());
         self.members.follow(&self.replica);
-        if self.known.as_ref().is_none_or(|before| before.effective_membership != known.effective_membership)
-        {
+        if self.peers.is_empty() || before.effective_membership != after.effective_membership {
             self.update_peers();
         }
-        self.known = Some(known);
-        true
+        Box::new(RoleChange { before, after })
     }
 
     fn update_peers(&mut self) {
@@ -768,7 +768,7 @@ impl<C: RaftTypeConfig> EngineState<C> {
         let own = self.replica.id().clone();
         for (id, node) in nodes.iter().filter(|(id, _)| **id != own) {
             if !self.peers.iter().any(|peer| peer.id == *id) {
-                let peer = Arc::new(PeerHandle::new(id.clone(), node.clone()));
+                let peer = Arc::new(PeerHandle::new(own.clone(), id.clone(), node.clone()));
                 self.peers.push(peer.clone());
                 self.fresh_peers.push(peer);
             }

@@ -80,7 +80,10 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
                 Some(false) => break,
                 outcome => outcome.is_some(),
             };
-            answered.extend(self.by_round.pop_front().map(|(_, waiter)| (waiter, confirmed)));
+            // Rounds ascend, so the confirmed reads come first.
+            let is_confirmed = |(read, _): &(_, _)| replica.read_confirmed(read) == Some(true);
+            let count = if confirmed { self.by_round.partition_point(is_confirmed) } else { 1 };
+            answered.extend(self.by_round.drain(..count).map(|(_, waiter)| (waiter, confirmed)));
         }
         if !self.by_age.is_empty() {
             self.take_young_enough(replica, now, &mut answered);

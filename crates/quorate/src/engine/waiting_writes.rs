@@ -168,19 +168,20 @@ impl<C: RaftTypeConfig> AdmittedWrites<C> {
     }
 }
 
-/// Proposes one write without conditions, if the inbox has capacity. Otherwise returns the call of [`propose`] to wait for.
+/// Proposes one write without conditions, if the inbox has capacity. Otherwise returns the call to wait for.
 ///
 /// That call is rare and large. In a box, it leaves the caller's future small.
 #[inline]
 pub(crate) fn propose_one<C: RaftTypeConfig>(
     engine: &Engine<C>,
-    write: Write<C>,
+    mut write: Write<C>,
 ) -> Option<BoxFuture<'_, Result<(), Fatal<C>>>> {
+    trace(engine, std::slice::from_mut(&mut write));
     let mut slot = engine.inbox.lock();
     let Some(capacity) = slot.capacity.checked_sub(1) else {
         drop(slot);
         let offer = Submission { writes: Writes::<C>::from_buf([write]), option: WriteOption::default() };
-        return Some(Box::pin(propose(engine, offer)));
+        return Some(Box::pin(submit(engine, offer)));
     };
     let is_first = slot.writes.is_empty();
     slot.capacity = capacity;
@@ -196,10 +197,26 @@ pub(crate) fn propose_one<C: RaftTypeConfig>(
 /// Proposes the writes, or tells their clients why this node does not accept them. Waits for capacity in the log.
 ///
 /// If the call is dropped while it waits, nothing is proposed, unless the writes were just added to the log.
-pub(crate) async fn propose<C: RaftTypeConfig>(
+pub(crate) fn propose<C: RaftTypeConfig>(
     engine: &Engine<C>,
-    offer: Submission<C>,
-) -> Result<(), Fatal<C>> {
+    mut offer: Submission<C>,
+) -> impl Future<Output = Result<(), Fatal<C>>> {
+    trace(engine, &mut offer.writes);
+    submit(engine, offer)
+}
+
+/// Gives the writes of a call a span within that of the caller. It travels with their responders, because the call may return first.
+#[inline]
+fn trace<C: RaftTypeConfig>(engine: &Engine<C>, writes: &mut [Write<C>]) {
+    let span = tracing::debug_span!("write", id = %engine.id, entries = writes.len());
+    if !span.is_disabled() {
+        for (_, client) in writes {
+            *client = Some(CoreResponder::Traced(Box::new((span.clone(), client.take()))));
+        }
+    }
+}
+
+async fn submit<C: RaftTypeConfig>(engine: &Engine<C>, offer: Submission<C>) -> Result<(), Fatal<C>> {
     if offer.writes.is_empty() {
         return Ok(());
     }

@@ -36,6 +36,7 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
 
     /// Does what the node's timers would do now, even if they are off: for one clock that drives many nodes.
     pub async fn tick(&self) -> Result<(), Fatal<C>> {
+        let _span = tracing::debug_span!("trigger", id = %self.engine.id, command = %"Tick").entered();
         if let Some(fatal) = self.engine.stopped() {
             return Err(fatal);
         }
@@ -153,6 +154,7 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
         name: ExternalCommandName,
         f: impl FnOnce(&mut EngineState<C>, quorate_core::Time) -> T,
     ) -> Result<T, Fatal<C>> {
+        let _span = tracing::debug_span!("trigger", id = %self.engine.id, command = ?name).entered();
         self.engine.counting.message(RaftMsgName::ExternalCommand(name));
         match self.engine.stopped() {
             Some(fatal) => Err(fatal),

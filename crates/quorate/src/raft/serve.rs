@@ -4,16 +4,16 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem::swap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
 use quorate_core::message::{
     Append, AppendReply, EntryIds, PurgeWatermark, Reply, Transfer, TransferRefusal, VoteReply,
 };
 use quorate_core::{Install, Time};
-
-use std::sync::Arc;
-use std::time::Duration;
+use tracing::{Instrument, Span, debug_span, instrument};
 
 use crate::base::OptionalSend;
 use crate::engine::apply::{AcceptedSnapshot, Incoming};
@@ -31,6 +31,7 @@ use crate::stats::counting::RaftMsgName;
 use crate::storage::RaftStateMachine;
 use crate::type_config::alias::{LeaderIdOf, LogIdOf, MembershipOf, MutexOf, SmSnapshotOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
+use crate::types::display::Opt;
 use crate::types::messages::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -53,11 +54,12 @@ where
         rpc: AppendEntriesRequest<C>,
     ) -> Result<AppendResponse<C>, RaftError<C>> {
         let engine = &self.inner.engine;
+        let accepted = Accepted::new(engine, rpc);
         #[cfg(v010)]
-        let response = answer_when_durable(engine, (rpc.prev_log_id.clone(), accept(engine, rpc))).await?;
+        let response = answer_when_durable(engine, accepted).await?;
         #[cfg(not(v010))]
         let response = {
-            let Reply { message, after } = accept(engine, rpc)?;
+            let Reply { message, after } = accepted.reply?;
             engine.flushed(after).await.map_err(RaftError::Fatal)?;
             match message {
                 AppendReply::Success(_) => AppendResponse::Success,
@@ -117,24 +119,31 @@ where
     ///
     /// A node that hears from a leader refuses, unless that leader asked for the election (thesis §4.2.3, §3.10).
     /// Cancel safe: a granted vote stays granted.
+    #[instrument(level = "debug", skip_all, fields(id = %self.node_id(), vote = %rpc.vote, last = %Opt(&rpc.last_log_id)))]
     pub async fn vote(&self, rpc: VoteRequest<C>) -> Result<VoteResponse<C>, RaftError<C>> {
         let engine = &self.inner.engine;
         engine.recording.tell(|recorder| recorder.increment_vote());
         engine.counting.message(RaftMsgName::RequestVote);
         let request = vote_request_of(rpc);
-        let Reply { message, after } =
-            step(engine, |state, now| state.replica.vote_request(now, &request(state.replica.vote())))?;
+        let (Reply { message, after }, reason) = step(engine, |state, now| {
+            let request = request(state.replica.vote());
+            (state.replica.vote_request(now, &request), state.replica.vote_refusal_reason(now, &request))
+        })?;
+        log_vote::<C>(&message, reason);
         engine.flushed(after).await.map_err(RaftError::Fatal)?;
         Ok(vote_response_of(message))
     }
 
     /// Handles a pre-vote request: returns whether this node would grant its vote (thesis §9.6). Its vote stays.
+    #[instrument(level = "debug", skip_all, fields(id = %self.node_id(), vote = %rpc.vote, last = %Opt(&rpc.last_log_id)))]
     pub async fn pre_vote(&self, rpc: VoteRequest<C>) -> Result<VoteResponse<C>, RaftError<C>> {
         self.inner.engine.counting.message(RaftMsgName::RequestPreVote);
         let request = vote_request_of(rpc);
-        let reply = step(&self.inner.engine, |state, now| {
-            state.replica.pre_vote(now, &request(state.replica.vote()))
+        let (reply, reason) = step(&self.inner.engine, |state, now| {
+            let request = request(state.replica.vote());
+            (state.replica.pre_vote(now, &request), state.replica.vote_refusal_reason(now, &request))
         })?;
+        log_vote::<C>(&reply, reason);
         Ok(vote_response_of(reply))
     }
 
@@ -144,6 +153,7 @@ where
     /// does not stop the installation.
     ///
     /// Snapshots are installed one at a time. A snapshot that no leader can have sent is an error and changes nothing.
+    #[instrument(level = "debug", skip_all, fields(id = %self.node_id(), %vote, last = %Opt(&snapshot.meta.last_log_id)))]
     pub async fn install_full_snapshot(
         &self,
         vote: VoteOf<C>,
@@ -154,7 +164,7 @@ where
         let parts = (inner.engine.clone(), inner.installing.clone(), inner.incoming.clone());
         // In its own task, so that the lock is held until the snapshot is installed, even if the caller is dropped. The
         // task has no handle of the node, so a node without handles stops even while it installs.
-        let installed = C::spawn(install(parts, vote.to_owned_vote(), snapshot));
+        let installed = C::spawn(install(parts, vote.to_owned_vote(), snapshot).in_current_span());
         match installed.await {
             Ok(result) => result,
             Err(_) => Err(fatal_of(&self.inner.engine)),
@@ -164,6 +174,7 @@ where
     /// Handles a leadership transfer to any node. If this node is the target, it waits until it has the leader's log
     /// and then campaigns (thesis §3.10). It waits for
     /// [`Config::election_timeout_min`](crate::Config::election_timeout_min) at most.
+    #[instrument(level = "debug", skip_all, fields(id = %self.node_id(), vote = %req.from_leader(), to = %req.to_node_id()))]
     pub async fn handle_transfer_leader(
         &self,
         req: TransferLeaderRequest<C>,
@@ -321,8 +332,40 @@ fn resolve<C: RaftTypeConfig>(
     })
 }
 
-/// A request of a stream that waits for its response: the entry before its entries, and the result of [`accept`].
-type Accepted<C> = (Option<LogIdOf<C>>, Result<Reply<AppendReply<LeaderIdOf<C>>>, Fatal<C>>);
+/// An append request that waits for its response.
+struct Accepted<C: RaftTypeConfig> {
+    /// The entry before its entries.
+    prev: Option<LogIdOf<C>>,
+    reply: Result<Reply<AppendReply<LeaderIdOf<C>>>, Fatal<C>>,
+    /// Lasts until the response.
+    _span: Span,
+}
+
+impl<C: RaftTypeConfig> Accepted<C> {
+    fn new(engine: &Engine<C>, rpc: AppendEntriesRequest<C>) -> Self {
+        let prev = rpc.prev_log_id.clone();
+        let span = debug_span!("append_entries", id = %engine.id, vote = %rpc.vote, prev = %Opt(&prev), entries = rpc.entries.len());
+        let entered = span.enter();
+        let reply = accept(engine, rpc);
+        match reply.as_ref().map(|reply| &reply.message) {
+            Ok(AppendReply::Conflict) => log_conflict(engine, prev.index()),
+            Ok(AppendReply::HigherVote(own_vote)) => {
+                tracing::debug!(%own_vote, "rejected a request, because its vote is outdated")
+            }
+            _ => {}
+        }
+        drop(entered);
+        Self { prev, reply, _span: span }
+    }
+}
+
+fn log_conflict<C: RaftTypeConfig>(engine: &Engine<C>, index: Option<u64>) {
+    let (own_entry, own_last) = engine.look(|state| {
+        let log = state.replica.log();
+        (index.and_then(|index| log.get(index)), log.last().cloned())
+    });
+    tracing::debug!(own_entry = %Opt(&own_entry), own_last = %Opt(&own_last), "conflict: the log lacks the previous entry of the request");
+}
 
 /// The response to the oldest request of a stream; `None` at its end. Accepts further requests into `later` while it waits.
 ///
@@ -332,7 +375,7 @@ async fn next_answer<C: RaftTypeConfig>(
     requests: &mut (impl Stream<Item = AppendEntriesRequest<C>> + Unpin),
     later: &mut VecDeque<Accepted<C>>,
 ) -> Option<Result<StreamResult<C>, Fatal<C>>> {
-    let take = |rpc: AppendEntriesRequest<C>| (rpc.prev_log_id.clone(), accept(engine, rpc));
+    let take = |rpc| Accepted::new(engine, rpc);
     let oldest = match later.pop_front() {
         Some(oldest) => oldest,
         None => take(requests.next().await?),
@@ -351,14 +394,14 @@ async fn next_answer<C: RaftTypeConfig>(
 
 async fn answer_when_durable<C: RaftTypeConfig>(
     engine: &Engine<C>,
-    (prev, accepted): Accepted<C>,
+    accepted: Accepted<C>,
 ) -> Result<StreamResult<C>, Fatal<C>> {
-    let Reply { message, after } = accepted?;
+    let Reply { message, after } = accepted.reply?;
     engine.flushed(after).await?;
     Ok(match message {
         AppendReply::Success(matched) => Ok(matched),
         AppendReply::HigherVote(vote) => Err(StreamError::HigherVote(vote_of::<C>(vote))),
-        AppendReply::Conflict => match prev {
+        AppendReply::Conflict => match accepted.prev {
             Some(prev) => {
                 Err(interface::conflict(prev, || engine.look(|state| state.replica.conflict_hint())))
             }
@@ -406,6 +449,15 @@ fn vote_request_of<C: RaftTypeConfig>(
     let is_transfer_from = rpc.transfer_check();
     let (vote, last) = (rpc.vote.to_owned_vote(), rpc.last_log_id);
     move |own| quorate_core::message::VoteRequest { vote, last, transfer: is_transfer_from(own) }
+}
+
+/// `reason` holds only for a refusal.
+fn log_vote<C: RaftTypeConfig>(reply: &VoteReply<C::LeaderId>, reason: &str) {
+    if reply.granted {
+        tracing::debug!("granted the vote");
+    } else {
+        tracing::debug!(own_vote = %reply.vote, own_last = %Opt(&reply.last), reason, "refused the vote");
+    }
 }
 
 fn vote_response_of<C: RaftTypeConfig>(reply: VoteReply<C::LeaderId>) -> VoteResponse<C> {

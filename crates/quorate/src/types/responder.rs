@@ -87,14 +87,30 @@ pub(crate) enum CoreResponder<C: RaftTypeConfig> {
     Many(ResultSender<C>),
     /// The application's own responder.
     User(UserResponder<C>),
+    /// The span of a write, with its responder if it has one. Only while a subscriber wants the span.
+    Traced(Box<(tracing::Span, Option<Self>)>),
 }
 
 impl<C: RaftTypeConfig> CoreResponder<C> {
-    pub(crate) fn on_commit(&self, log_id: LogIdOf<C>) {
+    /// The application's own responder, if this is one.
+    pub(crate) fn user(&self) -> Option<&UserResponder<C>> {
         match self {
-            Self::Oneshot(_) | Self::Many(_) => {}
-            Self::User(responder) => responder.on_commit(log_id),
+            Self::Oneshot(_) | Self::Many(_) => None,
+            Self::User(responder) => Some(responder),
+            Self::Traced(traced) => traced.1.as_ref()?.user(),
         }
+    }
+
+    /// Reports the commit of the entry, which is applied next. Returns the responder for its result.
+    #[inline]
+    pub(crate) fn committed(self, log_id: &LogIdOf<C>) -> Option<Self> {
+        if let Some(responder) = self.user() {
+            responder.on_commit(log_id.clone());
+        }
+        let Self::Traced(traced) = self else { return Some(self) };
+        let (span, responder) = *traced;
+        trace_commit(span, log_id);
+        responder
     }
 
     pub(crate) fn on_complete(self, result: ClientWriteResult<C>) {
@@ -104,8 +120,26 @@ impl<C: RaftTypeConfig> CoreResponder<C> {
             }
             Self::Many(sender) => sender.send(result),
             Self::User(responder) => responder.on_complete(result),
+            Self::Traced(traced) => Self::complete_traced(*traced, result),
         }
     }
+
+    #[cold]
+    fn complete_traced((span, responder): (tracing::Span, Option<Self>), result: ClientWriteResult<C>) {
+        if let Err(error) = &result {
+            tracing::debug!(parent: &span, %error, "the write failed");
+        }
+        if let Some(responder) = responder {
+            responder.on_complete(result);
+        }
+    }
+}
+
+/// Ends the span of a write, and links it to the span in which its entry is applied.
+#[cold]
+fn trace_commit(span: tracing::Span, log_id: &dyn std::fmt::Display) {
+    tracing::debug!(parent: &span, %log_id, "the write is committed");
+    tracing::Span::current().follows_from(&span);
 }
 
 /// A responder of the application. The step that commits the entry and the loop that applies it share it; the first of

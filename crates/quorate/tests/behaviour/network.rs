@@ -41,6 +41,10 @@ pub enum Failure {
     Network,
     /// The call times out.
     Timeout,
+    /// The call panics.
+    Panic,
+    /// Only snapshots fail.
+    TooLarge,
 }
 
 /// The purpose for which a client was created.
@@ -81,6 +85,8 @@ struct RouterInner {
     /// The kinds of calls that were made with clients of each purpose.
     over: BTreeSet<(Purpose, Kind)>,
     clients: BTreeMap<(u64, Purpose), u64>,
+    /// Each client holds a clone of the value for the node that created it.
+    owners: BTreeMap<u64, Arc<()>>,
     votes: Vec<VoteRequest<Types>>,
     pipelined: bool,
     pumped: bool,
@@ -218,6 +224,11 @@ impl Router {
         self.change(|inner| inner.clients.get(&(to, purpose)).copied().unwrap_or(0))
     }
 
+    /// The number of clients that the node holds now.
+    pub fn clients_of(&self, from: u64) -> usize {
+        self.change(|inner| inner.owners.get(&from).map_or(0, |owner| Arc::strong_count(owner) - 1))
+    }
+
     /// All requests for votes and pre-votes so far.
     pub fn votes(&self) -> Vec<VoteRequest<Types>> {
         self.change(|inner| inner.votes.clone())
@@ -240,6 +251,7 @@ impl Router {
         kind: Kind,
         deliver: impl AsyncFnOnce(Node) -> Result<T, Unreachable<Types>>,
     ) -> Result<T, RPCError<Types>> {
+        tracing::debug!(?kind, "the application calls");
         let (hung, delay, lost, failing) = self.change(|inner| {
             *inner.counts.entry((to, kind)).or_default() += 1;
             *inner.sent.entry((from, kind)).or_default() += 1;
@@ -259,7 +271,12 @@ impl Router {
                 let (action, timeout) = (RPCTypes::AppendEntries, Duration::from_millis(1));
                 return Err(Timeout { action, id: from, target: to, timeout }.into());
             }
-            None => {}
+            // Unlike `panic!`, this prints nothing.
+            Some(Failure::Panic) => std::panic::resume_unwind(Box::new("no connection")),
+            Some(Failure::TooLarge) if kind == Kind::Snapshot => {
+                return Err(Unreachable::from_string("413: the body is too large").into());
+            }
+            Some(Failure::TooLarge) | None => {}
         }
         let node = self.node(from, to).filter(|_| !lost.0);
         let unreachable = || Unreachable::from_string(format!("{from} does not reach {to}"));
@@ -297,6 +314,7 @@ pub struct Link {
     way: (u64, u64),
     purpose: Purpose,
     router: Router,
+    _owner: Arc<()>,
 }
 
 impl Link {
@@ -327,7 +345,8 @@ impl RaftNetworkFactory<Types> for Network {
 impl Network {
     fn link(&self, to: u64, purpose: Purpose) -> Link {
         self.router.change(|inner| *inner.clients.entry((to, purpose)).or_default() += 1);
-        Link { way: (self.from, to), purpose, router: self.router.clone() }
+        let owner = self.router.change(|inner| inner.owners.entry(self.from).or_default().clone());
+        Link { way: (self.from, to), purpose, router: self.router.clone(), _owner: owner }
     }
 }
 

@@ -330,6 +330,7 @@ impl RaftLogStorage<Types> for MemLog {
         I: IntoIterator<Item = EntryOf<Types>> + Send,
         I::IntoIter: Send,
     {
+        tracing::debug!("the application stores entries");
         let entries: Vec<_> = entries.into_iter().collect();
         self.append_gate.pass().await;
         let flushed = {
@@ -523,6 +524,7 @@ impl RaftStateMachine<Types> for Machine {
     where
         S: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + Send,
     {
+        tracing::debug!("the application applies entries");
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
             self.apply_gate.pass().await;
