@@ -3,9 +3,11 @@
 use std::any::TypeId;
 use std::error::Error;
 use std::fmt::Debug;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 pub use message::{
     AppendEntriesRequest, AppendEntriesResponse, ClientWriteResponse, ClientWriteResult,
     InstallSnapshotRequest, InstallSnapshotResponse, SnapshotResponse, VoteRequest, VoteResponse,
@@ -18,7 +20,7 @@ pub use crate::RaftTypeConfig;
 use crate::bridge::boxed::{Boxed, Noted};
 use crate::bridge::network::Factory;
 use crate::bridge::storage::{Log, Machine};
-use crate::bridge::types::{Callback, Command};
+use crate::bridge::types::{Callback, Command, Types};
 use crate::bridge::watches::Watches;
 use crate::bridge::{Convert as _, Engine};
 use crate::chunks::Streaming;
@@ -27,7 +29,7 @@ use crate::membership::IntoNodes;
 use crate::metrics::{RaftDataMetrics, RaftServerMetrics, Wait};
 use crate::raft::responder::{OneshotResponder, Responder};
 use crate::storage::{RaftLogStorage, RaftStateMachine};
-use crate::type_config::{InstantOf, TypeConfigExt as _};
+use crate::type_config::InstantOf;
 use crate::{
     AsyncRuntime, ChangeMembers, Config, LogId, OptionalSend, RaftMetrics, RaftNetworkFactory, RaftState,
     Snapshot, Vote,
@@ -65,6 +67,8 @@ struct Inner<C: RaftTypeConfig> {
     config: Arc<Config>,
     noted: Arc<Noted<C>>,
     watches: Watches<C>,
+    /// Orders the membership changes of a sole voter. The lock is fair.
+    change_turn: Mutex<()>,
     /// The snapshot whose chunks are arriving.
     #[cfg_attr(
         feature = "generic-snapshot-data",
@@ -97,7 +101,15 @@ impl<C: RaftTypeConfig> Raft<C> {
         engine.runtime_config().write_without_lease(true);
         engine.run();
         let watches = Watches::start(&engine, noted.clone());
-        Ok(Self { inner: Arc::new(Inner { engine, config, noted, watches, streaming: Mutex::default() }) })
+        let inner = Inner {
+            engine,
+            config,
+            noted,
+            watches,
+            change_turn: Mutex::default(),
+            streaming: Mutex::default(),
+        };
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     /// Stops the node, and waits until its stores are closed.
@@ -283,10 +295,13 @@ impl<C: RaftTypeConfig> Raft<C> {
         seen.await.map_err(|fatal| fatal.convert())
     }
 
-    /// Like [`with_raft_state`](Self::with_raft_state), in a task of its own. If the node has stopped, `req` is dropped.
+    /// Like [`with_raft_state`](Self::with_raft_state), without a result. If the node has stopped, `req` is dropped.
+    ///
+    /// `req` runs before this call returns, so it sees no effect of a later call. It must not take a lock that the caller holds.
     pub fn external_request<F: FnOnce(&StateOf<C>) + OptionalSend + 'static>(&self, req: F) {
-        let raft = self.clone();
-        drop(C::spawn(async move { raft.with_raft_state(req).await }));
+        if let Some(state) = self.inner.engine.raft_state_now() {
+            req(&RaftState::of_engine(&state, self.inner.noted.snapshot_id()));
+        }
     }
 
     /// Watches the metrics. They show the effect of each call of this handle that has returned.
@@ -335,11 +350,42 @@ impl<C: RaftTypeConfig<Responder = OneshotResponder<C>>> Raft<C> {
         retain: bool,
     ) -> Written<C> {
         let change: quorate::ChangeMembers<_, _> = members.into().convert();
-        self.published(self.inner.engine.change_membership(change, retain).await.convert())
+        self.published(self.in_turn(self.inner.engine.change_membership(change, retain)).await.convert())
     }
 
     /// Adds a learner. With `blocking`, waits until it lags by [`Config::replication_lag_threshold`] entries at most.
     pub async fn add_learner(&self, id: C::NodeId, node: C::Node, blocking: bool) -> Written<C> {
-        self.published(self.inner.engine.add_learner(id, node, blocking).await.convert())
+        self.published(self.in_turn(self.inner.engine.add_learner(id, node, blocking)).await.convert())
+    }
+
+    /// Runs a membership change. On a sole voter, first waits until the changes of earlier calls are committed.
+    ///
+    /// A sole voter of openraft 0.9 commits an entry before it handles the next call, so several nodes can join a new cluster at once.
+    /// The engine handles calls while its log is flushed, and would refuse all but the first with `InProgress`.
+    async fn in_turn<T>(&self, change: impl Future<Output = T>) -> T {
+        type Metrics<C> = quorate::RaftMetrics<Types<C>>;
+        let is_sole_voter = |now: &Metrics<C>| now.membership_config.voter_ids().eq([now.id.clone()]);
+        let may_begin = |now: &Metrics<C>| {
+            let is_committed = *now.membership_config.log_id() <= now.local_committed;
+            is_committed || !now.state.is_leader() || !is_sole_voter(now)
+        };
+
+        let turn = self.inner.change_turn.lock().await;
+        let wait = self.inner.engine.wait(None);
+        let mut change = pin!(change);
+        if let Ok(before) = wait.metrics(may_begin, "the previous change is committed").await
+            && is_sole_voter(&before)
+        {
+            // The turn ends with the proposal. The rest of the call may wait forever, for a learner or a new voter that is down.
+            let previous = before.membership_config.log_id().clone();
+            let proposed = wait
+                .metrics(move |now| *now.membership_config.log_id() != previous, "the change is proposed");
+            if let Either::Left((result, _)) = select(change.as_mut(), pin!(proposed)).await {
+                return result;
+            }
+        }
+        drop(wait);
+        drop(turn);
+        change.await
     }
 }

@@ -3,5 +3,6 @@
 
 mod calls;
 mod cluster;
+mod order;
 mod own_types;
 mod replication;
