@@ -193,7 +193,7 @@ impl<C: RaftTypeConfig> Wait<C> {
 
     /// Waits until the node `id` has the leader's entries up to `min_index`, and lacks at most the last `max_lag`.
     ///
-    /// Only a leader knows this. Fails if the watched node stops leading, or if `id` is no member although the leader has
+    /// Only a leader knows this. Fails if the watched node has stopped or does not lead, or if `id` is no member although the leader has
     /// the entry at `min_index`.
     pub async fn replication(
         &self,
@@ -203,6 +203,10 @@ impl<C: RaftTypeConfig> Wait<C> {
     ) -> Result<RaftMetrics<C>, ReplicationWaitError> {
         let end = |index: Option<u64>| index.map_or(0, |index| index.saturating_add(1));
         let outcome = |metrics: &RaftMetrics<C>| {
+            // The last metrics of a stopped leader still show the progress of its peers.
+            if metrics.running_state.is_err() {
+                return Some(Err(WaitError::ShuttingDown.into()));
+            }
             let Some(replication) = &metrics.replication else {
                 return Some(Err(ReplicationWaitError::NotLeader));
             };

@@ -2,7 +2,7 @@
 
 use quorate::BasicNode;
 use quorate::errors::{ClientWriteError, PreconditionFailed};
-use quorate::metrics::ReplicationWaitError;
+use quorate::metrics::{ReplicationWaitError, WaitError};
 use quorate::raft::WriteOption;
 use quorate::raft::responder::ProgressResponder;
 
@@ -61,4 +61,7 @@ async fn a_caller_waits_until_a_node_has_caught_up() {
     assert!(matches!(late, ReplicationWaitError::Wait(_)), "{late}");
     cluster.router.restore(4);
     on(&leader).replication(4, last, 2).await.unwrap();
+
+    leader.shutdown().await.unwrap();
+    assert_eq!(on(&leader).replication(4, last, 2).await.unwrap_err(), WaitError::ShuttingDown.into());
 }
