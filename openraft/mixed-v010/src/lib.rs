@@ -9,12 +9,15 @@
 mod simulation {
     pub(crate) mod clients;
     pub(crate) mod cluster;
+    pub(crate) mod comparison;
     pub(crate) mod disk;
     pub(crate) mod faults;
+    pub(crate) mod hooks;
     pub(crate) mod member;
     pub(crate) mod run;
     #[cfg(test)]
     pub(crate) mod samples;
+    pub(crate) mod scenario;
     #[cfg(test)]
     pub(crate) mod search;
     pub(crate) mod settings;
@@ -24,6 +27,7 @@ mod simulation {
 #[cfg(test)]
 mod tests;
 
+pub use simulation::comparison::compare;
 pub use simulation::run::{Outcome, Story, run};
 pub use simulation::settings::{Library, Risk, Settings, Version};
 use simulation::*;
@@ -49,6 +53,8 @@ mod openraft_default {
     #[path = "../../mixed/src/v010/app.rs"]
     pub(crate) mod app;
     mod interface;
+    #[path = "../../mixed/src/v010/runtime.rs"]
+    mod runtime;
     #[cfg(test)]
     pub(crate) mod samples;
     #[path = "../../mixed/src/v010/store.rs"]
@@ -62,6 +68,8 @@ mod quorate_default {
     #[path = "../../mixed/src/v010/app.rs"]
     pub(crate) mod app;
     mod interface;
+    #[path = "../../mixed/src/v010/runtime.rs"]
+    mod runtime;
     #[cfg(test)]
     pub(crate) mod samples;
     #[path = "../../mixed/src/v010/store.rs"]
@@ -75,6 +83,8 @@ mod openraft_weighted {
     #[path = "../../mixed/src/v010/app.rs"]
     pub(crate) mod app;
     mod interface;
+    #[path = "../../mixed/src/v010/runtime.rs"]
+    mod runtime;
     #[path = "../../mixed/src/v010/store.rs"]
     mod store;
     mod weighted;
@@ -87,6 +97,8 @@ mod quorate_weighted {
     #[path = "../../mixed/src/v010/app.rs"]
     pub(crate) mod app;
     mod interface;
+    #[path = "../../mixed/src/v010/runtime.rs"]
+    mod runtime;
     #[path = "../../mixed/src/v010/store.rs"]
     mod store;
     mod weighted;

@@ -1,7 +1,7 @@
 //! The searches for 0.10.2.
 
 use crate::search::{REQUESTS, REQUESTS_OF_010, assert_control, floors, search, search_upgrades};
-use crate::{Story, Version, openraft_default, quorate_default};
+use crate::{Story, Version, compare, openraft_default, quorate_default};
 
 /// Minimum counts for each library, beyond those of all versions.
 const FLOORS: &[(&str, u64)] = &[
@@ -23,6 +23,11 @@ fn faults_with_weights() {
 #[test]
 fn upgrade() {
     search_upgrades(Version::V010);
+}
+
+#[test]
+fn comparison() {
+    compare(Version::V010);
 }
 
 #[test]

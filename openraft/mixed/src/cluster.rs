@@ -25,11 +25,17 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts all machines, and initializes the first.
-    pub(crate) async fn form(world: Arc<World>, voters: u64, library: impl Fn() -> Library) -> Self {
+    /// Starts all machines on empty disks.
+    pub(crate) async fn uninitialized(world: Arc<World>, library: impl Fn() -> Library) -> Self {
         let stopped = MACHINES.map(|id| (id, (Image::default(), library()))).into();
         let mut cluster = Self { world, stopped };
         cluster.start_all().await;
+        cluster
+    }
+
+    /// Starts all machines, and initializes the first.
+    pub(crate) async fn form(world: Arc<World>, voters: u64, library: impl Fn() -> Library) -> Self {
+        let cluster = Self::uninitialized(world, library).await;
         let first = cluster.world.running(1).expect("an empty member starts");
         assert!(first.member.obey(Order::Initialize((1..=voters).collect())).await, "initialize");
         cluster

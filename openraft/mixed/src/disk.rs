@@ -3,6 +3,7 @@
 //! Writes to the log become durable in their order. A kill keeps some of those that are not flushed yet.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -176,14 +177,15 @@ impl Disk {
     }
 
     /// Calls `done` when all writes so far are durable.
-    pub(crate) fn flush_then(&self, done: impl FnOnce() + Send + 'static) {
+    pub(crate) fn flush_then(&self, done: impl FnOnce(io::Result<()>) + Send + 'static) {
         if self.process.world.settings.takes(Risk::EarlyFlush) {
-            return done();
+            return done(Ok(()));
         }
         let flush = self.flush();
+        let process = self.process.clone();
         tokio::spawn(async move {
             flush.await;
-            done();
+            done(process.hook("flush").await);
         });
     }
 

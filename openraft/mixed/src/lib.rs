@@ -10,12 +10,15 @@
 
 mod clients;
 mod cluster;
+mod comparison;
 mod disk;
 mod faults;
+mod hooks;
 mod member;
 mod run;
 #[cfg(test)]
 mod samples;
+mod scenario;
 #[cfg(test)]
 mod search;
 mod settings;
@@ -24,6 +27,7 @@ mod tests;
 mod wire;
 mod world;
 
+pub use comparison::compare;
 pub use run::{Outcome, Story, run};
 pub use settings::{Library, Risk, Settings, Version};
 
@@ -77,6 +81,7 @@ mod openraft_010 {
     pub(crate) mod app;
     #[path = "alpha37.rs"]
     mod interface;
+    mod runtime;
     mod store;
 }
 
@@ -86,5 +91,6 @@ mod quorate_010 {
     pub(crate) mod app;
     #[path = "alpha37.rs"]
     mod interface;
+    mod runtime;
     mod store;
 }

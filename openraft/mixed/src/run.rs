@@ -8,7 +8,7 @@ use std::sync::{Arc, Once};
 use futures_util::FutureExt;
 use quorate_check::linearizability::{self, Verdict};
 use quorate_check::rng::SeededRng;
-use tokio::runtime::{Builder, RngSeed};
+use tokio::runtime::{Builder, RngSeed, Runtime};
 
 use crate::cluster::Cluster;
 use crate::settings::{Library, Settings};
@@ -50,11 +50,7 @@ thread_local! {
 
 /// Runs a story, and checks it.
 pub fn run(story: Story, settings: Settings) -> Outcome {
-    record_panics();
-    RNG.set(SeededRng::of(settings.seed, 0, 2));
-    let seed = RngSeed::from_bytes(&settings.seed.to_le_bytes());
-    let runtime = Builder::new_current_thread().enable_time().start_paused(true).rng_seed(seed).build();
-    let mut outcome = runtime.expect("a runtime without I/O starts").block_on(async {
+    let mut outcome = seeded_runtime(settings.seed).block_on(async {
         let world = World::new(settings);
         let pauses_ms = AssertUnwindSafe(tell(story, &world)).catch_unwind().await.unwrap_or_default();
         let mut shared = world.lock();
@@ -66,7 +62,7 @@ pub fn run(story: Story, settings: Settings) -> Outcome {
         drop(shared);
         outcome
     });
-    let mut panics = PANICS.take().unwrap_or_default();
+    let mut panics = take_panics();
     if panics.first().is_some_and(|panic| is_fault_of_openraft(panic)) {
         // A member is lost, so only safety can be asked for.
         outcome
@@ -78,6 +74,20 @@ pub fn run(story: Story, settings: Settings) -> Outcome {
     }
     outcome.problems.splice(..0, panics);
     outcome
+}
+
+/// Begins a run on this thread: seeds its random numbers, pauses its clock, and records its panics.
+pub(crate) fn seeded_runtime(seed: u64) -> Runtime {
+    record_panics();
+    RNG.set(SeededRng::of(seed, 0, 2));
+    let seed = RngSeed::from_bytes(&seed.to_le_bytes());
+    let runtime = Builder::new_current_thread().enable_time().start_paused(true).rng_seed(seed).build();
+    runtime.expect("a runtime without I/O starts")
+}
+
+/// Ends the recording of panics.
+pub(crate) fn take_panics() -> Vec<String> {
+    PANICS.take().unwrap_or_default()
 }
 
 fn is_in_openraft(panic: &str) -> bool {

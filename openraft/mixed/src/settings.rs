@@ -61,6 +61,7 @@ pub struct Settings {
     pub risks: Vec<Risk>,
     pub(crate) format: Format,
     pub(crate) voters: u64,
+    pub(crate) heartbeat_ms: u64,
     pub(crate) flush_ms_max: u64,
     /// Otherwise the state machine restarts from its snapshot.
     pub(crate) durable_state: bool,
@@ -92,6 +93,7 @@ impl Settings {
             risks: Vec::new(),
             format: if one_of(&[0, 1]) == 0 { Format::Json } else { Format::Postcard },
             voters: one_of(&[1, 2, 3, 3, 3, 5]),
+            heartbeat_ms: 50,
             flush_ms_max: one_of(&[0, 3, 15]),
             durable_state: one_of(&[0, 1]) == 1,
             saves_committed: one_of(&[0, 1]) == 1,

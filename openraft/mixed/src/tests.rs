@@ -1,7 +1,7 @@
 //! The searches for 0.9 and alpha.37, and the controls of the checks.
 
 use crate::search::{REQUESTS, REQUESTS_OF_010, assert_control, floors, search, search_upgrades};
-use crate::{Risk, Settings, Story, Version, openraft_09, quorate_09, run};
+use crate::{Risk, Settings, Story, Version, compare, openraft_09, quorate_09, run};
 
 #[test]
 fn faults_in_09() {
@@ -21,6 +21,16 @@ fn upgrade_of_09() {
 #[test]
 fn upgrade_of_010() {
     search_upgrades(Version::Alpha37);
+}
+
+#[test]
+fn comparison_with_09() {
+    compare(Version::V09);
+}
+
+#[test]
+fn comparison_with_010() {
+    compare(Version::Alpha37);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use quorate_check::rng::SeededRng;
 use tokio::time::Instant;
 
 use crate::disk::Disk;
+use crate::hooks::Hooks;
 use crate::member::{Member, Process};
 use crate::settings::{Format, Settings};
 use crate::wire::Weather;
@@ -26,6 +27,7 @@ pub(crate) struct Shared {
     pub(crate) rng: SeededRng,
     pub(crate) running: BTreeMap<u64, Running>,
     pub(crate) weather: Weather,
+    pub(crate) hooks: Hooks,
     /// By index, the first entry that any member applied, and the digest of the state after it.
     pub(crate) applied: BTreeMap<u64, (Vec<u8>, u64)>,
     pub(crate) history: Vec<Operation<u64, u64>>,
@@ -53,6 +55,7 @@ impl World {
             rng: SeededRng::of(settings.seed, 0, 1),
             running: BTreeMap::new(),
             weather: Weather::default(),
+            hooks: Hooks::default(),
             applied: BTreeMap::new(),
             history: Vec::new(),
             writes_ms: Vec::new(),

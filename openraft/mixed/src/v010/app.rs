@@ -16,12 +16,11 @@ use super::openraft::async_runtime::WatchReceiver;
 use super::openraft::errors::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
 };
-use super::openraft::impls::TokioRuntime;
 #[cfg(not(feature = "single-term-leader"))]
 pub(super) use super::openraft::impls::leader_id_adv::LeaderId;
 #[cfg(feature = "single-term-leader")]
 pub(super) use super::openraft::impls::leader_id_std::LeaderId;
-use super::openraft::network::{RPCOption, stream_append_sequential};
+use super::openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use super::openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
     VoteResponse,
@@ -31,6 +30,7 @@ use super::openraft::{
     BasicNode, ChangeMembers, Config, Raft, RaftNetworkFactory, RaftNetworkV2, ReadPolicy, SnapshotPolicy,
 };
 use super::rt::deterministic_rng::DeterministicRng;
+use super::runtime::Blockable;
 use super::store::Snapshot;
 use crate::disk::Disk;
 use crate::member::{Member, Order, Process, Put, Rpc, Started, View};
@@ -38,7 +38,7 @@ use crate::run::random;
 use crate::settings::Risk;
 use crate::wire::Link;
 
-pub(super) type Seeded = DeterministicRng<TokioRuntime>;
+pub(super) type Seeded = DeterministicRng<Blockable>;
 
 struct App {
     raft: Raft<Types, Disk>,
@@ -49,6 +49,7 @@ pub(crate) async fn start(disk: Disk) -> Started {
     let process = disk.process.clone();
     let settings = &process.world.settings;
     let config = Config {
+        heartbeat_interval: settings.heartbeat_ms,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.snapshot_every),
         max_in_snapshot_log_to_keep: settings.entries_kept,
         max_payload_entries: settings.payload_entries_max,
@@ -145,7 +146,18 @@ impl RaftNetworkFactory<Types> for Arc<Process> {
     type Network = Link;
 
     async fn new_client(&mut self, to: u64, _: &BasicNode) -> Link {
+        self.hook_toward(to, "new_client").await.expect("cannot fail");
         Link { from: self.clone(), to }
+    }
+
+    async fn new_heartbeat_client(&mut self, to: u64, node: &BasicNode) -> Link {
+        self.hook_toward(to, "new_heartbeat_client").await.expect("cannot fail");
+        RaftNetworkFactory::<Types>::new_client(self, to, node).await
+    }
+
+    async fn new_snapshot_client(&mut self, to: u64, node: &BasicNode) -> Link {
+        self.hook_toward(to, "new_snapshot_client").await.expect("cannot fail");
+        RaftNetworkFactory::<Types>::new_client(self, to, node).await
     }
 }
 
@@ -159,6 +171,7 @@ impl RaftNetworkV2<Types> for Link {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Answer<AppendResponse> {
+        hook(self, "append_entries").await?;
         call(self, Rpc::Append, request, option).await.map(|answer| from_wire(self, answer))
     }
 
@@ -170,16 +183,18 @@ impl RaftNetworkV2<Types> for Link {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        if !self.from.world.settings.pipelined {
-            return stream_append_sequential(self, requests, option);
-        }
-        let answers = self.stream::<_, Result<_, Fatal<Types>>>(requests);
         Box::pin(async move {
+            hook(self, "stream_append").await?;
+            if !self.from.world.settings.pipelined {
+                return stream_append_sequential(self, requests, option).await;
+            }
+            let answers = self.stream::<_, Result<_, Fatal<Types>>>(requests);
             Ok(answers.map(move |answer| flatten(self, answer).map(|answer| from_wire(self, answer))).boxed())
         })
     }
 
     async fn vote(&mut self, request: VoteRequest<Types>, option: RPCOption) -> Answer<VoteResponse<Types>> {
+        hook(self, "vote").await?;
         call(self, Rpc::Vote, request, option).await
     }
 
@@ -188,6 +203,7 @@ impl RaftNetworkV2<Types> for Link {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Answer<VoteResponse<Types>> {
+        hook(self, "pre_vote").await?;
         call(self, Rpc::PreVote, request, option).await
     }
 
@@ -196,6 +212,7 @@ impl RaftNetworkV2<Types> for Link {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Answer<TransferLeaderResponse<Types>> {
+        hook(self, "transfer_leader").await?;
         call(self, Rpc::Transfer, request, option).await
     }
 
@@ -206,8 +223,18 @@ impl RaftNetworkV2<Types> for Link {
         _: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        hook(self, "full_snapshot").await?;
         Ok(call(self, Rpc::Snapshot, (vote, snapshot.meta, snapshot.snapshot), option).await?)
     }
+
+    fn backoff(&self) -> Option<Backoff> {
+        self.from.hook_backoff(self.to);
+        None
+    }
+}
+
+async fn hook(link: &Link, method: &'static str) -> Result<(), Unreachable<Types>> {
+    link.from.hook_toward(link.to, method).await.map_err(|error| Unreachable::new(&error))
 }
 
 async fn call<T: DeserializeOwned>(

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::io::Cursor;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -12,7 +13,7 @@ use serde::de::DeserializeOwned;
 use super::openraft::error::{
     InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable,
 };
-use super::openraft::network::RPCOption;
+use super::openraft::network::{Backoff, RPCOption};
 use super::openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
@@ -39,6 +40,7 @@ pub(crate) async fn start(disk: Disk) -> Started {
     let process = disk.process.clone();
     let settings = &process.world.settings;
     let config = Config {
+        heartbeat_interval: settings.heartbeat_ms,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.snapshot_every),
         max_in_snapshot_log_to_keep: settings.entries_kept,
         max_payload_entries: settings.payload_entries_max,
@@ -113,6 +115,7 @@ impl RaftNetworkFactory<Types> for Arc<Process> {
     type Network = Link;
 
     async fn new_client(&mut self, to: u64, _: &BasicNode) -> Link {
+        self.hook_toward(to, "new_client").await.expect("cannot fail");
         Link { from: self.clone(), to }
     }
 }
@@ -125,6 +128,7 @@ impl RaftNetwork<Types> for Link {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Answer<AppendEntriesResponse<u64>> {
+        hook(self, "append_entries").await?;
         // After a move back, openraft leads on in the old term. It would give the ids of lost entries to new ones.
         let Process { id, library, world, .. } = &*self.from;
         if let (Library::Quorate, Some(last), Some(own)) =
@@ -137,6 +141,7 @@ impl RaftNetwork<Types> for Link {
     }
 
     async fn vote(&mut self, request: VoteRequest<u64>, _: RPCOption) -> Answer<VoteResponse<u64>> {
+        hook(self, "vote").await?;
         call(self, Rpc::Vote, request).await
     }
 
@@ -145,8 +150,18 @@ impl RaftNetwork<Types> for Link {
         request: InstallSnapshotRequest<Types>,
         _: RPCOption,
     ) -> Answer<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>> {
+        hook(self, "full_snapshot").await?;
         call(self, Rpc::Snapshot, request).await
     }
+
+    fn backoff(&self) -> Backoff {
+        self.from.hook_backoff(self.to);
+        Backoff::new(std::iter::repeat(Duration::from_millis(500)))
+    }
+}
+
+async fn hook(link: &Link, method: &'static str) -> Result<(), Unreachable> {
+    link.from.hook_toward(link.to, method).await.map_err(|error| Unreachable::new(&error))
 }
 
 async fn call<T, E>(link: &Link, rpc: Rpc, request: impl Serialize) -> Answer<T, E>

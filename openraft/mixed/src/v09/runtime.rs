@@ -1,4 +1,4 @@
-//! Tokio with random numbers from the run's seed.
+//! Tokio with random numbers from the run's seed, and with tasks that a hook can block.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ impl AsyncRuntime for Seeded {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        Tokio::spawn(future)
+        Tokio::spawn(crate::hooks::blockable(future))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
