@@ -1,6 +1,7 @@
 //! The state in which a node starts: read from its stores, after what a crash left unfinished was repaired.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
@@ -75,7 +76,7 @@ where
         let mut log_ids = self.log_ids(&mut reader).await?;
         let current = self.machine.get_current_snapshot().await;
         let current = current.sto_res(|| (ErrorSubject::Snapshot(None), ErrorVerb::Read))?;
-        let (applied, _) = self.applied_state().await?;
+        let (mut applied, mut of_machine) = self.applied_state().await?;
         let covered = current.as_ref().and_then(|snapshot| snapshot.meta.last_log_id.clone());
         ensure_one_history::<C>(&log_ids, &committed, &covered, &applied)?;
 
@@ -84,9 +85,13 @@ where
         if let Some(newer) = current.filter(|_| covered > applied) {
             let installed = self.machine.install_snapshot(&newer.meta, newer.snapshot).await;
             installed.sto_res(|| (ErrorSubject::Snapshot(Some(snapshot.signature())), ErrorVerb::Write))?;
+            (applied, of_machine) = self.applied_state().await?;
         }
-        let applied = self.reapply(&mut reader, &committed, &log_ids).await?;
-        let memberships = self.get_membership().await?;
+        if self.reapply(&mut reader, &applied, &committed, &log_ids).await? {
+            (applied, of_machine) = self.applied_state().await?;
+        }
+        let unapplied = applied.next_index().max(log_ids.purged().next_index())..log_ids.last().next_index();
+        let memberships = Self::newest_two(of_machine, Self::scan_memberships(&mut reader, unapplied).await?);
         if let Some(applied) = applied.clone().filter(|applied| applied.index >= log_ids.last().next_index())
         {
             // The power failed after a snapshot was installed and before the log was purged, or the state machine was
@@ -112,11 +117,17 @@ where
     /// in the log after the last applied entry: the last one is effective, and the one before it is committed.
     pub async fn get_membership(&mut self) -> Result<MembershipStateOf<C>, StorageError<C>> {
         let (applied, of_machine) = self.applied_state().await?;
-        let mut in_log = self.last_membership_in_log(applied.next_index()).await?;
+        Ok(Self::newest_two(of_machine, self.last_membership_in_log(applied.next_index()).await?))
+    }
+
+    fn newest_two(
+        of_machine: StoredMembershipOf<C>,
+        mut in_log: Vec<StoredMembershipOf<C>>,
+    ) -> MembershipStateOf<C> {
         let effective = Arc::new(in_log.pop().unwrap_or_else(|| of_machine.clone()));
         // A membership is proposed only after the previous one is committed.
         let committed = Arc::new(in_log.pop().unwrap_or(of_machine));
-        Ok(MembershipState::new(committed, effective))
+        MembershipState::new(committed, effective)
     }
 
     /// The last two memberships in the log from `since_index` on, older one first; fewer if there are fewer.
@@ -127,7 +138,15 @@ where
         let mut reader = self.log.get_log_reader().await;
         let state = self.log_state().await?;
         let begin = since_index.max(state.last_purged_log_id.next_index());
-        let (mut found, mut end) = (Vec::new(), state.last_log_id.next_index());
+        Self::scan_memberships(&mut reader, begin..state.last_log_id.next_index()).await
+    }
+
+    async fn scan_memberships(
+        reader: &mut LS::LogReader,
+        indexes: Range<u64>,
+    ) -> Result<Vec<StoredMembershipOf<C>>, StorageError<C>> {
+        let Range { start: begin, mut end } = indexes;
+        let mut found = Vec::new();
         while begin < end && found.len() < 2 {
             let start = begin.max(end.saturating_sub(SCAN_ENTRIES));
             let entries = reader.try_get_log_entries(start..end).await;
@@ -184,20 +203,20 @@ where
         Ok(LogIdList::new(purged, key_log_ids))
     }
 
-    /// Applies committed entries that the state machine does not contain. Returns the last applied entry.
+    /// Applies committed entries that the state machine does not contain. Returns whether there were any.
     async fn reapply(
         &mut self,
         reader: &mut LS::LogReader,
+        applied: &Option<LogIdOf<C>>,
         committed: &Option<LogIdOf<C>>,
         log_ids: &LogIdListOf<C>,
-    ) -> Result<Option<LogIdOf<C>>, StorageError<C>> {
-        let (applied, _) = self.applied_state().await?;
-        ensure_not_purged::<C>(&applied, log_ids)?;
+    ) -> Result<bool, StorageError<C>> {
+        ensure_not_purged::<C>(applied, log_ids)?;
         // The saved committed log id may be ahead of the durable log.
         let end = committed.next_index().min(log_ids.last().next_index());
         let mut first = applied.next_index();
         if first >= end {
-            return Ok(applied);
+            return Ok(false);
         }
         tracing::info!(first, end, "applying committed entries again");
         while first < end {
@@ -205,8 +224,7 @@ where
             self.reapply_some(reader, first, until).await?;
             first = until;
         }
-        let (applied, _) = self.applied_state().await?;
-        Ok(applied)
+        Ok(true)
     }
 
     async fn reapply_some(

@@ -154,6 +154,8 @@ pub(crate) async fn open(
         conversion.finish_after_replay(&options.data_dir, &lifecycle).await?;
     }
     raft.runtime_config().failover(Failover::WithoutLease);
+    // The state and the snapshots usually share the log's disk, so a leader whose flushes hang cannot serve for long.
+    raft.runtime_config().lead_without_flush(false);
     // With this term, the roster can tell whether a leader was elected since the start.
     starts.begin(raft.metrics().borrow_watched().current_term);
     let local = LocalMember::new(

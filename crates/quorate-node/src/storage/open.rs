@@ -202,8 +202,8 @@ fn report_cut(report: &quorate_log::OpenReport) {
 
 /// Puts a state on disk to use.
 ///
-/// If the state `is_ahead` of the log, the library purges the log up to it. As before any purge, the state must be durable and marked up
-/// to there. Otherwise a power failure, or `inspect`, would find a gap between the state and the log.
+/// If the state `is_ahead` of the log, the library purges the log up to it. As before any purge, the marker of the state must reach that
+/// far. Otherwise `inspect`, which reads only the marker, would find a gap between the state and the log.
 fn use_state(
     location: StoreLocation,
     state: Prepared<NodeConfig>,

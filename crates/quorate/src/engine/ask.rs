@@ -1,8 +1,11 @@
 //! Sends vote requests, pre-vote requests and leadership transfers to one peer.
 
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_core::Failover;
 use quorate_core::message::{Transfer, VoteReply};
 use quorate_core::work::Ask;
@@ -21,55 +24,62 @@ use crate::types::display::Opt;
 use crate::types::messages::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use crate::vote::RaftVote;
 
+/// Maximum calls in flight. A further call drops the oldest one.
+const CALLS_MAX: usize = 8;
+
 /// Runs until the peer is [closed](PeerHandle::close). Each request has its own client.
 ///
-/// The network is given `election_timeout_min` for a call, or the rest of the election in a quick failover. A later response still
-/// counts: an overdue call is dropped only for the next request.
+/// A call goes on after its timeout, and beside later calls, because a late response still counts. Rounds of pre-votes all ask for the
+/// same vote, and on a slow link each response arrives during a later round.
 pub(crate) async fn run<C, NF>(engine: Arc<Engine<C>>, peer: Arc<PeerHandle<C>>, factory: Arc<MutexOf<C, NF>>)
 where
     C: RaftTypeConfig,
     NF: RaftNetworkFactory<C>,
 {
-    let ttl = Duration::from_millis(engine.config.election_timeout_min);
+    let mut calls = VecDeque::new();
     while !peer.is_closed() {
-        let Some(ask) = engine.step(|state, _| state.replica.next_ask(&peer.id)) else {
-            peer.ask.wait().await;
-            continue;
-        };
-        let ttl = match engine.look(|state| (state.replica.failover(), state.replica.deadline())) {
-            (mode, Some(end)) if mode != Failover::AfterTimeout && matches!(ask, Ask::Vote(_)) => {
-                ttl.max(end.since(engine.now()))
-            }
-            _ => ttl,
-        };
-        // Boxed, so that the idle loop is small.
-        Box::pin(async {
-            let Ok(client) = new_client(&peer, &factory, CallKind::Vote).await else { return };
-            let superseded = async {
-                C::sleep(ttl).await;
-                while !peer.is_closed() && !engine.look(|state| state.replica.peer_ready(&peer.id).ask) {
-                    peer.ask.wait().await;
-                }
+        if let Some(ask) = engine.step(|state, _| state.replica.next_ask(&peer.id)) {
+            if calls.len() == CALLS_MAX {
+                calls.pop_front();
                 peer.call_failed(CallKind::Vote, &"no response in time");
-            };
-            C::select2(put(&engine, &peer, client, ask, ttl), superseded).await;
+            }
+            let span = debug_span!("request", term = %engine.term());
+            calls.push_back(Box::pin(call(&engine, &peer, &factory, ask).instrument(span)));
+            continue;
+        }
+        poll_fn(|cx| {
+            calls.retain_mut(|call| call.as_mut().poll(cx).is_pending());
+            peer.ask.poll(cx)
         })
-        .instrument(debug_span!("request", term = %engine.term()))
         .await;
+    }
+    // The other voters should still learn of a leadership transfer after this node has stepped down.
+    let _ = Box::pin(C::timeout(Duration::from_millis(engine.config.election_timeout_min), join_all(calls)))
+        .await;
+}
+
+/// The network is given `election_timeout_min` for a call, or the rest of the election in a quick failover.
+fn timeout_of<C: RaftTypeConfig>(engine: &Engine<C>, ask: &Ask<C::LeaderId>) -> Duration {
+    let ttl = Duration::from_millis(engine.config.election_timeout_min);
+    match engine.look(|state| (state.replica.failover(), state.replica.deadline())) {
+        (mode, Some(end)) if mode != Failover::AfterTimeout && matches!(ask, Ask::Vote(_)) => {
+            ttl.max(end.since(engine.now()))
+        }
+        _ => ttl,
     }
 }
 
-async fn put<C, N>(
+async fn call<C, NF>(
     engine: &Engine<C>,
     peer: &PeerHandle<C>,
-    mut client: N,
+    factory: &MutexOf<C, NF>,
     ask: Ask<C::LeaderId>,
-    ttl: Duration,
 ) where
     C: RaftTypeConfig,
-    N: NetVote<C> + NetTransferLeader<C>,
+    NF: RaftNetworkFactory<C>,
 {
-    let option = RPCOption::new(ttl);
+    let option = RPCOption::new(timeout_of(engine, &ask));
+    let Ok(mut client) = new_client(peer, factory, CallKind::Vote).await else { return };
     let (request, pre) = match ask {
         Ask::PreVote(request) => (request, true),
         Ask::Vote(request) => (request, false),

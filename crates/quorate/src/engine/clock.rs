@@ -77,6 +77,8 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
                 {
                     engine.counting.notification(name);
                 }
+                // If the log loop hangs in a purge, writes stay in the inbox. The replica must see them to notice that its store hangs.
+                state.enter_inbox(&engine);
                 state.replica.timeout(now, random);
                 (now, state.replica.heartbeat_rounds())
             });

@@ -215,7 +215,9 @@ fn requests<C: RaftTypeConfig>(
                 None => heartbeats.outlet.more.wait().await,
             }
             // tokio runs a woken task next. The first reader would get a round of its own, while the others are ready to run.
-            yield_now().await;
+            if engine.look(|state| state.reads.has_many_readers()) {
+                yield_now().await;
+            }
         };
         heartbeats.taken.fetch_add(1, Ordering::Relaxed);
         heartbeats.lock().push_back((heartbeat.ticket, C::now()));

@@ -24,17 +24,23 @@ pub(crate) struct WaitingReads<C: RaftTypeConfig> {
     /// The last response of a quorum, and whether leadership is being transferred; `None` if this node does not lead.
     /// While this stays the same, no read in `by_age` can be confirmed or refused.
     looked_at: Option<(Option<Time>, bool)>,
+    /// Whether the last response of a quorum found several reads waiting.
+    has_many_readers: bool,
 }
 
 impl<C: RaftTypeConfig> Default for WaitingReads<C> {
     fn default() -> Self {
-        Self { by_round: VecDeque::new(), by_age: Vec::new(), looked_at: None }
+        Self { by_round: VecDeque::new(), by_age: Vec::new(), looked_at: None, has_many_readers: false }
     }
 }
 
 impl<C: RaftTypeConfig> WaitingReads<C> {
     pub(crate) fn is_empty(&self) -> bool {
         self.by_round.is_empty() && self.by_age.is_empty()
+    }
+
+    pub(crate) fn has_many_readers(&self) -> bool {
+        self.has_many_readers
     }
 
     /// Adds a read. `waiter` receives `true` when the read is confirmed, and `false` when it never will be.
@@ -83,6 +89,7 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
             // Rounds ascend, so the confirmed reads come first.
             let is_confirmed = |(read, _): &(_, _)| replica.read_confirmed(read) == Some(true);
             let count = if confirmed { self.by_round.partition_point(is_confirmed) } else { 1 };
+            self.has_many_readers = self.by_round.len() > 1;
             answered.extend(self.by_round.drain(..count).map(|(_, waiter)| (waiter, confirmed)));
         }
         if !self.by_age.is_empty() {

@@ -225,6 +225,12 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
         self.engine.step(|state, _| state.replica.stand_aside(stands_aside));
     }
 
+    /// See [`quorate_core::Replica::set_lead_without_flush`]. On by default. For `quorate-node`.
+    #[doc(hidden)]
+    pub fn lead_without_flush(&self, enabled: bool) {
+        self.engine.step(|state, _| state.replica.set_lead_without_flush(enabled));
+    }
+
     /// The time until silence alone loses the leader. After that, [`leader_reachable`](Self::leader_reachable) changes no vote.
     #[doc(hidden)]
     pub fn leader_silence_left(&self) -> Duration {

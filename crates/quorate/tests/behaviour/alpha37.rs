@@ -38,6 +38,7 @@ async fn what_is_in_flight_comes_before_whether_a_change_makes_sense() {
     let leader = cluster.found([1, 2, 3]).await;
     for id in cluster.others(&leader) {
         cluster.router.isolate(id);
+        cluster.nodes[&id].runtime_config().elect(false);
     }
     let changer = leader.clone();
     let first = spawn(async move { changer.add_learner(4, node(4), false).await });

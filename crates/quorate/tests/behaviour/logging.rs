@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate::BasicNode;
+use quorate::{BasicNode, Config};
 use tracing::subscriber::{DefaultGuard, NoSubscriber};
 use tracing::{Dispatch, Instrument, Level, info_span};
 
@@ -126,7 +126,8 @@ async fn a_snapshot_that_fails_is_explained_once() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_election_and_a_conflict_are_explained() {
     let log = Log::at(Level::DEBUG);
-    let (mut cluster, leader, _) = Cluster::of_three(config()).await;
+    let (mut cluster, leader, _) =
+        Cluster::of_three(Config { enable_pre_vote: Some(false), ..config() }).await;
     cluster.router.isolate(3);
     let index = write(&leader, 3).await;
     cluster.stop(1).await;
