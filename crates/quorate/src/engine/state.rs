@@ -22,7 +22,7 @@ use crate::engine::members::Members;
 use crate::engine::notices::{RoleChange, RoleSummary, log_event};
 use crate::engine::peer::PeerHandle;
 use crate::engine::sync::{EngineMutex, LockGuard, MarkWaiters, Signal, take_front};
-use crate::engine::waiting_reads::WaitingReads;
+use crate::engine::waiting_reads::{ReadOutcome, Waiter, WaitingReads};
 use crate::engine::waiting_writes::{AdmittedWrites, WaitingWrites, Write, WriteInbox};
 use crate::errors::{
     ClientWriteError, ErrorSubject, ErrorVerb, Fatal, ForwardReason, ForwardToLeader, RaftError, StorageError,
@@ -32,7 +32,7 @@ use crate::membership::resolved::Resolved;
 use crate::metrics::recorder::Recording;
 use crate::runtime::{Instant, OneshotSender};
 use crate::stats::counting::{CommandName, Counting, NotificationName};
-use crate::type_config::alias::{InstantOf, LogIdOf, MembershipOf, OneshotSenderOf, SnapshotMetaOf};
+use crate::type_config::alias::{InstantOf, LogIdOf, MembershipOf, SnapshotMetaOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::display::Opt;
 use crate::types::responder::{CoreResponder, UserResponder};
@@ -122,6 +122,8 @@ pub(crate) struct Engine<C: RaftTypeConfig> {
     pub(crate) clock_work: Signal,
     pub(crate) driver_work: Signal,
     pub(crate) publish_work: Signal,
+    /// Raised when a read with a deadline begins to wait.
+    pub(crate) read_deadline: Signal,
     /// Raised when this node stops leading.
     pub(crate) deposed: Signal,
     /// Whether steps were made since the metrics were published. Only the first of them raises `publish_work`.
@@ -138,7 +140,7 @@ struct Aftermath<C: RaftTypeConfig> {
     events: Vec<Event<C::LeaderId>>,
     reasons: EventReasons,
     role_change: Option<Box<RoleChange<C>>>,
-    reads: Vec<(OneshotSenderOf<C, bool>, bool)>,
+    reads: Vec<(Waiter<C>, ReadOutcome)>,
     discarded: Vec<CoreResponder<C>>,
     /// Payload of an entry that will never be written. Dropping it runs user code.
     payload: Option<C::Payload>,
@@ -221,6 +223,7 @@ impl<C: RaftTypeConfig> Engine<C> {
             clock_work: Signal::default(),
             driver_work: Signal::default(),
             publish_work: Signal::default(),
+            read_deadline: Signal::default(),
             deposed: Signal::default(),
             unpublished: AtomicBool::new(false),
             news: Signal::default(),
@@ -499,12 +502,12 @@ impl<C: RaftTypeConfig> Engine<C> {
         drop(payload);
         wakers.into_iter().for_each(Waker::wake);
         admitted.into_iter().for_each(AdmittedWrites::tell);
-        for (waiter, confirmed) in reads {
-            if !confirmed {
+        for (waiter, outcome) in reads {
+            if outcome == ReadOutcome::Refused {
                 self.counting.command(CommandName::FailPendingReads);
             }
             // The caller may have given up.
-            let _ = waiter.send(confirmed);
+            let _ = waiter.send(outcome);
         }
         for event in &events {
             log_event(&self.id, event, reasons);

@@ -2,23 +2,43 @@
 
 use std::collections::VecDeque;
 use std::mem::take;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::{Read, Replica, Time};
 
-use crate::type_config::RaftTypeConfig;
-use crate::type_config::alias::OneshotSenderOf;
+use crate::engine::state::Engine;
+use crate::runtime::OneshotSender;
+use crate::type_config::alias::{InstantOf, OneshotSenderOf};
+use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 
 /// Maximum waiting reads. Further ones fail as if there were no quorum.
 const READS_MAX: usize = 65536;
 
-/// Receives whether the leader still led when the read arrived, or false if that will never be known.
-type Waiter<C> = OneshotSenderOf<C, bool>;
+/// How the wait of a read ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadOutcome {
+    /// The leader still led when the read arrived.
+    Confirmed,
+    /// The leadership has ended, or is being transferred.
+    Refused,
+    TimedOut,
+}
+
+pub(crate) type Waiter<C> = OneshotSenderOf<C, ReadOutcome>;
+
+/// A read that needs a response to a later request.
+struct RoundRead<C: RaftTypeConfig> {
+    read: Read<C::LeaderId>,
+    waiter: Waiter<C>,
+    /// When [`run`] ends the wait. `None` if the caller has a timer of its own.
+    deadline: Option<InstantOf<C>>,
+}
 
 /// Reads that wait until a quorum confirms that this leader still led when they arrived.
 pub(crate) struct WaitingReads<C: RaftTypeConfig> {
-    /// Reads that need a response to a later request. They are confirmed in order of arrival.
-    by_round: VecDeque<(Read<C::LeaderId>, Waiter<C>)>,
+    /// Confirmed in order of arrival.
+    by_round: VecDeque<RoundRead<C>>,
     /// Reads that accept a response to an earlier request, with its maximum age; `None` for the duration of the lease.
     by_age: Vec<(Read<C::LeaderId>, Waiter<C>, Option<Duration>)>,
     /// The last response of a quorum, and whether leadership is being transferred; `None` if this node does not lead.
@@ -43,19 +63,20 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
         self.has_many_readers
     }
 
-    /// Adds a read. `waiter` receives `true` when the read is confirmed, and `false` when it never will be.
+    /// Adds a read. Only a read with an `age_max` of zero can have a `deadline`.
     ///
     /// Returns false if too many reads are waiting.
     pub(crate) fn wait(
         &mut self,
         read: Read<C::LeaderId>,
         age_max: Option<Duration>,
+        deadline: Option<InstantOf<C>>,
         waiter: Waiter<C>,
     ) -> bool {
         let has_capacity = self.by_round.len().saturating_add(self.by_age.len()) < READS_MAX;
         match age_max {
             _ if !has_capacity => {}
-            Some(Duration::ZERO) => self.by_round.push_back((read, waiter)),
+            Some(Duration::ZERO) => self.by_round.push_back(RoundRead { read, waiter, deadline }),
             age_max => self.by_age.push((read, waiter, age_max)),
         }
         has_capacity
@@ -64,8 +85,8 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
     /// Removes a read whose caller gave up.
     pub(crate) fn forget(&mut self, read: &Read<C::LeaderId>) {
         // Each read has a greater round than the one before.
-        let at = self.by_round.partition_point(|(waiting, _)| waiting.round < read.round);
-        if self.by_round.get(at).is_some_and(|(waiting, _)| waiting == read) {
+        let at = self.by_round.partition_point(|waiting| waiting.read.round < read.round);
+        if self.by_round.get(at).is_some_and(|waiting| waiting.read == *read) {
             self.by_round.remove(at);
         }
         let at = self.by_age.partition_point(|(waiting, ..)| waiting.round < read.round);
@@ -79,18 +100,21 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
         &mut self,
         replica: &Replica<C::LeaderId>,
         now: Time,
-    ) -> Vec<(Waiter<C>, bool)> {
+    ) -> Vec<(Waiter<C>, ReadOutcome)> {
         let mut answered = Vec::new();
-        while let Some((read, _)) = self.by_round.front() {
-            let confirmed = match replica.read_confirmed(read) {
+        let is_confirmed = |waiting: &RoundRead<C>| replica.read_confirmed(&waiting.read);
+        while let Some(first) = self.by_round.front() {
+            let (outcome, count) = match is_confirmed(first) {
                 Some(false) => break,
-                outcome => outcome.is_some(),
+                None => (ReadOutcome::Refused, 1),
+                // Rounds ascend, so the confirmed reads come first.
+                Some(true) => (
+                    ReadOutcome::Confirmed,
+                    self.by_round.partition_point(|read| is_confirmed(read) == Some(true)),
+                ),
             };
-            // Rounds ascend, so the confirmed reads come first.
-            let is_confirmed = |(read, _): &(_, _)| replica.read_confirmed(read) == Some(true);
-            let count = if confirmed { self.by_round.partition_point(is_confirmed) } else { 1 };
             self.has_many_readers = self.by_round.len() > 1;
-            answered.extend(self.by_round.drain(..count).map(|(_, waiter)| (waiter, confirmed)));
+            answered.extend(self.by_round.drain(..count).map(|read| (read.waiter, outcome)));
         }
         if !self.by_age.is_empty() {
             self.take_young_enough(replica, now, &mut answered);
@@ -98,11 +122,29 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
         answered
     }
 
+    /// The deadline of the oldest read that has one. All have the same timeout.
+    fn next_deadline(&self) -> Option<InstantOf<C>> {
+        self.by_round.iter().find_map(|read| read.deadline)
+    }
+
+    fn take_overdue(&mut self, now: InstantOf<C>) -> Vec<Waiter<C>> {
+        let mut overdue = Vec::new();
+        let mut at = 0;
+        while let Some(read) = self.by_round.get(at) {
+            match read.deadline {
+                None => at += 1,
+                Some(deadline) if deadline > now => break,
+                Some(_) => overdue.extend(self.by_round.remove(at).map(|read| read.waiter)),
+            }
+        }
+        overdue
+    }
+
     fn take_young_enough(
         &mut self,
         replica: &Replica<C::LeaderId>,
         now: Time,
-        answered: &mut Vec<(Waiter<C>, bool)>,
+        answered: &mut Vec<(Waiter<C>, ReadOutcome)>,
     ) {
         let look =
             replica.leading().map(|leader| (replica.quorum_acked(now), leader.transferring_to().is_some()));
@@ -112,12 +154,41 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
         self.looked_at = look;
         for (read, waiter, age_max) in take(&mut self.by_age) {
             match replica.read_confirmed(&read) {
-                None => answered.push((waiter, false)),
+                None => answered.push((waiter, ReadOutcome::Refused)),
                 Some(confirmed) if confirmed || replica.read_leased(now, age_max) => {
-                    answered.push((waiter, true));
+                    answered.push((waiter, ReadOutcome::Confirmed));
                 }
                 Some(_) => self.by_age.push((read, waiter, age_max)),
             }
+        }
+    }
+}
+
+/// The timeout of a read that names none.
+pub(crate) fn default_timeout<C: RaftTypeConfig>(engine: &Engine<C>) -> Duration {
+    Duration::from_millis(engine.config.election_timeout_max)
+}
+
+/// Ends the reads that have passed their deadline, until the node stops. With a timer for each read, the readers would spend a third of
+/// their time at the lock of the runtime's timers.
+pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
+    C::select2(end_overdue(&engine), engine.until_stopped()).await;
+}
+
+async fn end_overdue<C: RaftTypeConfig>(engine: &Engine<C>) {
+    let next_deadline = || engine.look(|state| state.reads.next_deadline());
+    loop {
+        engine.read_deadline.wait().await;
+        // Sleep even if that read is already confirmed. Otherwise each read would wake this loop.
+        let mut next = next_deadline().or(Some(C::now() + default_timeout(engine)));
+        while let Some(deadline) = next {
+            C::sleep_until(deadline).await;
+            let now = C::now();
+            for waiter in engine.take(|state| state.reads.take_overdue(now)) {
+                // The caller may have given up.
+                let _ = waiter.send(ReadOutcome::TimedOut);
+            }
+            next = next_deadline();
         }
     }
 }

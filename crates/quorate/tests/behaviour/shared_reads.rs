@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::ReadPolicy::{LeaseRead, ReadIndex};
+use quorate::raft::linearizable_read::LinearizerOption;
 
 use super::cluster::{Cluster, config, elapse, spawn, write};
 use super::network::Kind;
@@ -46,4 +47,27 @@ async fn lease_reads_end_with_a_transfer_a_stop_or_the_lease() {
         }
         assert!(leader.get_read_linearizer(LeaseRead).await.is_err(), "{end}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_read_without_a_quorum_ends_at_its_own_timeout() {
+    let (cluster, leader, _) = Cluster::of_three(config()).await;
+    leader.ensure_linearizable(ReadIndex).await.unwrap();
+    cluster.router.isolate(*leader.node_id());
+    let mut readers = Vec::new();
+    for own_ms in [Some(5000), None, Some(20), None] {
+        elapse(Duration::from_millis(30)).await;
+        let plain = LinearizerOption::from(ReadIndex);
+        let option = own_ms.map_or(plain.clone(), |ms| plain.with_wait_timeout(Duration::from_millis(ms)));
+        let leader = leader.clone();
+        readers.push(spawn(async move {
+            let start = tokio::time::Instant::now();
+            leader.ensure_linearizable(option).await.unwrap_err();
+            assert_eq!(
+                start.elapsed(),
+                Duration::from_millis(own_ms.unwrap_or(config().election_timeout_max))
+            );
+        }));
+    }
+    assert!(join_all(readers).await.iter().all(Result::is_ok));
 }
