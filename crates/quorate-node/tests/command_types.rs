@@ -258,8 +258,13 @@ async fn the_groups_of_a_fleet_have_the_same_checks() {
     }
     let two = new(2).await.unwrap();
     assert_eq!(two.group(1).propose(Extended::Add(1)).await.unwrap(), 2);
-    one.shutdown().await;
     fails!(two.group(1).propose(Extended::Mul(2)), GroupError::TooNew { member: 1, .. });
+    one.shutdown().await;
+    // The command would need the absent member for its quorum, so it must not enter the log.
+    fails!(
+        two.group(1).propose(Extended::Mul(2)),
+        GroupError::Request(quorate_node::ProposeError::NotAccepted(_))
+    );
     let one = new(1).await.unwrap();
     assert_eq!(two.group(1).propose(Extended::Mul(2)).await.unwrap(), 3);
     assert_eq!(one.group(1).read(|count| count.0).await.unwrap(), 3);

@@ -29,6 +29,7 @@
 //!
 //! - [`configuration`]: all settings, and how to tune them
 //! - [`monitoring`]: metrics, waits, watches, recorders
+//! - [`tracing`](mod@self::tracing): log lines and spans
 //! - [`upgrading`]: from older versions and other formats
 //! - [`faq`]: questions and answers
 //!
@@ -87,6 +88,9 @@ pub mod configuration {}
 
 #[doc = include_str!("../docs/monitoring.md")]
 pub mod monitoring {}
+
+#[doc = include_str!("../docs/tracing.md")]
+pub mod tracing {}
 
 #[doc = include_str!("../docs/errors.md")]
 pub mod errors {}

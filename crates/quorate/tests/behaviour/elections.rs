@@ -97,6 +97,9 @@ async fn a_leader_whose_disk_hangs_steps_down_and_loses_nothing_that_the_others_
         "the disks of the others are a quorum"
     );
     let others = cluster.others(&leader);
+    elapse(Duration::from_secs(10)).await;
+    assert!(leader.is_leader(), "it stays while the others commit without its disk");
+    cluster.router.cut(old, others[0]);
     let leads = others.iter().map(|id| {
         let node = cluster.nodes[id].clone();
         Box::pin(async move {
@@ -108,8 +111,20 @@ async fn a_leader_whose_disk_hangs_steps_down_and_loses_nothing_that_the_others_
     let next = futures_util::future::select_ok(leads).await.unwrap().0;
     assert_eq!(soon(next.client_write(Add(10))).await.unwrap().data, 11);
     cluster.disks[&old].log.release();
+    cluster.router.restore(old);
     leader.wait(WAIT_MAX).applied_index_at_least(last_log(&next), "follows").await.unwrap();
     assert_eq!(cluster.sum(old), 11);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_purge_hangs_steps_down_when_a_write_waits() {
+    let (cluster, leader, _) = Cluster::of_three(super::cluster::by_hand()).await;
+    leader.client_write(Add(1)).await.unwrap();
+    cluster.disks[leader.node_id()].log.purge_gate.close();
+    leader.trigger().snapshot().await.unwrap();
+    elapse(Duration::from_secs(1)).await;
+    leader.client_write_ff(Add(1), None).await.unwrap();
+    leader.wait(WAIT_MAX).metrics(|m| !m.state.is_leader(), "steps down").await.unwrap();
 }
 
 /// Only the log loop emptied the inbox, so these writes waited until the log store returned.
