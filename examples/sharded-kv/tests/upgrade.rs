@@ -19,8 +19,9 @@ use crate::{Change, Run};
 /// the same program.
 const OLDER: &str = "QUORATE_OLDER_FLEET";
 
-/// The version of a cluster that the last release has created. An upgrade does not change it.
-const CLUSTER_VERSION: u32 = 4;
+/// The versions of a cluster that the last release creates, and that this build creates. An upgrade changes neither.
+const OLDER_CLUSTER_VERSION: u32 = 4;
+const CLUSTER_VERSION: u32 = 5;
 
 /// Offsets in the header of a log segment: its feature bits, its number, and the size of its file.
 const SEGMENT_FEATURES_AT: usize = 16;
@@ -112,7 +113,9 @@ fn older_program() -> Option<PathBuf> {
 /// Node 4 runs in this process, because the example does not use these features.
 #[tokio::test]
 async fn a_cluster_is_upgraded_while_it_uses_keys_and_automatic_placement() {
-    let run = Run::start(older_program().as_deref().unwrap_or(Path::new(PROGRAM))).await;
+    let older = older_program();
+    let cluster_version = if older.is_some() { OLDER_CLUSTER_VERSION } else { CLUSTER_VERSION };
+    let run = Run::start(older.as_deref().unwrap_or(Path::new(PROGRAM))).await;
     let cluster = &run.cluster;
     let fleet = start_in_process(cluster).await;
     let all_work = async |_| {
@@ -123,7 +126,7 @@ async fn a_cluster_is_upgraded_while_it_uses_keys_and_automatic_placement() {
     };
     until(all_work).await;
     assert_eq!(cluster.send("GET /kv/new", "").await, "value");
-    assert_eq!(fleet.node().cluster_version(), CLUSTER_VERSION);
+    assert_eq!(fleet.node().cluster_version(), cluster_version);
     cluster.send("PUT /kv/new", "later").await;
     cluster.program.replace(PROGRAM.into());
     for id in 1..=3 {
@@ -137,7 +140,7 @@ async fn a_cluster_is_upgraded_while_it_uses_keys_and_automatic_placement() {
     assert_eq!(cluster.send("GET /kv/new", "").await, "later", "the retries have no effect");
     assert_eq!(settled_placement(cluster, FIRST).await["copies"], 3);
     assert_eq!(fleet.groups(), [FIRST, 101, 102]);
-    assert_eq!(fleet.node().cluster_version(), CLUSTER_VERSION);
+    assert_eq!(fleet.node().cluster_version(), cluster_version);
     fleet.abort().await;
 }
 
