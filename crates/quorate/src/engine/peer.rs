@@ -12,7 +12,7 @@ use quorate_rt::nonpoison::Mutex;
 
 use crate::engine::peer_health::{CallKind, PeerHealth};
 use crate::engine::sync::Signal;
-use crate::network::Progress;
+use crate::network::{Progress, RPCOption};
 use crate::type_config::RaftTypeConfig;
 use crate::type_config::alias::LogIdOf;
 
@@ -212,6 +212,12 @@ impl<C: RaftTypeConfig> PeerHandle<C> {
 /// A request in flight: its ticket, the entry before its entries, and their number.
 type Sent<C> = (Ticket, Option<LogIdOf<C>>, u64);
 
+#[derive(Clone, Copy)]
+struct RequestTime {
+    entries: u64,
+    time: Duration,
+}
+
 /// The requests of a stream that have no response yet, oldest first. Responses arrive in the same order.
 pub(crate) struct InFlightRequests<C: RaftTypeConfig> {
     session: u64,
@@ -220,10 +226,14 @@ pub(crate) struct InFlightRequests<C: RaftTypeConfig> {
     answered: AtomicU64,
     /// Parts of requests that the network has sent.
     progress: Progress,
+    /// The timeout that the network was given for each request.
+    timeout: Duration,
     /// Number of responses and parts when [`has_moved`](Self::has_moved) was last called.
     seen: AtomicU64,
     /// Maximum entries in the next request.
     entries_max: AtomicU64,
+    /// The latest of the smallest requests with entries. Its time stands for the delay that any request has.
+    smallest: Mutex<Option<RequestTime>>,
     /// The log store returned no entries although there must be some.
     starved: AtomicBool,
     /// A request with entries has received a response.
@@ -231,16 +241,18 @@ pub(crate) struct InFlightRequests<C: RaftTypeConfig> {
 }
 
 impl<C: RaftTypeConfig> InFlightRequests<C> {
-    pub(crate) fn new(session: u64, outlet: Arc<Outlet>, entries_max: u64, progress: Progress) -> Self {
+    pub(crate) fn new(session: u64, outlet: Arc<Outlet>, entries_max: u64, option: &RPCOption) -> Self {
         Self {
             session,
             outlet,
             sent: Mutex::new(VecDeque::new()),
             answered: AtomicU64::new(0),
-            progress,
+            progress: option.progress().clone(),
+            timeout: option.hard_ttl(),
             // Differs from the number of responses, so the first check never finds a stall.
             seen: AtomicU64::new(u64::MAX),
             entries_max: AtomicU64::new(entries_max),
+            smallest: Mutex::new(None),
             starved: AtomicBool::new(false),
             carried: AtomicBool::new(false),
         }
@@ -291,11 +303,22 @@ impl<C: RaftTypeConfig> InFlightRequests<C> {
 
     /// Adapts the size of requests to a link that carried `entries` entries in `time`, so that each takes about `target`.
     /// A lowered maximum rises by a quarter with each request that reaches it in time.
-    pub(crate) fn fit(&self, entries: u64, time: Duration, target: Duration) {
-        let max = self.entries_max();
-        let next = if entries == 0 {
+    ///
+    /// If the network lets even the smallest request exceed its timeout, that delay is added to the target. It may come from a long round
+    /// trip or a slow store. Requests would otherwise shrink to one entry, and the peer would never catch up.
+    pub(crate) fn fit(&self, entries: u64, time: Duration, mut target: Duration) {
+        if entries == 0 {
             return;
-        } else if time > target {
+        }
+        let mut smallest = self.smallest.lock();
+        smallest.take_if(|smallest| entries <= smallest.entries);
+        let delay = smallest.get_or_insert(RequestTime { entries, time }).time;
+        if delay > self.timeout {
+            target = target.saturating_add(delay);
+        }
+
+        let max = self.entries_max();
+        let next = if time > target {
             let carried = u128::from(entries).saturating_mul(target.as_nanos()) / time.as_nanos().max(1);
             u64::try_from(carried).unwrap_or(max).clamp(1, max)
         } else if entries >= max {

@@ -335,3 +335,18 @@ async fn no_follower_is_deferred_where_a_commit_takes_time() {
         assert_eq!(followers.map(|id| cluster.disks[&id].log.last().unwrap().index), [last; 2]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_catches_up_although_each_call_takes_longer_than_all_timeouts() {
+    let mut cluster = Cluster::new(config());
+    let leader = cluster.found([1]).await;
+    let index = write(&leader, 1000).await;
+    cluster.router.delay(Duration::from_secs(3));
+    let learner = cluster.start(2).await;
+    leader.add_learner(2, quorate::BasicNode::default(), false).await.unwrap();
+    learner
+        .wait(Some(Duration::from_secs(90)))
+        .applied_index_at_least(Some(index), "catches up")
+        .await
+        .unwrap();
+}
