@@ -84,12 +84,35 @@ const DELIBERATE: &[(&[Version], &str)] = &[
     // The leader logs the error and retries. openraft loses a voter instead, and the next leader sends its snapshot.
     (EVERY, "get_current_snapshot Fails on the leader in LateJoin: {LagsDuring}"),
     (EVERY, "get_current_snapshot Panics on the leader in LateJoin: {LagsDuring}"),
+    // After a panic of the log store, the log may be damaged.
+    (V09, "limited_get_log_entries Panics on the leader in Join: {NodeStops, LagsAfter}"),
+    (V09, "limited_get_log_entries Panics on the leader in Steady: {NodeStops, LagsAfter}"),
+    // Each node gets its readers early. A new leader that had to wait for them would lose its leadership.
+    (EVERY, "get_log_reader Panics on the follower in Join: {NodeStops, LagsAfter}"),
+    (V09, "get_log_reader is first called on the follower in Startup"),
+    (V09, "get_log_reader is first called on the leader in Startup"),
+    (V09, "get_log_reader is first called on the learner in Startup"),
+    // The leader tries again, and learns of the follower's later term. openraft loses the follower.
+    (V09, "append_entries Panics toward the follower in Steady: {LeaderChanges}"),
+];
+
+/// Rows in which both libraries recover, and Quorate takes longer while the fault lasts.
+const SLOWER: &[(&[Version], &str)] = &[
+    // The leader tolerates a stall of two election timeouts before it steps down.
+    (EVERY, "save_committed Waits on the leader in Steady: {WritesPause}"),
+    // As openraft 0.10.2.
+    (&[Version::Alpha37], "flush Waits everywhere in Steady: {NoWritesDuring}"),
+    // As openraft 0.9 if the call waits instead.
+    (V09, "append_entries Blocks toward the learner in Join: {LagsDuring}"),
+    // Neither takes a write until the fault ends.
+    (V09, "new_client Blocks toward the leader in Failover: {LeaderChanges}"),
 ];
 
 const EVERY: &[Version] = &[Version::V09, Version::Alpha37, Version::V010];
+const V09: &[Version] = &[Version::V09];
 const BOTH_010: &[Version] = &[Version::Alpha37, Version::V010];
 
-/// Prints the table. Panics unless the rows in which Quorate does worse are exactly the deliberate ones.
+/// Prints the table. Panics unless the rows in which Quorate does worse are exactly the listed ones.
 pub fn compare(version: Version) {
     let filter = std::env::var("ROWS").unwrap_or_default();
     let mut differences = BTreeSet::new();
@@ -114,14 +137,16 @@ pub fn compare(version: Version) {
         differences.extend(compare_first_calls(version, scenarios));
     }
 
-    let deliberate =
-        DELIBERATE.iter().filter(|(versions, row)| versions.contains(&version) && row.contains(&filter));
+    let deliberate = DELIBERATE
+        .iter()
+        .chain(SLOWER)
+        .filter(|(versions, row)| versions.contains(&version) && row.contains(&filter));
     let deliberate: BTreeSet<_> = deliberate.map(|(_, row)| row.to_string()).collect();
     let worse: Vec<_> = differences.difference(&deliberate).collect();
     let stale: Vec<_> = deliberate.difference(&differences).collect();
     assert!(
         worse.is_empty() && stale.is_empty(),
-        "worse on Quorate: {worse:#?}\nstale in DELIBERATE: {stale:#?}"
+        "worse on Quorate: {worse:#?}\nstale in the lists: {stale:#?}"
     );
 }
 

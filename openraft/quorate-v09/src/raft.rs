@@ -99,6 +99,7 @@ impl<C: RaftTypeConfig> Raft<C> {
         let engine = engine.map_err(|fatal| fatal.convert())?;
         // An application that turns heartbeats off could otherwise write only just after an election.
         engine.runtime_config().write_without_lease(true);
+        engine.runtime_config().heartbeats_wait_for_reads(true);
         engine.run();
         let watches = Watches::start(&engine, noted.clone());
         let inner = Inner {

@@ -21,11 +21,16 @@ const TIMEOUT_SPACING_MIN: Duration = Duration::from_millis(1);
 pub(crate) struct Timers {
     pub(crate) tick: bool,
     pub(crate) heartbeat: bool,
+    pub(crate) heartbeats_wait_for_reads: bool,
 }
 
 impl Timers {
     pub(crate) fn new(config: &Config) -> Self {
-        Self { tick: config.enable_tick, heartbeat: config.enable_heartbeat }
+        Self {
+            tick: config.enable_tick,
+            heartbeat: config.enable_heartbeat,
+            heartbeats_wait_for_reads: false,
+        }
     }
 
     /// Whether the clock loop steps timeouts.

@@ -13,6 +13,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, TryFutureExt, stream};
+use quorate_core::Time;
 use quorate_core::message::{AppendReply, Ticket};
 use quorate_core::work::SendHeartbeat;
 use quorate_rt::nonpoison::Mutex;
@@ -22,7 +23,7 @@ use crate::engine::append::reply_of;
 use crate::engine::network::{Panicked, guard, new_client, outgoing};
 use crate::engine::peer::{Outlet, PeerHandle};
 use crate::engine::peer_health::CallKind;
-use crate::engine::state::Engine;
+use crate::engine::state::{Engine, EngineState};
 use crate::engine::sync::yield_now;
 use crate::network::{NetStreamAppend, RPCOption, RaftNetworkFactory};
 use crate::runtime::Instant as _;
@@ -106,12 +107,27 @@ async fn next<C: RaftTypeConfig>(
     peer: &PeerHandle<C>,
 ) -> Option<SendHeartbeat<C::LeaderId>> {
     while !peer.is_closed() {
-        if let Some(heartbeat) = engine.step(|state, now| state.replica.next_heartbeat(now, &peer.id)) {
+        if !engine.look(|state| waits_for_store(state, engine.now(), &peer.id))
+            && let Some(heartbeat) = engine.step(|state, now| state.replica.next_heartbeat(now, &peer.id))
+        {
             return Some(heartbeat);
         }
         peer.heartbeat.wait().await;
     }
     None
+}
+
+/// Whether the log store holds up the heartbeats to a peer, so that the voters can elect a leader whose store works.
+///
+/// A store that blocks its thread also stops the clock loop, which would let this leader step down. Reads need no clock. Their heartbeats
+/// would keep the leader in office, although it takes no write.
+fn waits_for_store<C: RaftTypeConfig>(state: &EngineState<C>, now: Time, peer: &C::NodeId) -> bool {
+    let patience = state.replica.options().election_timeout_min;
+    if state.clock_armed.is_some_and(|due| now > due + patience) {
+        return true;
+    }
+    let mut peers = state.replica.leading().into_iter().flat_map(|leader| leader.peers());
+    state.timers.heartbeats_wait_for_reads && peers.any(|(id, progress)| id == peer && progress.is_reading())
 }
 
 /// A response that took longer than the lease is of no use.
@@ -209,7 +225,16 @@ fn requests<C: RaftTypeConfig>(
                 return None;
             }
             let has_capacity = heartbeats.lock().len() < IN_FLIGHT_MAX;
-            let due = || engine.take(|state| state.replica.next_heartbeat(engine.now(), &peer.id));
+            let due = || {
+                engine.take(|state| {
+                    let now = engine.now();
+                    if waits_for_store(state, now, &peer.id) {
+                        None
+                    } else {
+                        state.replica.next_heartbeat(now, &peer.id)
+                    }
+                })
+            };
             match has_capacity.then(due).flatten() {
                 Some(heartbeat) => break heartbeat,
                 None => heartbeats.outlet.more.wait().await,

@@ -20,7 +20,7 @@ use crate::runtime::Mutex;
 use crate::type_config::RaftTypeConfig;
 use crate::type_config::alias::MutexOf;
 
-/// A call has panicked. Its client may be in any state, and is not used again.
+/// A call has panicked. Its client may be in any state, and gets no further request.
 pub(crate) struct Panicked;
 
 impl Panicked {

@@ -1,4 +1,4 @@
-//! The tasks of the peers' loops. Each loop has its own, so that a call that blocks its thread delays no other call.
+//! The tasks of the peers' loops and of the timer for reads. Each loop has its own, so that a call that blocks its thread delays no other call.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use crate::type_config::alias::JoinHandleOf;
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 
 /// Running tasks. Dropping this cancels them.
-pub(crate) struct PeerTasks<C: RaftTypeConfig> {
+pub(crate) struct LoopTasks<C: RaftTypeConfig> {
     engine: Arc<Engine<C>>,
     tasks: Vec<(AbortHandle, JoinHandleOf<C, ()>)>,
 }
 
-impl<C: RaftTypeConfig> PeerTasks<C> {
+impl<C: RaftTypeConfig> LoopTasks<C> {
     pub(crate) fn new(engine: Arc<Engine<C>>) -> Self {
         Self { engine, tasks: Vec::new() }
     }
@@ -55,7 +55,7 @@ impl<C: RaftTypeConfig> PeerTasks<C> {
     }
 }
 
-impl<C: RaftTypeConfig> Drop for PeerTasks<C> {
+impl<C: RaftTypeConfig> Drop for LoopTasks<C> {
     fn drop(&mut self) {
         self.cancel();
     }

@@ -6,6 +6,7 @@
 
 #[cfg(not(v010))]
 mod alpha37;
+mod blocked_stores;
 mod broken_stores;
 mod calls;
 mod changes;

@@ -148,6 +148,8 @@ struct LogInner {
 pub struct MemLog {
     inner: Arc<Mutex<LogInner>>,
     pub append_gate: Gate,
+    /// `append` blocks its thread while this is locked.
+    pub thread_gate: Arc<tokio::sync::Mutex<()>>,
     pub vote_gate: Gate,
     pub commit_gate: Gate,
     pub purge_gate: Gate,
@@ -333,6 +335,9 @@ impl RaftLogStorage<Types> for MemLog {
         tracing::debug!("the application stores entries");
         let entries: Vec<_> = entries.into_iter().collect();
         self.append_gate.pass().await;
+        if self.thread_gate.try_lock().is_err() {
+            tokio::task::block_in_place(|| drop(self.thread_gate.blocking_lock()));
+        }
         let flushed = {
             let mut inner = self.lock();
             if inner.faults.append {
