@@ -276,7 +276,7 @@ where
                 Select2::Second(()) => {}
             }
         };
-        drop(C::spawn(task.instrument(debug_span!("build_snapshot"))));
+        drop(C::spawn(task.instrument(debug_span!("build_snapshot").or_current())));
     }
 }
 

@@ -85,9 +85,17 @@ async fn call<C, NF>(
         Ask::Vote(request) => (request, false),
         Ask::Transfer(transfer) => {
             engine.counting.command(CommandName::BroadcastTransferLeader);
+            let is_target = transfer.to == peer.id;
+            if is_target {
+                tracing::info!(id = %engine.id, to = %peer.id, "transferring leadership");
+            }
             let call = async { client.transfer_leader(transfer_of(transfer), option).await };
-            if let Ok(Err(error)) = guard_call(peer, call).await {
-                tracing::debug!(%error, "failed to send a leadership transfer");
+            match guard_call(peer, call).await {
+                Ok(Err(error)) if is_target => {
+                    tracing::warn!(id = %engine.id, to = %peer.id, error = error.to_string(), "failed to send a leadership transfer to its target");
+                }
+                Ok(Err(error)) => tracing::debug!(%error, "failed to send a leadership transfer"),
+                _ => {}
             }
             return;
         }
@@ -107,7 +115,7 @@ async fn call<C, NF>(
     }
     if !reply.granted {
         let reason = refusal_reason::<C>(&request, &reply);
-        tracing::debug!(pre, vote = %reply.vote, last = %Opt(&reply.last), reason, "the peer refused its vote");
+        tracing::info!(id = %engine.id, peer = %peer.id, pre, vote = %reply.vote, last = %Opt(&reply.last), reason, "the peer refused its vote");
     }
 
     engine.counting.notification(if pre {

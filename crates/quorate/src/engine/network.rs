@@ -57,8 +57,7 @@ pub(crate) fn guard<C: RaftTypeConfig, T>(
     f: impl FnOnce() -> T,
 ) -> Result<T, Panicked> {
     catch_unwind(AssertUnwindSafe(f)).map_err(|panic| {
-        let panic = message_of(&*panic);
-        tracing::error!(id = %peer.local_id, peer = %peer.id, panic, "the network panicked; the call counts as failed");
+        peer.call_panicked(message_of(&*panic));
         Panicked
     })
 }

@@ -10,11 +10,12 @@ use quorate_core::message::Ticket;
 use quorate_core::work::PeerReady;
 use quorate_rt::nonpoison::Mutex;
 
-use crate::engine::peer_health::{CallKind, PeerHealth};
+use crate::engine::peer_health::{CallKind, PeerOutage};
 use crate::engine::sync::Signal;
 use crate::network::{Progress, RPCOption};
-use crate::type_config::RaftTypeConfig;
-use crate::type_config::alias::LogIdOf;
+use crate::runtime::Instant as _;
+use crate::type_config::alias::{InstantOf, LogIdOf};
+use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 
 /// The sending side of one stream of requests. Only that side waits.
 #[derive(Debug, Default)]
@@ -101,7 +102,8 @@ pub(crate) struct PeerHandle<C: RaftTypeConfig> {
     closed: AtomicBool,
     /// This node stops: requests in flight may finish.
     draining: AtomicBool,
-    health: Mutex<PeerHealth>,
+    /// With the time of the last failure.
+    outage: Mutex<Option<(PeerOutage, InstantOf<C>)>>,
 }
 
 impl<C: RaftTypeConfig> PeerHandle<C> {
@@ -122,7 +124,7 @@ impl<C: RaftTypeConfig> PeerHandle<C> {
             session: AtomicU64::new(0),
             closed: AtomicBool::new(false),
             draining: AtomicBool::new(false),
-            health: Mutex::default(),
+            outage: Mutex::default(),
         }
     }
 
@@ -130,16 +132,31 @@ impl<C: RaftTypeConfig> PeerHandle<C> {
     pub(crate) fn call_failed(&self, kind: CallKind, error: &dyn Display) {
         let (id, peer, call) = (&self.local_id, &self.id, kind.name());
         // As a string, because subscribers escape those. The text may come from the peer.
-        if !self.is_closed() && self.health.lock().failed(kind) {
+        if !self.is_closed() && self.note_failure(|outage| outage.failed(kind)) {
             tracing::warn!(%id, %peer, call, error = error.to_string(), "calls to a peer fail; trying again");
         } else {
             tracing::debug!(%id, %peer, call, error = error.to_string(), "a call to a peer failed");
         }
     }
 
+    /// Logs the first panic of an outage as an error.
+    pub(crate) fn call_panicked(&self, panic: Option<&str>) {
+        if !self.note_failure(|outage| std::mem::replace(&mut outage.has_panicked, true)) {
+            tracing::error!(id = %self.local_id, peer = %self.id, panic, "the network panicked; the call counts as failed");
+        }
+    }
+
+    fn note_failure<T>(&self, note: impl FnOnce(&mut PeerOutage) -> T) -> T {
+        let (now, mut current) = (C::now(), self.outage.lock());
+        let (outage, failed) = current.get_or_insert_with(|| (PeerOutage::default(), now));
+        *failed = now;
+        note(outage)
+    }
+
     /// Logs the recovery of a peer that got a warning.
     pub(crate) fn call_succeeded(&self, kind: CallKind) {
-        if self.health.lock().succeeded(kind) {
+        let ended = self.outage.lock().take_if(|(outage, failed)| outage.succeeded(kind, failed.elapsed()));
+        if ended.is_some() {
             tracing::info!(id = %self.local_id, peer = %self.id, "calls to a peer work again");
         }
     }

@@ -1,5 +1,10 @@
 //! Decides which failed calls to a peer get a warning: one when the peer begins to fail, and one line when it recovers.
 
+use std::time::Duration;
+
+/// Time without a failure after which a peer has recovered. Otherwise each lost call on a lossy link would get two lines.
+const RECOVERY_TIME: Duration = Duration::from_secs(5);
+
 /// What a call sends. One kind may fail while the others work, for example if a proxy limits the size of requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
@@ -26,15 +31,19 @@ impl CallKind {
     }
 }
 
+/// The failures of a peer since it last worked.
 #[derive(Default)]
-pub(crate) struct PeerHealth {
-    /// The failures that got a warning, and have not ended.
+pub(crate) struct PeerOutage {
+    /// The kinds that got a warning.
     reported: Vec<CallKind>,
+    /// Those of them whose last failure has not ended.
+    failing: Vec<CallKind>,
     /// No call has succeeded since the last warning, which therefore explains the failures of all kinds.
     is_silent: bool,
+    pub(crate) has_panicked: bool,
 }
 
-impl PeerHealth {
+impl PeerOutage {
     /// Returns whether the failure needs a warning.
     pub(crate) fn failed(&mut self, kind: CallKind) -> bool {
         let is_new = !self.is_silent && !self.reported.contains(&kind);
@@ -42,16 +51,16 @@ impl PeerHealth {
             self.reported.push(kind);
             self.is_silent = true;
         }
+        if self.reported.contains(&kind) && !self.failing.contains(&kind) {
+            self.failing.push(kind);
+        }
         is_new
     }
 
     /// Returns whether the peer has recovered by this success.
-    pub(crate) fn succeeded(&mut self, kind: CallKind) -> bool {
-        if self.reported.is_empty() {
-            return false;
-        }
+    pub(crate) fn succeeded(&mut self, kind: CallKind, since_failure: Duration) -> bool {
         self.is_silent = false;
-        self.reported.retain(|failed| !kind.ends(*failed));
-        self.reported.is_empty()
+        self.failing.retain(|failed| !kind.ends(*failed));
+        self.failing.is_empty() && since_failure >= RECOVERY_TIME
     }
 }

@@ -126,13 +126,14 @@ where
     N: NetSnapshot<C, SnapshotData = SM::SnapshotData>,
     SM: RaftStateMachine<C>,
 {
-    let closed = |cause| StreamingError::Closed(ReplicationClosed::new(cause));
-    let snapshot = match current_snapshot(engine, commands).await {
-        Some(snapshot) => snapshot,
-        None => {
+    let closed = |cause: &str| StreamingError::Closed(ReplicationClosed::new(cause));
+    let current = current_snapshot(engine, commands).await;
+    let snapshot = match current.unwrap_or_else(|| Err(std::io::Error::other("there is none"))) {
+        Ok(snapshot) => snapshot,
+        Err(cause) => {
             // Entries are purged, so there was a snapshot. The application may have deleted it: build another one.
             engine.step(|state, _| state.replica.snapshot_now());
-            return Err(closed("no snapshot can be read now"));
+            return Err(closed(&format!("cannot read this node's snapshot ({cause}); requesting a new one")));
         }
     };
     let last: Option<LogIdOf<C>> = snapshot.meta.last_log_id.clone();
@@ -189,11 +190,11 @@ async fn ended<C: RaftTypeConfig>(peer: &PeerHandle<C>, session: u64) {
     }
 }
 
-/// Reads the state machine's newest snapshot, between two batches of entries. `None` if there is none, or on an error.
+/// Reads the state machine's newest snapshot, between two batches of entries. `None` if there is none, or the node stops.
 pub(crate) async fn current_snapshot<C, SM>(
     engine: &Engine<C>,
     commands: &MpscSenderOf<C, StateMachineCall<SM>>,
-) -> Option<SmSnapshotOf<C, SM>>
+) -> Option<std::io::Result<SmSnapshotOf<C, SM>>>
 where
     C: RaftTypeConfig,
     SM: RaftStateMachine<C>,
@@ -211,11 +212,5 @@ where
     engine.counting.command(CommandName::StateMachine(SMCommandName::GetSnapshot));
     commands.send(command).await.ok()?;
     engine.apply_work.raise();
-    match rx.await.ok()? {
-        Ok(snapshot) => snapshot,
-        Err(error) => {
-            tracing::error!(id = %engine.id, %error, "failed to read the current snapshot");
-            None
-        }
-    }
+    rx.await.ok()?.transpose()
 }

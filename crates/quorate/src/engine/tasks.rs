@@ -33,7 +33,7 @@ impl<C: RaftTypeConfig> LoopTasks<C> {
                 engine.stop(Fatal::Panicked);
             }
         });
-        self.tasks.push((abort, C::spawn(task.instrument(span))));
+        self.tasks.push((abort, C::spawn(task.instrument(span.or_current()))));
     }
 
     /// Frees the tasks that have ended.

@@ -243,7 +243,9 @@ where
     {
         let first = Some(watch.borrow_and_update().clone());
         let (close, closed) = C::oneshot();
-        let task = C::spawn(follower(WatchValues { watch, first, closed, has_node_stopped: false }));
+        let following = follower(WatchValues { watch, first, closed, has_node_stopped: false });
+        let task =
+            C::spawn(tracing::Instrument::instrument(following, tracing::debug_span!("watch").or_current()));
         WatchChangeHandle { running: Some((close, task)) }
     }
 }

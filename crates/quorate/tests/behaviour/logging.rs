@@ -96,7 +96,7 @@ async fn a_peer_that_is_down_gets_one_warning_and_one_line_for_its_return() {
 
         cluster.start(peer).await;
         cluster.applied(index).await;
-        elapse(SECOND).await;
+        elapse(SECOND * 6).await;
         assert_eq!((log.count(&["WARN"]), log.count(&["work again"])), (outages, outages));
     }
 }
@@ -120,6 +120,7 @@ async fn a_snapshot_that_fails_is_explained_once() {
     cluster.router.restore(4);
     cluster.applied(index).await;
     log.has(&["installed a snapshot id=4"]);
+    elapse(SECOND * 6).await;
     assert_eq!(log.count(&["work again", "peer=4"]), 1);
 }
 
@@ -152,5 +153,28 @@ async fn a_panic_of_the_network_is_an_error() {
     let (cluster, _leader, _) = Cluster::of_three(config()).await;
     cluster.router.fail(3, Failure::Panic);
     elapse(SECOND / 5).await;
-    log.has(&["ERROR", "the network panicked", "peer=3", "no connection"]);
+    assert_eq!(log.count(&["ERROR", "the network panicked", "peer=3", "no connection"]), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lossy_peer_gets_one_warning() {
+    let log = Log::at(Level::INFO);
+    let (cluster, _leader, _) = Cluster::of_three(by_hand()).await;
+    for _ in 0..20 {
+        elapse(SECOND).await;
+        cluster.router.isolate(3);
+        elapse(SECOND / 5).await;
+        cluster.router.restore(3);
+    }
+    assert_eq!((log.count(&["WARN"]), log.count(&["work again"])), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_transfer_is_a_warning_within_the_span_of_its_group() {
+    let log = Log::at(Level::INFO);
+    let (cluster, leader, _) = Cluster::of_three(config()).instrument(info_span!("group")).await;
+    cluster.router.isolate(3);
+    leader.trigger().transfer_leader(3).await.unwrap();
+    elapse(SECOND).await;
+    log.has(&["WARN group:", "failed to send a leadership transfer", "to=3"]);
 }

@@ -45,6 +45,8 @@ impl App {
             heartbeat_interval: 250,
             election_timeout_min: 1000,
             election_timeout_max: 2000,
+            // A snapshot is one request here. The default of 200 ms is meant for a chunk.
+            install_snapshot_timeout: 30_000,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(1000),
             ..Config::default()
         };

@@ -17,7 +17,7 @@ struct Options {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Set RUST_LOG=quorate=debug to see the library's log.
+    // Set RUST_LOG=info,quorate=debug for the details of the library.
     tracing_subscriber::fmt::init();
     let Options { id, addr } = Options::parse();
     let listener = TcpListener::bind(&addr).await?;
