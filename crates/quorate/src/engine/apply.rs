@@ -121,7 +121,8 @@ where
                 }
                 ApplyWork::Apply(apply, clients) => {
                     let span = debug_span!("apply", first = apply.first, last = %apply.last);
-                    self.apply(apply, clients).instrument(span).await
+                    // Pinned first, because `instrument` would copy the large future.
+                    std::pin::pin!(self.apply(apply, clients)).instrument(span).await
                 }
                 ApplyWork::Wait if has_more => Ok(()),
                 ApplyWork::Wait => {

@@ -108,7 +108,8 @@ where
         if matches!(write, Write::Append { .. }) {
             linger_until = None;
         }
-        let outcome = perform(&engine, &mut store, &mut appended, &write, entries)
+        // Pinned first, because `instrument` would copy the large future.
+        let outcome = std::pin::pin!(perform(&engine, &mut store, &mut appended, &write, entries))
             .instrument(span_of::<C>(&write))
             .await;
         match outcome {
