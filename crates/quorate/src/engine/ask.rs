@@ -115,7 +115,14 @@ async fn call<C, NF>(
     }
     if !reply.granted {
         let reason = refusal_reason::<C>(&request, &reply);
-        tracing::info!(id = %engine.id, peer = %peer.id, pre, vote = %reply.vote, last = %Opt(&reply.last), reason, "the peer refused its vote");
+        let (vote, last) = (&reply.vote, Opt(&reply.last));
+        // A node that is cut off from the leader requests pre-votes without end.
+        match pre {
+            true => tracing::debug!(%vote, %last, reason, "the peer refused its pre-vote"),
+            false => {
+                tracing::info!(id = %engine.id, peer = %peer.id, %vote, %last, reason, "the peer refused its vote")
+            }
+        }
     }
 
     engine.counting.notification(if pre {

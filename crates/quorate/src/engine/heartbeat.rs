@@ -122,12 +122,13 @@ async fn next<C: RaftTypeConfig>(
 /// A store that blocks its thread also stops the clock loop, which would let this leader step down. Reads need no clock. Their heartbeats
 /// would keep the leader in office, although it takes no write.
 fn waits_for_store<C: RaftTypeConfig>(state: &EngineState<C>, now: Time, peer: &C::NodeId) -> bool {
-    let patience = state.replica.options().election_timeout_min;
-    if state.clock_armed.is_some_and(|due| now > due + patience) {
+    let options = state.replica.options();
+    if state.clock_armed.is_some_and(|due| now > due + options.election_timeout_min) {
         return true;
     }
     let mut peers = state.replica.leading().into_iter().flat_map(|leader| leader.peers());
-    state.timers.heartbeats_wait_for_reads && peers.any(|(id, progress)| id == peer && progress.is_reading())
+    state.timers.heartbeats_wait_for_reads
+        && peers.any(|(id, progress)| id == peer && progress.read_hangs(now, options.heartbeat_interval))
 }
 
 /// A response that took longer than the lease is of no use.

@@ -148,6 +148,8 @@ impl<C: RaftTypeConfig> PeerHandle<C> {
 
     fn note_failure<T>(&self, note: impl FnOnce(&mut PeerOutage) -> T) -> T {
         let (now, mut current) = (C::now(), self.outage.lock());
+        // A follower makes no calls that would have ended the last outage.
+        current.take_if(|(outage, failed)| outage.is_over(failed.elapsed()));
         let (outage, failed) = current.get_or_insert_with(|| (PeerOutage::default(), now));
         *failed = now;
         note(outage)

@@ -1,12 +1,13 @@
 //! Decides which failed calls to a peer get a warning: one when the peer begins to fail, and one line when it recovers.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Time without a failure after which a peer has recovered. Otherwise each lost call on a lossy link would get two lines.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
 /// What a call sends. One kind may fail while the others work, for example if a proxy limits the size of requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CallKind {
     Entries,
     Heartbeat,
@@ -34,10 +35,8 @@ impl CallKind {
 /// The failures of a peer since it last worked.
 #[derive(Default)]
 pub(crate) struct PeerOutage {
-    /// The kinds that got a warning.
-    reported: Vec<CallKind>,
-    /// Those of them whose last failure has not ended.
-    failing: Vec<CallKind>,
+    /// The kinds that got a warning, and whether each has worked since its last failure.
+    reported: BTreeMap<CallKind, bool>,
     /// No call has succeeded since the last warning, which therefore explains the failures of all kinds.
     is_silent: bool,
     pub(crate) has_panicked: bool,
@@ -46,21 +45,22 @@ pub(crate) struct PeerOutage {
 impl PeerOutage {
     /// Returns whether the failure needs a warning.
     pub(crate) fn failed(&mut self, kind: CallKind) -> bool {
-        let is_new = !self.is_silent && !self.reported.contains(&kind);
-        if is_new {
-            self.reported.push(kind);
-            self.is_silent = true;
+        if self.is_silent && !self.reported.contains_key(&kind) {
+            return false;
         }
-        if self.reported.contains(&kind) && !self.failing.contains(&kind) {
-            self.failing.push(kind);
-        }
+        let is_new = self.reported.insert(kind, false).is_none();
+        self.is_silent |= is_new;
         is_new
     }
 
     /// Returns whether the peer has recovered by this success.
     pub(crate) fn succeeded(&mut self, kind: CallKind, since_failure: Duration) -> bool {
         self.is_silent = false;
-        self.failing.retain(|failed| !kind.ends(*failed));
-        self.failing.is_empty() && since_failure >= RECOVERY_TIME
+        self.reported.iter_mut().for_each(|(failed, works)| *works |= kind.ends(*failed));
+        self.is_over(since_failure)
+    }
+
+    pub(crate) fn is_over(&self, since_failure: Duration) -> bool {
+        since_failure >= RECOVERY_TIME && self.reported.values().all(|works| *works)
     }
 }

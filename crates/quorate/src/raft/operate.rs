@@ -225,7 +225,7 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
         self.engine.step(|state, _| state.replica.stand_aside(stands_aside));
     }
 
-    /// Sends no heartbeat to a peer while entries are read for it, so that a leader whose reads hang is replaced. For `quorate-v09`.
+    /// Sends no heartbeat to a peer while the read of its entries hangs, as openraft 0.9 does. For `quorate-v09`.
     #[doc(hidden)]
     pub fn heartbeats_wait_for_reads(&self, enabled: bool) {
         self.engine.step(|state, _| state.timers.heartbeats_wait_for_reads = enabled);

@@ -155,6 +155,7 @@ pub struct MemLog {
     pub purge_gate: Gate,
     /// Blocks reads for peers.
     pub read_gate: Gate,
+    pub read_time: Arc<Mutex<Option<std::time::Duration>>>,
 }
 
 impl MemLog {
@@ -249,6 +250,10 @@ impl RaftLogReader<Types> for MemLog {
         end: u64,
     ) -> Result<Vec<EntryOf<Types>>, io::Error> {
         self.read_gate.pass().await;
+        let time = *self.read_time.lock().unwrap();
+        if let Some(time) = time {
+            super::cluster::elapse(time).await;
+        }
         let entries = self.try_get_log_entries(start..end).await?;
         let lie = self.lock().faults.lie_to_peers;
         Ok(lie.map_or_else(|| entries.clone(), |lie| lie.tell(entries.clone())))
