@@ -153,9 +153,7 @@ pub(crate) async fn open(
     if let Some(conversion) = conversion {
         conversion.finish_after_replay(&options.data_dir, &lifecycle).await?;
     }
-    raft.runtime_config().failover(Failover::WithoutLease);
-    // The state and the snapshots usually share the log's disk, so a leader whose flushes hang cannot serve for long.
-    raft.runtime_config().lead_without_flush(false);
+    adapt_library(&raft);
     // With this term, the roster can tell whether a leader was elected since the start.
     starts.begin(raft.metrics().borrow_watched().current_term);
     let local = LocalMember::new(
@@ -352,6 +350,13 @@ async fn enter(
         }
     }
     Ok(())
+}
+
+/// Sets what [`Config`] has no field for.
+fn adapt_library(raft: &Raft) {
+    raft.runtime_config().failover(Failover::WithoutLease);
+    // The state and the snapshots usually share the log's disk, so a leader whose flushes hang cannot serve for long.
+    raft.runtime_config().lead_without_flush(false);
 }
 
 fn library_config(options: &Builder, machines: &StoreFactory, is_repairing: bool) -> Config {
