@@ -36,8 +36,8 @@ const REQUESTS_MAX: usize = 2;
 /// cheaper.
 const OPERATION_BYTES_MAX: usize = 16 * 1024;
 
-/// Size at which a batch is full, in bytes.
-const BATCH_BYTES_MAX: usize = 1024 * 1024;
+/// Size at which a batch is full, in bytes. Many proxies limit bodies to 1 MiB, and the last operation comes on top.
+const BATCH_BYTES_MAX: usize = 512 * 1024;
 /// Maximum size of an operation in the binary form without its key and values, in bytes.
 const OPERATION_OVERHEAD: usize = 56;
 
@@ -287,7 +287,8 @@ impl RequestBatch {
         let is_unknown = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&status);
         let is_refused =
             self.is_binary && [StatusCode::FORBIDDEN, StatusCode::UNSUPPORTED_MEDIA_TYPE].contains(&status);
-        if is_unknown || is_refused {
+        // Each operation alone may pass a proxy's limit for bodies.
+        if is_unknown || is_refused || status == StatusCode::PAYLOAD_TOO_LARGE {
             target.accepts.fetch_and(!is_unknown, Ordering::Relaxed);
             target.refuses_binary.fetch_or(is_refused, Ordering::Relaxed);
             self.replies.into_iter().for_each(|reply| drop(reply.send(Ok(None))));
