@@ -78,6 +78,7 @@ pub(crate) struct Proposals {
     window: Arc<ApplyWindow>,
     /// Small commands pass large ones, but thousands of them would fill the log too.
     small_window: Arc<ApplyWindow>,
+    tiny_window: Arc<ApplyWindow>,
     /// The sessions of local callers.
     sessions: sessions::Client,
     /// Held while this leader commits an entry for the [stamps of groups](group_stamps).
@@ -98,6 +99,7 @@ impl Proposals {
         Self {
             window: ApplyWindow::new(local.timeouts().election_min / 2),
             small_window: ApplyWindow::new(local.timeouts().election_min / 2),
+            tiny_window: ApplyWindow::new(local.timeouts().election_min / 2),
             local,
             leadership,
             reads,

@@ -22,14 +22,14 @@ use crate::state::admission::{BatchPermit, LoggedBatch, RETRY_AFTER};
 use crate::state::command::LogCommand;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated_metadata::SMALL_BYTES_MAX;
-use crate::state::window::{ApplyWindow, WindowSlot};
+use crate::state::window::{ApplyWindow, BatchSize, WindowSlot, wait_max};
 
 pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
 
 /// Minimum size of a command that takes a slow link noticeable time, in bytes.
 const LARGE_BYTES: usize = 16 * 1024;
 
-/// Maximum size of a command that waits for no window, such as the renewal of an application's lease, in bytes.
+/// Maximum size of a command that does not wait behind larger ones, such as the renewal of an application's lease, in bytes.
 const TINY_BYTES_MAX: usize = 256;
 
 /// Maximum size of the responses in one message to a peer, in bytes. The rest of the message is for errors.
@@ -117,13 +117,7 @@ impl Proposals {
                 .map(|refusal| Ok(Err(refusal)))
                 .collect());
         }
-        // Urgent commands do not count beside others, so that they never push their batch into the window of large commands.
-        let waiting = commands.iter().flatten().filter(|command| commands.len() == 1 || !command.is_urgent());
-        let bytes = waiting.map(|command| command.payload.len()).sum();
-        let slot = self.enter_window(bytes, within).await?.unwrap_or_else(|refusal| {
-            check_each(&mut commands, |_| Err(refusal.clone()));
-            None
-        });
+        let slot = self.enter_window(&mut commands, within).await?;
         let permit = self.check_space(&mut commands, permit, left()).await;
         if commands.iter().flatten().any(|command| command.stamp().is_some()) {
             let time = Box::pin(self.time.stamp(left())).await?;
@@ -196,36 +190,56 @@ impl Proposals {
         permit
     }
 
-    /// Waits until the window has capacity for commands of this size. Tiny ones do not wait.
+    /// Waits until the window has capacity, and refuses the commands that could not be applied in time.
     async fn enter_window(
         &self,
-        bytes: usize,
+        commands: &mut [Checked],
         within: Duration,
-    ) -> Result<Result<Option<WindowSlot>, ProposeError>, Redirect> {
-        if bytes <= TINY_BYTES_MAX {
-            return Ok(Ok(None));
+    ) -> Result<Option<WindowSlot>, Redirect> {
+        // Urgent commands do not count beside others, so that they never push their batch into the window of large commands.
+        let waiting = commands.iter().flatten().filter(|command| commands.len() == 1 || !command.is_urgent());
+        let bytes = waiting.map(|command| command.payload.len()).sum();
+        let size = BatchSize {
+            commands: commands.iter().flatten().filter(|command| !command.is_urgent()).count(),
+            bytes,
+        };
+        let window = match bytes {
+            0..=TINY_BYTES_MAX if size.commands == 0 => return Ok(None),
+            0..=TINY_BYTES_MAX => &self.tiny_window,
+            _ if bytes <= SMALL_BYTES_MAX => &self.small_window,
+            _ => &self.window,
+        };
+        let slot = match window.try_enter(size, within) {
+            Some(slot) => Some(slot),
+            None => Box::pin(self.wait_for_window(window, size, within)).await?,
+        };
+
+        let overloaded = ProposeError::Overloaded { retry_after: RETRY_AFTER };
+        match &slot {
+            None => check_each(commands, |_| Err(overloaded.clone())),
+            Some(slot) if slot.commands() < size.commands => {
+                let ordinary = commands
+                    .iter_mut()
+                    .filter(|checked| checked.as_ref().is_ok_and(|command| !command.is_urgent()));
+                ordinary.skip(slot.commands()).for_each(|checked| *checked = Err(overloaded.clone()));
+            }
+            Some(_) => {}
         }
-        let window = if bytes <= SMALL_BYTES_MAX { &self.small_window } else { &self.window };
-        if let Some(slot) = window.try_enter(bytes) {
-            return Ok(Ok(Some(slot)));
-        }
-        Box::pin(self.wait_for_window(window, bytes, within)).await
+        Ok(slot)
     }
 
     async fn wait_for_window(
         &self,
         window: &Arc<ApplyWindow>,
-        bytes: usize,
+        size: BatchSize,
         within: Duration,
-    ) -> Result<Result<Option<WindowSlot>, ProposeError>, Redirect> {
+    ) -> Result<Option<WindowSlot>, Redirect> {
         // The entries of a partitioned leader keep their slots until it hears from its successor. So also stop waiting when it is
         // deposed.
         let deposed = self.leadership.until(|leader| !leader.here);
         tokio::select! {
             biased;
-            slot = timeout(within, window.enter(bytes)) => {
-                Ok(slot.map(Some).map_err(|_| ProposeError::Overloaded { retry_after: RETRY_AFTER }))
-            }
+            slot = timeout(wait_max(within), window.enter(size, within)) => Ok(slot.ok()),
             () = deposed => Err(self.leadership.redirect("this node does not lead")),
         }
     }

@@ -16,11 +16,14 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tracing::{Span, debug_span};
 
+use crate::api::error::ProposeError;
 use crate::api::member::{Member, NodeId};
 use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, PeerCallError, Peers};
+use crate::state::admission::RETRY_AFTER;
 use crate::state::command::LogCommand;
 use crate::state::raft_types::NodeConfig;
 use crate::state::replicated_metadata::SMALL_BYTES_MAX;
+use crate::state::window::wait_max;
 
 /// Maximum requests in flight for each queue. Further proposals wait for the next batch.
 const CALLS_MAX: usize = 2;
@@ -51,6 +54,8 @@ struct QueuedForward {
     commands: PendingCommands,
     number: usize,
     bytes: usize,
+    /// After this time, the commands are refused instead of sent.
+    send_by: Instant,
     deadline: Instant,
     reply: oneshot::Sender<Result<Outcomes, PeerCallError>>,
 }
@@ -84,8 +89,9 @@ impl Forwarder {
         };
         let sender = self.to(leader, priority);
         let pending = PendingCommands::new(commands);
-        let deadline = Instant::now() + within;
-        let waiting = QueuedForward { commands: pending.clone(), number, bytes, deadline, reply };
+        let now = Instant::now();
+        let (send_by, deadline) = (now + wait_max(within), now + within);
+        let waiting = QueuedForward { commands: pending.clone(), number, bytes, send_by, deadline, reply };
         let mut proposed = pin!(async {
             sender
                 .send(waiting)
@@ -183,10 +189,16 @@ async fn deliver(peers: &Peers, id: NodeId, member: &Member, mut batch: Vec<Outg
 }
 
 impl QueuedForward {
-    /// Takes the commands to send them. `None` if their caller has given up.
+    /// Takes the commands to send them. `None` if their caller has given up, or they have waited too long.
     fn take_for_sending(self) -> Option<OutgoingCommands> {
-        let Self { commands, deadline, reply, .. } = self;
-        Some(OutgoingCommands { commands: commands.take()?, deadline, reply })
+        let Self { commands, send_by, deadline, reply, .. } = self;
+        let commands = commands.take()?;
+        if Instant::now() > send_by {
+            let refusal = Ok(Err(ProposeError::Overloaded { retry_after: RETRY_AFTER }));
+            let _ = reply.send(Ok(vec![refusal; commands.len()]));
+            return None;
+        }
+        Some(OutgoingCommands { commands, deadline, reply })
     }
 }
 
@@ -223,7 +235,14 @@ mod tests {
         let pending = PendingCommands::new(vec![LogCommand::new("a".into())]);
         let (reply, _answer) = oneshot::channel();
         let (commands, deadline) = (pending.clone(), Instant::now());
-        let waiting = QueuedForward { commands, number: 1, bytes: 1, deadline, reply };
+        let waiting = QueuedForward {
+            send_by: Instant::now() + Duration::from_secs(3600),
+            commands,
+            number: 1,
+            bytes: 1,
+            deadline,
+            reply,
+        };
         drop(ForwardGuard(&pending));
         assert!(waiting.take_for_sending().is_none());
     }
