@@ -501,7 +501,7 @@ impl<S: StateMachine> Node<S> {
 
     /// What the members remember of the last `span`. `Duration::MAX` gives all: ten minutes of load, and a hundred events.
     ///
-    /// Works on any node, also without a leader. Waits up to two seconds for members that do not respond. Cancellation safe.
+    /// Works on any node, also without a leader. By default, waits up to two seconds for members that do not respond. Cancellation safe.
     pub async fn history(&self, span: Duration) -> History {
         self.inner.history(span).await
     }
@@ -900,6 +900,12 @@ impl<S: StateMachine> Node<S> {
     #[doc(hidden)]
     pub async fn relay_confirms_metadata(&self) -> bool {
         self.inner.relay_confirms_metadata(self.request_timeout()).await
+    }
+
+    /// Stretches a limit for calls between members, if the election timeout is longer than by default.
+    #[doc(hidden)]
+    pub fn scaled_timeout(&self, limit: Duration) -> Duration {
+        self.inner.local.timeouts().scaled(limit)
     }
 
     /// Whether this node of a fleet is known to have applied every [enforced](Self::enforce_metadata) change of the metadata.

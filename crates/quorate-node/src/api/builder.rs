@@ -79,6 +79,13 @@ pub(crate) struct Timeouts {
     pub(crate) join: Duration,
 }
 
+impl Timeouts {
+    /// Stretches a limit that suits the default election timeout of a second by the configured one. For limits that span round trips.
+    pub(crate) fn scaled(&self, limit: Duration) -> Duration {
+        limit.mul_f64(self.election_max.as_secs_f64().max(1.0))
+    }
+}
+
 /// The limits of a group. The methods of [`Builder`] explain them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GroupLimits {

@@ -58,9 +58,13 @@ struct SurveyReply {
 pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     let own = report(group);
     let others = own.members.members.iter().filter(|member| member.id != group.local.id());
-    let reports = join_all(
-        others.map(|other| group.peers.ask_about((other.id, &other.member), Topic::Report, REPORT_MAX)),
-    )
+    let reports = join_all(others.map(|other| {
+        group.peers.ask_about(
+            (other.id, &other.member),
+            Topic::Report,
+            group.local.timeouts().scaled(REPORT_MAX),
+        )
+    }))
     .await;
     let reports: Vec<SurveyReply> = reports.into_iter().flatten().collect();
     let followers = reports.iter().chain([&own]).filter(|report| report.node.status.role != Role::Leader);

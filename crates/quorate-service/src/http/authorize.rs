@@ -207,9 +207,9 @@ impl Authorizer {
     async fn ask(&self, node: &Node<()>, digest: &Digest) -> Result<Grant, ApiError> {
         let asked = async {
             let _place = self.questions.acquire().await;
-            node.read_within(|()| (), ASK_MAX).await
+            node.read_within(|()| (), node.scaled_timeout(ASK_MAX)).await
         };
-        match timeout(ASK_MAX, asked).await {
+        match timeout(node.scaled_timeout(ASK_MAX), asked).await {
             // This node has the newest tokens now.
             Ok(Ok(())) => {
                 let tokens = self.tokens();

@@ -43,9 +43,9 @@ impl DelegatedAuthorization {
     /// Checks that a client with this token may read the status and the metrics.
     pub(super) async fn admit(&self, node: &Node<()>, digest: Option<Digest>) -> Result<(), ApiError> {
         let question = digest.map_or_else(Vec::new, |digest| digest.0.to_vec());
-        let asked = timeout(ASK_MAX, async {
+        let asked = timeout(node.scaled_timeout(ASK_MAX), async {
             let _place = self.questions.acquire().await;
-            node.ask_voters(&question, ANSWER_MAX).await
+            node.ask_voters(&question, node.scaled_timeout(ANSWER_MAX)).await
         });
         let answer = asked.await.ok().flatten();
         let mut admitted = self.admitted.lock();

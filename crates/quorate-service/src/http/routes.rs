@@ -25,7 +25,7 @@ use crate::application::Profile;
 /// Maximum size of a request body. The largest command fits, in base64 or escaped.
 pub const JSON_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Time that a readiness check waits for the leader. Probes often give up after a second.
+/// Time that a readiness check waits for the leader, with the default timeouts. Probes often give up after a second.
 const READY_WITHIN: Duration = Duration::from_millis(800);
 
 /// The methods of health checks. HAProxy sends `OPTIONS` by default.
@@ -216,7 +216,8 @@ async fn readyz(State(app): State<App>, headers: HeaderMap) -> Response {
     if matches!(role, Role::Uninitialized | Role::Stopped) {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{role}\n")).into_response();
     }
-    let (ready, alarms) = (app.node.ready(READY_WITHIN).await, app.node.status().alarms);
+    let (ready, alarms) =
+        (app.node.ready(app.node.scaled_timeout(READY_WITHIN)).await, app.node.status().alarms);
     let shows_details = (ready.is_err() || !alarms.is_empty()) && may_see_details(&app, &headers).await;
     let (status, verdict) = match ready {
         Ok(()) => (StatusCode::OK, "ok".to_owned()),

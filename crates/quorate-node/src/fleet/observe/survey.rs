@@ -150,11 +150,17 @@ pub(crate) enum QueryError {
 
 impl<S: StateMachine> Fleet<S> {
     /// Asks all members for their [status](Self::status), to find the unhealthy groups of the whole cluster. It needs no quorum, and
-    /// takes about a second at most.
+    /// takes at most a second, or an election timeout if that is longer.
     pub async fn survey(&self) -> FleetSurvey {
         let (fleet, members) = (&self.untyped(), self.inner().local.state().members());
         let queries = members.membership.nodes().map(|(&node, _)| async move {
-            Some((node, timeout(STATUS_WITHIN, fleet.status_on(node)).await.ok()?.ok()?))
+            Some((
+                node,
+                timeout(fleet.inner().local.timeouts().scaled(STATUS_WITHIN), fleet.status_on(node))
+                    .await
+                    .ok()?
+                    .ok()?,
+            ))
         });
         let nodes: BTreeMap<_, _> = join_all(queries).await.into_iter().flatten().collect();
         let is_seen = |replica_id: &ReplicaId| {
@@ -181,7 +187,10 @@ impl<S: StateMachine> Fleet<S> {
             .map(|replica_id| fleet.hosting_node(replica_id.node).unwrap_or(replica_id.node))
             .collect();
         let queries = nodes.into_iter().map(|node| async move {
-            let status = timeout(STATUS_WITHIN, fleet.replica_on(node, id)).await.unwrap_or_else(late);
+            let status =
+                timeout(fleet.inner().local.timeouts().scaled(STATUS_WITHIN), fleet.replica_on(node, id))
+                    .await
+                    .unwrap_or_else(late);
             (node, status.map_err(|error| error.to_string()))
         });
         let replicas = join_all(queries).await.into_iter().collect();
