@@ -75,7 +75,9 @@ impl<L: RaftLeaderId> Replica<L> {
     fn purge_by_policy(&mut self) {
         let due = self.purge_due();
         if let RoleState::Leader(leader) = &mut self.role {
-            leader.peers.values_mut().for_each(|progress| progress.note_caught_up(due));
+            // Not `due`: the caller may purge up to the end of the snapshot.
+            let covered = next_index(self.snapshot.as_ref());
+            leader.peers.values_mut().for_each(|progress| progress.note_caught_up(covered));
         }
         let end = due.min(self.needed_by_peers(due)).min(self.purgeable_end());
         self.purge_waits = end < due;
@@ -113,11 +115,21 @@ impl<L: RaftLeaderId> Replica<L> {
     /// would need that one too, and would never catch up under a steady load. The disk is limited, so no more than
     /// [`catch_up_entries_max`](crate::Options::catch_up_entries_max) entries before `due` are kept.
     fn needed_by_peers(&self, due: u64) -> u64 {
-        let least = due.saturating_sub(self.options.catch_up_entries_max());
+        let least = if self.keeps_all_for_catch_up {
+            0
+        } else {
+            due.saturating_sub(self.options.catch_up_entries_max())
+        };
         let timeout = self.options.election_timeout_max.saturating_mul(GONE_TIMEOUTS);
         let peers = self.leading().into_iter().flat_map(|leader| leader.peers.values());
         let present = peers.filter(|peer| peer.acked_time.is_some_and(|acked| self.clock < acked + timeout));
         present.filter_map(Progress::needed_from).filter(|needed| *needed >= least).min().unwrap_or(u64::MAX)
+    }
+
+    /// Lifts [`catch_up_entries_max`](crate::Options::catch_up_entries_max), for a caller that limits the log in bytes with
+    /// [`purge`](Self::purge).
+    pub fn keep_all_for_catch_up(&mut self) {
+        self.keeps_all_for_catch_up = true;
     }
 
     /// Like [`purge`](Self::purge), but leaves the entries that a peer needs after the snapshot that it was sent.

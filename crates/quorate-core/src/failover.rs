@@ -31,7 +31,7 @@ const STALL_FACTOR: u32 = 3;
 const STALL_MEMORY_TIMEOUTS: u32 = 10;
 
 /// Maximum extension of an election, in maximum election timeouts.
-const EXTENSION_TIMEOUTS_MAX: u32 = 4;
+const EXTENSION_TIMEOUTS_MAX: u32 = 8;
 
 /// When the voters replace a leader that has failed. The quick modes need pre-votes; without these, each adds an election timeout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -60,8 +60,8 @@ pub(crate) struct Succession {
     turn: Turn,
     /// The longest recent time between two messages of a leader, and until when it counts.
     stall: (Duration, Time),
-    /// Elections of this node that have timed out since it last knew a leader.
-    pub(crate) expired_elections: u32,
+    /// The start of the first election of this node that has timed out since it last knew a leader.
+    pub(crate) expired_since: Option<Time>,
 }
 
 /// When this node requests pre-votes ahead of its election timeout.
@@ -80,18 +80,12 @@ impl Succession {
         (self.disconnected, self.turn) = (None, Turn::Unknown);
     }
 
-    pub(crate) fn note_election_expired(&mut self) {
-        if self.mode != Failover::AfterTimeout {
-            self.expired_elections = self.expired_elections.saturating_add(1).min(EXTENSION_TIMEOUTS_MAX);
+    /// The time to allow for the disks of the voters, after a vote has taken `observed` to become durable. The limit is for a single stall.
+    pub(crate) fn allowance(&self, observed: Duration, election_timeout: Duration) -> Duration {
+        match self.mode {
+            Failover::AfterTimeout => Duration::ZERO,
+            _ => observed.min(election_timeout.saturating_mul(EXTENSION_TIMEOUTS_MAX)),
         }
-    }
-
-    /// The time by which the next election lasts longer.
-    ///
-    /// Suppose that a voter needs longer than an election timeout to save its vote, and the candidate's own disk is fast. The candidate gives
-    /// up, gets the next pre-vote at once because that needs no disk, and raises the term. With a fixed timeout, that would never end.
-    pub(crate) fn extension(&self, election_timeout: Duration) -> Duration {
-        election_timeout.saturating_mul(self.expired_elections)
     }
 }
 
@@ -232,7 +226,10 @@ impl<L: RaftLeaderId> Replica<L> {
     pub(crate) fn take_turn(&mut self, now: Time, random: u64) {
         let Some(mut due) = self.turn_deadline().filter(|due| *due <= now) else { return };
         let turn = core::mem::replace(&mut self.succession.turn, Turn::Over);
-        let Some(place) = self.place_of(&self.id).filter(|_| self.may_campaign()) else { return };
+        let Some(place) = self.place_of(&self.id).filter(|_| self.may_campaign() && !self.disk_still_hangs())
+        else {
+            return;
+        };
         if turn == Turn::Unknown {
             due = due + self.turn_length().saturating_mul(u32::try_from(place).unwrap_or(u32::MAX));
         }

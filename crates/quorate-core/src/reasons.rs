@@ -36,8 +36,8 @@ impl<L: RaftLeaderId> Replica<L> {
             "this node has a later term, or another vote in this term"
         } else if !self.would_grant(self.latest(now), request) {
             "the lease of the current leader is still valid"
-        } else if self.disk_still_hangs() {
-            "the disk of this node hangs"
+        } else if self.is_disk_busy() {
+            "the disk of this node hangs, or still saves a vote"
         } else {
             "this node has the same log, and campaigns first"
         }

@@ -45,7 +45,9 @@ impl<L: RaftLeaderId> Replica<L> {
 
     /// When the lease of this leader expired, if it has.
     fn quorum_lost_at(&self, now: Time) -> Option<Time> {
-        let confirmed = self.quorum_acked(now).unwrap_or(self.leading()?.since);
+        let leader = self.leading()?;
+        let confirmed =
+            self.quorum_acked(now).unwrap_or(Time::ZERO).max(leader.since + leader.first_response_time);
         Some(confirmed + self.options.lease).filter(|lost| *lost < now)
     }
 

@@ -1,7 +1,7 @@
-//! Notices disks that hang, also while nothing is written.
+//! Notices disks that are slow or hang.
 //!
 //! Each folder of a data directory may be on a disk of its own. So each has a thread that overwrites a byte of a file
-//! without a name, and syncs it.
+//! without a name, and syncs it. It times single syncs: one write of the log may need five, so its duration says little.
 
 use std::io;
 use std::path::Path;
@@ -14,10 +14,15 @@ use quorate_log::StoredFile as _;
 use super::Host;
 use super::fs::{self, File};
 
-/// Pause between two syncs in a folder.
-pub(super) const INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum duration of a sync at which a disk counts as hanging. A busy disk can take a second.
-const STALL_MIN: Duration = Duration::from_secs(2);
+/// Pause between two syncs in a folder, while the node writes or the disk is slow.
+pub(super) const INTERVAL: Duration = Duration::from_millis(750);
+/// The pause otherwise. Syncs wear flash, and keep disks awake.
+const IDLE_INTERVAL: Duration = Duration::from_secs(120);
+/// Minimum duration of a sync at which a disk counts as hanging. A cheap or busy disk can take two seconds.
+const STALL_MIN: Duration = Duration::from_millis(2250);
+/// A disk is slow after this many syncs in a row that each took this long.
+const SLOW_SYNCS: u32 = 3;
+const SLOW_SYNC: Duration = Duration::from_millis(500);
 /// The name of a probe's file while it is opened.
 const FILE: &str = "probe";
 
@@ -40,7 +45,7 @@ pub struct ProbedFolder {
     pub is_for_votes: bool,
 }
 
-/// The probe of one folder. Its host calls [`begin`](Self::begin) and [`sync`](Self::sync) after each [`INTERVAL`].
+/// The probe of one folder. Its host calls [`begin_if_due`](Self::begin_if_due) and [`sync`](Self::sync) after each [`INTERVAL`].
 pub(super) struct DiskProbe {
     host: Host,
     file: File,
@@ -53,6 +58,10 @@ struct RecentSyncs {
     /// The uptime of the host at the begin of the running sync.
     running_since: Option<Duration>,
     last: Duration,
+    /// Number of slow syncs since the last quick one.
+    slow: u32,
+    /// The uptime from which the next sync is due.
+    due: Duration,
 }
 
 impl Probes {
@@ -81,6 +90,21 @@ impl Probes {
         hanging.map(|(folder, _)| *folder).chain(*self.reported.lock()).collect()
     }
 
+    /// The folders whose disks are slow.
+    pub fn slow(&self) -> Vec<ProbedFolder> {
+        let folders = self.folders.lock();
+        folders
+            .iter()
+            .filter(|(_, syncs)| syncs.lock().slow >= SLOW_SYNCS)
+            .map(|(folder, _)| *folder)
+            .collect()
+    }
+
+    /// Has each folder probed within a second, because the node needs its disks.
+    pub fn wake(&self) {
+        self.folders.lock().iter().for_each(|(_, syncs)| syncs.lock().due = Duration::ZERO);
+    }
+
     /// Lets a further folder count as hanging until the next call, because a sync of the caller does not end.
     pub fn report(&self, hanging: Option<ProbedFolder>) {
         *self.reported.lock() = hanging;
@@ -107,12 +131,16 @@ fn open(folder: &Path) -> Option<File> {
 }
 
 impl DiskProbe {
-    /// Records that a sync begins. Returns `false` if the probes have stopped.
-    pub(super) fn begin(&self) -> bool {
-        self.syncs
-            .upgrade()
-            .inspect(|syncs| syncs.lock().running_since = Some(self.host.0.uptime()))
-            .is_some()
+    /// Returns whether a sync is due, and records its begin. `None` if the probes have stopped.
+    pub(super) fn begin_if_due(&self) -> Option<bool> {
+        let (syncs, now) = (self.syncs.upgrade()?, self.host.0.uptime());
+        let mut syncs = syncs.lock();
+        let is_due = now >= syncs.due || syncs.slow > 0;
+        if is_due {
+            syncs.running_since = Some(now);
+            syncs.due = now.saturating_add(self.host.paced(IDLE_INTERVAL));
+        }
+        Some(is_due)
     }
 
     pub(super) fn sync(&self) {
@@ -124,6 +152,7 @@ impl DiskProbe {
             .running_since
             .take()
             .map_or(Duration::ZERO, |since| self.host.0.uptime().saturating_sub(since));
+        syncs.slow = if syncs.last >= SLOW_SYNC { syncs.slow.saturating_add(1) } else { 0 };
     }
 }
 
@@ -136,7 +165,7 @@ mod tests {
     #[test]
     fn a_slow_sync_counts_while_it_runs_and_until_the_next_one_ends() {
         let (begun, seconds) = (Duration::from_secs(100), Duration::from_secs);
-        let running = |last| RecentSyncs { running_since: Some(begun), last };
+        let running = |last| RecentSyncs { running_since: Some(begun), last, ..RecentSyncs::default() };
         assert_eq!(running(seconds(0)).duration(begun + seconds(3)), seconds(3));
         assert_eq!(running(seconds(3)).duration(begun + seconds(1)), seconds(3));
         assert_eq!(RecentSyncs::default().duration(begun + seconds(9)), seconds(0));

@@ -198,8 +198,10 @@ impl System for Real {
         // Not a blocking task: a runtime waits for those when it shuts down.
         Host(host()).thread("quorate-probe", move || {
             std::thread::sleep(probe::INTERVAL);
-            while probe.begin() {
-                probe.sync();
+            while let Some(has_begun) = probe.begin_if_due() {
+                if has_begun {
+                    probe.sync();
+                }
                 std::thread::sleep(probe::INTERVAL);
             }
         })

@@ -3,6 +3,7 @@
 //! The library compacts by the number of entries, and does not know their size. This module acts on the bytes that [`Space`] measures.
 
 pub(crate) mod purge_watermark;
+pub(crate) mod reclaim;
 pub(crate) mod voter_space;
 
 use std::time::Duration;

@@ -6,6 +6,7 @@
 //! [`progress`] is a leader's view of its followers, [`connection`] notices a leader's crash, and [`transfer`] gives leadership away.
 //! [`eligibility`] decides which members should lead. [`links`] finds links that only half work, and moves leadership away from them.
 
+mod catch_up;
 pub(crate) mod connection;
 mod contact;
 pub(crate) mod eligibility;
@@ -54,6 +55,7 @@ pub(crate) struct Leadership {
     contact: Contact,
     /// On a leader: the members that lack entries, and since when each has had its position.
     lagging: Mutex<Lasting<LagPosition>>,
+    catch_up: Mutex<catch_up::CatchUpRounds>,
     /// The term of the first leader that this node knew.
     first_term: OnceLock<u64>,
     retries: AtomicU64,
@@ -67,6 +69,7 @@ impl Leadership {
             local,
             peers,
             lagging: Mutex::default(),
+            catch_up: Mutex::default(),
             leader: watch::Sender::new(None),
             since: Mutex::new(Instant::now()),
             contact: Contact::default(),

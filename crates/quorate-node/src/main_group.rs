@@ -35,6 +35,7 @@ use crate::cluster::peers::Peers;
 use crate::cluster::roster::ForeignHandshakes;
 use crate::cluster::type_exchange;
 use crate::compaction::purge_watermark::PurgeWatermarks;
+use crate::compaction::reclaim::keep_reclaiming;
 use crate::joining::Joining;
 use crate::leadership::Leadership;
 use crate::leadership::connection::LeaderConnection;
@@ -220,8 +221,13 @@ impl MainGroup {
     pub(crate) fn start_work(self: &Arc<Self>) {
         self.spawn(|group| async move { group.keep_checking_disk().await });
         self.spawn(|group| async move { group.eligibility.certificates().keep_current().await });
+        self.spawn(|group| async move {
+            keep_reclaiming(&group.local, &group.space, group.backups.snapshots()).await
+        });
         self.spawn(|group| async move { group.clock_drift.compare().await });
         self.spawn(|group| async move { group.eligibility.keep_current().await });
+        self.spawn(|group| async move { group.eligibility.keep_watching_progress().await });
+        self.spawn(|group| async move { group.eligibility.keep_giving_way().await });
         self.spawn(|group| async move { group.transfer.keep_leader_healthy().await });
         self.spawn(|group| async move { group.leader_connection().keep_watching().await });
         self.spawn(|group| async move { group.leadership.keep_sampling_lag().await });

@@ -38,6 +38,7 @@ mod replay;
 mod serde_snapshots;
 mod simulated;
 mod simulated_host;
+mod slow_machines;
 mod space;
 mod state_types;
 mod test_cluster;

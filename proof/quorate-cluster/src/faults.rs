@@ -203,6 +203,11 @@ impl Faults {
         self.cuts.values().any(|victim| *victim == machine)
     }
 
+    /// The time of a sync on the slowest disk that does not hang.
+    pub(crate) fn longest_sync(&self) -> Duration {
+        self.machines.values().map(|condition| condition.sync_time).max().unwrap_or_default()
+    }
+
     /// Whether a disk or the network is slower than usual, so that no short time limit applies.
     pub(crate) fn is_slow(&self) -> bool {
         !self.lag.is_zero()

@@ -1,7 +1,8 @@
 //! What the act `progress` expects of each Raft group, in all workloads.
 //!
 //! A **working quorum** is a set of healthy voters that could elect a leader. Each of them can open a connection to each other one that
-//! carries large packets. The checker derives it from the faults. Limits are in maximum election timeouts.
+//! carries large packets. The checker derives it from the faults. Limits are in maximum election timeouts; for servers, in syncs if
+//! those take longer.
 
 use std::collections::BTreeSet;
 

@@ -61,6 +61,12 @@ pub enum AlarmKind {
     Diverged,
     /// Heartbeats pass between the leader and a member, but large packets do not, or one of the two cannot connect to the other.
     BrokenLink,
+    /// Syncs on a disk of this node take half a second or more. The node works, but writes and elections are slow.
+    SlowDisk,
+    /// The state of this node has applied none of its committed entries for five election timeouts. The node transfers leadership.
+    ApplyStalls,
+    /// A member responds to the leader, but lacks entries that are 60 election timeouts old, and does not gain on the writes.
+    FallsBehind,
     /// A condition that the application checks and no other kind fits, or a kind that this version does not know.
     #[serde(other)]
     Other,
@@ -68,7 +74,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds.
-    pub(crate) const ALL: [Self; 20] = [
+    pub(crate) const ALL: [Self; 23] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -88,6 +94,9 @@ impl AlarmKind {
         Self::NearLimit,
         Self::Diverged,
         Self::BrokenLink,
+        Self::SlowDisk,
+        Self::ApplyStalls,
+        Self::FallsBehind,
         Self::Other,
     ];
 }

@@ -401,8 +401,11 @@ impl FleetClient {
         budget: &RetryBudget,
     ) -> Option<CallOutcome> {
         let (options, began) = (&self.setup.options, Instant::now());
-        // If this leader has lost its quorum, another one is usually elected within two election timeouts.
-        let deadline = budget.deadline.min(began + options.election_timeout_max.saturating_mul(2));
+        // If this leader has lost its quorum, another one is usually elected within two election timeouts. Later attempts get more
+        // time, because on slow disks each commit takes longer than that.
+        let usual = options.election_timeout_max.saturating_mul(2);
+        let patience = budget.waited().min(usual).saturating_mul(3).max(usual);
+        let deadline = budget.deadline.min(began + patience);
         let request =
             self.request(|caller| DriverRequest::Call { to, call: call.clone(), is_relayed, caller });
         let replaced = async {

@@ -53,8 +53,10 @@ use super::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
 use super::wire::{CallOutcome, LeaderCall, ReplicaRequest};
 use crate::api::error::StopReason;
 use crate::leadership::eligibility::HealthCondition;
+use crate::leadership::eligibility::stalls::STUCK_LOG_TIMEOUTS;
 use crate::node::untyped::UntypedNode;
 use crate::state::raft_types::KnownMembers;
+use crate::storage::folders::GROUPS;
 
 /// Maximum messages in the backlog, above which no stream is read. It guards against a peer that floods its control stream.
 const BACKLOG_MAX: usize = 1 << 16;
@@ -556,7 +558,7 @@ impl FleetDriver {
     /// Sends the coalesced heartbeats, and does the other periodic work of the node.
     fn tick(&mut self) {
         let (now, options) = (self.context.now, &self.context.setup.options);
-        let (lease, stall_max) = (options.lease, options.election_timeout_max.saturating_mul(2));
+        let lease = options.lease;
         self.next_tick = now + options.heartbeat_interval;
         self.follow_renamed_nodes();
         self.undeleted.drain(..).for_each(|key| self.context.delete_snapshot(key));
@@ -565,16 +567,7 @@ impl FleetDriver {
         self.end_silent(lease);
         self.expire_receptions();
         self.context.counters.beats += self.context.links.tick(now);
-        let is_stalled = self.disk_waits_since.is_some_and(|since| now >= since + stall_max);
-        if std::mem::replace(&mut self.context.is_stalled, is_stalled) != is_stalled {
-            if is_stalled {
-                tracing::error!("the log of the groups hangs; other nodes may take over their leadership");
-            }
-            self.wake_all(|replica, _| replica.leads());
-        }
-        let eligibility = &self.context.inner.eligibility;
-        eligibility.mark(HealthCondition::DiskFull, !self.context.setup.log.has_space());
-        self.context.links.own_disk_hangs = is_stalled || !eligibility.probes().hanging().is_empty();
+        self.check_disk();
         if std::mem::take(&mut self.has_log_changed) {
             // These replicas keep old segments of the shared log from being deleted.
             for key in self.context.setup.log.pinning() {
@@ -590,6 +583,27 @@ impl FleetDriver {
             self.replicas.values().for_each(|replica| replica.expire_responses());
         }
         self.evict_sessions();
+    }
+
+    /// Passes the verdict of the node's disk probes on to the replicas, and to the other nodes.
+    fn check_disk(&mut self) {
+        let DriverContext { now, setup, inner, links, .. } = &mut self.context;
+        inner.eligibility.mark(HealthCondition::DiskFull, !setup.log.has_space());
+        if self.has_log_changed || self.disk_waits_since.is_some() {
+            inner.eligibility.probes().wake();
+        }
+        let hanging = inner.eligibility.probes().hanging();
+        let stuck_after = setup.options.election_timeout_max.saturating_mul(STUCK_LOG_TIMEOUTS);
+        let disk_hangs = hanging.iter().any(|folder| folder.path == GROUPS);
+        let is_stalled = self.disk_waits_since.is_some_and(|since| disk_hangs || *now >= since + stuck_after);
+        links.own_disk_hangs = is_stalled || !hanging.is_empty();
+
+        if std::mem::replace(&mut self.context.is_stalled, is_stalled) != is_stalled {
+            if is_stalled {
+                tracing::error!("the log of the groups hangs; other nodes may take over their leadership");
+            }
+            self.wake_all(|replica, _| replica.leads());
+        }
     }
 
     /// See [`deduplication`](super::deduplication).

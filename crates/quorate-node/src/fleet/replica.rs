@@ -41,6 +41,7 @@ use super::replica_state::ReplicaState;
 use super::timers::GroupTimer;
 use super::types::GroupId;
 use super::wire::{CallOutcome, ReplicaResponse};
+use crate::leadership::eligibility::stalls::APPLY_SUSPECT_TIMEOUTS;
 
 /// Delay before one initial voter of a new group campaigns, so that the others have created their replicas.
 const FIRST_CAMPAIGN_DELAY: Duration = Duration::from_millis(10);
@@ -59,8 +60,8 @@ pub(crate) struct GroupReplica {
     followed: Vec<(Option<LogId>, u64)>,
     /// When a leader may next report a completed move or a sealed group to the catalog.
     report_at: Time,
-    /// When a leader may next transfer its leadership because its disk is full.
-    space_transfer_at: Time,
+    /// When a leader may next transfer its leadership because its disk is full, or its state stands still.
+    next_transfer_at: Time,
 
     /// Entries for the next appends to the log.
     unwritten: VecDeque<Bytes>,
@@ -199,7 +200,8 @@ impl GroupReplica {
             }
         }
         if let Some(taking_over) = self.taking_over.take().filter(|taking_over| now < taking_over.1) {
-            match self.core.transfer_outcome(&taking_over.0).filter(|_| !self.is_loading()) {
+            let can_lead = !self.is_loading() && !self.apply_stalls_for(now, APPLY_SUSPECT_TIMEOUTS);
+            match self.core.transfer_outcome(&taking_over.0).filter(|_| can_lead) {
                 None => self.taking_over = Some(taking_over),
                 Some(Ok(())) => self.core.take_over(now, host.random()),
                 Some(Err(_)) => {}

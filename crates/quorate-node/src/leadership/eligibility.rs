@@ -5,6 +5,7 @@
 //! the result here.
 
 mod conditions;
+pub(crate) mod stalls;
 mod voter_attributes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,11 +17,12 @@ use quorate::rt::nonpoison::Mutex;
 use tokio::time::{sleep, timeout};
 
 pub(crate) use self::conditions::{HealthCondition, HealthConditions, HealthGrade};
+use self::stalls::{APPLY_STALL_TIMEOUTS, APPLY_SUSPECT_TIMEOUTS};
 use crate::api::member::NodeId;
 use crate::cluster::history_store::HistoryStore;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
-use crate::leadership::Leadership;
+use crate::leadership::{Lasting, Leadership};
 use crate::network::certificates::Certificates;
 use crate::state::audit::Audited as _;
 use crate::state::divergences::MAIN;
@@ -47,6 +49,8 @@ pub(crate) struct Eligibility {
     certificates: Arc<Certificates>,
     history_store: Arc<HistoryStore>,
     marks: Mutex<HealthConditions>,
+    /// The applied index, while committed entries wait.
+    unapplied: Mutex<Lasting<Option<u64>>>,
     /// The last answer of each member.
     others: Mutex<BTreeMap<NodeId, HealthConditions>>,
     /// Whether each preferred voter could win an election, by its last probes.
@@ -75,6 +79,7 @@ impl Eligibility {
             certificates,
             history_store,
             marks: Mutex::default(),
+            unapplied: Mutex::default(),
             others: Mutex::default(),
             could_win: Mutex::default(),
         }
@@ -103,6 +108,7 @@ impl Eligibility {
         let derived = [
             (HealthCondition::LogHangs, log_hangs),
             (HealthCondition::StateHangs, !log_hangs && !hanging.is_empty()),
+            (HealthCondition::ApplyStalls, self.apply_stalls_for(APPLY_STALL_TIMEOUTS)),
             (HealthCondition::Repairing, self.repair.is_running()),
             (HealthCondition::CertificateExpired, self.certificates.has_expired()),
             (HealthCondition::LogOnly, self.local.is_log_only()),
@@ -123,6 +129,7 @@ impl Eligibility {
     pub(crate) fn reported(&self, has_broken_link: bool) -> HealthConditions {
         let mut conditions = self.own();
         conditions.set(HealthCondition::BrokenLink, has_broken_link);
+        conditions.set(HealthCondition::ApplyStalls, self.apply_stalls_for(APPLY_SUSPECT_TIMEOUTS));
         conditions.set(
             HealthCondition::DiskFull,
             conditions.has(HealthCondition::DiskFull) || !self.space.has_free_space(),

@@ -12,6 +12,9 @@ use crate::api::status::{MemberKind, MemberStatus, Members};
 use crate::leadership::Leadership;
 use crate::state::raft_types::NodeConfig;
 
+/// Election timeouts by which a member may lag without an alarm.
+const CATCH_UP_TIMEOUTS: u32 = 60;
+
 impl Leadership {
     /// The membership as known to this node. Only the leader knows the progress.
     pub(crate) fn members(&self) -> Members {
@@ -68,12 +71,21 @@ impl Leadership {
         LagPosition::all(metrics).filter(is_old).map(|position| position.id).collect()
     }
 
-    /// Background task: samples the positions for [`stalled`](Self::stalled).
+    /// The members that respond, but do not catch up.
+    pub(crate) fn falling_behind(&self) -> Vec<NodeId> {
+        self.catch_up.lock().longer_than(self.local.timeouts().election_max.saturating_mul(CATCH_UP_TIMEOUTS))
+    }
+
+    /// Background task: samples the positions for [`stalled`](Self::stalled) and [`falling_behind`](Self::falling_behind).
     pub(crate) async fn keep_sampling_lag(&self) {
         loop {
             sleep(self.local.timeouts().election_max).await;
             let metrics = self.local.metrics();
             self.lagging.lock().sample(LagPosition::all(&metrics));
+            let silent = self.silent(&metrics);
+            let responding = metrics.replication.iter().flatten().filter(|(id, _)| !silent.contains(id));
+            let matched = responding.map(|(id, log_id)| (*id, log_id.map(|log_id| log_id.index)));
+            self.catch_up.lock().sample(metrics.last_log_index, matched);
         }
     }
 

@@ -235,7 +235,7 @@ async fn keep_log_only(
     })
 }
 
-/// Starts the disk probes. A disk counts as hanging after the same time after which the library lets a leader step down.
+/// Starts the disk probes.
 async fn probe(options: &Builder) -> Result<Probes, StartError> {
     let (dir, stall_max) = (options.data_dir.clone(), options.timeouts.election_max.saturating_mul(2));
     let started = Host::default().blocking(move || Probes::start(&dir, &FOLDERS, stall_max)).await;
@@ -355,8 +355,9 @@ async fn enter(
 /// Sets what [`Config`] has no field for.
 fn adapt_library(raft: &Raft) {
     raft.runtime_config().failover(Failover::WithoutLease);
-    // The state and the snapshots usually share the log's disk, so a leader whose flushes hang cannot serve for long.
-    raft.runtime_config().lead_without_flush(false);
+    // The node decides by itself whether its disk hangs, and how many bytes of the log it keeps.
+    raft.runtime_config().report_disk_hang(false);
+    raft.runtime_config().keep_all_for_catch_up();
 }
 
 fn library_config(options: &Builder, machines: &StoreFactory, is_repairing: bool) -> Config {

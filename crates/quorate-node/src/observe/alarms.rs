@@ -20,14 +20,7 @@ use crate::state::raft_types::NodeConfig;
 pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {
     let mut alarms = Vec::from_iter(divergence_alarm(group));
     let mut raise = |kind, text: String| alarms.push(Alarm { kind, text });
-    let hanging: Vec<&str> = group.eligibility.probes().hanging().iter().map(|folder| folder.name).collect();
-    if !hanging.is_empty() {
-        let text = format!(
-            "the disk hangs: a sync takes seconds for {}; repair or replace the disk",
-            hanging.join(", ")
-        );
-        raise(AlarmKind::DiskHangs, text);
-    }
+    stall_alarms(group, &mut raise);
     link_alarms(group, metrics, &mut raise);
     for (addr, cluster) in group.foreign_nodes.at_members() {
         let remedy = match group.local.fleet().has_groups() {
@@ -77,6 +70,27 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     alarms.extend(group.checks.alarms());
     alarms.extend(limits(group).into_iter().filter_map(LimitUsage::alarm));
     alarms
+}
+
+/// The alarms about a disk or a state that is slow, or stands still.
+fn stall_alarms(group: &MainGroup, raise: &mut impl FnMut(AlarmKind, String)) {
+    let (hanging, slow) = (group.eligibility.probes().hanging(), group.eligibility.probes().slow());
+    if !hanging.is_empty() {
+        let names = Vec::from_iter(hanging.iter().map(|folder| folder.name)).join(", ");
+        let text = format!("the disk hangs: a sync takes seconds for {names}; repair or replace the disk");
+        return raise(AlarmKind::DiskHangs, text);
+    }
+    if !slow.is_empty() {
+        let names = Vec::from_iter(slow.iter().map(|folder| folder.name)).join(", ");
+        let text = format!(
+            "the disk is slow: a sync takes half a second or more for {names}; use a faster or less busy disk"
+        );
+        raise(AlarmKind::SlowDisk, text);
+    }
+    if group.eligibility.own().has(HealthCondition::ApplyStalls) {
+        let text = "the state applies no committed entries: a command or a reader of the application takes seconds; if that lasts, restart this node";
+        raise(AlarmKind::ApplyStalls, text.to_owned());
+    }
 }
 
 /// The alarms about the links between the leader and the other members.
@@ -189,6 +203,12 @@ fn leader_alarms(
         );
         raise(AlarmKind::SilentMember, format!("node {id} does not respond to the leader; {advice}"));
     }
+    for id in group.leadership.falling_behind() {
+        let text = format!(
+            "node {id} does not catch up: unless it is receiving a large snapshot, give it a faster link or disk, or write less"
+        );
+        raise(AlarmKind::FallsBehind, text);
+    }
     let quorums = Quorums::of(metrics.membership_config.membership());
     let unhealthy = |is_named: fn(&HealthConditions) -> bool| -> Vec<String> {
         let voters = quorums.voters().into_iter().filter(|id| !silent.contains(id));
@@ -210,6 +230,7 @@ fn leader_alarms(
             !conditions.votes()
                 || conditions.has(HealthCondition::StateHangs)
                 || conditions.has(HealthCondition::StateHalted)
+                || conditions.has(HealthCondition::ApplyStalls)
         });
         let unlinked =
             Vec::from_iter((&quorums.voters() - &silent).into_iter().filter(|id| group.links.is_broken(*id)));

@@ -123,6 +123,7 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
         let (replicated, snapshots) = (self.replicated.clone(), self.snapshots.clone());
         let expected = meta.last_log_id.clone();
         self.last_deferred = None;
+        self.replicated.set_installing(true);
         let installed = C::spawn_blocking(move || {
             if let Some(on_disk) = &replicated.on_disk {
                 let state = match snapshot {
@@ -146,7 +147,9 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
             snapshots.forget_growth();
             Ok(())
         });
-        installed.await?
+        let installed = installed.await;
+        self.replicated.set_installing(false);
+        installed?
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<SnapshotFile<C, D>, C>>> {

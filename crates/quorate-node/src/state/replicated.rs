@@ -70,6 +70,7 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     pub(crate) divergences: Arc<Divergences>,
     /// Set while another state is fetched, which must not be older than this one.
     is_paused: AtomicBool,
+    is_installing: AtomicBool,
 }
 
 impl<C: NodeTypes> Audited for ReplicatedState<C> {
@@ -159,6 +160,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
             audit,
             divergences,
             is_paused,
+            is_installing: AtomicBool::new(false),
         }
     }
 
@@ -204,6 +206,15 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// Whether no entries are applied now, because the state is damaged, or is being refilled.
     pub(crate) fn is_halted(&self) -> bool {
         self.is_paused.load(Ordering::Acquire) || self.damage().is_some_and(|damage| damage.is_stuck())
+    }
+
+    /// Whether a snapshot is being loaded, which may take any time.
+    pub(crate) fn is_installing(&self) -> bool {
+        self.is_installing.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_installing(&self, is_installing: bool) {
+        self.is_installing.store(is_installing, Ordering::Relaxed);
     }
 
     pub(crate) fn set_paused(&self, is_paused: bool) {

@@ -289,6 +289,11 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         self.disk.as_ref().map_or_else(|| self.store.sizes().newest, |disk| disk.on_disk.bytes())
     }
 
+    /// The size of the snapshots before the newest, in bytes.
+    pub(crate) fn older_bytes(&self) -> u64 {
+        self.store.sizes().older
+    }
+
     /// Whether the state is in a storage engine on disk.
     pub(crate) fn is_on_disk(&self) -> bool {
         self.disk.is_some()

@@ -39,9 +39,12 @@ const RESERVED_BYTES: u64 = 1024 * 1024;
 /// Log space in bytes that no command can use. It is reserved for the log's own records.
 const LOG_RECORDS_BYTES: u64 = 128 * 1024;
 
-/// Maximum log for a member that catches up after a snapshot, as a multiple of the log between two snapshots. While that
-/// much space is not free, space counts as short, and nothing is kept for such a member.
-const CATCH_UP_LOGS_MAX: u64 = 2;
+/// Free space below which it counts as short, as a multiple of the log between two snapshots.
+const SPARE_LOGS: u64 = 2;
+
+/// Maximum log for a member that catches up after a snapshot, in the same unit. If its link is faster than the writes, it lags by two at
+/// most: one before the transfer, and one during it. The rest is for the installation. Without a limit, a member that hangs would pin the log.
+const CATCH_UP_LOGS_MAX: u64 = 4;
 
 /// Maximum log for members that lag behind a state on disk. Each start reads the whole log.
 const DISK_STATE_LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024;
@@ -120,9 +123,9 @@ impl DiskUsage {
         self.free.saturating_sub(self.needed)
     }
 
-    /// Whether space counts as short; see [`CATCH_UP_LOGS_MAX`].
+    /// Whether space counts as short; see [`SPARE_LOGS`].
     pub(crate) fn is_tight(&self) -> bool {
-        self.left() < self.log_bytes().saturating_mul(CATCH_UP_LOGS_MAX)
+        self.left() < self.log_bytes().saturating_mul(SPARE_LOGS)
     }
 
     /// Whether a snapshot is due to free space. If space is short, it is due when half of the remaining space is used,
@@ -142,17 +145,16 @@ impl DiskUsage {
     /// of `log_bytes`: a member that lags further is better served by a snapshot. The others need the entries after
     /// theirs, or they would need another one.
     pub(crate) fn kept(&self) -> (u64, u64) {
-        let (usual, most) = (self.log_bytes() / 2, self.log_bytes().saturating_mul(CATCH_UP_LOGS_MAX));
+        let (usual, spare) = (self.log_bytes() / 2, self.log_bytes().saturating_mul(SPARE_LOGS));
+        let budget = self.log_free.unwrap_or(self.left()) / 2;
+        let budget = budget.min(self.log_bytes().saturating_mul(CATCH_UP_LOGS_MAX));
         if self.is_on_disk {
             // Such a state can be larger than the free space. Even a short log is worth much: without it, a member that was
             // away for a moment would need the whole state.
-            let budget = self.log_free.unwrap_or(self.left()) / 2;
-            return (usual.min(DISK_STATE_LOG_BYTES_MAX).min(budget), most.min(budget));
+            return (usual.min(DISK_STATE_LOG_BYTES_MAX).min(budget), budget);
         }
-        match self.is_tight() || self.log_free.is_some_and(|free| free < most) {
-            true => (0, 0),
-            false => (usual, most),
-        }
+        let is_short = self.is_tight() || self.log_free.is_some_and(|free| free < spare);
+        (if is_short { 0 } else { usual }, budget)
     }
 }
 
@@ -401,7 +403,7 @@ mod tests {
         );
         assert_eq!(on_disk(90_000, 50_000, 0).kept(), (1024 * MIB, 45_000 * MIB));
         assert_eq!(on_disk(1_000, 50_000, 0).kept(), (500 * MIB, 500 * MIB));
-        assert_eq!(on_disk(90_000, 100, 0).kept(), (50 * MIB, 200 * MIB));
+        assert_eq!(on_disk(90_000, 100, 0).kept(), (50 * MIB, 400 * MIB));
         let apart = DiskUsage { log_free: Some(100 * MIB), ..on_disk(90_000, 50_000, 0) };
         assert_eq!(apart.kept(), (50 * MIB, 50 * MIB));
     }

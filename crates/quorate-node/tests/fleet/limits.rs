@@ -10,6 +10,20 @@ use super::*;
 use crate::common::sums::{HookedSum, Step};
 use crate::common::timers::Renewals;
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_reader_hangs_hands_its_group_over() {
+    let place = Place::new();
+    let all: [_; 3] = fleets(&place).await;
+    all[0].create(1, Placement::voters([1, 2, 3])).await.unwrap();
+    let leader = replica(&all[0], 1, |status| status.leader.is_some()).await.leader.unwrap() as usize;
+    let (group, runtime) = (all[leader - 1].group(1), tokio::runtime::Handle::current());
+    let ((_release, released), (reads, is_reading)) =
+        (std::sync::mpsc::channel::<()>(), tokio::sync::oneshot::channel());
+    std::thread::spawn(move || runtime.block_on(group.read_stale(|_| (reads.send(()), released.recv()))));
+    is_reading.await.unwrap();
+    write(&all[leader % 3], 1, "a").await;
+}
+
 /// On real threads, because a simulated machine runs blocking work in place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[expect(clippy::await_holding_lock, reason = "the lock holds up a state machine")]

@@ -231,10 +231,16 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
         self.engine.step(|state, _| state.timers.heartbeats_wait_for_reads = enabled);
     }
 
-    /// See [`quorate_core::Replica::set_lead_without_flush`]. On by default. For `quorate-node`.
+    /// See [`quorate_core::Replica::report_disk_hang`]. For `quorate-node`.
     #[doc(hidden)]
-    pub fn lead_without_flush(&self, enabled: bool) {
-        self.engine.step(|state, _| state.replica.set_lead_without_flush(enabled));
+    pub fn report_disk_hang(&self, hangs: bool) {
+        self.engine.step(|state, _| state.replica.report_disk_hang(hangs));
+    }
+
+    /// See [`quorate_core::Replica::keep_all_for_catch_up`]. For `quorate-node`.
+    #[doc(hidden)]
+    pub fn keep_all_for_catch_up(&self) {
+        self.engine.step(|state, _| state.replica.keep_all_for_catch_up());
     }
 
     /// The time until silence alone loses the leader. After that, [`leader_reachable`](Self::leader_reachable) changes no vote.

@@ -14,7 +14,7 @@ use crate::divergence::application::{Mark, release_of};
 use crate::fleet::any_fleet::{AnyFleet, typed};
 use crate::fleet::ledger::{Command, Ledger, Load};
 use crate::fleet::model::{Before, Change, View};
-use crate::fleet::program::{Machine, id_of, machine_of, renamed};
+use crate::fleet::program::{Machine, REQUEST_TIMEOUT, id_of, machine_of, renamed};
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Violation};
 use crate::simulation::events::note;
@@ -97,7 +97,10 @@ impl Clients {
             let variant = (id_of(node), std::mem::discriminant(&load));
             let is_first_use = record::with(|record| !record.used_variants.contains(&variant));
             let command = Command { group, id: before.id, load };
-            let result = typed!(fleet => fleet.group(group).propose(command).await).map(|(view, _)| view);
+            // On slow disks, a commit takes longer than the usual timeout.
+            let within = REQUEST_TIMEOUT.max(record::faults(|faults| faults.longest_sync()) * 4);
+            let result = typed!(fleet => fleet.with_timeout(within).group(group).propose(command).await)
+                .map(|(view, _)| view);
             note(format_args!("command {} of group {group}: {result:?}", before.id));
             match &result {
                 Ok(view) => {

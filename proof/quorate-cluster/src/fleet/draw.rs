@@ -648,12 +648,19 @@ impl Draw {
         Acts(self.acts)
     }
 
-    /// The fault hits the leader of a group, or one of its followers.
+    /// The fault hits the leader of a group, or one of its followers. Sometimes it is a whole cut instead, while all disks are slow.
     fn half_broken_link(&mut self) {
         let (leader, group) = (self.node(), self.group());
         let [follower, _] = self.lead(leader, group);
         let (victim, other) = self.random.pick([(leader, follower), (follower, leader)]);
-        match self.random.below(5) {
+        match self.random.below(6) {
+            5 => {
+                for node in self.nodes.clone() {
+                    let ms = self.random.pick([10, 800, 2000, 2000]);
+                    self.add(Verb::Slow, &[node, ms]);
+                }
+                self.add(Verb::Isolate, &[victim]);
+            }
             0 => self.add(Verb::DropLargeAll, &[]),
             1 => self.add(Verb::DropLarge, &[victim, other]),
             _ => self.add_one_of([Verb::DropLarge, Verb::NoDial, Verb::NoAccept], &[victim]),

@@ -22,7 +22,7 @@ use crate::simulation::{MACHINE_IDS, address, name};
 
 pub(crate) const DATA: &str = "/data";
 /// Time limit of commands and reads. It is short, so that many end during a fault.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of a machine, from 1.
 pub(crate) type Machine = u64;
 

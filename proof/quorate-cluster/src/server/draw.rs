@@ -182,6 +182,14 @@ const HALF_BROKEN: &[(&str, u64)] = &[
     ("vanish-client N", 1),
 ];
 
+/// A failover while the syncs of all machines take up to two election timeouts.
+fn slow_disks(rng: &mut SeededRng, nodes: u8) -> Vec<Act> {
+    let slow =
+        |machine| Act::new(Verb::Slow, &[machine, rng.pick(&[10, 500, 1200, 1200]).copied().unwrap_or(1)]);
+    let failover = [Verb::Kill, Verb::Progress, Verb::Heal].map(|verb| Act::new(verb, &[]));
+    (1..=u64::from(nodes)).map(slow).chain(failover).collect()
+}
+
 /// Acts of clients with transactions and leases. Half of the sequences with a setup have some of them between their other acts.
 const CLIENTS: Weights = &[
     (Verb::Transact, 6),
@@ -543,6 +551,9 @@ impl Draft {
                 acts.extend([Verb::Mend, Verb::Fix].map(|verb| Act::new(verb, &[])));
             }
             self.acts.splice(at..at, acts);
+        }
+        if rng.chance(1, 8) {
+            self.acts.splice(formed..formed, slow_disks(rng, nodes));
         }
         if rng.chance(1, 6) || self.acts.iter().any(|act| act.verb == Verb::Lookups) {
             self.acts.insert(0, Act::new(Verb::Names, &[rng.below(2)]));

@@ -46,7 +46,7 @@ impl World {
         if !self.is_predictable() {
             return Ok(false);
         }
-        let (begun, timeout) = (self.backend.now(), self.election_max());
+        let (begun, timeout) = (self.backend.now(), self.time_unit());
         // The terms in which all writes of the working quorums have committed, each with the time at which that was first seen.
         let (mut writers, mut terms) = (BTreeMap::<u8, Writer>::new(), BTreeMap::new());
         loop {
@@ -115,6 +115,11 @@ impl World {
         }
     }
 
+    /// The unit of the limits: an election timeout, or a sync if that takes longer.
+    fn time_unit(&self) -> Duration {
+        self.election_max().max(self.faults.borrow().longest_sync())
+    }
+
     fn prefers_other_than(&mut self, machines: &BTreeSet<u8>) -> bool {
         self.awake().iter().any(|number| self.machine(*number).priority > 0 && !machines.contains(number))
     }
@@ -168,7 +173,7 @@ impl World {
         let (method, path, body) = self.put_value_request("progress", "p".repeat(VALUE_BYTES));
         let requests = Vec::from_iter(voters.iter().map(|number| {
             let (address, headers) = (self.machine(*number).addresses[0], self.token_header(*number) + JSON);
-            Request::new(address, (method, &path, &body), &headers, self.election_max() * WRITE_TIMEOUTS)
+            Request::new(address, (method, &path, &body), &headers, self.time_unit() * WRITE_TIMEOUTS)
         }));
         voters.into_iter().zip(self.backend.network().exchange_all(&requests)).collect()
     }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use quorate_core::Time;
 use quorate_core::log::next_index;
 
 use super::GroupReplica;
@@ -17,6 +18,7 @@ use crate::fleet::skip::{blank, with_remedy};
 use crate::fleet::timers::GroupTimer;
 use crate::fleet::types::GroupId;
 use crate::fleet::wire::CallOutcome;
+use crate::leadership::eligibility::stalls::APPLY_STALL_TIMEOUTS;
 use quorate_host::HostDirectory;
 
 /// Entries in one transaction while a state on disk replays its log.
@@ -41,6 +43,23 @@ impl GroupReplica {
             self.busy_since = Some(context.now);
             self.apply(context, apply.last);
         }
+    }
+
+    /// Whether one job of the state machine has lasted for this number of election timeouts.
+    pub(super) fn apply_stalls_for(&self, now: Time, timeouts: u32) -> bool {
+        let time = self.core.options().election_timeout_max.saturating_mul(timeouts);
+        self.busy_since.is_some_and(|since| now >= since + time)
+    }
+
+    /// Offers the leadership to another voter if the state stands still. Returns whether it does. A voter whose state stands still too
+    /// declines, and reads pause during each attempt. So the pause before the next one doubles.
+    pub(super) fn transfer_if_apply_stalls(&mut self, context: &DriverContext) -> bool {
+        let now = context.now;
+        if !self.apply_stalls_for(now, APPLY_STALL_TIMEOUTS) || now < self.next_transfer_at {
+            return false;
+        }
+        self.next_transfer_at = now + now.since(self.busy_since.unwrap_or(now));
+        self.transfer_leadership(context)
     }
 
     fn apply(&self, context: &mut DriverContext, last: LogId) {

@@ -65,6 +65,9 @@ impl GroupReplica {
             self.transfer_leadership(context);
             return Some(CallOutcome::NotLeader(None));
         }
+        if self.transfer_if_apply_stalls(context) {
+            return Some(CallOutcome::NotLeader(None));
+        }
         let (log, max) = (&context.setup.log, context.setup.limits.group_bytes);
         let (bytes, in_log) = (self.quota_bytes(), log.bytes_of(self.key()));
         // Only a snapshot measures a state in memory. Close to the quota, wait for a sixteenth of it in the log, or each command would
@@ -74,7 +77,7 @@ impl GroupReplica {
             self.compact();
         }
         let unapplied = self.core.log().next_index().saturating_sub(next_index(self.core.applied()));
-        if context.is_stalled {
+        if self.gives_way(context) {
             Some(CallOutcome::NotLeader(None))
         } else if unapplied >= WAITING_MAX || log.queued_bytes() >= QUEUED_BYTES_MAX {
             Some(CallOutcome::Busy)

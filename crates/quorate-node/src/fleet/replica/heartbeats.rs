@@ -167,8 +167,16 @@ impl GroupReplica {
         }
     }
 
+    /// Whether this replica neither leads nor votes, because the log of its node hangs. If too many other voters report the same, no
+    /// successor would do better, and the group goes on as slowly as its disks.
+    pub(super) fn gives_way(&self, context: &DriverContext) -> bool {
+        let can_vote = |voter: &ReplicaId| voter != self.core.id() && !context.links.health(voter.node).hangs;
+        context.is_stalled
+            && self.core.effective_membership().membership.is_quorum(Quorum::Election, can_vote)
+    }
+
     pub(super) fn sends_heartbeats(&self, context: &DriverContext) -> bool {
-        let leader = self.core.leading().filter(|_| !context.is_stalled);
+        let leader = self.core.leading().filter(|_| !self.gives_way(context));
         leader.is_some_and(|leader| !leader.is_quiet() && leader.transferring_to().is_none())
     }
 

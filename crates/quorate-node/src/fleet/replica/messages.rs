@@ -35,7 +35,7 @@ impl GroupReplica {
                 break;
             };
             // While its disk hangs, a leader sends no requests, so that its followers can elect another one.
-            if context.is_stalled || context.links.to(peer.node).is_none() {
+            if self.gives_way(context) || context.links.to(peer.node).is_none() {
                 continue;
             }
             let ready = self.core.peer_ready(&peer);
@@ -288,7 +288,7 @@ impl GroupReplica {
         let now = context.now;
         match request {
             // The vote would never become durable. Its candidate would wait for it, and keep other groups from campaigning.
-            ReplicaRequest::Vote { .. } if context.is_stalled => {
+            ReplicaRequest::Vote { .. } if self.gives_way(context) => {
                 context.respond(requester, ReplicaResponse::Refused)
             }
             ReplicaRequest::Vote { vote, last, is_pre_vote, is_transfer } => {

@@ -186,7 +186,7 @@ impl GroupReplica {
             plan: None,
             followed: followed.collect(),
             report_at: Time::ZERO,
-            space_transfer_at: Time::ZERO,
+            next_transfer_at: Time::ZERO,
             unwritten: VecDeque::new(),
             responses: VecDeque::new(),
             loading: None,

@@ -100,10 +100,10 @@ impl GroupReplica {
 
     /// Transfers the leadership to a voter whose disk may have space. If the leadership returns soon, commands are refused instead.
     fn transfer_for_space(&mut self, context: &DriverContext) -> CallOutcome {
-        if context.now < self.space_transfer_at || !self.transfer_leadership(context) {
+        if context.now < self.next_transfer_at || !self.transfer_leadership(context) {
             return CallOutcome::NoSpace;
         }
-        self.space_transfer_at =
+        self.next_transfer_at =
             context.now + self.core.options().election_timeout_max.saturating_mul(SPACE_TRANSFER_TIMEOUTS);
         CallOutcome::NotLeader(None)
     }

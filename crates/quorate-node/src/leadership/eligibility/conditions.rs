@@ -34,6 +34,8 @@ pub(crate) enum HealthCondition {
     BrokenLink,
     /// It is preferred, but has no working links to a quorum. Only the leader sets this.
     CannotWin,
+    /// Committed entries wait, and its state applies none.
+    ApplyStalls,
     /// A reason of a later version.
     #[serde(other)]
     Other,
@@ -71,6 +73,7 @@ impl HealthConditions {
             | HealthCondition::LogHangs
             | HealthCondition::StateHangs
             | HealthCondition::StateHalted
+            | HealthCondition::ApplyStalls
             | HealthCondition::Repairing
             | HealthCondition::UnsupportedRelease
             | HealthCondition::LogOnly => HealthGrade::Unable,
@@ -117,6 +120,7 @@ impl fmt::Display for HealthConditions {
             HealthCondition::CertificateExpired => "its certificate has expired",
             HealthCondition::StateDamaged => "its state is damaged",
             HealthCondition::StateHalted => "it applies no commands",
+            HealthCondition::ApplyStalls => "its state stands still",
             HealthCondition::DiskFull => "its disk is full",
             HealthCondition::Diverged => "its state differs from that of the majority",
             HealthCondition::ReplayMismatch => "its state differs from its own past",

@@ -16,7 +16,7 @@ const EVENTS_MAX = 100;
 /** Number of runs that are kept. */
 const RUNS_MAX = 128;
 /** Alarms about the node that raises them. Others name the node that they are about. */
-const OWN_ALARMS = ["no_leader", "no_space", "disk_hangs", "repairing", "damaged_state", "snapshot_failed", "certificate", "backup", "ill_groups", "near_limit"];
+const OWN_ALARMS = ["no_leader", "no_space", "disk_hangs", "slow_disk", "apply_stalls", "repairing", "damaged_state", "snapshot_failed", "certificate", "backup", "ill_groups", "near_limit"];
 
 /** What each process of a node has recorded. Its times count from `start`, which is on the clock of the browser. */
 const runs = new Map();
