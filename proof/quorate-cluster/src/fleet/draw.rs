@@ -655,6 +655,7 @@ impl Draw {
         let (victim, other) = self.random.pick([(leader, follower), (follower, leader)]);
         match self.random.below(6) {
             5 => {
+                self.script("rest");
                 for node in self.nodes.clone() {
                     let ms = self.random.pick([10, 800, 2000, 2000]);
                     self.add(Verb::Slow, &[node, ms]);
