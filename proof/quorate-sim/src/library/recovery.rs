@@ -79,7 +79,7 @@ impl<C: Types> Swarm<C> {
         self.cluster.net.set_storm(false);
         self.cluster.net.mend(|_| true);
         self.cluster.say(None, || format!("all faults end except on {broken:?}"));
-        // A node whose disk hangs may lead until it must write something.
+        // A node whose disk hangs may lead for as long as the others commit without it.
         let mut reached = core.clone();
         for id in &broken {
             match self.rng.below(4) {
@@ -124,7 +124,7 @@ impl<C: Types> Swarm<C> {
             heard.try_recv().is_ok()
         });
         self.wait("agreement", IN_STEP_TIMEOUTS_MAX * timeout + stall, &core, |swarm, core| {
-            swarm.is_in_step(core, BEHIND_MAX)
+            swarm.is_in_step(&leads, core, BEHIND_MAX)
         });
         self.cluster.history.end();
         // There are no new entries from now on, so even the last one must reach every node.
@@ -132,7 +132,7 @@ impl<C: Types> Swarm<C> {
             "last entry on every node",
             IN_STEP_TIMEOUTS_MAX * timeout + stall,
             &core,
-            |swarm, core| swarm.is_in_step(core, 0),
+            |swarm, core| swarm.is_in_step(&leads, core, 0),
         );
         // Leaders hand over to preferred nodes, also without a fault.
         if self.rng.chance(1, CALM_ONE_IN) && self.cluster.keeps.preferred == 0 {
@@ -208,8 +208,8 @@ impl<C: Types> Swarm<C> {
 
     /// Whether the leader has applied its log, its members have applied what the leader has, each except for the last
     /// `behind_max` entries, and the membership is not joint.
-    fn is_in_step(&self, core: &BTreeSet<u64>, behind_max: u64) -> bool {
-        let Some(leader) = self.cluster.leader(core).and_then(|id| self.cluster.metrics(id)) else {
+    fn is_in_step(&self, leads: &BTreeSet<u64>, core: &BTreeSet<u64>, behind_max: u64) -> bool {
+        let Some(leader) = self.cluster.leader(leads).and_then(|id| self.cluster.metrics(id)) else {
             return false;
         };
         let membership = &leader.membership_config;
