@@ -223,11 +223,15 @@ fn writes_are_rejected_while_the_disk_of_the_small_third_is_full() {
     cluster.ok(2, "get after", "2");
 }
 
+/// The longest time between two probes of an idle node.
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(120);
+
 /// Nothing is written, so only the probes can notice it.
 #[test]
 fn followers_whose_disks_hang_are_not_ready_and_do_not_count() {
     let cluster = Cluster::of(&[""; 3]);
     cluster.machine(2).set_sync_time("/data/log", Duration::MAX);
+    cluster.world.block_on(World::pass(IDLE_PROBE_INTERVAL));
     cluster.serves(2, "/readyz", 503, "\r\n\r\na disk of this node hangs");
     cluster.serves(2, "/metrics", 200, "quorate_alarm{kind=\"disk_hangs\"} 1");
     cluster.says(1, "status", "the cluster can commit; if the leader fails, no other voter can take over");
@@ -237,6 +241,7 @@ fn followers_whose_disks_hang_are_not_ready_and_do_not_count() {
     cluster.exits(1, "member remove 3", 1, "refused");
 
     cluster.machine(3).set_sync_time("/data/log", Duration::MAX);
+    cluster.world.block_on(World::pass(IDLE_PROBE_INTERVAL));
     cluster.says(1, "status", "the cluster cannot commit");
     cluster.serves(1, "/metrics", 200, "quorate_alarm{kind=\"lost_majority\"} 1");
     (2..=3).for_each(|id| cluster.machine(id).set_sync_time("/data/log", Duration::ZERO));
@@ -250,6 +255,7 @@ fn an_idle_leader_transfers_leadership_whichever_of_its_disks_hangs() {
     for folder in ["snapshots", "state", "log"] {
         cluster.ok(1, "transfer-leader 1", "");
         cluster.machine(1).set_sync_time(format!("/data/{folder}"), Duration::MAX);
+        cluster.world.block_on(World::pass(IDLE_PROBE_INTERVAL));
         wait_for_a_successor(&cluster);
         cluster.serves(1, "/readyz", 503, &format!("a sync takes seconds for the {folder};"));
         cluster.ok(2, "put k written", "");
