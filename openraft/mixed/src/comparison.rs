@@ -96,18 +96,6 @@ const DELIBERATE: &[(&[Version], &str)] = &[
     (V09, "append_entries Panics toward the follower in Steady: {LeaderChanges}"),
 ];
 
-/// Rows in which both libraries recover, and Quorate takes longer while the fault lasts.
-const SLOWER: &[(&[Version], &str)] = &[
-    // The leader tolerates a stall of two election timeouts before it steps down.
-    (EVERY, "save_committed Waits on the leader in Steady: {WritesPause}"),
-    // As openraft 0.10.2.
-    (&[Version::Alpha37], "flush Waits everywhere in Steady: {NoWritesDuring}"),
-    // As openraft 0.9 if the call waits instead.
-    (V09, "append_entries Blocks toward the learner in Join: {LagsDuring}"),
-    // Neither takes a write until the fault ends.
-    (V09, "new_client Blocks toward the leader in Failover: {LeaderChanges}"),
-];
-
 const EVERY: &[Version] = &[Version::V09, Version::Alpha37, Version::V010];
 const V09: &[Version] = &[Version::V09];
 const BOTH_010: &[Version] = &[Version::Alpha37, Version::V010];
@@ -137,16 +125,14 @@ pub fn compare(version: Version) {
         differences.extend(compare_first_calls(version, scenarios));
     }
 
-    let deliberate = DELIBERATE
-        .iter()
-        .chain(SLOWER)
-        .filter(|(versions, row)| versions.contains(&version) && row.contains(&filter));
+    let deliberate =
+        DELIBERATE.iter().filter(|(versions, row)| versions.contains(&version) && row.contains(&filter));
     let deliberate: BTreeSet<_> = deliberate.map(|(_, row)| row.to_string()).collect();
     let worse: Vec<_> = differences.difference(&deliberate).collect();
     let stale: Vec<_> = deliberate.difference(&differences).collect();
     assert!(
         worse.is_empty() && stale.is_empty(),
-        "worse on Quorate: {worse:#?}\nstale in the lists: {stale:#?}"
+        "worse on Quorate: {worse:#?}\nstale in the list: {stale:#?}"
     );
 }
 

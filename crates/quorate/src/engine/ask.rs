@@ -2,9 +2,11 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use quorate_core::Failover;
 use quorate_core::message::{Transfer, VoteReply};
@@ -12,11 +14,12 @@ use quorate_core::work::Ask;
 use tracing::{Instrument, debug_span};
 
 use crate::engine::clock::random;
+use crate::engine::heartbeat;
 use crate::engine::network::{guard_call, new_client};
 use crate::engine::peer::PeerHandle;
 use crate::engine::peer_health::CallKind;
 use crate::engine::state::Engine;
-use crate::network::{NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory};
+use crate::network::{NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory};
 use crate::stats::counting::{CommandName, NotificationName};
 use crate::type_config::alias::{MutexOf, VoteOf};
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
@@ -37,25 +40,48 @@ where
     NF: RaftNetworkFactory<C>,
 {
     let mut calls = VecDeque::new();
-    while !peer.is_closed() {
-        if let Some(ask) = engine.step(|state, _| state.replica.next_ask(&peer.id)) {
-            if calls.len() == CALLS_MAX {
-                calls.pop_front();
-                peer.call_failed(CallKind::Vote, &"no response in time");
-            }
-            let span = debug_span!("request", term = %engine.term());
-            calls.push_back(Box::pin(call(&engine, &peer, &factory, ask).instrument(span)));
-            continue;
+    loop {
+        let mut next = pin!(next_request(&engine, &peer, &factory));
+        let next = poll_fn(|cx| {
+            calls.retain_mut(|call| FutureExt::poll_unpin(call, cx).is_pending());
+            next.as_mut().poll(cx)
+        });
+        let Some((ask, client)) = next.await else { break };
+
+        if calls.len() == CALLS_MAX {
+            calls.pop_front();
+            peer.call_failed(CallKind::Vote, &"no response in time");
         }
-        poll_fn(|cx| {
-            calls.retain_mut(|call| call.as_mut().poll(cx).is_pending());
-            peer.ask.poll(cx)
-        })
-        .await;
+        let span = debug_span!("request", term = %engine.term());
+        calls.push_back(Box::pin(call(&engine, &peer, client, ask).instrument(span)));
     }
     // The other voters should still learn of a leadership transfer after this node has stepped down.
     let _ = Box::pin(C::timeout(Duration::from_millis(engine.config.election_timeout_min), join_all(calls)))
         .await;
+}
+
+/// Waits for a request, and creates its client. `None` if the peer is closed.
+///
+/// The factory may be busy with another peer for several elections. So a vote request is taken only when its client exists, and is
+/// never stale. A transfer is taken first, because it is still needed after this node has stepped down.
+async fn next_request<C: RaftTypeConfig, NF: RaftNetworkFactory<C>>(
+    engine: &Engine<C>,
+    peer: &PeerHandle<C>,
+    factory: &MutexOf<C, NF>,
+) -> Option<(Ask<C::LeaderId>, NF::Network)> {
+    let take = || engine.step(|state, _| state.replica.next_ask(&peer.id));
+    while !peer.is_closed() {
+        if !engine.look(|state| state.replica.peer_ready(&peer.id).ask) {
+            peer.ask.wait().await;
+            continue;
+        }
+        let transfer = if engine.look(|state| state.replica.leading().is_some()) { take() } else { None };
+        let client = Box::pin(new_client(peer, factory, CallKind::Vote)).await;
+        if let (Some(ask), Ok(client)) = (transfer.or_else(take), client) {
+            return Some((ask, client));
+        }
+    }
+    None
 }
 
 /// The network is given `election_timeout_min` for a call, or the rest of the election in a quick failover.
@@ -69,17 +95,12 @@ fn timeout_of<C: RaftTypeConfig>(engine: &Engine<C>, ask: &Ask<C::LeaderId>) -> 
     }
 }
 
-async fn call<C, NF>(
-    engine: &Engine<C>,
-    peer: &PeerHandle<C>,
-    factory: &MutexOf<C, NF>,
-    ask: Ask<C::LeaderId>,
-) where
+async fn call<C, N>(engine: &Engine<C>, peer: &PeerHandle<C>, mut client: N, ask: Ask<C::LeaderId>)
+where
     C: RaftTypeConfig,
-    NF: RaftNetworkFactory<C>,
+    N: NetVote<C> + NetTransferLeader<C> + NetStreamAppend<C>,
 {
     let option = RPCOption::new(timeout_of(engine, &ask));
-    let Ok(mut client) = new_client(peer, factory, CallKind::Vote).await else { return };
     let (request, pre) = match ask {
         Ask::PreVote(request) => (request, true),
         Ask::Vote(request) => (request, false),
@@ -138,6 +159,9 @@ async fn call<C, NF>(
             state.replica.vote_answer(now, &peer.id, &request.vote, &reply);
         }
     });
+    if reply.granted && !pre {
+        heartbeat::bridge(engine, peer, client, &request.vote.leader_id).await;
+    }
 }
 
 /// What a refusal shows of its reason. The voter logs the exact one.

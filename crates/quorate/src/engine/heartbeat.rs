@@ -20,7 +20,7 @@ use quorate_rt::nonpoison::Mutex;
 use tracing::{Instrument, debug_span};
 
 use crate::engine::append::reply_of;
-use crate::engine::network::{Panicked, guard, new_client, outgoing};
+use crate::engine::network::{Panicked, guard, guard_call, new_client, outgoing};
 use crate::engine::peer::{Outlet, PeerHandle};
 use crate::engine::peer_health::CallKind;
 use crate::engine::state::{Engine, EngineState};
@@ -72,6 +72,7 @@ where
     while let Some(heartbeat) = next(&engine, &peer).await {
         if client.is_none() {
             client = Box::pin(new_client(&peer, &factory, CallKind::Heartbeat)).await.ok();
+            peer.has_heartbeat_client.store(true, Ordering::Relaxed);
         }
         let heartbeats = Arc::new(HeartbeatStream::new(peer.heartbeat.open(), heartbeat.ticket));
         let span = debug_span!("stream", term = %engine.term());
@@ -101,6 +102,38 @@ where
     }
 }
 
+/// Sends heartbeats with the client through which the peer has voted for `candidate`, until [`run`] has a client of its own.
+///
+/// The factory creates one client at a time, and may be slow for the leader that has just failed. Without these heartbeats, the voters
+/// would time out while the new leader waits for its clients, and each later election would end in the same way.
+pub(crate) async fn bridge<C: RaftTypeConfig>(
+    engine: &Engine<C>,
+    peer: &PeerHandle<C>,
+    mut client: impl NetStreamAppend<C>,
+    candidate: &C::LeaderId,
+) {
+    let timeout = timeout_max(engine);
+    loop {
+        C::sleep(engine.config.heartbeat_interval() / 4).await;
+        let is_current = engine.look(|state| state.replica.vote().leader_id == *candidate);
+        if !is_current || peer.is_closed() || peer.has_heartbeat_client.load(Ordering::Relaxed) {
+            return;
+        }
+        let Some(heartbeat) = engine.step(|state, now| state.replica.next_heartbeat(now, &peer.id)) else {
+            continue;
+        };
+
+        let ticket = heartbeat.ticket;
+        let input = stream::iter([request_of(engine, heartbeat)]);
+        let call = guard_call(peer, async {
+            client.stream_append(input, RPCOption::new(timeout)).await.ok()?.next().await?.ok()
+        });
+        let Ok(answer) = C::timeout(timeout, call).await.unwrap_or(Ok(None)) else { return };
+        let reply = answer.map(|answer| reply_of::<C>(answer).0);
+        engine.step(|state, now| state.replica.heartbeat_answer(now, &peer.id, &ticket, reply.as_ref()));
+    }
+}
+
 /// Waits until a heartbeat is due. `None` if the peer is closed.
 async fn next<C: RaftTypeConfig>(
     engine: &Engine<C>,
@@ -120,10 +153,11 @@ async fn next<C: RaftTypeConfig>(
 /// Whether the log store holds up the heartbeats to a peer, so that the voters can elect a leader whose store works.
 ///
 /// A store that blocks its thread also stops the clock loop, which would let this leader step down. Reads need no clock. Their heartbeats
-/// would keep the leader in office, although it takes no write.
+/// would keep the leader in office, although it takes no write. Nor does a leader take one while it waits for `save_committed`.
 fn waits_for_store<C: RaftTypeConfig>(state: &EngineState<C>, now: Time, peer: &C::NodeId) -> bool {
     let options = state.replica.options();
-    if state.clock_armed.is_some_and(|due| now > due + options.election_timeout_min) {
+    let is_overdue = |since: Time| now > since + options.election_timeout_min;
+    if state.clock_armed.is_some_and(is_overdue) || state.saving_commit_since.is_some_and(is_overdue) {
         return true;
     }
     let mut peers = state.replica.leading().into_iter().flat_map(|leader| leader.peers());

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use quorate_core::Time;
 use quorate_core::message::Ticket;
 use quorate_core::work::PeerReady;
 use quorate_rt::nonpoison::Mutex;
@@ -91,6 +92,8 @@ pub(crate) struct PeerHandle<C: RaftTypeConfig> {
     pub(crate) heartbeat: StreamSignal,
     /// A heartbeat is due. Only the loop that opens streams for heartbeats waits for this.
     pub(crate) heartbeat_due: Signal,
+    /// The factory has returned from the first call for a heartbeat client.
+    pub(crate) has_heartbeat_client: AtomicBool,
     pub(crate) ask: Signal,
     pub(crate) snapshot: Signal,
     pub(crate) snapshot_ended: Signal,
@@ -116,6 +119,7 @@ impl<C: RaftTypeConfig> PeerHandle<C> {
             append_ended: Signal::default(),
             heartbeat: StreamSignal::default(),
             heartbeat_due: Signal::default(),
+            has_heartbeat_client: AtomicBool::new(false),
             ask: Signal::default(),
             snapshot: Signal::default(),
             snapshot_ended: Signal::default(),
@@ -251,7 +255,7 @@ pub(crate) struct InFlightRequests<C: RaftTypeConfig> {
     seen: AtomicU64,
     /// Maximum entries in the next request.
     entries_max: AtomicU64,
-    /// The latest of the smallest requests with entries. Its time stands for the delay that any request has.
+    /// The request with the fewest entries so far. Its time estimates the part of a round trip that does not depend on the size.
     smallest: Mutex<Option<RequestTime>>,
     /// The log store returned no entries although there must be some.
     starved: AtomicBool,
@@ -308,6 +312,11 @@ impl<C: RaftTypeConfig> InFlightRequests<C> {
     /// Number of entries in the oldest request.
     pub(crate) fn oldest_entries(&self) -> u64 {
         self.lock().front().map_or(0, |(_, _, entries)| *entries)
+    }
+
+    /// When the oldest request was sent.
+    pub(crate) fn oldest_sent(&self) -> Option<Time> {
+        self.lock().front().map(|(ticket, _, _)| ticket.sent())
     }
 
     /// Whether any request received a response.

@@ -87,6 +87,8 @@ struct RouterInner {
     clients: BTreeMap<(u64, Purpose), u64>,
     /// Each client holds a clone of the value for the node that created it.
     owners: BTreeMap<u64, Arc<()>>,
+    /// The time that the factory takes for a client to each node.
+    client_delays: BTreeMap<u64, Duration>,
     votes: Vec<VoteRequest<Types>>,
     pipelined: bool,
     pumped: bool,
@@ -110,6 +112,10 @@ impl Router {
 
     pub fn remove(&self, id: u64) {
         self.change(|inner| inner.nodes.remove(&id));
+    }
+
+    pub fn delay_clients(&self, to: u64, delay: Duration) {
+        self.change(|inner| inner.client_delays.insert(to, delay));
     }
 
     /// Loses all calls to and from the node.
@@ -330,20 +336,23 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Link;
 
     async fn new_client(&mut self, target: u64, _node: &BasicNode) -> Link {
-        self.link(target, Purpose::Any)
+        self.link(target, Purpose::Any).await
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _node: &BasicNode) -> Link {
-        self.link(target, Purpose::Heartbeats)
+        self.link(target, Purpose::Heartbeats).await
     }
 
     async fn new_snapshot_client(&mut self, target: u64, _node: &BasicNode) -> Link {
-        self.link(target, Purpose::Snapshot)
+        self.link(target, Purpose::Snapshot).await
     }
 }
 
 impl Network {
-    fn link(&self, to: u64, purpose: Purpose) -> Link {
+    async fn link(&self, to: u64, purpose: Purpose) -> Link {
+        if let Some(delay) = self.router.change(|inner| inner.client_delays.get(&to).copied()) {
+            elapse(delay).await;
+        }
         self.router.change(|inner| *inner.clients.entry((to, purpose)).or_default() += 1);
         let owner = self.router.change(|inner| inner.owners.entry(self.from).or_default().clone());
         Link { way: (self.from, to), purpose, router: self.router.clone(), _owner: owner }

@@ -46,3 +46,21 @@ async fn a_panic_in_a_vote_request_prevents_no_election() {
     let (_, next) = cluster.depose(*leader.node_id()).await;
     cluster.applied(write(&next, 1).await).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_factory_that_is_slow_for_the_failed_leader_prevents_no_failover() {
+    for (failed, delay) in [(1, SECOND / 5), (1, SECOND), (3, SECOND / 5), (3, SECOND)] {
+        let (mut cluster, leader, _) = Cluster::of_three(config()).await;
+        leader.trigger().transfer_leader(failed).await.unwrap();
+        elapse(SECOND * 2).await;
+        cluster.router.delay_clients(failed, delay);
+        cluster.stop(failed).await;
+        elapse(SECOND * 60).await;
+
+        let next = cluster.leader().await;
+        let elected = term(&next);
+        cluster.applied(write(&next, 1).await).await;
+        elapse(SECOND * 10).await;
+        assert_eq!(term(&next), elected);
+    }
+}

@@ -63,18 +63,23 @@ impl<C: RaftTypeConfig, N: RaftNetwork<C>> Client<C, N> {
         option: &RPCOption,
     ) -> Sent<C, AppendEntriesResponse<C::NodeId>> {
         let (timeout, mut deadline) = (option.hard_ttl(), None);
+        let mut has_blocked = false;
         let mut call = pin!(self.network.append_entries(request, option.clone()));
         poll_fn(|cx| {
             if let Poll::Ready(sent) = call.as_mut().poll(cx) {
                 return Poll::Ready(sent);
             }
-            let deadline = *deadline.get_or_insert_with(|| C::now() + timeout);
+            let deadline = deadline.get_or_insert_with(|| C::now() + timeout);
             loop {
                 ready!(
-                    self.alarm.get_or_insert_with(|| Box::pin(C::sleep_until(deadline))).as_mut().poll(cx)
+                    self.alarm.get_or_insert_with(|| Box::pin(C::sleep_until(*deadline))).as_mut().poll(cx)
                 );
                 self.alarm = None;
-                if C::now() >= deadline {
+                if C::now() >= *deadline + timeout && !has_blocked {
+                    // The call has blocked its thread, for example to encode entries. The peer has had no time to respond yet.
+                    has_blocked = true;
+                    *deadline = C::now() + timeout;
+                } else if C::now() >= *deadline {
                     let (id, target) = (self.id.clone(), self.target.clone());
                     return Poll::Ready(Err(Timeout {
                         action: RPCTypes::AppendEntries,
