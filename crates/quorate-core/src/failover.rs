@@ -226,10 +226,10 @@ impl<L: RaftLeaderId> Replica<L> {
     pub(crate) fn take_turn(&mut self, now: Time, random: u64) {
         let Some(mut due) = self.turn_deadline().filter(|due| *due <= now) else { return };
         let turn = core::mem::replace(&mut self.succession.turn, Turn::Over);
-        let Some(place) = self.place_of(&self.id).filter(|_| self.may_campaign() && !self.disk_still_hangs())
-        else {
+        if !self.may_campaign() || self.disk_still_hangs() {
             return;
-        };
+        }
+        let Some(place) = self.place_of(&self.id) else { return };
         if turn == Turn::Unknown {
             due = due + self.turn_length().saturating_mul(u32::try_from(place).unwrap_or(u32::MAX));
         }

@@ -169,7 +169,7 @@ impl<L: RaftLeaderId> Replica<L> {
                 && leader.transfer_due.is_none_or(|due| {
                     let has_responded = progress.acked_time >= Some(due.since);
                     let has_stored = next_index(progress.matched()) >= due.log_end;
-                    has_responded && has_stored
+                    has_responded && has_stored && !progress.is_disconnected
                 })
         };
         // A peer needs entries that this log-only voter has purged. Another one may still have them.

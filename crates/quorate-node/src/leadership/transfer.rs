@@ -19,7 +19,7 @@ use crate::backoff::Backoff;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Changed, Peers, Redirect, Topic};
 use crate::leadership::eligibility::{
-    ASK_INTERVAL_MAX, Eligibility, HealthCondition, HealthConditions, HealthGrade,
+    ASK_INTERVAL_MAX, Eligibility, HealthCondition, HealthConditions, HealthGrade, STALL_TIMEOUTS,
 };
 use crate::leadership::{Leadership, MemberProgress};
 use crate::state::quorums::Quorums;
@@ -161,27 +161,33 @@ impl LeadershipTransfer {
     async fn transfer_to_healthier(&self) -> Option<bool> {
         let own = self.eligibility.own();
         let transferred = self.transfer_among(&own.to_string(), |_, grade| grade > own.grade()).await;
-        if transferred.is_some()
-            || !own.has(HealthCondition::CertificateExpired)
-            || own.has(HealthCondition::Stopping)
-        {
+        if transferred.is_some() || own.has(HealthCondition::Stopping) {
             return transferred;
         }
-        let relay = self.relay().await?;
-        self.transfer_among(&own.to_string(), |id, _| id == relay).await
+        let relay = self.relay(&own).await?;
+        self.transfer_among(&own.to_string(), |id, _| id == relay).await?;
+        // No healthier voter leads yet. If leadership returns to this node, the next attempt must wait.
+        Some(false)
     }
 
-    /// Finds a log-only voter that can pass leadership on to a voter that this leader cannot reach.
+    /// Finds a log-only voter that can pass leadership on to a voter that this leader cannot bring up to date.
     ///
     /// Suppose that the certificate of leader A has expired, and voter B restarts. B refuses new connections with A. A still commits
     /// with the log-only voter over their old connection, so B would stay excluded. The log-only voter reaches B, and as a leader it
     /// transfers to a voter with a state as soon as that one has caught up.
-    async fn relay(&self) -> Option<NodeId> {
+    ///
+    /// The same helps if B needs a snapshot, and the state of A is damaged: the log-only voter has kept the entries that B lacks.
+    async fn relay(&self, own: &HealthConditions) -> Option<NodeId> {
         let metrics = Some(self.local.metrics()).filter(|metrics| metrics.state.is_leader())?;
         let (members, responding) = (&metrics.membership_config, self.responding(&metrics, &BTreeSet::new()));
         let is_log_only = |id: &NodeId| self.eligibility.conditions_of(*id).has(HealthCondition::LogOnly);
+        let stalled = self.leadership.stalled(&metrics, STALL_TIMEOUTS);
+        let is_excluded = |id: &NodeId| match responding.contains(id) {
+            true => own.has(HealthCondition::StateDamaged) && stalled.contains(id),
+            false => own.has(HealthCondition::CertificateExpired),
+        };
         let absent: BTreeSet<NodeId> =
-            members.voter_ids().filter(|id| !responding.contains(id) && !is_log_only(id)).collect();
+            members.voter_ids().filter(|id| is_excluded(id) && !is_log_only(id)).collect();
         for id in responding.iter().copied().filter(|id| !absent.is_empty() && is_log_only(id)) {
             let within = self.local.timeouts().election_max;
             // The response lists the other voters that this voter reaches, and that would vote.
