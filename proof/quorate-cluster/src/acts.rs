@@ -64,6 +64,7 @@ verbs! {
     Mute "mute <target>" ALL,
     Chain "chain" ALL,
     Lag "lag <0..1000000>ms" ALL,
+    Bandwidth "bandwidth <1..1000000>kB" ALL,
     Mend "mend" ALL,
 
     // Other basic acts.
@@ -139,6 +140,7 @@ verbs! {
     Sleep "sleep <1..255>s" ONE_GROUP,
     Busy "busy" ONE_GROUP,
     Progress "progress [via=<node>]" ONE_GROUP,
+    Storm "storm" ONE_GROUP,
     CutClient "cut-client <target>" ONE_GROUP,
     DelayResponses "delay-responses <target> for=<0..10000>ms" SERVICES,
     Failover "failover crash|freeze [proxies-down=<0..1000>ms] [idempotency-keys]" ONE_GROUP,

@@ -29,6 +29,8 @@ pub(crate) struct Faults {
     pub(crate) shared_name: Option<u8>,
     /// Maximum delay of a packet, beyond the usual one.
     pub(crate) lag: Duration,
+    /// Bytes a second on each connection between machines; 0 without a limit.
+    pub(crate) bandwidth: u32,
     /// How far the wall clocks of all machines are ahead.
     pub(crate) days_ahead: u16,
     pub(crate) has_certificates: bool,
@@ -154,7 +156,10 @@ impl Faults {
             Verb::Deafen => all.iter().for_each(|other| self.block(*other, first, first)),
             Verb::Chain => self.cut(all, true, |one, other| one > other + 1),
             Verb::Lag => self.lag = Duration::from_millis(first),
-            Verb::Mend => (self.cuts, self.refused, self.partial, self.lag) = Default::default(),
+            Verb::Bandwidth => self.bandwidth = u32::try_from(first * 1000).unwrap_or(u32::MAX),
+            Verb::Mend => {
+                (self.cuts, self.refused, self.partial, self.lag, self.bandwidth) = Default::default()
+            }
             _ => self.partial.apply(verb, first, second, all),
         }
         *self != before
@@ -162,7 +167,7 @@ impl Faults {
 
     /// Ends all faults.
     pub(crate) fn heal(&mut self) {
-        (self.machines, self.cuts, self.refused, self.partial, self.lag) = Default::default();
+        (self.machines, self.cuts, self.refused, self.partial, self.lag, self.bandwidth) = Default::default();
     }
 
     pub(crate) fn of(&self, machine: impl Into<u64>) -> Condition {
@@ -211,6 +216,7 @@ impl Faults {
     /// Whether a disk or the network is slower than usual, so that no short time limit applies.
     pub(crate) fn is_slow(&self) -> bool {
         !self.lag.is_zero()
+            || self.bandwidth > 0
             || matches!(self.partial.lookups, Some(LookupFault::Slow | LookupFault::Several))
             || self.machines.values().any(|condition| !condition.sync_time.is_zero())
     }

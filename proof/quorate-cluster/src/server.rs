@@ -21,6 +21,7 @@ mod network;
 pub(crate) mod notebook;
 mod observe;
 mod operate;
+mod overload;
 mod play;
 mod processes;
 mod progress;

@@ -99,6 +99,9 @@ pub(crate) fn impose(world: &World, faults: &Faults, usual: Timing, machines: &[
         );
         machine.disk(folder).set_out_of_descriptors(condition.lacks_descriptors);
         machine.set_step_time(condition.step_time);
+        for (other, _) in machines {
+            world.set_bandwidth(address(*number), address(*other), faults.bandwidth);
+        }
         machine.set_wall_clock_offset(i64::from(faults.days_ahead) * DAY_MS + condition.clock_error_ms);
         for (other, _) in machines {
             let (route, is_refused) = ((*number, *other), faults.is_refused(*number, *other));

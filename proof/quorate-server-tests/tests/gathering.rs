@@ -313,3 +313,14 @@ async fn reads_go_together_and_one_that_is_too_large_for_that_alone() {
     assert!(requests.iter().any(|keys| keys.len() > 10), "{requests:?}");
     assert!(requests.contains(&vec!["9".to_owned()]), "{requests:?}");
 }
+
+#[tokio::test]
+async fn writes_go_alone_if_a_proxy_finds_their_batch_too_large() {
+    let proxy = Slow::new(|_| StatusCode::PAYLOAD_TOO_LARGE.into_response()).await;
+    let client = proxy.client(LONG).await;
+    proxy.answers.add_permits(1000);
+    for (put, key) in puts(&client, 1..=10).await.into_iter().zip(1..) {
+        assert_eq!(revision(put).await, key);
+    }
+    assert!(proxy.requests.lock().unwrap().iter().any(|keys| keys.len() > 1));
+}

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{poll_fn, ready};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -36,6 +37,8 @@ pub(super) struct Network {
     now: Duration,
     random: SmallRng,
     delay_max_ms: u64,
+    /// Bytes a second in each direction of a connection, on the routes that have a limit.
+    pub(super) bandwidths: BTreeMap<(IpAddr, IpAddr), NonZeroU32>,
     /// Whether each machine has power.
     machines: BTreeMap<IpAddr, bool>,
     cuts: BTreeSet<(IpAddr, IpAddr)>,
@@ -104,6 +107,7 @@ impl Network {
             now,
             random,
             delay_max_ms: 1,
+            bandwidths: BTreeMap::new(),
             machines,
             cuts,
             refused: BTreeSet::new(),
@@ -291,9 +295,13 @@ impl Network {
 
     /// Sends a packet from the end `id` to the other one.
     fn send(&mut self, id: u64, route: (IpAddr, IpAddr), packet: Packet) {
-        let due = self.now + Duration::from_millis(self.random.random_range(0..=self.delay_max_ms));
+        let mut due = self.now + Duration::from_millis(self.random.random_range(0..=self.delay_max_ms));
         let flight =
             self.flights.entry(id ^ 1).or_insert_with(|| PacketInFlight { route, packets: VecDeque::new() });
+        if let (Packet::Data(bytes), Some(bandwidth)) = (&packet, self.bandwidths.get(&route)) {
+            let begin = flight.packets.back().map_or(due, |(previous, _)| due.max(*previous));
+            due = begin + Duration::from_secs(bytes.len() as u64) / bandwidth.get();
+        }
         flight.packets.push_back((due, packet));
         self.digest =
             (self.digest.rotate_left(23) ^ (id << 40) ^ due.as_millis() as u64).wrapping_mul(DIGEST_FACTOR);

@@ -648,12 +648,17 @@ impl Draw {
         Acts(self.acts)
     }
 
-    /// The fault hits the leader of a group, or one of its followers. Sometimes it is a whole cut instead, while all disks are slow.
+    /// The fault hits the leader of a group, or one of its followers. Sometimes it is a whole cut instead, while all disks or links are slow.
     fn half_broken_link(&mut self) {
         let (leader, group) = (self.node(), self.group());
         let [follower, _] = self.lead(leader, group);
         let (victim, other) = self.random.pick([(leader, follower), (follower, leader)]);
-        match self.random.below(6) {
+        match self.random.below(7) {
+            6 => {
+                let slow_links = self.random.pick(["lag 150ms", "bandwidth 200kB"]);
+                self.script(slow_links);
+                self.add(Verb::Isolate, &[victim]);
+            }
             5 => {
                 self.script("rest");
                 for node in self.nodes.clone() {

@@ -17,8 +17,8 @@ const SLOW_WRITES_MAX: usize = 2;
 
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time until a node frees the watch of a vanished client.
-const FREED_MAX: Duration = Duration::from_secs(60);
+/// Time until a node frees the watch of a vanished client: a minute after its next progress event.
+const FREED_MAX: Duration = Duration::from_secs(66);
 
 impl World {
     /// A client of the library has all addresses, and cannot reach the first one. It must not pay for that in each request.

@@ -190,6 +190,16 @@ fn slow_disks(rng: &mut SeededRng, nodes: u8) -> Vec<Act> {
     (1..=u64::from(nodes)).map(slow).chain(failover).collect()
 }
 
+/// A failover on links with long round trips or little bandwidth, or an overload of the links.
+fn slow_links(rng: &mut SeededRng) -> Vec<Act> {
+    let (fault, load) = match rng.below(3) {
+        0 => (Act::new(Verb::Lag, &[100]), Verb::Kill),
+        1 => (Act::new(Verb::Bandwidth, &[100]), Verb::Kill),
+        _ => (Act::new(Verb::Bandwidth, &[1000]), Verb::Storm),
+    };
+    [fault].into_iter().chain([load, Verb::Progress, Verb::Heal].map(|verb| Act::new(verb, &[]))).collect()
+}
+
 /// Acts of clients with transactions and leases. Half of the sequences with a setup have some of them between their other acts.
 const CLIENTS: Weights = &[
     (Verb::Transact, 6),
@@ -554,6 +564,8 @@ impl Draft {
         }
         if rng.chance(1, 8) {
             self.acts.splice(formed..formed, slow_disks(rng, nodes));
+        } else if rng.chance(1, 8) {
+            self.acts.splice(formed..formed, slow_links(rng));
         }
         if rng.chance(1, 6) || self.acts.iter().any(|act| act.verb == Verb::Lookups) {
             self.acts.insert(0, Act::new(Verb::Names, &[rng.below(2)]));

@@ -26,7 +26,7 @@ const FEATURES: &[(&str, &[Verb])] = &[
     ("one-way links", &[Verb::Block, Verb::Deafen, Verb::Mute]),
     ("half-broken links", &[Verb::DropLarge, Verb::DropLargeAll, Verb::NoDial, Verb::NoAccept]),
     ("names", &[Verb::Names]),
-    ("slow disks and links", &[Verb::Slow, Verb::Lag]),
+    ("slow disks and links", &[Verb::Slow, Verb::Lag, Verb::Bandwidth]),
     ("no file descriptors", &[Verb::NoFiles]),
     ("concurrent clients", &[Verb::Clients]),
     ("watches", &[Verb::Watch]),

@@ -242,6 +242,7 @@ impl World {
             }
             Verb::Clients => self.start_clients(),
             Verb::DelayResponses => Ok(self.delay_responses(number, Duration::from_millis(act.numbers[1]))),
+            Verb::Storm => self.storm(),
             Verb::Progress => self.check_progress(number),
             Verb::CutClient => self.cut_client(number),
             Verb::VanishClient => self.vanish_client(number),

@@ -137,7 +137,7 @@ impl World {
     }
 
     /// The machines that are in a working quorum.
-    fn working_voters(&mut self) -> BTreeSet<u8> {
+    pub(crate) fn working_voters(&mut self) -> BTreeSet<u8> {
         let mut healthy = self.running_voters();
         healthy.retain(|number| self.machine(*number).is_healthy(FreeSpace::Plenty));
         let (faults, quorums) = (self.faults.borrow().clone(), self.model.quorums(&self.newest));
