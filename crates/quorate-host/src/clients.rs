@@ -17,8 +17,9 @@ use crate::Listener;
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 64 * 1024;
 
-/// Time after which a connection ends if the other machine acknowledges nothing. With the pause before a progress event, that is within a minute.
-pub(super) const VANISHED_AFTER: Duration = Duration::from_secs(54);
+/// Time after which a connection ends if the other machine acknowledges nothing. Linux also ends that of a client which does not read,
+/// so this must not be shorter than the pause that a service allows.
+pub(super) const VANISHED_AFTER: Duration = Duration::from_secs(60);
 
 /// An attempt to connect to a server. It yields the connection, and the address that the server's name resolved to.
 pub type Connecting = BoxFuture<'static, io::Result<(Box<dyn Duplex>, IpAddr)>>;

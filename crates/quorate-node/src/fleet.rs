@@ -59,6 +59,7 @@ mod observe;
 mod prepare;
 #[cfg(feature = "testing")]
 pub(crate) mod probe;
+mod reclaim;
 mod recovery;
 mod relay;
 mod repair;
@@ -75,6 +76,7 @@ mod timers;
 mod transfers;
 mod types;
 mod verify;
+mod window;
 mod wire;
 
 use std::collections::BTreeSet;

@@ -29,6 +29,7 @@ use quorate::watch;
 use quorate::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::Instant;
 
+pub(crate) use self::catch_up::{CatchUpRounds, CatchUpSample};
 use self::contact::Contact;
 pub(crate) use self::lasting::Lasting;
 pub(crate) use self::progress::{LagPosition, MemberProgress};
@@ -55,7 +56,7 @@ pub(crate) struct Leadership {
     contact: Contact,
     /// On a leader: the members that lack entries, and since when each has had its position.
     lagging: Mutex<Lasting<LagPosition>>,
-    catch_up: Mutex<catch_up::CatchUpRounds>,
+    catch_up: Mutex<CatchUpRounds<NodeId>>,
     /// The term of the first leader that this node knew.
     first_term: OnceLock<u64>,
     retries: AtomicU64,

@@ -37,6 +37,7 @@ pub(crate) mod incarnations;
 pub(crate) mod join_file;
 pub(crate) mod log;
 pub(crate) mod log_only;
+pub(crate) mod memory;
 pub(crate) mod open;
 pub(crate) mod quarantine;
 pub(crate) mod replace;

@@ -49,6 +49,10 @@ use quorate_host::Host;
 /// stopwatch deducts that share for clock drift between a stored anchor and the newest stamp.
 const STORE_INTERVAL: Duration = Duration::from_secs(3);
 
+/// The interval while the cluster stamps nothing. The first stamp does not wait for the disk, or a slow disk could end leases that are
+/// renewed rarely. So a crash of all members at that moment may lose a fifth of this interval.
+const IDLE_STORE_INTERVAL: Duration = Duration::from_secs(40);
+
 /// Maximum time for which a missing anchor delays readiness.
 const ANCHOR_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -362,7 +366,8 @@ fn is_outdated(stored: Option<&TimeRecord>, record: &TimeRecord) -> bool {
         (Some(old), Some(new)) => {
             let passed = new.clocks.since(&old.clocks);
             let stepped = old.clocks.wall.saturating_add(passed).abs_diff(new.clocks.wall);
-            passed >= Host::default().paced(STORE_INTERVAL)
+            let is_idle = record.is_idle && stored.is_some_and(|stored| stored.is_idle);
+            passed >= Host::default().paced(if is_idle { IDLE_STORE_INTERVAL } else { STORE_INTERVAL })
                 || stepped >= WALL_STEP_MIN
                 || old.clocks.boot != new.clocks.boot
                 || old.downtime != new.downtime

@@ -1,4 +1,5 @@
-//! Slow disks and states, with the default timeouts: the cluster gets slower, and says why. An idle one spares its disks.
+//! Slow disks, links and states, and little memory, with the default timeouts: the cluster gets slower or refuses work, and says why.
+//! An idle one spares its disks.
 
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ enum Job {
     Compute(Duration, Option<u8>),
     Store(String),
     Clear,
+    /// Only takes space in the log.
+    Pass(String),
 }
 
 impl StateMachine for Jobs {
@@ -32,10 +35,14 @@ impl StateMachine for Jobs {
             Job::Compute(time, on) if on.is_none_or(|id| World::here() == Some(address(id))) => {
                 World::compute(time)
             }
-            Job::Compute(..) => {}
+            Job::Compute(..) | Job::Pass(_) => {}
             Job::Store(text) => self.0.push(text),
             Job::Clear => self.0.clear(),
         }
+    }
+
+    fn frees_space(job: &Job) -> bool {
+        matches!(job, Job::Clear)
     }
 }
 
@@ -51,6 +58,15 @@ enum Handle {
     Fleet(Fleet<Jobs>),
 }
 
+impl Handle {
+    async fn writes(&self, group: u64, job: Job) -> bool {
+        match self {
+            Self::Node(node) => node.propose(job).await.is_ok(),
+            Self::Fleet(fleet) => fleet.group(group).propose(job).await.is_ok(),
+        }
+    }
+}
+
 /// Three voters.
 struct Cluster {
     nodes: [(Process, Handle); 3],
@@ -59,6 +75,10 @@ struct Cluster {
 
 impl Cluster {
     fn new(kind: Kind, seed: u64) -> Self {
+        Self::with(kind, seed, builder)
+    }
+
+    fn with(kind: Kind, seed: u64, builder: impl Fn(u8) -> Builder) -> Self {
         let world = World::new(seed);
         let start = async |builder: Builder| match kind {
             Kind::Node => Handle::Node(builder.state_may_block().start(Jobs::default()).await.unwrap()),
@@ -99,10 +119,22 @@ impl Cluster {
     }
 
     fn writes(&self, id: u8, job: Job) -> bool {
-        self.run(id, async |handle| match handle {
-            Handle::Node(node) => node.propose(job).await.is_ok(),
-            Handle::Fleet(fleet) => fleet.group(GROUP).propose(job).await.is_ok(),
+        self.run(id, async |handle| handle.writes(GROUP, job).await)
+    }
+
+    /// Starts a write in each interval, to these groups in turn, and returns which of them succeed.
+    fn offer(&self, id: u8, job: &Job, count: u32, interval: Duration, groups: u32) -> Vec<bool> {
+        self.run(id, async |handle| {
+            let write = async |number| {
+                tokio::time::sleep(interval * number).await;
+                handle.writes(GROUP + u64::from(number % groups), job.clone()).await
+            };
+            futures_util::future::join_all((0..count).map(write)).await
         })
+    }
+
+    fn limit_links_to(&self, to: u8, bytes: u32) {
+        (1..=3).for_each(|from| self.world.set_bandwidth(address(from), address(to), bytes));
     }
 
     /// Writes until that succeeds.
@@ -218,6 +250,14 @@ fn a_command_that_is_slow_on_all_members_costs_no_election() {
 fn an_idle_node_leaves_its_disk_alone() {
     for kind in [Kind::Node, Kind::Fleet] {
         let cluster = Cluster::new(kind, 1);
+        // An idempotency key makes the cluster use its time.
+        cluster.run(1, async |handle| {
+            if let Handle::Node(node) = handle {
+                node.propose_with_key(quorate_node::IdempotencyKey::new(None, "key").unwrap(), Job::Clear)
+                    .await
+                    .unwrap();
+            }
+        });
         cluster.pass(30);
         let changes = || [1, 2, 3].map(|id| cluster.machine(id).changes());
         let before = changes();
@@ -249,4 +289,75 @@ fn space_returns_after_a_deletion_without_further_writes() {
     assert!(cluster.writes(1, Job::Clear) && stored() > 18_000_000);
     cluster.pass(60);
     assert!(stored() < 100_000);
+}
+
+#[test]
+fn the_space_of_a_group_returns_without_further_writes() {
+    let cluster = Cluster::with(Kind::Fleet, 1, |id| builder(id).snapshot_every(18));
+    let stored = || {
+        cluster.run(1, async |handle| {
+            let Handle::Fleet(fleet) = handle else { unreachable!() };
+            fleet.group(GROUP).status().await.map(|it| it.snapshot_bytes + it.log_bytes).unwrap()
+        })
+    };
+    assert!((0..20).all(|_| cluster.writes(1, Job::Store("x".repeat(900_000)))));
+    assert!(cluster.writes(1, Job::Clear) && stored() > 18_000_000);
+    cluster.pass(60);
+    assert!(stored() < 100_000);
+}
+
+#[test]
+fn one_voter_without_memory_stops_the_growth_until_a_deletion() {
+    for (kind, small) in [(Kind::Node, 1), (Kind::Node, 3), (Kind::Fleet, 1), (Kind::Fleet, 3)] {
+        println!("{kind:?} with little memory on node {small}");
+        let cluster = Cluster::with(kind, 1, |id| {
+            builder(id).memory_bytes_max(if id == small { 2 << 20 } else { 1 << 30 })
+        });
+        let accepted =
+            |job| cluster.offer(2, &job, 100, SECOND / 8, 1).into_iter().filter(|is_ok| *is_ok).count();
+        assert_eq!(accepted(Job::Pass("x".repeat(10_000))), 100, "the log is no data");
+        let stored = accepted(Job::Store("x".repeat(10_000)));
+        assert!((15..60).contains(&stored), "{stored}");
+        assert!(cluster.alarms(small).contains(&AlarmKind::NoMemory));
+
+        assert!(cluster.writes(2, Job::Clear));
+        cluster.pass(40);
+        assert!(cluster.writes(2, Job::Store(String::new())));
+        assert_eq!(cluster.alarms(small), []);
+    }
+}
+
+#[test]
+fn ten_times_the_bandwidth_completes_most_of_the_bandwidth() {
+    for (kind, via, groups) in [(Kind::Node, 2, 1), (Kind::Fleet, 1, 1), (Kind::Fleet, 1, 40)] {
+        let cluster = Cluster::new(kind, 1);
+        for group in (GROUP..).take(groups as usize).skip(1) {
+            cluster.run(1, async |handle| {
+                let Handle::Fleet(fleet) = handle else { unreachable!() };
+                fleet.create(group, Placement::voters([1, 2, 3])).await.unwrap();
+            });
+        }
+        (1..=3).for_each(|id| cluster.limit_links_to(id, 500_000));
+        // The links carry five writes a second. The second half of the load lasts 10 s.
+        let results = cluster.offer(via, &Job::Pass("x".repeat(100_000)), 1000, SECOND / 50, groups);
+        let completed = results[500..].iter().filter(|is_ok| **is_ok).count();
+        println!("{kind:?} through node {via} with {groups} groups: {completed} of 50");
+        assert!(completed >= 40);
+        cluster.assert_writes_within(via, 5);
+    }
+}
+
+#[test]
+fn a_follower_whose_link_is_slower_than_the_writes_raises_an_alarm() {
+    for (kind, alarm) in [(Kind::Node, AlarmKind::FallsBehind), (Kind::Fleet, AlarmKind::IllGroups)] {
+        let cluster = Cluster::new(kind, 1);
+        let (leader, _) = cluster.leader(1);
+        cluster.limit_links_to(leader % 3 + 1, 4_000);
+        assert!(!cluster.offer(leader, &Job::Pass("x".repeat(20_000)), 120, SECOND, 1).contains(&false));
+        assert!(cluster.alarms(leader).contains(&alarm), "{kind:?}: {:?}", cluster.alarms(leader));
+
+        cluster.limit_links_to(leader % 3 + 1, 0);
+        cluster.pass(30);
+        assert_eq!(cluster.alarms(leader), [], "{kind:?}");
+    }
 }

@@ -36,10 +36,16 @@ pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// that expire, and version 3 no owners of these. The oldest version that holds the state is written, so that older members can read it.
 pub const SNAPSHOT_VERSION: u32 = 4;
 
+/// Memory for a pair besides its key and value, and for a lease or an expiry, in bytes.
+const PAIR_OVERHEAD_BYTES: usize = 176;
+const EXPIRY_OVERHEAD_BYTES: usize = 200;
+
 /// The key-value state machine.
 #[derive(Debug, Default)]
 pub struct KeyValue {
     map: OrdMap<Arc<str>, Value>,
+    /// The sum of [`pair_bytes`] over `map`.
+    map_bytes: usize,
     revision: u64,
     leases: Leases,
     /// The time of the last entry with a stamp. The node sets it.
@@ -359,7 +365,13 @@ impl KeyValue {
     pub fn of_pairs(pairs: impl IntoIterator<Item = (String, String)>, revision: u64) -> Self {
         let value = |value: String| Value { bytes: value.into(), revision };
         let map = pairs.into_iter().map(|(key, bytes)| (Arc::from(key), value(bytes))).collect();
-        Self { map, revision, feed: ChangeFeed::starting_after(revision), ..Self::default() }
+        Self {
+            map_bytes: map_bytes(&map),
+            map,
+            revision,
+            feed: ChangeFeed::starting_after(revision),
+            ..Self::default()
+        }
     }
 
     /// Returns the value of a key.
@@ -452,6 +464,15 @@ impl Range {
     }
 }
 
+/// The memory of a pair.
+fn pair_bytes(key: &str, value: &[u8]) -> usize {
+    key.len() + value.len() + PAIR_OVERHEAD_BYTES
+}
+
+fn map_bytes(map: &OrdMap<Arc<str>, Value>) -> usize {
+    map.iter().map(|(key, value)| pair_bytes(key, &value.bytes)).sum()
+}
+
 impl Data for KeyValue {
     type Error = Infallible;
 
@@ -462,12 +483,15 @@ impl Data for KeyValue {
     fn put(&mut self, index: u64, key: String, value: Bytes) -> Result<Option<u64>, Infallible> {
         let key: Arc<str> = key.into();
         let previous = self.map.insert(key.clone(), Value { bytes: value.clone(), revision: index });
+        self.map_bytes += pair_bytes(&key, &value);
+        self.map_bytes -= previous.as_ref().map_or(0, |previous| pair_bytes(&key, &previous.bytes));
         self.changed(Change { key, value: Some(value), revision: index });
         Ok(previous.map(|value| value.revision))
     }
 
     fn delete(&mut self, index: u64, key: &str) -> Result<Option<u64>, Infallible> {
         let Some((key, value)) = self.map.remove_with_key(key) else { return Ok(None) };
+        self.map_bytes -= pair_bytes(&key, &value.bytes);
         self.changed(Change { key, value: None, revision: index });
         Ok(Some(value.revision))
     }
@@ -582,6 +606,11 @@ impl StateMachine for KeyValue {
         self.feed.restart(index);
     }
 
+    fn memory_bytes(&self) -> Option<u64> {
+        let (expiring, _) = self.leases.usage();
+        Some((self.map_bytes + expiring.bytes + expiring.count * EXPIRY_OVERHEAD_BYTES) as u64)
+    }
+
     /// A stolen token can be revoked while the disks are full.
     fn frees_space(command: &Command) -> bool {
         match command {
@@ -688,7 +717,17 @@ impl Snapshot for KeyValue {
         self.feed.restart(revision);
         self.lease_usage.set(&leases);
         let (feed, tokens, lease_usage) = (self.feed.clone(), self.tokens.clone(), self.lease_usage.clone());
-        Ok(Self { map, revision, leases, now: self.now, changes: Vec::new(), feed, tokens, lease_usage })
+        Ok(Self {
+            map_bytes: map_bytes(&map),
+            map,
+            revision,
+            leases,
+            now: self.now,
+            changes: Vec::new(),
+            feed,
+            tokens,
+            lease_usage,
+        })
     }
 }
 

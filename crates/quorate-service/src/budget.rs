@@ -49,14 +49,19 @@ impl MemoryShare {
 }
 
 /// Sizes the buffers that are created from now on by the memory that this process may use. Returns that in bytes, if it is known.
-pub(crate) fn follow_limit() -> Option<u64> {
-    let memory = limit(Path::new("/"), physical_memory())?;
+pub(crate) fn follow_limit(given: Option<u64>) -> Option<u64> {
+    let memory = given.or_else(|| limit(Path::new("/"), physical_memory()))?;
     // One byte in use keeps a whole huge page in memory, which adds up to a tenth of a small container.
     #[cfg(all(target_os = "linux", feature = "http"))]
     if memory <= 4 * MEMORY_MIN {
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
     Some(*MEMORY.get_or_init(|| memory))
+}
+
+/// The result of [`follow_limit`].
+pub(crate) fn memory() -> Option<u64> {
+    MEMORY.get().copied()
 }
 
 /// The memory of the machine in bytes, also where `/proc/meminfo` is hidden, as by `ProcSubset=pid` of systemd.

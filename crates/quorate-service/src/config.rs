@@ -1,6 +1,6 @@
 //! Options of the command `serve`, from flags and from a TOML file with the same names.
 
-mod verify;
+mod further;
 
 use std::io;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine, input};
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::verify::VerifyOptions;
+pub(crate) use self::further::FurtherOptions;
 use crate::secret::without_value;
 
 /// Default address to listen on for clients.
@@ -233,6 +233,8 @@ pub struct Settings {
     pub tracing: Option<Tracing>,
     /// The address for other members, if it is the default.
     peer_listen: Option<String>,
+    /// The memory for the node, if the operator has set it.
+    pub(crate) memory_bytes: Option<u64>,
     builder: Builder,
 }
 
@@ -459,6 +461,7 @@ impl Options {
         let tracing = tracing(self.trace_to, self.trace_one_in)?;
         let (advertise, learner, admin_token) = (self.advertise, self.learner, at_home(self.admin_token));
         Ok(Settings {
+            memory_bytes: None,
             id,
             state: self.state.unwrap_or_else(|| StatePlace::of(&data)),
             data,

@@ -67,6 +67,8 @@ pub enum AlarmKind {
     ApplyStalls,
     /// A member responds to the leader, but lacks entries that are 60 election timeouts old, and does not gain on the writes.
     FallsBehind,
+    /// The states of this node have reached their share of its [memory](crate::Builder::memory_bytes_max). Commands that add data are refused.
+    NoMemory,
     /// A condition that the application checks and no other kind fits, or a kind that this version does not know.
     #[serde(other)]
     Other,
@@ -74,7 +76,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds.
-    pub(crate) const ALL: [Self; 23] = [
+    pub(crate) const ALL: [Self; 24] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -97,6 +99,7 @@ impl AlarmKind {
         Self::SlowDisk,
         Self::ApplyStalls,
         Self::FallsBehind,
+        Self::NoMemory,
         Self::Other,
     ];
 }

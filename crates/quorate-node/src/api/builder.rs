@@ -52,6 +52,7 @@ pub struct Builder {
     pub(crate) snapshot_every: u64,
     pub(crate) snapshot_keep: u64,
     pub(crate) log_bytes_min: u64,
+    pub(crate) memory_bytes_max: Option<u64>,
     pub(crate) skipped: Vec<EntryId>,
     pub(crate) accepted_command_type: Option<String>,
     pub(crate) insecure_peers: bool,
@@ -125,6 +126,7 @@ impl Builder {
             snapshot_every: 100_000,
             snapshot_keep: 10_000,
             log_bytes_min: 64 * 1024 * 1024,
+            memory_bytes_max: None,
             skipped: Vec::new(),
             accepted_command_type: None,
             insecure_peers: false,
@@ -348,6 +350,16 @@ impl Builder {
     /// of the log is kept for members that lag. Snapshots are taken sooner if the disk has little space.
     pub fn log_bytes_min(mut self, bytes: u64) -> Self {
         self.log_bytes_min = bytes;
+        self
+    }
+
+    /// The memory that the process may use, in bytes. By default, there is no limit; a service sets that of its container or machine.
+    ///
+    /// A [state in memory](crate::StateMachine::memory_bytes) may take 30 % of it, because a snapshot needs a second copy. The states
+    /// of a fleet may take 60 %, with the largest ones counted twice. While a voter has more, it raises
+    /// [`NoMemory`](crate::AlarmKind::NoMemory), and only commands that [free space](crate::StateMachine::frees_space) are accepted.
+    pub fn memory_bytes_max(mut self, bytes: u64) -> Self {
+        self.memory_bytes_max = Some(bytes);
         self
     }
 

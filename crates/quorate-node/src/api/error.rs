@@ -36,10 +36,10 @@ pub enum NotAccepted {
         cause: String,
     },
     /// The disk of the leader is full, and so are the disks of all voters that could lead instead. Or so many voters have no space
-    /// that nothing can be committed. Reads still work,
+    /// that nothing can be committed. Or the [memory](crate::Builder::memory_bytes_max) of a voter is full. Reads still work,
     /// and so do commands that free space.
     #[error(
-        "the disk of the leader is full, or those of too many voters; make space on them, or delete data, and try again"
+        "the disk of the leader is full, or those of too many voters, or the memory of a voter; the alarms say which. Make space or delete data, and try again"
     )]
     NoSpace,
     /// The command cannot be stored, because it would not decode to the same value.

@@ -20,7 +20,8 @@ use serde::{Deserialize, Serialize};
 ///    nodes before a reboot and the first start after it, nor in the second before they crash. A step back between that start and
 ///    the first election may undo the time that was counted for the reboot.
 /// 3. **It goes on.** An election extends a duration by at most its own length and 0.1 s, or 0.6 s if it depends on a wrong clock. A stop
-///    of all voters extends it by at most 0.6 s, which are six heartbeats in a test cluster.
+///    of all voters extends it by at most 0.6 s, which are six heartbeats in a test cluster. An idle cluster stores its time
+///    rarely: if all voters crash just at the first stamp after ten seconds without one, the limit is 8 s.
 ///
 /// The third rule needs a majority of right clocks that have kept in contact, with round trips of at most a tenth of the election
 /// timeout. Round trips that vary by more than 50 ms slow the time if every voter that runs is needed. While too few respond, the time runs as slowly as the

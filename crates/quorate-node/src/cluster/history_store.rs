@@ -17,8 +17,9 @@ use crate::api::builder::millis;
 use crate::api::history::{EventKind, History, ProcessHistory, Resources, Sample};
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, Topic};
+use crate::storage::memory::resident_bytes;
 use crate::storage::space::Space;
-use quorate_host::{Host, fs};
+use quorate_host::Host;
 
 /// Time for which the leader repeats a record. A member that misses a health check still gets it.
 const NEWS_SPAN: Duration = Duration::from_secs(3);
@@ -176,11 +177,4 @@ impl Kept {
     fn backup_age(&self) -> Option<Duration> {
         self.backup.map(|(age, at)| age.saturating_add(at.elapsed()))
     }
-}
-
-/// The resident memory of this process. Only Linux has this file, and reads no disk for it.
-fn resident_bytes() -> Option<u64> {
-    let status = String::from_utf8(fs::read("/proc/self/status").ok()?).ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
-    kib.trim().parse::<u64>().ok()?.checked_mul(1024)
 }

@@ -13,29 +13,36 @@ use crate::state::snapshots::NodeSnapshots;
 use crate::storage::space::Space;
 
 /// Time without an applied entry after which the node looks for space to return.
-const QUIET_TIME: Duration = Duration::from_secs(15);
+pub(crate) const QUIET_TIME: Duration = Duration::from_secs(15);
 /// Size of the stored data below which it does not look, in bytes. The log alone keeps segments of this size.
-const DATA_BYTES_MIN: u64 = 16 * 1024 * 1024;
+pub(crate) const DATA_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// The pause after a measurement of the state, as a multiple of its duration.
-const PAUSE_FACTOR: u32 = 50;
+pub(crate) const PAUSE_FACTOR: u32 = 50;
 
 /// Background task.
 pub(crate) async fn keep_reclaiming(local: &LocalMember, space: &Space, snapshots: &NodeSnapshots) {
-    let (quiet_time, mut checked) = (Host::default().paced(QUIET_TIME), None);
+    let quiet_time = Host::default().paced(QUIET_TIME);
+    let mut checked = None;
     loop {
         let applied = local.state().applied();
         sleep(quiet_time).await;
         let usage = space.usage();
         let stored = usage.data().max(snapshots.older_bytes());
         let has_become_quiet = local.state().applied() == applied && checked != applied;
-        if !has_become_quiet || stored < DATA_BYTES_MIN || snapshots.is_postponed() {
+        let is_due = match space.memory.is_full() {
+            true => checked != applied,
+            false => has_become_quiet && stored >= DATA_BYTES_MIN,
+        };
+        if !is_due || snapshots.is_postponed() {
             continue;
         }
         checked = applied;
 
-        // A snapshot on disk writes only what has changed. One in memory writes the whole state, so it must at least halve the data.
+        // A snapshot on disk writes only what has changed.
         let began = Instant::now();
-        if !usage.is_on_disk && measure(local).await.is_none_or(|bytes| bytes > stored / 2) {
+        if !usage.is_on_disk
+            && !measure(local).await.is_some_and(|bytes| is_worth_a_snapshot(space, bytes, stored))
+        {
             sleep(began.elapsed().saturating_mul(PAUSE_FACTOR)).await;
             continue;
         }
@@ -47,6 +54,12 @@ pub(crate) async fn keep_reclaiming(local: &LocalMember, space: &Space, snapshot
             sleep(quiet_time).await;
         }
     }
+}
+
+/// Whether a snapshot of this size should replace the `stored` bytes. It writes the whole state, so it must at least halve them, unless
+/// the old size may be why the memory counts as full.
+pub(crate) fn is_worth_a_snapshot(space: &Space, bytes: u64, stored: u64) -> bool {
+    bytes < stored - stored / if space.memory.is_full() { 16 } else { 2 }
 }
 
 /// The size that a snapshot would have, in bytes.

@@ -210,7 +210,9 @@ impl<S: StateMachine> Fleet<S> {
             let conditions = self.inner().eligibility.conditions_of(member.id);
             let hangs = !conditions.stores() || conditions.has(HealthCondition::StateHangs);
             let responds = responds && !self.inner().links.is_broken(member.id);
-            let is_full = conditions.has(HealthCondition::DiskFull);
+            let lacks_memory = conditions.has(HealthCondition::MemoryFull)
+                || member.id == local.id() && self.inner().space.memory.is_full();
+            let is_full = conditions.has(HealthCondition::DiskFull) || lacks_memory;
             let availability = match (responds && !hangs, is_leaving) {
                 (true, false) if is_full => Availability::Full,
                 (true, false) => Availability::Up,

@@ -27,8 +27,10 @@ use crate::api::error::{NotAccepted, ProposeError, ReadError, StopReason};
 use crate::api::member::{NodeId, Uid};
 use crate::backoff::Backoff;
 use crate::node::Node;
+use crate::state::cluster_version::ClusterVersion;
 use crate::state::command::{Format, LogCommand};
 use crate::state::response::EncodedResponse;
+use crate::state::window::wait_max;
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -41,6 +43,8 @@ pub(crate) struct FleetClient {
     pub(crate) requests: mpsc::Sender<DriverRequest>,
     pub(crate) limits: GroupLimits,
     pub(crate) in_flight: Mutex<CommandsInFlight>,
+    /// How long the last attempt took in which a command was applied.
+    pub(crate) last_write_time: Mutex<Duration>,
     pub(crate) preparer: Arc<CommandPreparer>,
     /// Turns true when the driver has ended and the log is closed.
     pub(crate) down: watch::Receiver<bool>,
@@ -334,6 +338,11 @@ impl FleetClient {
             let outcome = self.attempt_through(&plan, to, call, budget).await.unwrap_or(CallOutcome::Lost);
             let mut leader = match outcome {
                 CallOutcome::NotLeader(leader) => leader,
+                CallOutcome::Busy
+                    if !may_have_effect && budget.waited() >= wait_max(budget.deadline - budget.began) =>
+                {
+                    break GroupError::Overloaded { group };
+                }
                 CallOutcome::Busy => Some(to.node),
                 CallOutcome::Lost => {
                     may_have_effect |= !matches!(call, LeaderCall::ReadIndex { .. });
@@ -402,12 +411,20 @@ impl FleetClient {
     ) -> Option<CallOutcome> {
         let (options, began) = (&self.setup.options, Instant::now());
         // If this leader has lost its quorum, another one is usually elected within two election timeouts. Later attempts get more
-        // time, because on slow disks each commit takes longer than that.
+        // time, because on slow disks or links each commit takes longer than that. So do all attempts after a slow commit.
         let usual = options.election_timeout_max.saturating_mul(2);
-        let patience = budget.waited().min(usual).saturating_mul(3).max(usual);
+        let expected = budget.waited().max(*self.last_write_time.lock());
+        let patience = expected.min(usual).saturating_mul(3).max(usual);
         let deadline = budget.deadline.min(began + patience);
-        let request =
-            self.request(|caller| DriverRequest::Call { to, call: call.clone(), is_relayed, caller });
+        let sent = match call.clone() {
+            LeaderCall::Propose { proposal, frees_space }
+                if self.node.inner().local.state().version.get() >= ClusterVersion::V5 =>
+            {
+                LeaderCall::ProposeWithin { proposal, frees_space, within: budget.left() }
+            }
+            call => call,
+        };
+        let request = self.request(|caller| DriverRequest::Call { to, call: sent, is_relayed, caller });
         let replaced = async {
             plan.leader.elected.notified().await;
             while plan.last_leader().is_some_and(|leader| leader.node == to.node) {
@@ -419,11 +436,15 @@ impl FleetClient {
                 sleep_until(began + options.heartbeat_interval).await;
             }
         };
-        tokio::select! {
+        let outcome = tokio::select! {
             biased;
             outcome = timeout_at(deadline, request) => outcome.ok().flatten(),
             () = replaced => None,
+        };
+        if matches!(outcome, Some(CallOutcome::Response(_) | CallOutcome::Tagged(_))) {
+            *self.last_write_time.lock() = began.elapsed();
         }
+        outcome
     }
 
     /// Admits a command if its group has less in flight than all groups leave free. So a stuck group takes at most about half of the

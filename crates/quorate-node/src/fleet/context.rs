@@ -25,10 +25,11 @@ use super::scheduling::{DropQueue, PermitQueue, ReplicaQueue, ReplicaSemaphore, 
 use super::timers::TimerQueue;
 use super::transfers::OutgoingSnapshot;
 use super::types::{Counters, GroupId, Limits};
+use super::window::SharedWindow;
 use super::wire::{CallOutcome, LinkResponse, ReplicaResponse};
 use crate::api::builder::Builder;
 use crate::api::member::NodeId;
-use crate::leadership::{LagPosition, Lasting};
+use crate::leadership::{CatchUpRounds, LagPosition, Lasting};
 use crate::node::untyped::UntypedNode;
 use crate::state::audit::{Audited as _, Checkpoint};
 use crate::state::command::unpanicked;
@@ -107,6 +108,9 @@ pub(crate) struct DriverContext {
     pub(crate) counters: Counters,
     /// The followers that lacked entries at the last status, by the keys of their leaders.
     pub(crate) lagging: Lasting<(Key, LagPosition)>,
+    /// The progress of these followers.
+    pub(crate) catch_up: CatchUpRounds<(Key, NodeId)>,
+    pub(crate) window: SharedWindow,
     /// The disk hangs. No group may keep its followers from electing another leader.
     pub(crate) is_stalled: bool,
     /// The node is about to stop, and takes no leadership over.

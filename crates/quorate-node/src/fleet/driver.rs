@@ -15,6 +15,7 @@ mod damage;
 mod incoming;
 mod receptions;
 mod reconcile;
+mod sizes;
 mod status;
 mod superseded;
 
@@ -40,9 +41,10 @@ pub(crate) use self::reconcile::{InitialSnapshot, OpenedReplicas};
 use super::balance::observations::BalanceReport;
 use super::catalog::Catalog;
 use super::context::{CallOrigin, DriverContext, JobResult, Reader, Setup, SnapshotWriteError, Synced};
-use super::entry::{Key, ReplicaId};
+use super::entry::{Key, ProposalId, ReplicaId};
 use super::failure::ReplicaFailure;
 use super::links::{Links, NetworkEvent, PendingRequest};
+use super::reclaim::StoredReplica;
 use super::recovery::superseded::Superseded;
 use super::replica::{CAMPAIGNS_MAX, GroupReplica};
 use super::replica_state::EXPIRY_INTERVAL;
@@ -50,6 +52,7 @@ use super::scheduling::{PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers, se
 use super::signal::Signal;
 use super::snapshot_files::InterruptedSpace;
 use super::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
+use super::window::SharedWindow;
 use super::wire::{CallOutcome, LeaderCall, ReplicaRequest};
 use crate::api::error::StopReason;
 use crate::leadership::eligibility::HealthCondition;
@@ -99,6 +102,10 @@ pub(crate) enum DriverRequest {
     Superseded(oneshot::Sender<Vec<Superseded>>),
     DeleteSuperseded(Vec<Key>),
     Audit(AuditRequest),
+    /// The replicas with a loaded state that is not busy.
+    Stored(oneshot::Sender<Vec<StoredReplica>>),
+    /// Replaces the log of a replica by a snapshot.
+    Compact(Key),
     Status(oneshot::Sender<FleetStatus>),
     /// The groups whose replicas have failed or are damaged.
     Stopped(oneshot::Sender<Vec<GroupId>>),
@@ -147,6 +154,7 @@ pub(crate) struct FleetDriver {
     next_expiry: Time,
     /// When the leaders may next evict sessions of clients.
     next_eviction: Time,
+    next_memory_count: Time,
     /// Since when writes wait for the disk without any becoming durable.
     disk_waits_since: Option<Time>,
     /// Raised by the thread of the shared log when writes have become durable.
@@ -213,6 +221,8 @@ impl FleetDriver {
             ended: Vec::new(),
             counters: Default::default(),
             lagging: Default::default(),
+            catch_up: Default::default(),
+            window: SharedWindow::new(&setup.options),
             is_stalled: false,
             is_leaving: false,
             setup,
@@ -244,6 +254,7 @@ impl FleetDriver {
             next_tick: Time::ZERO,
             next_expiry: Time::ZERO + EXPIRY_INTERVAL,
             next_eviction: Time::ZERO,
+            next_memory_count: Time::ZERO,
             disk_waits_since: None,
             durable_signal,
             has_log_changed: true,
@@ -438,18 +449,11 @@ impl FleetDriver {
     fn take_driver_request(&mut self, request: DriverRequest) -> Result<(), quorate_log::LogError> {
         // Each caller may have given up.
         match request {
+            DriverRequest::Call { caller, .. } if caller.is_closed() => {}
             DriverRequest::Call { to, call, is_relayed, caller }
                 if self.context.links.hosting_node(to.node) != self.context.setup.node =>
             {
-                if self.context.links.to(to.node).is_some() {
-                    self.context.links.send_request(
-                        to,
-                        ReplicaRequest::Call(call),
-                        PendingRequest::Call { caller, is_relayed },
-                    );
-                } else {
-                    let _ = caller.send(CallOutcome::NotLeader(None));
-                }
+                self.forward(to, call, is_relayed, caller);
             }
             DriverRequest::Call { to, call, caller, .. } if self.replicas.contains_key(&to.since) => {
                 self.wake(to.since, |replica, context| replica.call(context, call, CallOrigin::Here(caller)));
@@ -471,6 +475,8 @@ impl FleetDriver {
                 }
             }
             DriverRequest::Audit(request) => self.take_audit_request(request),
+            DriverRequest::Stored(caller) => drop(caller.send(self.stored_replicas())),
+            DriverRequest::Compact(key) => drop(self.wake(key, |replica, _| replica.compact())),
             DriverRequest::Seed(seed) => self.create_seeded(*seed)?,
             DriverRequest::Damaged(caller) => drop(caller.send(self.damaged())),
             DriverRequest::CatalogIsCurrent(revision) => self.restore_watermark(revision)?,
@@ -485,18 +491,47 @@ impl FleetDriver {
                     let _ = caller.send(status);
                 }
             }
-            DriverRequest::Leave(caller) => {
-                let mut is_transferring = false;
-                self.context.is_leaving = true;
-                let leaders = self.replicas.iter().filter(|(_, replica)| replica.leads());
-                for key in leaders.map(|(key, _)| *key).collect::<Vec<_>>() {
-                    is_transferring |=
-                        self.wake(key, |replica, context| replica.transfer_leadership(context)) == Some(true);
-                }
-                let _ = caller.send(is_transferring);
-            }
+            DriverRequest::Leave(caller) => drop(caller.send(self.leave())),
         }
         Ok(())
+    }
+
+    /// Sends a call to a replica on another node.
+    fn forward(
+        &mut self,
+        to: ReplicaId,
+        call: LeaderCall,
+        is_relayed: bool,
+        caller: oneshot::Sender<CallOutcome>,
+    ) {
+        let DriverContext { now, setup, links, .. } = &mut self.context;
+        let Some(link) = links.to(to.node) else { return drop(caller.send(CallOutcome::NotLeader(None))) };
+
+        let mut in_window = None;
+        if let LeaderCall::ProposeWithin { proposal, within, .. } = &call {
+            let window = link.forwarded.get_or_insert_with(|| SharedWindow::new(&setup.options));
+            let is_group_idle = ProposalId::of(proposal).is_some_and(ProposalId::is_alone);
+            in_window = window.enter(*now, proposal.len(), *within, is_group_idle);
+            if in_window.is_none() {
+                return drop(caller.send(CallOutcome::Busy));
+            }
+        }
+        links.send_request(
+            to,
+            ReplicaRequest::Call(call),
+            PendingRequest::Call { caller, is_relayed, in_window },
+        );
+    }
+
+    fn leave(&mut self) -> bool {
+        let mut is_transferring = false;
+        self.context.is_leaving = true;
+        let leaders = self.replicas.iter().filter(|(_, replica)| replica.leads());
+        for key in leaders.map(|(key, _)| *key).collect::<Vec<_>>() {
+            is_transferring |=
+                self.wake(key, |replica, context| replica.transfer_leadership(context)) == Some(true);
+        }
+        is_transferring
     }
 
     fn take_result(&mut self, key: Key, done: JobResult) {
@@ -568,6 +603,7 @@ impl FleetDriver {
         self.expire_receptions();
         self.context.counters.beats += self.context.links.tick(now);
         self.check_disk();
+        self.count_memory();
         if std::mem::take(&mut self.has_log_changed) {
             // These replicas keep old segments of the shared log from being deleted.
             for key in self.context.setup.log.pinning() {

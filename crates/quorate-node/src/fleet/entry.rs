@@ -141,6 +141,28 @@ pub(crate) struct GroupProposal {
     pub(crate) command: LogCommand,
 }
 
+/// The first fields of a [`GroupProposal`]. All attempts at a command have the same ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+pub(crate) struct ProposalId {
+    node: u64,
+    start: u64,
+    number: u64,
+    floor: u64,
+}
+
+impl ProposalId {
+    /// `None` for the command of a timer, which has no session.
+    pub(crate) fn of(proposal: &[u8]) -> Option<Self> {
+        let (id, _): (Self, _) = decode_first(proposal).ok()?;
+        (id.node != 0).then_some(id)
+    }
+
+    /// Whether its node had no other command in flight to its group.
+    pub(crate) fn is_alone(self) -> bool {
+        self.floor == self.number
+    }
+}
+
 impl GroupProposal {
     /// A proposal with extras ends with its version. Release 0.1.2 stops at that byte. Without it, such a replica would ignore the
     /// timestamp and the request id, and diverge.

@@ -43,9 +43,9 @@ pub enum GroupError {
     /// The command exceeds [the limit](crate::Builder::command_bytes_max).
     #[error("not accepted: the command takes {size} bytes, the limit is {max}; split it")]
     TooLarge { size: usize, max: usize },
-    /// The disk of the leader is full, or those of so many voters that nothing can be committed.
+    /// The disk of the leader is full, or those of so many voters that nothing can be committed, or the memory of a voter.
     #[error(
-        "not accepted: too few voters of group {group} have disk space for it; make space, delete data, or move groups away"
+        "not accepted: too few voters of group {group} have disk space for it, or the memory of one is full; make space, delete data, or move groups away"
     )]
     NoSpace { group: GroupId },
     /// The state exceeds [its quota](super::Limits::group_bytes).

@@ -31,6 +31,7 @@ use super::framed::Framed;
 use super::scheduling::{DropOnWorker, LinkWindow, PermitQueue, ReplicaQueue, ReplicaSemaphore, semaphore};
 use super::snapshot_files::{IncomingFile, ReplicaFiles};
 use super::transfers::{OutgoingSnapshot, SnapshotSender};
+use super::window::SharedWindow;
 use super::wire::{CallOutcome, LinkRequest, LinkResponse, PASS_ON, ReplicaRequest, ReplicaResponse};
 use crate::api::member::NodeId;
 use crate::node::untyped::UntypedNode;
@@ -76,6 +77,7 @@ pub(crate) struct Links {
     numbers: u64,
     pub(crate) messages_sent: u64,
     pub(crate) own_disk_hangs: bool,
+    pub(crate) own_memory_is_full: bool,
     faults: LinkFaults,
     unreachable: Arc<UnreachableNodes>,
 }
@@ -84,6 +86,7 @@ pub(crate) struct Links {
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct NodeHealth {
     pub(crate) is_full: bool,
+    pub(crate) lacks_memory: bool,
     pub(crate) hangs: bool,
     /// It loads states after its start.
     pub(crate) is_loading: bool,
@@ -131,6 +134,8 @@ pub(crate) struct Link {
     pub(crate) entries: LinkWindow,
     pub(crate) heartbeats: LinkWindow,
     snapshots: LinkWindow,
+    /// The commands for the leaders on that node. `None` before the first one.
+    pub(crate) forwarded: Option<SharedWindow>,
 }
 
 /// A frame stream from another node.
@@ -150,15 +155,13 @@ pub(crate) enum PendingRequest {
     Call {
         caller: oneshot::Sender<CallOutcome>,
         is_relayed: bool,
+        /// The number of a command in [`Link::forwarded`].
+        in_window: Option<u64>,
     },
     /// The call of another node, which this one has passed on.
     PassedOn(ResponseTarget),
     /// Of the replica `key`, to `peer`.
-    Raft {
-        key: Key,
-        peer: ReplicaId,
-        sent: SentRequest,
-    },
+    Raft { key: Key, peer: ReplicaId, sent: SentRequest },
 }
 
 pub(crate) enum SentRequest {
@@ -209,6 +212,7 @@ impl Links {
             numbers: 0,
             messages_sent: 0,
             own_disk_hangs: false,
+            own_memory_is_full: false,
             faults: LinkFaults::default(),
             unreachable,
         }
@@ -544,6 +548,9 @@ impl Links {
         if self.own_disk_hangs {
             self.respond(stream, &LinkResponse::DISK_HANGS);
         }
+        if self.own_memory_is_full {
+            self.respond(stream, &LinkResponse::MEMORY_FULL);
+        }
         if is_loading {
             self.respond(stream, &LinkResponse::LOADING);
         }
@@ -586,6 +593,7 @@ impl Link {
             health: NodeHealth { is_loading: true, ..NodeHealth::default() },
             reported: NodeHealth::default(),
             pending: BTreeMap::new(),
+            forwarded: None,
             transfers: JoinSet::new(),
             large_snapshots: semaphore(LARGE_SNAPSHOTS_MAX),
             large_senders: PermitQueue::new(),
@@ -621,6 +629,11 @@ impl Link {
         let pending = self.pending.remove(&number)?;
         if let Some((window, amount)) = self.window_of(&pending) {
             window.release(amount, ready);
+        }
+        if let (PendingRequest::Call { in_window: Some(number), .. }, Some(window)) =
+            (&pending, &mut self.forwarded)
+        {
+            window.leave(*number);
         }
         Some(pending)
     }

@@ -12,6 +12,7 @@ mod load;
 mod messages;
 mod moves;
 mod open;
+mod proposers;
 mod snapshots;
 mod space;
 mod status;
@@ -31,6 +32,7 @@ pub(crate) use self::elections::CAMPAIGNS_MAX;
 use self::elections::Elections;
 use self::heartbeats::{Coalesced, Follower};
 use self::load::Loading;
+use self::proposers::Proposers;
 use self::snapshots::ReplicaSnapshots;
 use super::catalog::GroupPlan;
 use super::context::{CallOrigin, DriverContext, JobResult, Reader, Synced};
@@ -92,7 +94,7 @@ pub(crate) struct GroupReplica {
     next_wake: Option<GroupTimer>,
 
     /// On a leader: the callers that wait for the entry at an index, and those that wait for a quorum to confirm a read.
-    proposers: VecDeque<(u64, CallOrigin)>,
+    proposers: Proposers,
     reads: VecDeque<(Read<LeaderId>, CallOrigin)>,
     /// Local readers that wait until the entries below an index are applied.
     readers: Vec<(u64, Reader)>,
@@ -201,9 +203,9 @@ impl GroupReplica {
         }
         if let Some(taking_over) = self.taking_over.take().filter(|taking_over| now < taking_over.1) {
             let can_lead = !self.is_loading() && !self.apply_stalls_for(now, APPLY_SUSPECT_TIMEOUTS);
-            match self.core.transfer_outcome(&taking_over.0).filter(|_| can_lead) {
-                None => self.taking_over = Some(taking_over),
-                Some(Ok(())) => self.core.take_over(now, host.random()),
+            match self.core.transfer_outcome(&taking_over.0) {
+                Some(Ok(())) if can_lead => self.core.take_over(now, host.random()),
+                None | Some(Ok(())) => self.taking_over = Some(taking_over),
                 Some(Err(_)) => {}
             }
         }
@@ -272,10 +274,7 @@ impl GroupReplica {
     fn end_leadership(&mut self, context: &mut DriverContext) {
         self.set_next_wake(context, None);
         std::mem::take(&mut self.peers).iter_mut().for_each(|peer| peer.stop_coalescing(context, self.key()));
-        // The callers try again at the next leader, which applies their commands once.
-        std::mem::take(&mut self.proposers)
-            .into_iter()
-            .for_each(|(_, it)| context.complete_call(it, CallOutcome::Lost));
+        self.proposers.abandon(context);
         std::mem::take(&mut self.reads)
             .into_iter()
             .for_each(|(_, it)| context.complete_call(it, CallOutcome::NotLeader(None)));

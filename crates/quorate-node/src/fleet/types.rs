@@ -345,6 +345,11 @@ pub enum HealthProblem {
     Superseded,
     /// This node leads, and a timer of the state has been due for ten seconds.
     TimersOverdue,
+    /// This node leads, and a member [does not gain on the writes](crate::AlarmKind::FallsBehind).
+    FallsBehind {
+        /// The member.
+        node: NodeId,
+    },
 }
 
 impl HealthProblem {
@@ -375,6 +380,7 @@ impl fmt::Display for HealthProblem {
             ),
             Self::NoLeader => f.write_str("no leader; check that a majority of its voters is up, or if they are lost, recover the group"),
             Self::TimersOverdue => f.write_str("its timers are overdue; unless it is working off a backlog, check that the catalog has a quorum, and that all members run the same program"),
+            Self::FallsBehind { node } => write!(f, "its replica on node {node} does not catch up; unless it is receiving a large snapshot, give it a faster link or disk, or write less"),
             Self::OverQuota => f.write_str("over its quota; delete data, or split the group"),
             Self::ApplyLags { entries: 0 } => f.write_str("the state machine is busy with a snapshot"),
             Self::ApplyLags { entries } => write!(f, "the state machine is {entries} entries behind"),

@@ -68,9 +68,20 @@ pub(crate) enum ReplicaRequest {
 /// A caller's request that only the leader can serve.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaderCall {
-    Propose { proposal: Bytes, frees_space: bool },
-    ReadIndex { by_lease: bool },
+    Propose {
+        proposal: Bytes,
+        frees_space: bool,
+    },
+    ReadIndex {
+        by_lease: bool,
+    },
     Seal,
+    /// With the time for which the caller still waits. Needs cluster version 5.
+    ProposeWithin {
+        proposal: Bytes,
+        frees_space: bool,
+        within: std::time::Duration,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -137,9 +148,10 @@ impl LinkResponse {
     /// Precedes each [`CoalescedHeartbeat`](Self::CoalescedHeartbeat) of a node whose disk is full. No request has the number 0.
     pub(crate) const DISK_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::NO_SPACE };
 
-    /// The same for a node that loads states, and for a disk that hangs.
+    /// The same for a node that loads states, for a disk that hangs, and for a full memory.
     pub(crate) const LOADING: Self = Self::Replica { number: 0, response: ReplicaResponse::Received };
     pub(crate) const DISK_HANGS: Self = Self::Replica { number: 0, response: ReplicaResponse::Refused };
+    pub(crate) const MEMORY_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::Conflict };
 
     /// As [`LinkRequest::is_heartbeat`].
     pub(crate) fn is_heartbeat(&self) -> bool {

@@ -8,10 +8,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::api::member::NodeId;
+/// Election timeouts after which a round that gets no shorter shows that its member falls behind.
+const CATCH_UP_TIMEOUTS: u32 = 60;
 
+/// The current round of each member `M`.
 #[derive(Default)]
-pub(super) struct CatchUpRounds(BTreeMap<NodeId, Round>);
+pub(crate) struct CatchUpRounds<M>(BTreeMap<M, Round>);
+
+/// The end of a leader's log, and how far a member matches it.
+pub(crate) struct CatchUpSample {
+    pub(crate) last_index: Option<u64>,
+    pub(crate) matched: Option<u64>,
+}
 
 #[derive(Clone, Copy)]
 struct Round {
@@ -22,36 +30,36 @@ struct Round {
     previous: Duration,
 }
 
-impl CatchUpRounds {
-    /// Records the end of the leader's log and the match index of each member that responds. Forgets the other members.
-    pub(super) fn sample(
-        &mut self,
-        last_index: Option<u64>,
-        members: impl Iterator<Item = (NodeId, Option<u64>)>,
-    ) {
-        let first =
-            Round { began: Instant::now(), last_index, overrun: Duration::ZERO, previous: Duration::ZERO };
-        let next = |round: Round, matched| {
-            if matched < round.last_index {
-                return round;
-            }
-            let time = round.began.elapsed();
-            Round {
-                previous: time,
-                overrun: if time >= round.previous { time } else { Duration::ZERO },
-                ..first
-            }
-        };
-        let rounds =
-            members.map(|(id, matched)| (id, self.0.get(&id).map_or(first, |round| next(*round, matched))));
-        self.0 = rounds.collect();
+impl<M: Ord> CatchUpRounds<M> {
+    /// Records the members that respond, and forgets the others.
+    pub(crate) fn sample(&mut self, members: impl IntoIterator<Item = (M, CatchUpSample)>) {
+        let before = std::mem::take(&mut self.0);
+        for (member, CatchUpSample { last_index, matched }) in members {
+            let first = Round {
+                began: Instant::now(),
+                last_index,
+                overrun: Duration::ZERO,
+                previous: Duration::ZERO,
+            };
+            let round = match before.get(&member) {
+                None => first,
+                Some(round) if matched < round.last_index => *round,
+                Some(round) => {
+                    let time = round.began.elapsed();
+                    let overrun = if time >= round.previous { time } else { Duration::ZERO };
+                    Round { previous: time, overrun, ..first }
+                }
+            };
+            self.0.insert(member, round);
+        }
     }
 
-    /// The members whose rounds take this long, and get no shorter.
-    pub(super) fn longer_than(&self, time: Duration) -> Vec<NodeId> {
-        let is_long =
-            |round: &Round| round.overrun >= time || round.began.elapsed() >= time.max(round.previous);
-        self.0.iter().filter(|(_, round)| is_long(round)).map(|(id, _)| *id).collect()
+    /// Whether the rounds of a member take long, and get no shorter.
+    pub(crate) fn falls_behind(&self, member: &M, election_timeout: Duration) -> bool {
+        let time = election_timeout.saturating_mul(CATCH_UP_TIMEOUTS);
+        self.0
+            .get(member)
+            .is_some_and(|round| round.overrun >= time || round.began.elapsed() >= time.max(round.previous))
     }
 }
 
@@ -65,9 +73,14 @@ mod tests {
         for second in 0..1000 {
             let last = 2000 + 10 * second;
             let members = [(1, last - 30), (2, last.min(15 * second)), (3, 2000 + 5 * second)];
-            rounds.sample(Some(last), members.into_iter().map(|(id, matched)| (id, Some(matched))));
+            rounds.sample(
+                members.map(|(id, matched)| {
+                    (id, CatchUpSample { last_index: Some(last), matched: Some(matched) })
+                }),
+            );
             if second > 250 {
-                assert_eq!(rounds.longer_than(Duration::from_secs(60)), [3], "after {second} s");
+                let behind = [1, 2, 3].map(|id| rounds.falls_behind(&id, Duration::from_secs(1)));
+                assert_eq!(behind, [false, false, true], "after {second} s");
             }
             tokio::time::advance(Duration::from_secs(1)).await;
         }

@@ -128,6 +128,7 @@ impl Eligibility {
     /// together, and a leader with a full disk would otherwise choose a successor that has the same problem a second later.
     pub(crate) fn reported(&self, has_broken_link: bool) -> HealthConditions {
         let mut conditions = self.own();
+        conditions.set(HealthCondition::MemoryFull, self.space.memory.is_full());
         conditions.set(HealthCondition::BrokenLink, has_broken_link);
         conditions.set(HealthCondition::ApplyStalls, self.apply_stalls_for(APPLY_SUSPECT_TIMEOUTS));
         conditions.set(
@@ -187,6 +188,7 @@ impl Eligibility {
                 sleep(interval).await;
                 self.ask_members(self.local.timeouts().election_max).await;
                 self.update_voter_attributes();
+                self.space.memory.set_voter_full(self.has_voter_without_memory());
             }
         };
         // A member that is slow to answer must not delay new attributes.
@@ -197,6 +199,19 @@ impl Eligibility {
             }
         };
         let ((), ()) = tokio::join!(asking, telling);
+    }
+
+    /// Whether a voter that responds to this leader has reported that its memory is full.
+    fn has_voter_without_memory(&self) -> bool {
+        let metrics = self.local.metrics();
+        let silent = self.leadership.silent(&metrics);
+        let others = self.others.lock();
+        let mut reports = metrics
+            .membership_config
+            .voter_ids()
+            .filter(|id| !silent.contains(id))
+            .filter_map(|id| others.get(&id));
+        reports.any(|conditions| conditions.has(HealthCondition::MemoryFull))
     }
 
     /// Polls the health of the members that respond to this leader. Returns those that the request certainly did not reach.

@@ -12,9 +12,6 @@ use crate::api::status::{MemberKind, MemberStatus, Members};
 use crate::leadership::Leadership;
 use crate::state::raft_types::NodeConfig;
 
-/// Election timeouts by which a member may lag without an alarm.
-const CATCH_UP_TIMEOUTS: u32 = 60;
-
 impl Leadership {
     /// The membership as known to this node. Only the leader knows the progress.
     pub(crate) fn members(&self) -> Members {
@@ -73,7 +70,13 @@ impl Leadership {
 
     /// The members that respond, but do not catch up.
     pub(crate) fn falling_behind(&self) -> Vec<NodeId> {
-        self.catch_up.lock().longer_than(self.local.timeouts().election_max.saturating_mul(CATCH_UP_TIMEOUTS))
+        let members = self.local.metrics().membership_config;
+        let rounds = self.catch_up.lock();
+        members
+            .nodes()
+            .map(|(id, _)| *id)
+            .filter(|id| rounds.falls_behind(id, self.local.timeouts().election_max))
+            .collect()
     }
 
     /// Background task: samples the positions for [`stalled`](Self::stalled) and [`falling_behind`](Self::falling_behind).
@@ -84,8 +87,11 @@ impl Leadership {
             self.lagging.lock().sample(LagPosition::all(&metrics));
             let silent = self.silent(&metrics);
             let responding = metrics.replication.iter().flatten().filter(|(id, _)| !silent.contains(id));
-            let matched = responding.map(|(id, log_id)| (*id, log_id.map(|log_id| log_id.index)));
-            self.catch_up.lock().sample(metrics.last_log_index, matched);
+            let last_index = metrics.last_log_index;
+            let samples = responding.map(|(id, log_id)| {
+                (*id, super::CatchUpSample { last_index, matched: log_id.map(|log_id| log_id.index) })
+            });
+            self.catch_up.lock().sample(samples);
         }
     }
 

@@ -26,6 +26,7 @@ impl MainGroup {
                 );
                 return self.local.lifecycle().stop(StopReason::Fatal { cause });
             }
+            self.space.memory.sample_process();
             compactor.check().await;
             voters.check().await;
             snapshots.age(interval, self.space.is_full());

@@ -42,6 +42,10 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     if group.space.is_full() {
         raise(AlarmKind::NoSpace, "the disk is full: make space on it, or delete data".to_owned());
     }
+    if group.space.memory.is_full() {
+        let text = "the memory is full, so commands that add data are refused: delete data, add memory, or keep the state on disk";
+        raise(AlarmKind::NoMemory, text.to_owned());
+    }
     if group.log_repair.is_running() {
         let text = match group.local.is_log_only() {
             true => {
@@ -149,6 +153,7 @@ pub(crate) fn limits(group: &MainGroup) -> Vec<LimitUsage> {
     ];
     limits
         .extend(group.local.state().position().extras.keys.limits(group.time.estimate().unwrap_or_default()));
+    limits.extend(group.space.memory.limits());
     limits.extend(group.checks.limits());
     limits
 }

@@ -46,6 +46,11 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// Whether a command makes the state smaller.
     fn frees_space(&self, command: &LogCommand) -> bool;
 
+    /// The last result of [`StateMachine::memory_bytes`]. Does not wait for a command.
+    fn memory_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Applies a command. The response is encoded only if a caller waits for it.
     ///
     /// Readers are locked out only while the state machine applies the command, not while bytes are decoded or encoded.
@@ -229,6 +234,7 @@ pub struct ApplicationState<S> {
     /// The index of the next state that replaces this one.
     expected_index: AtomicU64,
     uses_time: bool,
+    memory_bytes: Mutex<Option<u64>>,
     scratch: Mutex<Option<Arc<Scratch>>>,
     version: OnceLock<Arc<AppliedVersion>>,
 }
@@ -244,6 +250,7 @@ impl<S: StateMachine> ApplicationState<S> {
     pub fn new(mut machine: S) -> Arc<Self> {
         Arc::new(Self {
             uses_time: machine.uses_time(),
+            memory_bytes: Mutex::new(StateMachine::memory_bytes(&machine)),
             machine: RwLock::new(machine),
             transactions: TransactionLock::default(),
             index: 0.into(),
@@ -281,6 +288,7 @@ impl<S: StateMachine> ApplicationState<S> {
 
     /// Replaces the state.
     pub(crate) fn replace(&self, machine: S) {
+        *self.memory_bytes.lock() = machine.memory_bytes();
         let mut present = self.machine.write().unwrap_or_else(PoisonError::into_inner);
         let replaced = std::mem::replace(&mut *present, machine);
         self.index.fetch_max(self.expected_index.swap(0, Ordering::Relaxed), Ordering::Relaxed);
@@ -319,6 +327,10 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         command.decode().is_ok_and(|command| S::frees_space(&command))
     }
 
+    fn memory_bytes(&self) -> Option<u64> {
+        *self.memory_bytes.lock()
+    }
+
     fn apply(
         &self,
         ApplyPoint { index, time }: ApplyPoint,
@@ -332,11 +344,12 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
             if let (Some(time), Some(clock)) = (time, machine.clock()) {
                 *clock = time;
             }
-            let Some(command) = command else {
+            let response = command.map(|command| machine.apply(index, command));
+            if response.is_none() {
                 machine.wake(index);
-                return Ok(None);
-            };
-            Ok(Some(machine.apply(index, command)))
+            }
+            *self.memory_bytes.lock() = machine.memory_bytes();
+            Ok(response)
         })
     }
 

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | 3 | 0.1.3 | all formats up to that release. A cluster has this version until it is raised |
 //! | 4 | 0.1.4 | the entry that raises the version; the named encoding; snapshot 6; Raft metadata 5; sector stamps in the logs |
-//! | 5 | 0.1.5 | compressed commands; digests of idempotency keys without default fields; snapshot 7; Raft metadata 6 |
+//! | 5 | 0.1.5 | compressed commands; digests of idempotency keys without default fields; snapshot 7; Raft metadata 6; deadlines in calls to groups |
 //!
 //! A bootstrap raises the version at once.
 //!

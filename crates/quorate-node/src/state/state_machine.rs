@@ -263,10 +263,18 @@ pub trait StateMachine: Snapshot {
     /// nothing.
     fn restored(&mut self, _index: u64) {}
 
-    /// Whether a command makes the state smaller. Such commands are accepted while a full disk makes the cluster reject
+    /// Whether a command makes the state smaller. Such commands are accepted while a full disk or memory makes the cluster reject
     /// all others with [`NotAccepted::NoSpace`](crate::NotAccepted::NoSpace). By default, no command does.
     fn frees_space(_command: &Self::Command) -> bool {
         false
+    }
+
+    /// The memory that the state occupies, in bytes, for [`Builder::memory_bytes_max`](crate::Builder::memory_bytes_max).
+    ///
+    /// The node asks after each command, so keep a running total. By default, it assumes four times the newest snapshot plus the log
+    /// since then, and at most the memory of the process. It then notices deletions only with the next snapshot.
+    fn memory_bytes(&self) -> Option<u64> {
+        None
     }
 
     /// What a remote client asks for with a command, to detect a request id that a client uses for two commands. The second

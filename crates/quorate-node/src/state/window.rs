@@ -17,6 +17,7 @@ use quorate::type_config::alias::InstantOf;
 use tokio::sync::Notify;
 
 use crate::state::raft_types::NodeConfig;
+use crate::state::replicated_metadata::SMALL_BYTES_MAX;
 
 /// Minimum size of the window, in bytes. Without it, a slow disk would allow only one small batch for each sync.
 const BYTES_MIN: usize = 1024 * 1024;
@@ -102,8 +103,32 @@ impl ApplyWindow {
         if usage.last_queued > COMMANDS_MIN && usage.last_delay > within / 2 {
             size.commands = size.commands.min(free);
         }
-        usage.used = BatchSize { commands: used.commands + size.commands, bytes: used.bytes + size.bytes };
-        Some(WindowSlot { window: self.clone(), size, queued: usage.used, since: NodeConfig::now() })
+        Some(self.slot(&mut usage, size))
+    }
+
+    /// Whether one more command should enter, for a caller that keeps no queue. Its own bytes do not count, because small commands
+    /// would otherwise keep a large one out forever.
+    pub(crate) fn has_room(&self, bytes: usize, within: Duration) -> bool {
+        let usage = self.usage.lock();
+        usage.used.commands < usage.commands_max(within)
+            && (bytes <= SMALL_BYTES_MAX || usage.used.bytes < usage.bytes_max)
+    }
+
+    /// Adds one command, whether it has room or not.
+    pub(crate) fn add(self: &Arc<Self>, bytes: usize) -> WindowSlot {
+        self.slot(&mut self.usage.lock(), BatchSize { commands: 1, bytes })
+    }
+
+    /// Whether a new window would serve as well as this one.
+    pub(crate) fn is_idle(&self) -> bool {
+        let usage = self.usage.lock();
+        usage.used.commands == 0 && usage.last_delay <= self.delay_max && usage.bytes_max == BYTES_MIN
+    }
+
+    fn slot(self: &Arc<Self>, usage: &mut WindowUsage, size: BatchSize) -> WindowSlot {
+        usage.used.commands += size.commands;
+        usage.used.bytes += size.bytes;
+        WindowSlot { window: self.clone(), size, queued: usage.used, since: NodeConfig::now() }
     }
 }
 

@@ -184,7 +184,8 @@ impl NodeStorage {
         let states = replicated.on_disk.as_ref().map(|_| open(&options.data_dir.join(STATE))).transpose()?;
         let snapshots = snapshots.of(&replicated, directory.clone(), reaches);
         let folders = NodeFolders { log: log_folder, snapshots: directory, states };
-        let (space, snapshots) = Space::new(log.log().clone(), folders, snapshots, options.log_bytes_min);
+        let (space, snapshots) =
+            Space::new(log.log().clone(), folders, snapshots, replicated.application.clone(), options);
         replicated.application.set_scratch(Spool::with_disk(Arc::downgrade(&snapshots)).scratch());
         let is_only_voter = quarantine::others(&options.data_dir).is_some_and(|others| others.is_empty());
         Ok(Self { replicated, log, snapshots, space: Arc::new(space), is_only_voter, is_converting })

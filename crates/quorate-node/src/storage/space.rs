@@ -23,10 +23,13 @@ use quorate::raft::AppendEntriesRequest;
 use quorate_log::{Directory as _, Log};
 use tokio::time::{sleep, timeout};
 
+use crate::api::builder::Builder;
 use crate::api::error::NotAccepted;
+use crate::state::application::UntypedStateMachine;
 use crate::state::apply::entry_size;
 use crate::state::raft_types::NodeConfig;
 use crate::state::snapshots::NodeSnapshots;
+use crate::storage::memory::Memory;
 use quorate_host::HostDirectory;
 
 /// Interval between checks whether there is space for a waiting write.
@@ -44,7 +47,7 @@ const SPARE_LOGS: u64 = 2;
 
 /// Maximum log for a member that catches up after a snapshot, in the same unit. If its link is faster than the writes, it lags by two at
 /// most: one before the transfer, and one during it. The rest is for the installation. Without a limit, a member that hangs would pin the log.
-const CATCH_UP_LOGS_MAX: u64 = 4;
+pub(crate) const CATCH_UP_LOGS_MAX: u64 = 4;
 
 /// Maximum log for members that lag behind a state on disk. Each start reads the whole log.
 const DISK_STATE_LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024;
@@ -63,8 +66,9 @@ pub(crate) struct NodeFolders {
     pub(crate) states: Option<HostDirectory>,
 }
 
-/// The disk space of a node.
+/// The disk space of a node, and its memory.
 pub(crate) struct Space {
+    pub(crate) memory: Memory,
     log: Log<HostDirectory>,
     snapshots: Arc<NodeSnapshots>,
     /// Where the state is stored: in a storage engine, or as snapshots.
@@ -164,7 +168,8 @@ impl Space {
         log: Log<HostDirectory>,
         folders: NodeFolders,
         snapshots: NodeSnapshots,
-        log_bytes_min: u64,
+        application: Arc<dyn UntypedStateMachine>,
+        options: &Builder,
     ) -> (Self, Arc<NodeSnapshots>) {
         let states_apart = folders.states.clone().filter(|states| states.is_apart_from(&folders.snapshots));
         let snapshots = Arc::new(snapshots.with_streams(states_apart));
@@ -175,12 +180,17 @@ impl Space {
             let needed = Arc::downgrade(&snapshots);
             log.leave_free(move || needed.upgrade().map_or(0, |snapshots| snapshots.needs()));
         }
+        let memory = match options.has_groups {
+            true => Memory::of_fleet(options.memory_bytes_max),
+            false => Memory::of_main_group(options.memory_bytes_max, application, snapshots.clone()),
+        };
         let space = Self {
+            memory,
             log,
             snapshots: snapshots.clone(),
             directory,
             log_apart,
-            log_bytes_min,
+            log_bytes_min: options.log_bytes_min,
             arriving: AtomicU64::new(0),
             is_tight: AtomicBool::new(true),
             is_full: AtomicBool::new(false),
@@ -303,7 +313,8 @@ impl Space {
         frees_space: impl Fn() -> bool,
         within: Duration,
     ) -> Result<(), NotAccepted> {
-        let fits = || !self.is_quorum_full() && self.fits(in_flight(), RESERVED_BYTES);
+        let fits =
+            || self.memory.admits() && !self.is_quorum_full() && self.fits(in_flight(), RESERVED_BYTES);
         if fits()
             || (frees_space() && self.available_bytes_max() >= in_flight().saturating_add(LOG_RECORDS_BYTES))
         {
@@ -311,7 +322,7 @@ impl Space {
         }
         let waited = timeout(within, async {
             while !fits() {
-                if self.is_full() || self.is_quorum_full() {
+                if self.is_full() || self.is_quorum_full() || !self.memory.admits() {
                     return false;
                 }
                 sleep(SPACE_POLL_INTERVAL).await;

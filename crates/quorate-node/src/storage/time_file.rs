@@ -35,6 +35,9 @@ pub(crate) struct TimeRecord {
     /// The total by which the time has fallen behind clocks that may be right. It only grows.
     pub(crate) slip: Duration,
     pub(crate) anchor: Option<Anchor>,
+    /// The leader has stamped no command for a while, and none waits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_idle: bool,
 }
 
 /// Relates the clocks of one member to the cluster's time.

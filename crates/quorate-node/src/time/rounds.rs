@@ -156,7 +156,7 @@ impl<'a> TimeRounds<'a> {
         let mut round =
             Round { readings, records: BTreeMap::new(), late: BTreeMap::new(), has_quorum: false };
         self.number += 1;
-        members.iter().for_each(|(id, member)| self.send(*id, member));
+        members.iter().for_each(|(id, member)| self.send(*id, member, has_commands));
         if is_full {
             self.silent.retain(|id| members.contains_key(id));
             self.stopwatch.iter_mut().for_each(|stopwatch| stopwatch.retain(|id| members.contains_key(id)));
@@ -177,7 +177,7 @@ impl<'a> TimeRounds<'a> {
             let Ok(Some((id, number, response))) = next else { break };
             self.receive(&mut round, id, number, response);
             if number != self.number {
-                members.get(&id).into_iter().for_each(|member| self.send(id, member));
+                members.get(&id).into_iter().for_each(|member| self.send(id, member, has_commands));
             }
             // The leader reads its own clocks first, so that reading is older than the others by the network delay. A slow response
             // would look like a clock that is ahead, and add slip. A second reading puts the others between the leader's two.
@@ -231,12 +231,13 @@ impl<'a> TimeRounds<'a> {
     }
 
     /// Sends a member its record, and asks for its clocks, unless a request to it is in flight.
-    fn send(&mut self, id: NodeId, member: &Member) {
+    fn send(&mut self, id: NodeId, member: &Member, has_commands: bool) {
         if self.asked.contains_key(&id) {
             return;
         }
         let (time, number, member) = (self.time, self.number, member.clone());
         let record = self.stopwatch.as_ref().map(|stopwatch| stopwatch.record_for(id, self.term));
+        let record = record.map(|record| TimeRecord { is_idle: record.is_idle && !has_commands, ..record });
         self.asked.insert(id, record);
         self.requests.push(Box::pin(async move {
             let response = match id == time.local.id() {

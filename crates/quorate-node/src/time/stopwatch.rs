@@ -46,6 +46,9 @@ const MARGIN_WITHOUT_BOOT_ID: Duration = Duration::from_secs(1);
 /// One right clock gains at most `1 / DRIFT_PARTS` of the elapsed time on another: each may be slewed by 8.3 %, and the time by 1 %.
 const DRIFT_PARTS: u32 = 5;
 
+/// Time after the last stamp from which the members store their records less often.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+
 /// The cluster's time, as the leader of one term measures it.
 #[derive(Debug)]
 pub(super) struct Stopwatch {
@@ -174,7 +177,8 @@ impl Stopwatch {
     /// The record to send to a member.
     pub(super) fn record_for(&self, id: NodeId, term: u64) -> TimeRecord {
         let anchor = self.anchors.get(&id).copied();
-        TimeRecord { term, confirmed: self.time, date: self.date, slip: self.slip, anchor }
+        let is_idle = self.time > self.stamped.saturating_add(IDLE_AFTER);
+        TimeRecord { term, confirmed: self.time, date: self.date, slip: self.slip, anchor, is_idle }
     }
 
     /// Forgets the members that have left.

@@ -241,6 +241,20 @@ impl Server {
     }
 
     /// Returns a client for this node only.
+    /// The most memory that the process has had, without its program.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn peak_mib(&self) -> u64 {
+        let id = self.child.as_ref().unwrap().id().unwrap();
+        let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
+        let kib = |name| -> u64 {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_suffix("kB")?.trim().parse().ok())
+                .unwrap()
+        };
+        (kib("VmHWM:") - kib("RssFile:")) / 1024
+    }
+
     pub(crate) fn client(&self) -> Client {
         client(&self.client_addr).pinned(&self.client_addr)
     }

@@ -18,6 +18,8 @@ mod guide;
 mod life;
 #[cfg(target_os = "linux")]
 mod lock;
+#[cfg(target_os = "linux")]
+mod memory;
 mod migrate;
 mod page;
 #[cfg(feature = "disk")]

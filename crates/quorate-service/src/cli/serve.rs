@@ -29,7 +29,7 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
 use crate::cli::{first_token, ignored, output, place};
-use crate::config::{LISTEN, Options, Settings, StatePlace, VerifyOptions};
+use crate::config::{FurtherOptions, LISTEN, Options, Settings, StatePlace};
 use crate::http::Server;
 use crate::threads::ProtocolThread;
 
@@ -64,7 +64,7 @@ pub struct ServeArgs {
     #[command(flatten)]
     options: Options,
     #[command(flatten)]
-    verify: VerifyOptions,
+    further: FurtherOptions,
     /// Shut down when standard input ends, so that no child process outlives its parent
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
@@ -72,7 +72,7 @@ pub struct ServeArgs {
 
 impl From<Options> for ServeArgs {
     fn from(options: Options) -> Self {
-        Self { config: None, options, verify: VerifyOptions::default(), exit_with_stdin: false }
+        Self { config: None, options, further: FurtherOptions::default(), exit_with_stdin: false }
     }
 }
 
@@ -88,18 +88,18 @@ impl ServeArgs {
 
     fn with_file(mut self) -> Result<Self, Failure> {
         if let Some(path) = self.config.take() {
-            self.options = self.verify.read_with(self.options, &path)?;
+            self.options = self.further.read_with(self.options, &path)?;
         }
         Ok(self)
     }
 
     /// Adds the options in the file, and checks all.
-    fn checked(self) -> Result<((Options, VerifyOptions), Settings), Failure> {
-        let Self { options, verify, .. } = self.with_file()?;
-        let settings = verify.add_to(options.clone().settings()?)?;
+    fn checked(self) -> Result<((Options, FurtherOptions), Settings), Failure> {
+        let Self { options, further, .. } = self.with_file()?;
+        let settings = further.add_to(options.clone().settings()?)?;
         options.listen.iter().chain(&options.peer_listen).try_for_each(|address| check_interface(address))?;
         settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
-        Ok(((options, verify), settings))
+        Ok(((options, further), settings))
     }
 }
 
@@ -126,7 +126,7 @@ pub(crate) async fn run(application: &dyn Application, args: ServeArgs) -> Resul
     let traces =
         settings.tracing.as_ref().map(|tracing| Traces::start(application.name(), settings.id, tracing));
     let _logger = Logger::start(traces.as_ref())?;
-    follow_memory_limit();
+    follow_memory_limit(&settings);
     let end = pin!(end(exit_with_stdin)?);
     // From now on, SIGHUP does not end the process, also while a long log is read.
     let mut hangup = signal(SignalKind::hangup())?;
@@ -149,7 +149,7 @@ type Hangups<'a> = &'a mut (dyn Stream<Item = ()> + Send + Unpin);
 /// The part of the command that uses only the host.
 async fn run_until(
     application: &dyn Application,
-    (options, verify): &(Options, VerifyOptions),
+    (options, further): &(Options, FurtherOptions),
     mut settings: Settings,
     thread: Option<&Arc<ProtocolThread>>,
     mut end: End<'_>,
@@ -168,7 +168,7 @@ async fn run_until(
                     new = renewed.id,
                     "the data directory was missing for a while; joining again with a new id"
                 );
-                settings = verify.add_to(renewed)?;
+                settings = further.add_to(renewed)?;
             }
             Ok(reason) => {
                 break reason.map_or(Ok(()), |reason| Err(stopped(reason, application.has_groups())));
@@ -286,6 +286,9 @@ async fn supervise(
 fn builder(settings: &Settings, client_addr: &str, https: Option<ServerTls>, may_block: bool) -> Builder {
     let proposals_bytes = MemoryShare::PROPOSALS.bytes(PROPOSALS_BYTES_MAX);
     let mut builder = settings.builder(client_addr).in_flight_max(PROPOSALS_MAX, proposals_bytes);
+    if let Some(bytes) = settings.memory_bytes.or_else(budget::memory) {
+        builder = builder.memory_bytes_max(bytes);
+    }
     if let Some(tls) = https {
         builder = builder.client_tls(tls);
     }
@@ -313,8 +316,8 @@ async fn shut_down(hosted: &dyn Hosted) {
     }
 }
 
-fn follow_memory_limit() {
-    let Some(bytes) = budget::follow_limit() else { return };
+fn follow_memory_limit(settings: &Settings) {
+    let Some(bytes) = budget::follow_limit(settings.memory_bytes) else { return };
     let [memory_mib, least_mib] = [bytes, budget::MEMORY_MIN].map(|bytes| bytes / (1024 * 1024));
     if memory_mib < least_mib {
         warn!(memory_mib, "the node may run out of memory under load: give it {least_mib} MiB or more");

@@ -1,5 +1,6 @@
-//! The options of `serve` for comparing the members. A further field in [`Options`] would break programs that construct it.
+//! The options of `serve` that are not in [`Options`], where a new field would break programs that construct it.
 
+use std::num::NonZeroU32;
 use std::path::Path;
 
 use quorate_node::input;
@@ -9,11 +10,15 @@ use serde::Deserialize;
 use super::{ConfigError, Options, Settings, interval, read_file, without_text};
 
 const EVERY: &str = "verify-every";
+const MEMORY: &str = "memory-mib";
 const STOP: &str = "stop-serving-if-diverged";
 
 #[derive(Debug, Clone, Default, Deserialize, clap::Args)]
 #[serde(rename_all = "kebab-case", default)]
-pub(crate) struct VerifyOptions {
+pub(crate) struct FurtherOptions {
+    /// Memory that this node may use. It sizes the buffers, and limits a state in memory [default: that of the container or the machine]
+    #[arg(long, value_name = "MIB", help_heading = "This node")]
+    memory_mib: Option<NonZeroU32>,
     /// Compare the states of the members at this interval, such as 30m or 1d; with `never`, this node starts no comparison, also none of
     /// responses [default: 1h]
     #[arg(long, value_name = "INTERVAL", help_heading = "Comparing members")]
@@ -23,12 +28,12 @@ pub(crate) struct VerifyOptions {
     stop_serving_if_diverged: bool,
 }
 
-impl VerifyOptions {
+impl FurtherOptions {
     /// Fills in these options and the others from a file. It is read once, because it may be a pipe.
     pub(crate) fn read_with(&mut self, options: Options, path: &Path) -> Result<Options, ConfigError> {
         let text = read_file(path)?;
         let text = text.trim_start_matches(input::MARK);
-        let options = options.with_text_except(path, text, &[EVERY, STOP])?;
+        let options = options.with_text_except(path, text, &[EVERY, MEMORY, STOP])?;
         let file: Self = toml::from_str(text).map_err(|error| ConfigError::Syntax {
             path: path.to_owned(),
             error: without_text(error, text),
@@ -40,12 +45,17 @@ impl VerifyOptions {
         if self.stop_serving_if_diverged && file.stop_serving_if_diverged {
             return twice(STOP);
         }
+        if self.memory_mib.is_some() && file.memory_mib.is_some() {
+            return twice(MEMORY);
+        }
+        self.memory_mib = self.memory_mib.or(file.memory_mib);
         self.verify_every = self.verify_every.take().or(file.verify_every);
         self.stop_serving_if_diverged |= file.stop_serving_if_diverged;
         Ok(options)
     }
 
     pub(crate) fn add_to(&self, mut settings: Settings) -> Result<Settings, ConfigError> {
+        settings.memory_bytes = self.memory_mib.map(|mib| u64::from(mib.get()) << 20);
         if let Some(text) = &self.verify_every {
             let every = interval(text);
             if every.is_none() && text != "never" {
@@ -69,14 +79,14 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "id = 1\ndata = 'd'\nverify-every = 'never'\nstop-serving-if-diverged = true")
             .unwrap();
-        let mut verify = VerifyOptions::default();
-        let settings = verify.read_with(Options::default(), file.path()).unwrap().settings().unwrap();
-        assert!(verify.stop_serving_if_diverged && verify.add_to(settings.clone()).is_ok());
+        let mut further = FurtherOptions::default();
+        let settings = further.read_with(Options::default(), file.path()).unwrap().settings().unwrap();
+        assert!(further.stop_serving_if_diverged && further.add_to(settings.clone()).is_ok());
         assert!(matches!(
-            verify.read_with(Options::default(), file.path()),
+            further.read_with(Options::default(), file.path()),
             Err(ConfigError::GivenTwice { .. })
         ));
-        verify.verify_every = Some("0".to_owned());
-        assert!(matches!(verify.add_to(settings), Err(ConfigError::Interval { .. })));
+        further.verify_every = Some("0".to_owned());
+        assert!(matches!(further.add_to(settings), Err(ConfigError::Interval { .. })));
     }
 }

@@ -24,6 +24,10 @@ impl FleetDriver {
             lagging.extend(replica.lag_positions().map(|position| (*key, position)));
         }
         self.context.lagging.sample(lagging);
+        let now = self.context.now;
+        self.context
+            .catch_up
+            .sample(self.replicas.values().flat_map(|replica| replica.catch_up_samples(now)));
         unhealthy.sort_unstable();
         let log = self.context.setup.log.clone();
         let group_of = |key: Key| {

@@ -109,7 +109,7 @@ impl GroupReplica {
         if !outcomes.is_empty() {
             self.request_first_marker();
         }
-        self.complete_proposals(context, outcomes);
+        self.proposers.complete(context, outcomes);
     }
 
     pub(super) fn set_next_wake(&mut self, context: &DriverContext, next_wake: Option<GroupTimer>) {

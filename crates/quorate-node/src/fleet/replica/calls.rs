@@ -2,14 +2,17 @@
 //!
 //! A call here is one attempt, and ends with a [`CallOutcome`]. `fleet/client.rs` retries.
 
-use bytes::Bytes;
+use std::time::Duration;
+
 use quorate_core::Refusal;
 use quorate_core::log::next_index;
 
 use super::GroupReplica;
+use super::proposers::Admission;
 use crate::fleet::context::{CallOrigin, DriverContext, Reader};
-use crate::fleet::entry::{EntryHeader, EntryKind, LeaderId};
+use crate::fleet::entry::{EntryHeader, EntryKind, LeaderId, ProposalId};
 use crate::fleet::wire::{CallOutcome, LeaderCall};
+use crate::state::window::wait_max;
 
 /// Maximum entries of a group that are not applied, and maximum reads that wait for its quorum.
 pub(super) const WAITING_MAX: u64 = 8192;
@@ -20,16 +23,48 @@ const QUEUED_BYTES_MAX: u64 = 64 << 20;
 impl GroupReplica {
     pub(crate) fn call(&mut self, context: &mut DriverContext, call: LeaderCall, caller: CallOrigin) {
         match call {
-            LeaderCall::Propose { proposal, frees_space } => match self.refusal(context, frees_space) {
-                Some(refusal) => context.complete_call(caller, self.unless_retry(refusal, &proposal)),
-                None if !self.machine.has_key_bytes_for(&proposal, context.setup.limits.key_bytes) => {
-                    context.complete_call(caller, CallOutcome::TooManyKeyBytes)
-                }
-                None => self.propose(context, EntryKind::Command { frees_space }, &proposal, caller),
-            },
+            LeaderCall::Propose { proposal, frees_space } => {
+                let within = wait_max(context.inner.local.timeouts().request);
+                self.propose_command(context, &proposal, frees_space, within, caller)
+            }
+            LeaderCall::ProposeWithin { proposal, frees_space, within } => {
+                self.propose_command(context, &proposal, frees_space, within, caller)
+            }
             // Only the core can refuse a seal, so that a group can be removed while it is over its quota or the disks are full.
-            LeaderCall::Seal => self.propose(context, EntryKind::Seal, &Bytes::new(), caller),
+            LeaderCall::Seal => self.propose(context, EntryKind::Seal, &[], caller, None),
             LeaderCall::ReadIndex { by_lease } => self.read(context, by_lease, caller),
+        }
+    }
+
+    fn propose_command(
+        &mut self,
+        context: &mut DriverContext,
+        proposal: &[u8],
+        frees_space: bool,
+        within: Duration,
+        caller: CallOrigin,
+    ) {
+        let id = ProposalId::of(proposal);
+        let refusal = self.refusal(context, frees_space);
+        // A caller that has waited for a while tries again. A second entry would add to the load that has delayed the first.
+        if !matches!(refusal, Some(CallOutcome::NotLeader(_)))
+            && let Some(earlier) = id.and_then(|id| self.proposers.caller_of(id))
+        {
+            return context.complete_call(std::mem::replace(earlier, caller), CallOutcome::Lost);
+        }
+        if let Some(refusal) = refusal {
+            return context.complete_call(caller, self.unless_retry(refusal, proposal));
+        }
+        if !self.machine.has_key_bytes_for(proposal, context.setup.limits.key_bytes) {
+            return context.complete_call(caller, CallOutcome::TooManyKeyBytes);
+        }
+
+        let kind = EntryKind::Command { frees_space };
+        // Timers pass the windows, because they end leases.
+        let Some(id) = id else { return self.propose(context, kind, proposal, caller, None) };
+        match self.proposers.admit(context, id, proposal.len(), within) {
+            None => context.complete_call(caller, CallOutcome::Busy),
+            admission => self.propose(context, kind, proposal, caller, admission),
         }
     }
 
@@ -90,32 +125,21 @@ impl GroupReplica {
         }
     }
 
-    fn propose(&mut self, context: &mut DriverContext, kind: EntryKind, proposal: &[u8], caller: CallOrigin) {
+    fn propose(
+        &mut self,
+        context: &mut DriverContext,
+        kind: EntryKind,
+        proposal: &[u8],
+        caller: CallOrigin,
+        admission: Option<Admission>,
+    ) {
         match self.core.propose(context.now, 1) {
             Ok(id) => {
                 context.counters.proposals += 1;
                 self.unwritten.push_back(EntryHeader { id, kind }.entry(proposal));
-                self.proposers.push_back((id.index, caller));
+                self.proposers.push(id.index, caller, admission);
             }
             Err(refusal) => context.complete_call(caller, outcome_of(&refusal)),
-        }
-    }
-
-    /// Sends the outcomes of applied entries to their callers. The index identifies a caller, because a step down removes all callers.
-    pub(super) fn complete_proposals(
-        &mut self,
-        context: &mut DriverContext,
-        outcomes: Vec<(u64, CallOutcome)>,
-    ) {
-        for (index, outcome) in outcomes {
-            if self.proposers.front().is_some_and(|(awaited, _)| *awaited == index)
-                && let Some((_, caller)) = self.proposers.pop_front()
-            {
-                context.complete_call(caller, outcome);
-            }
-        }
-        if self.proposers.is_empty() {
-            self.proposers.shrink_to(4);
         }
     }
 

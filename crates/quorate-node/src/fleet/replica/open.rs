@@ -168,6 +168,7 @@ impl GroupReplica {
             now,
             setup.host.random(),
         );
+        core.keep_all_for_catch_up();
         core.set_failover(quorate_core::Failover::AtLeaseEnd);
         // Hashed, because the ids of the groups that one node leads often follow a pattern.
         core.set_succession_rotation(mix(1, label.group) >> 32);
@@ -201,7 +202,7 @@ impl GroupReplica {
             first_campaign: None,
             armed: None,
             next_wake: None,
-            proposers: VecDeque::new(),
+            proposers: Default::default(),
             reads: VecDeque::new(),
             readers: Vec::new(),
             failure: None,

@@ -6,7 +6,7 @@ use quorate_core::{Install, Time};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::GroupReplica;
-use crate::fleet::context::{DriverContext, JobResult, SnapshotWriteError};
+use crate::fleet::context::{DriverContext, JobResult, Setup, SnapshotWriteError};
 use crate::fleet::driver::checkpoint::CheckpointRequest;
 use crate::fleet::entry::{LogId, Placed, ReplicaId, Vote};
 use crate::fleet::failure::ReplicaFailure;
@@ -18,6 +18,7 @@ use crate::fleet::transfers::OutgoingSnapshot;
 use crate::fleet::wire::ReplicaResponse;
 use crate::state::audit::Audited as _;
 use crate::state::snapshots::{WITHHOLD_AGAIN_TIMEOUTS, WITHHOLD_TIMEOUTS};
+use crate::storage::space::CATCH_UP_LOGS_MAX;
 use crate::storage::spool::Spool;
 
 /// A single failure may have been a passing lack of space.
@@ -225,6 +226,18 @@ impl GroupReplica {
         (snapshots.bytes, snapshots.failures, snapshots.is_repairing) = (bytes, 0, false);
         if let Some(last) = last.filter(|_| std::mem::take(&mut snapshots.is_compacting)) {
             self.core.purge_unneeded(last.index);
+        }
+        self.limit_catch_up(context);
+    }
+
+    /// Gives up the entries for a peer that catches up, if they are several times the state, or fill the disk.
+    fn limit_catch_up(&mut self, context: &DriverContext) {
+        let Setup { log, limits, .. } = &context.setup;
+        let Some(leader) = self.core.leading() else { return };
+        let is_kept = leader.peers().any(|(_, progress)| progress.needed_from().is_some());
+        let bytes_max = self.snapshot_bytes().max(limits.log_bytes).saturating_mul(CATCH_UP_LOGS_MAX);
+        if is_kept && log.bytes_of(self.key()) > bytes_max.min(log.bytes_for_entries()) {
+            self.core.purge(self.core.log().next_index());
         }
     }
 

@@ -10,10 +10,13 @@ use quorate_core::log::next_index;
 
 use super::GroupReplica;
 use crate::api::member::NodeId;
-use crate::fleet::context::DriverContext;
+use crate::fleet::context::{DriverContext, Setup};
 use crate::fleet::entry::{LogId, ReplicaId};
+use crate::fleet::reclaim::StoredReplica;
 use crate::fleet::wire::CallOutcome;
+use crate::state::audit::Audited as _;
 use crate::state::quorums::lacks_space;
+use crate::storage::memory::StateSize;
 
 /// Election timeouts between two leadership transfers of a leader whose disk is full.
 const SPACE_TRANSFER_TIMEOUTS: u32 = 4;
@@ -21,11 +24,40 @@ const SPACE_TRANSFER_TIMEOUTS: u32 = 4;
 impl GroupReplica {
     /// Why a leader has no space for a command that frees none.
     pub(super) fn space_refusal(&mut self, context: &DriverContext) -> Option<CallOutcome> {
-        if self.quorum_lacks_space(context) {
+        if self.quorum_lacks_space(context) || self.voter_lacks_memory(context) {
             Some(CallOutcome::NoSpace)
         } else {
             (!self.has_space(context)).then(|| self.transfer_for_space(context))
         }
+    }
+
+    /// See [`Memory::admits`](crate::storage::memory::Memory::admits).
+    fn voter_lacks_memory(&self, context: &DriverContext) -> bool {
+        let membership = &self.core.effective_membership().membership;
+        let mut full = self
+            .peers
+            .iter()
+            .map(|peer| &peer.replica_id)
+            .filter(|id| context.links.health(id.node).lacks_memory);
+        context.links.own_memory_is_full || full.any(|id| membership.is_voter(id))
+    }
+
+    /// The size of a state in memory.
+    pub(crate) fn state_size(&self, setup: &Setup) -> StateSize {
+        match self.machine.application().memory_bytes() {
+            Some(bytes) if !self.is_loading() => StateSize::Reported(bytes),
+            Some(_) => StateSize::Reported(self.snapshots.bytes),
+            None => StateSize::Stored { snapshot: self.snapshots.bytes, log: setup.log.bytes_of(self.key()) },
+        }
+    }
+
+    /// `None` while the state cannot be measured.
+    pub(crate) fn stored(&self, setup: &Setup) -> Option<StoredReplica> {
+        if self.is_loading() || self.busy_since.is_some() {
+            return None;
+        }
+        let bytes = self.snapshot_bytes().saturating_add(setup.log.bytes_of(self.key()));
+        Some(StoredReplica { key: self.key(), applied_end: self.applied_end(), bytes })
     }
 
     /// A node whose lack of space harms this group.

@@ -10,9 +10,11 @@ use super::GroupReplica;
 use super::calls::WAITING_MAX;
 use crate::api::member::NodeId;
 use crate::fleet::context::DriverContext;
+use crate::fleet::entry::Key;
 use crate::fleet::types::{FleetStatus, GroupStatus, HealthProblem};
-use crate::leadership::LagPosition;
 use crate::leadership::eligibility::STALL_TIMEOUTS;
+use crate::leadership::{CatchUpSample, LagPosition};
+use crate::state::cluster_version::ClusterVersion;
 
 impl GroupReplica {
     /// Adds this replica to the counts, and returns what is wrong with it.
@@ -89,9 +91,27 @@ impl GroupReplica {
             Some(HealthProblem::ApplyLags { entries })
         } else if self.next_wake.is_some_and(|timer| timer.is_overdue(context.inner.time.estimate())) {
             Some(HealthProblem::TimersOverdue)
+        } else if let Some(node) = self.members_away(context).next() {
+            Some(HealthProblem::MemberAway { node })
         } else {
-            self.members_away(context).next().map(|node| HealthProblem::MemberAway { node })
+            let timeout = self.core.options().election_timeout_max;
+            let mut members = self.catch_up_samples(now).map(|(member, _)| member);
+            let (_, node) = members.find(|member| context.catch_up.falls_behind(member, timeout))?;
+            // A node of 0.1.4 could not read a survey with this problem.
+            (context.inner.local.state().version.get() >= ClusterVersion::V5)
+                .then_some(HealthProblem::FallsBehind { node })
         }
+    }
+
+    /// On a leader: the followers that respond, and lack entries.
+    pub(crate) fn catch_up_samples(&self, now: Time) -> impl Iterator<Item = ((Key, NodeId), CatchUpSample)> {
+        let last_index = self.core.log().last().map(|id| id.index);
+        let peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
+        peers.filter_map(move |(id, progress)| {
+            let matched = progress.matched().map(|id| id.index);
+            let lags = matched < last_index && self.is_recent(now, progress.acked_time());
+            lags.then_some(((self.key(), id.node), CatchUpSample { last_index, matched }))
+        })
     }
 
     fn is_under_replicated(&self, context: &DriverContext) -> bool {

@@ -36,6 +36,8 @@ pub(crate) enum HealthCondition {
     CannotWin,
     /// Committed entries wait, and its state applies none.
     ApplyStalls,
+    /// Its states must not grow. That holds under any leader, so this one condition is no reason to transfer leadership.
+    MemoryFull,
     /// A reason of a later version.
     #[serde(other)]
     Other,
@@ -85,6 +87,7 @@ impl HealthConditions {
             | HealthCondition::BrokenLink
             | HealthCondition::CannotWin
             | HealthCondition::Other => HealthGrade::Impaired,
+            HealthCondition::MemoryFull => HealthGrade::Healthy,
         };
         self.0.iter().map(grade).min().unwrap_or(HealthGrade::Healthy)
     }
@@ -122,6 +125,7 @@ impl fmt::Display for HealthConditions {
             HealthCondition::StateHalted => "it applies no commands",
             HealthCondition::ApplyStalls => "its state stands still",
             HealthCondition::DiskFull => "its disk is full",
+            HealthCondition::MemoryFull => "its memory is full",
             HealthCondition::Diverged => "its state differs from that of the majority",
             HealthCondition::ReplayMismatch => "its state differs from its own past",
             HealthCondition::UnsupportedRelease => "it runs a release that is no longer supported",

@@ -139,7 +139,7 @@ impl<H: Send + 'static> Embedded<H> {
             return Err(Failure::new(Exit::Usage, "config", error));
         }
         let state = place(application, options.state, settings.state)?;
-        follow_memory_limit();
+        follow_memory_limit(&settings);
         let thread = (!application.has_groups()).then(ProtocolThread::start).transpose()?.map(Arc::new);
         let client_addr = client_addr(&settings, address) + prefix;
         let starting = start(builder(&settings, &client_addr, None, thread.is_some()));

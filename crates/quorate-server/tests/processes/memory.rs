@@ -1,0 +1,45 @@
+//! A state that fills its share of the memory. The kernel's peak for each process must stay below the limit.
+
+use bytes::Bytes;
+use quorate_node::AlarmKind;
+
+use crate::cluster::{Cluster, PROGRAM, Server, until};
+
+async fn is_full(server: &Server) -> bool {
+    server.status().await.node.alarms.iter().any(|alarm| alarm.kind == AlarmKind::NoMemory)
+}
+
+#[tokio::test]
+async fn a_full_state_is_refused_more_and_fits_through_a_restart_and_a_snapshot() {
+    let mut cluster =
+        Cluster::with(3, PROGRAM.into(), &["--memory-mib", "256", "--snapshot-keep", "0"]).await;
+    let value = Bytes::from(vec![b'v'; 1 << 20]);
+    let leader = cluster.leader().await;
+    let mut keys = 0..200;
+    while !is_full(cluster.server(leader)).await {
+        // A busy machine may let a write time out.
+        let _ = cluster.client.put(&format!("k{}", keys.next().unwrap()), value.clone()).await;
+    }
+    let refusal = cluster.server(leader).briefly(&["put", "more", "v"]).await;
+    assert!(!refusal.status.success() && cluster.get("more").await.is_none());
+
+    let returning = leader % 3 + 1;
+    cluster.server(returning).caught_up().await;
+    cluster.server(returning).terminate().await;
+    cluster.server(leader).ok(&["delete", "k1"]).await;
+    for server in cluster.servers.iter().filter(|server| server.id != returning) {
+        server.caught_up().await;
+        server.ok(&["snapshot"]).await;
+    }
+    cluster.server(returning).start();
+    cluster.server(returning).caught_up().await;
+    let backup = cluster.server(leader).data.with_extension("backup");
+    cluster.server(leader).ok(&["backup", "--to", backup.to_str().unwrap()]).await;
+
+    for server in &cluster.servers {
+        until("free memory", async || !is_full(server).await).await;
+        println!("node {} peaked at {} MiB", server.id, server.peak_mib());
+        assert!(server.peak_mib() < 256);
+    }
+    cluster.put("more", "v").await;
+}
