@@ -15,7 +15,7 @@ use tracing::{Instrument, debug_span};
 
 use crate::engine::clock::random;
 use crate::engine::heartbeat;
-use crate::engine::network::{guard_call, new_client};
+use crate::engine::network::{guard_call, new_client, wait_for_factory};
 use crate::engine::peer::PeerHandle;
 use crate::engine::peer_health::CallKind;
 use crate::engine::state::Engine;
@@ -53,7 +53,7 @@ where
             peer.call_failed(CallKind::Vote, &"no response in time");
         }
         let span = debug_span!("request", term = %engine.term());
-        calls.push_back(Box::pin(call(&engine, &peer, client, ask).instrument(span)));
+        calls.push_back(Box::pin(use_client(&engine, &peer, client, ask).instrument(span)));
     }
     // The other voters should still learn of a leadership transfer after this node has stepped down.
     let _ = Box::pin(C::timeout(Duration::from_millis(engine.config.election_timeout_min), join_all(calls)))
@@ -95,10 +95,43 @@ fn timeout_of<C: RaftTypeConfig>(engine: &Engine<C>, ask: &Ask<C::LeaderId>) -> 
     }
 }
 
-async fn call<C, N>(engine: &Engine<C>, peer: &PeerHandle<C>, mut client: N, ask: Ask<C::LeaderId>)
+/// Sends a request. If the peer grants it, the client stands in for the next ones of the election.
+///
+/// The factory creates one client at a time, and may be slow for the leader that has just failed. The vote request would then come too
+/// late after the pre-vote, or the first heartbeat after the vote, and each later election would end in the same way.
+async fn use_client<C, N>(engine: &Engine<C>, peer: &PeerHandle<C>, mut client: N, mut ask: Ask<C::LeaderId>)
 where
     C: RaftTypeConfig,
     N: NetVote<C> + NetTransferLeader<C> + NetStreamAppend<C>,
+{
+    while call(engine, peer, &mut client, ask.clone()).await {
+        if let Ask::Vote(request) = ask {
+            return heartbeat::stand_in(engine, peer, client, &request.vote.leader_id).await;
+        }
+        let Some(next) = delayed_request(engine, peer).await else { return };
+        ask = next;
+    }
+}
+
+/// Takes a request for which [`next_request`] has no client yet, if there is one within an election timeout.
+async fn delayed_request<C: RaftTypeConfig>(
+    engine: &Engine<C>,
+    peer: &PeerHandle<C>,
+) -> Option<Ask<C::LeaderId>> {
+    let end = engine.now() + Duration::from_millis(engine.config.election_timeout_min);
+    while engine.now() < end && wait_for_factory(engine, peer).await {
+        if let Some(ask) = engine.step(|state, _| state.replica.next_ask(&peer.id)) {
+            return Some(ask);
+        }
+    }
+    None
+}
+
+/// Returns whether the peer has granted a vote or a pre-vote.
+async fn call<C, N>(engine: &Engine<C>, peer: &PeerHandle<C>, client: &mut N, ask: Ask<C::LeaderId>) -> bool
+where
+    C: RaftTypeConfig,
+    N: NetVote<C> + NetTransferLeader<C>,
 {
     let option = RPCOption::new(timeout_of(engine, &ask));
     let (request, pre) = match ask {
@@ -118,7 +151,7 @@ where
                 Ok(Err(error)) => tracing::debug!(%error, "failed to send a leadership transfer"),
                 _ => {}
             }
-            return;
+            return false;
         }
     };
 
@@ -128,7 +161,10 @@ where
         async { if pre { client.pre_vote(rpc, option).await } else { client.vote(rpc, option).await } };
     let reply = match guard_call(peer, call).await.unwrap_or_else(|panicked| Err(panicked.error())) {
         Ok(response) => reply_of(response),
-        Err(error) => return peer.call_failed(CallKind::Vote, &error),
+        Err(error) => {
+            peer.call_failed(CallKind::Vote, &error);
+            return false;
+        }
     };
     // By default, a network grants pre-votes without a call.
     if !pre {
@@ -159,9 +195,7 @@ where
             state.replica.vote_answer(now, &peer.id, &request.vote, &reply);
         }
     });
-    if reply.granted && !pre {
-        heartbeat::bridge(engine, peer, client, &request.vote.leader_id).await;
-    }
+    reply.granted
 }
 
 /// What a refusal shows of its reason. The voter logs the exact one.

@@ -20,7 +20,7 @@ use quorate_rt::nonpoison::Mutex;
 use tracing::{Instrument, debug_span};
 
 use crate::engine::append::reply_of;
-use crate::engine::network::{Panicked, guard, guard_call, new_client, outgoing};
+use crate::engine::network::{Panicked, guard, guard_call, new_client, outgoing, wait_for_factory};
 use crate::engine::peer::{Outlet, PeerHandle};
 use crate::engine::peer_health::CallKind;
 use crate::engine::state::{Engine, EngineState};
@@ -103,20 +103,16 @@ where
 }
 
 /// Sends heartbeats with the client through which the peer has voted for `candidate`, until [`run`] has a client of its own.
-///
-/// The factory creates one client at a time, and may be slow for the leader that has just failed. Without these heartbeats, the voters
-/// would time out while the new leader waits for its clients, and each later election would end in the same way.
-pub(crate) async fn bridge<C: RaftTypeConfig>(
+pub(crate) async fn stand_in<C: RaftTypeConfig>(
     engine: &Engine<C>,
     peer: &PeerHandle<C>,
     mut client: impl NetStreamAppend<C>,
     candidate: &C::LeaderId,
 ) {
     let timeout = timeout_max(engine);
-    loop {
-        C::sleep(engine.config.heartbeat_interval() / 4).await;
+    while wait_for_factory(engine, peer).await {
         let is_current = engine.look(|state| state.replica.vote().leader_id == *candidate);
-        if !is_current || peer.is_closed() || peer.has_heartbeat_client.load(Ordering::Relaxed) {
+        if !is_current || peer.has_heartbeat_client.load(Ordering::Relaxed) {
             return;
         }
         let Some(heartbeat) = engine.step(|state, now| state.replica.next_heartbeat(now, &peer.id)) else {

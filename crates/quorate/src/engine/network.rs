@@ -17,8 +17,8 @@ use crate::engine::sync::yield_now;
 use crate::errors::{Fatal, Unreachable};
 use crate::network::RaftNetworkFactory;
 use crate::runtime::Mutex;
-use crate::type_config::RaftTypeConfig;
 use crate::type_config::alias::MutexOf;
+use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 
 /// A call has panicked. Its client may be in any state, and gets no further request.
 pub(crate) struct Panicked;
@@ -49,6 +49,18 @@ pub(crate) async fn new_client<C: RaftTypeConfig, NF: RaftNetworkFactory<C>>(
     // block the thread.
     yield_now().await;
     client
+}
+
+/// Gives the factory a moment, before the client of a vote request stands in. Returns `false` as soon as the peer is closed.
+///
+/// Only for the task of the vote requests, which the closing wakes.
+pub(crate) async fn wait_for_factory<C: RaftTypeConfig>(engine: &Engine<C>, peer: &PeerHandle<C>) -> bool {
+    let mut moment = pin!(C::sleep(engine.config.heartbeat_interval() / 4));
+    std::future::poll_fn(|cx| match peer.is_closed() {
+        true => Poll::Ready(false),
+        false => moment.as_mut().poll(cx).map(|()| true),
+    })
+    .await
 }
 
 /// Runs a function or a poll of the network.

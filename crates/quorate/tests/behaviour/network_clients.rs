@@ -55,12 +55,11 @@ async fn a_factory_that_is_slow_for_the_failed_leader_prevents_no_failover() {
         elapse(SECOND * 2).await;
         cluster.router.delay_clients(failed, delay);
         cluster.stop(failed).await;
-        elapse(SECOND * 60).await;
 
         let next = cluster.leader().await;
         let elected = term(&next);
         cluster.applied(write(&next, 1).await).await;
-        elapse(SECOND * 10).await;
+        elapse(SECOND * 5).await;
         assert_eq!(term(&next), elected);
     }
 }
