@@ -53,11 +53,8 @@ impl<'a> Compactor<'a> {
             // A running snapshot may free space, so the check does not count then, unless a state on disk found no space for its changes.
             self.failed_checks = self.failed_checks.saturating_add(1);
         }
-        let needs_size = space.memory.main_state().is_some_and(|size| space.memory.is_snapshot_due(size, 1));
-        let has_grown = match self.snapshots.is_postponed() {
-            true => usage.is_snapshot_urgent(),
-            false => usage.is_snapshot_due() || needs_size,
-        };
+        let has_grown =
+            if self.snapshots.is_postponed() { usage.is_snapshot_urgent() } else { usage.is_snapshot_due() };
         let is_due = has_grown || (!has_free_space && usage.grown > 0);
         let must_retry = usage.is_on_disk && self.snapshots.failure().is_some();
         if !is_building && ((is_due && now >= self.next) || must_retry) {

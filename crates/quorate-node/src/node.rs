@@ -742,8 +742,9 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`MembershipError::UnknownNode`], [`NotVoter`](MembershipError::NotVoter),
     /// [`Invalid`](MembershipError::Invalid) if the voter cannot lead, for example because its disk hangs, and
-    /// [`NotTakenOver`](MembershipError::NotTakenOver) if the voter did not take over in time, or another one did. The transfer begins
-    /// only when the voter responds, so one that is down interrupts no writes.
+    /// [`NotTakenOver`](MembershipError::NotTakenOver) if the voter did not respond, or another one took over. The transfer begins
+    /// only when the voter responds, so one that is down interrupts no writes. If it has begun and no new leader is known in time, the
+    /// [outcome is unknown](MembershipError::OutcomeUnknown).
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), MembershipError> {
         self.inner.transfer_leader(to, self.request_timeout()).await
     }

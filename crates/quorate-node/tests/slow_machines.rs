@@ -41,6 +41,10 @@ impl StateMachine for Jobs {
         }
     }
 
+    fn memory_bytes(&self) -> Option<u64> {
+        Some(self.0.iter().map(|text| text.len() as u64).sum())
+    }
+
     fn frees_space(job: &Job) -> bool {
         matches!(job, Job::Clear)
     }
@@ -315,13 +319,12 @@ fn one_voter_without_memory_stops_the_growth_until_a_deletion() {
         });
         let accepted =
             |job| cluster.offer(2, &job, 100, SECOND / 8, 1).into_iter().filter(|is_ok| *is_ok).count();
-        assert_eq!(accepted(Job::Pass("x".repeat(10_000))), 100, "the log is no data");
         let stored = accepted(Job::Store("x".repeat(10_000)));
-        assert!((15..60).contains(&stored), "{stored}");
+        assert!((63..72).contains(&stored), "{stored}");
         assert!(cluster.alarms(small).contains(&AlarmKind::NoMemory));
 
         assert!(cluster.writes(2, Job::Clear));
-        cluster.pass(40);
+        cluster.pass(3);
         assert!(cluster.writes(2, Job::Store(String::new())));
         assert_eq!(cluster.alarms(small), []);
     }
@@ -360,4 +363,17 @@ fn a_follower_whose_link_is_slower_than_the_writes_raises_an_alarm() {
         cluster.pass(30);
         assert_eq!(cluster.alarms(leader), [], "{kind:?}");
     }
+}
+
+#[test]
+fn a_transfer_on_slow_disks_is_not_reported_as_refused() {
+    let cluster = Cluster::new(Kind::Node, 1);
+    (1..=3).for_each(|id| cluster.machine(id).set_sync_time("/", SECOND * 2));
+    let result = cluster.run(1, async |handle| {
+        let Handle::Node(node) = handle else { unreachable!() };
+        node.transfer_leader(2).await
+    });
+    assert!(matches!(result, Ok(()) | Err(quorate_node::MembershipError::OutcomeUnknown(_))), "{result:?}");
+    cluster.assert_writes_within(2, 30);
+    assert_eq!(cluster.leader(2).0, 2);
 }

@@ -151,6 +151,8 @@ impl Process {
         let (hangup, hangups) = mpsc::unbounded_channel();
         let print = Box::new(move |_, bytes: &[u8]| {
             let _open = &hangup;
+            // So that a failed test shows why a node has ended.
+            print!("{}", String::from_utf8_lossy(bytes));
             print.send_modify(|text| text.push_str(&String::from_utf8_lossy(bytes)));
         });
         let arguments = line.split(' ').map(str::to_owned).collect();

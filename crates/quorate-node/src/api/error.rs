@@ -570,7 +570,7 @@ pub enum MembershipError {
         /// The id.
         id: NodeId,
     },
-    /// The voter did not respond, or did not take over leadership in time. If it failed during the transfer, a third voter may lead.
+    /// The voter did not respond, or did not take over leadership. If it failed during the transfer, a third voter may lead.
     #[error("refused: node {id} did not take over within {} ms; check that it runs and can be reached by the leader", waited.as_millis())]
     NotTakenOver {
         /// The voter.

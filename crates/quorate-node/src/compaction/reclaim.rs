@@ -29,20 +29,14 @@ pub(crate) async fn keep_reclaiming(local: &LocalMember, space: &Space, snapshot
         let usage = space.usage();
         let stored = usage.data().max(snapshots.older_bytes());
         let has_become_quiet = local.state().applied() == applied && checked != applied;
-        let is_due = match space.memory.is_full() {
-            true => checked != applied,
-            false => has_become_quiet && stored >= DATA_BYTES_MIN,
-        };
-        if !is_due || snapshots.is_postponed() {
+        if !has_become_quiet || stored < DATA_BYTES_MIN || snapshots.is_postponed() {
             continue;
         }
         checked = applied;
 
-        // A snapshot on disk writes only what has changed.
+        // A snapshot on disk writes only what has changed. One in memory writes the whole state, so it must at least halve the data.
         let began = Instant::now();
-        if !usage.is_on_disk
-            && !measure(local).await.is_some_and(|bytes| is_worth_a_snapshot(space, bytes, stored))
-        {
+        if !usage.is_on_disk && measure(local).await.is_none_or(|bytes| bytes > stored / 2) {
             sleep(began.elapsed().saturating_mul(PAUSE_FACTOR)).await;
             continue;
         }
@@ -54,12 +48,6 @@ pub(crate) async fn keep_reclaiming(local: &LocalMember, space: &Space, snapshot
             sleep(quiet_time).await;
         }
     }
-}
-
-/// Whether a snapshot of this size should replace the `stored` bytes. It writes the whole state, so it must at least halve them, unless
-/// the old size may be why the memory counts as full.
-pub(crate) fn is_worth_a_snapshot(space: &Space, bytes: u64, stored: u64) -> bool {
-    bytes < stored - stored / if space.memory.is_full() { 16 } else { 2 }
 }
 
 /// The size that a snapshot would have, in bytes.

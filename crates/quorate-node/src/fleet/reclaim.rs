@@ -1,7 +1,6 @@
 //! Returns the disk space of deleted data once the writes to a group have ended, by the rules of the [main group](crate::compaction::reclaim).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use quorate_host::Host;
 use tokio::sync::{mpsc, oneshot};
@@ -10,8 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::driver::DriverRequest;
 use super::entry::Key;
 use super::snapshot_files;
-use crate::compaction::reclaim::{DATA_BYTES_MIN, PAUSE_FACTOR, QUIET_TIME, is_worth_a_snapshot};
-use crate::storage::space::Space;
+use crate::compaction::reclaim::{DATA_BYTES_MIN, PAUSE_FACTOR, QUIET_TIME};
 
 /// Stored bytes below which a replica is not worth the syncs of a snapshot.
 const REPLICA_BYTES_MIN: u64 = 16 * 1024;
@@ -25,7 +23,7 @@ pub(crate) struct StoredReplica {
 }
 
 /// Background task. Returns when the driver has ended.
-pub(crate) async fn keep_reclaiming(driver: mpsc::Sender<DriverRequest>, space: Arc<Space>) -> Option<()> {
+pub(crate) async fn keep_reclaiming(driver: mpsc::Sender<DriverRequest>) -> Option<()> {
     // Both hold keys with the ends of their applied entries.
     let mut before = BTreeSet::new();
     let mut checked = BTreeSet::new();
@@ -40,15 +38,12 @@ pub(crate) async fn keep_reclaiming(driver: mpsc::Sender<DriverRequest>, space: 
 
         for replica in &replicas {
             let position = (replica.key, replica.applied_end);
-            let is_due = space.memory.is_full() || is_large && before.contains(&position);
+            let is_due = is_large && before.contains(&position);
             if !is_due || !checked.insert(position) {
                 continue;
             }
             let began = Instant::now();
-            if measure(&driver, replica.key)
-                .await
-                .is_some_and(|bytes| is_worth_a_snapshot(&space, bytes, replica.bytes))
-            {
+            if measure(&driver, replica.key).await.is_some_and(|bytes| bytes <= replica.bytes / 2) {
                 driver.send(DriverRequest::Compact(replica.key)).await.ok()?;
             } else {
                 sleep(began.elapsed().saturating_mul(PAUSE_FACTOR)).await;

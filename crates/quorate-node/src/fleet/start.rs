@@ -116,7 +116,7 @@ pub(crate) async fn start(
     let ((requests, received), (is_down, down)) = (mpsc::channel(DRIVER_REQUESTS_MAX), watch::channel(false));
     let preparer = Arc::new(CommandPreparer::new(inner.clone()));
     let lifecycle = inner.local.lifecycle().clone();
-    let reclaiming = super::reclaim::keep_reclaiming(requests.clone(), inner.space.clone());
+    let reclaiming = super::reclaim::keep_reclaiming(requests.clone());
     lifecycle.spawn(async { _ = reclaiming.await });
     let driver =
         TokioRuntime::spawn(FleetDriver::new(setup.clone(), inner, catalog.clone(), opened, received).run());

@@ -13,7 +13,7 @@ use quorate::async_runtime::WatchReceiver as _;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::error::{MembershipError, StopReason};
+use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::backoff::Backoff;
 use crate::cluster::local_member::LocalMember;
@@ -112,11 +112,11 @@ impl LeadershipTransfer {
         if !metrics.membership_config.voter_ids().any(|voter| voter == to) {
             return Ok(Err(MembershipError::NotVoter { id: to }));
         }
-        let (began, within) =
-            (Instant::now(), within.min(self.local.timeouts().election_max.saturating_mul(4)));
+        let began = Instant::now();
+        let health_wait = (within / 2).min(self.local.timeouts().election_max.saturating_mul(2));
         // Do not begin a transfer that must fail: writes pause, and the other voters end their promise and elect one of themselves.
-        let Ok(conditions) = timeout(within / 2, self.wait_for_health(to, member, within)).await else {
-            return Ok(Err(MembershipError::NotTakenOver { id: to, waited: within / 2 }));
+        let Ok(conditions) = timeout(health_wait, self.wait_for_health(to, member, within)).await else {
+            return Ok(Err(MembershipError::NotTakenOver { id: to, waited: health_wait }));
         };
         if conditions.grade() == HealthGrade::Unable {
             let cause = format!("node {to} cannot lead: {conditions}; name another voter");
@@ -128,8 +128,11 @@ impl LeadershipTransfer {
         if let Err(error) = self.local.raft().trigger().transfer_leader(to).await {
             return Ok(Err(MembershipError::Stopped(StopReason::Fatal { cause: error.to_string() })));
         }
-        let replaced = self.leadership.until(|leader| !leader.here && leader.term >= metrics.current_term);
-        let _ = timeout(within.saturating_sub(began.elapsed()), replaced).await;
+        let replaced = self.leadership.until(|leader| leader.term > metrics.current_term);
+        if timeout(within.saturating_sub(began.elapsed()), replaced).await.is_err() {
+            // On slow disks, the voter may win long after the library has abandoned the transfer.
+            return Ok(Err(OutcomeUnknown::Timeout { waited: within }.into()));
+        }
         let is_taken = self.leadership.watch().borrow().as_ref().is_some_and(|leader| leader.id == to);
         Ok(is_taken.then_some(()).ok_or(MembershipError::NotTakenOver { id: to, waited: began.elapsed() }))
     }

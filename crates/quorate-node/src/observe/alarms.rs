@@ -42,9 +42,8 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     if group.space.is_full() {
         raise(AlarmKind::NoSpace, "the disk is full: make space on it, or delete data".to_owned());
     }
-    if group.space.memory.is_full() {
-        let text = "the memory is full, so commands that add data are refused: delete data, add memory, or keep the state on disk";
-        raise(AlarmKind::NoMemory, text.to_owned());
+    if let Some(shortage) = group.space.memory.shortage() {
+        raise(AlarmKind::NoMemory, format!("commands that add data are refused: {shortage}"));
     }
     if group.log_repair.is_running() {
         let text = match group.local.is_log_only() {

@@ -271,8 +271,8 @@ pub trait StateMachine: Snapshot {
 
     /// The memory that the state occupies, in bytes, for [`Builder::memory_bytes_max`](crate::Builder::memory_bytes_max).
     ///
-    /// The node asks after each command, so keep a running total. By default, it assumes four times the newest snapshot plus the log
-    /// since then, and at most the memory of the process. It then notices deletions only with the next snapshot.
+    /// The node asks after each command, so keep a running total. Implement [`frees_space`](Self::frees_space) too, or a full state
+    /// refuses its own deletions. By default, the size is unknown: an alarm warns of a large process, but no command is refused.
     fn memory_bytes(&self) -> Option<u64> {
         None
     }

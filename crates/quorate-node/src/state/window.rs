@@ -55,9 +55,9 @@ pub(crate) struct ApplyWindow {
 struct WindowUsage {
     used: BatchSize,
     bytes_max: usize,
-    /// How long the last batch was in the window, and the commands up to its end when it entered.
+    /// How long the last batch was in the window, and the content up to its end when it entered.
     last_delay: Duration,
-    last_queued: usize,
+    last_queued: BatchSize,
 }
 
 /// The share of some commands in the window. It is freed when this is dropped.
@@ -100,18 +100,18 @@ impl ApplyWindow {
             return None;
         }
         // A short queue says little about a long one. So a batch is cut only after the last one has come close to the deadline.
-        if usage.last_queued > COMMANDS_MIN && usage.last_delay > within / 2 {
+        if usage.last_queued.commands > COMMANDS_MIN && usage.last_delay > within / 2 {
             size.commands = size.commands.min(free);
         }
         Some(self.slot(&mut usage, size))
     }
 
     /// Whether one more command should enter, for a caller that keeps no queue. Its own bytes do not count, because small commands
-    /// would otherwise keep a large one out forever.
+    /// would otherwise keep a large one out forever. Refused callers try again in no order, so only their deadlines limit the bytes.
     pub(crate) fn has_room(&self, bytes: usize, within: Duration) -> bool {
         let usage = self.usage.lock();
         usage.used.commands < usage.commands_max(within)
-            && (bytes <= SMALL_BYTES_MAX || usage.used.bytes < usage.bytes_max)
+            && (bytes <= SMALL_BYTES_MAX || usage.used.bytes < usage.bytes_within(within / 3))
     }
 
     /// Adds one command, whether it has room or not.
@@ -133,14 +133,21 @@ impl ApplyWindow {
 }
 
 impl WindowUsage {
+    /// The bytes that can be applied in this time, at the rate that the last batch has observed.
+    fn bytes_within(&self, time: Duration) -> usize {
+        // The window at most doubles, because a short queue says little about a long one.
+        let factor = time.div_duration_f64(self.last_delay).min(2.0);
+        ((self.last_queued.bytes as f64 * factor) as usize).max(BYTES_MIN)
+    }
+
     /// The commands that can be applied in time, at the rate that the last batch has observed.
     fn commands_max(&self, within: Duration) -> usize {
         // The delay of a few commands is that of a sync or a round trip, and shows no rate.
-        if self.last_queued <= COMMANDS_MIN && self.last_delay <= within / 2 {
+        if self.last_queued.commands <= COMMANDS_MIN && self.last_delay <= within / 2 {
             return usize::MAX;
         }
         let factor = within.div_duration_f64(self.last_delay) * DEADLINE_SHARE;
-        ((self.last_queued.max(COMMANDS_MIN) as f64 * factor) as usize).max(COMMANDS_MIN)
+        ((self.last_queued.commands.max(COMMANDS_MIN) as f64 * factor) as usize).max(COMMANDS_MIN)
     }
 }
 
@@ -155,13 +162,11 @@ impl WindowSlot {
 impl Drop for WindowSlot {
     fn drop(&mut self) {
         let delay = self.since.elapsed();
-        // The window at most doubles, because a short queue says little about a long one.
-        let factor = self.window.delay_max.div_duration_f64(delay).min(2.0);
         let mut usage = self.window.usage.lock();
         usage.used.commands -= self.size.commands;
         usage.used.bytes -= self.size.bytes;
-        usage.bytes_max = ((self.queued.bytes as f64 * factor) as usize).max(BYTES_MIN);
-        (usage.last_delay, usage.last_queued) = (delay, self.queued.commands);
+        (usage.last_delay, usage.last_queued) = (delay, self.queued);
+        usage.bytes_max = usage.bytes_within(self.window.delay_max);
         drop(usage);
         self.window.freed.notify_one();
     }

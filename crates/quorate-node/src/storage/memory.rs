@@ -2,7 +2,8 @@
 //!
 //! All members hold the same state. Without a limit, the kernel would kill them together, and none could start again to delete data.
 //!
-//! The size of the states decides, and not that of the process. An allocator keeps freed memory, so no deletion would end the refusals.
+//! Only states that [report their size](crate::StateMachine::memory_bytes) count. An estimate from snapshots can be wrong tenfold, and the
+//! size of the process does not fall with deletions, so refusals by either might never end.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,28 +13,12 @@ use quorate_host::fs;
 
 use crate::api::alarm::LimitUsage;
 use crate::state::application::UntypedStateMachine;
-use crate::state::snapshots::NodeSnapshots;
 
 /// Share of the memory for the states and their second copies, in percent. The rest is for buffers, and for the allocator's waste.
 const STATES_PERCENT: u64 = 60;
 
-/// Share of the memory above which a process is full although its states seem to fit, in percent. Their size may be underestimated.
+/// Share of the memory for the whole process and these copies, in percent. This limit comes first if the waste is large.
 const PROCESS_PERCENT: u64 = 90;
-
-/// Share of the memory below which the states are not what fills a process, in percent. Refusing commands would not help then.
-const NEGLIGIBLE_PERCENT: u64 = 10;
-
-/// The memory of a state that does not report its size, as a multiple of its snapshot.
-const SNAPSHOT_FACTOR: u64 = 4;
-
-/// The size of one state in memory, in bytes.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum StateSize {
-    /// By [`StateMachine::memory_bytes`](crate::StateMachine::memory_bytes).
-    Reported(u64),
-    /// The newest snapshot, and the log that may have added data since.
-    Stored { snapshot: u64, log: u64 },
-}
 
 /// The memory of all states of a node, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
@@ -41,16 +26,10 @@ struct StatesUsage {
     total: u64,
     /// The states that may exist twice at one time. A state does while a snapshot is installed, and may while one is written.
     copies: u64,
-    is_estimate: bool,
 }
 
 enum States {
-    /// The state is on disk, or the node is log-only.
-    NotInMemory,
-    Main {
-        application: Arc<dyn UntypedStateMachine>,
-        snapshots: Arc<NodeSnapshots>,
-    },
+    Main(Arc<dyn UntypedStateMachine>),
     /// The driver of the fleet records these.
     Groups(Mutex<StatesUsage>),
 }
@@ -66,30 +45,9 @@ pub(crate) struct Memory {
     is_voter_full: AtomicBool,
 }
 
-impl StateSize {
-    fn is_estimate(self) -> bool {
-        matches!(self, Self::Stored { .. })
-    }
-
-    fn bytes(self) -> u64 {
-        match self {
-            Self::Reported(bytes) => bytes,
-            Self::Stored { snapshot, log } => snapshot.saturating_mul(SNAPSHOT_FACTOR).saturating_add(log),
-        }
-    }
-}
-
 impl Memory {
-    pub(crate) fn of_main_group(
-        limit: Option<u64>,
-        application: Arc<dyn UntypedStateMachine>,
-        snapshots: Arc<NodeSnapshots>,
-    ) -> Self {
-        let is_in_memory = application.holds_state() && !snapshots.is_on_disk();
-        Self::new(
-            limit,
-            if is_in_memory { States::Main { application, snapshots } } else { States::NotInMemory },
-        )
+    pub(crate) fn of_main_group(limit: Option<u64>, application: Arc<dyn UntypedStateMachine>) -> Self {
+        Self::new(limit, States::Main(application))
     }
 
     pub(crate) fn of_fleet(limit: Option<u64>) -> Self {
@@ -111,28 +69,41 @@ impl Memory {
     }
 
     /// Records the replicas of a fleet, of which up to `copies_max` exist twice at one time.
-    pub(crate) fn record_groups(&self, sizes: &[StateSize], copies_max: usize) {
+    pub(crate) fn record_groups(&self, mut sizes: Vec<u64>, copies_max: usize) {
         let States::Groups(usage) = &self.states else { return };
         let sum = |sizes: &[u64]| sizes.iter().copied().fold(0, u64::saturating_add);
-        let is_estimate = sizes.iter().any(|size| size.is_estimate());
-        let mut sizes: Vec<_> = sizes.iter().map(|size| size.bytes()).collect();
         let total = sum(&sizes);
         if sizes.len() > copies_max {
             sizes.select_nth_unstable_by(copies_max, |one, other| other.cmp(one));
             sizes.truncate(copies_max);
         }
-        *usage.lock() = StatesUsage { total, copies: sum(&sizes), is_estimate };
+        *usage.lock() = StatesUsage { total, copies: sum(&sizes) };
     }
 
     pub(crate) fn set_voter_full(&self, is_full: bool) {
         self.is_voter_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Whether the states of this node must not grow.
+    /// Why the states of this node must not grow, and the remedy.
+    pub(crate) fn shortage(&self) -> Option<&'static str> {
+        let percent = self.limit? / 100;
+        let StatesUsage { total, copies } = self.usage();
+        let resident = self.resident.load(Ordering::Relaxed);
+        if total.saturating_add(copies) > percent * STATES_PERCENT {
+            Some(
+                "the state has reached its share of the memory; delete data, add memory, or keep the state on disk",
+            )
+        } else if total > 0 && resident.saturating_add(copies) > percent * PROCESS_PERCENT {
+            Some(
+                "the process has no memory left for a second copy of the state; delete data, add memory, or restart this node to compact its memory",
+            )
+        } else {
+            None
+        }
+    }
+
     pub(crate) fn is_full(&self) -> bool {
-        let needed = self.needed();
-        let is_process_full = self.resident.load(Ordering::Relaxed) > self.share(PROCESS_PERCENT);
-        needed > self.share(if is_process_full { NEGLIGIBLE_PERCENT } else { STATES_PERCENT })
+        self.shortage().is_some()
     }
 
     /// Whether the leader of the main group accepts commands that add data. A catalog always does, because it moves groups off a full node.
@@ -143,61 +114,29 @@ impl Memory {
             || !self.is_full() && !self.is_voter_full.load(Ordering::Relaxed)
     }
 
-    /// The size of the main group's state, if it is in memory.
-    pub(crate) fn main_state(&self) -> Option<StateSize> {
-        let States::Main { application, snapshots } = &self.states else { return None };
-        Some(match application.memory_bytes() {
-            Some(bytes) => StateSize::Reported(bytes),
-            None => StateSize::Stored { snapshot: snapshots.state_bytes(), log: snapshots.grown() },
-        })
-    }
-
-    /// Whether one of this number of states needs a snapshot, so that its log does not count as data. It may only have overwritten some.
-    pub(crate) fn is_snapshot_due(&self, size: StateSize, states: usize) -> bool {
-        let StateSize::Stored { snapshot, log } = size else { return false };
-        let log_max = self.share(NEGLIGIBLE_PERCENT) / 2 / states.max(1) as u64;
-        log > log_max.max(snapshot / 2) && self.needed() > self.share(STATES_PERCENT) / 2
-    }
-
     pub(crate) fn limits(&self) -> Vec<LimitUsage> {
         let Some(limit) = self.limit else { return Vec::new() };
-        let usage = |name, advice, used: u64, max: u64| LimitUsage {
+        let StatesUsage { total, copies } = self.usage();
+        let with_copies = |name, used: u64, percent: u64| LimitUsage {
             name,
-            advice,
-            used: used.try_into().unwrap_or(usize::MAX),
-            max: max.try_into().unwrap_or(usize::MAX),
+            advice: "delete data, add memory, or keep the state on disk",
+            used: used.saturating_add(copies).try_into().unwrap_or(usize::MAX),
+            max: (limit / 100 * percent).try_into().unwrap_or(usize::MAX),
         };
-        let advice = "commands that add data are refused at the limit; delete data, add memory, or keep the state on disk";
         vec![
-            usage("state_memory_bytes", advice, self.needed(), self.share(STATES_PERCENT)),
-            usage(
-                "memory_bytes",
-                "give the process more memory",
-                self.resident.load(Ordering::Relaxed),
-                limit,
-            ),
+            with_copies("state_memory_bytes", total, STATES_PERCENT),
+            with_copies("memory_bytes", self.resident.load(Ordering::Relaxed), PROCESS_PERCENT),
         ]
     }
 
-    /// The memory for the states and their second copies, in bytes.
-    fn needed(&self) -> u64 {
-        let usage = match &self.states {
+    fn usage(&self) -> StatesUsage {
+        match &self.states {
             States::Groups(usage) => *usage.lock(),
-            States::Main { .. } | States::NotInMemory => {
-                let Some(size) = self.main_state() else { return 0 };
-                StatesUsage { total: size.bytes(), copies: size.bytes(), is_estimate: size.is_estimate() }
+            States::Main(application) => {
+                let bytes = application.memory_bytes().unwrap_or(0);
+                StatesUsage { total: bytes, copies: bytes }
             }
-        };
-        // An estimate may be too high, but no state is larger than its process.
-        let total = match self.resident.load(Ordering::Relaxed) {
-            resident @ 1.. if usage.is_estimate => usage.total.min(resident),
-            _ => usage.total,
-        };
-        total.saturating_add(usage.copies.min(total))
-    }
-
-    fn share(&self, percent: u64) -> u64 {
-        self.limit.map_or(u64::MAX, |limit| limit / 100 * percent)
+        }
     }
 }
 
@@ -212,24 +151,22 @@ pub(crate) fn resident_bytes() -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn is_full(sizes: &[StateSize], resident: u64) -> bool {
+    fn is_full(sizes: &[u64], resident: u64) -> bool {
         let memory = Memory::of_fleet(Some(1000));
-        memory.record_groups(sizes, 2);
+        memory.record_groups(sizes.to_vec(), 2);
         memory.resident.store(resident, Ordering::Relaxed);
         memory.is_full()
     }
 
     #[test]
     fn only_the_largest_states_count_twice() {
-        assert!(!is_full(&[StateSize::Reported(50); 10], 0));
-        assert!(is_full(&[10, 200, 10, 100].map(StateSize::Reported), 0));
+        assert!(!is_full(&[50; 10], 0));
+        assert!(is_full(&[10, 200, 10, 100], 0));
     }
 
     #[test]
-    fn the_process_corrects_an_estimate_in_both_directions() {
-        let stored = |snapshot| [StateSize::Stored { snapshot, log: 0 }];
-        assert!(is_full(&stored(100), 400) && !is_full(&stored(100), 200));
-        assert!(is_full(&stored(50), 950) && !is_full(&stored(50), 800));
-        assert!(!is_full(&stored(5), 950), "the allocator keeps what was deleted");
+    fn a_copy_must_fit_beside_the_waste_of_the_allocator() {
+        assert!(is_full(&[200], 750) && !is_full(&[100], 750));
+        assert!(!is_full(&[], 950), "refusals would not help");
     }
 }

@@ -182,7 +182,7 @@ impl Space {
         }
         let memory = match options.has_groups {
             true => Memory::of_fleet(options.memory_bytes_max),
-            false => Memory::of_main_group(options.memory_bytes_max, application, snapshots.clone()),
+            false => Memory::of_main_group(options.memory_bytes_max, application),
         };
         let space = Self {
             memory,

@@ -36,6 +36,7 @@ async fn a_full_state_is_refused_more_and_fits_through_a_restart_and_a_snapshot(
     let backup = cluster.server(leader).data.with_extension("backup");
     cluster.server(leader).ok(&["backup", "--to", backup.to_str().unwrap()]).await;
 
+    cluster.server(leader).ok(&["delete", "--prefix", "k"]).await;
     for server in &cluster.servers {
         until("free memory", async || !is_full(server).await).await;
         println!("node {} peaked at {} MiB", server.id, server.peak_mib());

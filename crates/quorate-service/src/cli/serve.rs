@@ -44,6 +44,8 @@ const LOOKUP_PAUSE: Duration = Duration::from_secs(5);
 /// Minimum time between the beginnings of two attempts to join. An attempt at a wrong port fails at once.
 const JOIN_INTERVAL: Duration = Duration::from_secs(1);
 
+const START_REPORT_INTERVAL: Duration = Duration::from_secs(15);
+
 /// Maximum time to finish requests at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -218,6 +220,7 @@ async fn serve(
             Err(StartError::Stopped(reason)) => return Ok(Some(reason)),
             started => started?,
         },
+        never = report_long_start() => match never {},
         () = &mut end => return Ok(None),
     };
     if let Some(thread) = thread.filter(|_| application.is_short()) {
@@ -235,6 +238,15 @@ async fn serve(
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.close()).await;
     shut_down(&*hosted).await;
     outcome
+}
+
+async fn report_long_start() -> std::convert::Infallible {
+    loop {
+        tokio::time::sleep(START_REPORT_INTERVAL).await;
+        info!(
+            "still starting: the node reads its log and its state, and syncs its files; a slow disk or much data delays that"
+        );
+    }
 }
 
 /// Lets the server pass requests to a node that has started.

@@ -20,16 +20,9 @@ impl FleetDriver {
         }
         self.next_memory_count = self.context.now + IDLE_INTERVAL;
 
-        let sizes: Vec<_> = self.replicas.values().map(|replica| replica.state_size(setup)).collect();
-        memory.record_groups(&sizes, setup.limits.snapshots.saturating_mul(COPIES_PER_SNAPSHOT));
+        let sizes = self.replicas.values().filter_map(|replica| replica.memory_bytes()).collect();
+        memory.record_groups(sizes, setup.limits.snapshots.saturating_mul(COPIES_PER_SNAPSHOT));
         self.context.links.own_memory_is_full = memory.is_full();
-
-        for ((key, replica), size) in self.replicas.iter_mut().zip(&sizes) {
-            if memory.is_snapshot_due(*size, sizes.len()) {
-                replica.compact();
-                self.due.push(*key);
-            }
-        }
     }
 
     pub(super) fn stored_replicas(&self) -> Vec<StoredReplica> {

@@ -16,7 +16,6 @@ use crate::fleet::reclaim::StoredReplica;
 use crate::fleet::wire::CallOutcome;
 use crate::state::audit::Audited as _;
 use crate::state::quorums::lacks_space;
-use crate::storage::memory::StateSize;
 
 /// Election timeouts between two leadership transfers of a leader whose disk is full.
 const SPACE_TRANSFER_TIMEOUTS: u32 = 4;
@@ -42,13 +41,10 @@ impl GroupReplica {
         context.links.own_memory_is_full || full.any(|id| membership.is_voter(id))
     }
 
-    /// The size of a state in memory.
-    pub(crate) fn state_size(&self, setup: &Setup) -> StateSize {
-        match self.machine.application().memory_bytes() {
-            Some(bytes) if !self.is_loading() => StateSize::Reported(bytes),
-            Some(_) => StateSize::Reported(self.snapshots.bytes),
-            None => StateSize::Stored { snapshot: self.snapshots.bytes, log: setup.log.bytes_of(self.key()) },
-        }
+    /// The size that the state reports. Until it is loaded, that of its snapshot.
+    pub(crate) fn memory_bytes(&self) -> Option<u64> {
+        let bytes = self.machine.application().memory_bytes()?;
+        Some(if self.is_loading() { bytes.max(self.snapshots.bytes) } else { bytes })
     }
 
     /// `None` while the state cannot be measured.
