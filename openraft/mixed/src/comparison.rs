@@ -84,6 +84,8 @@ const DELIBERATE: &[(&[Version], &str)] = &[
     // The leader logs the error and retries. openraft loses a voter instead, and the next leader sends its snapshot.
     (EVERY, "get_current_snapshot Fails on the leader in LateJoin: {LagsDuring}"),
     (EVERY, "get_current_snapshot Panics on the leader in LateJoin: {LagsDuring}"),
+    // A leader that still commits stays, and writes are slow. If it gave way, no leader would last where all stores are that slow.
+    (EVERY, "save_committed Waits on the leader in Steady: {WritesPause}"),
     // After a panic of the log store, the log may be damaged.
     (V09, "limited_get_log_entries Panics on the leader in Join: {NodeStops, LagsAfter}"),
     (V09, "limited_get_log_entries Panics on the leader in Steady: {NodeStops, LagsAfter}"),

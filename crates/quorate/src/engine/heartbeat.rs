@@ -149,11 +149,10 @@ async fn next<C: RaftTypeConfig>(
 /// Whether the log store holds up the heartbeats to a peer, so that the voters can elect a leader whose store works.
 ///
 /// A store that blocks its thread also stops the clock loop, which would let this leader step down. Reads need no clock. Their heartbeats
-/// would keep the leader in office, although it takes no write. Nor does a leader take one while it waits for `save_committed`.
+/// would keep the leader in office, although it takes no write.
 fn waits_for_store<C: RaftTypeConfig>(state: &EngineState<C>, now: Time, peer: &C::NodeId) -> bool {
     let options = state.replica.options();
-    let is_overdue = |since: Time| now > since + options.election_timeout_min;
-    if state.clock_armed.is_some_and(is_overdue) || state.saving_commit_since.is_some_and(is_overdue) {
+    if state.clock_armed.is_some_and(|due| now > due + options.election_timeout_min) {
         return true;
     }
     let mut peers = state.replica.leading().into_iter().flat_map(|leader| leader.peers());

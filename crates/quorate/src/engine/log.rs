@@ -163,15 +163,7 @@ where
                 .map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Delete, error))
         }
         Write::Committed { commit } => {
-            let mut saving = std::pin::pin!(store.save_committed(Some(commit.clone())));
-            // Most stores return at once, and need no reading of the clock.
-            let saved = match futures_util::future::poll_immediate(&mut saving).await {
-                Some(saved) => saved,
-                None => {
-                    engine.take(|state| state.saving_commit_since = Some(engine.now()));
-                    saving.await
-                }
-            };
+            let saved = store.save_committed(Some(commit.clone())).await;
             saved
                 .map(|()| WriteProgress::Written)
                 .map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Write, error))
@@ -203,10 +195,7 @@ fn report<C: RaftTypeConfig>(
             state.replica.purge_finished(&upto);
             state.has_compacted = true;
         }
-        Write::Committed { commit } => {
-            state.replica.commit_saved(commit);
-            state.saving_commit_since = None;
-        }
+        Write::Committed { commit } => state.replica.commit_saved(commit),
     }
 }
 

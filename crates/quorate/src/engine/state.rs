@@ -102,8 +102,6 @@ pub(crate) struct EngineState<C: RaftTypeConfig> {
     pub(crate) timers: Timers,
     /// When the clock loop will wake up.
     pub(crate) clock_armed: Option<Time>,
-    /// When the running call of `save_committed` began.
-    pub(crate) saving_commit_since: Option<Time>,
     pub(crate) stopped: Option<Fatal<C>>,
 }
 
@@ -205,7 +203,6 @@ impl<C: RaftTypeConfig> Engine<C> {
             had_commit: false,
             timers: Timers::new(&config),
             clock_armed: None,
-            saving_commit_since: None,
             stopped: None,
         };
         state.members.follow(&state.replica);
