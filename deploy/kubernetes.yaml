@@ -97,7 +97,7 @@ spec:
             # Not --id: a pod that has lost its volume must be able to join again.
             - --machine=$(ID)
             - --data=/data/node
-            # In memory, the state could take only 30 % of the limit below, and would leave the volume nearly empty.
+            # In memory, the state could take only 25 % of the limit below, and would leave the volume nearly empty.
             - --state=disk
             - --join=quorate-1.quorate:7500,quorate-2.quorate:7500,quorate-3.quorate:7500
             # [::] accepts IPv4 too, also on machines without IPv6.

@@ -320,7 +320,7 @@ fn one_voter_without_memory_stops_the_growth_until_a_deletion() {
         let accepted =
             |job| cluster.offer(2, &job, 100, SECOND / 8, 1).into_iter().filter(|is_ok| *is_ok).count();
         let stored = accepted(Job::Store("x".repeat(10_000)));
-        assert!((63..72).contains(&stored), "{stored}");
+        assert!((53..62).contains(&stored), "{stored}");
         assert!(cluster.alarms(small).contains(&AlarmKind::NoMemory));
 
         assert!(cluster.writes(2, Job::Clear));

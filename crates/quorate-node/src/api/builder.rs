@@ -355,8 +355,8 @@ impl Builder {
 
     /// The memory that the process may use, in bytes. By default, there is no limit; a service sets that of its container or machine.
     ///
-    /// A state that [reports its size](crate::StateMachine::memory_bytes) may take 30 % of it, because a snapshot needs a second copy. The states
-    /// of a fleet may take 60 %, with the largest ones counted twice. While a voter has more, it raises
+    /// A state that [reports its size](crate::StateMachine::memory_bytes) may take 25 % of it, because a snapshot needs a second copy. The states
+    /// of a fleet may take 50 %, with the largest ones counted twice. While a voter has more, it raises
     /// [`NoMemory`](crate::AlarmKind::NoMemory), and only commands that [free space](crate::StateMachine::frees_space) are accepted.
     pub fn memory_bytes_max(mut self, bytes: u64) -> Self {
         self.memory_bytes_max = Some(bytes);

@@ -15,9 +15,11 @@ use crate::api::alarm::LimitUsage;
 use crate::state::application::UntypedStateMachine;
 
 /// Share of the memory for the states and their second copies, in percent. The rest is for buffers, and for the allocator's waste.
-const STATES_PERCENT: u64 = 60;
+const STATES_PERCENT: u64 = 50;
 
-/// Share of the memory for the whole process and these copies, in percent. This limit comes first if the waste is large.
+/// Share of the memory for the whole process, in percent. This limit comes first only if the waste is large.
+///
+/// The copies count for its alarm, but not for refusals: during an installation they are part of the process already.
 const PROCESS_PERCENT: u64 = 90;
 
 /// The memory of all states of a node, in bytes.
@@ -93,9 +95,9 @@ impl Memory {
             Some(
                 "the state has reached its share of the memory; delete data, add memory, or keep the state on disk",
             )
-        } else if total > 0 && resident.saturating_add(copies) > percent * PROCESS_PERCENT {
+        } else if total > 0 && resident > percent * PROCESS_PERCENT {
             Some(
-                "the process has no memory left for a second copy of the state; delete data, add memory, or restart this node to compact its memory",
+                "the process has nearly used up its memory; add memory, or restart this node to compact its memory",
             )
         } else {
             None
@@ -117,15 +119,25 @@ impl Memory {
     pub(crate) fn limits(&self) -> Vec<LimitUsage> {
         let Some(limit) = self.limit else { return Vec::new() };
         let StatesUsage { total, copies } = self.usage();
-        let with_copies = |name, used: u64, percent: u64| LimitUsage {
+        let with_copies = |name, advice, used: u64, percent: u64| LimitUsage {
             name,
-            advice: "delete data, add memory, or keep the state on disk",
+            advice,
             used: used.saturating_add(copies).try_into().unwrap_or(usize::MAX),
             max: (limit / 100 * percent).try_into().unwrap_or(usize::MAX),
         };
         vec![
-            with_copies("state_memory_bytes", total, STATES_PERCENT),
-            with_copies("memory_bytes", self.resident.load(Ordering::Relaxed), PROCESS_PERCENT),
+            with_copies(
+                "state_memory_bytes",
+                "delete data, add memory, or keep the state on disk",
+                total,
+                STATES_PERCENT,
+            ),
+            with_copies(
+                "memory_bytes",
+                "delete data, add memory, or restart this node to compact its memory",
+                self.resident.load(Ordering::Relaxed),
+                PROCESS_PERCENT,
+            ),
         ]
     }
 
@@ -160,13 +172,13 @@ mod tests {
 
     #[test]
     fn only_the_largest_states_count_twice() {
-        assert!(!is_full(&[50; 10], 0));
+        assert!(!is_full(&[40; 10], 0));
         assert!(is_full(&[10, 200, 10, 100], 0));
     }
 
     #[test]
-    fn a_copy_must_fit_beside_the_waste_of_the_allocator() {
-        assert!(is_full(&[200], 750) && !is_full(&[100], 750));
+    fn a_process_at_its_limit_lets_no_state_grow() {
+        assert!(is_full(&[100], 950) && !is_full(&[200], 850));
         assert!(!is_full(&[], 950), "refusals would not help");
     }
 }
