@@ -17,7 +17,7 @@ const WAVES: u32 = 3;
 const BANDWIDTHS: std::ops::RangeInclusive<u32> = 800_000..=2_000_000;
 
 impl World {
-    /// The last wave must complete what the links carry in a second. A leader that admits each write is still busy with the first wave.
+    /// The last wave must complete what the links carry in a second. The surplus must be refused, and not time out in the log.
     pub(crate) fn storm(&mut self) -> Result<bool, Trouble> {
         let faults = self.faults.borrow().clone();
         let is_only_limit = faults.lag.is_zero() && faults.longest_sync().is_zero();
@@ -44,9 +44,17 @@ impl World {
         }
 
         let mut completed = 0;
+        let mut late = 0;
         for _ in 0..WAVES {
             let answers = self.backend.network().exchange_all(&wave);
             completed = answers.iter().flatten().filter(|answer| answer.status == 200).count();
+            late += answers.iter().filter(|answer| !answer.as_ref().is_ok_and(|it| it.status != 504)).count();
+        }
+        if late > 2 * capacity {
+            fail!(
+                Commits,
+                "the links carry {capacity} writes a second, and {late} time out instead of being refused"
+            );
         }
         if completed < capacity.min(wave.len()) {
             fail!(
