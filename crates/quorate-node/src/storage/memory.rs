@@ -70,7 +70,7 @@ impl Memory {
         }
     }
 
-    /// Records the replicas of a fleet, of which up to `copies_max` exist twice at one time.
+    /// Records the sizes of the replicas of a fleet. Up to `copies_max` replicas exist twice at one time.
     pub(crate) fn record_groups(&self, mut sizes: Vec<u64>, copies_max: usize) {
         let States::Groups(usage) = &self.states else { return };
         let sum = |sizes: &[u64]| sizes.iter().copied().fold(0, u64::saturating_add);
