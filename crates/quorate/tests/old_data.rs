@@ -1,4 +1,4 @@
-//! Reads what openraft 0.7, 0.8 and 0.9 wrote. `openraft/old-data` holds the files and the program that writes them.
+//! Reads what openraft 0.7, 0.8 and 0.9 wrote. `proof/old-data` holds the files and the program that writes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -54,7 +54,7 @@ impl Mode for One {}
 
 /// The lines of a golden file.
 fn lines<T: DeserializeOwned>(version: &str, file: &str) -> Vec<T> {
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../openraft/old-data/golden");
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proof/old-data/golden");
     let text = std::fs::read_to_string(golden.join(version).join(file)).unwrap();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }

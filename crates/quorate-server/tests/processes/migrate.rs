@@ -1,4 +1,4 @@
-//! `quorate migrate`, with the stores that openraft 0.7, 0.8 and 0.9 wrote (`openraft/old-data`).
+//! `quorate migrate`, with the stores that openraft 0.7, 0.8 and 0.9 wrote (`proof/old-data`).
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use crate::cluster::{LONG, Server, copy_dir, quorate, stderr};
 
 /// The store that one version wrote. Its log is not fully applied, and its last membership is joint.
 fn golden(version: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../openraft/old-data/golden").join(version)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proof/old-data/golden").join(version)
 }
 
 /// The arguments that move `from` to three new members in `to`.

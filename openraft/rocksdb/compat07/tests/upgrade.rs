@@ -304,7 +304,7 @@ async fn a_failed_conversion_changes_nothing() {
 
 /// Creates a database from the text form of an old store.
 fn write_golden(version: &str, dir: &Path) {
-    let path = format!("{}/../../old-data/golden/{version}/store.jsonl", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/../../../proof/old-data/golden/{version}/store.jsonl", env!("CARGO_MANIFEST_DIR"));
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);

@@ -21,7 +21,7 @@ const HEAD: &str =
 /// What to do about a difference.
 const ADVICE: &str = "\nPrograms that were written for a release must still compile: keep the old item, mark it as deprecated, and add \
      another.\nCONTRIBUTING.md tells how to extend an interface. If every such program accepts the change, edit the line in\n\
-     openraft/contract/released.\n";
+     proof/contract/released.\n";
 
 /// Compares all published crates. Returns whether programs that were written for a release still compile. If so, and with
 /// `records`, adds the new items to the lists.
