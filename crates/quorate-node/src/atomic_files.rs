@@ -9,7 +9,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use crate::api::error::StartError;
-use crate::input;
+use crate::util::input;
 use quorate_host::file_system::write_in_place;
 use quorate_host::fs::{self, DirEntry, File, OpenOptions};
 pub(crate) use quorate_host::fs::{parent, sync, sync_parent};

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::backoff::Backoff;
-use crate::state::apply::Raft;
-use crate::state::snapshots::NodeSnapshots;
+use crate::state::replicated::apply::Raft;
+use crate::state::replicated::snapshots::NodeSnapshots;
 use crate::storage::space::Space;
+use crate::util::backoff::Backoff;
 
 /// Number of successive checks without free space after which the disk counts as full. A snapshot and a purge take a moment.
 const CHECKS_UNTIL_FULL: u32 = 5;

@@ -14,13 +14,13 @@ use serde::de::DeserializeOwned;
 use crate::api::error::StartError;
 use crate::cluster::wire::{PeerCall, PeerResponse};
 pub use crate::fleet::decoders::groups;
-use crate::state::application::ApplicationState;
-use crate::state::command::{LogCommand, decode, encode};
-use crate::state::header::read_header;
-use crate::state::old_formats::EntryCodec;
-use crate::state::raft_types::NodeConfig;
+use crate::state::application::command::{LogCommand, decode, encode};
+use crate::state::application::erased::ApplicationState;
+use crate::state::application::state_machine::StateMachine;
+use crate::state::records::header::read_header;
+use crate::state::records::old_formats::EntryCodec;
+use crate::state::records::raft_types::NodeConfig;
 use crate::state::replicated::ReplicatedState;
-use crate::state::state_machine::StateMachine;
 use crate::storage::identity;
 
 /// Decodes an identity file, and encodes it again.

@@ -36,48 +36,16 @@
 //! cluster. Commands and reads take only that of their group, once their node knows the group, unless they need the
 //! time (`docs/reference/groups.md#time-and-timers`).
 
-mod backup;
-mod balance;
-mod catalog;
 mod client;
-mod context;
 #[cfg(feature = "testing")]
 pub(crate) mod decoders;
-mod deduplication;
-mod driver;
-mod engine;
-mod entry;
-mod error;
-mod extras;
-mod failure;
-mod framed;
 #[cfg(test)]
 mod golden_tests;
-mod group;
-mod links;
-mod observe;
-mod prepare;
-#[cfg(feature = "testing")]
-pub(crate) mod probe;
-mod reclaim;
-mod recovery;
-mod relay;
-mod repair;
-mod replay;
-mod replica;
-mod replica_state;
-mod scheduling;
-mod signal;
-mod skip;
-mod snapshot_files;
-mod start;
-mod tasks;
-mod timers;
-mod transfers;
-mod types;
-mod verify;
-mod window;
-mod wire;
+mod handle;
+mod model;
+mod operations;
+mod runtime;
+mod store;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -89,41 +57,45 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-#[doc(hidden)]
-pub use self::backup::SavedGroup;
-pub use self::backup::import::StreamedImport;
-#[doc(hidden)]
-pub use self::backup::restore::{Origin, SavedGroups};
-pub use self::backup::restore::{Restored, recover, rejoin};
-pub use self::balance::{Balancing, BalancingChange, ListedGroup};
-use self::catalog::placements::CatalogPlacements;
-use self::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use self::client::{FleetClient, RetryBudget};
-use self::context::Setup;
-use self::driver::{DriverRequest, InitialSnapshot};
-pub use self::engine::check::check_storage_engine;
-pub use self::engine::{Slot, StorageEngine};
-use self::entry::{INDEX_GAP, LeaderId, LogId, ReplicaId};
-pub use self::error::GroupError;
-use self::extras::{GroupExtras, SavedState};
-pub use self::group::{Group, GroupLocation};
-pub use self::observe::survey::{FleetSurvey, GroupSurvey};
-pub use self::relay::{RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX, RelayError};
-pub use self::replay::replay;
-use self::replica_state::{NewState, ReplicaState};
-use self::start::StateSource;
-pub use self::types::{
-    Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, HealthProblem, Limits, Placement,
+pub use self::handle::group::{Group, GroupLocation};
+use self::handle::start;
+use self::handle::start::StateSource;
+use self::model::catalog::placements::CatalogPlacements;
+use self::model::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
+use self::model::entry::{INDEX_GAP, LeaderId, LogId, ReplicaId};
+pub use self::model::error::GroupError;
+use self::model::extras::{GroupExtras, SavedState};
+pub use self::model::types::{
+    Balancing, BalancingChange, Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, HealthProblem,
+    Limits, ListedGroup, Placement,
 };
-use self::wire::LeaderCall;
+use self::model::wire::LeaderCall;
+#[doc(hidden)]
+pub use self::operations::backup::SavedGroup;
+pub use self::operations::backup::import::StreamedImport;
+#[doc(hidden)]
+pub use self::operations::backup::restore::{Origin, SavedGroups};
+pub use self::operations::backup::restore::{Restored, recover, rejoin};
+pub use self::operations::observe::survey::{FleetSurvey, GroupSurvey};
+pub use self::operations::relay::{RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX, RelayError};
+pub use self::operations::replay::replay;
+use self::runtime::context::Setup;
+use self::runtime::driver::{DriverRequest, InitialSnapshot};
+#[cfg(feature = "testing")]
+pub(crate) use self::runtime::probe;
+use self::runtime::snapshot_files;
+pub use self::store::engine::check::check_storage_engine;
+pub use self::store::engine::{Slot, StorageEngine};
+use self::store::replica_state::{NewState, ReplicaState};
 use crate::api::builder::Builder;
 use crate::api::error::{ConfigError, StartError, StopReason};
 use crate::api::member::NodeId;
 use crate::node::Node;
 use crate::node::untyped::UntypedNode;
-use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
-use crate::state::state_machine::StateMachine;
-use crate::state::stream::read_checked;
+use crate::state::application::disk_state_machine::{Disk, DiskStateMachine, Failed};
+use crate::state::application::state_machine::StateMachine;
+use crate::state::application::stream::read_checked;
 #[doc(hidden)]
 pub use crate::storage::{spool::Spool, state_bytes::EncodedState};
 

@@ -23,16 +23,16 @@ use crate::api::status::{MemberKind, MemberStatus, Members, Tombstone};
 use crate::api::time::Time;
 use crate::cluster::peers::{BootstrapObjection, TimeBroadcast, TimeReply};
 use crate::cluster::wire::{CALL_KIND, CommandOutcome, PeerCall, PeerRequest, PeerResponse};
-use crate::state::cluster_version::ClusterVersion;
-use crate::state::command::{
+use crate::state::application::cluster_version::ClusterVersion;
+use crate::state::application::command::{
     ApplyReply, CallerRequest as Once, ENVELOPE, Format, LogCommand, decode, encode,
 };
-use crate::state::header::{FrozenState, read_header};
-use crate::state::old_formats::StoredEntry;
-use crate::state::raft_metadata::{decode_row, encode_row};
-use crate::state::raft_types::{AppliedPosition, EntryPayload, LogId, NodeConfig};
-use crate::state::replicated_metadata::{ReplicatedMetadata, TimeAndMetadata};
-use crate::state::settings::{ClusterCommand, ClusterSettings};
+use crate::state::records::header::{FrozenState, read_header};
+use crate::state::records::old_formats::StoredEntry;
+use crate::state::records::raft_metadata::{decode_row, encode_row};
+use crate::state::records::raft_types::{AppliedPosition, EntryPayload, LogId, NodeConfig};
+use crate::state::records::replicated_metadata::{ReplicatedMetadata, TimeAndMetadata};
+use crate::state::records::settings::{ClusterCommand, ClusterSettings};
 
 /// The folder of the golden files of a version, such as `identity-1`.
 pub(crate) fn folder(version: &str) -> PathBuf {

@@ -29,7 +29,6 @@ use crate::api::builder::Builder;
 use crate::api::error::{JoinError, MembershipError, StopReason};
 use crate::api::member::ClusterId;
 use crate::api::membership_change::MembershipChange;
-use crate::backoff::Backoff;
 use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Joined, PeerCallError, Peers, Redirect};
@@ -37,10 +36,11 @@ use crate::cluster::roster::{adopt, stop_reason};
 use crate::cluster::{seeds, type_exchange};
 use crate::leadership::Leadership;
 use crate::members::MembershipChanger;
-use crate::secret::HIDDEN;
-use crate::state::cluster_version::{ClusterVersion, unsupported};
+use crate::state::application::cluster_version::{ClusterVersion, unsupported};
 use crate::storage::identity::is_same_machine;
 use crate::storage::join_file;
+use crate::util::backoff::Backoff;
+use crate::util::secret::HIDDEN;
 use quorate_host::Host;
 
 /// Pause before the first retry. It doubles with each retry.

@@ -25,8 +25,7 @@ use quorate::async_runtime::WatchReceiver as _;
 use quorate::errors::{ForwardReason, ForwardToLeader};
 use quorate::rt::nonpoison::Mutex;
 use quorate::type_config::alias::LeaderIdOf;
-use quorate::watch;
-use quorate::{Instant as _, RaftMetrics, ServerState};
+use quorate::{Instant as _, RaftMetrics, ServerState, watch};
 use tokio::time::Instant;
 
 pub(crate) use self::catch_up::{CatchUpRounds, CatchUpSample};
@@ -39,7 +38,7 @@ use crate::api::member::{Member, NodeId};
 use crate::api::status::Role;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, Redirect};
-use crate::state::raft_types::{NodeConfig, StoredMembership, Vote};
+use crate::state::records::raft_types::{NodeConfig, StoredMembership, Vote};
 
 /// Why a leader rejects reads and membership changes while too few voters answer.
 pub(crate) const UNCONFIRMED: &str = "no quorum of the voters confirmed in time that it leads";

@@ -15,9 +15,8 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::stream::BoxStream;
-use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use quorate::watch;
+use quorate::{AsyncRuntime as _, watch};
 use quorate_grpc::{Incoming, Transport};
 use tokio::sync::oneshot;
 
@@ -50,9 +49,9 @@ use crate::reads::Reads;
 use crate::reads::queries::ApplicationQueries;
 use crate::repair::log_refill::LogRepair;
 use crate::repair::state_refill::StateRepair;
-use crate::state::apply::LogReader;
-use crate::state::raft_types::NodeConfig;
-use crate::state::snapshots::NodeSnapshots;
+use crate::state::records::raft_types::NodeConfig;
+use crate::state::replicated::apply::LogReader;
+use crate::state::replicated::snapshots::NodeSnapshots;
 use crate::storage::quarantine::RepairMarker;
 use crate::storage::space::Space;
 use crate::storage::time_file::TimeRecord;

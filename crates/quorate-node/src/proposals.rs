@@ -36,11 +36,11 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, Peers, Proposed, Redirect};
 use crate::leadership::{Leadership, RequestAttempts, RequestEffect};
 use crate::reads::Reads;
-pub(crate) use crate::state::admission::Checked;
-use crate::state::admission::{BatchPermit, ProposalsInFlight, RETRY_AFTER};
-use crate::state::command::{CallerRequest as Once, LogCommand};
-use crate::state::replicated_metadata::ReplicatedMetadata;
-use crate::state::window::ApplyWindow;
+use crate::state::application::command::{CallerRequest as Once, LogCommand};
+pub(crate) use crate::state::records::admission::Checked;
+use crate::state::records::admission::{BatchPermit, ProposalsInFlight, RETRY_AFTER};
+use crate::state::records::replicated_metadata::ReplicatedMetadata;
+use crate::state::records::window::ApplyWindow;
 use crate::storage::space::Space;
 use crate::time::ClusterTime;
 use quorate_host::Host;
@@ -460,7 +460,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::state::response::EncodedResponse;
+    use crate::state::application::response::EncodedResponse;
 
     #[test]
     fn redirected_commands_are_answered_together() {

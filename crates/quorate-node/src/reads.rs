@@ -31,8 +31,8 @@ use crate::cluster::peers::{Peers, Redirect, Topic};
 use crate::leadership::{LOST_QUORUM, Leadership, RequestAttempts, RequestEffect, UNCONFIRMED, forward_to};
 use crate::reads::metadata_lease::MetadataLeases;
 use crate::reads::shared_rounds::SharedRounds;
-use crate::state::divergences::MAIN;
-use crate::state::raft_types::LogId;
+use crate::state::checks::divergences::MAIN;
+use crate::state::records::raft_types::LogId;
 
 /// Extra time that a reader waits for its round, because the error of the round says more than a timeout.
 const GRACE: Duration = Duration::from_millis(50);

@@ -6,7 +6,7 @@
 //! This is for the main group; a fleet repairs its replicas itself. A start with a damaged log fails if it knows no other voter or no vote.
 //!
 //! [`quarantine`]: crate::storage::quarantine
-//! [`damage`]: crate::state::damage
+//! [`damage`]: crate::state::checks::damage
 
 pub(crate) mod log_refill;
 pub(crate) mod state_refill;

@@ -28,14 +28,14 @@ pub use self::search::{Outcome, Search};
 // For our own simulators: whole machines, and the storage of a node.
 #[doc(hidden)]
 pub use crate::{
-    state::application::{ApplicationState, LogOnly},
-    state::apply::NodeApplier,
-    state::command::{ApplyReply, CallerRequest, LogCommand, SessionReply, decode, encode},
-    state::entry::NodeEntry,
-    state::on_disk::StoreFolders,
-    state::raft_types::{AppliedPosition, KnownMembers, NodeTypes},
+    state::application::command::{ApplyReply, CallerRequest, LogCommand, SessionReply, decode, encode},
+    state::application::erased::{ApplicationState, LogOnly},
+    state::records::entry::NodeEntry,
+    state::records::raft_types::{AppliedPosition, KnownMembers, NodeTypes},
     state::replicated::ReplicatedState,
-    state::snapshots::{DurableSnapshot, NodeSnapshots, SnapshotFile},
+    state::replicated::apply::NodeApplier,
+    state::replicated::on_disk::StoreFolders,
+    state::replicated::snapshots::{DurableSnapshot, NodeSnapshots, SnapshotFile},
 };
 #[doc(hidden)]
 pub use quorate_host::simulated::{Machine as SimulatedMachine, Process, World};

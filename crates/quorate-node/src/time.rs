@@ -40,8 +40,8 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{ClockReport, Peers, Redirect, TimeBroadcast, TimeReply};
 use crate::leadership::Leadership;
 use crate::reads::Reads;
-use crate::state::quorums::Quorums;
-use crate::state::raft_types::StoredMembership;
+use crate::state::records::quorums::Quorums;
+use crate::state::records::raft_types::StoredMembership;
 use crate::storage::time_file::{TimeRecord, WALL_STEP_MIN};
 use quorate_host::Host;
 

@@ -1,6 +1,6 @@
 //! Compares what the members compute from the same log, for the main group and for the groups of a fleet.
 //!
-//! Any member can coordinate a comparison ([`compare`]). It queries the [audit](crate::state::audit) of each replica ([`queries`]), counts
+//! Any member can coordinate a comparison ([`compare`]). It queries the [audit](crate::state::checks::audit) of each replica ([`queries`]), counts
 //! the results ([`judge`]), and sends each member its verdict. A member that differs raises the alarm itself, so the alarm outlasts the
 //! coordinator. [`schedule`] starts comparisons in the background, and [`refill`] is the way out. [`checkpoints`] lets a replica
 //! compare itself with its own past, and [`trial_snapshots`] with what its snapshot would restore.
@@ -36,8 +36,8 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::repair::state_refill::StateRepair;
-use crate::state::audit::Audited;
-use crate::state::divergences::MAIN;
+use crate::state::checks::audit::Audited;
+use crate::state::checks::divergences::MAIN;
 use crate::storage::audit_files::DIVERGED;
 
 /// Maximum digests that a node computes at once. Each holds a view of a state.

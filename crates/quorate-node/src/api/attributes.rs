@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::api::error::ConfigError;
-use crate::show::message;
+use crate::util::show::message;
 
 /// Maximum length of the name of a zone, in bytes.
 const ZONE_LEN_MAX: usize = 64;

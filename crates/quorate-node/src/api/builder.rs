@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::address::{check_address, check_client_address};
 use crate::api::attributes::AttributesChange;
 use crate::api::error::ConfigError;
 use crate::api::member::{EntryId, NodeId};
+use crate::util::address::{check_address, check_client_address};
 use quorate_host::Host;
 
 /// Longer timeouts are cut to this one, so that no deadline overflows.

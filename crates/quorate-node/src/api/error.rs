@@ -1,19 +1,18 @@
 //! The errors of this crate. Each text names the cause, and most say what to do.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
+use std::{fmt, io};
 
 use quorate_log::LogError;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::address::{ADDRESS_BYTES_MAX, CLIENT_ADDRESS_BYTES_MAX};
 use crate::api::idempotency_key::{KEPT_BYTES_MAX, KEYS_MAX};
 use crate::api::member::{ClusterId, EntryId, NodeId};
+use crate::util::address::{ADDRESS_BYTES_MAX, CLIENT_ADDRESS_BYTES_MAX};
 
 /// Why a command was not applied and never will be. Proposing it again is safe, unless its id or key was [reused](Self::Reused).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Error)]

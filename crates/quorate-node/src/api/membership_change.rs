@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::address::{check_address, check_client_address};
 use crate::api::attributes::{AttributesChange, QuorumRule};
 use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId};
+use crate::util::address::{check_address, check_client_address};
 
 /// What an operator or a joining node requests. Add new variants at the end: the position is the number on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

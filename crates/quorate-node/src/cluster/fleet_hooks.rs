@@ -12,8 +12,8 @@ use quorate::rt::nonpoison::Mutex;
 use tokio::time::Instant;
 
 use crate::api::member::NodeId;
-use crate::state::command::LogCommand;
-use crate::state::raft_types::{KnownMembers, StoredMembership};
+use crate::state::application::command::LogCommand;
+use crate::state::records::raft_types::{KnownMembers, StoredMembership};
 
 /// A node's part in a fleet.
 #[derive(Default)]

@@ -25,7 +25,7 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers};
 use crate::cluster::roster::ForeignHandshakes;
 use crate::cluster::seeds;
-use crate::state::raft_types::{is_restored, is_restored_alone};
+use crate::state::records::raft_types::{is_restored, is_restored_alone};
 use crate::storage::join_file::{forget_restored, restored_from};
 
 /// Maximum time until a member connects to this node, in addition to an election: the longest pause of the transport before

@@ -15,9 +15,9 @@ use crate::api::error::StopReason;
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::cluster::fleet_hooks::{FleetRole, Placements};
 use crate::lifecycle::Lifecycle;
-use crate::state::apply::Raft;
-use crate::state::raft_types::NodeConfig;
+use crate::state::records::raft_types::NodeConfig;
 use crate::state::replicated::ReplicatedState;
+use crate::state::replicated::apply::Raft;
 use crate::storage::identity::DirectoryIdentity;
 use quorate_host::Host;
 

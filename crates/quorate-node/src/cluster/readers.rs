@@ -23,9 +23,9 @@ use crate::api::member::NodeId;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
 use crate::cluster::type_exchange::store;
-use crate::state::admission::RETRY_AFTER;
-use crate::state::command::{Encoding, LogCommand, encode};
-use crate::state::command_types::{CommandTypes, ProbeAnswer};
+use crate::state::application::command::{Encoding, LogCommand, encode};
+use crate::state::checks::command_types::{CommandTypes, ProbeAnswer};
+use crate::state::records::admission::RETRY_AFTER;
 
 /// A member that was silent gets this fraction of a heartbeat interval, in case it has just returned.
 const SILENT_WAIT_DIVISOR: u32 = 5;

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::api::error::StopReason;
 use crate::api::member::{ClusterId, Member, NodeId, Uid};
 use crate::lifecycle::Lifecycle;
-use crate::state::raft_types::{is_restored, is_restored_alone};
+use crate::state::records::raft_types::{is_restored, is_restored_alone};
 use crate::state::replicated::ReplicatedState;
 use crate::storage::identity::{DirectoryIdentity, is_same_machine};
 use crate::storage::incarnations::Incarnations;

@@ -16,9 +16,9 @@ use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
 use crate::api::time::Time;
 use crate::cluster::peers::{BATCH_MAX, BootstrapObjection, Proposed, Redirect, TimeBroadcast, TimeReply};
-use crate::state::command::LogCommand;
-use crate::state::raft_types::{LogId, Vote};
-use crate::state::response::EncodedResponse;
+use crate::state::application::command::LogCommand;
+use crate::state::application::response::EncodedResponse;
+use crate::state::records::raft_types::{LogId, Vote};
 
 /// The transport's kind of call for a [`PeerCall`]. Each [`Topic`](super::peers::Topic) is a further kind, with its own encoding.
 pub(crate) const CALL_KIND: u32 = 2;
@@ -123,7 +123,7 @@ pub(crate) enum CommandOutcome {
     Redirect { leader: Option<(NodeId, Member)>, cause: String },
     /// As in [`PeerResponse`].
     Proposed(Result<Bytes, ProposeError>),
-    /// A [tagged](crate::state::response) response, from cluster version 4 on.
+    /// A [tagged](crate::state::application::response) response, from cluster version 4 on.
     Tagged(Bytes),
 }
 
@@ -181,7 +181,7 @@ fn batch<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::command::{decode, encode};
+    use crate::state::application::command::{decode, encode};
 
     #[test]
     fn a_peer_cannot_ask_for_more_than_a_batch() {

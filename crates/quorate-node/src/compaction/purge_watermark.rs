@@ -20,8 +20,8 @@ use crate::api::member::NodeId;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{PeerCallError, Peers, PurgeWatermark, Redirect};
 use crate::leadership::{Leadership, MemberProgress};
-use crate::state::quorums::Quorums;
-use crate::state::raft_types::{SnapshotMetaOf, Vote};
+use crate::state::records::quorums::Quorums;
+use crate::state::records::raft_types::{SnapshotMetaOf, Vote};
 use quorate_host::Host;
 
 /// Interval at which a log-only node asks what it may purge.

@@ -9,7 +9,7 @@ use quorate_host::Host;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::local_member::LocalMember;
-use crate::state::snapshots::NodeSnapshots;
+use crate::state::replicated::snapshots::NodeSnapshots;
 use crate::storage::space::Space;
 
 /// Time without an applied entry after which the node looks for space to return.

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::api::member::{Member, NodeId};
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
-use crate::state::quorums::Quorums;
+use crate::state::records::quorums::Quorums;
 use crate::storage::space::Space;
 
 /// Interval at which a leader asks the voters whether they have space, while entries are written.
@@ -64,7 +64,7 @@ impl<'a> VoterSpace<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::quorums::Rule;
+    use crate::state::records::quorums::Rule;
 
     #[test]
     fn a_full_disk_counts_if_the_others_that_respond_cannot_commit() {

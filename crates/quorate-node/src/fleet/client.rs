@@ -3,6 +3,8 @@
 //! Each attempt is a [`DriverRequest`]. The driver passes it to a local replica or to another node, and never retries. All attempts of a
 //! call share one [`RetryBudget`]. Changes of the catalog are proposed to the main group instead.
 
+pub(crate) mod prepare;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,25 +14,25 @@ use quorate::watch;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
-use super::context::Setup;
-use super::driver::DriverRequest;
-use super::entry::{GroupProposal, Key, ReplicaId};
-use super::error::GroupError;
-use super::extras::GroupExtras;
-use super::prepare::CommandPreparer;
-use super::replica_state::ReplicaState;
-use super::types::GroupId;
-use super::wire::{CallOutcome, LeaderCall};
+use super::client::prepare::CommandPreparer;
+use super::model::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
+use super::model::entry::{GroupProposal, Key, ReplicaId};
+use super::model::error::GroupError;
+use super::model::extras::GroupExtras;
+use super::model::types::GroupId;
+use super::model::wire::{CallOutcome, LeaderCall};
+use super::runtime::context::Setup;
+use super::runtime::driver::DriverRequest;
+use super::store::replica_state::ReplicaState;
 use crate::api::builder::GroupLimits;
 use crate::api::error::{NotAccepted, ProposeError, ReadError, StopReason};
 use crate::api::member::{NodeId, Uid};
-use crate::backoff::Backoff;
 use crate::node::Node;
-use crate::state::cluster_version::ClusterVersion;
-use crate::state::command::{Format, LogCommand};
-use crate::state::response::EncodedResponse;
-use crate::state::window::wait_max;
+use crate::state::application::cluster_version::ClusterVersion;
+use crate::state::application::command::{Format, LogCommand};
+use crate::state::application::response::EncodedResponse;
+use crate::state::records::window::wait_max;
+use crate::util::backoff::Backoff;
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
 const PAUSE_MIN: Duration = Duration::from_millis(2);

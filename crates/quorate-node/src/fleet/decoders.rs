@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use super::catalog::CatalogMachine;
-use super::entry::{EntryHeader, Label, extend};
-use super::replica_state::{NewState, ReplicaState};
-use super::wire::{LinkRequest, LinkResponse, PROTOCOL, ReplicaRequest, messages};
-use crate::state::state_machine::{Snapshot, StateMachine};
+use super::model::catalog::CatalogMachine;
+use super::model::entry::{EntryHeader, Label, extend};
+use super::model::wire::{LinkRequest, LinkResponse, PROTOCOL, ReplicaRequest, messages};
+use super::store::replica_state::{NewState, ReplicaState};
+use crate::state::application::state_machine::{Snapshot, StateMachine};
 
 /// Reads the bytes as each kind of value, and applies the entries among them. Returns the values that can be read, encoded again.
 pub fn groups<S: StateMachine>(new_state: fn() -> S, bytes: &[u8]) -> Vec<Vec<u8>> {

@@ -5,21 +5,22 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_log::golden;
 
-use super::balance::BalancingChange;
-use super::catalog::{CatalogCommand, CatalogMachine, GroupPlan};
-use super::entry::{EntryHeader, EntryKind, GroupProposal, Label, LeaderId, LogId, ReplicaId, Vote, extend};
-use super::replica_state::{NewState, ReplicaState};
-use super::types::Placement;
-use super::wire::{
+use super::model::catalog::{CatalogCommand, CatalogMachine, GroupPlan};
+use super::model::entry::{
+    EntryHeader, EntryKind, GroupProposal, Label, LeaderId, LogId, ReplicaId, Vote, extend,
+};
+use super::model::types::{BalancingChange, Placement};
+use super::model::wire::{
     CallOutcome, LeaderCall, LinkRequest, LinkResponse, PROTOCOL, ReplicaRequest, ReplicaResponse, messages,
 };
+use super::store::replica_state::{NewState, ReplicaState};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::time::Time;
 use crate::golden_tests::folder;
-use crate::state::application::ApplicationState;
-use crate::state::command::{CallerRequest, LogCommand, decode};
-use crate::state::idempotency::KeyedRequest;
-use crate::state::state_machine::{Snapshot, StateMachine};
+use crate::state::application::command::{CallerRequest, LogCommand, decode};
+use crate::state::application::erased::ApplicationState;
+use crate::state::application::state_machine::{Snapshot, StateMachine};
+use crate::state::records::idempotency::KeyedRequest;
 
 const REPLICA: ReplicaId = ReplicaId { node: 2, since: 40 };
 
@@ -274,7 +275,7 @@ fn automatic_placement_is_written_as_in_version_2() {
 fn a_placement_keeps_its_released_bytes_in_postcard() {
     let bytes = [3, 1, 2, 3, 1, 4, 1, 2, 42];
     assert_eq!(extend(Vec::new(), &(placement(), 42_u8)), bytes);
-    assert_eq!(crate::state::command::decode(&bytes), Ok((placement(), 42_u8)));
+    assert_eq!(crate::state::application::command::decode(&bytes), Ok((placement(), 42_u8)));
 }
 
 #[test]

@@ -15,13 +15,13 @@ use crate::api::attributes::AttributesChange;
 use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
-use crate::backoff::Backoff;
 use crate::cluster::peers::{PeerCallError, Redirect};
 use crate::cluster::seeds;
 use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining, PAUSE_MAX, PAUSE_MIN, is_transient};
 use crate::leadership::{RequestAttempts, RequestEffect};
-use crate::state::raft_types::StoredMembership;
+use crate::state::records::raft_types::StoredMembership;
 use crate::storage::incarnations::forget_own_starts;
+use crate::util::backoff::Backoff;
 
 /// Pauses before a member that did not answer is greeted again.
 const GREETING_BACKOFF: Backoff = Backoff::new(PAUSE_MIN, Duration::from_secs(10));

@@ -26,8 +26,8 @@ use crate::cluster::peers::{BootstrapObjection, PeerCallError};
 use crate::cluster::roster::adopt;
 use crate::cluster::seeds;
 use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining};
-use crate::state::cluster_version::ClusterVersion;
-use crate::state::settings::ClusterCommand;
+use crate::state::application::cluster_version::ClusterVersion;
+use crate::state::records::settings::ClusterCommand;
 
 /// How far a node without a cluster has come with bootstrapping one.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]

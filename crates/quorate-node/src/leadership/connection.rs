@@ -13,10 +13,10 @@ use quorate_grpc::TransportError;
 use tokio::time::{Instant, timeout};
 
 use crate::api::member::{Member, NodeId};
-use crate::backoff::Backoff;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
-use crate::state::raft_types::NodeConfig;
+use crate::state::records::raft_types::NodeConfig;
+use crate::util::backoff::Backoff;
 
 /// Pause after the first attempt to reconnect. It doubles up to a heartbeat interval.
 const PAUSE_MIN: Duration = Duration::from_millis(2);

@@ -10,7 +10,7 @@ use quorate::rt::nonpoison::Mutex;
 use tokio::time::Instant;
 
 use crate::api::member::NodeId;
-use crate::state::raft_types::{StoredMembership, Vote};
+use crate::state::records::raft_types::{StoredMembership, Vote};
 
 /// When this node had contact with others.
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ mod tests {
 
     use super::*;
     use crate::api::member::{Member, Uid};
-    use crate::state::raft_types::NodeConfig;
+    use crate::state::records::raft_types::NodeConfig;
 
     #[test]
     fn the_contact_with_a_leader_is_that_of_its_own_requests() {

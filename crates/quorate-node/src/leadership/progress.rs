@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::api::member::NodeId;
 use crate::api::status::{MemberKind, MemberStatus, Members};
 use crate::leadership::Leadership;
-use crate::state::raft_types::NodeConfig;
+use crate::state::records::raft_types::NodeConfig;
 
 impl Leadership {
     /// The membership as known to this node. Only the leader knows the progress.

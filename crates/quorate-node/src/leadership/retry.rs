@@ -14,9 +14,9 @@ use crate::api::builder::REQUEST_MAX;
 use crate::api::error::{NotAccepted, OutcomeUnknown, Unanswered};
 use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
-use crate::backoff::Backoff;
 use crate::cluster::peers::{PeerCallError, Redirect};
 use crate::leadership::Leadership;
+use crate::util::backoff::Backoff;
 use quorate_host::Host;
 
 /// Minimum time for another attempt at the same leader.

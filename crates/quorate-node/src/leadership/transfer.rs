@@ -15,15 +15,15 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
-use crate::backoff::Backoff;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Changed, Peers, Redirect, Topic};
 use crate::leadership::eligibility::{
     ASK_INTERVAL_MAX, Eligibility, HealthCondition, HealthConditions, HealthGrade, STALL_TIMEOUTS,
 };
 use crate::leadership::{Leadership, MemberProgress};
-use crate::state::quorums::Quorums;
-use crate::state::raft_types::NodeConfig;
+use crate::state::records::quorums::Quorums;
+use crate::state::records::raft_types::NodeConfig;
+use crate::util::backoff::Backoff;
 use quorate_host::Host;
 
 /// Interval at which a node checks its own health. Writes can fail until an unhealthy leader has transferred its leadership.

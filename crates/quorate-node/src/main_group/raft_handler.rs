@@ -24,10 +24,10 @@ use crate::leadership::connection::LeaderConnection;
 use crate::leadership::eligibility::{Eligibility, HealthCondition};
 use crate::repair::log_refill::LogRepair;
 use crate::repair::state_refill::StateRepair;
-use crate::state::divergences::MAIN;
-use crate::state::old_formats::StoredEntry;
-use crate::state::raft_types::{NodeConfig, SnapshotOf, Vote};
-use crate::state::snapshots::SnapshotFile;
+use crate::state::checks::divergences::MAIN;
+use crate::state::records::old_formats::StoredEntry;
+use crate::state::records::raft_types::{NodeConfig, SnapshotOf, Vote};
+use crate::state::replicated::snapshots::SnapshotFile;
 use crate::storage::space::Space;
 use crate::verify::Verifier;
 

@@ -16,7 +16,7 @@ use crate::cluster::peers::Changed;
 use crate::members::MembershipChanger;
 use crate::members::leader::RaftWriteError;
 use crate::members::plan::{MembershipStep, MembershipView};
-use crate::state::command::LogCommand;
+use crate::state::application::command::LogCommand;
 use crate::storage::identity::is_same_machine;
 
 /// Maximum moves that wait for their commit at once.

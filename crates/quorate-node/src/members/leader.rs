@@ -23,10 +23,10 @@ use crate::leadership::eligibility::HealthGrade;
 use crate::leadership::{MemberProgress, UNCONFIRMED, forward_to};
 use crate::members::MembershipChanger;
 use crate::members::plan::{MembershipStep, MembershipView, must_catch_up};
-use crate::state::cluster_version::ClusterVersion;
-use crate::state::quorums::{Quorums, Rule};
-use crate::state::raft_types::NodeConfig;
-use crate::state::settings::ClusterCommand;
+use crate::state::application::cluster_version::ClusterVersion;
+use crate::state::records::quorums::{Quorums, Rule};
+use crate::state::records::raft_types::NodeConfig;
+use crate::state::records::settings::ClusterCommand;
 
 /// The step for a change, if it needs one, or why it is refused.
 type Planned = Result<Option<MembershipStep>, MembershipError>;

@@ -17,9 +17,9 @@ use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId, Uid};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::{MemberKind, Members, Tombstone};
-use crate::state::cluster_version::ClusterVersion;
-use crate::state::quorums::{Quorums, Rule};
-use crate::state::settings::ClusterSettings;
+use crate::state::application::cluster_version::ClusterVersion;
+use crate::state::records::quorums::{Quorums, Rule};
+use crate::state::records::settings::ClusterSettings;
 
 /// Maximum number of members, learners included. Each change of the members writes all of them to the log.
 pub(crate) const MEMBERS_MAX: usize = 1000;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::api::error::MembershipError;
-use crate::backoff::Backoff;
 use crate::members::MembershipChanger;
+use crate::util::backoff::Backoff;
 use quorate_host::Host;
 
 /// Interval at which a leader compares the rule of the voters with the settings.
@@ -81,8 +81,8 @@ mod tests {
     use crate::api::membership_change::MembershipChange;
     use crate::observe::node_status::status;
     use crate::observe::quorum::explained;
-    use crate::state::quorums::Rule;
-    use crate::state::settings::{ClusterCommand, ClusterSettings};
+    use crate::state::records::quorums::Rule;
+    use crate::state::records::settings::{ClusterCommand, ClusterSettings};
     use crate::test_group::{LONG, TestGroup, assert_causes, builder, run};
     use crate::{AlarmKind, AttributesChange};
 

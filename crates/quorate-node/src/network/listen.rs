@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::api::builder::Builder;
 use crate::api::error::StartError;
-use crate::backoff::Backoff;
 use crate::network::security::Security;
+use crate::util::backoff::Backoff;
 use quorate_host::Listener;
 
 /// Pauses between the attempts.

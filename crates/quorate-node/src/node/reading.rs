@@ -6,9 +6,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::api::error::ReadError;
 use crate::node::Node;
-use crate::state::application::PreparedRead;
-use crate::state::disk_state_machine::{Disk, DiskStateMachine};
-use crate::state::state_machine::StateMachine;
+use crate::state::application::disk_state_machine::{Disk, DiskStateMachine};
+use crate::state::application::erased::PreparedRead;
+use crate::state::application::state_machine::StateMachine;
 
 impl<S: StateMachine> Node<S> {
     /// Waits as [`read_at`](Self::read_at) does, unless `is_stale`, and returns the read itself, for a thread that may block.

@@ -7,8 +7,7 @@ use std::time::Duration;
 use quorate::async_runtime::WatchReceiver as _;
 use quorate::raft::Failover;
 use quorate::storage::RaftLogStorage as _;
-use quorate::watch;
-use quorate::{Config, SnapshotPolicy, StepDownPolicy};
+use quorate::{Config, SnapshotPolicy, StepDownPolicy, watch};
 use quorate_grpc::{Transport, TransportOptions};
 use tokio::time::Instant;
 
@@ -26,15 +25,15 @@ use crate::network::certificates::Certificates;
 use crate::network::listen::listen;
 use crate::network::security::Security;
 use crate::observe::{recorder, survey};
-use crate::state::apply::{NodeApplier, Raft};
-use crate::state::audit::Audited;
-use crate::state::command_types::{CommandTypes, ProgramCommands};
-use crate::state::divergences::MAIN;
-use crate::state::entry::NodeEntry;
-use crate::state::on_disk::StoreFactory;
-use crate::state::raft_types::NodeConfig;
+use crate::state::application::serde_snapshot::UNREADABLE;
+use crate::state::checks::audit::Audited;
+use crate::state::checks::command_types::{CommandTypes, ProgramCommands};
+use crate::state::checks::divergences::MAIN;
+use crate::state::records::entry::NodeEntry;
+use crate::state::records::raft_types::NodeConfig;
 use crate::state::replicated::ReplicatedState;
-use crate::state::serde_snapshot::UNREADABLE;
+use crate::state::replicated::apply::{NodeApplier, Raft};
+use crate::state::replicated::on_disk::StoreFactory;
 use crate::storage::audit_files::{CHECKSUMS, DIVERGED};
 use crate::storage::conversion::Conversion;
 use crate::storage::folders::FOLDERS;
@@ -185,7 +184,7 @@ pub(crate) async fn open(
 #[cfg(feature = "testing")]
 tokio::task_local! {
     /// Set by a test cluster around the start of a node.
-    pub(crate) static OBSERVER: crate::state::audit::ApplyObserver;
+    pub(crate) static OBSERVER: crate::state::checks::audit::ApplyObserver;
 }
 
 /// Gives the state its options, and what the last run has left for comparisons. This must precede the replay of the log.

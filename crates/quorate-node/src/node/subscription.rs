@@ -10,8 +10,8 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use crate::lifecycle::Lifecycle;
-use crate::state::divergences::MAIN;
-use crate::state::feed::FeedError;
+use crate::state::application::feed::FeedError;
+use crate::state::checks::divergences::MAIN;
 use crate::state::replicated::ReplicatedState;
 
 /// Returns the next events of the present state after an index and up to another, and the index up to which they are complete.

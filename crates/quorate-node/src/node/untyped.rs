@@ -25,9 +25,9 @@ use crate::main_group::MainGroup;
 use crate::node::start::{RunningNode, start};
 use crate::observe::ready::{NotReady, ready};
 use crate::proposals::Checked;
-use crate::state::command::LogCommand;
-use crate::state::command_types::ProgramCommands;
-use crate::state::on_disk::StoreFactory;
+use crate::state::application::command::LogCommand;
+use crate::state::checks::command_types::ProgramCommands;
+use crate::state::replicated::on_disk::StoreFactory;
 use crate::storage::backup_file::{Backup, BackupError};
 
 /// A running node without the types of its application.

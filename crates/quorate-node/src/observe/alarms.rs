@@ -12,9 +12,9 @@ use crate::leadership::eligibility::{HealthCondition, HealthConditions};
 use crate::main_group::MainGroup;
 use crate::members::MEMBERS_MAX;
 use crate::observe::quorum::has_successor;
-use crate::state::cluster_version::unsupported;
-use crate::state::quorums::Quorums;
-use crate::state::raft_types::NodeConfig;
+use crate::state::application::cluster_version::unsupported;
+use crate::state::records::quorums::Quorums;
+use crate::state::records::raft_types::NodeConfig;
 
 /// The present alarms, in the order of the checks.
 pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {

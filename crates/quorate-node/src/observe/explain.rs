@@ -1,11 +1,11 @@
 //! Explains in sentences which losses of nodes and zones a quorum rule survives, for `Node::explain_quorum`. It asks the core about
 //! every combination of lost voters, so it needs no formula for each kind of rule. Above 16 voters, it only states the rule.
-//! In a fleet, this covers only the catalog. `fleet/observe/health.rs` explains the groups.
+//! In a fleet, this covers only the catalog. `fleet/operations/observe/health.rs` explains the groups.
 
 use std::collections::BTreeMap;
 
 use crate::api::member::NodeId;
-use crate::state::quorums::{Quorums, Rule};
+use crate::state::records::quorums::{Quorums, Rule};
 
 /// Maximum number of voters. Each more doubles the number of combinations.
 const VOTERS_MAX: usize = 16;

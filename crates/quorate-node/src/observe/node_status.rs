@@ -7,7 +7,7 @@ use crate::api::metrics::Metrics;
 use crate::api::status::Status;
 use crate::main_group::MainGroup;
 use crate::observe::alarms::alarms;
-use crate::state::raft_types::LogId;
+use crate::state::records::raft_types::LogId;
 
 /// The status of this node.
 pub(crate) fn status(group: &MainGroup) -> Status {

@@ -13,8 +13,8 @@ use crate::api::status::QuorumStatus;
 use crate::leadership::eligibility::{HealthConditions, HealthGrade, STALL_TIMEOUTS};
 use crate::main_group::MainGroup;
 use crate::observe::explain::{explain, needs};
-use crate::state::quorums::{Quorums, Rule};
-use crate::state::raft_types::NodeConfig;
+use crate::state::records::quorums::{Quorums, Rule};
+use crate::state::records::raft_types::NodeConfig;
 
 /// The quorums as known to this node. Only the leader knows which voters respond.
 pub(crate) fn status(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> QuorumStatus {

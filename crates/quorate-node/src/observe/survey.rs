@@ -15,7 +15,7 @@ use crate::leadership::eligibility::HealthConditions;
 use crate::main_group::MainGroup;
 use crate::observe::node_status::{operations, status};
 use crate::observe::quorum::{self, could_elect};
-use crate::state::quorums::Quorums;
+use crate::state::records::quorums::Quorums;
 
 /// Maximum time that a member has to respond.
 const REPORT_MAX: Duration = Duration::from_millis(500);

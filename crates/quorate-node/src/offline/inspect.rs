@@ -13,18 +13,16 @@ use serde::Serialize;
 use crate::api::error::StartError;
 use crate::api::member::{ClusterId, NodeId};
 use crate::api::status::LogPosition;
-use crate::state::old_formats::EntryCodec;
-use crate::state::raft_types::{EntryPayload, LogId, NodeConfig, StoredMembership};
-use crate::state::snapshots::NodeSnapshots;
-use crate::storage::folders::GROUPS;
-use crate::storage::folders::{LOG, SNAPSHOTS};
+use crate::state::records::old_formats::EntryCodec;
+use crate::state::records::raft_types::{EntryPayload, LogId, NodeConfig, StoredMembership};
+use crate::state::replicated::snapshots::NodeSnapshots;
+use crate::storage::folders::{GROUPS, LOG, SNAPSHOTS};
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{at_once, refusal, unusable};
 use crate::storage::quarantine;
 use crate::storage::replace::{self, Recovered};
 use crate::storage::state_folders::StateFolders;
-use quorate_host::HostDirectory;
-use quorate_host::fs;
+use quorate_host::{HostDirectory, fs};
 
 /// What a stopped node holds. Compare the survivors of a cluster with it before you [`recover`](crate::recover) one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -18,21 +18,19 @@ use crate::api::status::LogPosition;
 use crate::offline::inspect::{Stopped, Survivor};
 use crate::offline::rejoin::recovered_id;
 use crate::offline::restore::{begin_new_log, position_beyond};
-use crate::state::application::ApplicationState;
-use crate::state::apply::BATCH_ENTRIES_MAX;
-use crate::state::command_types::{CommandTypes, ProgramCommands};
-use crate::state::disk_state_machine::{DiskStateMachine, Failed};
-use crate::state::on_disk::{Prepared, StoreLocation, StoreOpener, UntypedStoreOpener};
-use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig};
+use crate::state::application::disk_state_machine::{DiskStateMachine, Failed};
+use crate::state::application::erased::ApplicationState;
+use crate::state::application::state_machine::StateMachine;
+use crate::state::checks::command_types::{CommandTypes, ProgramCommands};
+use crate::state::records::raft_types::{AppliedPosition, LogId, NodeConfig};
 use crate::state::replicated::ReplicatedState;
-use crate::state::state_machine::StateMachine;
-use crate::storage::folders;
+use crate::state::replicated::apply::BATCH_ENTRIES_MAX;
+use crate::state::replicated::on_disk::{Prepared, StoreLocation, StoreOpener, UntypedStoreOpener};
 use crate::storage::identity::DirectoryIdentity;
-use crate::storage::join_file;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
-use crate::storage::log_only;
 use crate::storage::replace::{self, DirectoryPart, Recovered, Recovery};
 use crate::storage::state_folders::{self, StateFolders};
+use crate::storage::{folders, join_file, log_only};
 use quorate_host::{Host, HostDirectory};
 
 /// The parts that a recovery replaces.
@@ -179,7 +177,7 @@ pub fn recover_on_disk<S: DiskStateMachine>(
     lose_entries: u64,
     open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
 ) -> Result<Recovered, RecoverError> {
-    let types = check_commands::<crate::state::disk_state_machine::Disk<S>>(dir.as_ref())?;
+    let types = check_commands::<crate::state::application::disk_state_machine::Disk<S>>(dir.as_ref())?;
     recover_state(dir.as_ref(), others, lose_entries, StoreOpener::new(open), Some(types))
 }
 

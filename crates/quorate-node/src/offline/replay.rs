@@ -15,12 +15,12 @@ use serde::Serialize;
 use crate::api::error::{StartError, StopReason};
 use crate::api::verification::DivergenceKind;
 use crate::offline::inspect::Stopped;
-use crate::state::application::ApplicationState;
-use crate::state::audit::{Audited, Checkpoint};
-use crate::state::command_types::{CommandTypes, ProgramCommands};
-use crate::state::divergences::MAIN;
+use crate::state::application::erased::ApplicationState;
+use crate::state::application::state_machine::StateMachine;
+use crate::state::checks::audit::{Audited, Checkpoint};
+use crate::state::checks::command_types::{CommandTypes, ProgramCommands};
+use crate::state::checks::divergences::MAIN;
 use crate::state::replicated::ReplicatedState;
-use crate::state::state_machine::StateMachine;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::backup_file::BackupError;
 use crate::storage::{log_only, state_folders};
@@ -170,7 +170,7 @@ pub(crate) fn replay_in_memory(
     trial.finish(None).map_err(ReplayError::failed)
 }
 
-/// Follows the replay of one state, and records what was compared. Positions are ends, as in `state/audit.rs`.
+/// Follows the replay of one state, and records what was compared. Positions are ends, as in `state/checks/audit.rs`.
 pub(crate) struct ReplayTrial<'a> {
     state: &'a dyn Audited,
     checkpoint: Option<Checkpoint>,

@@ -16,15 +16,17 @@ use crate::api::error::{StartError, is_lack_of_space};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::time::Time;
 use crate::atomic_files::create_whole;
-use crate::state::application::{ApplicationState, UntypedStateMachine as _};
-use crate::state::command_types::ProgramCommands;
-use crate::state::disk_state_machine::{DiskStateMachine, Failed};
-use crate::state::header::read_header;
-use crate::state::on_disk::{StoreLocation, StoreOpener, UntypedStoreOpener, read_all};
-use crate::state::raft_types::{AppliedPosition, GAP_MIN, KnownMembers, LogId, NodeConfig, StoredMembership};
+use crate::state::application::disk_state_machine::{DiskStateMachine, Failed};
+use crate::state::application::erased::{ApplicationState, UntypedStateMachine as _};
+use crate::state::application::state_machine::StateMachine;
+use crate::state::checks::command_types::ProgramCommands;
+use crate::state::records::header::read_header;
+use crate::state::records::raft_types::{
+    AppliedPosition, GAP_MIN, KnownMembers, LogId, NodeConfig, StoredMembership,
+};
+use crate::state::records::replicated_metadata::TimeAndMetadata;
 use crate::state::replicated::ReplicatedState;
-use crate::state::replicated_metadata::TimeAndMetadata;
-use crate::state::state_machine::StateMachine;
+use crate::state::replicated::on_disk::{StoreLocation, StoreOpener, UntypedStoreOpener, read_all};
 use crate::storage::backup_file::{
     BackupError, BackupInfo, open, open_file, restore_time, restored_commands, time_and_date, type_record,
     verify_opened,
@@ -184,7 +186,7 @@ pub fn restore_on_disk<S: DiskStateMachine>(
         dir.as_ref(),
         id,
         StoreOpener::new(open),
-        &ProgramCommands::of::<crate::state::disk_state_machine::Disk<S>>(false, None),
+        &ProgramCommands::of::<crate::state::application::disk_state_machine::Disk<S>>(false, None),
     )
 }
 

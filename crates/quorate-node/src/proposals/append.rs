@@ -1,6 +1,6 @@
 //! The leader's side of proposals: writes commands to the log, and waits until they are applied.
 //!
-//! A batch passes these steps before the library gets it: detection of a retry, admission, the [window](crate::state::window),
+//! A batch passes these steps before the library gets it: detection of a retry, admission, the [window](crate::state::records::window),
 //! disk space, and a [timestamp](crate::time) if it needs one. Detecting retries here only saves log entries. The sessions in
 //! the replicated state guarantee that a command is applied at most once.
 
@@ -18,11 +18,11 @@ use crate::api::member::NodeId;
 use crate::cluster::peers::{Outcomes, Proposed, Redirect};
 use crate::leadership::forward_to;
 use crate::proposals::{Checked, Proposals};
-use crate::state::admission::{BatchPermit, LoggedBatch, RETRY_AFTER};
-use crate::state::command::LogCommand;
-use crate::state::raft_types::NodeConfig;
-use crate::state::replicated_metadata::SMALL_BYTES_MAX;
-use crate::state::window::{ApplyWindow, BatchSize, WindowSlot, wait_max};
+use crate::state::application::command::LogCommand;
+use crate::state::records::admission::{BatchPermit, LoggedBatch, RETRY_AFTER};
+use crate::state::records::raft_types::NodeConfig;
+use crate::state::records::replicated_metadata::SMALL_BYTES_MAX;
+use crate::state::records::window::{ApplyWindow, BatchSize, WindowSlot, wait_max};
 
 pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
 

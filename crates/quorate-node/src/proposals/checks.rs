@@ -12,10 +12,10 @@ use crate::api::member::{Member, NodeId};
 use crate::cluster::peers::Redirect;
 use crate::cluster::readers::ReaderCheck;
 use crate::proposals::{Checked, Proposals, part_len};
-use crate::state::command::LogCommand;
-use crate::state::command_types::CommandTypes;
-use crate::state::divergences::MAIN;
-use crate::state::quorums::Quorums;
+use crate::state::application::command::LogCommand;
+use crate::state::checks::command_types::CommandTypes;
+use crate::state::checks::divergences::MAIN;
+use crate::state::records::quorums::Quorums;
 
 /// Rejects the commands that fail a check.
 pub(super) fn check_each(commands: &mut [Checked], check: impl Fn(&LogCommand) -> Result<(), ProposeError>) {

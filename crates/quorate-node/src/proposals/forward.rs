@@ -19,11 +19,11 @@ use tracing::{Span, debug_span};
 use crate::api::error::ProposeError;
 use crate::api::member::{Member, NodeId};
 use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, PeerCallError, Peers};
-use crate::state::admission::RETRY_AFTER;
-use crate::state::command::LogCommand;
-use crate::state::raft_types::NodeConfig;
-use crate::state::replicated_metadata::SMALL_BYTES_MAX;
-use crate::state::window::wait_max;
+use crate::state::application::command::LogCommand;
+use crate::state::records::admission::RETRY_AFTER;
+use crate::state::records::raft_types::NodeConfig;
+use crate::state::records::replicated_metadata::SMALL_BYTES_MAX;
+use crate::state::records::window::wait_max;
 
 /// Maximum requests in flight for each queue. Further proposals wait for the next batch.
 const CALLS_MAX: usize = 2;

@@ -13,7 +13,7 @@ use crate::api::time::Time;
 use crate::cluster::peers::{Peers, Redirect};
 use crate::leadership::{RequestAttempts, RequestEffect};
 use crate::proposals::Proposals;
-use crate::state::command::LogCommand;
+use crate::state::application::command::LogCommand;
 
 /// Maximum distance of a group's stamp from the newest one in the log of the main group.
 ///

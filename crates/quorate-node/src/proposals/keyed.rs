@@ -1,4 +1,4 @@
-//! The caller's side of proposals with an idempotency key. [`idempotency`](crate::state::idempotency) decides which are applied.
+//! The caller's side of proposals with an idempotency key. [`idempotency`](crate::state::records::idempotency) decides which are applied.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::cluster::peers::Proposed;
 use crate::proposals::Proposals;
-use crate::state::command::LogCommand;
-use crate::state::idempotency::KeyedRequest;
+use crate::state::application::command::LogCommand;
+use crate::state::records::idempotency::KeyedRequest;
 
 impl Proposals {
     /// Proposes the commands of one request with a key. If the first fails, the others are not proposed.

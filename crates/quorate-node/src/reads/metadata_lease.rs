@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::Reads;
 use crate::cluster::peers::Topic;
-use crate::state::cluster_version::ClusterVersion;
+use crate::state::application::cluster_version::ClusterVersion;
 
 /// Duration of a lease. All nodes must agree on it, so it does not depend on their timeouts, and a later release must not raise it.
 const LEASE: Duration = Duration::from_secs(10);

@@ -13,7 +13,7 @@ use crate::api::member::NodeId;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::leadership::Leadership;
-use crate::state::divergences::MAIN;
+use crate::state::checks::divergences::MAIN;
 use crate::storage::quarantine::RepairMarker;
 
 /// How the application answers.

@@ -19,7 +19,7 @@ use crate::cluster::local_member::LocalMember;
 use crate::compaction::purge_watermark::PurgeWatermarks;
 use crate::leadership::Leadership;
 use crate::members::MembershipChanger;
-use crate::state::raft_types::{SnapshotMetaOf, StoredMembership, Vote};
+use crate::state::records::raft_types::{SnapshotMetaOf, StoredMembership, Vote};
 use crate::state::replicated::ReplicatedState;
 use crate::storage::quarantine::RepairMarker;
 
@@ -172,7 +172,7 @@ fn last_log(members: &Members) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::application::ApplicationState;
+    use crate::state::application::erased::ApplicationState;
     use crate::storage::quarantine::others;
     use crate::test_group::{TestGroup, assert_causes, builder, dir, run};
 

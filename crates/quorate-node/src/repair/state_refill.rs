@@ -1,4 +1,4 @@
-//! Replaces a [damaged](crate::state::damage) state on disk by that of another member, while the node runs. An operator can
+//! Replaces a [damaged](crate::state::checks::damage) state on disk by that of another member, while the node runs. An operator can
 //! ask for the same if any state [differs](crate::verify) from the others.
 //!
 //! The node keeps its log and goes on voting, because elections depend only on the log. If it abstained as in the repair of a log, one
@@ -22,16 +22,16 @@ use tokio::time::{sleep, timeout};
 use crate::api::builder::REQUEST_MAX;
 use crate::api::error::ReadError;
 use crate::api::member::{Member, NodeId};
-use crate::backoff::Backoff;
 use crate::backups::BackupTaker;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::{Peers, UNEXPECTED_RESPONSE};
 use crate::reads::Reads;
-use crate::state::apply::LogReader;
-use crate::state::audit::Audited;
-use crate::state::divergences::MAIN;
-use crate::state::raft_types::{NodeConfig, SnapshotOf, Vote};
-use crate::state::snapshots::{NodeSnapshots, SnapshotFile};
+use crate::state::checks::audit::Audited;
+use crate::state::checks::divergences::MAIN;
+use crate::state::records::raft_types::{NodeConfig, SnapshotOf, Vote};
+use crate::state::replicated::apply::LogReader;
+use crate::state::replicated::snapshots::{NodeSnapshots, SnapshotFile};
+use crate::util::backoff::Backoff;
 use quorate_host::Host;
 
 /// Interval between checks for damage, and for a member that can help.
@@ -279,7 +279,7 @@ impl StateRepair {
 #[cfg(test)]
 mod tests {
     use crate::DiskStateMachine as _;
-    use crate::state::on_disk::{StoreFactory, StoreOpener};
+    use crate::state::replicated::on_disk::{StoreFactory, StoreOpener};
     use crate::test_group::{LONG, Sum, TestGroup, assert_causes, builder, run};
 
     #[test]

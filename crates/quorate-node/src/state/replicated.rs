@@ -4,6 +4,12 @@
 //! [`AppliedPosition`]. A command of the application reaches the state machine unless it is a duplicate, expired or refused (`apply_once`).
 //! Reads wait here until their read index is applied. After an entry has failed, no later one is applied.
 
+pub(crate) mod apply;
+pub(crate) mod on_disk;
+pub(crate) mod read_ahead;
+pub(crate) mod snapshots;
+pub(crate) mod transfers;
+
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,29 +26,30 @@ use quorate::{Instant as _, watch};
 use crate::api::error::{StartError, StopReason};
 use crate::api::member::EntryId;
 use crate::api::time::Time;
+use crate::state::application::cluster_version::{AppliedVersion, ClusterVersion};
+use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, invalid};
+use crate::state::application::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
 #[cfg(feature = "testing")]
-use crate::state::application::ApplicationState;
-use crate::state::application::UntypedStateMachine;
-use crate::state::application::WriteSnapshot;
-use crate::state::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
-use crate::state::client_sessions::{ClientSessions, known_reply, record_reply, reply_to_duplicate};
-use crate::state::cluster_version::{AppliedVersion, ClusterVersion};
-use crate::state::command::{ApplyReply, LogCommand, SessionReply, invalid};
-use crate::state::command_types::CommandTypes;
-use crate::state::damage::{StateDamage, is_damage};
-use crate::state::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
+use crate::state::application::disk_state_machine::{Disk, DiskStateMachine};
 #[cfg(feature = "testing")]
-use crate::state::disk_state_machine::{Disk, DiskStateMachine};
-use crate::state::divergences::{Divergences, MAIN};
-use crate::state::header::{FrozenState, read_whole_header};
-use crate::state::idempotency::IdempotencyTable;
-use crate::state::on_disk::{DiskState, Prepared, StoreLocation, stopped};
+use crate::state::application::erased::ApplicationState;
+use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
+use crate::state::application::serde_snapshot::UNREADABLE;
+use crate::state::checks::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
+use crate::state::checks::command_types::CommandTypes;
+use crate::state::checks::damage::{StateDamage, is_damage};
+use crate::state::checks::divergences::{Divergences, MAIN};
+use crate::state::records::client_sessions::{ClientSessions, known_reply, record_reply, reply_to_duplicate};
+use crate::state::records::header::{FrozenState, read_whole_header};
+use crate::state::records::idempotency::IdempotencyTable;
+use crate::state::records::raft_types::{
+    AppliedPosition, EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes,
+};
+use crate::state::records::replicated_metadata::{ApplyPoint, ReplicatedMetadata, TimeAndMetadata};
+use crate::state::records::settings::ClusterCommand;
+use crate::state::replicated::on_disk::{DiskState, Prepared, StoreLocation, stopped};
 #[cfg(feature = "testing")]
-use crate::state::on_disk::{StoreFolders, StoreOpener};
-use crate::state::raft_types::{AppliedPosition, EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes};
-use crate::state::replicated_metadata::{ApplyPoint, ReplicatedMetadata, TimeAndMetadata};
-use crate::state::serde_snapshot::UNREADABLE;
-use crate::state::settings::ClusterCommand;
+use crate::state::replicated::on_disk::{StoreFolders, StoreOpener};
 use quorate_host::hand_tasks_over;
 
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
@@ -640,14 +647,14 @@ mod tests {
     use crate::api::member::{Member, NodeId, Uid};
     use crate::api::status::Tombstone;
     use crate::golden_tests;
-    use crate::state::application::ApplicationState;
-    use crate::state::command::{CallerRequest, encode};
-    use crate::state::header::{
+    use crate::state::application::command::{CallerRequest, encode};
+    use crate::state::application::erased::ApplicationState;
+    use crate::state::application::state_machine::StateMachine;
+    use crate::state::records::header::{
         SNAPSHOT_FORMAT_EXTRAS, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS,
         read_header,
     };
-    use crate::state::settings::ClusterSettings;
-    use crate::state::state_machine::StateMachine;
+    use crate::state::records::settings::ClusterSettings;
 
     type Entry = EntryOf<NodeConfig>;
 

@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use crate::api::member::ClusterId;
 use crate::api::verification::Divergence;
 use crate::atomic_files::{read_small, remove_file, replace_file, sync};
-use crate::state::audit::{Checkpoint, OldCheckpoint};
-use crate::state::command::{decode, decode_first, encode, invalid};
+use crate::state::application::command::{decode, decode_first, encode, invalid};
+use crate::state::checks::audit::{Checkpoint, OldCheckpoint};
 
 pub(crate) const CHECKSUMS: AuditFile<Checkpoint, OldCheckpoint> = AuditFile("checksums", 2, PhantomData);
 pub(crate) const DIVERGED: AuditFile<Divergence> = AuditFile("diverged", 1, PhantomData);
@@ -74,7 +74,7 @@ mod tests {
 
     use super::*;
     use crate::api::verification::DivergenceKind;
-    use crate::state::audit::Audited;
+    use crate::state::checks::audit::Audited;
     use crate::test_group::{TestGroup, dir, run};
 
     #[test]

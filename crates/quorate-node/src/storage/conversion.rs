@@ -12,10 +12,10 @@ use quorate_host::Host;
 
 use crate::api::error::{StartError, is_lack_of_space};
 use crate::lifecycle::Lifecycle;
-use crate::state::on_disk::{Prepared, StoreLocation};
-use crate::state::raft_types::{AppliedPosition, NodeConfig};
+use crate::state::records::raft_types::{AppliedPosition, NodeConfig};
 use crate::state::replicated::ReplicatedState;
-use crate::state::snapshots::NodeSnapshots;
+use crate::state::replicated::on_disk::{Prepared, StoreLocation};
+use crate::state::replicated::snapshots::NodeSnapshots;
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{unusable, unwritten};
 use crate::storage::open::NodeStorage;

@@ -6,7 +6,7 @@
 //! lost, the operator removes both the folder and the file `fleet`.
 //!
 //! A damaged log is [salvaged](shared::open_or_salvage), which gives the empty vote to each replica that may have lost a vote, and
-//! empties the *note* (the catalog's revision, see `fleet/driver/reconcile.rs`) if replicas may be missing. A log with only that empty note
+//! empties the *note* (the catalog's revision, see `fleet/runtime/driver/reconcile.rs`) if replicas may be missing. A log with only that empty note
 //! takes the place of one that is declared lost. The driver of the fleet repairs the replicas. A log that cannot be read is refused,
 //! because its bytes may be intact.
 //!

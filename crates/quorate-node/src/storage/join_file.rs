@@ -8,7 +8,7 @@
 //! and its vote. That is safe: the old id is in no later membership, and the new one counts only once the leader has promoted it.
 //!
 //! The file `returning` exists from before a node with groups is recovered or joins with its old replicas, until it has saved those that
-//! the catalog does not list. They may hold the last copy of an acknowledged command (`fleet/recovery/superseded.rs`).
+//! the catalog does not list. They may hold the last copy of an acknowledged command (`fleet/operations/recovery/superseded.rs`).
 //!
 //! The file `restored` exists from a restore or a recovery until the node first serves. It names the former cluster, if that is known
 //! (`cluster/foreign_nodes.rs`).

@@ -10,10 +10,10 @@ use quorate::vote::RaftVote as _;
 use quorate_log::{Codec, Directory as _, LogError, LogStore, Options, Postcard};
 
 use crate::api::error::{StartError, is_lack_of_space};
-use crate::state::application::UntypedStateMachine;
-use crate::state::header::FrozenState;
-use crate::state::raft_types::{LogId, NodeConfig, Vote};
-use crate::state::snapshots::NodeSnapshots;
+use crate::state::application::erased::UntypedStateMachine;
+use crate::state::records::header::FrozenState;
+use crate::state::records::raft_types::{LogId, NodeConfig, Vote};
+use crate::state::replicated::snapshots::NodeSnapshots;
 use crate::storage::spool::Spool;
 use quorate_host::HostDirectory;
 

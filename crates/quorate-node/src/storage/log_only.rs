@@ -12,8 +12,8 @@ use quorate::impls::TokioRuntime;
 use crate::api::builder::Builder;
 use crate::api::error::StartError;
 use crate::atomic_files::{create_private_dir, remove_all, replace_file};
-use crate::state::disk_state_machine::io_error;
-use crate::state::on_disk::StoreFactory;
+use crate::state::application::disk_state_machine::io_error;
+use crate::state::replicated::on_disk::StoreFactory;
 use quorate_host::fs;
 
 /// The file that marks such a directory.

@@ -12,7 +12,7 @@ use quorate::rt::nonpoison::Mutex;
 use quorate_host::fs;
 
 use crate::api::alarm::LimitUsage;
-use crate::state::application::UntypedStateMachine;
+use crate::state::application::erased::UntypedStateMachine;
 
 /// Share of the memory for the states and their second copies, in percent. The rest is for buffers, and for the allocator's waste.
 const STATES_PERCENT: u64 = 50;

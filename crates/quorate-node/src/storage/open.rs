@@ -18,22 +18,20 @@ use quorate_log::{LogError, LogStore, read_vote};
 use crate::api::builder::Builder;
 use crate::api::error::{StartError, is_lack_of_space};
 use crate::atomic_files::replace_file;
-use crate::state::old_formats::EntryCodec;
-use crate::state::on_disk::{Prepared, StoreFactory, StoreLocation};
-use crate::state::raft_types::{AppliedPosition, LogId, NodeConfig};
+use crate::state::records::old_formats::EntryCodec;
+use crate::state::records::raft_types::{AppliedPosition, LogId, NodeConfig};
 use crate::state::replicated::ReplicatedState;
-use crate::state::snapshots::NodeSnapshots;
+use crate::state::replicated::on_disk::{Prepared, StoreFactory, StoreLocation};
+use crate::state::replicated::snapshots::NodeSnapshots;
 use crate::storage::folders::{self, LOG, SNAPSHOTS};
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{at_once, create_log, log_options, refusal, unusable, unwritten};
-use crate::storage::log_only;
-use crate::storage::quarantine;
 use crate::storage::quarantine::REPAIR_FILE;
 use crate::storage::replace::{self, DirectoryPart};
 use crate::storage::space::{NodeFolders, Space};
 use crate::storage::spool::Spool;
 use crate::storage::state_folders::{self, STATE, StateFolders};
-use crate::storage::{conversion, vote_copy};
+use crate::storage::{conversion, log_only, quarantine, vote_copy};
 use quorate_host::HostDirectory;
 
 /// The open log, snapshots and state.

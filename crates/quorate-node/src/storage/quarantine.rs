@@ -30,15 +30,13 @@ use crate::api::member::NodeId;
 use crate::atomic_files::{
     create_private_dir, create_whole, read_text, remove_all, remove_file, replace_file, sync,
 };
-use crate::state::raft_types::AppliedPosition;
-use crate::state::snapshots::{DurableSnapshot, NodeSnapshots};
+use crate::state::records::raft_types::AppliedPosition;
+use crate::state::replicated::snapshots::{DurableSnapshot, NodeSnapshots};
 use crate::storage::folders::{self, FolderOwner, LOG, SNAPSHOTS};
 use crate::storage::log::create_log;
-use crate::storage::log_only;
 use crate::storage::state_folders::StateFolders;
-use crate::storage::{replace, vote_copy};
-use quorate_host::HostDirectory;
-use quorate_host::fs;
+use crate::storage::{log_only, replace, vote_copy};
+use quorate_host::{HostDirectory, fs};
 
 /// Present until the repair is complete; its text says what was damaged.
 pub(crate) const REPAIR_FILE: &str = "repair";
@@ -198,8 +196,8 @@ mod tests {
     use super::*;
     use crate::api::builder::Builder;
     use crate::create_cluster;
-    use crate::state::application::ApplicationState;
-    use crate::state::on_disk::StoreFactory;
+    use crate::state::application::erased::ApplicationState;
+    use crate::state::replicated::on_disk::StoreFactory;
     use crate::storage::groups_folder::GroupStorage;
     use crate::storage::identity::DirectoryIdentity;
     use crate::storage::log::encoded_vote;

@@ -18,8 +18,8 @@ use quorate::storage::{RaftLogReader as _, RaftLogStorage as _};
 
 use crate::api::error::StartError;
 use crate::api::member::{EntryId, NodeId, Uid};
-use crate::state::old_formats::StoredEntry;
-use crate::state::raft_types::{EntryPayload, LogId, NodeConfig};
+use crate::state::records::old_formats::StoredEntry;
+use crate::state::records::raft_types::{EntryPayload, LogId, NodeConfig};
 use crate::storage::identity::{DirectoryIdentity, Skipped};
 use crate::storage::open::NodeStorage;
 

@@ -25,10 +25,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::builder::Builder;
 use crate::api::error::NotAccepted;
-use crate::state::application::UntypedStateMachine;
-use crate::state::apply::entry_size;
-use crate::state::raft_types::NodeConfig;
-use crate::state::snapshots::NodeSnapshots;
+use crate::state::application::erased::UntypedStateMachine;
+use crate::state::records::raft_types::NodeConfig;
+use crate::state::replicated::apply::entry_size;
+use crate::state::replicated::snapshots::NodeSnapshots;
 use crate::storage::memory::Memory;
 use quorate_host::HostDirectory;
 

@@ -12,8 +12,8 @@ use quorate_host::{Host, HostDirectory};
 use quorate_log::shared::SharedLog;
 use quorate_log::{LogError, SnapshotWriter};
 
-use crate::state::serde_snapshot::Scratch;
-use crate::state::snapshots::NodeSnapshots;
+use crate::state::application::serde_snapshot::Scratch;
+use crate::state::replicated::snapshots::NodeSnapshots;
 use crate::storage::groups_folder::GroupSnapshots;
 use crate::storage::state_bytes::{EncodedState, IN_MEMORY_BYTES_MAX, PIECE_BYTES, StateBytes};
 

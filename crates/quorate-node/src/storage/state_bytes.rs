@@ -8,8 +8,8 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use quorate_host::{Host, HostDirectory};
 use quorate_log::SnapshotReader;
 
-use crate::state::command::invalid;
-use crate::state::stream::ViewStream;
+use crate::state::application::command::invalid;
+use crate::state::application::stream::ViewStream;
 
 /// Size of the pieces in which a state is passed on, in bytes.
 pub(crate) const PIECE_BYTES: usize = 256 * 1024;

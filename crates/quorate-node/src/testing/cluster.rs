@@ -20,13 +20,13 @@ use crate::api::builder::{Timeouts, millis};
 use crate::api::error::{StartError, StopReason};
 use crate::api::member::NodeId;
 use crate::api::status::Role;
-use crate::backoff::Backoff;
 use crate::fleet::probe::{FleetProbe, PROBE};
 use crate::fleet::{Fleet, GroupId};
 use crate::node::Node;
 use crate::node::start::OBSERVER;
-use crate::state::application::ApplicationState;
-use crate::state::state_machine::StateMachine;
+use crate::state::application::erased::ApplicationState;
+use crate::state::application::state_machine::StateMachine;
+use crate::util::backoff::Backoff;
 use quorate_host::simulated::{Machine, Process, World};
 
 /// Maximum number of members, with the removed ones. Each has an address in 10.0.0.0/24.

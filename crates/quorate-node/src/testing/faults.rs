@@ -7,7 +7,7 @@ use super::program::DATA;
 use super::{ClusterKind, Random, fail};
 use crate::api::builder::millis;
 use crate::api::member::NodeId;
-use crate::state::state_machine::StateMachine;
+use crate::state::application::state_machine::StateMachine;
 
 /// Maximum random offset of a wall clock, in milliseconds: a year.
 const CLOCK_ERROR_MAX_MS: u64 = 365 * 24 * 3600 * 1000;

@@ -12,7 +12,7 @@ use super::{ClusterKind, ManyGroups, Task, TestCluster, TestFailure, fail};
 use crate::api::member::NodeId;
 use crate::fleet::probe::ProbedReplica;
 use crate::fleet::{Fleet, GroupError, GroupId, ListedGroup, Placement};
-use crate::state::state_machine::StateMachine;
+use crate::state::application::state_machine::StateMachine;
 
 /// The default number of replicas of a group.
 const COPIES: usize = 3;

@@ -5,7 +5,7 @@ use futures_util::future::BoxFuture;
 use crate::api::error::{ProposeError, ReadError};
 use crate::fleet::{Fleet, GroupError, GroupId};
 use crate::node::Node;
-use crate::state::state_machine::StateMachine;
+use crate::state::application::state_machine::StateMachine;
 
 /// [`OneGroup`] or [`ManyGroups`]. The [`Program`](super::Program) decides it, so a test names it only in signatures.
 pub trait ClusterKind: sealed::Sealed + 'static {

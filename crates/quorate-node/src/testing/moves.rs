@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 use super::{ClusterKind, Random, Task, TestCluster, fail};
 use crate::api::member::NodeId;
 use crate::fleet::{Fleet, GroupError, GroupId, Placement};
-use crate::state::state_machine::StateMachine;
+use crate::state::application::state_machine::StateMachine;
 
 /// A move since the last repair.
 pub(super) struct InjectedMove {

@@ -15,10 +15,9 @@ use crate::api::error::StartError;
 use crate::api::member::NodeId;
 use crate::fleet::{Fleet, GroupId, Limits, Placement, Slot, StorageEngine};
 use crate::node::Node;
-use crate::state::application::{ApplicationState, UntypedStateMachine};
-use crate::state::disk_state_machine::Batch;
-use crate::state::disk_state_machine::{Disk, DiskStateMachine, Failed};
-use crate::state::state_machine::StateMachine;
+use crate::state::application::disk_state_machine::{Batch, Disk, DiskStateMachine, Failed};
+use crate::state::application::erased::{ApplicationState, UntypedStateMachine};
+use crate::state::application::state_machine::StateMachine;
 use crate::storage::disk_state_check::Temporary;
 use quorate_host::{Host, fs};
 

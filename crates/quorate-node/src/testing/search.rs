@@ -10,7 +10,7 @@ use super::settle::{Compare, difference};
 use super::{ClusterKind, OneGroup, Program, Random, TestCluster, TestFailure, text_of};
 use crate::api::builder::millis;
 use crate::fleet::GroupId;
-use crate::state::state_machine::StateMachine;
+use crate::state::application::state_machine::StateMachine;
 
 /// Maximum number of runs to shorten a sequence.
 const SHRINK_RUNS_MAX: usize = 200;

@@ -8,9 +8,9 @@ use super::{ClusterKind, TestCluster, TestFailure};
 use crate::api::error::StopReason;
 use crate::api::member::NodeId;
 use crate::fleet::GroupId;
-use crate::state::cluster_version::{AppliedVersion, ClusterVersion};
-use crate::state::serde_snapshot::in_memory;
-use crate::state::state_machine::StateMachine;
+use crate::state::application::cluster_version::{AppliedVersion, ClusterVersion};
+use crate::state::application::serde_snapshot::in_memory;
+use crate::state::application::state_machine::StateMachine;
 
 /// Maximum number of lines that a failure shows of each of two states.
 const LINES_MAX: usize = 8;

@@ -24,7 +24,7 @@ use super::{ClusterTime, StampRequest, since_1970};
 use crate::api::member::{Member, NodeId};
 use crate::api::time::Time;
 use crate::cluster::peers::{ClockReport, PeerCallError};
-use crate::state::quorums::Quorums;
+use crate::state::records::quorums::Quorums;
 use crate::storage::time_file::TimeRecord;
 use quorate_host::Host;
 use quorate_host::clock::ClockReading;

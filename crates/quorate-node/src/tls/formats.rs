@@ -9,8 +9,8 @@ use rustls::pki_types::pem::{PemObject as _, SectionKind};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 use super::files::TlsError;
-use crate::input;
-use crate::secret::shown_file;
+use crate::util::input;
+use crate::util::secret::shown_file;
 
 /// Maximum size of a file in bytes. Revocation lists of large authorities have tens of megabytes.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -222,8 +222,8 @@ impl PartKind {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::input::tests::saved;
     use crate::tls::Authority;
+    use crate::util::input::tests::saved;
 
     /// A chain of two certificates, a key and a revocation list in PEM.
     fn issued() -> [String; 3] {

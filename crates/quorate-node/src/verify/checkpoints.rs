@@ -11,7 +11,7 @@ use quorate_host::Host;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{LocalReplica, Verifier};
-use crate::state::audit::{Audited, Checkpoint};
+use crate::state::checks::audit::{Audited, Checkpoint};
 use crate::storage::audit_files::CHECKSUMS;
 
 /// Maximum size of a state whose digest is part of the checkpoint at a stop, in bytes. A larger one would delay the stop.

@@ -248,7 +248,7 @@ impl<'a> Comparison<'a> {
 mod tests {
     use super::*;
     use crate::api::verification::Divergence;
-    use crate::state::divergences::MAIN;
+    use crate::state::checks::divergences::MAIN;
     use crate::test_group::{TestGroup, run};
 
     #[test]

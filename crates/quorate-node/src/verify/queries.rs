@@ -17,7 +17,7 @@ use crate::api::builder::REQUEST_MAX;
 use crate::api::member::NodeId;
 use crate::api::verification::{Divergence, DivergenceKind, Verdict};
 use crate::cluster::peers::{PeerCallError, Topic};
-use crate::state::audit::{Audited, Schemes};
+use crate::state::checks::audit::{Audited, Schemes};
 
 /// Maximum indexes in a query for checksums.
 pub(super) const INDEXES_MAX: usize = 2048;
@@ -73,7 +73,7 @@ pub(super) struct VerdictNotice {
     pub(super) compared: Option<(u64, Duration)>,
     /// Whether a majority has the same state without having changed its own results.
     pub(super) confirms_replay: bool,
-    /// See [`AuditRecord::is_contradicted`](crate::state::audit::AuditRecord::is_contradicted).
+    /// See [`AuditRecord::is_contradicted`](crate::state::checks::audit::AuditRecord::is_contradicted).
     pub(super) is_contradicted: bool,
     /// Whether the member had no alarm when the comparison began.
     #[serde(default)]

@@ -8,7 +8,7 @@ use quorate_host::{Host, fs};
 use super::Verifier;
 use super::queries::{AuditQuery, AuditSummary};
 use crate::api::member::NodeId;
-use crate::state::audit::Audited;
+use crate::state::checks::audit::Audited;
 
 /// A snapshot that was about to replace a state during a dispute.
 #[derive(Clone, Copy)]

@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep};
 use super::compare::Comparison;
 use super::{ReplicaFilter, Verifier, from_replay};
 use crate::api::verification::{DivergenceKind, Verdict};
-use crate::state::audit::Audited;
-use crate::state::divergences::MAIN;
+use crate::state::checks::audit::Audited;
+use crate::state::checks::divergences::MAIN;
 
 /// Interval between the looks for new responses.
 const RESPONSES_INTERVAL: Duration = Duration::from_secs(5);

@@ -12,9 +12,9 @@ use super::Verifier;
 use super::compare::PAUSE_FACTOR;
 use super::schedule::{FIRST_WAIT, GROUP_PAUSE, STATES_INTERVAL};
 use crate::api::error::UNSAVABLE;
-use crate::state::audit::Audited;
-use crate::state::command::unpanicked;
-use crate::state::serde_snapshot::is_scratch_error;
+use crate::state::application::command::unpanicked;
+use crate::state::application::serde_snapshot::is_scratch_error;
+use crate::state::checks::audit::Audited;
 
 impl Verifier {
     /// The text of the alarm for a state that cannot be saved.

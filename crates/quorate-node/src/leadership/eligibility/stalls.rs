@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::{Eligibility, HealthCondition};
 use crate::api::member::NodeId;
 use crate::cluster::peers::Topic;
-use crate::state::quorums::Quorums;
+use crate::state::records::quorums::Quorums;
 
 const INTERVAL: Duration = Duration::from_millis(200);
 

@@ -7,7 +7,7 @@ use quorate::membership::VoterAttributes;
 
 use crate::api::member::NodeId;
 use crate::leadership::eligibility::{Eligibility, HealthCondition, HealthConditions, HealthGrade};
-use crate::state::settings::ClusterSettings;
+use crate::state::records::settings::ClusterSettings;
 
 /// The voter attributes of these members. Unhealthy members rank below all healthy ones, regardless of the configured priority.
 /// Otherwise a preferred voter with a full disk would give leadership away, and the library would transfer it straight back.

@@ -1,0 +1,246 @@
+//! The second half of a fleet's start, once the main group runs: opens the shared log and the replicas, and spawns the driver.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::impls::TokioRuntime;
+use quorate::{AsyncRuntime as _, watch};
+use quorate_host::fs;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use crate::api::builder::Builder;
+use crate::api::error::{ConfigError, StartError, StopReason};
+use crate::api::member::Uid;
+use crate::fleet::client::FleetClient;
+use crate::fleet::client::prepare::CommandPreparer;
+use crate::fleet::model::catalog::Catalog;
+use crate::fleet::model::failure::ReplicaFailure;
+use crate::fleet::model::types::Limits;
+use crate::fleet::runtime::context::{Setup, options_of};
+use crate::fleet::runtime::driver::{FleetDriver, OpenedReplicas};
+use crate::fleet::store::engine::slots::{OpenEngine, Slots};
+use crate::fleet::store::replica_state::NewState;
+use crate::node::Node;
+use crate::node::start::when_free;
+use crate::state::application::cluster_version::AppliedVersion;
+use crate::storage::audit_files::CHECKSUMS;
+use crate::storage::folders::GROUPS;
+use crate::storage::groups_folder::{GroupStorage, OpenError};
+use crate::storage::join_file::is_returning;
+use crate::storage::state_folders::STATE;
+
+/// Maximum callers' requests that wait for the driver. Further callers wait.
+const DRIVER_REQUESTS_MAX: usize = 1024;
+/// Pause before the next attempt to read the shared log.
+const READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Where the states of the groups are.
+pub(crate) enum StateSource {
+    Memory(NewState),
+    Disk(OpenEngine),
+}
+
+/// The files of the groups. Dropping this blocks.
+struct OpenStorage {
+    files: GroupStorage,
+    new_state: NewState,
+}
+
+impl Drop for OpenStorage {
+    /// The engine is closed first, because the lock of the log keeps the next start from opening it.
+    fn drop(&mut self) {
+        if let NewState::Disk(slots) = &self.new_state {
+            slots.close();
+        }
+    }
+}
+
+/// Opens the replicas, and runs the driver until the node stops. See [`until_loaded`] for `progress`.
+pub(crate) async fn start(
+    builder: Builder,
+    limits: Limits,
+    node: Node<()>,
+    catalog: Arc<Catalog>,
+    states: StateSource,
+    wake_version: Option<u32>,
+    progress: mpsc::Sender<()>,
+) -> Result<FleetClient, StartError> {
+    if node.is_log_only() {
+        return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
+    }
+    let (host, inner) = (builder.host.clone(), node.inner().clone());
+    let dir = builder.data_dir.clone();
+    let is_returning =
+        host.blocking(move || is_returning(&dir).map_err(|error| StartError::io("read", &dir, &error))).await;
+    let is_returning = is_returning.map_err(|error| StartError::Storage { cause: error.to_string() })??;
+    let storage = open_storage(&builder, node.member().uid, limits, states).await?;
+    let setup = Setup {
+        node: builder.id,
+        host: host.clone(),
+        options: options_of(&builder),
+        limits,
+        new_state: storage.new_state.clone(),
+        wake_version,
+        timers: Arc::default(),
+        deduplication: Default::default(),
+        command_types: inner.local.state().command_types().cloned(),
+        log: storage.files.log.clone(),
+        snapshots: storage.files.snapshots.clone(),
+        catalog: catalog.clone(),
+        unreachable: Arc::default(),
+        is_returning,
+        checkpoints: Arc::default(),
+        #[cfg(feature = "testing")]
+        probe: crate::fleet::runtime::probe::PROBE.try_with(Arc::clone).ok(),
+    };
+    setup.log.reuse_segments(inner.local.state().version.clone().allows_stamps());
+    let setup = with_shared_parts(setup, inner.local.state().version.clone());
+    let (dir, cluster) = (builder.data_dir.clone(), node.cluster_id());
+    let checkpoints =
+        builder.verify_every.and(host.blocking(move || CHECKSUMS.read(&dir, cluster)).await.ok());
+    let checkpoints = Arc::new(checkpoints.unwrap_or_default());
+    let opened = open_replicas(&Setup { checkpoints, ..setup.clone() }, progress, builder.bind_timeout).await;
+    let opened = match opened {
+        Ok(opened) => opened,
+        Err(cause) => {
+            // Closing the log waits for its last writes.
+            let _ = host.blocking(move || drop(storage)).await;
+            return Err(StartError::Storage { cause });
+        }
+    };
+
+    let ((requests, received), (is_down, down)) = (mpsc::channel(DRIVER_REQUESTS_MAX), watch::channel(false));
+    let preparer = Arc::new(CommandPreparer::new(inner.clone()));
+    let lifecycle = inner.local.lifecycle().clone();
+    let reclaiming = crate::fleet::runtime::reclaim::keep_reclaiming(requests.clone());
+    lifecycle.spawn(async { _ = reclaiming.await });
+    let driver =
+        TokioRuntime::spawn(FleetDriver::new(setup.clone(), inner, catalog.clone(), opened, received).run());
+    TokioRuntime::spawn(async move {
+        if let Err(error) = driver.await {
+            lifecycle.stop(StopReason::Fatal { cause: format!("the task of the groups failed: {error}") });
+        }
+        // Closing the log waits for its last writes.
+        let _ = host.blocking(move || drop(storage)).await;
+        is_down.send_replace(true);
+    });
+    Ok(FleetClient {
+        node,
+        setup,
+        catalog,
+        requests,
+        limits: builder.limits,
+        in_flight: Default::default(),
+        last_write_time: Default::default(),
+        preparer,
+        down,
+    })
+}
+
+/// Waits until all states are loaded, or no load has finished for an election timeout.
+///
+/// The node already takes part in its groups. But an application that calls them right after the start would run into its timeouts while
+/// thousands of replicas wait for their load.
+pub(crate) async fn until_loaded(setup: &Setup, mut progress: mpsc::Receiver<()>) {
+    let stall_max = setup.options.election_timeout_max;
+    while tokio::time::timeout(stall_max, progress.recv()).await == Ok(Some(())) {}
+}
+
+async fn open_storage(
+    builder: &Builder,
+    owner: Uid,
+    limits: Limits,
+    states: StateSource,
+) -> Result<OpenStorage, StartError> {
+    let (files, groups) = (open_log(builder, owner, limits).await?, builder.data_dir.join(GROUPS));
+    let open = move || Ok(OpenStorage { new_state: open_states(states, &groups, owner, &files)?, files });
+    builder.host.blocking(open).await.map_err(|error| StartError::Storage { cause: error.to_string() })?
+}
+
+/// Blocks.
+fn open_states(
+    states: StateSource,
+    groups: &Path,
+    owner: Uid,
+    files: &GroupStorage,
+) -> Result<NewState, StartError> {
+    let dir = groups.join(STATE);
+    let open = match states {
+        StateSource::Memory(_) if fs::is_dir(&dir) => return Err(StartError::StateOnDisk { dir }),
+        StateSource::Memory(new_state) => return Ok(new_state),
+        StateSource::Disk(open) => open,
+    };
+    let created = fs::create_private_dir_all(&dir).and_then(|()| fs::sync(groups));
+    created.map_err(|error| StartError::io("create", &dir, &error))?;
+    Slots::open(open, &dir, owner, files).map(NewState::Disk).map_err(|error| {
+        if error.kind() == io::ErrorKind::StorageFull {
+            return StartError::io("open", &dir, &error);
+        }
+        let remedy = "If it is beyond repair, move that folder away: the next start fetches the other copies";
+        StartError::Storage {
+            cause: format!("cannot open the storage engine in {}: {error}. {remedy}", dir.display()),
+        }
+    })
+}
+
+/// Opens the shared log, and repeats that after a failed read until the bind timeout.
+async fn open_log(builder: &Builder, owner: Uid, limits: Limits) -> Result<GroupStorage, StartError> {
+    let started = Instant::now();
+    loop {
+        let opened = when_free(builder, |builder| async move {
+            let open = move || GroupStorage::open(&builder.data_dir, owner, limits.log_bytes);
+            match builder.host.blocking(open).await {
+                Ok(Err(OpenError::Refused(error))) => Err(error),
+                opened => opened.map_err(|error| StartError::Storage { cause: error.to_string() }),
+            }
+        });
+        match opened.await? {
+            Err(OpenError::Unreadable { cause, .. }) if started.elapsed() < builder.bind_timeout => {
+                tracing::warn!(%cause, "cannot read the log of the groups; trying again");
+                sleep(READ_RETRY_INTERVAL).await;
+            }
+            opened => return opened.map_err(|error| StartError::Storage { cause: error.to_string() }),
+        }
+    }
+}
+
+/// Opens the replicas, and repeats that after a transient error until the `timeout`.
+async fn open_replicas(
+    setup: &Setup,
+    progress: mpsc::Sender<()>,
+    timeout: Duration,
+) -> Result<OpenedReplicas, String> {
+    let started = Instant::now();
+    loop {
+        let (opening, progress) = (setup.clone(), progress.clone());
+        match setup
+            .host
+            .blocking(move || OpenedReplicas::open(&opening, &progress))
+            .await
+            .map_err(|error| error.to_string())?
+        {
+            Ok(opened) => return Ok(opened),
+            Err(ReplicaFailure::Transient(cause)) if started.elapsed() < timeout => {
+                tracing::warn!(cause, "cannot open the replicas; trying again");
+                sleep(setup.options.election_timeout_min).await;
+            }
+            Err(failure) => return Err(failure.into()),
+        }
+    }
+}
+
+/// Lets states in memory stream their snapshots, and follow the cluster version.
+fn with_shared_parts(setup: Setup, version: Arc<AppliedVersion>) -> Setup {
+    let NewState::Memory(new_state) = setup.new_state.clone() else { return setup };
+    let scratch = setup.spool().scratch();
+    let new_state = Arc::new(move |group| {
+        let (application, typed) = new_state(group);
+        application.set_scratch(scratch.clone());
+        application.follow_version(version.clone());
+        (application, typed)
+    });
+    Setup { new_state: NewState::Memory(new_state), ..setup }
+}

@@ -1,0 +1,107 @@
+//! The offline [replay](crate::offline::replay) for a fleet: applies the committed entries of the catalog and of each replica of a stopped
+//! node again, and compares the results with those that the node had computed, where it has left a checkpoint.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use quorate_host::fs;
+use quorate_log::shared::StoredGroup;
+
+use crate::fleet::model::catalog::CatalogMachine;
+use crate::fleet::model::entry::{DAMAGED, Label};
+use crate::fleet::model::types::{GroupId, Limits};
+use crate::fleet::runtime::context::APPEND_BYTES_MAX;
+use crate::fleet::store::replica_state::{NewState, ReplicaState};
+use crate::offline::inspect::Stopped;
+use crate::offline::replay::{Replay, ReplayError, ReplayTrial, check_commands, replay_in_memory};
+use crate::state::application::erased::ApplicationState;
+use crate::state::application::state_machine::StateMachine;
+use crate::state::checks::audit::Checkpoint;
+use crate::state::checks::command_types::CommandTypes;
+use crate::state::replicated::ReplicatedState;
+use crate::storage::audit_files::CHECKSUMS;
+use crate::storage::folders::GROUPS;
+use crate::storage::groups_folder::GroupStorage;
+use crate::storage::state_folders::STATE;
+
+/// As [`replay`](crate::replay), for a node of a fleet. Returns the result for the catalog, and then one for each replica. Blocks.
+///
+/// Holds one state at a time. Opens the shared log as a start does: that is counted in the directory, and salvages a damaged log.
+///
+/// # Errors
+///
+/// [`ReplayError`]. Groups [on disk](crate::fleet::Fleet::start_on_disk) are refused.
+pub fn replay<S: StateMachine>(
+    dir: impl AsRef<Path>,
+    new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
+) -> Result<Vec<Replay>, ReplayError> {
+    let dir = dir.as_ref();
+    if fs::exists(dir.join(GROUPS).join(STATE)) {
+        return Err(ReplayError::GroupsOnDisk);
+    }
+    let types = check_commands::<S>(dir, true)?;
+    let mut stopped = Stopped::open(dir)?;
+    if !fs::is_dir(dir.join(GROUPS)) {
+        return Err(ReplayError::failed(format!(
+            "{} holds no groups; give the whole directory of a node of a fleet",
+            dir.display()
+        )));
+    }
+    let catalog: Arc<ReplicatedState> =
+        ReplicatedState::new(ApplicationState::new(CatalogMachine::<S>::default()));
+    let mut replays = vec![replay_in_memory(dir, &mut stopped, &catalog)?];
+    let new_state = NewState::in_memory(new_state);
+    let mut checkpoints = CHECKSUMS.read(dir, stopped.survivor.cluster_id);
+    let storage = GroupStorage::open(dir, stopped.identity.uid(), Limits::default().log_bytes)
+        .map_err(ReplayError::failed)?;
+    for stored in storage.log.groups() {
+        let label = Label::decode(&stored.label).map_err(|cause| {
+            ReplayError::failed(format!("a replica cannot be read: {cause}; use another member"))
+        })?;
+        let replayed =
+            replay_replica(&storage, &stored, &label, &new_state, &types, checkpoints.remove(&stored.key));
+        replays
+            .push(replayed.map_err(|cause| ReplayError::failed(format!("group {}: {cause}", label.group)))?);
+    }
+    replays.sort_by_key(|replay| replay.group);
+    Ok(replays)
+}
+
+fn replay_replica(
+    storage: &GroupStorage,
+    stored: &StoredGroup,
+    label: &Label,
+    new_state: &NewState,
+    types: &Arc<CommandTypes>,
+    checkpoint: Option<Checkpoint>,
+) -> Result<Replay, String> {
+    let damaged =
+        || Ok(Replay::impossible(Some(label.group), "the replica is damaged; use another member".to_owned()));
+    let state = ReplicaState::new(new_state, label.group, label.initial_members.clone())?
+        .with_command_types(Some(types.clone()));
+    if let Some(snapshot) = storage.snapshots.reader(stored.key).map_err(|error| error.to_string())? {
+        state.install_file(snapshot)?;
+    }
+    let mut trial = ReplayTrial::begin(&state, checkpoint);
+    let committed = trial.entries(stored.committed);
+    let (mut next, end) = (committed.start, committed.end.min(stored.end));
+    if stored.vote.as_deref() == Some(DAMAGED) || next < stored.first {
+        return damaged();
+    }
+    while next < end {
+        let entries =
+            storage.log.read(stored.key, next..end, APPEND_BYTES_MAX).map_err(|error| error.to_string())?;
+        if entries.is_empty() {
+            return damaged();
+        }
+        for entry in entries {
+            if entry == DAMAGED {
+                return damaged();
+            }
+            state.apply(&[entry], &mut Vec::new())?;
+            trial.applied();
+            next += 1;
+        }
+    }
+    trial.finish(Some(label.group))
+}

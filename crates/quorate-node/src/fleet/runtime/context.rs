@@ -1,0 +1,329 @@
+//! [`DriverContext`]: the resources that the driver lends to a replica for each step, such as the shared log, the links and the workers.
+//!
+//! A replica never blocks. It queues blocking work as a job, and receives the [`JobResult`] in a later round.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::message::{Ticket, WriteSeq};
+use quorate_core::work::SendAppend;
+use quorate_core::{Options, Time};
+use quorate_log::shared::{Position, SharedLog};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+
+use super::driver::checkpoint::Checkpoints;
+use super::links::{Links, ResponseTarget, UnreachableNodes};
+use super::scheduling::{DropQueue, PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers};
+use super::transfers::OutgoingSnapshot;
+use super::window::SharedWindow;
+use crate::api::builder::Builder;
+use crate::api::member::NodeId;
+use crate::fleet::model::catalog::Catalog;
+use crate::fleet::model::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
+use crate::fleet::model::failure::ReplicaFailure;
+use crate::fleet::model::types::{Counters, GroupId, Limits};
+use crate::fleet::model::wire::{CallOutcome, LinkResponse, ReplicaResponse};
+use crate::fleet::runtime::timer_queue::TimerQueue;
+use crate::fleet::store::deduplication::NodeUsage;
+use crate::fleet::store::engine::slots::Slots;
+use crate::fleet::store::replica_state::{FrozenReplica, NewState, ReplicaState};
+use crate::leadership::{CatchUpRounds, LagPosition, Lasting};
+use crate::node::untyped::UntypedNode;
+use crate::state::application::command::unpanicked;
+use crate::state::checks::audit::{Audited as _, Checkpoint};
+use crate::state::checks::command_types::CommandTypes;
+use crate::storage::groups_folder::GroupSnapshots;
+use crate::storage::spool::Spool;
+use quorate_host::{Host, HostDirectory};
+
+/// Maximum bytes of entries in one request, and in flight from one group to one peer. An entry may exceed it.
+pub(crate) const APPEND_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum entries in one job for a state machine. Then other groups have their turn.
+const APPLY_ENTRIES_MAX: u64 = 256;
+
+/// Maximum wait before failed work is repeated, in election timeouts.
+const BACKOFF_TIMEOUTS_MAX: u32 = 4;
+
+/// What is needed to open replicas, on any thread.
+#[derive(Clone)]
+pub(crate) struct Setup {
+    pub(crate) node: NodeId,
+    pub(crate) host: Host,
+    pub(crate) options: Options,
+    pub(crate) limits: Limits,
+    pub(crate) new_state: NewState,
+    /// The command version of wake entries. `None` if the states have no clock.
+    pub(crate) wake_version: Option<u32>,
+    pub(crate) timers: Arc<TimerQueue>,
+    pub(crate) deduplication: NodeUsage,
+    pub(crate) command_types: Option<Arc<CommandTypes>>,
+    pub(crate) log: SharedLog<HostDirectory>,
+    pub(crate) snapshots: GroupSnapshots,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) unreachable: Arc<UnreachableNodes>,
+    /// Whether the node may have [superseded](crate::fleet::operations::recovery::superseded) replicas.
+    pub(crate) is_returning: bool,
+    /// The checkpoints of the last stop. Only set while the start opens the replicas.
+    pub(crate) checkpoints: Arc<BTreeMap<Key, Checkpoint>>,
+    #[cfg(feature = "testing")]
+    pub(crate) probe: Option<Arc<super::probe::FleetProbe>>,
+}
+
+/// Everything in the driver but the replicas.
+pub(crate) struct DriverContext {
+    pub(crate) setup: Setup,
+    pub(crate) inner: UntypedNode,
+    /// The time of this round. It is read after the inputs have arrived, and before the outputs leave. So a leader counts its lease from
+    /// before it sent a heartbeat, and a follower refuses votes for a lease from after it received it: the leader's lease ends first.
+    pub(crate) now: Time,
+    pub(crate) links: Links,
+    pub(crate) workers: Workers<(Key, JobResult)>,
+    /// Replicas that may have work.
+    pub(crate) ready: ReplicaQueue,
+    /// Writes that are not durable yet, oldest first.
+    pub(crate) unsynced: VecDeque<(Position, Key, Synced)>,
+    /// Permits to load a state. Otherwise, the commands of loaded replicas would wait behind all other loads.
+    pub(crate) loading: ReplicaSemaphore,
+    /// Permits to build a snapshot, and the replicas that wait for one.
+    pub(crate) building: Arc<Semaphore>,
+    pub(crate) builders: PermitQueue<OwnedSemaphorePermit>,
+    /// For states on disk, these replace the building of snapshots.
+    pub(crate) checkpoints: Checkpoints,
+    /// Permits to open a small snapshot for a peer. On a slow disk, these jobs would otherwise take all workers.
+    pub(crate) opening: ReplicaSemaphore,
+    /// Permits to send a large snapshot.
+    pub(crate) sending: Arc<Semaphore>,
+    /// Permits to keep the file of a received snapshot open.
+    pub(crate) receiving: Arc<Semaphore>,
+    /// The files of transfers that have ended. The driver passes them to a worker.
+    pub(crate) dropped: (DropQueue, mpsc::UnboundedReceiver<Box<dyn Send>>),
+    /// Permits to campaign. They limit the concurrent elections after the failure of a node that led many groups.
+    pub(crate) campaigning: ReplicaSemaphore,
+    /// The states of replicas that have ended. A reader may still hold one, and would free it on a thread of the runtime if it held the
+    /// last reference. So they are [disposed of](Self::dispose) only when no other reference is left.
+    pub(crate) ended: Vec<(Key, Arc<ReplicaState>)>,
+    pub(crate) counters: Counters,
+    /// The followers that lacked entries at the last status, by the keys of their leaders.
+    pub(crate) lagging: Lasting<(Key, LagPosition)>,
+    /// The progress of these followers.
+    pub(crate) catch_up: CatchUpRounds<(Key, NodeId)>,
+    pub(crate) window: SharedWindow,
+    /// The disk hangs. No group may keep its followers from electing another leader.
+    pub(crate) is_stalled: bool,
+    /// The node is about to stop, and takes no leadership over.
+    pub(crate) is_leaving: bool,
+}
+
+/// A write to the shared log that needs an action once it is durable.
+pub(crate) enum Synced {
+    Write(WriteSeq),
+    Removal,
+}
+
+/// The result of a job.
+pub(crate) enum JobResult {
+    Loaded(Result<(), ReplicaFailure>),
+    Applied {
+        last: LogId,
+        outcomes: Vec<(u64, CallOutcome)>,
+        /// False if a transient error has stopped the job before `last`.
+        is_complete: bool,
+    },
+    Read {
+        peer: ReplicaId,
+        append: Box<SendAppend<LeaderId>>,
+        entries: Vec<Bytes>,
+    },
+    /// The entries from an index on, or with `None` the snapshot, could not be read for a peer.
+    ReadFailed {
+        peer: ReplicaId,
+        ticket: Ticket,
+        first: Option<u64>,
+        failure: ReplicaFailure,
+    },
+    /// With the size of its snapshot, if that was measured.
+    Frozen(Box<FrozenReplica>, Option<u64>, OwnedSemaphorePermit),
+    /// The last entry of a snapshot and its size, or why it could not be stored.
+    Built(Result<(Option<LogId>, u64), SnapshotWriteError>),
+    /// A snapshot for a peer, in this session of the core's replication stream.
+    Opened {
+        ticket: Ticket,
+        session: u64,
+        snapshot: Box<OutgoingSnapshot>,
+    },
+    /// The size of a received snapshot, or why it could not be stored.
+    Installed(Result<u64, SnapshotWriteError>),
+    /// The result for each replica of a checkpoint, unless its sync has failed.
+    Checkpoint(io::Result<Vec<(Key, JobResult)>>),
+    SlotsDestroyed,
+    /// A transient error has kept the snapshot of a removed replica.
+    DeletionFailed,
+    Failed(ReplicaFailure),
+    Nothing,
+}
+
+/// Why a snapshot is not on the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SnapshotWriteError {
+    NoSpace,
+    Other,
+}
+
+impl SnapshotWriteError {
+    /// Logs an error, and classifies it.
+    pub(crate) fn reported(group: GroupId, error: &io::Error) -> Self {
+        tracing::warn!(group, %error, "cannot store a snapshot; trying again later");
+        Self::of(error)
+    }
+
+    pub(crate) fn of(error: &io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace,
+            _ => Self::Other,
+        }
+    }
+
+    /// The response to the sender of the snapshot.
+    pub(crate) fn response(self) -> ReplicaResponse {
+        match self {
+            Self::NoSpace => ReplicaResponse::NO_SPACE,
+            Self::Other => ReplicaResponse::Refused,
+        }
+    }
+}
+
+/// The destination for the outcome of a call: a task on this node, or another node.
+pub(crate) enum CallOrigin {
+    Here(oneshot::Sender<CallOutcome>),
+    There(ResponseTarget),
+}
+
+/// Receives the state of a replica, or why the replica has failed. Dropped if there is no such replica.
+pub(crate) type Reader = oneshot::Sender<Result<Arc<ReplicaState>, String>>;
+
+impl Setup {
+    /// The state of a replica before its first entry.
+    pub(crate) fn empty_state(
+        &self,
+        group: GroupId,
+        initial_members: GroupMembership,
+    ) -> Result<ReplicaState, String> {
+        let state = ReplicaState::new(&self.new_state, group, initial_members)?;
+        // A node without a replica stamps commands too, and cannot ask this state.
+        if state.application().wake_version().is_some() && self.wake_version.is_none() {
+            return Err(
+                "its state has a clock, and that of group 0 has none; give all states a clock".to_owned()
+            );
+        }
+        state.count_in(&self.deduplication);
+        state.publish();
+        Ok(state.with_command_types(self.command_types.clone()))
+    }
+
+    /// An empty spool on the disk of the groups.
+    pub(crate) fn spool(&self) -> Spool {
+        let mut spool = Spool::with_disk((self.log.clone(), self.snapshots.clone()));
+        spool.needs_disk = self.slots().is_some();
+        spool
+    }
+
+    /// The storage engine, if the states are on disk.
+    pub(crate) fn slots(&self) -> Option<&Arc<Slots>> {
+        if let NewState::Disk(slots) = &self.new_state { Some(slots) } else { None }
+    }
+
+    /// Removes the snapshot file of a replica, and releases the slot that it names. Blocks.
+    pub(crate) fn remove_snapshot(&self, key: Key) -> Result<(), ReplicaFailure> {
+        self.snapshots.remove(key)?;
+        self.slots().inspect(|slots| slots.release(key));
+        Ok(())
+    }
+
+    /// Exponential backoff: 0, 1, 3, 7, … heartbeat intervals for 0, 1, 2, 3, … consecutive `failures`, up to a limit.
+    pub(crate) fn backoff(&self, failures: u32) -> std::time::Duration {
+        let wait = self.options.heartbeat_interval.saturating_mul(2_u32.saturating_pow(failures) - 1);
+        wait.min(self.options.election_timeout_max.saturating_mul(BACKOFF_TIMEOUTS_MAX))
+    }
+}
+
+impl DriverContext {
+    /// See [`Builder::stop_serving_if_diverged`].
+    pub(crate) fn serves(&self, key: Key) -> bool {
+        self.inner.local.state().divergences.serves(key)
+    }
+
+    pub(crate) fn respond(&mut self, requester: ResponseTarget, response: ReplicaResponse) {
+        self.links.respond(requester.stream, &LinkResponse::Replica { number: requester.number, response });
+    }
+
+    pub(crate) fn complete_call(&mut self, caller: CallOrigin, outcome: CallOutcome) {
+        match caller {
+            // The caller may have given up.
+            CallOrigin::Here(caller) => drop(caller.send(outcome)),
+            CallOrigin::There(requester) => self.respond(requester, ReplicaResponse::Call(outcome)),
+        }
+    }
+
+    /// Runs blocking work for a replica. An error stops the replica.
+    pub(crate) fn run(
+        &mut self,
+        key: Key,
+        job: impl FnOnce() -> Result<JobResult, ReplicaFailure> + Send + 'static,
+    ) {
+        self.workers.push(move || (key, job().unwrap_or_else(JobResult::Failed)));
+    }
+
+    /// Drops a value on a worker's thread.
+    ///
+    /// A state with millions of allocations takes seconds to free. On the driver's task, that would delay the heartbeats of all groups.
+    pub(crate) fn dispose(&mut self, key: Key, value: impl Send + 'static) {
+        self.run(key, move || {
+            if let Err(panic) = unpanicked(|| drop(value)) {
+                tracing::error!(panic, "the state of a group panicked while it was dropped");
+            }
+            Ok(JobResult::Nothing)
+        });
+    }
+
+    pub(crate) fn dispose_of_ended(&mut self) {
+        let unused: Vec<_> =
+            self.ended.extract_if(.., |(_, machine)| Arc::strong_count(machine) == 1).collect();
+        unused.into_iter().for_each(|(key, machine)| self.dispose(key, machine));
+    }
+
+    /// Deletes the snapshot of a replica that is gone. After a transient error the driver repeats that, and otherwise the next start does.
+    pub(crate) fn delete_snapshot(&mut self, key: Key) {
+        let setup = self.setup.clone();
+        self.run(key, move || match setup.remove_snapshot(key) {
+            Ok(()) => Ok(JobResult::Nothing),
+            Err(ReplicaFailure::Transient(_)) => Ok(JobResult::DeletionFailed),
+            Err(cause) => {
+                tracing::warn!(%cause, "cannot delete the snapshot of a removed replica");
+                Ok(JobResult::Nothing)
+            }
+        });
+    }
+}
+
+/// The settings of all replicas.
+pub(crate) fn options_of(builder: &Builder) -> Options {
+    let timeouts = builder.timeouts;
+    Options {
+        election_timeout_min: timeouts.election_min,
+        election_timeout_max: timeouts.election_max,
+        lease: timeouts.election_max,
+        heartbeat_interval: timeouts.heartbeat,
+        pre_vote: true,
+        // Each membership names the plan that it follows, so all come from `moves`.
+        finish_joint: false,
+        removed_leader_step_down: Some(std::time::Duration::ZERO),
+        inflight_bytes_max: APPEND_BYTES_MAX,
+        apply_entries_max: APPLY_ENTRIES_MAX,
+        snapshot_after: Some(builder.snapshot_every),
+        keep_in_log: builder.snapshot_keep,
+        ..Options::default()
+    }
+}

@@ -1,0 +1,668 @@
+//! The one task that runs all replicas of a node.
+//!
+//! It is to the groups of a fleet what the engine of `quorate` is to the main group. It works in *rounds*. A round takes the inputs from
+//! callers, frame streams, workers and the disk, and gives a *turn* to each replica that they concern. The outputs are batched: usually
+//! one frame for each stream, and one sync for the shared log. A quiesced replica needs no turn. Once in a heartbeat interval, a round
+//! includes a *tick*, which sends the coalesced heartbeats.
+//!
+//! Heartbeats are sent and handled in each round. Requests, messages, job results, durable writes and turns have a
+//! [budget](budget), so that heartbeats do not wait long. Catalog changes and passes over all replicas have none, and must stay cheap.
+
+mod audit;
+mod budget;
+pub(crate) mod checkpoint;
+mod damage;
+mod incoming;
+mod receptions;
+mod reconcile;
+mod sizes;
+mod status;
+pub(crate) mod superseded;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quorate_core::Time;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, Sleep};
+
+pub(crate) use self::audit::AuditRequest;
+use self::budget::Budget;
+use self::incoming::Deferred;
+use self::receptions::Reception;
+use self::reconcile::CatalogWatermark;
+pub(crate) use self::reconcile::{InitialSnapshot, OpenedReplicas};
+use super::context::{CallOrigin, DriverContext, JobResult, Reader, Setup, SnapshotWriteError, Synced};
+use super::links::{Links, NetworkEvent, PendingRequest};
+use super::reclaim::StoredReplica;
+use super::replica::{CAMPAIGNS_MAX, GroupReplica};
+use super::scheduling::{PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers, semaphore};
+use super::snapshot_files::InterruptedSpace;
+use super::window::SharedWindow;
+use crate::api::error::StopReason;
+use crate::fleet::model::catalog::Catalog;
+use crate::fleet::model::entry::{Key, ProposalId, ReplicaId};
+use crate::fleet::model::failure::ReplicaFailure;
+use crate::fleet::model::reports::BalanceReport;
+use crate::fleet::model::signal::Signal;
+use crate::fleet::model::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
+use crate::fleet::model::wire::{CallOutcome, LeaderCall, ReplicaRequest};
+use crate::fleet::runtime::driver::superseded::Superseded;
+use crate::fleet::store::replica_state::EXPIRY_INTERVAL;
+use crate::leadership::eligibility::HealthCondition;
+use crate::leadership::eligibility::stalls::STUCK_LOG_TIMEOUTS;
+use crate::node::untyped::UntypedNode;
+use crate::state::records::raft_types::KnownMembers;
+use crate::storage::folders::GROUPS;
+
+/// Maximum messages in the backlog, above which no stream is read. It guards against a peer that floods its control stream.
+const BACKLOG_MAX: usize = 1 << 16;
+
+/// Maximum groups that begin to evict sessions in one election timeout.
+const EVICTIONS_MAX: usize = 1024;
+
+/// Maximum time for which running jobs delay the stop of the node.
+const JOBS_STOP_MAX: Duration = Duration::from_secs(5);
+
+/// A request of a caller's task, or of background work, to the driver.
+pub(crate) enum DriverRequest {
+    /// One attempt at a call, on this node or another one.
+    Call {
+        to: ReplicaId,
+        call: LeaderCall,
+        /// Whether a follower on another node should pass it on to its leader.
+        is_relayed: bool,
+        caller: oneshot::Sender<CallOutcome>,
+    },
+    /// The state of a replica, once the entries below `end` are applied.
+    Read {
+        key: Key,
+        end: u64,
+        reader: Reader,
+    },
+    /// The state of a replica as it is. Unlike [`DriverRequest::Read`], this does not wait for a load, and drops the reader instead.
+    ReadIfLoaded(Key, Reader),
+    /// Creates the first replica of a group that starts from a snapshot.
+    Seed(Box<InitialSnapshot>),
+    /// The ids of the replicas that are damaged or lost. If the shared log has lost its revision of the catalog (the [`CatalogWatermark`]), `None`
+    /// until [`DriverRequest::CatalogIsCurrent`].
+    Damaged(oneshot::Sender<Option<Vec<(GroupId, ReplicaId)>>>),
+    /// At this revision, this node's catalog had all changes from before its start.
+    CatalogIsCurrent(u64),
+    /// Follows [`DriverRequest::CatalogIsCurrent`]. Replicas that leave the catalog from now on are not
+    /// [superseded](crate::fleet::operations::recovery::superseded).
+    EndKeeping,
+    /// The superseded replicas that the driver keeps.
+    Superseded(oneshot::Sender<Vec<Superseded>>),
+    DeleteSuperseded(Vec<Key>),
+    Audit(AuditRequest),
+    /// The replicas with a loaded state that is not busy.
+    Stored(oneshot::Sender<Vec<StoredReplica>>),
+    /// Replaces the log of a replica by a snapshot.
+    Compact(Key),
+    Status(oneshot::Sender<FleetStatus>),
+    /// The groups whose replicas have failed or are damaged.
+    Stopped(oneshot::Sender<Vec<GroupId>>),
+    BalanceReport(oneshot::Sender<BalanceReport>),
+    GroupStatus(Key, oneshot::Sender<GroupStatus>),
+    /// Transfers all leaderships. The response is whether some transfers are still in progress.
+    Leave(oneshot::Sender<bool>),
+}
+
+pub(crate) struct FleetDriver {
+    replicas: BTreeMap<Key, Box<GroupReplica>>,
+    /// Replicas that are placed on this node, and have failed or are missing.
+    absent: BTreeMap<Key, Absent>,
+    /// The keys of `replicas` and `absent`, by group. A group has two while it replaces a replica on this node.
+    keys_by_group: BTreeSet<(GroupId, Key)>,
+    /// The revision of the catalog at which this node last created or deleted a replica. `None` if it was lost to damage.
+    watermark: Option<CatalogWatermark>,
+    /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
+    orphans: Vec<Key>,
+    /// Whether the node may have superseded replicas, and has had no [`DriverRequest::EndKeeping`] yet. Until then, it deletes no replica.
+    keeps_superseded: bool,
+    /// The replicas that have left the catalog, and are kept until they are saved.
+    superseded: BTreeSet<Key>,
+    /// Snapshots of removed replicas whose deletion is repeated at the next tick.
+    undeleted: Vec<Key>,
+    /// The members from which [`Links::renamed`] was last computed.
+    members: Arc<KnownMembers>,
+    /// Whether this node has a link to itself, which it needs while it runs two replicas of one group.
+    has_local_link: bool,
+    /// Key and index of the last entry that the shared log's garbage collector could not read, and since when.
+    unreadable: Option<((Key, u64), Time)>,
+    catalog: Arc<Catalog>,
+    /// The snapshots that are arriving.
+    receptions: BTreeMap<Key, Reception>,
+    interrupted_space: Arc<InterruptedSpace>,
+    context: DriverContext,
+    budget: Budget,
+    /// Messages that have arrived, and wait for the budget of a later round.
+    backlog: VecDeque<Deferred>,
+    /// Replicas whose turn begins new work: for a timer, a link or the log. They join [`DriverContext::ready`] a few at a time.
+    due: ReplicaQueue,
+    /// The timers of the replicas. An entry whose time differs from [`GroupReplica::armed`] is outdated, and ignored.
+    deadlines: BinaryHeap<Reverse<(Time, Key)>>,
+    next_tick: Time,
+    /// When the replicas next drop the responses of idle sessions.
+    next_expiry: Time,
+    /// When the leaders may next evict sessions of clients.
+    next_eviction: Time,
+    next_memory_count: Time,
+    /// Since when writes wait for the disk without any becoming durable.
+    disk_waits_since: Option<Time>,
+    /// Raised by the thread of the shared log when writes have become durable.
+    durable_signal: Arc<Signal>,
+    /// Whether the log has changed since the last tick.
+    has_log_changed: bool,
+    requests: mpsc::Receiver<DriverRequest>,
+    /// The instant that the cores know as `Time::ZERO`.
+    origin: Instant,
+}
+
+/// A replica that is placed on this node, and does not run.
+struct Absent {
+    group: GroupId,
+    generation: u64,
+    replica_id: ReplicaId,
+    /// Whether the log has a replica for it.
+    is_stored: bool,
+    snapshot_bytes: u64,
+    problem: HealthProblem,
+}
+
+/// What a round handles.
+#[derive(Default)]
+struct Inputs {
+    requests: Vec<DriverRequest>,
+    events: Vec<NetworkEvent>,
+    results: Vec<(Key, JobResult)>,
+    dropped_files: Vec<Box<dyn Send>>,
+    has_durable_writes: bool,
+    has_catalog_changed: bool,
+    /// Whether the round takes callers' requests and timers.
+    begins_work: bool,
+}
+
+impl FleetDriver {
+    pub(crate) fn new(
+        setup: Setup,
+        inner: UntypedNode,
+        catalog: Arc<Catalog>,
+        opened: OpenedReplicas,
+        requests: mpsc::Receiver<DriverRequest>,
+    ) -> Self {
+        let durable_signal = Arc::new(Signal::default());
+        let signal = durable_signal.clone();
+        setup.log.on_durable(move || signal.raise());
+        let mut due = ReplicaQueue::default();
+        opened.replicas.keys().for_each(|key| due.push(*key));
+        let context = DriverContext {
+            now: Time::ZERO,
+            links: Links::new(inner.clone(), setup.unreachable.clone()),
+            workers: Workers::new(setup.limits.workers),
+            ready: ReplicaQueue::default(),
+            unsynced: VecDeque::new(),
+            loading: ReplicaSemaphore::new(setup.limits.workers.div_ceil(2)),
+            building: semaphore(setup.limits.snapshots),
+            builders: PermitQueue::new(),
+            checkpoints: Default::default(),
+            opening: ReplicaSemaphore::new(setup.limits.snapshots),
+            sending: semaphore(setup.limits.snapshots),
+            receiving: Arc::new(Semaphore::new(receptions::files_max(setup.limits))),
+            dropped: mpsc::unbounded_channel(),
+            campaigning: ReplicaSemaphore::new(CAMPAIGNS_MAX),
+            ended: Vec::new(),
+            counters: Default::default(),
+            lagging: Default::default(),
+            catch_up: Default::default(),
+            window: SharedWindow::new(&setup.options),
+            is_stalled: false,
+            is_leaving: false,
+            setup,
+            inner,
+        };
+        let running = opened.replicas.iter().map(|(key, replica)| (replica.group, *key));
+        let keys_by_group =
+            running.chain(opened.absent.iter().map(|(key, absent)| (absent.group, *key))).collect();
+        Self {
+            replicas: opened.replicas,
+            absent: opened.absent,
+            keys_by_group,
+            watermark: opened.watermark,
+            orphans: opened.orphans,
+            keeps_superseded: context.setup.is_returning,
+            superseded: BTreeSet::new(),
+            undeleted: Vec::new(),
+            members: Arc::default(),
+            has_local_link: false,
+            unreadable: None,
+            catalog,
+            receptions: BTreeMap::new(),
+            interrupted_space: Arc::default(),
+            context,
+            budget: Budget::default(),
+            backlog: VecDeque::new(),
+            due,
+            deadlines: BinaryHeap::new(),
+            next_tick: Time::ZERO,
+            next_expiry: Time::ZERO + EXPIRY_INTERVAL,
+            next_eviction: Time::ZERO,
+            next_memory_count: Time::ZERO,
+            disk_waits_since: None,
+            durable_signal,
+            has_log_changed: true,
+            requests,
+            origin: Instant::now(),
+        }
+    }
+
+    /// Runs until the node stops. If the log fails, the node stops.
+    pub(crate) async fn run(mut self) {
+        let lifecycle = self.context.inner.local.lifecycle().clone();
+        tokio::select! {
+            biased;
+            _ = lifecycle.stopping() => {}
+            error = self.run_rounds() => {
+                lifecycle.stop(StopReason::Fatal { cause: format!("the log of the groups failed: {error}") });
+            }
+        }
+        self.context.setup.slots().inspect(|slots| slots.interrupt());
+        let host = self.context.setup.host.clone();
+        let replicas = (std::mem::take(&mut self.replicas), std::mem::take(&mut self.context.ended));
+        let mut workers = self.into_workers();
+        // The runtime's thread may serve other nodes, or the application.
+        let _ = tokio::time::timeout(JOBS_STOP_MAX, host.blocking(move || drop(replicas))).await;
+        let _ = tokio::time::timeout(JOBS_STOP_MAX, workers.finish()).await;
+    }
+
+    /// Drops everything else, which ends the streams and tells the callers.
+    fn into_workers(self) -> Workers<(Key, JobResult)> {
+        self.context.workers
+    }
+
+    async fn run_rounds(&mut self) -> quorate_log::LogError {
+        let (mut inputs, mut timer) = (Inputs::default(), pin!(tokio::time::sleep_until(self.origin)));
+        loop {
+            poll_fn(|cx| self.gather(cx, &mut inputs, timer.as_mut())).await;
+            self.context.now = Time(self.origin.elapsed());
+            let next = match self.round(&mut inputs) {
+                Ok(next) => self.origin + next.0,
+                Err(error) => return error,
+            };
+            // A timer that fires early costs an empty round. Under load, that is cheaper than a reset in each round.
+            if timer.is_elapsed() || next < timer.deadline() {
+                timer.as_mut().reset(next);
+            }
+            // The tasks of the connections may share this thread. They send the frames of this round, with the coalesced heartbeats, before
+            // the next.
+            if self.has_work_left() || self.budget.is_busy() {
+                yield_to_io().await;
+            }
+            let time = self.origin.elapsed().saturating_sub(self.context.now.0);
+            self.budget.end_round(time, self.context.setup.options.heartbeat_interval);
+            self.context.campaigning.set_limit(self.budget.campaigns());
+        }
+    }
+
+    fn gather(&mut self, cx: &mut Context<'_>, inputs: &mut Inputs, timer: Pin<&mut Sleep>) -> Poll<()> {
+        let is_due = timer.poll(cx).is_ready();
+        if self.backlog.len() < BACKLOG_MAX {
+            // Unread frames hold their sender back.
+            self.context.links.poll(cx, self.backlog.len() < self.budget.steps(), &mut inputs.events);
+        }
+        self.context.workers.poll(cx, &mut inputs.results, self.budget.steps());
+        let _ = self.context.dropped.1.poll_recv_many(cx, &mut inputs.dropped_files, self.budget.steps());
+        // A round that admits nothing registers no waker for requests. It needs none: work is left, so the next round follows at once.
+        inputs.begins_work = self.budget.admits(self.context.ready.len() + self.backlog.len());
+        if inputs.begins_work {
+            let _ = self.requests.poll_recv_many(cx, &mut inputs.requests, self.budget.steps());
+        }
+        inputs.has_durable_writes = self.durable_signal.take(cx);
+        inputs.has_catalog_changed = self.has_catalog_changed(cx);
+        let has_arrived =
+            !(inputs.requests.is_empty() && inputs.events.is_empty() && inputs.results.is_empty());
+        let has_changes =
+            inputs.has_durable_writes || inputs.has_catalog_changed || !inputs.dropped_files.is_empty();
+        if is_due || has_arrived || has_changes || self.has_work_left() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    }
+
+    fn has_work_left(&self) -> bool {
+        !self.context.ready.is_empty()
+            || !self.due.is_empty()
+            || !self.backlog.is_empty()
+            || self.durable_signal.is_raised()
+    }
+
+    /// Returns when the next round is due at the latest.
+    fn round(&mut self, inputs: &mut Inputs) -> Result<Time, quorate_log::LogError> {
+        if inputs.has_catalog_changed {
+            self.follow_catalog()?;
+        }
+        if inputs.has_durable_writes {
+            self.note_durable()?;
+        }
+        inputs.events.drain(..).for_each(|event| self.take_network_event(event));
+        inputs.dropped_files.drain(..).for_each(|file| self.context.dispose(0, file));
+        self.take_backlog();
+        inputs.results.drain(..).for_each(|(key, done)| self.take_result(key, done));
+        inputs.requests.drain(..).try_for_each(|request| self.take_driver_request(request))?;
+        let now = self.context.now;
+        if now >= self.next_tick {
+            self.tick();
+        }
+        while let Some(&Reverse((at, key))) = self.deadlines.peek().filter(|Reverse((at, _))| *at <= now) {
+            self.deadlines.pop();
+            if let Some(replica) = self.replicas.get_mut(&key).filter(|replica| replica.armed == Some(at)) {
+                replica.armed = None;
+                self.due.push(key);
+            }
+        }
+        let steps = self.budget.steps();
+        self.due.pass(if inputs.begins_work { steps } else { 0 }, &mut self.context.ready);
+        for _ in 0..steps {
+            let Some(key) = self.context.ready.pop() else { break };
+            self.turn(key);
+        }
+        #[cfg(feature = "testing")]
+        if let Some(probe) = &self.context.setup.probe {
+            self.absent.values().for_each(|absent| probe.note_problem(absent.group, &absent.problem));
+        }
+        self.pass_permits();
+        let DriverContext { setup, links, workers, unsynced, .. } = &mut self.context;
+        setup.log.flush();
+        links.flush();
+        if !unsynced.is_empty() {
+            self.disk_waits_since.get_or_insert(now);
+        }
+        let others = [workers.supervise(&setup.host, now), self.deadlines.peek().map(|Reverse((at, _))| *at)];
+        Ok(others.into_iter().flatten().fold(self.next_tick, Time::min))
+    }
+
+    /// Passes free permits to the replicas that wait for them.
+    fn pass_permits(&mut self) {
+        self.context.loading.wake_waiting(&mut self.context.ready);
+        let DriverContext { now, links, ready, building, builders, opening, sending, campaigning, .. } =
+            &mut self.context;
+        builders.revoke_unused(*now, ready);
+        while builders.grant(ready, || building.clone().try_acquire_owned().ok()) {}
+        opening.wake_waiting(ready);
+        campaigning.wake_waiting(ready);
+        links.pass_permits(*now, sending, ready);
+    }
+
+    /// Steps a replica, if there is one, and stops it if it fails.
+    fn step<T>(
+        &mut self,
+        key: Key,
+        step: impl FnOnce(&mut GroupReplica, &mut DriverContext) -> T,
+    ) -> Option<T> {
+        let replica = self.replicas.get_mut(&key)?;
+        self.context.setup.host.charge_step();
+        self.budget.spend();
+        let result = replica.step(&mut self.context, step);
+        if let Some(failure) = replica.failure.take() {
+            self.stop_replica(key, failure);
+        }
+        Some(result)
+    }
+
+    /// Like [`step`](Self::step), for an input that may cause work.
+    fn wake<T>(
+        &mut self,
+        key: Key,
+        step: impl FnOnce(&mut GroupReplica, &mut DriverContext) -> T,
+    ) -> Option<T> {
+        self.step(key, step).inspect(|_| self.context.ready.push(key))
+    }
+
+    /// Gives a turn to each replica for which `mark` returns true.
+    ///
+    /// This visits all replicas in one round, and delays the heartbeats for as long. So `mark` only records an event, and the replica's
+    /// next step handles it.
+    fn wake_all(&mut self, mut mark: impl FnMut(&mut GroupReplica, &Links) -> bool) {
+        for (key, replica) in &mut self.replicas {
+            if mark(replica, &self.context.links) {
+                self.due.push(*key);
+            }
+        }
+    }
+
+    fn turn(&mut self, key: Key) {
+        let armed = self.step(key, |replica, context| {
+            let deadline = replica.turn(context)?.max(context.now + Duration::from_millis(1));
+            replica.armed.is_none_or(|armed| deadline < armed).then(|| *replica.armed.insert(deadline))
+        });
+        self.deadlines.extend(armed.flatten().map(|deadline| Reverse((deadline, key))));
+    }
+
+    fn take_driver_request(&mut self, request: DriverRequest) -> Result<(), quorate_log::LogError> {
+        // Each caller may have given up.
+        match request {
+            DriverRequest::Call { caller, .. } if caller.is_closed() => {}
+            DriverRequest::Call { to, call, is_relayed, caller }
+                if self.context.links.hosting_node(to.node) != self.context.setup.node =>
+            {
+                self.forward(to, call, is_relayed, caller);
+            }
+            DriverRequest::Call { to, call, caller, .. } if self.replicas.contains_key(&to.since) => {
+                self.wake(to.since, |replica, context| replica.call(context, call, CallOrigin::Here(caller)));
+            }
+            DriverRequest::Call { caller, .. } => drop(caller.send(CallOutcome::NotLeader(None))),
+            DriverRequest::Read { key, reader, .. } if !self.context.serves(key) => {
+                drop(reader.send(Err("its state differs from that of the majority".to_owned())));
+            }
+            DriverRequest::Read { key, end, reader } => match self.absent.get(&key) {
+                Some(Absent {
+                    problem: HealthProblem::Failed { cause } | HealthProblem::Damaged { cause },
+                    ..
+                }) => drop(reader.send(Err(cause.clone()))),
+                _ => drop(self.wake(key, |replica, _| replica.add_reader(end, reader))),
+            },
+            DriverRequest::ReadIfLoaded(key, reader) => {
+                if self.replicas.get(&key).is_none_or(|replica| !replica.is_loading()) {
+                    self.take_driver_request(DriverRequest::Read { key, end: 0, reader })?;
+                }
+            }
+            DriverRequest::Audit(request) => self.take_audit_request(request),
+            DriverRequest::Stored(caller) => drop(caller.send(self.stored_replicas())),
+            DriverRequest::Compact(key) => drop(self.wake(key, |replica, _| replica.compact())),
+            DriverRequest::Seed(seed) => self.create_seeded(*seed)?,
+            DriverRequest::Damaged(caller) => drop(caller.send(self.damaged())),
+            DriverRequest::CatalogIsCurrent(revision) => self.restore_watermark(revision)?,
+            DriverRequest::EndKeeping => self.end_keeping(),
+            DriverRequest::Superseded(caller) => drop(caller.send(self.superseded())),
+            DriverRequest::DeleteSuperseded(keys) => self.delete_superseded(keys)?,
+            DriverRequest::Status(caller) => drop(caller.send(self.status())),
+            DriverRequest::Stopped(caller) => drop(caller.send(self.stopped())),
+            DriverRequest::BalanceReport(caller) => drop(caller.send(self.balance_report())),
+            DriverRequest::GroupStatus(key, caller) => {
+                if let Some(status) = self.group_status(key) {
+                    let _ = caller.send(status);
+                }
+            }
+            DriverRequest::Leave(caller) => drop(caller.send(self.leave())),
+        }
+        Ok(())
+    }
+
+    /// Sends a call to a replica on another node.
+    fn forward(
+        &mut self,
+        to: ReplicaId,
+        call: LeaderCall,
+        is_relayed: bool,
+        caller: oneshot::Sender<CallOutcome>,
+    ) {
+        let DriverContext { now, setup, links, .. } = &mut self.context;
+        let Some(link) = links.to(to.node) else { return drop(caller.send(CallOutcome::NotLeader(None))) };
+
+        let mut in_window = None;
+        if let LeaderCall::ProposeWithin { proposal, within, .. } = &call {
+            let window = link.forwarded.get_or_insert_with(|| SharedWindow::new(&setup.options));
+            let is_group_idle = ProposalId::of(proposal).is_some_and(ProposalId::is_alone);
+            in_window = window.enter(*now, proposal.len(), *within, is_group_idle);
+            if in_window.is_none() {
+                return drop(caller.send(CallOutcome::Busy));
+            }
+        }
+        links.send_request(
+            to,
+            ReplicaRequest::Call(call),
+            PendingRequest::Call { caller, is_relayed, in_window },
+        );
+    }
+
+    fn leave(&mut self) -> bool {
+        let mut is_transferring = false;
+        self.context.is_leaving = true;
+        let leaders = self.replicas.iter().filter(|(_, replica)| replica.leads());
+        for key in leaders.map(|(key, _)| *key).collect::<Vec<_>>() {
+            is_transferring |=
+                self.wake(key, |replica, context| replica.transfer_leadership(context)) == Some(true);
+        }
+        is_transferring
+    }
+
+    fn take_result(&mut self, key: Key, done: JobResult) {
+        match done {
+            JobResult::Nothing => return,
+            JobResult::Checkpoint(results) => return self.finish_checkpoint(results),
+            JobResult::SlotsDestroyed => return self.finish_destroying(),
+            JobResult::DeletionFailed => return self.undeleted.push(key),
+            JobResult::Built(Err(SnapshotWriteError::NoSpace)) => {
+                self.context.setup.log.release_reusable_files();
+                self.discard_interrupted();
+            }
+            _ => {}
+        }
+        if self.replicas.contains_key(&key) {
+            self.wake(key, |replica, context| replica.finish(context, done));
+            return;
+        }
+        if let (JobResult::Failed(ReplicaFailure::Damage(cause)), Some(absent)) =
+            (&done, self.absent.get_mut(&key))
+        {
+            absent.problem = HealthProblem::Damaged { cause: cause.clone() };
+        }
+        let has_written =
+            matches!(done, JobResult::Built(_) | JobResult::Installed(_) | JobResult::Failed(_));
+        let is_removed = !self.absent.contains_key(&key);
+        // It may hold a frozen copy of the state.
+        self.context.dispose(key, done);
+        // If the removal is not durable yet, the file is deleted when it is.
+        if is_removed && has_written && !self.context.unsynced.iter().any(|(_, unsynced, _)| *unsynced == key)
+        {
+            self.context.delete_snapshot(key);
+        }
+    }
+
+    fn note_durable(&mut self) -> Result<(), quorate_log::LogError> {
+        let durable = self.context.setup.log.durable()?;
+        self.has_log_changed = true;
+        let count = self.context.unsynced.partition_point(|(position, ..)| *position <= durable);
+        if count > self.budget.steps() {
+            self.durable_signal.keep_raised();
+        }
+        for _ in 0..count.min(self.budget.steps()) {
+            let Some((_, key, synced)) = self.context.unsynced.pop_front() else { break };
+            match synced {
+                Synced::Write(seq) => {
+                    self.wake(key, |replica, context| replica.flushed(context.now, seq));
+                }
+                Synced::Removal => self.context.delete_snapshot(key),
+            }
+        }
+        if count > 0 {
+            self.context.counters.syncs += u64::from(count <= self.budget.steps());
+            self.disk_waits_since = None;
+        }
+        Ok(())
+    }
+
+    /// Sends the coalesced heartbeats, and does the other periodic work of the node.
+    fn tick(&mut self) {
+        let (now, options) = (self.context.now, &self.context.setup.options);
+        let lease = options.lease;
+        self.next_tick = now + options.heartbeat_interval;
+        self.follow_renamed_nodes();
+        self.undeleted.drain(..).for_each(|key| self.context.delete_snapshot(key));
+        self.context.dispose_of_ended();
+        self.tick_engine();
+        self.end_silent(lease);
+        self.expire_receptions();
+        self.context.counters.beats += self.context.links.tick(now);
+        self.check_disk();
+        self.count_memory();
+        if std::mem::take(&mut self.has_log_changed) {
+            // These replicas keep old segments of the shared log from being deleted.
+            for key in self.context.setup.log.pinning() {
+                if let Some(replica) = self.replicas.get_mut(&key) {
+                    replica.compact();
+                    self.due.push(key);
+                }
+            }
+            self.release_damaged_entry();
+        }
+        if now >= self.next_expiry {
+            self.next_expiry = now + EXPIRY_INTERVAL;
+            self.replicas.values().for_each(|replica| replica.expire_responses());
+        }
+        self.evict_sessions();
+    }
+
+    /// Passes the verdict of the node's disk probes on to the replicas, and to the other nodes.
+    fn check_disk(&mut self) {
+        let DriverContext { now, setup, inner, links, .. } = &mut self.context;
+        inner.eligibility.mark(HealthCondition::DiskFull, !setup.log.has_space());
+        if self.has_log_changed || self.disk_waits_since.is_some() {
+            inner.eligibility.probes().wake();
+        }
+        let hanging = inner.eligibility.probes().hanging();
+        let stuck_after = setup.options.election_timeout_max.saturating_mul(STUCK_LOG_TIMEOUTS);
+        let disk_hangs = hanging.iter().any(|folder| folder.path == GROUPS);
+        let is_stalled = self.disk_waits_since.is_some_and(|since| disk_hangs || *now >= since + stuck_after);
+        links.own_disk_hangs = is_stalled || !hanging.is_empty();
+
+        if std::mem::replace(&mut self.context.is_stalled, is_stalled) != is_stalled {
+            if is_stalled {
+                tracing::error!("the log of the groups hangs; other nodes may take over their leadership");
+            }
+            self.wake_all(|replica, _| replica.leads());
+        }
+    }
+
+    /// See [`deduplication`](crate::fleet::store::deduplication).
+    fn evict_sessions(&mut self) {
+        let (now, setup) = (self.context.now, &self.context.setup);
+        let limit = setup.limits.session_bytes;
+        if now < self.next_eviction || setup.deduplication.get().session_bytes <= limit {
+            return;
+        }
+        self.next_eviction = now + setup.options.election_timeout_max;
+        let leaders = self.replicas.iter().filter(|(_, replica)| replica.leads());
+        let large =
+            leaders.filter_map(|(key, replica)| Some((*key, replica.state().sessions_to_keep(limit)?)));
+        for (key, keep) in Vec::from_iter(large.take(EVICTIONS_MAX)) {
+            self.wake(key, |replica, context| replica.evict_sessions(context, keep));
+        }
+    }
+}
+
+/// Yields until the runtime has polled its sockets and timers.
+///
+/// `yield_now` alone also ends when anything else wakes the task, as the log and the workers of a busy driver do all the time. Dozens of
+/// rounds could then pass in which no coalesced heartbeat is read. Here it has a waker of its own.
+async fn yield_to_io() {
+    FuturesUnordered::from_iter([tokio::task::yield_now()]).next().await;
+}

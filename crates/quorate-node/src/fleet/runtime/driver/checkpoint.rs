@@ -1,0 +1,126 @@
+//! The checkpoints of a node whose states are on disk, and the other periodic work for its storage engine.
+//!
+//! A checkpoint takes the place of the snapshots of all replicas that want one:
+//!
+//! 1. Each replica notes its last applied entry. It goes on applying, so only entries up to that one are sure to be in the sync.
+//! 2. One job syncs the engine.
+//! 3. The job writes a [marker](crate::fleet::store::engine::slots) for each slot that has none. Before the sync, a marker could replace a whole
+//!    snapshot by the name of a slot that a power failure then empties.
+//! 4. Each replica tells its core of a snapshot up to its entry, and the core purges the log.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+
+use quorate_core::Time;
+use quorate_host::lacks_descriptors;
+use quorate_host::probe::ProbedFolder;
+
+use super::FleetDriver;
+use crate::api::error::StopReason;
+use crate::fleet::model::entry::{Key, LogId};
+use crate::fleet::model::failure::ReplicaFailure;
+use crate::fleet::model::types::GroupId;
+use crate::fleet::runtime::context::{JobResult, SnapshotWriteError};
+use crate::fleet::store::engine::slots::{SlotGuard, Slots};
+use crate::state::application::disk_state_machine::NoSpaceYet;
+
+/// Maximum replicas in one checkpoint. They all take its result in one round.
+const REPLICAS_MAX: usize = 1024;
+
+/// Duration of a checkpoint from which the disk counts as hanging, in election timeouts.
+const HANG_TIMEOUTS: u32 = 60;
+const ENGINE: ProbedFolder =
+    ProbedFolder { path: "groups/state", name: "the storage engine", is_for_votes: false };
+
+#[derive(Default)]
+pub(crate) struct Checkpoints {
+    pub(crate) waiting: VecDeque<CheckpointRequest>,
+    /// Whether a sync is due although no replica waits for it.
+    pub(super) needs_sync: bool,
+    running_since: Option<Time>,
+    is_destroying: bool,
+    /// When to look for damage and for unused slots.
+    next_scan: Time,
+}
+
+/// A replica that waits for a checkpoint.
+pub(crate) struct CheckpointRequest {
+    pub(crate) group: GroupId,
+    pub(crate) key: Key,
+    pub(crate) applied: Option<LogId>,
+    pub(crate) guard: Arc<SlotGuard>,
+}
+
+impl FleetDriver {
+    pub(super) fn tick_engine(&mut self) {
+        let Some(slots) = self.context.setup.slots().cloned() else { return };
+        slots.reserve_space();
+        if self.context.now >= self.context.checkpoints.next_scan {
+            self.scan(slots.clone());
+        }
+        let checkpoints = &mut self.context.checkpoints;
+        let limit = self.context.setup.options.election_timeout_max.saturating_mul(HANG_TIMEOUTS);
+        let overdue = checkpoints.running_since.filter(|since| self.context.now >= *since + limit);
+        self.context.inner.eligibility.probes().report(overdue.map(|_| ENGINE));
+        if checkpoints.running_since.is_none() && (checkpoints.needs_sync || !checkpoints.waiting.is_empty())
+        {
+            (checkpoints.running_since, checkpoints.needs_sync) = (Some(self.context.now), false);
+            let requests = checkpoints.waiting.drain(..checkpoints.waiting.len().min(REPLICAS_MAX)).collect();
+            let job = move || (0, JobResult::Checkpoint(checkpoint(&slots, requests)));
+            self.context.workers.spawn(&self.context.setup.host, job);
+        }
+    }
+
+    pub(super) fn finish_checkpoint(&mut self, results: io::Result<Vec<(Key, JobResult)>>) {
+        match results {
+            Ok(results) => {
+                self.context.checkpoints.running_since = None;
+                results.into_iter().for_each(|(key, built)| self.take_result(key, built));
+            }
+            // No further checkpoint begins. The system may have dropped the data, and would report a second sync as successful.
+            Err(error) => {
+                let advice = "check its disk, and start the node again; the log still has the newest changes";
+                let cause = format!("cannot sync the storage engine of the groups ({error}): {advice}");
+                self.context.inner.local.lifecycle().stop(StopReason::Fatal { cause });
+            }
+        }
+    }
+
+    pub(super) fn finish_destroying(&mut self) {
+        // Most engines reuse space only once its deletion is durable.
+        (self.context.checkpoints.is_destroying, self.context.checkpoints.needs_sync) = (false, true);
+    }
+
+    fn scan(&mut self, slots: Arc<Slots>) {
+        self.context.checkpoints.next_scan =
+            self.context.now + self.context.setup.options.election_timeout_max;
+        let damaged =
+            self.replicas.iter().filter_map(|(key, it)| Some((*key, it.state().on_disk()?.damage()?)));
+        for (key, cause) in Vec::from_iter(damaged) {
+            self.stop_replica(key, ReplicaFailure::Damage(cause));
+        }
+        if slots.has_unused() && !std::mem::replace(&mut self.context.checkpoints.is_destroying, true) {
+            self.context.run(0, move || {
+                slots.destroy_unused();
+                Ok(JobResult::SlotsDestroyed)
+            });
+        }
+    }
+}
+
+/// Steps 2 and 3. Returns the result for each replica. Blocks.
+fn checkpoint(slots: &Slots, requests: Vec<CheckpointRequest>) -> io::Result<Vec<(Key, JobResult)>> {
+    let synced = match slots.call(|engine| engine.sync()) {
+        Err(error) if NoSpaceYet::is_in(&error) || lacks_descriptors(&error) => {
+            tracing::warn!(%error, "cannot sync the storage engine of the groups; trying again later");
+            Err(SnapshotWriteError::of(&error))
+        }
+        synced => Ok(synced?),
+    };
+    let results = requests.into_iter().map(|CheckpointRequest { group, key, applied, guard }| {
+        let mark = |()| slots.mark(key, guard).map_err(|error| SnapshotWriteError::reported(group, &error));
+        (key, JobResult::Built(synced.and_then(mark).map(|()| (applied, 0))))
+    });
+    Ok(results.collect())
+}

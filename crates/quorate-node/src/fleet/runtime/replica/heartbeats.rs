@@ -1,0 +1,294 @@
+//! Coalesced heartbeats: one heartbeat between two nodes stands for those of all their groups.
+//!
+//! With a heartbeat for each group, thousands of idle groups would keep their nodes busy. So a follower that accepts an ordinary
+//! heartbeat at once joins the *coalesced set* of the frame stream on which it arrived. From then on, each coalesced heartbeat on it
+//! repeats that heartbeat, and each acknowledgement repeats the follower's response. The links only record the times of these messages, and
+//! a replica reads them before its next step. So a coalesced heartbeat costs the same for any number of groups.
+//!
+//! A replica that needs no timer is *quiesced*. The core does not know of this: it sees ordinary heartbeats, and leases stay valid.
+//!
+//! The set is never sent or stored as a whole. It is a mark at the leader ([`Follower`]) and one at the follower ([`Coalesced`]). Changes
+//! travel on the control stream, in order with the coalesced heartbeats, so both ends agree on what an acknowledgement covers.
+//!
+//! # Safety
+//!
+//! An acknowledgement promises that the follower votes for no other candidate for a lease, and the leader serves reads on that promise.
+//! Here the follower's node makes the promise without stepping the follower. Four rules keep it true.
+//!
+//! **Rule 1. Before a follower handles any input, it accounts for each coalesced heartbeat that its node has acknowledged.** Otherwise, the
+//! core of a follower that was idle for a minute would take its leader for silent since then, and grant a vote. The new leader would commit
+//! writes, while the old one still has a lease and serves stale reads.
+//!
+//! **Rule 2. A follower leaves the set in the step in which its vote changes.** Suppose that the stream stalls for more than a lease, the
+//! follower helps to elect another leader, and the stream resumes. An ordinary heartbeat would be rejected for its term. A coalesced one
+//! has no term, so its acknowledgement would renew the lease of the deposed leader. With the rule, [`LinkResponse::StopCoalescing`] reaches
+//! that leader before the acknowledgement.
+//!
+//! **Rule 3. A leader counts a coalesced heartbeat from the time at which it was sent, once it is acknowledged, and only for a follower
+//! that joined the set in this leadership.** The follower's promise begins when the heartbeat arrives. If the acknowledgement is delayed, a
+//! lease that began with its arrival would outlast the promise by that delay. And a node acknowledges whether or not a given group is in
+//! the set, so the acknowledgement proves nothing about a follower outside it.
+//!
+//! **Rule 4. A coalesced heartbeat confirms no read that arrived after the heartbeat that it repeats.** ReadIndex needs responses to
+//! requests that were sent after the read arrived. Otherwise: an acknowledgement is delayed, another leader is elected and commits a write,
+//! a read reaches the old leader, and the late acknowledgement confirms it. So [`Ticket::repeated_at`] changes only the time of the ticket
+//! (the core's id of a request), and a leader with waiting reads sends ordinary heartbeats.
+//!
+//! # Liveness
+//!
+//! A coalesced follower has no election timer. Two rules start it again.
+//!
+//! **Rule 5. A leader leaves the set when it would send no heartbeat:** it steps down, transfers its leadership, falls silent for lack of a
+//! quorum, fails, or its disk hangs. Its node still sends coalesced heartbeats then. If the group stayed in the set, the followers would
+//! take those for a working leader, and never elect another one.
+//!
+//! **Rule 6. The set ends with its stream, and a stream ends when its node is silent for a lease.** A node that loses power closes no
+//! connection, so its followers would otherwise keep waiting. Their election timers count from the last heartbeat, not from the end of the
+//! stream, so the detection does not add to the election timeout.
+
+use quorate_core::Time;
+use quorate_core::message::{Append, AppendReply, EntryIds, Ticket};
+use quorate_core::quorum::Quorum;
+use tokio::sync::oneshot;
+
+use super::GroupReplica;
+use crate::api::member::NodeId;
+use crate::fleet::model::entry::{Key, ReplicaId, Vote};
+use crate::fleet::model::wire::LinkResponse;
+use crate::fleet::runtime::context::DriverContext;
+use crate::fleet::runtime::links::{Links, StreamId};
+
+/// Another member, as its leader sees it.
+pub(super) struct Follower {
+    pub(super) replica_id: ReplicaId,
+    /// The request number of the first heartbeat that may have added the follower to the coalesced set.
+    pub(super) offered: Option<u64>,
+    /// The heartbeat that the coalesced ones repeat, with the send time of the last one that was acknowledged.
+    coalesced: Option<Ticket>,
+    /// Its link has ended since the last step.
+    has_lost_link: bool,
+    /// The peer has refused entries or a snapshot. It gets none until the first heartbeat after this time.
+    pub(super) paused_until: Option<Time>,
+    /// Whether the peer had no space for the last entries or snapshot, and how often in a row that or a failed snapshot has happened.
+    pub(super) lacks_space: bool,
+    pub(super) refusals: u32,
+    /// The snapshot in flight, with its session of the replication stream. Dropping the sender ends the transfer.
+    pub(super) snapshot_transfer: Option<Box<(u64, oneshot::Sender<()>)>>,
+}
+
+/// A follower's membership in the coalesced set of a stream, for the leader with this vote.
+pub(super) struct Coalesced {
+    stream: StreamId,
+    vote: Vote,
+    /// The arrival time of the last heartbeat that was passed to the core.
+    heard: Time,
+    /// Set when the stream has ended: the arrival time of its last coalesced heartbeat.
+    final_heartbeat: Option<Time>,
+}
+
+impl Follower {
+    pub(super) fn is_coalesced(&self) -> bool {
+        self.coalesced.is_some()
+    }
+
+    /// Removes this follower of the leader `key` from the coalesced set.
+    pub(super) fn stop_coalescing(&mut self, context: &mut DriverContext, key: Key) {
+        self.coalesced = None;
+        if self.offered.take().is_some() {
+            context.links.stop_coalescing(self.replica_id, key);
+        }
+    }
+}
+
+impl GroupReplica {
+    /// Passes the newest coalesced heartbeat to the core, or on a leader the newest acknowledgements. Rules 1, 3, 4 and 6.
+    ///
+    /// A follower handles the end of its stream only after the last heartbeat on it, because the leader may count that one for its lease.
+    pub(super) fn process_coalesced_heartbeats(&mut self, context: &mut DriverContext) {
+        if let Some(coalesced) = &mut self.coalesced
+            && let Some(heard) = coalesced.final_heartbeat.or_else(|| context.links.heard(coalesced.stream))
+            && heard > coalesced.heard
+        {
+            coalesced.heard = heard;
+            let (entries, memberships) = (EntryIds::empty(0), Vec::new());
+            self.core.append(
+                heard,
+                &Append { vote: coalesced.vote, prev: None, entries, memberships, commit: None },
+            );
+        }
+        self.coalesced.take_if(|coalesced| coalesced.final_heartbeat.is_some());
+        for peer in &mut self.peers {
+            if std::mem::take(&mut peer.has_lost_link) {
+                self.core.stream_lost(&peer.replica_id, self.core.peer_ready(&peer.replica_id).session);
+                self.core.heartbeats_lost(&peer.replica_id, true);
+            }
+            if let Some(ticket) = &mut peer.coalesced
+                && let Some(link) = context.links.to(peer.replica_id.node)
+                && link.acked > ticket.sent()
+            {
+                *ticket = ticket.repeated_at(link.acked);
+                self.core.heartbeat_answer(
+                    context.now,
+                    &peer.replica_id,
+                    ticket,
+                    Some(&AppendReply::Success(None)),
+                );
+            }
+        }
+    }
+
+    /// Leaves the coalesced sets in which this replica must not stay (rules 2 and 5), and updates `peers` to the membership.
+    pub(super) fn update_coalescing(&mut self, context: &mut DriverContext) {
+        if self.coalesced.as_ref().is_some_and(|coalesced| coalesced.vote != *self.core.vote()) {
+            self.leave_coalesced_set(context);
+        }
+        let (key, sends_heartbeats) = (self.key(), self.sends_heartbeats(context));
+        let Some(leader) = self.core.leading() else { return };
+        self.peers.retain_mut(|peer| {
+            let is_member = leader.peers().any(|(replica_id, _)| *replica_id == peer.replica_id);
+            if !is_member || !sends_heartbeats {
+                peer.stop_coalescing(context, key);
+            }
+            is_member
+        });
+        for (&replica_id, _) in leader.peers() {
+            if self.peer_at(replica_id).is_none() {
+                self.peers.push(Follower {
+                    replica_id,
+                    offered: None,
+                    coalesced: None,
+                    has_lost_link: false,
+                    paused_until: None,
+                    lacks_space: false,
+                    refusals: 0,
+                    snapshot_transfer: None,
+                });
+            }
+        }
+    }
+
+    /// Whether this replica neither leads nor votes, because the log of its node hangs. If too many other voters report the same, no
+    /// successor would do better, and the group goes on as slowly as its disks.
+    pub(super) fn gives_way(&self, context: &DriverContext) -> bool {
+        let can_vote = |voter: &ReplicaId| voter != self.core.id() && !context.links.health(voter.node).hangs;
+        context.is_stalled
+            && self.core.effective_membership().membership.is_quorum(Quorum::Election, can_vote)
+    }
+
+    pub(super) fn sends_heartbeats(&self, context: &DriverContext) -> bool {
+        let leader = self.core.leading().filter(|_| !self.gives_way(context));
+        leader.is_some_and(|leader| !leader.is_quiet() && leader.transferring_to().is_none())
+    }
+
+    /// Whether this replica needs no timer: coalesced heartbeats maintain the lease, and no other work depends on the time.
+    pub(super) fn is_quiesced(&self, context: &mut DriverContext) -> bool {
+        if self.core.leading().is_none() {
+            return self.coalesced.is_some();
+        }
+        let is_coalesced = |replica_id: &ReplicaId| {
+            self.peers.iter().any(|peer| peer.replica_id == *replica_id && peer.is_coalesced())
+        };
+        let members = &self.core.effective_membership().membership;
+        let preferred = self.plan.as_ref().and_then(|plan| plan.replica_id(plan.placement.preferred?));
+        // A link that comes up gives all its groups a turn.
+        let mut needs_no_heartbeat =
+            |peer: &Follower| peer.is_coalesced() || context.links.to(peer.replica_id.node).is_none();
+        self.peers.iter().all(|peer| peer.paused_until.is_none() && needs_no_heartbeat(peer))
+            && members.is_quorum(Quorum::Write, |replica_id| {
+                replica_id == self.core.id() || is_coalesced(replica_id)
+            })
+            && self.sends_heartbeats(context)
+            && !preferred.is_some_and(|replica_id| is_coalesced(&replica_id))
+            && !self.has_plan_work()
+            && !self.core.has_commit_to_pass_on()
+            && self.reads.is_empty()
+    }
+
+    // --- The leader's end.
+
+    fn peer_at(&self, replica_id: ReplicaId) -> Option<usize> {
+        self.peers.iter().position(|peer| peer.replica_id == replica_id)
+    }
+
+    pub(super) fn peer(&mut self, replica_id: ReplicaId) -> Option<&mut Follower> {
+        self.peers.iter_mut().find(|peer| peer.replica_id == replica_id)
+    }
+
+    /// Records that the heartbeat with this request number has added a follower to the coalesced set.
+    ///
+    /// The response may be outdated: the leader sends a heartbeat, then stops coalescing, and then receives the response. The follower has
+    /// joined the set and left it again, so to count it would break rule 3. `offered` excludes the heartbeats from before the stop.
+    pub(super) fn note_coalesced(&mut self, replica_id: ReplicaId, number: u64, ticket: Ticket) {
+        if let Some(peer) =
+            self.peer(replica_id).filter(|peer| peer.offered.is_some_and(|first| first <= number))
+        {
+            peer.coalesced = Some(ticket);
+        }
+    }
+
+    /// The follower with this key on the node `host` has left the coalesced set.
+    pub(crate) fn follower_stopped_coalescing(&mut self, links: &Links, host: NodeId, key: Key) {
+        let is_it = |peer: &&mut Follower| {
+            peer.replica_id.since == key && links.hosting_node(peer.replica_id.node) == host
+        };
+        if let Some(peer) = self.peers.iter_mut().find(is_it) {
+            peer.coalesced = None;
+        }
+    }
+
+    /// The link to a node ends, and with it the coalesced set and all requests in flight. Rule 6. Returns whether that concerns this
+    /// replica; its next step then notifies the core.
+    pub(crate) fn lose_link(&mut self, links: &Links, node: NodeId) -> bool {
+        self.stop_awaiting(|voter| links.hosting_node(voter.node) == node);
+        for peer in self.peers.iter_mut().filter(|peer| links.hosting_node(peer.replica_id.node) == node) {
+            (peer.offered, peer.coalesced, peer.has_lost_link) = (None, None, true);
+        }
+        self.may_send_to(links, node)
+    }
+
+    /// Whether this replica may have requests for a node.
+    pub(crate) fn may_send_to(&self, links: &Links, node: NodeId) -> bool {
+        let members = &self.core.effective_membership().membership;
+        let mut replica_ids = members.configs().iter().flatten().chain(members.learners());
+        self.coalesced.is_none() && replica_ids.any(|replica_id| links.hosting_node(replica_id.node) == node)
+    }
+
+    // --- The follower's end.
+
+    /// Joins the coalesced set of the stream on which a heartbeat of the current leader has just arrived.
+    pub(super) fn join_coalesced_set(&mut self, context: &mut DriverContext, stream: StreamId) {
+        let vote = *self.core.vote();
+        if self
+            .coalesced
+            .as_ref()
+            .is_some_and(|coalesced| (coalesced.stream, coalesced.vote) != (stream, vote))
+        {
+            self.leave_coalesced_set(context);
+        }
+        self.coalesced = Some(Coalesced { stream, vote, heard: context.now, final_heartbeat: None });
+        self.end_campaign();
+    }
+
+    pub(super) fn leave_coalesced_set(&mut self, context: &mut DriverContext) {
+        if let Some(Coalesced { stream, vote, .. }) = self.coalesced.take() {
+            context.links.respond(
+                stream,
+                &LinkResponse::StopCoalescing { to: vote.leader_id.node_id.since, from: self.key() },
+            );
+        }
+    }
+
+    /// The leader with this key has removed the group from the coalesced set of a stream.
+    pub(crate) fn leader_stopped_coalescing(&mut self, stream: StreamId, leader: Key) {
+        self.coalesced.take_if(|coalesced| {
+            (coalesced.stream, coalesced.vote.leader_id.node_id.since) == (stream, leader)
+        });
+    }
+
+    /// A stream ends, whose last coalesced heartbeat arrived at `heard`. Returns whether this follower is in its coalesced set; its next
+    /// step then leaves the set.
+    pub(crate) fn lose_stream(&mut self, stream: StreamId, heard: Time) -> bool {
+        let coalesced = self.coalesced.as_mut().filter(|coalesced| coalesced.stream == stream);
+        coalesced.map(|coalesced| coalesced.final_heartbeat = Some(heard)).is_some()
+    }
+}

@@ -1,0 +1,271 @@
+//! Constructs a replica: an empty one, one with an initial state, or after a restart one from its snapshot and its part of the shared log.
+//!
+//! Snapshot and log become durable independently, so this also reconciles them after a crash.
+
+use std::collections::VecDeque;
+use std::io::Read as _;
+use std::sync::Arc;
+
+use quorate_core::log::{Log, next_index};
+use quorate_core::message::EntryIds;
+use quorate_core::{Stored, Time};
+use quorate_host::HostDirectory;
+use quorate_log::SnapshotReader;
+use quorate_log::shared::StoredGroup;
+use tokio::sync::mpsc;
+
+use super::GroupReplica;
+use super::snapshots::ReplicaSnapshots;
+use crate::fleet::model::entry::{
+    DAMAGED, EntryHeader, EntryKind, GroupMembership, Key, Label, LeaderId, LogId, Placed, Vote, extend,
+};
+use crate::fleet::model::failure::ReplicaFailure;
+use crate::fleet::runtime::context::{APPEND_BYTES_MAX, Setup};
+use crate::fleet::runtime::skip;
+use crate::fleet::runtime::snapshot_files::POSITION_BYTES_MAX;
+use crate::fleet::store::engine::slots::named_slot;
+use crate::fleet::store::replica_state::{ReplicaState, SnapshotPosition};
+use crate::state::application::command::decode;
+use crate::state::application::fingerprint::mix;
+use crate::state::checks::audit::Audited;
+
+/// What the log and the snapshot hold, besides the state.
+#[derive(Default)]
+struct RecoveredLog {
+    vote: Option<Vote>,
+    log: Log<LeaderId>,
+    snapshot: Option<(LogId, u64)>,
+    /// Where the state will be once it is loaded. `None` for a new replica.
+    loaded: Option<SnapshotPosition>,
+    /// The memberships in the log after that position.
+    members: Vec<(Option<LogId>, GroupMembership)>,
+}
+
+impl GroupReplica {
+    /// A replica without vote and entries.
+    pub(crate) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, String> {
+        let machine = setup.empty_state(label.group, label.initial_members.clone())?;
+        Ok(Self::new(setup, now, label, machine, RecoveredLog::default()))
+    }
+
+    /// The first replica of a group that begins with a state. Its snapshot of `bytes` bytes is on the disk, and ends at `last`.
+    pub(crate) fn seeded(
+        setup: &Setup,
+        now: Time,
+        label: &Label,
+        machine: ReplicaState,
+        (last, bytes): (LogId, u64),
+    ) -> Box<Self> {
+        let found = RecoveredLog {
+            log: Log::new(Some(last), []),
+            snapshot: Some((last, bytes)),
+            ..RecoveredLog::default()
+        };
+        Self::new(setup, now, label, machine, found)
+    }
+
+    /// Reads the vote, the position of the snapshot and the log ids. The state is [loaded](super::load) later. Blocks.
+    pub(crate) fn open(
+        setup: &Setup,
+        label: &Label,
+        stored: &StoredGroup,
+        progress: &mpsc::Sender<()>,
+    ) -> Result<Box<Self>, ReplicaFailure> {
+        skip::blank(
+            &setup.log,
+            stored.key,
+            setup.catalog.plan(label.group).filter(|plan| plan.generation == label.generation),
+            u64::MAX,
+        )?;
+        if stored.vote.as_deref() == Some(DAMAGED) {
+            return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
+        }
+        let machine = setup.empty_state(label.group, label.initial_members.clone())?;
+        machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
+        let mut found =
+            RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
+        let (mut loaded, bytes) = snapshot_position(setup, stored, &machine)?;
+        let snapshot = loaded.applied;
+        found.snapshot = snapshot.map(|last| (last, bytes));
+        let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;
+        if next_index(purged.as_ref()) > next_index(snapshot.as_ref()) {
+            return Err(ReplicaFailure::Damage("its snapshot is missing, or older than its log".to_owned()));
+        }
+        let mut end = stored.end;
+        if let Some(last) = snapshot.filter(|last| Some(*last) != purged)
+            && !continues_snapshot(setup, stored, last)?
+        {
+            setup.log.truncate(stored.key, last.index.min(stored.end))?;
+            setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last))?;
+            (purged, end) = (Some(last), 0);
+        }
+        let mut ids = EntryIds::empty(next_index(purged.as_ref()));
+        let (covered, committed) = (next_index(snapshot.as_ref()), stored.committed);
+        while ids.end() < end {
+            let entries = setup.log.read(stored.key, ids.end()..end, APPEND_BYTES_MAX)?;
+            if entries.is_empty() {
+                return Err(ReplicaFailure::Damage(format!("its log lacks entry {}", ids.end())));
+            }
+            for entry in entries {
+                if let Some(last) = snapshot.filter(|_| entry == DAMAGED && ids.end() < covered) {
+                    // The snapshot replaces the lost entry.
+                    setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last))?;
+                    (purged, ids) = (Some(last), EntryIds::empty(covered));
+                    break;
+                }
+                let EntryHeader { id, kind } = header_of(&entry)?;
+                if Some(id) <= purged || ids.push(id).is_err() {
+                    return Err(ReplicaFailure::Damage(format!(
+                        "entry {id} of its log does not follow the one before"
+                    )));
+                }
+                match kind {
+                    _ if id.index < covered => {}
+                    EntryKind::Members(members) if Some(id.index) <= committed => {
+                        loaded = SnapshotPosition { applied: Some(id), members_at: Some(id), members };
+                    }
+                    _ if Some(id.index) <= committed => loaded.applied = Some(id),
+                    EntryKind::Members(members) => found.members.push((Some(id), members)),
+                    _ => {}
+                }
+            }
+        }
+        found.log = Log::new(purged, ids.runs().iter().copied());
+        found.loaded = Some(loaded);
+        let mut replica = Self::new(setup, Time::ZERO, label, machine, found);
+        replica.schedule_load(progress);
+        Ok(replica)
+    }
+
+    fn new(setup: &Setup, now: Time, label: &Label, machine: ReplicaState, found: RecoveredLog) -> Box<Self> {
+        let header = machine.header();
+        let (applied, of_state) = match found.loaded {
+            Some(loaded) => (loaded.applied, (loaded.members_at, loaded.members)),
+            None => (header.applied, (header.members_at, header.members.clone())),
+        };
+        drop(header);
+        let mut members = found.members;
+        let effective = members.pop();
+        // A membership is proposed only when the one before is committed.
+        let committed = members.pop().unwrap_or(of_state);
+        let placed =
+            |(id, members): &(Option<LogId>, GroupMembership)| Placed::new(*id, members.membership());
+        let stored = Stored {
+            vote: found.vote,
+            log: found.log,
+            applied,
+            committed: placed(&committed),
+            effective: effective.as_ref().map(placed),
+            snapshot: found.snapshot.map(|(last, _)| last),
+        };
+        let followed = std::iter::once(committed).chain(effective).map(|(id, members)| (id, members.plan));
+        let mut snapshots = ReplicaSnapshots::default();
+        snapshots.bytes = found.snapshot.map_or(0, |(_, bytes)| bytes);
+        let mut core = quorate_core::Replica::new(
+            label.replica_id,
+            setup.options.clone(),
+            stored,
+            now,
+            setup.host.random(),
+        );
+        core.keep_all_for_catch_up();
+        core.set_failover(quorate_core::Failover::AtLeaseEnd);
+        // Hashed, because the ids of the groups that one node leads often follow a pattern.
+        core.set_succession_rotation(mix(1, label.group) >> 32);
+        if snapshots.bytes > 0 && machine.on_disk().is_some() {
+            // Until a checkpoint replaces the whole snapshot by a marker, each start loads it again.
+            core.snapshot_now();
+        }
+        let machine = Arc::new(machine);
+        #[cfg(feature = "testing")]
+        setup.probe.iter().for_each(|probe| probe.add(label, &machine));
+        Box::new(Self {
+            group: label.group,
+            generation: label.generation,
+            core,
+            machine,
+            plan: None,
+            followed: followed.collect(),
+            report_at: Time::ZERO,
+            next_transfer_at: Time::ZERO,
+            unwritten: VecDeque::new(),
+            responses: VecDeque::new(),
+            loading: None,
+            busy_since: None,
+            apply_again: None,
+            snapshots,
+            refused_at: None,
+            elections: Default::default(),
+            peers: Vec::new(),
+            coalesced: None,
+            taking_over: None,
+            first_campaign: None,
+            armed: None,
+            next_wake: None,
+            proposers: Default::default(),
+            reads: VecDeque::new(),
+            readers: Vec::new(),
+            failure: None,
+        })
+    }
+}
+
+/// Verifies the checksum of the snapshot, and returns its position and size. Without a snapshot, the position is that of the empty
+/// `machine`. If the file is a marker, `machine` continues in its slot, which serves as the snapshot.
+fn snapshot_position(
+    setup: &Setup,
+    stored: &StoredGroup,
+    machine: &ReplicaState,
+) -> Result<(SnapshotPosition, u64), ReplicaFailure> {
+    let file = match whole_snapshot(setup, stored.key, machine) {
+        // The log still has all entries.
+        Err(ReplicaFailure::Damage(_)) if stored.purged.is_none() => None,
+        file => file?,
+    };
+    let Some(mut file) = file else {
+        let header = machine.header();
+        let (applied, members_at, members) = (header.applied, header.members_at, header.members.clone());
+        return Ok((SnapshotPosition { applied, members_at, members }, 0));
+    };
+    let mut start = Vec::new();
+    let read = file.by_ref().take(POSITION_BYTES_MAX as u64).read_to_end(&mut start);
+    read.map_err(|error| file.classify(&error))?;
+    Ok((SnapshotPosition::of(&start)?, file.data_len()))
+}
+
+/// The snapshot file of a replica, unless it is a marker. Then this opens its slot.
+fn whole_snapshot(
+    setup: &Setup,
+    key: Key,
+    machine: &ReplicaState,
+) -> Result<Option<SnapshotReader<HostDirectory>>, ReplicaFailure> {
+    let Some(mut file) = setup.snapshots.reader(key)? else { return Ok(None) };
+    let Some(slot) = named_slot(&mut file)? else { return Ok(Some(file)) };
+    machine.open_slot(key, slot).map(|()| None)
+}
+
+/// Whether the log continues the snapshot that ends at `last`.
+///
+/// A snapshot can be durable before the log is: it was just installed, or its entries were applied while they were written. Another entry
+/// in the place of its last one was not committed, and neither were those after it.
+fn continues_snapshot(setup: &Setup, stored: &StoredGroup, last: LogId) -> Result<bool, ReplicaFailure> {
+    let range = last.index..stored.end.min(last.index.saturating_add(2));
+    match setup.log.read(stored.key, range, u64::MAX)?.as_slice() {
+        [entry, ..] if entry != DAMAGED => Ok(header_of(entry)?.id == last),
+        // That entry is lost. Only a successor from the same leader is known to fit, but any other may be committed too.
+        [_, next] if header_of(next)?.id.leader_id == last.leader_id => Ok(true),
+        [_, _] => Err(lost_entry()),
+        _ => Ok(false),
+    }
+}
+
+fn header_of(entry: &[u8]) -> Result<EntryHeader, ReplicaFailure> {
+    match entry {
+        DAMAGED => Err(lost_entry()),
+        _ => Ok(EntryHeader::of(entry)?.0),
+    }
+}
+
+fn lost_entry() -> ReplicaFailure {
+    ReplicaFailure::Damage("an entry of its log was lost".to_owned())
+}

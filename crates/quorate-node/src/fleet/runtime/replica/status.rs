@@ -1,0 +1,155 @@
+//! The status and the health problem of one replica. Both are computed on request, so an idle replica does no work for them.
+//!
+//! The driver asks within a step, which first replays the coalesced heartbeats. Otherwise a quiesced replica would seem to have no leader.
+
+use quorate_core::log::next_index;
+use quorate_core::{Mode, Time};
+
+use super::GroupReplica;
+use super::calls::WAITING_MAX;
+use crate::api::member::NodeId;
+use crate::fleet::model::entry::Key;
+use crate::fleet::model::types::{FleetStatus, GroupStatus, HealthProblem};
+use crate::fleet::runtime::context::DriverContext;
+use crate::leadership::eligibility::STALL_TIMEOUTS;
+use crate::leadership::{CatchUpSample, LagPosition};
+use crate::state::application::cluster_version::ClusterVersion;
+
+impl GroupReplica {
+    /// Adds this replica to the counts, and returns what is wrong with it.
+    pub(crate) fn count(
+        &self,
+        context: &mut DriverContext,
+        status: &mut FleetStatus,
+    ) -> Option<HealthProblem> {
+        if self.leads() {
+            let has_quorum = self.core.lease_is_valid(context.now);
+            status.leading += 1;
+            status.leading_without_quorum += usize::from(!has_quorum);
+            status.under_replicated += usize::from(has_quorum && self.is_under_replicated(context));
+        }
+        status.without_leader += usize::from(self.leader(context.now).is_none());
+        status.moving += usize::from(self.is_moving());
+        status.resting += usize::from(self.is_quiesced(context));
+        self.problem(context)
+    }
+
+    pub(crate) fn status(&self, context: &DriverContext) -> GroupStatus {
+        let members = &self.core.effective_membership().membership;
+        GroupStatus {
+            id: self.group,
+            generation: self.generation,
+            leader: self.leader(context.now),
+            term: self.core.vote().leader_id.term,
+            voters: members.voters().iter().map(|replica_id| replica_id.node).collect(),
+            learners: members.learners().iter().map(|replica_id| replica_id.node).collect(),
+            is_moving: self.is_moving(),
+            last_index: self.core.log().last().map(|id| id.index),
+            committed: self.core.committed().map(|id| id.index),
+            applied: self.applied_end().checked_sub(1),
+            log_bytes: context.setup.log.bytes_of(self.key()),
+            snapshot_bytes: self.snapshot_bytes(),
+            deduplication_bytes: self.machine.deduplication_bytes(),
+            // `Group::status` adds these, also for a replica that has stopped.
+            skipped: Vec::new(),
+            illness: self.problem(context),
+        }
+    }
+
+    fn is_moving(&self) -> bool {
+        self.plan.as_ref().is_some_and(|plan| plan.is_moving)
+    }
+
+    /// Whether `time` is less than one lease ago.
+    pub(super) fn is_recent(&self, now: Time, time: Option<Time>) -> bool {
+        time.is_some_and(|time| now < time + self.core.options().lease)
+    }
+
+    fn leader(&self, now: Time) -> Option<NodeId> {
+        let is_there = self.core.lease_is_valid(now) || self.is_recent(now, self.core.leader_heard());
+        self.core.leader().filter(|_| is_there).map(|replica_id| replica_id.node)
+    }
+
+    fn problem(&self, context: &DriverContext) -> Option<HealthProblem> {
+        let now = context.now;
+        let entries = next_index(self.core.committed()).saturating_sub(self.applied_end());
+        if self.machine.lacks_space() {
+            Some(HealthProblem::NoSpace { node: context.setup.node })
+        } else if self.is_loading() {
+            Some(HealthProblem::ApplyLags { entries })
+        } else if self.leader(now).is_none() {
+            Some(HealthProblem::NoLeader)
+        } else if self.quota_bytes() > context.setup.limits.group_bytes {
+            Some(HealthProblem::OverQuota)
+        } else if let Some(node) = self.node_without_space(context) {
+            Some(HealthProblem::NoSpace { node })
+        } else if entries >= WAITING_MAX / 2
+            || self.busy_since.is_some() && !self.is_recent(now, self.busy_since)
+        {
+            // The backlog is at least half of that at which a leader refuses commands, or one job of the state machine has lasted a lease.
+            Some(HealthProblem::ApplyLags { entries })
+        } else if self.next_wake.is_some_and(|timer| timer.is_overdue(context.inner.time.estimate())) {
+            Some(HealthProblem::TimersOverdue)
+        } else if let Some(node) = self.members_away(context).next() {
+            Some(HealthProblem::MemberAway { node })
+        } else {
+            let timeout = self.core.options().election_timeout_max;
+            let mut members = self.catch_up_samples(now).map(|(member, _)| member);
+            let (_, node) = members.find(|member| context.catch_up.falls_behind(member, timeout))?;
+            // A node of 0.1.4 could not read a survey with this problem.
+            (context.inner.local.state().version.get() >= ClusterVersion::V5)
+                .then_some(HealthProblem::FallsBehind { node })
+        }
+    }
+
+    /// On a leader: the followers that respond, and lack entries.
+    pub(crate) fn catch_up_samples(&self, now: Time) -> impl Iterator<Item = ((Key, NodeId), CatchUpSample)> {
+        let last_index = self.core.log().last().map(|id| id.index);
+        let peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
+        peers.filter_map(move |(id, progress)| {
+            let matched = progress.matched().map(|id| id.index);
+            let lags = matched < last_index && self.is_recent(now, progress.acked_time());
+            lags.then_some(((self.key(), id.node), CatchUpSample { last_index, matched }))
+        })
+    }
+
+    fn is_under_replicated(&self, context: &DriverContext) -> bool {
+        context.links.own_disk_hangs
+            || self.members_away(context).next().is_some()
+            || self.peers.iter().any(|peer| peer.lacks_space)
+    }
+
+    /// The members that are away, if this replica leads with a quorum. Otherwise the fault may be its own.
+    pub(crate) fn replaceable(&self, context: &DriverContext) -> impl Iterator<Item = NodeId> {
+        self.members_away(context).filter(|_| self.core.lease_is_valid(context.now))
+    }
+
+    /// On a leader: the members that do not respond, whose disks hang, or whose logs stand still.
+    fn members_away(&self, context: &DriverContext) -> impl Iterator<Item = NodeId> {
+        let peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
+        let silent = peers.filter(|(id, progress)| {
+            !self.is_recent(context.now, progress.acked_time()) || context.links.health(id.node).hangs
+        });
+        let time = self.core.options().election_timeout_max.saturating_mul(STALL_TIMEOUTS);
+        let stalled = self
+            .lag_positions()
+            .filter(move |position| context.lagging.has_lasted(&(self.key(), *position), time));
+        silent.map(|(id, _)| id.node).chain(stalled.map(|position| position.id))
+    }
+
+    /// On a leader: the followers that lack entries, and wait neither for a snapshot nor for disk space. Both may take long.
+    pub(crate) fn lag_positions(&self) -> impl Iterator<Item = LagPosition> {
+        let peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
+        let behind = peers.filter(|(id, progress)| {
+            progress.matched() < self.core.log().last()
+                && progress.mode() != Mode::Snapshot
+                && !self.peers.iter().any(|peer| peer.replica_id == **id && peer.lacks_space)
+        });
+        let term = self.core.vote().leader_id.term;
+        behind.map(move |(id, progress)| LagPosition {
+            id: id.node,
+            term,
+            matched: progress.matched().map(|id| id.index),
+        })
+    }
+}

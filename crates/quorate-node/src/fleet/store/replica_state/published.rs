@@ -1,0 +1,164 @@
+//! What the driver and subscribers need to know of a replica's state. They must not wait for a command, so the workers publish a copy.
+
+use std::io;
+use std::sync::MutexGuard;
+
+use futures_util::future::BoxFuture;
+
+use super::ReplicaState;
+use crate::fleet::model::entry::GroupProposal;
+use crate::fleet::model::timer::{GroupTimer, TimerKind};
+use crate::fleet::model::wire::CallOutcome;
+use crate::fleet::store::deduplication::{NodeUsage, UsageShare};
+use crate::node::subscription::FeedProgress;
+use crate::state::application::command::unpanicked;
+use crate::state::application::feed::FeedError;
+use crate::state::records::client_sessions::reply_to_duplicate;
+use crate::state::records::idempotency::IdempotencyTable;
+
+#[derive(Default)]
+pub(super) struct PublishedState {
+    next_wake: Option<GroupTimer>,
+    keys: Option<IdempotencyTable>,
+    /// See [`FeedProgress::complete_after`]. It rises before the state is replaced.
+    pub(super) loaded: u64,
+    /// The size of the header and its extras in the stored snapshot.
+    header_bytes: u64,
+    has_ended: bool,
+    usage: UsageShare,
+}
+
+impl ReplicaState {
+    /// Updates the copy after the state was replaced. Only a leader needs the timer, and it applies an entry first. Blocks.
+    pub(crate) fn publish(&self) {
+        drop(self.try_publish());
+    }
+
+    /// Updates the copy after a change. Fails if the storage engine cannot tell the next timer. Blocks.
+    pub(crate) fn try_publish(&self) -> io::Result<()> {
+        let header = self.header();
+        let keys = header.extras.as_ref().and_then(|extras| extras.keys.clone());
+        self.published().usage.count(header.extras.as_deref());
+        // The driver publishes an empty state, and must not wait for the storage engine.
+        let disk = self.on_disk().filter(|_| header.applied.is_some());
+        drop(header);
+        disk.inspect(|disk| disk.measure());
+        let has_timers = self.application.wake_version().is_some() && !self.is_sealed();
+        let next_wake = match disk {
+            _ if !has_timers => Ok(None),
+            Some(disk) => disk.next_wake(),
+            None => Ok(self.application.next_wake().unwrap_or_else(|cause| {
+                tracing::error!(cause, "the timers of a group wait for its next command");
+                None
+            })),
+        };
+        let timers = [
+            (*next_wake.as_ref().unwrap_or(&None), TimerKind::Wake),
+            (keys.as_ref().and_then(IdempotencyTable::next_expiry), TimerKind::KeyExpiry),
+        ];
+        let first = timers.into_iter().filter_map(|(due, kind)| Some(GroupTimer { due: due?, kind })).min();
+        let mut published = self.published();
+        (published.keys, published.next_wake) = (keys, first);
+        drop(published);
+        self.changed.notify_waiters();
+        next_wake.map(drop)
+    }
+
+    pub(crate) fn deduplication_bytes(&self) -> u64 {
+        self.published().usage.bytes()
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<GroupTimer> {
+        self.published().next_wake
+    }
+
+    /// The index of the last applied entry; 0 before the first.
+    pub(crate) fn applied_index(&self) -> u64 {
+        self.audit.range().end.saturating_sub(1)
+    }
+
+    /// Counts the keys and sessions for a node, from the next [`publish`](Self::publish) on.
+    pub(crate) fn count_in(&self, node: &NodeUsage) {
+        self.published().usage = node.share();
+    }
+
+    /// See [`UsageShare::sessions_to_keep`].
+    pub(crate) fn sessions_to_keep(&self, node_limit: u64) -> Option<usize> {
+        self.published().usage.sessions_to_keep(node_limit)
+    }
+
+    /// The outcome that is stored for the request id or the key of a proposal. [`CallOutcome::Busy`] if that is not known yet, because
+    /// the state is being changed, or `lags` behind entries that may include the request.
+    pub(crate) fn stored_outcome(&self, proposal: &[u8], lags: bool) -> Option<CallOutcome> {
+        let command = GroupProposal::decode(proposal).ok()?.command;
+        if self.is_sealed() || command.request.is_none() && command.keyed().is_none() {
+            return None;
+        }
+        let stored = self.header.try_lock().ok().map(|header| header.extras.as_ref()?.stored_reply(&command));
+        match stored {
+            Some(Some(first)) => {
+                unpanicked(|| reply_to_duplicate(&*self.application, &first, &command).into()).ok()
+            }
+            Some(None) if !lags => None,
+            _ => Some(CallOutcome::Busy),
+        }
+    }
+
+    /// Whether the limits of the [group](IdempotencyTable::has_bytes_for) and of its node allow the key of a proposal.
+    pub(crate) fn has_key_bytes_for(&self, proposal: &[u8], node_limit: u64) -> bool {
+        let keys = self.published().keys.clone();
+        let fits = keys.and_then(|keys| {
+            let command = GroupProposal::decode(proposal).ok()?.command;
+            let (key, now) = (command.keyed()?.0.key, command.stamp()?);
+            let is_node_full = self.published().usage.has_too_many_keys(node_limit);
+            Some(keys.has_bytes_for(&key, now) && !(is_node_full && keys.grows_by(&key, now)))
+        });
+        fits.unwrap_or(true)
+    }
+
+    /// Notes the size of the header and its extras in a snapshot that was stored.
+    pub(crate) fn note_stored(&self, header_bytes: u64) {
+        self.published().header_bytes = header_bytes;
+    }
+
+    pub(crate) fn stored_header_bytes(&self) -> u64 {
+        if self.disk.is_some() { 0 } else { self.published().header_bytes }
+    }
+
+    pub(super) fn restart_feeds_after(&self, index: u64) {
+        let mut published = self.published();
+        published.loaded = published.loaded.max(index);
+    }
+
+    /// Tells the subscribers that no further entry is applied.
+    pub(crate) fn end(&self) {
+        self.published().has_ended = true;
+        self.changed.notify_waiters();
+    }
+
+    pub(super) fn published(&self) -> MutexGuard<'_, PublishedState> {
+        self.published.lock()
+    }
+}
+
+impl FeedProgress for ReplicaState {
+    fn last_index(&self) -> Result<u64, FeedError> {
+        if self.published().has_ended { Err(FeedError::ReplicaEnded) } else { Ok(self.applied_index()) }
+    }
+
+    fn complete_after(&self) -> u64 {
+        self.published().loaded
+    }
+
+    fn wait_for(&self, index: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            loop {
+                let changed = self.changed.notified();
+                match self.last_index() {
+                    Ok(last) if last < index || self.application.check_whole().is_err() => changed.await,
+                    _ => return,
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,413 @@
+//! Commands and responses of the application, as the log and the network carry them.
+//!
+//! A command that a member cannot read would stop every such member. So a command is decoded and compared before it is proposed. Its
+//! envelope names the encoding, and the oldest version of the application that reads it. The membership lists the version of each member that
+//! has reported one, and the leader rejects commands that are too new for one of them.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{fmt, io};
+
+use bytes::Bytes;
+use quorate::sessions::RequestId;
+use quorate_codec::json::{self, Source};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::api::member::NodeId;
+use crate::state::application::cluster_version::{ClusterVersion, RAISE_REMEDY};
+use crate::state::application::compression::{compress, expand};
+use crate::state::application::fingerprint::quick_digest;
+use crate::state::application::state_machine::StateMachine;
+
+/// The version of an envelope whose payload is only the command. It is independent of the application's command version.
+///
+/// The node's own entries use 5 and 6 (`replicated_metadata.rs`), and 128 and 129 (`settings.rs`). 7 is not in use.
+pub(crate) const ENVELOPE: u8 = 3;
+/// The oldest version that this program reads. Its commands have no request.
+const ENVELOPE_MIN: u8 = 2;
+/// The version of an envelope whose payload begins with a timestamp: the leader's time in milliseconds, little-endian.
+pub(crate) const ENVELOPE_STAMPED: u8 = 4;
+/// The version of an envelope whose payload begins with a timestamp and an idempotency key (`idempotency.rs`).
+pub(crate) const ENVELOPE_KEYED: u8 = 8;
+/// The size of a timestamp, in bytes.
+pub(crate) const STAMP_BYTES: usize = 8;
+
+/// The format of commands and responses in cluster version 3; see [`StateMachine::FORMAT`](crate::StateMachine::FORMAT).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Format {
+    /// [Postcard](https://docs.rs/postcard): small and fast. It stores the values of fields in order, without names.
+    ///
+    /// Types that need field names or type information to be decoded are rejected: `serde_json::Value`, and serde's
+    /// `flatten`, `untagged` and `tag`. So are commands with a field that `skip_serializing_if` left out.
+    #[default]
+    Postcard,
+    /// JSON: larger and slower, for types whose fields change over time. Fields are stored by name, so a missing field
+    /// can have a default (`#[serde(default)]`).
+    Json,
+}
+
+/// How a command, a response or a state is stored. The first two have the bytes of the [`Format`] with their name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Encoding {
+    Postcard,
+    Json,
+    /// The encoding of `quorate-codec`, from cluster version 4 on.
+    Named,
+}
+
+impl From<Format> for Encoding {
+    fn from(format: Format) -> Self {
+        match format {
+            Format::Postcard => Self::Postcard,
+            Format::Json => Self::Json,
+        }
+    }
+}
+
+impl Encoding {
+    /// The number of the encoding in the responses to idempotency keys.
+    pub(crate) fn number(self) -> u8 {
+        match self {
+            Self::Postcard => 1,
+            Self::Json => 2,
+            Self::Named => 3,
+        }
+    }
+
+    pub(crate) fn numbered(number: u8) -> Option<Self> {
+        [Self::Postcard, Self::Json, Self::Named].into_iter().find(|encoding| encoding.number() == number)
+    }
+
+    /// The format of the same bytes, if cluster version 3 has one.
+    pub(crate) fn released(self) -> Option<Format> {
+        match self {
+            Self::Postcard => Some(Format::Postcard),
+            Self::Json => Some(Format::Json),
+            Self::Named => None,
+        }
+    }
+
+    /// Encodes a value, and checks that it decodes to the same value.
+    pub(crate) fn encode<T: Serialize + DeserializeOwned + 'static>(
+        self,
+        value: &T,
+    ) -> Result<Bytes, String> {
+        let Some(format) = self.released() else {
+            return Ok(quorate_codec::encode(value).map_err(|error| error.to_string())?.bytes.into());
+        };
+        // A digest comes first, because it rejects a nesting at which the encoder would overflow the stack.
+        let digest = quick_digest(value).ok();
+        if digest.is_none() {
+            quorate_codec::digest(value).map_err(|error| error.to_string())?;
+        }
+        let checked = |bytes: Bytes| format.check_read_back(value, digest, &bytes).map(|()| bytes);
+        format.encode(value).and_then(checked).map_err(|cause| format!("{cause}; {}", format.advice()))
+    }
+
+    /// Decodes bytes that another program may have written. Fails with the path of a value that this program would lose.
+    pub(crate) fn decode<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Result<T, String> {
+        let decoded = match self {
+            Self::Postcard => return decode(bytes),
+            Self::Json => json::decode(bytes, Source::Stored),
+            Self::Named => quorate_codec::decode(&expand(bytes)?),
+        };
+        decoded.map_err(|error| format!("{error}; run a program with the types that wrote it"))
+    }
+}
+
+impl Format {
+    pub(crate) fn encode<T: Serialize>(self, value: &T) -> Result<Bytes, String> {
+        match self {
+            Self::Postcard => encode(value),
+            Self::Json => serde_json::to_vec(value).map(Bytes::from).map_err(|error| error.to_string()),
+        }
+    }
+
+    /// Decodes all of `bytes`.
+    pub(crate) fn decode<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, String> {
+        match self {
+            Self::Postcard => decode(bytes),
+            Self::Json => serde_json::from_slice(bytes).map_err(|error| error.to_string()),
+        }
+    }
+
+    /// Checks that `bytes` decode to `value`.
+    ///
+    /// It is not enough that decoding succeeds: if a field was left out, the bytes may decode to another value. Nor is it enough to check
+    /// one value of a type: `skip_serializing_if`, a float and a `Deserialize` that validates fail only for some values.
+    pub(crate) fn check_read_back<T: Serialize + DeserializeOwned>(
+        self,
+        value: &T,
+        digest: Option<u64>,
+        bytes: &[u8],
+    ) -> Result<(), String> {
+        let decoded: T =
+            self.decode(bytes).map_err(|cause| format!("it cannot be decoded again: {cause}"))?;
+        // This digest is much faster, but can differ for equal values.
+        if digest.is_some() && digest == quick_digest(&decoded).ok() {
+            return Ok(());
+        }
+        quorate_codec::check_same(value, &decoded).map_err(|error| error.to_string())
+    }
+
+    /// How to change a type that this format cannot store.
+    pub(crate) fn advice(self) -> &'static str {
+        match self {
+            Self::Postcard => {
+                "postcard stores no field names: remove skip_serializing_if, flatten, untagged and \
+                 serde_json::Value from the type, or do not set StateMachine::BY_POSITION"
+            }
+            Self::Json => "JSON has no infinite numbers, and one null for None, Some(None) and ()",
+        }
+    }
+}
+
+/// A command of the application in its envelope, as stored in the log and sent to other nodes.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogCommand<P = Bytes> {
+    pub(crate) envelope: u8,
+    pub(crate) request: Option<CallerRequest>,
+    pub(crate) format: Encoding,
+    /// The oldest command version with which a program reads the payload.
+    pub(crate) version: u32,
+    pub(crate) payload: P,
+}
+
+/// The request of a caller. The log may hold several copies of its command, and only the first is applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallerRequest {
+    /// The same in all copies.
+    pub id: RequestId,
+    /// If set, the command is applied only if the leader with this term and id wrote it to the log.
+    pub leader: Option<(u64, NodeId)>,
+}
+
+impl LogCommand {
+    /// Encodes a command in the application's [`Format`], and checks that this program decodes the same command. An entry that cannot be
+    /// decoded would stop each member that applies it.
+    pub(crate) fn of<S: StateMachine>(command: &S::Command, uses_time: bool) -> Result<Self, String> {
+        let format = Encoding::from(S::FORMAT);
+        Ok(Self::wrap::<S>(command, uses_time, format, format.encode(command)?))
+    }
+
+    /// As [`of`](Self::of), in the encoding for a cluster version. The result exceeds `bytes_max` if the command is too large.
+    pub(crate) fn for_cluster<S: StateMachine>(
+        command: &S::Command,
+        uses_time: bool,
+        version: ClusterVersion,
+        bytes_max: usize,
+    ) -> Result<Self, String> {
+        if S::BY_POSITION {
+            return Self::of::<S>(command, uses_time);
+        }
+        if version < ClusterVersion::V4 {
+            return Self::of::<S>(command, uses_time).or_else(|_| {
+                Encoding::Named.encode(command)?;
+                Err(format!("Format::{:?} cannot hold it; {RAISE_REMEDY}", S::FORMAT))
+            });
+        }
+
+        let by_name = |payload| Self::wrap::<S>(command, uses_time, Encoding::Named, payload);
+        let named = match Encoding::Named.encode(command) {
+            Ok(payload) => by_name(payload),
+            // Release 0.1.3 accepts a type that decodes only by position.
+            Err(cause) => return Self::of::<S>(command, uses_time).map_err(|_| cause),
+        };
+        if named.payload.len() <= bytes_max {
+            return Ok(named);
+        }
+
+        // Earlier releases accept a command that fits without its names.
+        let released = match Self::of::<S>(command, uses_time) {
+            Ok(released) if released.payload.len() < named.payload.len() => released,
+            _ => return Ok(named),
+        };
+        if version >= ClusterVersion::V5
+            && released.payload.len() <= bytes_max
+            && let Some(compressed) = named.application_payload().and_then(compress).map(by_name)
+            && compressed.payload.len() <= bytes_max
+        {
+            return Ok(compressed);
+        }
+        Ok(released)
+    }
+
+    fn wrap<S: StateMachine>(
+        command: &S::Command,
+        uses_time: bool,
+        format: Encoding,
+        payload: Bytes,
+    ) -> Self {
+        let encoded = Self { format, version: S::command_version(command), ..Self::new(payload) };
+        if uses_time && S::needs_time(command) { encoded.with_empty_stamp() } else { encoded }
+    }
+
+    /// Puts a command into an envelope. It must be encoded in postcard.
+    pub fn new(payload: Bytes) -> Self {
+        Self { envelope: ENVELOPE, request: None, format: Encoding::Postcard, version: 0, payload }
+    }
+
+    /// The same in an envelope of the oldest version, whose `request` is always `None`.
+    pub(crate) fn without_request(payload: Bytes) -> Self {
+        Self { envelope: ENVELOPE_MIN, ..Self::new(payload) }
+    }
+
+    /// Attaches the request id by which duplicates of this command are recognized.
+    pub fn with_request(self, request: CallerRequest) -> Self {
+        Self { request: Some(request), ..self }
+    }
+
+    /// The encoded command of the application; `None` for the node's own entries.
+    pub(crate) fn application_payload(&self) -> Option<&[u8]> {
+        match self.envelope {
+            ENVELOPE_MIN..=ENVELOPE => Some(&self.payload),
+            ENVELOPE_STAMPED => self.payload.get(STAMP_BYTES..),
+            ENVELOPE_KEYED => Some(self.keyed()?.1),
+            _ => None,
+        }
+    }
+
+    /// Decodes the command of the application.
+    ///
+    /// # Errors
+    ///
+    /// What is wrong: the envelope is newer, the bytes are not such a command, or this program would lose a part of it.
+    pub fn decode<T: Serialize + DeserializeOwned>(&self) -> Result<T, String> {
+        let payload = self.application_payload().ok_or_else(|| match self.envelope {
+            ENVELOPE_STAMPED => "its stamp is missing".to_owned(),
+            ENVELOPE_KEYED => "its idempotency key cannot be read".to_owned(),
+            other => format!(
+                "its envelope has version {other}, this program reads {ENVELOPE_MIN} to {ENVELOPE_STAMPED} and {ENVELOPE_KEYED}"
+            ),
+        })?;
+        unpanicked(|| self.format.decode(payload)).unwrap_or_else(Err)
+    }
+}
+
+impl fmt::Display for LogCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes", self.payload.len())
+    }
+}
+
+impl fmt::Debug for LogCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Command({self})")
+    }
+}
+
+/// The result of applying an entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ApplyReply {
+    /// The response to a command of cluster version 3, in the format of the command. Empty for other entries. With an idempotency key, the number of the
+    /// format comes first, because a later copy may have another.
+    Response(Bytes),
+    /// The command was applied, but its response cannot be encoded, or exceeds the size limit in a group of a fleet.
+    NoResponse(String),
+    /// The command was not applied, because another leader than that of this term wrote it to the log.
+    NotLeader(u64),
+    /// The command at this log index was not applied, because its request is [expired](quorate::sessions::Lookup::Expired).
+    Expired(u64),
+    /// The command was not applied, because its request id belongs to another command.
+    Reused,
+    /// The same for its idempotency key.
+    KeyReused,
+    /// The command was not applied, because there is no space for its idempotency key.
+    TooManyKeys,
+    /// The reply to a command in the named encoding. Its first byte tells what follows (`response.rs`).
+    Tagged(Bytes),
+}
+
+/// The reply to a request, as the table of sessions holds it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SessionReply {
+    pub(crate) reply: ApplyReply,
+    /// Digest of what was [requested](StateMachine::requested), if this process has applied the request. Snapshots do not
+    /// hold it, because members of the first release read them.
+    #[serde(skip)]
+    pub(crate) requested: Option<u64>,
+    /// Digest of the response, which members compare. It is read only right after the command was applied.
+    #[serde(skip)]
+    pub(crate) checksum: u64,
+    /// The [signatures](super::layout::signature) of the command and of a response by position, read at the same time.
+    #[serde(skip)]
+    pub(crate) signatures: [u32; 2],
+}
+
+/// Compares only what is replicated.
+impl PartialEq for SessionReply {
+    fn eq(&self, other: &Self) -> bool {
+        self.reply == other.reply
+    }
+}
+
+impl Eq for SessionReply {}
+
+impl From<ApplyReply> for SessionReply {
+    fn from(reply: ApplyReply) -> Self {
+        Self { reply, requested: None, checksum: 0, signatures: [0; 2] }
+    }
+}
+
+/// Encodes a value in postcard.
+///
+/// # Errors
+///
+/// The error of its serde implementation.
+pub fn encode<T: Serialize>(value: &T) -> Result<Bytes, String> {
+    postcard::to_stdvec(value).map(Bytes::from).map_err(|error| error.to_string())
+}
+
+/// Decodes all of `bytes` from postcard. Bytes that are left over are an error.
+///
+/// # Errors
+///
+/// What is wrong with the bytes.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    match decode_first(bytes)? {
+        (value, []) => Ok(value),
+        (_, rest) => Err(format!("{} bytes are left over", rest.len())),
+    }
+}
+
+/// Decodes a value from postcard, and returns the bytes after it.
+pub(crate) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
+    postcard::take_from_bytes(bytes).map_err(|error| error.to_string())
+}
+
+/// Runs code of the application, and turns a panic into an error with the panic message.
+pub(crate) fn unpanicked<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+        let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+        text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".to_owned())
+    })
+}
+
+pub(crate) fn invalid(cause: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, cause.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The leader checks forwarded commands with this function, and each member applies its result.
+    #[test]
+    fn a_command_is_decoded_whole() {
+        #[derive(Debug, Serialize, Deserialize)]
+        struct Old {}
+        #[derive(Serialize, Deserialize)]
+        struct New {
+            #[serde(default)]
+            discount: u8,
+        }
+        for format in [Encoding::Json, Encoding::Named] {
+            let read = |discount| {
+                LogCommand { format, ..LogCommand::new(format.encode(&New { discount }).unwrap()) }
+                    .decode::<Old>()
+            };
+            read(0).unwrap();
+            assert!(read(30).unwrap_err().contains("`discount`"));
+        }
+    }
+}

@@ -1,0 +1,529 @@
+//! Erases the types of the application's state machine, so that the rest of this crate is compiled once for all applications.
+//!
+//! `ReplicatedState` passes encoded commands to an [`UntypedStateMachine`]. [`ApplicationState`] implements it: it decodes the command,
+//! applies it under the lock that readers share, and turns a panic into an error. [`LogOnly`] takes its place on a log-only member (a
+//! witness). A state on disk is also read through an `ApplicationState`, but its commands go through `on_disk.rs`.
+
+use std::fmt;
+use std::io::{self, Read, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
+
+use quorate::rt::nonpoison::Mutex;
+use quorate_codec::Outline;
+
+use crate::api::member::EntryId;
+use crate::api::time::Time;
+use crate::state::application::cluster_version::AppliedVersion;
+use crate::state::application::command::{
+    ApplyReply, Encoding, LogCommand, SessionReply, encode, unpanicked,
+};
+use crate::state::application::digest::response_checksum;
+use crate::state::application::fingerprint::request_digest;
+use crate::state::application::layout::{ValueLayout, defaults_hash, signature};
+use crate::state::application::serde_snapshot::{Scratch, in_memory};
+use crate::state::application::state_machine::StateMachine;
+use crate::state::application::transaction_lock::TransactionLock;
+use crate::state::checks::audit::Schemes;
+use crate::state::records::raft_types::NodeTypes;
+use crate::state::records::replicated_metadata::ApplyPoint;
+
+/// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
+pub(crate) type WriteSnapshot = Box<dyn FnMut(&mut dyn Write) -> io::Result<()> + Send>;
+
+/// Reads a state under its lock, and returns the result with the index of that state. Blocks.
+pub(crate) type PreparedRead<T> = Box<dyn FnOnce() -> (T, u64) + Send>;
+
+/// The operations of a state machine that the rest of this crate needs.
+pub trait UntypedStateMachine: Send + Sync + 'static {
+    /// The newest command version that the state machine can read.
+    fn command_version(&self) -> u32;
+
+    /// Checks that the state machine can read a command.
+    ///
+    /// # Errors
+    ///
+    /// Why the command cannot be read.
+    fn check(&self, command: &LogCommand) -> Result<(), String>;
+
+    /// Whether a command makes the state smaller.
+    fn frees_space(&self, command: &LogCommand) -> bool;
+
+    /// The last result of [`StateMachine::memory_bytes`]. Does not wait for a command.
+    fn memory_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// Applies a command. The response is encoded only if a caller waits for it.
+    ///
+    /// Readers are locked out only while the state machine applies the command, not while bytes are decoded or encoded.
+    ///
+    /// # Errors
+    ///
+    /// Why the command cannot be read, or the panic message of the state machine.
+    fn apply(&self, at: ApplyPoint, command: &LogCommand, is_awaited: bool) -> Result<SessionReply, String>;
+
+    /// Locks readers out while `change` runs a transaction of a fleet's replica on disk, which returns the index of its last entry.
+    ///
+    /// # Errors
+    ///
+    /// Those of `change`.
+    fn change(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
+        change()
+    }
+
+    /// As [`change`](Self::change), for the main group, whose callers read under a [`TransactionLock`].
+    ///
+    /// # Errors
+    ///
+    /// Those of `change`.
+    fn transact(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
+        change()
+    }
+
+    /// Announces the index of the snapshot that is installed next. Readers get that index as soon as they see its state.
+    fn expect_snapshot(&self, _index: u64) {}
+
+    /// The command version that members need to wake the state. `None` if it uses no time.
+    fn wake_version(&self) -> Option<u32> {
+        None
+    }
+
+    /// Sets the [clock](StateMachine::clock) of a state in memory to at least this time, and returns it.
+    fn advance_clock(&self, _time: Option<Time>) -> Option<Time> {
+        None
+    }
+
+    /// See [`StateMachine::next_wake`].
+    ///
+    /// # Errors
+    ///
+    /// The panic message of the state machine.
+    fn next_wake(&self) -> Result<Option<Time>, String> {
+        Ok(None)
+    }
+
+    /// The digest of what a client [requested](StateMachine::requested) with a command. `None` if it is not compared.
+    fn requested(&self, command: &LogCommand) -> Option<u64>;
+
+    /// Gives the state the cluster version of its node or of its data. Until then, it writes the formats of version 3.
+    fn follow_version(&self, _version: Arc<AppliedVersion>) {}
+
+    /// Lets a state with serde's traits write its snapshots without a buffer.
+    fn set_scratch(&self, _scratch: Arc<Scratch>) {}
+
+    /// Freezes the current state for a snapshot.
+    fn freeze(&self) -> WriteSnapshot;
+
+    /// As [`freeze`](Self::freeze), with this scratch in place of the one that was set.
+    fn freeze_with(&self, _scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
+        self.freeze()
+    }
+
+    /// Checks that a state with serde's traits can be saved and read back. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Those that a snapshot would have.
+    fn check_savable(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Freezes the current state for [`Snapshot::write_compared`](crate::Snapshot::write_compared).
+    fn freeze_compared(&self) -> WriteSnapshot {
+        self.freeze()
+    }
+
+    /// How the responses and the state are compared. Callers keep the result.
+    fn schemes(&self) -> Schemes {
+        Schemes::default()
+    }
+
+    /// Freezes the state, and returns the computation of the digests of its fields.
+    fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<Outline>> {
+        Box::new(|| None)
+    }
+
+    /// See [`StateMachine::DROPPED_FIELDS`].
+    fn dropped_fields(&self) -> &'static [&'static str] {
+        &[]
+    }
+
+    /// Replaces the state with a snapshot, after the whole snapshot was read. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Errors of `input`, and those of the state machine.
+    fn install(&self, input: &mut dyn Read) -> io::Result<()>;
+
+    /// As [`install`](Self::install), but a state that serde has stored only by position must pass `check` first.
+    ///
+    /// # Errors
+    ///
+    /// Also those of `check`.
+    fn install_checked(
+        &self,
+        input: &mut dyn Read,
+        _check: &dyn Fn(&ValueLayout) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.install(input)
+    }
+
+    /// Checks without blocking that the state is consistent: no command is being applied, and none has panicked.
+    fn check_whole(&self) -> TryLockResult<()> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::restored`].
+    fn restored(&self, _index: u64) {}
+
+    /// Whether there is a state. A log-only member has none.
+    fn holds_state(&self) -> bool {
+        true
+    }
+}
+
+/// The application of a log-only member. Commands have no effect on it, and snapshots hold nothing of it.
+pub struct LogOnly {
+    /// The newest command version that the program reads. Members with a state must be able to run it.
+    pub command_version: u32,
+}
+
+impl UntypedStateMachine for LogOnly {
+    fn command_version(&self) -> u32 {
+        self.command_version
+    }
+
+    fn check(&self, _command: &LogCommand) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn frees_space(&self, _command: &LogCommand) -> bool {
+        false
+    }
+
+    fn apply(
+        &self,
+        _at: ApplyPoint,
+        _command: &LogCommand,
+        _is_awaited: bool,
+    ) -> Result<SessionReply, String> {
+        Ok(ApplyReply::EMPTY.into())
+    }
+
+    fn requested(&self, _command: &LogCommand) -> Option<u64> {
+        None
+    }
+
+    fn freeze(&self) -> WriteSnapshot {
+        Box::new(|_| Ok(()))
+    }
+
+    fn install(&self, _input: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn holds_state(&self) -> bool {
+        false
+    }
+}
+
+/// The state of an application, which callers read while commands are applied.
+pub struct ApplicationState<S> {
+    machine: RwLock<S>,
+    pub(crate) transactions: TransactionLock,
+    /// The index of the last command or snapshot. It changes only while readers are locked out.
+    index: AtomicU64,
+    /// The index of the next state that replaces this one.
+    expected_index: AtomicU64,
+    uses_time: bool,
+    memory_bytes: Mutex<Option<u64>>,
+    scratch: Mutex<Option<Arc<Scratch>>>,
+    version: OnceLock<Arc<AppliedVersion>>,
+}
+
+impl<S> fmt::Debug for ApplicationState<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ApplicationState").field("index", &self.index).finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine> ApplicationState<S> {
+    /// Wraps the state before any command.
+    pub fn new(mut machine: S) -> Arc<Self> {
+        Arc::new(Self {
+            uses_time: machine.uses_time(),
+            memory_bytes: Mutex::new(StateMachine::memory_bytes(&machine)),
+            machine: RwLock::new(machine),
+            transactions: TransactionLock::default(),
+            index: 0.into(),
+            expected_index: 0.into(),
+            scratch: Mutex::default(),
+            version: OnceLock::new(),
+        })
+    }
+
+    /// Encodes a command for this state; see [`LogCommand::for_cluster`].
+    pub(crate) fn command(&self, command: &S::Command, bytes_max: usize) -> Result<LogCommand, String> {
+        let version = self.version.get().map(|version| version.get()).unwrap_or_default();
+        LogCommand::for_cluster::<S>(command, self.uses_time, version, bytes_max)
+    }
+
+    /// The index of the last command or snapshot that has changed the state in this process.
+    pub(crate) fn index(&self) -> u64 {
+        self.index.load(Ordering::Relaxed)
+    }
+
+    /// The state, which does not change while the guard is held.
+    pub fn read(&self) -> RwLockReadGuard<'_, S> {
+        self.machine.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// As [`ApplicationState::read_whole`], but does not wait for a command.
+    pub(crate) fn try_read(&self) -> TryLockResult<RwLockReadGuard<'_, S>> {
+        self.machine.try_read()
+    }
+
+    /// The state, if there is no other reference to it.
+    pub(crate) fn into_inner(self: Arc<Self>) -> Option<S> {
+        Arc::into_inner(self).map(|state| state.machine.into_inner().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Replaces the state.
+    pub(crate) fn replace(&self, machine: S) {
+        *self.memory_bytes.lock() = machine.memory_bytes();
+        let mut present = self.machine.write().unwrap_or_else(PoisonError::into_inner);
+        let replaced = std::mem::replace(&mut *present, machine);
+        self.index.fetch_max(self.expected_index.swap(0, Ordering::Relaxed), Ordering::Relaxed);
+        drop(present);
+        // Drop it outside of the lock: freeing a large state takes time.
+        drop(replaced);
+    }
+
+    /// As [`ApplicationState::read`]; `None` after a panic, which may have left a command half applied.
+    pub(crate) fn read_whole(&self) -> Option<RwLockReadGuard<'_, S>> {
+        self.machine.read().ok()
+    }
+}
+
+impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
+    fn check_whole(&self) -> TryLockResult<()> {
+        self.try_read().map(drop).map_err(|error| match error {
+            TryLockError::Poisoned(_) => PoisonError::new(()).into(),
+            TryLockError::WouldBlock => TryLockError::WouldBlock,
+        })
+    }
+
+    fn restored(&self, index: u64) {
+        self.machine.write().unwrap_or_else(PoisonError::into_inner).restored(index);
+    }
+
+    fn command_version(&self) -> u32 {
+        S::COMMAND_VERSION
+    }
+
+    fn check(&self, command: &LogCommand) -> Result<(), String> {
+        command.decode::<S::Command>().map(drop)
+    }
+
+    fn frees_space(&self, command: &LogCommand) -> bool {
+        command.decode().is_ok_and(|command| S::frees_space(&command))
+    }
+
+    fn memory_bytes(&self) -> Option<u64> {
+        *self.memory_bytes.lock()
+    }
+
+    fn apply(
+        &self,
+        ApplyPoint { index, time }: ApplyPoint,
+        command: &LogCommand,
+        is_awaited: bool,
+    ) -> Result<SessionReply, String> {
+        // A panic poisons the lock, which tells readers about it.
+        answer::<S, String>(command, is_awaited, |command| {
+            let mut machine = self.machine.write().unwrap_or_else(PoisonError::into_inner);
+            self.index.store(index, Ordering::Relaxed);
+            if let (Some(time), Some(clock)) = (time, machine.clock()) {
+                *clock = time;
+            }
+            let response = command.map(|command| machine.apply(index, command));
+            if response.is_none() {
+                machine.wake(index);
+            }
+            *self.memory_bytes.lock() = machine.memory_bytes();
+            Ok(response)
+        })
+    }
+
+    fn change(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
+        let _locked = self.machine.write().unwrap_or_else(PoisonError::into_inner);
+        change().inspect(|last| self.index.store(*last, Ordering::Relaxed))
+    }
+
+    fn transact(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
+        self.transactions.write(|| change().inspect(|last| self.index.store(*last, Ordering::Relaxed)))
+    }
+
+    fn expect_snapshot(&self, index: u64) {
+        self.expected_index.store(index, Ordering::Relaxed);
+    }
+
+    fn wake_version(&self) -> Option<u32> {
+        self.uses_time.then_some(S::WAKE_VERSION)
+    }
+
+    fn advance_clock(&self, time: Option<Time>) -> Option<Time> {
+        let mut machine = self.machine.write().unwrap_or_else(PoisonError::into_inner);
+        let clock = machine.clock()?;
+        *clock = time.unwrap_or_default().max(*clock);
+        Some(*clock)
+    }
+
+    fn next_wake(&self) -> Result<Option<Time>, String> {
+        unpanicked(|| self.read().next_wake()).map_err(|panic| format!("the state machine panicked: {panic}"))
+    }
+
+    fn requested(&self, command: &LogCommand) -> Option<u64> {
+        digest_of_request::<S>(&command.decode().ok()?)
+    }
+
+    fn follow_version(&self, version: Arc<AppliedVersion>) {
+        self.version.get_or_init(|| version);
+    }
+
+    fn set_scratch(&self, scratch: Arc<Scratch>) {
+        *self.scratch.lock() = Some(scratch);
+    }
+
+    fn freeze(&self) -> WriteSnapshot {
+        let scratch = self.scratch.lock().clone();
+        self.freeze_with(scratch)
+    }
+
+    fn freeze_with(&self, scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
+        let (mut frozen, version) = (Some(self.read().freeze()), self.version.get().cloned());
+        Box::new(move |out| {
+            if let Some(written) = frozen.as_ref().and_then(|frozen| S::write_and_keep(frozen, out)) {
+                return written;
+            }
+            let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
+            S::write_snapshot_streamed(
+                frozen,
+                out,
+                scratch.as_deref().unwrap_or(&in_memory),
+                version.as_deref(),
+            )
+        })
+    }
+
+    fn check_savable(&self) -> io::Result<()> {
+        let frozen = self.read().freeze();
+        let scratch = self.scratch.lock().clone();
+        S::check_savable(
+            frozen,
+            scratch.as_deref().unwrap_or(&in_memory),
+            self.version.get().map(Arc::as_ref),
+        )
+    }
+
+    fn freeze_compared(&self) -> WriteSnapshot {
+        let mut frozen = Some(self.read().freeze());
+        Box::new(move |out| {
+            let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
+            if S::IS_ORDERED {
+                S::write_compared_in_order(frozen, out)
+            } else {
+                S::write_compared(frozen, out)
+            }
+        })
+    }
+
+    fn schemes(&self) -> Schemes {
+        Schemes::of::<S>()
+    }
+
+    fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<Outline>> {
+        let frozen = self.read().freeze();
+        Box::new(move || S::field_digests(frozen))
+    }
+
+    fn dropped_fields(&self) -> &'static [&'static str] {
+        S::DROPPED_FIELDS
+    }
+
+    fn install(&self, input: &mut dyn Read) -> io::Result<()> {
+        self.install_checked(input, &|_| Ok(()))
+    }
+
+    fn install_checked(
+        &self,
+        input: &mut dyn Read,
+        check: &dyn Fn(&ValueLayout) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut first = Vec::new();
+        input.take(1).read_to_end(&mut first)?;
+        let input = &mut first.chain(input);
+        // Nothing else changes the state now: the library's task for the state machine waits here.
+        let machine = unpanicked(|| self.read().read_snapshot_dropping(input, S::DROPPED_FIELDS)).map_err(
+            |panic| {
+                let cause = format!("the state machine panicked while it read a snapshot: {panic}");
+                io::Error::new(io::ErrorKind::InvalidData, cause)
+            },
+        )??;
+        // Only the last read of a file verifies its checksum.
+        io::copy(input, &mut io::sink())?;
+        if first == [Encoding::Postcard.number()] {
+            machine.serde_layout().iter().try_for_each(check)?;
+        }
+        self.replace(machine);
+        Ok(())
+    }
+}
+
+/// Decodes a command, applies it with `apply`, and encodes the response if it `is_awaited`. For an entry that wakes the state,
+/// `apply` gets no command, and returns no response.
+///
+/// # Errors
+///
+/// Why the command cannot be read, the error of `apply`, or its panic message.
+pub(crate) fn answer<S: StateMachine, E: From<String>>(
+    command: &LogCommand,
+    is_awaited: bool,
+    apply: impl FnOnce(Option<S::Command>) -> Result<Option<S::Response>, E>,
+) -> Result<SessionReply, E> {
+    let (format, has_request) = (command.format, command.request.is_some());
+    let defaults = defaults_hash(command);
+    let command = (!command.is_wake()).then(|| command.decode()).transpose();
+    let command = command.map_err(|cause| {
+        format!(
+            "its command cannot be read: {cause}. If the other members run a newer program, upgrade this node"
+        )
+    })?;
+    let requested = command.as_ref().filter(|_| has_request).and_then(digest_of_request::<S>);
+    let of_command = command.as_ref().map_or(0, |command| signature(command, defaults));
+    let response = unpanicked(|| apply(command));
+    let response = response.map_err(|panic| format!("the state machine panicked: {panic}"))??;
+    let checksum = unpanicked(|| response_checksum::<S>(response.as_ref())).unwrap_or(0);
+    let of_response = response
+        .as_ref()
+        .filter(|_| defaults.is_none() && is_awaited)
+        .map_or(0, |response| signature(response, None));
+    let reply = response
+        .filter(|_| is_awaited)
+        .map_or(ApplyReply::EMPTY, |response| ApplyReply::of(&response, format, S::FORMAT));
+    Ok(SessionReply { reply, requested, checksum, signatures: [of_command, of_response] })
+}
+
+fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {
+    unpanicked(|| request_digest(S::requested(command)?).ok()).ok()?
+}
+
+impl EntryId {
+    /// The index and the checksum by which an operator identifies an entry.
+    pub(crate) fn of<C: NodeTypes>(entry: &C::Entry) -> Self {
+        // An entry that was read from the log can be encoded.
+        let encoded = entry.bytes().cloned().unwrap_or_else(|| encode(entry).unwrap_or_default());
+        Self { index: entry.log_id.index, checksum: crc32c::crc32c(&encoded) }
+    }
+}

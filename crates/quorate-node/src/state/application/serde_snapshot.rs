@@ -1,0 +1,344 @@
+//! The snapshot of a state with serde's traits: the number of its [`Layout`], a [`StateHeader`] from cluster version 4 on, and the state.
+//! Functions block.
+//!
+//! The layout comes first, and depends on whether the state decodes to the same value. So the bytes are needed twice. A node keeps
+//! them in a temporary file. A direct call of `write_snapshot` has no disk, and keeps them in memory.
+//!
+//! A pipe from the encoder to the decoder would need neither. But both run code of the application, and deadlock if that shares a lock.
+
+mod borrowing;
+
+use std::cell::RefCell;
+use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
+
+use bytes::Bytes;
+use quorate_codec::{Arena, StateHeader};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use self::borrowing::{BorrowingJson, JsonContext, PostcardInput, UntypedValues};
+use crate::api::error::UNSAVABLE;
+use crate::state::application::cluster_version::{AppliedVersion, RAISE_FIRST, RAISE_REMEDY};
+use crate::state::application::command::{Encoding, invalid};
+use crate::state::application::stream::{read_checked, write_checked};
+
+/// The path of the whole state, as a dropped field.
+const ALL_FIELDS: &[&str] = &[""];
+
+/// Begins each error about a state that this program does not read.
+pub(crate) const UNREADABLE: &str = "the state cannot be read";
+
+/// Stores what its argument writes, and returns two readers of these bytes.
+pub(crate) type Scratch =
+    dyn Fn(&mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<[Box<dyn Read>; 2]> + Send + Sync;
+
+#[derive(Clone, Copy)]
+struct Layout {
+    number: u8,
+    encoding: Encoding,
+    has_header: bool,
+}
+
+/// The layouts of cluster version 3, and then those of version 4. A writer takes the first one of its version that holds the state.
+///
+/// The last two are for types that releases up to 0.1.3 accepted, and that decode only from one of their formats.
+const LAYOUTS: [Layout; 5] = [
+    Layout { number: 2, encoding: Encoding::Json, has_header: false },
+    Layout { number: 1, encoding: Encoding::Postcard, has_header: false },
+    Layout { number: 3, encoding: Encoding::Named, has_header: true },
+    Layout { number: 4, encoding: Encoding::Json, has_header: true },
+    Layout { number: 5, encoding: Encoding::Postcard, has_header: true },
+];
+
+/// Marks an error as one of the disk, which the caller must not blame on the state machine.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct ScratchError(io::Error);
+
+pub(crate) fn is_scratch_error(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<ScratchError>())
+}
+
+/// Without a `version`, the readers are unknown, and the state gets the oldest layout that holds it.
+pub(crate) fn write<S: Serialize + DeserializeOwned>(
+    state: &S,
+    out: &mut dyn Write,
+    scratch: &Scratch,
+    version: Option<&AppliedVersion>,
+) -> io::Result<()> {
+    // This comes first, because it rejects a nesting at which JSON and postcard would overflow the stack.
+    let header = StateHeader::of(state).map_err(unsavable)?;
+    write_with_header(state, &header, out, scratch, version)
+}
+
+/// As [`write`], without an output. No other program reads the result, so it needs no trials for the default marks.
+pub(crate) fn check<S: Serialize + DeserializeOwned>(
+    state: &S,
+    scratch: &Scratch,
+    version: Option<&AppliedVersion>,
+) -> io::Result<()> {
+    let header = StateHeader::without_trials(state).map_err(unsavable)?;
+    write_with_header(state, &header, &mut io::sink(), scratch, version)
+}
+
+fn write_with_header<S: Serialize + DeserializeOwned>(
+    state: &S,
+    header: &StateHeader,
+    out: &mut dyn Write,
+    scratch: &Scratch,
+    version: Option<&AppliedVersion>,
+) -> io::Result<()> {
+    let check = |encoding, input: &mut dyn Read| {
+        header.check_same(&decode::<S>(encoding, input, ALL_FIELDS)?.0).map_err(text)
+    };
+    write_first_layout(header, &|encoding, out| encode(encoding, state, out), &check, out, scratch, version)
+}
+
+/// Refuses to lose a value, except at the paths that are `dropped`.
+pub(crate) fn read<S: Serialize + DeserializeOwned>(input: &mut dyn Read, dropped: &[&str]) -> io::Result<S> {
+    let layout = read_layout(input)?;
+    let read = read_checked(input, |input| match layout {
+        Layout { has_header: true, encoding, .. } => {
+            let header = StateHeader::read(input).map_err(text)?;
+            let state = decode::<S>(encoding, input, ALL_FIELDS)?.0;
+            header.lost(&state).map(|lost| (state, lost)).map_err(text)
+        }
+        Layout { encoding, .. } => decode_without_header(encoding, input, dropped),
+    });
+    let (state, mut lost) = read?.map_err(|cause| unreadable(layout, &cause))?;
+    lost.retain(|path| !is_dropped(path, dropped));
+    let advice = if layout.has_header { "" } else { RAISE_FIRST };
+    quorate_codec::Error::refuse_lost(lost).map(|()| state).map_err(|cause| {
+        invalid(format!(
+            "{UNREADABLE}: {cause}. Use the program that wrote it, or a newer one. Keep the name of a renamed field with `serde(rename)`. \
+             To drop or convert a field on purpose, add its path to StateMachine::DROPPED_FIELDS; in your own call of `read_snapshot`, \
+             use `read_snapshot_dropping`{advice}"
+        ))
+    })
+}
+
+/// A [`Scratch`] without a disk.
+pub(crate) fn in_memory(
+    write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<[Box<dyn Read>; 2]> {
+    let mut bytes = Vec::new();
+    write(&mut bytes)?;
+    let bytes = Cursor::new(Bytes::from(bytes));
+    Ok([Box::new(bytes.clone()), Box::new(bytes)])
+}
+
+/// Whether a path is one of those that are `dropped`, or lies within one.
+pub(crate) fn is_dropped(path: &str, dropped: &[&str]) -> bool {
+    fn steps(path: &str) -> impl Iterator<Item = &str> {
+        path.split(['.', '[']).filter(|step| !step.is_empty())
+    }
+    dropped.iter().any(|dropped| {
+        let mut path = steps(path);
+        // JSON does not tell the key of a map from a field, or a tuple from a list.
+        steps(dropped).all(|step| {
+            path.next()
+                .is_some_and(|own| own == step || step == "]" || own == "]" && step.parse::<u8>().is_ok())
+        })
+    })
+}
+
+/// The part of [`write`] that is not compiled for each type.
+fn write_first_layout(
+    header: &StateHeader,
+    encode: &dyn Fn(Encoding, &mut dyn Write) -> Result<(), String>,
+    check: &dyn Fn(Encoding, &mut dyn Read) -> Result<(), String>,
+    out: &mut dyn Write,
+    scratch: &Scratch,
+    version: Option<&AppliedVersion>,
+) -> io::Result<()> {
+    // The outer error is one of the disk, and must not lead to another layout.
+    let attempt = |encoding| -> io::Result<Result<_, String>> {
+        let mut encoded = Ok(());
+        let [first, second] = scratch(&mut |out| {
+            write_checked(out, |out| {
+                encoded = encode(encoding, out);
+                Ok(())
+            })
+        })?;
+        read_checked(first, |input| encoded.and_then(|()| check(encoding, input)).map(|()| second))
+    };
+    let (has_names, mut cause) = (version.is_some_and(AppliedVersion::has_names), String::new());
+    for layout in LAYOUTS.into_iter().filter(|layout| layout.has_header || !has_names) {
+        match attempt(layout.encoding).map_err(|error| io::Error::new(error.kind(), ScratchError(error)))? {
+            Ok(mut bytes) => {
+                if version.is_some() && layout.has_header && !has_names {
+                    return Err(invalid(format!(
+                        "{UNSAVABLE} in cluster version 3: {cause}; {RAISE_REMEDY}"
+                    )));
+                }
+                if layout.encoding == Encoding::Postcard && version.is_some() {
+                    tracing::warn!(
+                        cause,
+                        "saving the state by position: its fields cannot be added or reordered"
+                    );
+                }
+                out.write_all(&[layout.number])?;
+                if layout.has_header {
+                    write_checked(&mut *out, |out| header.write(out).map_err(io::Error::other))?;
+                }
+                return io::copy(&mut bytes, out).map(drop);
+            }
+            // The errors of a fallback are about its own limits, and would hide the value that is at fault.
+            Err(error) if cause.is_empty() || layout.encoding == Encoding::Named => cause = error,
+            Err(_) => {}
+        }
+    }
+    Err(unsavable(cause))
+}
+
+fn encode<S: Serialize>(encoding: Encoding, state: &S, out: &mut dyn Write) -> Result<(), String> {
+    let mut out = BufWriter::new(out);
+    match encoding {
+        Encoding::Named => quorate_codec::write_stream(state, &mut out).map_err(text),
+        Encoding::Json => serde_json::to_writer(&mut out, state).map_err(text),
+        Encoding::Postcard => postcard::to_io(state, &mut out).map(drop).map_err(text),
+    }?;
+    out.flush().map_err(text)
+}
+
+fn read_layout(input: &mut dyn Read) -> io::Result<Layout> {
+    let mut number = Vec::new();
+    input.take(1).read_to_end(&mut number)?;
+    let number = number.first().ok_or_else(|| invalid("the snapshot holds no state"))?;
+    let layout = LAYOUTS.into_iter().find(|layout| layout.number == *number);
+    layout.ok_or_else(|| invalid(format!(
+            "{UNREADABLE}: it has format {number}, which this version does not read. A newer release has written it, or a program with \
+             its own snapshots, such as one with its state on disk; run that program")))
+}
+
+/// Also returns the untyped values of JSON, unless they are `dropped`.
+fn decode<S: DeserializeOwned>(
+    encoding: Encoding,
+    input: &mut dyn Read,
+    dropped: &[&str],
+) -> Result<(S, UntypedValues), String> {
+    let mut chunks = Vec::new();
+    // The decoders read byte by byte, which is fast only with a buffer whose type they know.
+    let (arena, mut input) = (Arena::new(&mut chunks), BufReader::new(input));
+    match encoding {
+        Encoding::Named => {
+            Ok((quorate_codec::read_stream(&mut input).map_err(text)?, UntypedValues::default()))
+        }
+        Encoding::Json => {
+            let mut json = serde_json::Deserializer::from_reader(input);
+            let context = RefCell::new(JsonContext::new(arena, dropped));
+            let state = S::deserialize(BorrowingJson(&mut json, &context));
+            context.into_inner().finish(state.and_then(|state| json.end().map(|()| state)))
+        }
+        Encoding::Postcard => {
+            let mut decoder =
+                postcard::Deserializer::from_flavor(PostcardInput { input, arena, buffer: Vec::new() });
+            let state = S::deserialize(&mut decoder).map_err(text)?;
+            match decoder.finalize().map_err(text)? {
+                0 => Ok((state, UntypedValues::default())),
+                rest => Err(format!("{rest} bytes are left over")),
+            }
+        }
+    }
+}
+
+/// A state of cluster version 3, and the paths of the values that its type does not write again.
+fn decode_without_header<S: Serialize + DeserializeOwned>(
+    encoding: Encoding,
+    input: &mut dyn Read,
+    dropped: &[&str],
+) -> Result<(S, Vec<String>), String> {
+    let (state, stored) = decode(encoding, input, dropped)?;
+    if stored.is_empty() {
+        return Ok((state, Vec::new()));
+    }
+    let mut again = Vec::new();
+    encode(encoding, &state, &mut again)?;
+    Ok((state, stored.lost(&decode::<S>(encoding, &mut again.as_slice(), dropped)?.1)))
+}
+
+fn unreadable(layout: Layout, cause: &str) -> io::Error {
+    let remedy = match (layout.encoding, layout.has_header) {
+        (Encoding::Postcard, false) => {
+            "It is stored by position, so its fields cannot change. With the former types, raise the cluster version, and take a snapshot \
+             on each member"
+        }
+        (Encoding::Postcard, true) => "Its type decodes only by position, so its fields cannot change",
+        _ => {
+            "Use the program that wrote it, or a newer one that keeps its names and types. A new field needs `serde(default)`"
+        }
+    };
+    invalid(format!("{UNREADABLE}: {cause}. {remedy}"))
+}
+
+fn unsavable(cause: impl std::fmt::Display) -> io::Error {
+    invalid(format!(
+        "{UNSAVABLE}: {cause}. Change or remove this value with a command, or start a program in which its `Deserialize` reads what \
+         its `Serialize` writes"
+    ))
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use quorate_log::golden;
+    use serde::Deserialize;
+    use serde_json::Value;
+
+    use super::*;
+    use crate::state::application::cluster_version::ClusterVersion;
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Hall {
+        seats: BTreeMap<(u8, u8), Value>,
+        note: Option<String>,
+    }
+
+    fn written<S: Serialize + DeserializeOwned>(state: &S, version: &AppliedVersion) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        write(state, &mut bytes, &in_memory, Some(version)).map(|()| bytes)
+    }
+
+    #[test]
+    fn the_cluster_version_decides_the_layout() {
+        let [old, new] = [ClusterVersion::V3, ClusterVersion::V4].map(AppliedVersion::new);
+        let mut hall = Hall { seats: BTreeMap::new(), note: None };
+        assert_eq!(written(&hall, &old).unwrap(), b"\x02{\"seats\":{},\"note\":null}");
+        assert_eq!(written(&hall, &new).unwrap()[0], 3);
+
+        hall.seats.insert((1, 2), "sold".into());
+        assert!(written(&hall, &old).unwrap_err().to_string().contains("raise the cluster version"));
+        let bytes = written(&hall, &new).unwrap();
+        assert_eq!(read::<Hall>(&mut &bytes[..], &[]).unwrap(), hall);
+        golden::check(&crate::golden_tests::folder("state-3"), &[("state".to_owned(), bytes)].into())
+            .unwrap();
+    }
+
+    #[test]
+    fn a_type_that_decodes_only_by_position_is_saved_and_not_misread() {
+        #[derive(Debug, Serialize, Deserialize)]
+        struct Swapped {
+            debts: u8,
+            assets: u8,
+        }
+        #[derive(Serialize)]
+        struct Bank {
+            assets: u8,
+            debts: u8,
+        }
+        impl<'de> Deserialize<'de> for Bank {
+            fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+                <(u8, u8)>::deserialize(input).map(|(assets, debts)| Self { assets, debts })
+            }
+        }
+        let bytes =
+            written(&Bank { assets: 100, debts: 7 }, &AppliedVersion::new(ClusterVersion::V4)).unwrap();
+        assert_eq!(read::<Bank>(&mut &bytes[..], &[]).unwrap().debts, 7);
+        assert!(read::<Swapped>(&mut &bytes[..], &[]).unwrap_err().to_string().contains("`assets`, `debts`"));
+    }
+}

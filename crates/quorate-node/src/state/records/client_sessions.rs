@@ -1,0 +1,154 @@
+//! The two steps around a command with a request id, in the main group and in the groups of a fleet: look it up, and record its reply.
+//! `ReplicatedState::apply_once` explains why each replica does both.
+
+use std::ops::Deref;
+
+use bytes::Bytes;
+use quorate::sessions::{Lookup, RequestId, Sessions};
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::state::application::command::{ApplyReply, LogCommand, SessionReply};
+use crate::state::application::erased::UntypedStateMachine;
+
+/// A table of sessions, and a local limit for its tagged replies.
+///
+/// Their sizes differ between programs, so they must not decide which sessions are evicted. Instead, each member empties its oldest ones.
+/// A retry then gets no response, and is still not applied again.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(from = "Sessions<SessionReply>")]
+pub(crate) struct ClientSessions {
+    table: Sessions<SessionReply>,
+    /// The sum of [`ApplyReply::local_size`].
+    local_bytes: usize,
+}
+
+impl ClientSessions {
+    /// The size of all replies on this member.
+    pub(crate) fn bytes(&self) -> usize {
+        self.table.response_bytes().saturating_add(self.local_bytes)
+    }
+
+    pub(crate) fn absorb(&mut self, later: Sessions<SessionReply>) {
+        self.table.absorb(later);
+        self.recount();
+    }
+
+    fn recount(&mut self) {
+        self.local_bytes = self.table.responses_mut().map(|(_, answer)| answer.reply.local_size()).sum();
+    }
+
+    /// Frees an eighth of the limit at once, so that it rarely has to sort. The newest reply stays.
+    fn empty_oldest(&mut self) {
+        let target = self.table.response_bytes_max() / 8 * 7;
+        let mut replies =
+            Vec::from_iter(self.table.responses_mut().filter(|(_, it)| it.reply.local_size() > 0));
+        replies.sort_unstable_by_key(|(index, _)| *index);
+        replies.pop();
+        for (_, answer) in replies {
+            if self.local_bytes > target {
+                self.local_bytes = self.local_bytes.saturating_sub(answer.reply.local_size());
+                answer.reply = ApplyReply::Tagged(Bytes::new());
+            }
+        }
+    }
+}
+
+impl From<Sessions<SessionReply>> for ClientSessions {
+    fn from(table: Sessions<SessionReply>) -> Self {
+        let mut sessions = Self { table, local_bytes: 0 };
+        sessions.recount();
+        sessions
+    }
+}
+
+impl Deref for ClientSessions {
+    type Target = Sessions<SessionReply>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.table
+    }
+}
+
+impl Serialize for ClientSessions {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.table.serialize(serializer)
+    }
+}
+
+/// The reply to a request that must not be applied: a duplicate, or an expired one. `None` if it is new.
+pub(crate) fn known_reply(
+    sessions: &mut ClientSessions,
+    (index, id): (u64, RequestId),
+    repeat: impl FnOnce(&SessionReply) -> ApplyReply,
+) -> Option<ApplyReply> {
+    let count = sessions.len();
+    let reply = match sessions.table.look_up(index, id) {
+        Lookup::New(_) => None,
+        Lookup::Repeated(first) => Some(repeat(first)),
+        Lookup::Expired => Some(ApplyReply::Expired(index)),
+    };
+    if sessions.len() < count {
+        sessions.recount();
+    }
+    reply
+}
+
+/// Records the reply to a new request. The table must not have changed since [`known_reply`].
+pub(crate) fn record_reply(
+    sessions: &mut ClientSessions,
+    (index, id): (u64, RequestId),
+    answer: SessionReply,
+) {
+    let replaced =
+        (sessions.local_bytes > 0).then(|| sessions.latest_response(id.client, id.session)).flatten();
+    let kept = sessions.local_bytes.saturating_sub(replaced.map_or(0, |it| it.reply.local_size()));
+    if let Lookup::New(new) = sessions.table.look_up(index, id) {
+        sessions.local_bytes = kept.saturating_add(answer.reply.local_size());
+        let size = answer.reply.replicated_size();
+        new.applied(answer, size);
+    }
+    if sessions.local_bytes > sessions.response_bytes_max() {
+        sessions.empty_oldest();
+    }
+}
+
+/// The reply to a command whose request id was answered before.
+///
+/// Only a member that has applied the first request itself has its digest, and can detect a reused id. So the comparison may change
+/// the reply, but never the state.
+pub(crate) fn reply_to_duplicate(
+    application: &dyn UntypedStateMachine,
+    answer: &SessionReply,
+    command: &LogCommand,
+) -> ApplyReply {
+    let is_other = answer
+        .requested
+        .is_some_and(|first| application.requested(command).is_some_and(|this| this != first));
+    if is_other { ApplyReply::Reused } else { answer.reply.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn programs_with_larger_responses_keep_the_same_sessions_within_the_limit() {
+        let id = |index| RequestId { client: index / 2, session: 0, number: index, after: index };
+        let [small, large] = [10, 300].map(|bytes| {
+            let mut sessions = ClientSessions::from(Sessions::with_limits(8, 1000));
+            for index in 0..40 {
+                assert_eq!(known_reply(&mut sessions, (index, id(index)), |it| it.reply.clone()), None);
+                record_reply(
+                    &mut sessions,
+                    (index, id(index)),
+                    ApplyReply::Tagged(vec![3; bytes].into()).into(),
+                );
+                assert_eq!(sessions, sessions.table.clone().into());
+                assert!(sessions.local_bytes <= 1000);
+            }
+            sessions
+        });
+        assert!(small.keys().eq(large.keys()));
+        assert_eq!([29, 39].map(|index| large.response(id(index)).unwrap().reply.local_size()), [0, 300]);
+    }
+}

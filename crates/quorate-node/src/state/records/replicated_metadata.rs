@@ -1,0 +1,195 @@
+//! Two values that the node replicates beside the application's state: the cluster time, and the replicated metadata.
+//!
+//! The cluster time is the greatest timestamp (*stamp*) that a leader has put into an applied entry. A *wake* entry has only a timestamp,
+//! and fires the timers of the state. [`ReplicatedMetadata`] is a small value that is changed by compare-and-set; `quorate-service` keeps
+//! access tokens in it.
+//!
+//! These entries have envelopes of their own (`command.rs`), which earlier versions cannot read. Snapshots and the Raft metadata contain
+//! the two values only once they are used.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::api::time::Time;
+use crate::state::application::cluster_version::ClusterVersion;
+use crate::state::application::command::{
+    ApplyReply, ENVELOPE_KEYED, ENVELOPE_STAMPED, LogCommand, STAMP_BYTES,
+};
+use crate::state::records::idempotency::IdempotencyTable;
+
+/// The envelope of an entry that wakes the state. Its payload is only the timestamp.
+const ENVELOPE_WAKE: u8 = 5;
+/// The envelope of a change of the replicated metadata. Its payload is the revision that it replaces, in eight bytes, and then its content.
+const ENVELOPE_METADATA: u8 = 6;
+/// The envelope of an entry that drops the idempotency keys of an idle group in a fleet. Its payload is only the timestamp.
+const ENVELOPE_KEY_EXPIRY: u8 = 9;
+
+/// Maximum size of a *small* command, in bytes. Small commands have their own window on the leader, so they do not wait behind large ones.
+pub(crate) const SMALL_BYTES_MAX: usize = 2 * 1024;
+
+/// The newest timestamp and the replicated metadata, as of an entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TimeAndMetadata {
+    pub(crate) time: Option<Time>,
+    pub(crate) metadata: ReplicatedMetadata,
+    /// Encoded separately, because earlier versions do not know them.
+    #[serde(skip)]
+    pub(crate) keys: IdempotencyTable,
+    /// Stored as the format number of a snapshot or a row. It is not among the settings, because a restore or a recovery drops those,
+    /// and keeps the data that needs this version.
+    #[serde(skip)]
+    pub(crate) version: ClusterVersion,
+}
+
+/// A few bytes that are replicated beside a state which knows nothing of them; see [`Node::metadata`](crate::Node::metadata).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ReplicatedMetadata {
+    /// The log index of the last change; 0 before the first.
+    pub revision: u64,
+    /// The content.
+    pub bytes: Bytes,
+}
+
+/// Where in the log a command is applied, and when.
+#[derive(Debug, Clone, Copy)]
+pub struct ApplyPoint {
+    pub(crate) index: u64,
+    /// The newest timestamp up to this entry.
+    pub(crate) time: Option<Time>,
+}
+
+impl ReplicatedMetadata {
+    /// Maximum size of the content, in bytes. A state on disk stores it with each transaction.
+    pub const BYTES_MAX: usize = 16 * 1024;
+}
+
+impl TimeAndMetadata {
+    /// The index and the time at which the next command is applied. Timestamps may enter the log out of order, but the time never goes
+    /// back.
+    pub(crate) fn at(&self, index: u64, command: &LogCommand) -> ApplyPoint {
+        ApplyPoint { index, time: self.time.max(command.application_stamp()) }
+    }
+
+    /// Applies the timestamp of a command, and its change of the replicated metadata.
+    pub(crate) fn advance(&mut self, index: u64, command: &LogCommand) {
+        self.time = self.at(index, command).time;
+        if let Some((replaced, bytes)) = command.metadata()
+            && replaced == self.metadata.revision
+        {
+            self.metadata = ReplicatedMetadata { revision: index, bytes: Bytes::copy_from_slice(bytes) };
+        }
+    }
+
+    /// The reply to the next command, if it sets the replicated metadata: whether the metadata has the requested content afterwards. So a
+    /// duplicate of a successful change succeeds too, without a session.
+    pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
+        let (replaced, bytes) = command.metadata()?;
+        let is_set = replaced == self.metadata.revision || bytes == self.metadata.bytes;
+        Some(ApplyReply::Response(vec![u8::from(is_set)].into()))
+    }
+}
+
+impl LogCommand {
+    /// The same command of an application, with space for a timestamp.
+    pub(crate) fn with_empty_stamp(self) -> Self {
+        let payload = [&[0; STAMP_BYTES], &self.payload[..]].concat().into();
+        Self { envelope: ENVELOPE_STAMPED, payload, ..self }
+    }
+
+    /// An entry that wakes states with this command version, with space for a timestamp.
+    pub(crate) fn wake(version: u32) -> Self {
+        Self { envelope: ENVELOPE_WAKE, version, ..Self::new(Bytes::from_static(&[0; STAMP_BYTES])) }
+    }
+
+    /// An entry that drops the keys of a group if all are expired, with space for a timestamp. The application does not see it.
+    pub(crate) fn expire_keys() -> Self {
+        Self { envelope: ENVELOPE_KEY_EXPIRY, ..Self::wake(0) }
+    }
+
+    /// The timestamp of such an entry.
+    pub(crate) fn key_expiry(&self) -> Option<Time> {
+        self.stamp().filter(|_| self.envelope == ENVELOPE_KEY_EXPIRY)
+    }
+
+    /// Replaces the replicated metadata, if it has this revision.
+    pub(crate) fn set_metadata(replaced: u64, bytes: &[u8]) -> Self {
+        Self { envelope: ENVELOPE_METADATA, ..Self::new([&replaced.to_le_bytes(), bytes].concat().into()) }
+    }
+
+    /// Whether the command is small and depends on the time, as the renewal of an application's lease does. It overtakes other commands
+    /// that wait.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.payload.len() <= SMALL_BYTES_MAX && self.application_stamp().is_some()
+    }
+
+    /// The timestamp, unless it serves only an idempotency key. A program that adds a clock later must not see that one in a replay.
+    pub(crate) fn application_stamp(&self) -> Option<Time> {
+        self.stamp().filter(|_| self.keyed().is_none_or(|(request, _)| request.needs_time))
+    }
+
+    pub(crate) fn is_wake(&self) -> bool {
+        self.envelope == ENVELOPE_WAKE
+    }
+
+    /// The timestamp of the command; `None` if its envelope has none.
+    pub(crate) fn stamp(&self) -> Option<Time> {
+        let is_stamped =
+            matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE | ENVELOPE_KEYED | ENVELOPE_KEY_EXPIRY);
+        let stamp = self.payload.first_chunk().filter(|_| is_stamped)?;
+        Some(Time::from_millis(u64::from_le_bytes(*stamp)))
+    }
+
+    /// Sets the timestamp, if the command has space for one.
+    pub(crate) fn set_stamp(&mut self, time: Time) {
+        if let Some(rest) = self.stamp().and(self.payload.get(STAMP_BYTES..)) {
+            self.payload = [&time.as_millis().to_le_bytes(), rest].concat().into();
+        }
+    }
+
+    /// The revision that a change of the replicated metadata replaces, and its content.
+    pub(crate) fn metadata(&self) -> Option<(u64, &[u8])> {
+        let (replaced, bytes) =
+            self.payload.split_first_chunk().filter(|_| self.envelope == ENVELOPE_METADATA)?;
+        (bytes.len() <= ReplicatedMetadata::BYTES_MAX).then_some((u64::from_le_bytes(*replaced), bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::application::command::encode;
+
+    fn stamped(millis: u64) -> LogCommand {
+        let mut command = LogCommand::new(encode(&7_u64).unwrap()).with_empty_stamp();
+        command.set_stamp(Time::from_millis(millis));
+        command
+    }
+
+    #[test]
+    fn the_time_is_the_newest_stamp() {
+        let mut extras = TimeAndMetadata::default();
+        let mut plain = LogCommand::new(encode(&u64::MAX).unwrap());
+        plain.set_stamp(Time::from_millis(99));
+        let times = [plain.clone(), stamped(20), stamped(10), plain, stamped(30)].map(|command| {
+            extras.advance(1, &command);
+            extras.time.map(Time::as_millis)
+        });
+        assert_eq!(times, [None, Some(20), Some(20), Some(20), Some(30)]);
+        assert_eq!(stamped(20).decode(), Ok(7_u64));
+    }
+
+    #[test]
+    fn the_metadata_is_replaced_only_at_its_revision() {
+        let mut extras = TimeAndMetadata::default();
+        let changes: [(u64, u64, &[u8]); 4] = [(5, 0, b"a"), (6, 0, b"a"), (7, 0, b"b"), (8, 5, b"c")];
+        let results = changes.map(|(index, replaced, bytes)| {
+            let command = LogCommand::set_metadata(replaced, bytes);
+            let reply = extras.reply_to(&command).unwrap().into_result().unwrap().bytes;
+            extras.advance(index, &command);
+            (reply[0], extras.metadata.revision)
+        });
+        assert_eq!(results, [(1, 5), (1, 5), (0, 5), (1, 8)]);
+        assert_eq!(LogCommand::set_metadata(8, &[0; ReplicatedMetadata::BYTES_MAX + 1]).metadata(), None);
+    }
+}

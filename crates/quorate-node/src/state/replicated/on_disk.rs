@@ -1,0 +1,647 @@
+//! Runs an application's [`DiskStateMachine`]: opens its store, applies batches to it, syncs it, and replaces it by a snapshot.
+//!
+//! A *store* is one instance of the application's storage engine, in a folder of its own (`storage/state_folders.rs`). [`StoreLocation`]
+//! opens or creates one, which is then [`Prepared`]. [`DiskState`] owns the store in use.
+//!
+//! A received snapshot is loaded into a new store, beside the one in use. After everything in it is durable, a marker file declares it
+//! complete, and a start opens the newest complete store. So a crash at any point leaves the old state or the new one.
+//!
+//! The store also serves as the Raft snapshot: taking a snapshot only syncs it, after which the log may be purged. The applied position
+//! is read from the Raft metadata in the store. The position in the marker is only a lower bound, as of the last sync.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use quorate::rt::nonpoison::{Mutex, RwLock};
+use quorate::sessions::Sessions;
+
+use crate::api::member::Uid;
+use crate::api::time::Time;
+use crate::state::application::command::{LogCommand, SessionReply, invalid, unpanicked};
+use crate::state::application::disk_state_machine::{
+    ApplyCommand, Batch, Disk, DiskStateMachine, Failed, NoSpaceYet, RaftMetadataChanges, Run, io_error,
+};
+use crate::state::application::erased::{ApplicationState, LogOnly, UntypedStateMachine, WriteSnapshot};
+use crate::state::checks::damage::StateDamage;
+use crate::state::records::header::{FrozenState, read_whole_header};
+use crate::state::records::raft_metadata::{MetadataRows, RaftMetadata, encode_row};
+use crate::state::records::raft_types::{AppliedPosition, NodeTypes};
+
+/// Creates, marks and removes the folders of stores.
+pub trait StoreFolders: Send + Sync + 'static {
+    /// The newest folder that is marked as complete. Removes all others.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the disk.
+    fn newest(&self) -> io::Result<Option<PathBuf>>;
+
+    /// Creates an empty folder, which is newer than all others.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the disk.
+    fn create(&self) -> io::Result<PathBuf>;
+
+    /// Makes the names in a folder durable, and marks it as complete, with a `marker` that records up to where it is durable.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the disk.
+    fn mark(&self, folder: &Path, marker: &[u8]) -> io::Result<()>;
+
+    /// Removes a folder and its mark.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the disk.
+    fn remove(&self, folder: &Path) -> io::Result<()>;
+
+    /// The size of the files in a folder, in bytes.
+    fn size(&self, folder: &Path) -> u64;
+
+    /// Checks that the files of a flush can be opened.
+    ///
+    /// # Errors
+    ///
+    /// There are too many open files.
+    fn check_descriptors(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Opens the states of an application, behind an interface of bytes.
+pub(crate) trait UntypedStoreOpener: Send + Sync + 'static {
+    /// As [`UntypedStateMachine::command_version`].
+    fn command_version(&self) -> u32;
+
+    /// Opens the state in a folder, or creates it if the folder is empty.
+    ///
+    /// # Errors
+    ///
+    /// Those of the application.
+    fn open(&self, folder: &Path) -> Result<Box<dyn StateStore>, Failed>;
+}
+
+/// An open state. The methods are those of [`DiskStateMachine`].
+pub(crate) trait StateStore: Send + Sync {
+    /// See [`DiskStateMachine::apply`].
+    fn apply(&self, run: Run<'_>) -> Result<(), Failed>;
+
+    /// See [`DiskStateMachine::read_ahead`].
+    fn read_ahead(&self, command: &LogCommand);
+
+    /// See [`DiskStateMachine::next_wake`].
+    fn next_wake(&self) -> Result<Option<Time>, Failed>;
+
+    /// See [`DiskStateMachine::notes`].
+    fn raft_metadata(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed>;
+
+    /// See [`DiskStateMachine::sync`].
+    fn sync(&self) -> Result<(), Failed>;
+
+    /// See [`DiskStateMachine::read_snapshot`].
+    fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed>;
+
+    /// See [`DiskStateMachine::restored`].
+    fn restored(&self, index: u64) -> Result<(), Failed>;
+
+    /// See [`DiskStateMachine::spare_bytes`].
+    fn spare_bytes(&self) -> u64;
+
+    /// See [`DiskStateMachine::damage`].
+    fn damage(&self) -> Option<String>;
+
+    /// Makes this the state that callers read, in place of the previous one.
+    fn show(&self) -> Arc<dyn UntypedStateMachine>;
+
+    /// Whether callers still have references to this state.
+    fn is_in_use(&self) -> bool;
+}
+
+/// The state machine of an application, without its types.
+#[derive(Clone)]
+pub(crate) enum StoreFactory {
+    /// The state before any command.
+    Memory(Arc<dyn UntypedStateMachine>),
+    /// The states on disk.
+    Disk(Arc<dyn UntypedStoreOpener>),
+}
+
+impl StoreFactory {
+    /// What a log-only member has in place of this state machine.
+    pub(crate) fn log_only(&self) -> Self {
+        Self::Memory(Arc::new(LogOnly { command_version: self.command_version() }))
+    }
+
+    /// The newest command version that the state machine can read.
+    pub(crate) fn command_version(&self) -> u32 {
+        match self {
+            Self::Memory(application) => application.command_version(),
+            Self::Disk(opener) => opener.command_version(),
+        }
+    }
+}
+
+/// The states of an application, and the one that callers see.
+pub(crate) struct StoreOpener<S> {
+    open: Box<dyn Fn(&Path) -> Result<S, Failed> + Send + Sync>,
+    shown: Arc<OnceLock<Arc<ApplicationState<Disk<S>>>>>,
+}
+
+impl<S: DiskStateMachine> StoreOpener<S> {
+    /// Opens states with this function.
+    pub(crate) fn new(open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self { open: Box::new(open), shown: Arc::default() })
+    }
+
+    /// What callers see; `None` until a state is open.
+    pub(crate) fn shown(&self) -> Option<Arc<ApplicationState<Disk<S>>>> {
+        self.shown.get().cloned()
+    }
+}
+
+impl<S: DiskStateMachine> UntypedStoreOpener for StoreOpener<S> {
+    fn command_version(&self) -> u32 {
+        S::COMMAND_VERSION
+    }
+
+    fn open(&self, folder: &Path) -> Result<Box<dyn StateStore>, Failed> {
+        let state = Disk::new((self.open)(folder)?);
+        Ok(Box::new(TypedStore { state, shown: self.shown.clone() }))
+    }
+}
+
+pub(crate) struct TypedStore<S> {
+    state: Disk<S>,
+    shown: Arc<OnceLock<Arc<ApplicationState<Disk<S>>>>>,
+}
+
+impl<S> TypedStore<S> {
+    /// A store that replaces the state in `shown` when it is shown.
+    pub(crate) fn new(state: Disk<S>, shown: Arc<ApplicationState<Disk<S>>>) -> Self {
+        Self { state, shown: Arc::new(shown.into()) }
+    }
+}
+
+impl<S: DiskStateMachine> StateStore for TypedStore<S> {
+    fn apply(&self, run: Run<'_>) -> Result<(), Failed> {
+        S::apply(&self.state, Batch::new(run))
+    }
+
+    fn read_ahead(&self, command: &LogCommand) {
+        if let Ok(command) = command.decode() {
+            // A panic can be ignored here: the same read is repeated when the command is applied.
+            drop(unpanicked(|| S::read_ahead(&self.state, &command)));
+        }
+    }
+
+    fn raft_metadata(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
+        self.state.notes()
+    }
+
+    fn next_wake(&self) -> Result<Option<Time>, Failed> {
+        S::next_wake(&self.state)
+    }
+
+    fn sync(&self) -> Result<(), Failed> {
+        self.state.sync()
+    }
+
+    fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
+        S::read_snapshot(&self.state, input)
+    }
+
+    fn restored(&self, index: u64) -> Result<(), Failed> {
+        S::restored(&self.state, index)
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        unpanicked(|| self.state.spare_bytes()).unwrap_or(0)
+    }
+
+    fn damage(&self) -> Option<String> {
+        unpanicked(|| self.state.damage()).ok()?
+    }
+
+    fn show(&self) -> Arc<dyn UntypedStateMachine> {
+        S::shown(&self.state);
+        let shown = self.shown.get_or_init(|| ApplicationState::new(self.state.clone()));
+        shown.replace(self.state.clone());
+        shown.clone()
+    }
+
+    fn is_in_use(&self) -> bool {
+        self.state.references() > 1
+    }
+}
+
+/// Where a node's stores are, and how to open them.
+#[derive(Clone)]
+pub(crate) struct StoreLocation {
+    /// Opens the states.
+    pub(crate) opener: Arc<dyn UntypedStoreOpener>,
+    /// Where they are.
+    pub(crate) folders: Arc<dyn StoreFolders>,
+    /// The data directory to which they belong.
+    pub(crate) owner: Uid,
+}
+
+/// An open state that is not in use yet. Its folder is removed with it, unless it is marked as complete.
+pub struct Prepared<C: NodeTypes> {
+    opened: StoreInFolder,
+    metadata: RaftMetadata<C>,
+}
+
+/// An open state and its folder, which are closed and removed in this order.
+struct StoreInFolder {
+    store: Box<dyn StateStore>,
+    folder: StoreFolder,
+    damage: Arc<StateDamage>,
+    /// Locked while the marker is written.
+    is_marked: Mutex<bool>,
+}
+
+struct StoreFolder {
+    path: PathBuf,
+    folders: Arc<dyn StoreFolders>,
+    /// Whether it stays when the state is closed.
+    is_kept: AtomicBool,
+}
+
+impl Drop for StoreFolder {
+    fn drop(&mut self) {
+        if !self.is_kept.load(Ordering::Relaxed)
+            && let Err(error) = self.folders.remove(&self.path)
+        {
+            tracing::warn!(folder = %self.path.display(), %error, "cannot remove an old state; the next start removes it");
+        }
+    }
+}
+
+impl StoreLocation {
+    /// Opens the newest whole state; `None` if there is none. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// `InvalidData` if it is damaged, and errors of the storage engine.
+    pub(crate) fn open<C: NodeTypes>(&self) -> io::Result<Option<Prepared<C>>> {
+        let Some(path) = self.folders.newest()? else { return Ok(None) };
+        let opened = self.open_folder(path, true)?;
+        let metadata = call(|| opened.store.raft_metadata())
+            .and_then(|stored| MetadataRows::read(stored, self.owner))?;
+        // After the process was killed, the store may show transactions that exist only in the page cache. The library takes the position
+        // of the store for that of a durable snapshot, and may purge the log up to it. Without this sync, a power failure would then lose
+        // entries from both the store and the log.
+        call(|| opened.store.sync())?;
+        Ok(Some(Prepared { opened, metadata }))
+    }
+
+    /// As [`open`](Self::open), or creates an empty state with this table of sessions. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// As [`open`](Self::open).
+    pub(crate) fn open_or_create<C: NodeTypes>(
+        &self,
+        sessions: Sessions<SessionReply>,
+    ) -> io::Result<Prepared<C>> {
+        if let Some(state) = self.open()? {
+            return Ok(state);
+        }
+        let state = self.create(AppliedPosition::default(), sessions, |_| Ok(()))?;
+        state.keep().map(|()| state)
+    }
+
+    /// Creates a state beside the others. `fill` writes its data. Everything in it is durable then. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Those of the storage engine.
+    pub(crate) fn create<C: NodeTypes>(
+        &self,
+        position: AppliedPosition<C>,
+        sessions: Sessions<SessionReply>,
+        fill: impl FnOnce(&dyn StateStore) -> Result<(), Failed>,
+    ) -> io::Result<Prepared<C>> {
+        let opened = self.open_folder(self.folders.create()?, false)?;
+        call(|| fill(&*opened.store))?;
+        let mut rows = MetadataRows::new(self.owner);
+        let changes = rows.add(&position, &sessions, sessions.keys().collect()).map_err(io_error)?;
+        store_first_rows(&*opened.store, changes)?;
+        call(|| opened.store.sync())?;
+        Ok(Prepared { opened, metadata: RaftMetadata { position, sessions, rows } })
+    }
+
+    /// As [`create`](Self::create), from a snapshot. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Those of the storage engine and of `input`.
+    pub(crate) fn read<C: NodeTypes>(&self, input: &mut dyn Read) -> io::Result<Prepared<C>> {
+        let input = &mut BufReader::new(input);
+        let (position, sessions) = read_whole_header::<C>(input)?;
+        self.create(position, sessions, |store| read_all(store, input))
+    }
+
+    fn open_folder(&self, path: PathBuf, is_kept: bool) -> io::Result<StoreInFolder> {
+        let folder = StoreFolder { path, folders: self.folders.clone(), is_kept: AtomicBool::new(is_kept) };
+        let store = call(|| self.opener.open(&folder.path))?;
+        Ok(StoreInFolder { store, folder, damage: Arc::default(), is_marked: Mutex::new(is_kept) })
+    }
+}
+
+/// Stores the Raft metadata of a new store, and reads it back. Blocks.
+pub(crate) fn store_first_rows(store: &dyn StateStore, changes: RaftMetadataChanges) -> io::Result<()> {
+    let mut expected: Vec<_> =
+        changes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
+    call(|| store.apply(Box::new(move |_: ApplyCommand<'_>| Ok(changes))))?;
+    let mut stored = call(|| store.raft_metadata())?;
+    stored.sort_unstable();
+    expected.sort_unstable();
+    if stored != expected {
+        return Err(io::Error::other(
+            "`DiskStateMachine::apply` must store the Raft metadata of its batch, and `notes` must return it",
+        ));
+    }
+    Ok(())
+}
+
+/// Runs one transaction, and checks that the application has called `run`. Blocks.
+pub(crate) fn run_batch(
+    store: &dyn StateStore,
+    run: impl FnOnce(ApplyCommand<'_>) -> Result<RaftMetadataChanges, Failed>,
+) -> io::Result<()> {
+    let mut has_run = false;
+    call(|| store.apply(Box::new(|apply: ApplyCommand<'_>| run(apply).inspect(|_| has_run = true))))?;
+    match has_run {
+        true => Ok(()),
+        false => Err(io::Error::other("`DiskStateMachine::apply` must run its batch, and return its error")),
+    }
+}
+
+/// Reads a snapshot to its end, where its checksum is verified.
+pub(crate) fn read_all(store: &dyn StateStore, input: &mut dyn Read) -> Result<(), Failed> {
+    store.read_snapshot(input)?;
+    match io::copy(input, &mut io::sink())? {
+        0 => Ok(()),
+        rest => Err(invalid(format!("`read_snapshot` left {rest} bytes of the snapshot")).into()),
+    }
+}
+
+impl<C: NodeTypes> Prepared<C> {
+    /// The log position of the state.
+    pub(crate) fn position(&self) -> &AppliedPosition<C> {
+        &self.metadata.position
+    }
+
+    /// Marks the state as complete. From now on, a start uses it. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the disk.
+    pub(crate) fn keep(&self) -> io::Result<()> {
+        self.opened.mark(self.metadata.rows.owner(), &self.metadata.position)
+    }
+}
+
+impl StoreInFolder {
+    fn mark<C: NodeTypes>(&self, owner: Uid, position: &AppliedPosition<C>) -> io::Result<()> {
+        let mut is_marked = self.is_marked.lock();
+        self.folder.folders.mark(&self.folder.path, &marker_of(owner, position)?)?;
+        // A later marker must not keep a store that was replaced in the meantime.
+        if !std::mem::replace(&mut *is_marked, true) {
+            self.folder.is_kept.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+/// The content of the file that marks a state as complete.
+fn marker_of<C: NodeTypes>(owner: Uid, position: &AppliedPosition<C>) -> io::Result<Vec<u8>> {
+    encode_row(owner, position, &Sessions::default()).map_err(invalid)
+}
+
+/// The state in use.
+pub(crate) struct DiskState {
+    location: StoreLocation,
+    opened: RwLock<Arc<StoreInFolder>>,
+    /// The Raft metadata in the storage engine; `None` once the state is closed. Locked while a batch is applied.
+    rows: Mutex<Option<MetadataRows>>,
+    /// Former states that callers may still read.
+    replaced: Mutex<Vec<Arc<StoreInFolder>>>,
+    /// The size of the state in bytes, when it was synced last.
+    bytes: AtomicU64,
+    is_closed: AtomicBool,
+}
+
+/// Input or output that fails once the state is closed: a process that ends must not wait until a large state is copied.
+pub(crate) struct UntilClosed<'a, T: ?Sized> {
+    pub(crate) inner: &'a mut T,
+    pub(crate) is_closed: &'a AtomicBool,
+}
+
+impl<T: ?Sized> UntilClosed<'_, T> {
+    fn inner(&mut self) -> io::Result<&mut T> {
+        if self.is_closed.load(Ordering::Relaxed) { Err(stopped()) } else { Ok(&mut *self.inner) }
+    }
+}
+
+impl Read for UntilClosed<'_, dyn Read + '_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.inner()?.read(buffer)
+    }
+}
+
+impl Write for UntilClosed<'_, dyn Write + '_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.inner()?.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner()?.flush()
+    }
+}
+
+impl DiskState {
+    /// Uses a state, and shows it to callers. If it has no marker yet, the first [`sync`](Self::sync) writes one.
+    pub(crate) fn new<C: NodeTypes>(
+        location: StoreLocation,
+        prepared: Prepared<C>,
+    ) -> (Arc<Self>, Arc<dyn UntypedStateMachine>, AppliedPosition<C>, Sessions<SessionReply>) {
+        let Prepared { opened, metadata: RaftMetadata { position, sessions, rows } } = prepared;
+        let application = opened.store.show();
+        let bytes = AtomicU64::new(location.folders.size(&opened.folder.path));
+        let (opened, rows) = (RwLock::new(Arc::new(opened)), Mutex::new(Some(rows)));
+        let (replaced, is_closed) = (Mutex::default(), AtomicBool::new(false));
+        let on_disk = Self { location, opened, rows, replaced, bytes, is_closed };
+        (Arc::new(on_disk), application, position, sessions)
+    }
+
+    /// Runs a batch in one transaction. `run` applies its commands, and returns the Raft metadata. Blocks.
+    ///
+    /// The Raft metadata holds the last applied log id and the sessions, and must be committed with the data. Suppose it had a
+    /// transaction of its own. If the data of entries 11 to 20 were committed first, a crash in between would leave the position at 10.
+    /// The next start would apply these entries again, and the sessions, which are just as old, would not recognize them. If the metadata
+    /// were committed first, the start would continue at 21, and never apply them. Either way, this member would differ from the others
+    /// without any error. With one transaction, a crash only takes the store back to an earlier, consistent position, from which the log
+    /// is replayed. So the transaction needs no sync of its own.
+    pub(crate) fn apply(
+        &self,
+        run: impl FnOnce(ApplyCommand<'_>, &mut MetadataRows) -> Result<RaftMetadataChanges, Failed>,
+    ) -> io::Result<()> {
+        let mut rows = self.rows.lock();
+        let rows = rows.as_mut().ok_or_else(stopped)?;
+        run_batch(&*self.current().store, |apply| run(apply, rows))
+    }
+
+    /// The sessions after the last transaction. Blocks.
+    pub(crate) fn stored_sessions<C: NodeTypes>(&self) -> io::Result<Sessions<SessionReply>> {
+        let stored = call(|| self.current().store.raft_metadata())?;
+        Ok(MetadataRows::read::<C>(stored, self.location.owner)?.sessions)
+    }
+
+    /// See [`DiskStateMachine::next_wake`]. Blocks.
+    pub(crate) fn next_wake(&self) -> io::Result<Option<Time>> {
+        call(|| self.current().store.next_wake())
+    }
+
+    /// Lets the state read what commands will need. Blocks.
+    pub(crate) fn read_ahead<'a>(&self, commands: impl Iterator<Item = &'a LogCommand>) {
+        let opened = self.current();
+        commands.for_each(|command| opened.store.read_ahead(command));
+    }
+
+    /// Makes the state durable, at least up to `position`, which it had before the call. Blocks.
+    pub(crate) fn sync<C: NodeTypes>(&self, position: &AppliedPosition<C>) -> io::Result<()> {
+        let opened = self.current();
+        // A storage engine that cannot open a file may fail permanently. The snapshot can wait instead.
+        self.location.folders.check_descriptors()?;
+        call(|| opened.store.sync())?;
+        opened.mark(self.location.owner, position).map_err(|error| match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => io_error(NoSpaceYet.into()),
+            _ => error,
+        })?;
+        self.bytes.store(self.location.folders.size(&opened.folder.path), Ordering::Relaxed);
+        drop(opened);
+        self.remove_replaced();
+        Ok(())
+    }
+
+    /// Lets the state continue at the beginning of another log, and marks it as complete with `mark`. For a copy that is not
+    /// marked yet. Blocks.
+    pub(crate) fn restart<C: NodeTypes>(
+        &self,
+        position: &AppliedPosition<C>,
+        index: u64,
+        mark: impl FnOnce(&Path, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let opened = self.current();
+        call(|| opened.store.restored(index))?;
+        self.apply(|_, rows| rows.add(position, &position.first_sessions(), BTreeSet::new()))?;
+        call(|| opened.store.sync())?;
+        mark(&opened.folder.path, &marker_of(self.location.owner, position)?)?;
+        opened.folder.is_kept.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Reads a snapshot into a new state, beside the one in use. Blocks.
+    pub(crate) fn read<C: NodeTypes>(&self, input: &mut dyn Read) -> io::Result<Prepared<C>> {
+        self.location.read(&mut UntilClosed { inner: input, is_closed: &self.is_closed })
+    }
+
+    /// Calls `freeze` between two batches. Blocks.
+    pub(crate) fn between_batches<T>(&self, freeze: impl FnOnce() -> T) -> io::Result<T> {
+        let rows = self.rows.lock();
+        if rows.is_some() { Ok(freeze()) } else { Err(stopped()) }
+    }
+
+    /// Writes a view of the state, as often as the result is called. The files of the state stay until that is dropped.
+    pub(crate) fn writer<C: NodeTypes>(self: &Arc<Self>, mut view: FrozenState<C>) -> WriteSnapshot {
+        self.while_open(Box::new(move |out| view.write_and_keep(out)))
+    }
+
+    /// As [`writer`](Self::writer), for any bytes of a view.
+    pub(crate) fn while_open(self: &Arc<Self>, mut write: WriteSnapshot) -> WriteSnapshot {
+        let (on_disk, opened) = (self.clone(), self.current());
+        Box::new(move |out| {
+            let _kept = &opened;
+            write(&mut UntilClosed { inner: out, is_closed: &on_disk.is_closed })
+        })
+    }
+
+    /// Puts another state in place of the one in use. Returns its position and its sessions. Blocks.
+    pub(crate) fn replace<C: NodeTypes>(
+        &self,
+        prepared: Prepared<C>,
+    ) -> io::Result<(AppliedPosition<C>, Sessions<SessionReply>)> {
+        let mut present = self.rows.lock();
+        let present = present.as_mut().ok_or_else(stopped)?;
+        prepared.keep()?;
+        let Prepared { opened, metadata: RaftMetadata { position, sessions, rows } } = prepared;
+        self.bytes.store(self.location.folders.size(&opened.folder.path), Ordering::Relaxed);
+        // In this order, an alarm about damage ends only after readers have the intact state.
+        opened.store.show();
+        let replaced = std::mem::replace(&mut *self.opened.write(), Arc::new(opened));
+        replaced.folder.is_kept.store(false, Ordering::Relaxed);
+        *present = rows;
+        self.replaced.lock().push(replaced);
+        self.remove_replaced();
+        Ok((position, sessions))
+    }
+
+    /// The size of the state in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// See [`DiskStateMachine::spare_bytes`].
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        self.current().store.spare_bytes()
+    }
+
+    /// What is known about damage of the state in use.
+    pub(crate) fn damage(&self) -> Arc<StateDamage> {
+        let opened = self.current();
+        if opened.damage.cause().is_none()
+            && let Some(cause) = opened.store.damage()
+        {
+            opened.damage.found(cause);
+        }
+        opened.damage.clone()
+    }
+
+    /// Waits for the end of the present batch. No other one is applied after that. Blocks.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+        *self.rows.lock() = None;
+    }
+
+    /// Closes and removes the former states that have no readers left.
+    fn remove_replaced(&self) {
+        let mut replaced = self.replaced.lock();
+        let is_in_use =
+            |opened: &Arc<StoreInFolder>| Arc::strong_count(opened) > 1 || opened.store.is_in_use();
+        let (kept, unused) = std::mem::take(&mut *replaced).into_iter().partition(is_in_use);
+        *replaced = kept;
+        drop(replaced);
+        drop::<Vec<_>>(unused);
+    }
+
+    fn current(&self) -> Arc<StoreInFolder> {
+        self.opened.read().clone()
+    }
+}
+
+pub(crate) fn stopped() -> io::Error {
+    io::Error::other("the node has stopped")
+}
+
+/// Calls the application, and turns a panic into an error.
+pub(crate) fn call<T>(run: impl FnOnce() -> Result<T, Failed>) -> io::Result<T> {
+    let panicked = |panic| io::Error::other(format!("the state machine panicked: {panic}"));
+    unpanicked(run).map_err(panicked)?.map_err(io_error)
+}
