@@ -22,7 +22,7 @@ use crate::state::checks::command_types::record::TypeRecord;
 use crate::state::checks::damage::is_damage;
 use crate::state::checks::divergences::MAIN;
 use crate::state::replicated::snapshots::{DurableSnapshot, NodeSnapshots};
-use crate::state::replicated::transfers::SerializedView;
+use crate::state::replicated::views::SerializedView;
 use crate::storage::backup_file::{Backup, BackupError};
 use crate::time::ClusterTime;
 use quorate_host::{Host, HostDirectory};

@@ -47,11 +47,12 @@ use crate::state::application::erased::ApplicationState;
 use crate::state::application::feed::Feed;
 use crate::state::application::response::EncodedResponse;
 use crate::state::application::state_machine::StateMachine;
+use crate::state::application::store::StoreOpener;
 use crate::state::checks::command_types::ProgramCommands;
 use crate::state::checks::divergences::MAIN;
 use crate::state::records::idempotency::RequestDigests;
 use crate::state::records::replicated_metadata::ReplicatedMetadata;
-use crate::state::replicated::on_disk::{StoreFactory, StoreOpener};
+use crate::state::replicated::stores::StoreFactory;
 use crate::storage::backup_file::{Backup, BackupError, BackupInfo};
 use quorate_host::Host;
 

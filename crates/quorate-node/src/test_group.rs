@@ -16,7 +16,7 @@ use crate::main_group::MainGroup;
 use crate::node::start::{RunningNode, open, open_identity};
 use crate::state::application::command::{LogCommand, decode, encode};
 use crate::state::application::erased::ApplicationState;
-use crate::state::replicated::on_disk::StoreFactory;
+use crate::state::replicated::stores::StoreFactory;
 use crate::testing::{SimulatedMachine, World};
 use crate::{Batch, Builder, DiskStateMachine, Failed, NodeId, StopReason};
 use quorate_host::fs;

@@ -34,8 +34,8 @@ pub use crate::{
     state::records::raft_types::{AppliedPosition, KnownMembers, NodeTypes},
     state::replicated::ReplicatedState,
     state::replicated::apply::NodeApplier,
-    state::replicated::on_disk::StoreFolders,
     state::replicated::snapshots::{DurableSnapshot, NodeSnapshots, SnapshotFile},
+    state::replicated::stores::StoreFolders,
 };
 #[doc(hidden)]
 pub use quorate_host::simulated::{Machine as SimulatedMachine, Process, World};

@@ -33,7 +33,7 @@ use crate::state::records::entry::NodeEntry;
 use crate::state::records::raft_types::NodeConfig;
 use crate::state::replicated::ReplicatedState;
 use crate::state::replicated::apply::{NodeApplier, Raft};
-use crate::state::replicated::on_disk::StoreFactory;
+use crate::state::replicated::stores::StoreFactory;
 use crate::storage::audit_files::{CHECKSUMS, DIVERGED};
 use crate::storage::conversion::Conversion;
 use crate::storage::folders::FOLDERS;

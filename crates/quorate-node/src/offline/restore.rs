@@ -19,6 +19,7 @@ use crate::atomic_files::create_whole;
 use crate::state::application::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::application::erased::{ApplicationState, UntypedStateMachine as _};
 use crate::state::application::state_machine::StateMachine;
+use crate::state::application::store::{StoreOpener, UntypedStoreOpener, read_all};
 use crate::state::checks::command_types::ProgramCommands;
 use crate::state::records::header::read_header;
 use crate::state::records::raft_types::{
@@ -26,7 +27,7 @@ use crate::state::records::raft_types::{
 };
 use crate::state::records::replicated_metadata::TimeAndMetadata;
 use crate::state::replicated::ReplicatedState;
-use crate::state::replicated::on_disk::{StoreLocation, StoreOpener, UntypedStoreOpener, read_all};
+use crate::state::replicated::stores::StoreLocation;
 use crate::storage::backup_file::{
     BackupError, BackupInfo, open, open_file, restore_time, restored_commands, time_and_date, type_record,
     verify_opened,

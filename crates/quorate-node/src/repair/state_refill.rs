@@ -279,7 +279,8 @@ impl StateRepair {
 #[cfg(test)]
 mod tests {
     use crate::DiskStateMachine as _;
-    use crate::state::replicated::on_disk::{StoreFactory, StoreOpener};
+    use crate::state::application::store::StoreOpener;
+    use crate::state::replicated::stores::StoreFactory;
     use crate::test_group::{LONG, Sum, TestGroup, assert_causes, builder, run};
 
     #[test]

@@ -13,5 +13,6 @@ pub(crate) mod layout;
 pub(crate) mod response;
 pub(crate) mod serde_snapshot;
 pub(crate) mod state_machine;
+pub(crate) mod store;
 pub(crate) mod stream;
 pub(crate) mod transaction_lock;

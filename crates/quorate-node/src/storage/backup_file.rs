@@ -21,7 +21,7 @@ use crate::state::checks::command_types::ProgramCommands;
 use crate::state::checks::command_types::record::TypeRecord;
 use crate::state::records::header::read_header;
 use crate::state::records::raft_types::{AppliedPosition, NodeConfig};
-use crate::state::replicated::transfers::SerializedView;
+use crate::state::replicated::views::SerializedView;
 use crate::storage::group_backup_file::{Verified, has_groups, verify};
 use crate::storage::time_file::TimeRecord;
 use quorate_host::HostDirectory;

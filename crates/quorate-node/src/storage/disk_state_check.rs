@@ -1,5 +1,5 @@
 //! A test helper for applications: checks that a state on disk is deterministic, rolls a failed batch back, and survives a kill and a
-//! snapshot transfer. It runs the code of a node (`state/replicated/on_disk.rs`) on real files, without a cluster.
+//! snapshot transfer. It runs the code of a node (`state/replicated/stores.rs`) on real files, without a cluster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,13 +17,12 @@ use crate::api::member::Uid;
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{ApplyReply, LogCommand};
 use crate::state::application::disk_state_machine::{Disk, DiskStateMachine, Failed};
+use crate::state::application::store::{StoreOpener, UntypedStoreOpener};
 use crate::state::checks::determinism::{digest, time_of};
 use crate::state::records::old_formats::StoredEntry;
 use crate::state::records::raft_types::{AppliedPosition, EntryPayload, NodeConfig};
 use crate::state::replicated::ReplicatedState;
-use crate::state::replicated::on_disk::{
-    DiskState, Prepared, StoreLocation, StoreOpener, UntypedStoreOpener,
-};
+use crate::state::replicated::stores::{DiskState, Prepared, StoreLocation};
 use crate::storage::state_folders::StateFolders;
 
 /// Maximum attempts to copy files that a storage engine changes in the background, and the pause after each.

@@ -1,4 +1,4 @@
-//! Manages the numbered folders in which `state/replicated/on_disk.rs` opens its stores.
+//! Manages the numbered folders in which `state/replicated/stores.rs` opens its stores.
 //!
 //! The folder `state/7` belongs to the application. The marker file `state/7.whole` says that it is complete, and up to which log
 //! entry it is durable. The greatest number with such a file is the state. Other numbered folders are being filled, were
@@ -12,7 +12,7 @@ use crate::api::error::StartError;
 use crate::atomic_files::{create_private_dir, remove_all, remove_file, replace_file, sync};
 use crate::state::records::raft_metadata::decode_row;
 use crate::state::records::raft_types::AppliedPosition;
-use crate::state::replicated::on_disk::StoreFolders;
+use crate::state::replicated::stores::StoreFolders;
 use crate::storage::folders;
 use quorate_host::{Host, fs, lacks_descriptors};
 

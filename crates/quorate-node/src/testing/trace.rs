@@ -11,10 +11,11 @@ use crate::api::verification::DivergenceKind;
 use crate::fleet::GroupId;
 use crate::fleet::probe::FleetProbe;
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, unpanicked};
+use crate::state::application::digest::Schemes;
 use crate::state::application::disk_state_machine::ApplyCommand;
+use crate::state::application::erased::ApplyPoint;
 use crate::state::application::state_machine::StateMachine;
-use crate::state::checks::audit::{ApplyObserver, Audited, Schemes};
-use crate::state::records::replicated_metadata::ApplyPoint;
+use crate::state::checks::audit::{ApplyObserver, Audited};
 
 /// Maximum size of the recorded commands, responses and first states of all groups, in bytes. Later ones are not recorded.
 const TRACE_BYTES_MAX: usize = 64 * 1024 * 1024;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::program::{Program, StateSource};
 use super::trace::{CommandTrace, TraceKey, snapshot_of};
 use super::{ClusterKind, TestCluster, fail};
+use crate::state::application::digest::Schemes;
 use crate::state::application::state_machine::StateMachine;
-use crate::state::checks::audit::Schemes;
 
 impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
     /// [Deploys](Self::deploy) a program, and restarts the members one by one. Each stops in order, and catches up before the next.

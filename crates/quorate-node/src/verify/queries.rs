@@ -17,7 +17,8 @@ use crate::api::builder::REQUEST_MAX;
 use crate::api::member::NodeId;
 use crate::api::verification::{Divergence, DivergenceKind, Verdict};
 use crate::cluster::peers::{PeerCallError, Topic};
-use crate::state::checks::audit::{Audited, Schemes};
+use crate::state::application::digest::Schemes;
+use crate::state::checks::audit::Audited;
 
 /// Maximum indexes in a query for checksums.
 pub(super) const INDEXES_MAX: usize = 2048;

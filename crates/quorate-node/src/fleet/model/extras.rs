@@ -13,10 +13,9 @@ use super::types::GroupSnapshot;
 use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, decode, invalid};
-use crate::state::application::erased::UntypedStateMachine;
+use crate::state::application::erased::{ApplyPoint, UntypedStateMachine};
 use crate::state::records::client_sessions::{ClientSessions, known_reply, record_reply, reply_to_duplicate};
 use crate::state::records::idempotency::IdempotencyTable;
-use crate::state::records::replicated_metadata::ApplyPoint;
 use crate::storage::state_bytes::StateBytes;
 
 /// Maximum sessions of clients in a group, and the size of their responses in bytes. They decide which requests are applied, so they must

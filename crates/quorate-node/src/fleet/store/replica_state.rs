@@ -36,13 +36,12 @@ use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::CallOutcome;
 use crate::state::application::command::{LogCommand, SessionReply, decode_first, unpanicked};
 use crate::state::application::disk_state_machine::ApplyCommand;
-use crate::state::application::erased::{ApplicationState, UntypedStateMachine, WriteSnapshot};
+use crate::state::application::erased::{ApplicationState, ApplyPoint, UntypedStateMachine, WriteSnapshot};
 use crate::state::application::state_machine::StateMachine;
 use crate::state::application::stream::{ViewStream, read_checked, write_checked};
 use crate::state::checks::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
 use crate::state::checks::command_types::CommandTypes;
 use crate::state::checks::damage::is_damage;
-use crate::state::records::replicated_metadata::ApplyPoint;
 use crate::storage::spool::Spool;
 use crate::storage::state_bytes::StateBytes;
 

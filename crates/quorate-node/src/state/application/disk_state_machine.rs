@@ -14,9 +14,8 @@ use serde::de::DeserializeOwned;
 
 use crate::api::time::Time;
 use crate::state::application::command::{Format, LogCommand, SessionReply};
-use crate::state::application::erased::answer;
+use crate::state::application::erased::{ApplyPoint, answer};
 use crate::state::application::state_machine::{Snapshot, StateMachine};
-use crate::state::records::replicated_metadata::ApplyPoint;
 
 /// Any error. `?` turns the errors of a storage engine into it.
 pub type Failed = Box<dyn std::error::Error + Send + Sync>;

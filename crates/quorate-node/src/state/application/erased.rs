@@ -12,27 +12,29 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, TryLockErro
 use quorate::rt::nonpoison::Mutex;
 use quorate_codec::Outline;
 
-use crate::api::member::EntryId;
 use crate::api::time::Time;
 use crate::state::application::cluster_version::AppliedVersion;
-use crate::state::application::command::{
-    ApplyReply, Encoding, LogCommand, SessionReply, encode, unpanicked,
-};
-use crate::state::application::digest::response_checksum;
+use crate::state::application::command::{ApplyReply, Encoding, LogCommand, SessionReply, unpanicked};
+use crate::state::application::digest::{Schemes, response_checksum};
 use crate::state::application::fingerprint::request_digest;
 use crate::state::application::layout::{ValueLayout, defaults_hash, signature};
 use crate::state::application::serde_snapshot::{Scratch, in_memory};
 use crate::state::application::state_machine::StateMachine;
 use crate::state::application::transaction_lock::TransactionLock;
-use crate::state::checks::audit::Schemes;
-use crate::state::records::raft_types::NodeTypes;
-use crate::state::records::replicated_metadata::ApplyPoint;
 
 /// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
 pub(crate) type WriteSnapshot = Box<dyn FnMut(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// Reads a state under its lock, and returns the result with the index of that state. Blocks.
 pub(crate) type PreparedRead<T> = Box<dyn FnOnce() -> (T, u64) + Send>;
+
+/// Where in the log a command is applied, and when.
+#[derive(Debug, Clone, Copy)]
+pub struct ApplyPoint {
+    pub(crate) index: u64,
+    /// The newest timestamp up to this entry.
+    pub(crate) time: Option<Time>,
+}
 
 /// The operations of a state machine that the rest of this crate needs.
 pub trait UntypedStateMachine: Send + Sync + 'static {
@@ -517,13 +519,4 @@ pub(crate) fn answer<S: StateMachine, E: From<String>>(
 
 fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {
     unpanicked(|| request_digest(S::requested(command)?).ok()).ok()?
-}
-
-impl EntryId {
-    /// The index and the checksum by which an operator identifies an entry.
-    pub(crate) fn of<C: NodeTypes>(entry: &C::Entry) -> Self {
-        // An entry that was read from the log can be encoded.
-        let encoded = entry.bytes().cloned().unwrap_or_else(|| encode(entry).unwrap_or_default());
-        Self { index: entry.log_id.index, checksum: crc32c::crc32c(&encoded) }
-    }
 }

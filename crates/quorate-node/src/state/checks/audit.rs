@@ -22,12 +22,11 @@ use self::responses::ResponseSums;
 use crate::api::error::StopReason;
 use crate::api::verification::DivergenceKind;
 use crate::state::application::command::{LogCommand, SessionReply, unpanicked};
-pub(crate) use crate::state::application::digest::Schemes;
+use crate::state::application::digest::Schemes;
 use crate::state::application::disk_state_machine::Failed;
-use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
+use crate::state::application::erased::{ApplyPoint, UntypedStateMachine, WriteSnapshot};
 use crate::state::application::serde_snapshot::is_dropped;
 use crate::state::checks::command_types::CommandTypes;
-use crate::state::records::replicated_metadata::ApplyPoint;
 
 /// Number of entries whose checksums the main group keeps, in four bytes each. By default, a start replays fewer.
 pub(crate) const MAIN_ENTRIES: usize = 1 << 18;

@@ -9,9 +9,8 @@ use crate::api::time::Time;
 use crate::state::application::cluster_version::{AppliedVersion, ClusterVersion};
 use crate::state::application::command::{ApplyReply, LogCommand};
 use crate::state::application::digest::response_checksum;
-use crate::state::application::erased::{ApplicationState, UntypedStateMachine};
+use crate::state::application::erased::{ApplicationState, ApplyPoint, UntypedStateMachine};
 use crate::state::application::state_machine::StateMachine;
-use crate::state::records::replicated_metadata::ApplyPoint;
 
 /// Checks that a state machine can be replicated. For the tests of an application.
 ///

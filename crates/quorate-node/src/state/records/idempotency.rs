@@ -23,9 +23,9 @@ use crate::state::application::command::{
     encode, invalid,
 };
 use crate::state::application::disk_state_machine::RaftMetadataChanges;
+use crate::state::application::erased::ApplyPoint;
 use crate::state::application::fingerprint::{keyed_digest, mix};
 use crate::state::application::state_machine::StateMachine;
-use crate::state::records::replicated_metadata::ApplyPoint;
 use crate::state::records::shared_map::SharedMap;
 
 /// Maximum number of expired keys that a new one removes, so that the first one after a pause does not stall the others. Like the

@@ -10,9 +10,9 @@ use quorate::type_config::alias;
 use quorate::{OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 
-use crate::api::member::{Member, NodeId};
+use crate::api::member::{EntryId, Member, NodeId};
 use crate::api::status::{LogPosition, Tombstone};
-use crate::state::application::command::{ApplyReply, LogCommand, SessionReply};
+use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, encode};
 use crate::state::records::admission::ProposalResponder;
 use crate::state::records::entry::NodeEntry;
 use crate::state::records::replicated_metadata::TimeAndMetadata;
@@ -178,5 +178,14 @@ impl<C: NodeTypes> KnownMembers<C> {
 impl From<LogId> for LogPosition {
     fn from(id: LogId) -> Self {
         Self { term: id.leader_id.term, leader: id.leader_id.node_id, index: id.index }
+    }
+}
+
+impl EntryId {
+    /// The index and the checksum by which an operator identifies an entry.
+    pub(crate) fn of<C: NodeTypes>(entry: &C::Entry) -> Self {
+        // An entry that was read from the log can be encoded.
+        let encoded = entry.bytes().cloned().unwrap_or_else(|| encode(entry).unwrap_or_default());
+        Self { index: entry.log_id.index, checksum: crc32c::crc32c(&encoded) }
     }
 }

@@ -15,6 +15,7 @@ use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{
     ApplyReply, ENVELOPE_KEYED, ENVELOPE_STAMPED, LogCommand, STAMP_BYTES,
 };
+use crate::state::application::erased::ApplyPoint;
 use crate::state::records::idempotency::IdempotencyTable;
 
 /// The envelope of an entry that wakes the state. Its payload is only the timestamp.
@@ -49,14 +50,6 @@ pub struct ReplicatedMetadata {
     pub revision: u64,
     /// The content.
     pub bytes: Bytes,
-}
-
-/// Where in the log a command is applied, and when.
-#[derive(Debug, Clone, Copy)]
-pub struct ApplyPoint {
-    pub(crate) index: u64,
-    /// The newest timestamp up to this entry.
-    pub(crate) time: Option<Time>,
 }
 
 impl ReplicatedMetadata {

@@ -26,10 +26,10 @@ use crate::state::records::raft_types::{
     AppliedPosition, EntryPayload, LogId, NodeConfig, NodeTypes, SnapshotMetaOf, SnapshotOf, StoredMembership,
 };
 use crate::state::replicated::ReplicatedState;
-use crate::state::replicated::on_disk::DiskState;
 use crate::state::replicated::read_ahead::ReadAhead;
 use crate::state::replicated::snapshots::{DurableSnapshot, NodeSnapshots, SnapshotFile};
-use crate::state::replicated::transfers::SerializedView;
+use crate::state::replicated::stores::DiskState;
+use crate::state::replicated::views::SerializedView;
 use quorate_host::{HostDirectory, lacks_descriptors, let_others_run};
 
 pub(crate) type Raft = quorate::Raft<NodeConfig, NodeApplier>;

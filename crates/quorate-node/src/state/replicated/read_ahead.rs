@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use quorate::type_config::TypeConfigExt as _;
 
 use crate::state::records::raft_types::{EntryPayload, NodeTypes};
-use crate::state::replicated::on_disk::DiskState;
+use crate::state::replicated::stores::DiskState;
 
 /// Average time per command above which a batch counts as slow: it has probably waited for the disk.
 const SLOW_COMMAND: Duration = Duration::from_micros(100);

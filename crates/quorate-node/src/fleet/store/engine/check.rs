@@ -16,8 +16,8 @@ use crate::state::application::command::LogCommand;
 use crate::state::application::disk_state_machine::{
     ApplyCommand, Batch, Disk, DiskStateMachine, Failed, RaftMetadataChanges,
 };
+use crate::state::application::erased::ApplyPoint;
 use crate::state::checks::determinism::{digest, time_of};
-use crate::state::records::replicated_metadata::ApplyPoint;
 use crate::storage::disk_state_check::{Temporary, check_disk_state_machine, copy_all};
 
 const SLOT_MAX: Slot = i64::MAX as Slot;

@@ -25,7 +25,7 @@ use crate::fleet::model::types::GroupId;
 use crate::fleet::store::replica_state::{AnyState, Typed, rows};
 use crate::state::application::disk_state_machine::{Disk, Failed};
 use crate::state::application::erased::ApplicationState;
-use crate::state::replicated::on_disk::{StateStore, TypedStore, call, stopped};
+use crate::state::application::store::{StateStore, TypedStore, call, stopped};
 use crate::storage::groups_folder::{GroupSnapshots, GroupStorage};
 
 /// Opens the storage engine in a folder.

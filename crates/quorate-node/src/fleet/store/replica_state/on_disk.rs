@@ -21,11 +21,11 @@ use crate::fleet::store::engine::Slot;
 use crate::fleet::store::engine::slots::{SlotGuard, Slots};
 use crate::state::application::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
 use crate::state::application::erased::WriteSnapshot;
-use crate::state::checks::audit::Applying;
-use crate::state::checks::damage::StateDamage;
-use crate::state::replicated::on_disk::{
+use crate::state::application::store::{
     StateStore, UntilClosed, call, read_all, run_batch, store_first_rows,
 };
+use crate::state::checks::audit::Applying;
+use crate::state::checks::damage::StateDamage;
 
 /// Maximum entries in one transaction.
 const BATCH_ENTRIES_MAX: usize = 256;

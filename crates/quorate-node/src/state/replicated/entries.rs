@@ -1,0 +1,129 @@
+//! What one committed entry does, on every kind of state.
+//!
+//! Memberships, cluster settings and replicated metadata only change the applied position. A command of the application reaches the
+//! state machine unless it is a duplicate, expired or refused. After an entry has failed, no later one is applied.
+
+use std::io::{self};
+
+use quorate::vote::RaftLeaderIdExt as _;
+
+use super::ReplicatedState;
+use crate::api::error::StopReason;
+use crate::api::member::EntryId;
+use crate::state::application::command::{ApplyReply, LogCommand, invalid};
+use crate::state::application::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
+use crate::state::application::erased::{ApplyPoint, UntypedStateMachine};
+use crate::state::checks::audit::Audited;
+use crate::state::checks::damage::is_damage;
+use crate::state::records::client_sessions::{known_reply, record_reply, reply_to_duplicate};
+use crate::state::records::idempotency::IdempotencyTable;
+use crate::state::records::raft_types::{EntryPayload, NodeTypes};
+use crate::state::records::replicated_metadata::TimeAndMetadata;
+use crate::state::records::settings::ClusterCommand;
+
+impl<C: NodeTypes> ReplicatedState<C> {
+    /// Applies the command of an entry, if it holds one, with `apply`.
+    pub(super) fn reply_to_entry(
+        &self,
+        entry: &C::Entry,
+        extras: &mut TimeAndMetadata,
+        is_awaited: bool,
+        apply: ApplyCommand<'_>,
+    ) -> io::Result<ApplyReply> {
+        match &entry.payload {
+            EntryPayload::Normal(command) => match ClusterCommand::of(command) {
+                None => match extras.reply_to(command) {
+                    Some(reply) => Ok(reply),
+                    None if !self.application.holds_state() => {
+                        if command.keyed().is_some() {
+                            extras.keys = IdempotencyTable::log_only(true);
+                        }
+                        Ok(ApplyReply::EMPTY)
+                    }
+                    None => self.apply_once(
+                        entry,
+                        extras.at(entry.log_id.index, command),
+                        &mut extras.keys,
+                        command,
+                        is_awaited,
+                        apply,
+                    ),
+                },
+                // It takes effect when the position moves to this entry.
+                Some(Ok(_)) => Ok(ApplyReply::EMPTY),
+                Some(Err(cause)) => {
+                    let cause = format!("log entry {} cannot be read: {cause}", entry.log_id.index);
+                    Err(self.fail(StopReason::Fatal { cause }))
+                }
+            },
+            EntryPayload::Blank | EntryPayload::Membership(_) => Ok(ApplyReply::EMPTY),
+        }
+    }
+
+    /// Applies a command, unless an earlier entry holds the same request. Then the reply is the same as before.
+    ///
+    /// The log can hold a request twice (thesis §6.3). A leader replicates "add 10" at index 6, and crashes before it responds. The
+    /// caller's node cannot know whether the entry survives, so it proposes the request to the next leader, which has entry 6 and appends
+    /// the duplicate at index 8. Both are committed. Without the session table, the state would grow by 20.
+    ///
+    /// A check on the leader is not enough: it may not have applied entry 6 when the duplicate arrives. So each member decides here, and
+    /// all must decide alike. The table therefore changes only with the log, and is stored in each snapshot and in the Raft metadata.
+    /// Otherwise a member that installed a snapshot at index 7 would apply entry 8, while the others skip it. For the same reason, each
+    /// member encodes and stores the response, also if no caller waits there: its size may decide which sessions are evicted. A request
+    /// whose session may have been evicted is answered as expired, and not applied.
+    ///
+    /// A refusal for the wrong leader is stored like a response, so that a duplicate cannot take effect after the caller was refused.
+    fn apply_once(
+        &self,
+        entry: &C::Entry,
+        at: ApplyPoint,
+        keys: &mut IdempotencyTable,
+        command: &LogCommand,
+        is_awaited: bool,
+        apply: ApplyCommand<'_>,
+    ) -> io::Result<ApplyReply> {
+        let index = entry.log_id.index;
+        let request = command.request.as_ref().map(|request| tracing::field::display(&request.id));
+        let _span = tracing::debug_span!(parent: None, "apply", request, index).entered();
+        let mut apply =
+            |is_awaited| apply(at, command, is_awaited).map_err(|cause| self.fail_at(entry, &cause));
+        let Some(request) = &command.request else {
+            return Ok(apply(is_awaited)?.reply);
+        };
+        let repeat = |first: &_| {
+            if is_awaited {
+                reply_to_duplicate(&*self.application, first, command)
+            } else {
+                ApplyReply::EMPTY
+            }
+        };
+        if let Some(reply) = known_reply(&mut self.sessions.lock(), (index, request.id), repeat) {
+            return Ok(reply);
+        }
+        let is_other = |(term, id): &_| C::LeaderId::new_committed(*term, *id) != entry.log_id.leader_id;
+        let answer = match request.leader.filter(is_other) {
+            Some((term, _)) => ApplyReply::NotLeader(term).into(),
+            None => keys.apply_once(at, command, || apply(true))?,
+        };
+        let reply = if is_awaited { answer.reply.clone() } else { ApplyReply::EMPTY };
+        // The table was not locked in the meantime, but only this task changes it.
+        record_reply(&mut self.sessions.lock(), (index, request.id), answer);
+        Ok(reply)
+    }
+
+    /// Records why the command of an entry has failed. Damage of a state on disk does not stop the node.
+    fn fail_at(&self, entry: &C::Entry, cause: &Failed) -> io::Error {
+        let entry = EntryId::of::<C>(entry);
+        let Some(StoreFailed(error)) = cause.downcast_ref() else {
+            let reason = cause.downcast_ref().cloned();
+            return self.fail(reason.unwrap_or(StopReason::CannotApply { entry, cause: cause.to_string() }));
+        };
+        if let Some(on_disk) = self.on_disk.as_ref().filter(|_| is_damage(error)) {
+            on_disk.damage().found_by(entry, error.to_string());
+            return invalid(format!("log entry {entry} needs a damaged part of the state: {error}"));
+        }
+        let advice = "check its disk, and start the node again; other members may have applied the entry";
+        let cause = format!("the state failed at log entry {entry} ({cause}): {advice}");
+        self.fail(StopReason::Fatal { cause })
+    }
+}
