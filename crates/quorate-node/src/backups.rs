@@ -81,7 +81,7 @@ impl BackupTaker {
             tracing::warn!("taking a backup of a state that may be wrong; see the alarm `diverged`");
         }
         // A snapshot would make the difference permanent. Without one, a restart with a correct build recomputes the state from the log.
-        if differs || state.on_disk.is_some() {
+        if differs || state.backing.is_on_disk() {
             return self.backup_of_view(cluster_id).await;
         }
         loop {

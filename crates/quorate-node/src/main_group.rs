@@ -239,7 +239,7 @@ impl MainGroup {
         self.spawn(|group| async move { type_exchange::keep_stored(&group.local).await });
         self.spawn(|group| async move { group.time.keep_stored().await });
         // Idempotency keys need the time, also if the state does not.
-        if self.local.state().application.holds_state() {
+        if self.local.state().backing.holds_state() {
             self.spawn(|group| async move { group.time.keep_time().await });
         }
         if self.local.state().application.wake_version().is_some() {
@@ -248,7 +248,7 @@ impl MainGroup {
         if self.log_repair.is_running() {
             self.spawn(|group| async move { group.log_repair.finish().await });
         }
-        if self.local.state().on_disk.is_some() {
+        if self.local.state().backing.is_on_disk() {
             self.spawn(|group| async move { group.state_repair.keep_state_intact().await });
         }
     }

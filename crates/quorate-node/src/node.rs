@@ -52,7 +52,7 @@ use crate::state::checks::command_types::ProgramCommands;
 use crate::state::checks::divergences::MAIN;
 use crate::state::records::idempotency::RequestDigests;
 use crate::state::records::replicated_metadata::ReplicatedMetadata;
-use crate::state::replicated::stores::StoreFactory;
+use crate::state::replicated::backing::StoreFactory;
 use crate::storage::backup_file::{Backup, BackupError, BackupInfo};
 use quorate_host::Host;
 

@@ -16,7 +16,7 @@ use crate::main_group::MainGroup;
 use crate::node::start::{RunningNode, open, open_identity};
 use crate::state::application::command::{LogCommand, decode, encode};
 use crate::state::application::erased::ApplicationState;
-use crate::state::replicated::stores::StoreFactory;
+use crate::state::replicated::backing::StoreFactory;
 use crate::testing::{SimulatedMachine, World};
 use crate::{Batch, Builder, DiskStateMachine, Failed, NodeId, StopReason};
 use quorate_host::fs;
@@ -74,7 +74,8 @@ impl TestGroup {
     pub(crate) async fn open(options: Builder) -> Self {
         let machines = StoreFactory::Memory(ApplicationState::new(0u64));
         let is_log_only = options.attributes.log_only == Some(true);
-        Self::with(options, if is_log_only { machines.log_only() } else { machines }).await
+        Self::with(options, if is_log_only { StoreFactory::LogOnly { command_version: 0 } } else { machines })
+            .await
     }
 
     pub(crate) async fn with(options: Builder, machines: StoreFactory) -> Self {

@@ -29,7 +29,7 @@ pub use self::search::{Outcome, Search};
 #[doc(hidden)]
 pub use crate::{
     state::application::command::{ApplyReply, CallerRequest, LogCommand, SessionReply, decode, encode},
-    state::application::erased::{ApplicationState, LogOnly},
+    state::application::erased::ApplicationState,
     state::records::entry::NodeEntry,
     state::records::raft_types::{AppliedPosition, KnownMembers, NodeTypes},
     state::replicated::ReplicatedState,

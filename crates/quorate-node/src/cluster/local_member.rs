@@ -114,7 +114,7 @@ impl LocalMember {
 
     /// Whether this node holds no state.
     pub(crate) fn is_log_only(&self) -> bool {
-        !self.state.application.holds_state()
+        !self.state.backing.holds_state()
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics<NodeConfig> {
@@ -168,9 +168,7 @@ impl LocalMember {
                 tracing::warn!(%error, "the data directory could not be marked as retired");
             }
         }
-        if let Some(on_disk) = self.state.on_disk.clone()
-            && let Err(error) = Host::default().blocking(move || on_disk.close()).await
-        {
+        if let Err(error) = self.state.backing.close().await {
             tracing::warn!(%error, "the state was not closed in order");
         }
         if let Some(types) = self.state.command_types().filter(|types| !types.is_stored()).cloned()

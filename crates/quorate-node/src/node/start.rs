@@ -33,7 +33,7 @@ use crate::state::records::entry::NodeEntry;
 use crate::state::records::raft_types::NodeConfig;
 use crate::state::replicated::ReplicatedState;
 use crate::state::replicated::apply::{NodeApplier, Raft};
-use crate::state::replicated::stores::StoreFactory;
+use crate::state::replicated::backing::StoreFactory;
 use crate::storage::audit_files::{CHECKSUMS, DIVERGED};
 use crate::storage::conversion::Conversion;
 use crate::storage::folders::FOLDERS;
@@ -65,6 +65,28 @@ pub(crate) struct RunningNode {
     pub(crate) down: watch::Receiver<bool>,
 }
 
+/// What the data directory was before the node listened. From then on, a member can add the node at any moment.
+#[derive(Clone, Copy)]
+struct FoundDirectory {
+    /// It belongs to no cluster.
+    is_fresh: bool,
+    /// It has created its cluster.
+    has_bootstrapped: bool,
+    /// This program has not been compared with those of the other members.
+    is_program_changed: bool,
+}
+
+impl FoundDirectory {
+    fn of(identity: &DirectoryIdentity, types: Option<&CommandTypes>) -> Self {
+        let is_fresh = identity.cluster_id().is_none();
+        Self {
+            is_fresh,
+            has_bootstrapped: identity.has_bootstrapped(),
+            is_program_changed: !is_fresh && types.is_some_and(|types| !*types.is_compared.borrow()),
+        }
+    }
+}
+
 /// Starts a node with the options of its builder. Returns when it has entered its cluster, and stops it if that fails.
 pub(crate) async fn start(
     options: Builder,
@@ -75,6 +97,7 @@ pub(crate) async fn start(
     type_exchange::check_directory(&options, &commands).await?;
     let identity = Arc::new(when_free(&options, open_identity).await?);
     let types = type_exchange::open(&options, commands.clone(), identity.clone()).await?;
+
     // The record of 0.1.3 shows no use of its command type. The usual error would offer to skip the entry.
     let is_other_kind = types.is_none() && options.has_groups;
     let explain = |error| match error {
@@ -84,19 +107,20 @@ pub(crate) async fn start(
         }
         error => error,
     };
+
     let (options, machines) = keep_log_only(options, machines, &identity).await?;
-    let (is_fresh, has_bootstrapped) = (identity.cluster_id().is_none(), identity.has_bootstrapped());
-    let is_changed = !is_fresh && types.as_ref().is_some_and(|types| !*types.is_compared.borrow());
+    let found = FoundDirectory::of(&identity, types.as_deref());
     let mut running = open(&options, machines, identity, types).await.map_err(explain)?;
     running.group.start_work();
     running.group.local.lifecycle().spawn(recorder::record(running.group.clone()));
-    let entered = enter(&running.group, &options, is_fresh, has_bootstrapped, is_changed).await;
-    if entered.is_err() {
+
+    if let Err(error) = enter(&running.group, &options, found).await {
         running.group.local.lifecycle().stop(StopReason::Shutdown);
         // An error means that the node's task has ended, and so has the node.
         let _ = running.down.wait_for(|down| *down).await;
+        return Err(explain(error));
     }
-    entered.map(|()| running).map_err(explain)
+    Ok(running)
 }
 
 /// Opens a group that serves other nodes, and does nothing else in the background yet.
@@ -114,6 +138,7 @@ pub(crate) async fn open(
         client_addr: options.client_addr.clone(),
         command_version: Some(machines.command_version()),
     };
+
     let mut storage =
         when_free(options, |options| NodeStorage::open(options, identity.clone(), machines.clone())).await?;
     skip(&options.skipped, &identity, &mut storage).await?;
@@ -123,7 +148,8 @@ pub(crate) async fn open(
     snapshots.node.get_or_init(|| (Arc::downgrade(&replicated), options.timeouts.election_max));
 
     // The roster notes handshakes with foreign nodes in `reports`, and the incarnations of other members in `starts`.
-    let (lifecycle, reports) = (Lifecycle::default(), Arc::new(ForeignHandshakes::default()));
+    let lifecycle = Lifecycle::default();
+    let reports = Arc::new(ForeignHandshakes::default());
     let starts = Arc::new(Incarnations::open(&options.data_dir));
     // Only whether the builder names members to join. The file `joining` means that the node wants a promotion.
     let is_joining = !options.members.is_empty();
@@ -137,7 +163,8 @@ pub(crate) async fn open(
     );
     let transport = transport(options, &member, &identity, roster, &security);
     let certificates = Arc::new(Certificates::new(options, &security, transport.clone()));
-    let (repair, probes) = (Arc::new(RepairMarker::of(&options.data_dir)), probe(options).await?);
+    let repair = Arc::new(RepairMarker::of(&options.data_dir));
+    let probes = probe(options).await?;
 
     let clock = time_record(options).await;
     let reader = log.get_log_reader().await;
@@ -155,6 +182,7 @@ pub(crate) async fn open(
     adapt_library(&raft);
     // With this term, the roster can tell whether a leader was elected since the start.
     starts.begin(raft.metrics().borrow_watched().current_term);
+
     let local = LocalMember::new(
         member,
         identity,
@@ -176,7 +204,8 @@ pub(crate) async fn open(
         certificates,
         clock,
     };
-    let (group, (handles, last_handle)) = (MainGroup::new(parts, options), watch::channel(()));
+    let group = MainGroup::new(parts, options);
+    let (handles, last_handle) = watch::channel(());
     let down = group.serve(security.incoming(listener), last_handle, survey::encoded_report);
     Ok(RunningNode { group, handles, down })
 }
@@ -195,7 +224,8 @@ async fn prepare_state(
     types: Option<Arc<CommandTypes>>,
 ) -> Result<(), StopReason> {
     state.set_may_block(options.state_may_block);
-    let (dir, cluster) = (options.data_dir.clone(), identity.cluster_id());
+    let dir = options.data_dir.clone();
+    let cluster = identity.cluster_id();
     let read = move || (CHECKSUMS.read(&dir, cluster).remove(&MAIN), DIVERGED.read(&dir, cluster));
     let (checkpoint, diverged) = Host::default().blocking(read).await.unwrap_or_default();
     state.audit().compare_with(options.verify_every.and(checkpoint));
@@ -224,19 +254,20 @@ async fn keep_log_only(
     machines: StoreFactory,
     identity: &DirectoryIdentity,
 ) -> Result<(Builder, StoreFactory), StartError> {
-    Ok(match log_only::settle(&options, identity.cluster_id().is_none()).await? {
-        true => {
-            // The handle of a node needs a state, even if the node is log-only.
-            log_only::show_empty_state(&options, &machines).await?;
-            (options.log_only(), machines.log_only())
-        }
-        false => (options, machines),
-    })
+    let is_log_only = log_only::settle(&options, identity.cluster_id().is_none()).await?;
+    if !is_log_only {
+        return Ok((options, machines));
+    }
+
+    // The handle of a node needs a state, even if the node is log-only.
+    log_only::show_empty_state(&options, &machines).await?;
+    Ok((options.log_only(), StoreFactory::LogOnly { command_version: machines.command_version() }))
 }
 
 /// Starts the disk probes.
 async fn probe(options: &Builder) -> Result<Probes, StartError> {
-    let (dir, stall_max) = (options.data_dir.clone(), options.timeouts.election_max.saturating_mul(2));
+    let dir = options.data_dir.clone();
+    let stall_max = options.timeouts.election_max.saturating_mul(2);
     let started = Host::default().blocking(move || Probes::start(&dir, &FOLDERS, stall_max)).await;
     started.and_then(|started| started).map_err(|error| StartError::io("watch", &options.data_dir, &error))
 }
@@ -288,12 +319,13 @@ where
 }
 
 pub(crate) async fn open_identity(options: Builder) -> Result<DirectoryIdentity, StartError> {
-    let (dir, id) = (options.data_dir.clone(), options.id);
-    // `format`: whether an empty directory may get a new identity.
-    let (format, votes) = (options.fresh != Fresh::Refuse, options.votes);
+    let dir = options.data_dir.clone();
+    let id = options.id;
+    let may_create = options.fresh != Fresh::Refuse;
+    let votes = options.votes;
     let opened = Host::default()
         .blocking(move || {
-            let identity = DirectoryIdentity::open(&dir, id, format)?;
+            let identity = DirectoryIdentity::open(&dir, id, may_create)?;
             // Before the node listens: from then on, it can get a cluster at any moment. A directory that has run before may be a
             // learner without knowing it, so it gets the intent to vote only from its join (`VoteIntent::UnlessMember`).
             let is_first_start = identity.incarnation() == 1;
@@ -310,15 +342,11 @@ pub(crate) async fn open_identity(options: Builder) -> Result<DirectoryIdentity,
 }
 
 /// Bootstraps, joins or resumes a cluster, as the builder says.
-async fn enter(
-    group: &Arc<MainGroup>,
-    options: &Builder,
-    is_fresh: bool,
-    has_bootstrapped: bool,
-    is_program_changed: bool,
-) -> Result<(), StartError> {
+async fn enter(group: &Arc<MainGroup>, options: &Builder, found: FoundDirectory) -> Result<(), StartError> {
+    let FoundDirectory { is_fresh, has_bootstrapped, is_program_changed } = found;
     let joining = &group.joining;
     let intent = if options.votes { VoteIntent::UnlessMember } else { VoteIntent::Unchanged };
+
     match &options.fresh {
         Fresh::Bootstrap if is_fresh => match joining.bootstrap(Duration::MAX).await {
             // All nodes can be started with the same options: one of them bootstraps the cluster, and the
@@ -335,9 +363,11 @@ async fn enter(
         _ if has_bootstrapped && !group.log_repair.is_running() => joining.complete_bootstrap().await?,
         _ => {}
     }
+
     group.foreign_nodes.refuse_second_restore(&options.data_dir).await?;
     type_exchange::finish_start(&group.local, &group.peers, is_program_changed).await?;
     group.start_work_of_member(options.attributes.clone());
+
     if options.votes && group.local.cluster_id().is_some() && joining.is_joining().await {
         // A node that restarts serves at once. A new node first waits for its promotion, up to the join timeout.
         let within = if is_fresh { options.timeouts.join } else { Duration::ZERO };
@@ -360,11 +390,6 @@ fn adapt_library(raft: &Raft) {
 }
 
 fn library_config(options: &Builder, machines: &StoreFactory, is_repairing: bool) -> Config {
-    let snapshot_keep = match machines {
-        StoreFactory::Memory(_) => options.snapshot_keep,
-        // Snapshots of a state on disk are cheap and frequent. So `Compactor` alone limits the log, by its size.
-        StoreFactory::Disk(_) => u64::MAX,
-    };
     Config {
         cluster_name: "quorate".to_owned(),
         heartbeat_interval: millis(options.timeouts.heartbeat),
@@ -375,7 +400,7 @@ fn library_config(options: &Builder, machines: &StoreFactory, is_repairing: bool
         enable_elect: !is_repairing,
         enable_leader_restore: Some(!is_repairing),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_every),
-        max_in_snapshot_log_to_keep: snapshot_keep,
+        max_in_snapshot_log_to_keep: machines.entries_to_keep(options.snapshot_keep),
         replication_lag_threshold: options.limits.learner_lag,
         max_payload_entries: PAYLOAD_ENTRIES_MAX,
         // `Proposals` limits the proposals. If one waited in the library's channel, its outcome would be unknown

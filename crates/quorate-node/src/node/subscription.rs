@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 
 use crate::lifecycle::Lifecycle;
 use crate::state::application::feed::FeedError;
+use crate::state::checks::audit::Audited as _;
 use crate::state::checks::divergences::MAIN;
 use crate::state::replicated::ReplicatedState;
 
@@ -85,7 +86,7 @@ impl<E> Subscription<E> {
 
 impl FeedProgress for ReplicatedState {
     fn last_index(&self) -> Result<u64, FeedError> {
-        if !self.application.holds_state() {
+        if !self.holds_state() {
             return Err(FeedError::LogOnly);
         }
         if self.divergences.serves(MAIN) { Ok(self.applied().unwrap_or(0)) } else { Err(FeedError::Diverged) }

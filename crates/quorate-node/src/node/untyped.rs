@@ -27,7 +27,7 @@ use crate::observe::ready::{NotReady, ready};
 use crate::proposals::Checked;
 use crate::state::application::command::LogCommand;
 use crate::state::checks::command_types::ProgramCommands;
-use crate::state::replicated::stores::StoreFactory;
+use crate::state::replicated::backing::StoreFactory;
 use crate::storage::backup_file::{Backup, BackupError};
 
 /// A running node without the types of its application.

@@ -263,11 +263,11 @@ fn prepare_state(
             if batch.len() < BATCH_ENTRIES_MAX {
                 return Ok(());
             }
-            replicated.apply_batch(&on_disk, &std::mem::take(&mut batch), Duration::MAX).map(drop)
+            on_disk.transact(&replicated, &std::mem::take(&mut batch), Duration::MAX).map(drop)
         })?;
-        replicated.apply_batch(&on_disk, &batch, Duration::MAX)?;
+        on_disk.transact(&replicated, &batch, Duration::MAX)?;
         let position = position.with_extras(replicated.position().extras);
-        on_disk.restart(&position, last.index, |folder, note| folders.mark_recovered(folder, note))
+        on_disk.store.restart(&position, last.index, |folder, note| folders.mark_recovered(folder, note))
     });
     let identity = copied.and_then(|()| close(stopped)).and_then(|identity| {
         write_log(dir, Some(last), &identity)?;

@@ -62,7 +62,7 @@ impl Timers {
         // Read the index before the deadline. Otherwise an entry that sets a timer between the two reads would not end the wait.
         let changed =
             state.wait_applied_index(state.applied().map_or(0, |applied| applied.saturating_add(1)));
-        let Some(due) = self.due().await? else {
+        let Some(due) = self.local.state().next_wake().await? else {
             changed.await;
             return Ok(());
         };
@@ -72,17 +72,6 @@ impl Timers {
         // The clock here may be ahead. No entry is written before a majority agrees.
         let now = self.time.stamp(within).await.map_err(|redirect| redirect.cause)?;
         if now < due { Ok(()) } else { self.proposals.wake(within).await }
-    }
-
-    async fn due(&self) -> Result<Option<Time>, String> {
-        let state = self.local.state();
-        match state.on_disk.clone() {
-            None => state.call(|| state.application.next_wake()),
-            Some(on_disk) => {
-                let due = Host::default().blocking(move || on_disk.next_wake()).await;
-                due.and_then(|due| due).map_err(|error| error.to_string())
-            }
-        }
     }
 }
 

@@ -255,7 +255,7 @@ impl StateRepair {
 
     /// A snapshot that covers this index, which is applied here.
     async fn snapshot_from(&self, index: u64) -> Result<SnapshotOf<SnapshotFile>, String> {
-        if self.local.state().on_disk.is_some() {
+        if self.local.state().backing.is_on_disk() {
             let view =
                 self.local.raft().with_state_machine(|machine| Box::pin(async { machine.view_to_send() }));
             return view.await.map_err(|error| error.to_string());
@@ -280,7 +280,7 @@ impl StateRepair {
 mod tests {
     use crate::DiskStateMachine as _;
     use crate::state::application::store::StoreOpener;
-    use crate::state::replicated::stores::StoreFactory;
+    use crate::state::replicated::backing::StoreFactory;
     use crate::test_group::{LONG, Sum, TestGroup, assert_causes, builder, run};
 
     #[test]
@@ -291,7 +291,7 @@ mod tests {
             leader.add(7).await;
             second.reads.catch_up(LONG).await.unwrap();
             let state = second.local.state();
-            state.on_disk.as_ref().unwrap().damage().found("a rotten page".to_owned());
+            state.backing.damage().unwrap().found("a rotten page".to_owned());
             let repaired =
                 assert_causes(second.state_repair.keep_state_intact(), || state.damage().is_none());
             let woken = tokio::time::timeout(LONG, second.state_repair.until_intact());

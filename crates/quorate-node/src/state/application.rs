@@ -1,4 +1,13 @@
 //! What an application implements, and how its commands, responses and states become bytes.
+//!
+//! | subject | modules |
+//! |---|---|
+//! | the traits that applications implement | `state_machine`, `disk_state_machine` |
+//! | calling them without their types, and why a call fails | `erased`, `store`, `transaction_lock`, `error` |
+//! | commands and responses as bytes | `command`, `response`, `compression`, `cluster_version` |
+//! | states as bytes | `serde_snapshot`, `stream` |
+//! | checksums and shapes of values | `digest`, `fingerprint`, `layout` |
+//! | events for subscribers | `feed`, `evicted_keys` |
 
 pub(crate) mod cluster_version;
 pub(crate) mod command;

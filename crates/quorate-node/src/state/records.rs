@@ -1,4 +1,12 @@
 //! What the node replicates beside the application's state.
+//!
+//! | subject | modules |
+//! |---|---|
+//! | log entries, and the position of a state | `raft_types`, `entry`, `old_formats` |
+//! | settings, time and metadata | `settings`, `quorums`, `replicated_metadata` |
+//! | applying each request once | `client_sessions`, `idempotency`, `shared_map` |
+//! | these records in a snapshot, and in a state on disk | `header`, `raft_metadata` |
+//! | limits for proposals that are not applied yet | `admission`, `window` |
 
 pub(crate) mod admission;
 pub(crate) mod client_sessions;

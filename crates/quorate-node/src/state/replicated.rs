@@ -1,63 +1,69 @@
-//! The replicated state: the application's state machine, the membership, and the sessions of callers.
+//! The state of the main group: the application's state machine, the membership, and the sessions of callers.
 //!
-//! `apply.rs` passes each committed entry to [`ReplicatedState`]. Memberships, cluster settings and replicated metadata only change its
-//! [`AppliedPosition`]. A command of the application reaches the state machine unless it is a duplicate, expired or refused (`apply_once`).
-//! Reads wait here until their read index is applied. After an entry has failed, no later one is applied.
+//! [`ReplicatedState`] has what all kinds of state share. Reads wait here until their read index is applied.
+//!
+//! | module | job |
+//! |---|---|
+//! | `apply` | takes committed entries and snapshots from the library |
+//! | `backing` | one type for each kind of state: in memory, on disk, log-only |
+//! | `entries` | what one entry does; drops duplicate requests |
+//! | `snapshots`, `views` | snapshot files, and their transfer |
+//! | `stores`, `read_ahead` | the storage engine of a state on disk |
 
 pub(crate) mod apply;
+pub(crate) mod backing;
 mod entries;
-pub(crate) mod read_ahead;
+mod read_ahead;
 pub(crate) mod snapshots;
 pub(crate) mod stores;
 pub(crate) mod views;
 
-use std::collections::BTreeSet;
-use std::io::{self, BufReader, Read};
+use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use quorate::metrics::LatencyHistogram;
 use quorate::rt::nonpoison::{Mutex, RwLock};
 use quorate::sessions::{RequestId, Sessions};
-use quorate::type_config::TypeConfigExt as _;
-use quorate::{Instant as _, watch};
+use quorate::storage::EntryResponder;
+use quorate::watch;
+use quorate_log::Directory;
 
+use self::backing::Backing;
+use self::backing::disk::DiskState;
+use self::backing::log_only::LogOnly;
+use self::snapshots::NodeSnapshots;
 use crate::api::error::{StartError, StopReason};
 use crate::api::time::Time;
 use crate::state::application::cluster_version::{AppliedVersion, ClusterVersion};
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, invalid};
-use crate::state::application::disk_state_machine::{ApplyCommand, Failed};
 #[cfg(feature = "testing")]
-use crate::state::application::disk_state_machine::{Disk, DiskStateMachine};
+use crate::state::application::disk_state_machine::{Disk, DiskStateMachine, Failed};
 #[cfg(feature = "testing")]
 use crate::state::application::erased::ApplicationState;
-use crate::state::application::erased::{ApplyPoint, UntypedStateMachine, WriteSnapshot};
+use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
 use crate::state::application::serde_snapshot::UNREADABLE;
 #[cfg(feature = "testing")]
 use crate::state::application::store::StoreOpener;
-use crate::state::application::store::stopped;
 use crate::state::checks::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
 use crate::state::checks::command_types::CommandTypes;
 use crate::state::checks::damage::StateDamage;
 use crate::state::checks::divergences::{Divergences, MAIN};
 use crate::state::records::client_sessions::{ClientSessions, reply_to_duplicate};
 use crate::state::records::header::{FrozenState, read_whole_header};
-use crate::state::records::idempotency::IdempotencyTable;
 use crate::state::records::raft_types::{
-    AppliedPosition, EntryPayload, KnownMembers, LogId, NodeConfig, NodeTypes,
+    AppliedPosition, KnownMembers, LogId, NodeConfig, NodeTypes, entry_size,
 };
 use crate::state::records::replicated_metadata::ReplicatedMetadata;
 #[cfg(feature = "testing")]
 use crate::state::replicated::stores::StoreFolders;
-use crate::state::replicated::stores::{DiskState, Prepared, StoreLocation};
+use crate::state::replicated::stores::{CurrentStore, Prepared, ShownStore, StoreLocation};
 use quorate_host::hand_tasks_over;
 
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
 pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     pub(crate) application: Arc<dyn UntypedStateMachine>,
-    /// The same state, if it is in a storage engine on disk.
-    pub(crate) on_disk: Option<Arc<DiskState>>,
+    pub(crate) backing: Backing,
     position: RwLock<AppliedPosition<C>>,
     /// A copy of the version in `position`.
     pub(crate) version: Arc<AppliedVersion>,
@@ -91,20 +97,21 @@ impl<C: NodeTypes> Audited for ReplicatedState<C> {
     }
 
     fn is_on_disk(&self) -> bool {
-        self.on_disk.is_some()
+        self.backing.is_on_disk()
+    }
+
+    fn holds_state(&self) -> bool {
+        self.backing.holds_state()
     }
 
     fn view(&self) -> WriteSnapshot {
-        let write = self.application.freeze_compared();
-        match &self.on_disk {
-            Some(on_disk) => on_disk.while_open(on_disk.damage().watch(write)),
-            None => write,
-        }
+        let view = self.backing.watch_view(self.application.freeze_compared());
+        self.backing.pin_view(view)
     }
 }
 
 impl<C: NodeTypes> ReplicatedState<C> {
-    /// The state of a node that has applied nothing.
+    /// A state in memory that has applied nothing.
     pub fn new(application: Arc<dyn UntypedStateMachine>) -> Arc<Self> {
         Self::with_sessions(application, Sessions::default())
     }
@@ -114,14 +121,20 @@ impl<C: NodeTypes> ReplicatedState<C> {
         application: Arc<dyn UntypedStateMachine>,
         sessions: Sessions<SessionReply>,
     ) -> Arc<Self> {
-        Arc::new(Self::at(AppliedPosition::default(), application, sessions))
+        Self::at(AppliedPosition::default(), application, Backing::Memory, sessions)
+    }
+
+    /// The state of a log-only member whose program reads commands up to this version.
+    pub fn log_only(command_version: u32) -> Arc<Self> {
+        let application = Arc::new(LogOnly { command_version });
+        Self::at(AppliedPosition::default(), application, Backing::LogOnly, Sessions::default())
     }
 
     /// A state in a storage engine on disk, which is marked as complete.
     pub(crate) fn on_disk(location: StoreLocation, state: Prepared<C>) -> (Arc<DiskState>, Arc<Self>) {
-        let (on_disk, application, position, sessions) = DiskState::new(location, state);
-        let replicated = Self::at(position, application, sessions);
-        (on_disk.clone(), Arc::new(Self { on_disk: Some(on_disk), ..replicated }))
+        let ShownStore { store, application, position, sessions } = CurrentStore::show(location, state);
+        let disk = Arc::new(DiskState::new(application.clone(), store));
+        (disk.clone(), Self::at(position, application, Backing::Disk(disk), sessions))
     }
 
     /// Opens the newest state on disk, or creates one. Returns it together with what callers see. For the simulator.
@@ -141,35 +154,31 @@ impl<C: NodeTypes> ReplicatedState<C> {
     fn at(
         position: AppliedPosition<C>,
         application: Arc<dyn UntypedStateMachine>,
+        backing: Backing,
         sessions: Sessions<SessionReply>,
-    ) -> Self {
-        let (applied, failure) = (watch::Sender::new(position.applied.clone()), OnceLock::new());
-        let audit = Audit::new(
-            position.applied.as_ref().map_or(0, |last| last.index.saturating_add(1)),
-            MAIN_ENTRIES,
-        );
-        let loaded = index_of(position.applied.as_ref()).into();
+    ) -> Arc<Self> {
         let version = Arc::new(AppliedVersion::new(position.extras.version));
         application.follow_version(version.clone());
-        let (position, sessions) = (RwLock::new(position), Mutex::new(sessions.into()));
-        let (applies, may_block, divergences, is_paused, command_types) = Default::default();
-        Self {
+
+        let applied = position.applied.clone();
+        let next_index = applied.as_ref().map_or(0, |last| last.index.saturating_add(1));
+        Arc::new(Self {
             application,
-            on_disk: None,
-            position,
+            backing,
+            position: RwLock::new(position),
             version,
-            sessions,
-            applied,
-            loaded,
-            failure,
-            applies,
-            may_block,
-            command_types,
-            audit,
-            divergences,
-            is_paused,
+            sessions: Mutex::new(sessions.into()),
+            loaded: AtomicU64::new(index_of(applied.as_ref())),
+            applied: watch::Sender::new(applied),
+            failure: OnceLock::new(),
+            applies: LatencyHistogram::default(),
+            may_block: AtomicBool::new(false),
+            command_types: OnceLock::new(),
+            audit: Audit::new(next_index, MAIN_ENTRIES),
+            divergences: Arc::default(),
+            is_paused: AtomicBool::new(false),
             is_installing: AtomicBool::new(false),
-        }
+        })
     }
 
     /// See [`Builder::state_may_block`](crate::Builder::state_may_block).
@@ -208,7 +217,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// The damage of a state on disk, if any was found.
     pub(crate) fn damage(&self) -> Option<Arc<StateDamage>> {
-        Some(self.on_disk.as_ref()?.damage()).filter(|damage| damage.cause().is_some())
+        self.backing.damage().filter(|damage| damage.cause().is_some())
     }
 
     /// Whether no entries are applied now, because the state is damaged, or is being refilled.
@@ -306,7 +315,10 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// The reply to the request of a command, if it was applied here.
     pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
-        let id = command.request.as_ref().filter(|_| self.divergences.serves(MAIN))?.id;
+        let id = command.request.as_ref()?.id;
+        if !self.divergences.serves(MAIN) {
+            return None;
+        }
         let answer = self.sessions.lock().response(id).cloned();
         answer.map(|answer| reply_to_duplicate(&*self.application, &answer, command))
     }
@@ -322,103 +334,27 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// Applies one entry, and notifies the readers that wait for it. Returns the response to a command, if it
     /// `is_awaited`.
     pub(crate) fn apply(&self, entry: C::Entry, is_awaited: bool) -> io::Result<ApplyReply> {
-        self.check_failure()?;
-        let apply: ApplyCommand<'_> =
-            &mut |at, command, is_awaited| Ok(self.application.apply(at, command, is_awaited)?);
-        let mut extras = self.position.read().extras.clone();
-        let mut applying = Applying::begin(self);
-        let reply =
-            self.reply_to_entry(&entry, &mut extras, is_awaited, &mut self.audited(apply, &mut applying))?;
-        applying.finish(entry.log_id.index);
-        let mut position = self.position.write();
-        position.extras.keys = extras.keys;
-        position.advance(&entry);
-        self.version.set(position.extras.version);
-        drop(position);
-        self.notify(entry.log_id.clone());
-        Ok(reply)
+        self.backing.apply(self, entry, is_awaited)
     }
 
-    /// Applies entries to a state on disk, in one transaction, and then notifies the readers that wait for them. Returns the
-    /// responses to the commands that are awaited. Leaves the rest of the entries after `time_max`. Blocks.
-    pub(crate) fn apply_batch(
+    /// Applies one entry, counts it for the next snapshot, and responds to its caller. Returns its size in bytes.
+    fn apply_and_respond<D: Directory>(
         &self,
-        on_disk: &DiskState,
-        entries: &[(C::Entry, bool)],
-        time_max: Duration,
-    ) -> io::Result<Vec<ApplyReply>> {
-        self.check_failure()?;
-        if entries.is_empty() {
-            return Ok(Vec::new());
+        (entry, responder): EntryResponder<C>,
+        snapshots: &NodeSnapshots<C, D>,
+    ) -> io::Result<u64> {
+        let size = entry_size::<C>(&entry);
+        let reply = self.apply(entry, responder.is_some())?;
+        snapshots.grow(size);
+        if let Some(responder) = responder {
+            responder.send(reply);
         }
-        let (mut position, mut replies) = (self.position(), Vec::with_capacity(entries.len()));
-        let mut applying = Applying::begin(self);
-        let applied = self.application.transact(Box::new(|| {
-            on_disk.apply(|apply, rows| {
-                let (mut changed, begun) = (BTreeSet::new(), C::now());
-                for (entry, is_awaited) in entries {
-                    replies.push(self.reply_to_entry(
-                        entry,
-                        &mut position.extras,
-                        *is_awaited,
-                        &mut self.audited(apply, &mut applying),
-                    )?);
-                    if let EntryPayload::Normal(LogCommand { request: Some(request), .. }) = &entry.payload {
-                        changed.insert((request.id.client, request.id.session));
-                    }
-                    position.advance(entry);
-                    if begun.elapsed() >= time_max || applying.is_wanted_after(entry.log_id.index) {
-                        break;
-                    }
-                }
-                self.own_command_types().inspect(|types| types.store_version());
-                rows.add(&position, &self.sessions.lock(), changed)
-            })?;
-            Ok(index_of(position.applied.as_ref()))
-        }));
-        match applied {
-            Ok(last) => applying.finish(last),
-            Err(_) => drop(applying),
-        }
-        if let Err(error) = applied {
-            on_disk.damage().failed(&error);
-            // The feeds hold events of commands that were rolled back.
-            self.restart_feeds_after(entries.last().map(|(entry, _)| &entry.log_id));
-            if on_disk.damage().is_stuck() {
-                // The entries before the failed one may have been acknowledged before a restart, so readers must see them.
-                if (1..entries.len()).contains(&replies.len())
-                    && let Ok(sessions) = on_disk.stored_sessions::<C>()
-                {
-                    *self.sessions.lock() = sessions.into();
-                    drop(self.apply_batch(
-                        on_disk,
-                        entries.get(..replies.len()).unwrap_or_default(),
-                        Duration::MAX,
-                    ));
-                }
-                return Err(error);
-            }
-            // If a command has failed, its more specific reason is set already, and stays.
-            self.failure
-                .get_or_init(|| StopReason::Fatal { cause: format!("cannot store the state: {error}") });
-        }
-        self.check_failure()?;
-        let last = position.applied.clone();
-        self.version.set(position.extras.version);
-        *self.position.write() = position;
-        last.into_iter().for_each(|last| self.notify(last));
-        Ok(replies)
+        Ok(size)
     }
 
-    /// Wraps `apply`, to check its commands and record its responses.
-    fn audited(
-        &self,
-        apply: ApplyCommand<'_>,
-        applying: &mut Applying<'_>,
-    ) -> impl FnMut(ApplyPoint, &LogCommand, bool) -> Result<SessionReply, Failed> {
-        move |at, command, is_awaited| {
-            applying.command(self.own_command_types(), at, command, || apply(at, command, is_awaited))
-        }
+    /// When the next timer of the application is due.
+    pub(crate) async fn next_wake(&self) -> Result<Option<Time>, String> {
+        self.backing.next_wake(self).await
     }
 
     fn check_failure(&self) -> io::Result<()> {
@@ -442,10 +378,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     pub(crate) fn freeze(&self) -> FrozenState<C> {
         let sessions = Sessions::clone(&self.sessions.lock());
         let write = self.call(|| self.application.freeze());
-        let write = match &self.on_disk {
-            Some(on_disk) => on_disk.damage().watch(write),
-            None => write,
-        };
+        let write = self.backing.watch_view(write);
         FrozenState { position: self.position(), sessions, write }
     }
 
@@ -466,48 +399,21 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// Replaces the state with a snapshot, after the whole snapshot was read. Blocks.
     pub(crate) fn install(&self, expected: Option<LogId<C>>, input: &mut dyn Read) -> io::Result<()> {
-        let input = &mut BufReader::new(input);
-        let (mut position, sessions) = read_whole_header::<C>(input)?;
-        check_announced(&position, expected)?;
-        let types = self.own_command_types();
-        let fail = |reason| self.fail(reason);
-        types.map_or(Ok(()), |types| types.check_keys(&position.extras.keys)).map_err(fail)?;
-        self.restart_feeds_after(position.applied.as_ref());
-        let applying = Applying::begin(self);
-        let check = |layout: &_| types.map_or(Ok(()), |types| types.check_state(layout)).map_err(fail);
-        self.application.expect_snapshot(index_of(position.applied.as_ref()));
-        if let Err(error) = self.application.install_checked(input, &check) {
-            applying.cancel();
-            return Err(error);
-        }
-        let sessions = if self.application.holds_state() { sessions } else { position.first_sessions() };
-        if !self.application.holds_state() {
-            position.extras.keys = IdempotencyTable::log_only(position.extras.keys.is_used());
-        }
-        self.set(applying, position, sessions);
-        Ok(())
+        self.backing.load(self, expected, input)
     }
 
-    /// Replaces the state on disk with another one. Blocks.
-    pub(crate) fn replace(
+    /// Reads the header of a snapshot, and checks that it is the expected one, and that this program reads its responses. Blocks.
+    fn read_header(
         &self,
-        on_disk: &DiskState,
         expected: Option<LogId<C>>,
-        state: Prepared<C>,
-    ) -> io::Result<()> {
-        check_announced(state.position(), expected)?;
-        self.restart_feeds_after(state.position().applied.as_ref());
-        let applying = Applying::begin(self);
-        let index = index_of(state.position().applied.as_ref());
-        // A long read must be awaited here. At the lock of the state, this thread would make the node's own tasks wait behind it.
-        let mut replaced = Err(stopped());
-        self.application.transact(Box::new(|| {
-            replaced = Ok(on_disk.replace(state)?);
-            Ok(index)
-        }))?;
-        let (position, sessions) = replaced?;
-        self.set(applying, position, sessions);
-        Ok(())
+        input: &mut dyn Read,
+    ) -> io::Result<(AppliedPosition<C>, Sessions<SessionReply>)> {
+        let (position, sessions) = read_whole_header::<C>(input)?;
+        check_announced(&position, expected)?;
+        if let Some(types) = self.own_command_types() {
+            types.check_keys(&position.extras.keys).map_err(|reason| self.fail(reason))?;
+        }
+        Ok((position, sessions))
     }
 }
 
@@ -550,7 +456,8 @@ mod tests {
         SNAPSHOT_FORMAT_EXTRAS, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS,
         read_header,
     };
-    use crate::state::records::settings::ClusterSettings;
+    use crate::state::records::raft_types::EntryPayload;
+    use crate::state::records::settings::{ClusterCommand, ClusterSettings};
 
     type Entry = EntryOf<NodeConfig>;
 

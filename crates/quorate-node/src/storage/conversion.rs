@@ -93,9 +93,7 @@ impl Conversion {
     /// Makes the store the state of the directory, and removes the snapshots.
     async fn finish(self) -> io::Result<()> {
         let finish = move || {
-            if let Some(on_disk) = &self.state.on_disk {
-                on_disk.sync(&self.state.position())?;
-            }
+            self.state.backing.sync(&self.state.position())?;
             self.identity.mark_parts()?;
             self.snapshots.clear()
         };

@@ -22,7 +22,8 @@ use crate::state::checks::determinism::{digest, time_of};
 use crate::state::records::old_formats::StoredEntry;
 use crate::state::records::raft_types::{AppliedPosition, EntryPayload, NodeConfig};
 use crate::state::replicated::ReplicatedState;
-use crate::state::replicated::stores::{DiskState, Prepared, StoreLocation};
+use crate::state::replicated::backing::disk::DiskState;
+use crate::state::replicated::stores::{Prepared, StoreLocation};
 use crate::storage::state_folders::StateFolders;
 
 /// Maximum attempts to copy files that a storage engine changes in the background, and the pause after each.
@@ -76,7 +77,7 @@ fn check(
     let (plain, mut moved, mut log) = (opened("plain")?, opened("0")?, Vec::new());
     for (index, command) in (1_u64..).zip(commands) {
         let (failed, time) = (|cause: String| format!("command {index}: {cause}"), time_of(index));
-        let due = plain.on_disk.next_wake().map_err(|error| failed(error.to_string()))?;
+        let due = plain.on_disk.store.next_wake().map_err(|error| failed(error.to_string()))?;
         let wake = due.filter(|due| *due <= time).map(|_| LogCommand::wake(0));
         let first = log.len();
         for mut command in wake.into_iter().chain([command.map_err(failed)?]) {
@@ -149,7 +150,7 @@ impl CheckedCopy {
         let copy = Self::open(dir, opener)?;
         let applied =
             copy.replicated.applied().map_or(0, |applied| usize::try_from(applied).unwrap_or(usize::MAX));
-        copy.replicated.apply_batch(&copy.on_disk, log.get(applied..).unwrap_or_default(), Duration::MAX)?;
+        copy.on_disk.transact(&copy.replicated, log.get(applied..).unwrap_or_default(), Duration::MAX)?;
         Ok(copy)
     }
 
@@ -160,7 +161,7 @@ impl CheckedCopy {
     }
 
     fn apply(&self, entry: &[(StoredEntry, bool)]) -> io::Result<ApplyReply> {
-        let replies = self.replicated.apply_batch(&self.on_disk, entry, Duration::MAX)?;
+        let replies = self.on_disk.transact(&self.replicated, entry, Duration::MAX)?;
         Ok(replies.into_iter().next_back().unwrap_or(ApplyReply::EMPTY))
     }
 
@@ -173,7 +174,7 @@ impl CheckedCopy {
     fn check_failure(&self, entry: &[(StoredEntry, bool)]) -> Result<(), String> {
         let text = |error: io::Error| error.to_string();
         let before = self.snapshot().map_err(text)?;
-        let applied = self.on_disk.apply(|apply, _| {
+        let applied = self.on_disk.store.apply(|apply, _| {
             for (entry, is_awaited) in entry {
                 if let EntryPayload::Normal(command) = &entry.payload {
                     apply(

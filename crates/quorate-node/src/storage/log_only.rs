@@ -13,7 +13,7 @@ use crate::api::builder::Builder;
 use crate::api::error::StartError;
 use crate::atomic_files::{create_private_dir, remove_all, replace_file};
 use crate::state::application::disk_state_machine::io_error;
-use crate::state::replicated::stores::StoreFactory;
+use crate::state::replicated::backing::StoreFactory;
 use quorate_host::fs;
 
 /// The file that marks such a directory.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate::sessions::Sessions;
-use quorate::storage::RaftLogStorage as _;
+use quorate::storage::{LogState, RaftLogStorage as _};
 use quorate_log::{LogError, LogStore, read_vote};
 
 use crate::api::builder::Builder;
@@ -21,8 +21,9 @@ use crate::atomic_files::replace_file;
 use crate::state::records::old_formats::EntryCodec;
 use crate::state::records::raft_types::{AppliedPosition, LogId, NodeConfig};
 use crate::state::replicated::ReplicatedState;
+use crate::state::replicated::backing::StoreFactory;
 use crate::state::replicated::snapshots::NodeSnapshots;
-use crate::state::replicated::stores::{Prepared, StoreFactory, StoreLocation};
+use crate::state::replicated::stores::{Prepared, StoreLocation};
 use crate::storage::folders::{self, LOG, SNAPSHOTS};
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{at_once, create_log, log_options, refusal, unusable, unwritten};
@@ -89,11 +90,14 @@ impl NodeStorage {
                 return storage.check_identity(dir, identity).map(|()| storage);
             }
         };
+
         // A log-only node also gives up intact snapshots. They hold no state, so with them it would acknowledge entries that it has lost.
         let is_log_only = log_only::is_log_only(dir).map_err(|error| unusable(&error))?;
-        let (are_snapshots, is_state) = (failure.are_snapshots || is_log_only, failure.is_state);
+        let are_snapshots = failure.are_snapshots || is_log_only;
+        let is_state = failure.is_state;
         let cause = StartError::from(failure).to_string();
         tracing::error!(%cause, "the data is damaged; fetching it again from the other members");
+
         // The log goes even if only the state or the snapshots are lost. It may be purged, and the library cannot start with a gap between
         // the state and the log. With an empty log, ordinary replication refills both.
         set_aside(dir, identity, &cause, are_snapshots)?;
@@ -119,75 +123,115 @@ impl NodeStorage {
         identity: &DirectoryIdentity,
         machines: &StoreFactory,
     ) -> Result<Self, OpenFailure> {
-        let open = |dir: &Path| {
-            HostDirectory::open(dir).map_err(|error| OpenFailure::other(StartError::io("open", dir, &error)))
-        };
-        let snapshot_dir = options.data_dir.join(SNAPSHOTS);
-        let directory = open(&snapshot_dir)?;
-        let snapshots = <NodeSnapshots>::open(directory.clone()).map_err(|error| match error.downcast() {
-            Ok(error) => {
-                OpenFailure { is_log: false, are_snapshots: true, ..OpenFailure::of(error, &snapshot_dir) }
-            }
-            Err(error) => OpenFailure::other(unusable(&error)),
-        })?;
-        let log_dir = options.data_dir.join(LOG);
-        let log_folder = open(&log_dir)?;
-        let log_options = log_options(&log_folder, options.limits.command_bytes as u64);
-        let opened = LogStore::stepped(log_folder.clone(), log_options);
-        let (mut log, writer) = opened.map_err(|error| OpenFailure::of(error, &log_dir))?;
-        log.set_runner(
-            log_folder
-                .run(writer)
-                .map_err(|error| OpenFailure::other(StartError::io("open", &log_dir, &error)))?,
-        );
-        report_cut(log.report());
-        let state = at_once(log.get_log_state()).map_err(|error| OpenFailure::other(unusable(&error)))?;
-        let (purged, last_log_id) = (state.last_purged_log_id, state.last_log_id);
+        let dir = &options.data_dir;
+        let snapshot_folder = open_folder(&dir.join(SNAPSHOTS))?;
+        let snapshots = open_snapshots(dir, &snapshot_folder)?;
+        let log_folder = open_folder(&dir.join(LOG))?;
+        let mut log = open_log(options, &log_folder)?;
+        let bounds = at_once(log.get_log_state()).map_err(|error| OpenFailure::other(unusable(&error)))?;
+
         let mut is_converting = false;
         let replicated = match machines {
             StoreFactory::Memory(application) => {
-                state_folders::refuse(&options.data_dir).map_err(OpenFailure::other)?;
-                check_reach(&options.data_dir, &snapshots, purged)?;
+                check_snapshot_files(dir, &snapshots, bounds.last_purged_log_id)?;
                 ReplicatedState::new(application.clone())
             }
+            StoreFactory::LogOnly { command_version } => {
+                check_snapshot_files(dir, &snapshots, bounds.last_purged_log_id)?;
+                ReplicatedState::log_only(*command_version)
+            }
             StoreFactory::Disk(opener) => {
-                is_converting =
-                    identity.cluster_id().is_some() && state_folders::refuse(&options.data_dir).is_ok();
-                let folders = Arc::new(StateFolders::of(&options.data_dir));
+                is_converting = identity.cluster_id().is_some() && state_folders::refuse(dir).is_ok();
+                let folders = Arc::new(StateFolders::of(dir));
                 let location = StoreLocation { opener: opener.clone(), folders, owner: identity.uid() };
-                let state = match is_converting {
-                    true => conversion::begin(&options.data_dir, &location, &snapshots)
-                        .map_err(OpenFailure::other)?,
-                    false => open_state(&options.data_dir, &location)?,
-                };
-                let applied = state.position().applied;
-                if applied < purged && snapshots.check_reach(purged.as_ref()).is_err() {
-                    return Err(behind(&options.data_dir, applied, purged));
-                }
-                // A state on disk serves as its own snapshot. A file is needed only if it is newer.
-                if !is_converting
-                    && snapshots.newest().is_some_and(|newest| newest.position.applied <= applied)
-                {
-                    snapshots.clear().map_err(|error| OpenFailure::other(unusable(&error)))?;
-                }
-                let is_ahead = !is_converting && applied > last_log_id;
-                use_state(location, state, is_ahead)?
+                open_on_disk(dir, location, &snapshots, &bounds, is_converting)?
             }
         };
+
         log.log().reuse_segments(replicated.version.clone().allows_stamps());
         let reached = log.log().clone();
         let reaches = move |index| {
             reached.bounds().is_ok_and(|bounds| bounds.purged.is_none_or(|(purged, _)| purged <= index))
         };
-        let states = replicated.on_disk.as_ref().map(|_| open(&options.data_dir.join(STATE))).transpose()?;
-        let snapshots = snapshots.of(&replicated, directory.clone(), reaches);
-        let folders = NodeFolders { log: log_folder, snapshots: directory, states };
+        let states = replicated.backing.is_on_disk().then(|| open_folder(&dir.join(STATE))).transpose()?;
+        let snapshots = snapshots.of(&replicated, reaches);
+
+        let folders = NodeFolders { log: log_folder, snapshots: snapshot_folder, states };
         let (space, snapshots) =
             Space::new(log.log().clone(), folders, snapshots, replicated.application.clone(), options);
         replicated.application.set_scratch(Spool::with_disk(Arc::downgrade(&snapshots)).scratch());
+
         let is_only_voter = quarantine::others(&options.data_dir).is_some_and(|others| others.is_empty());
         Ok(Self { replicated, log, snapshots, space: Arc::new(space), is_only_voter, is_converting })
     }
+}
+
+fn open_folder(dir: &Path) -> Result<HostDirectory, OpenFailure> {
+    HostDirectory::open(dir).map_err(|error| OpenFailure::other(StartError::io("open", dir, &error)))
+}
+
+fn open_snapshots(data_dir: &Path, folder: &HostDirectory) -> Result<NodeSnapshots, OpenFailure> {
+    NodeSnapshots::open(folder.clone()).map_err(|error| match error.downcast() {
+        Ok(error) => OpenFailure {
+            is_log: false,
+            are_snapshots: true,
+            ..OpenFailure::of(error, &data_dir.join(SNAPSHOTS))
+        },
+        Err(error) => OpenFailure::other(unusable(&error)),
+    })
+}
+
+/// Reads and checks the whole log, and starts its writer.
+fn open_log(
+    options: &Builder,
+    folder: &HostDirectory,
+) -> Result<LogStore<NodeConfig, EntryCodec, HostDirectory>, OpenFailure> {
+    let dir = options.data_dir.join(LOG);
+    let opened = LogStore::stepped(folder.clone(), log_options(folder, options.limits.command_bytes as u64));
+    let (mut log, writer) = opened.map_err(|error| OpenFailure::of(error, &dir))?;
+
+    let runner =
+        folder.run(writer).map_err(|error| OpenFailure::other(StartError::io("open", &dir, &error)))?;
+    log.set_runner(runner);
+    report_cut(log.report());
+    Ok(log)
+}
+
+/// Opens a state on disk, and checks that the log continues it.
+fn open_on_disk(
+    data_dir: &Path,
+    location: StoreLocation,
+    snapshots: &NodeSnapshots,
+    log: &LogState<NodeConfig>,
+    is_converting: bool,
+) -> Result<Arc<ReplicatedState>, OpenFailure> {
+    let store = match is_converting {
+        true => conversion::begin(data_dir, &location, snapshots).map_err(OpenFailure::other)?,
+        false => open_state(data_dir, &location)?,
+    };
+    let applied = store.position().applied;
+    let purged = log.last_purged_log_id;
+    if applied < purged && snapshots.check_reach(purged.as_ref()).is_err() {
+        return Err(behind(data_dir, applied, purged));
+    }
+
+    // A state on disk serves as its own snapshot. A file is needed only if it is newer.
+    if !is_converting && snapshots.newest().is_some_and(|newest| newest.position.applied <= applied) {
+        snapshots.clear().map_err(|error| OpenFailure::other(unusable(&error)))?;
+    }
+    let (_, replicated) = ReplicatedState::on_disk(location, store);
+
+    // If the state is ahead of the log, the library purges the log up to it. As before any purge, the marker of the state must reach that
+    // far. Otherwise `inspect`, which reads only the marker, would find a gap between the state and the log. A full disk does not
+    // prevent a start.
+    let is_ahead = !is_converting && applied > log.last_log_id;
+    if is_ahead
+        && let Err(error) = replicated.backing.sync(&replicated.position())
+        && !is_lack_of_space(&error)
+    {
+        return Err(OpenFailure::other(unusable(&error)));
+    }
+    Ok(replicated)
 }
 
 fn report_cut(report: &quorate_log::OpenReport) {
@@ -199,28 +243,14 @@ fn report_cut(report: &quorate_log::OpenReport) {
     }
 }
 
-/// Puts a state on disk to use.
-///
-/// If the state `is_ahead` of the log, the library purges the log up to it. As before any purge, the marker of the state must reach that
-/// far. Otherwise `inspect`, which reads only the marker, would find a gap between the state and the log.
-fn use_state(
-    location: StoreLocation,
-    state: Prepared<NodeConfig>,
-    is_ahead: bool,
-) -> Result<Arc<ReplicatedState>, OpenFailure> {
-    let (on_disk, replicated) = ReplicatedState::on_disk(location, state);
-    // A full disk does not prevent a start.
-    if is_ahead
-        && let Err(error) = on_disk.sync(&replicated.position())
-        && !is_lack_of_space(&error)
-    {
-        return Err(OpenFailure::other(unusable(&error)));
-    }
-    Ok(replicated)
-}
+/// Checks that the state is in snapshot files, and that no entry is missing between the newest one and a log that begins after `purged`.
+fn check_snapshot_files(
+    data_dir: &Path,
+    snapshots: &NodeSnapshots,
+    purged: Option<LogId>,
+) -> Result<(), OpenFailure> {
+    state_folders::refuse(data_dir).map_err(OpenFailure::other)?;
 
-/// Checks that no entry is missing between the newest snapshot and a log that begins after `purged`.
-fn check_reach(data_dir: &Path, snapshots: &NodeSnapshots, purged: Option<LogId>) -> Result<(), OpenFailure> {
     if let Some(purged) = purged
         && !folders::holds_snapshot(data_dir).map_err(OpenFailure::other)?
     {
@@ -233,6 +263,7 @@ fn check_reach(data_dir: &Path, snapshots: &NodeSnapshots, purged: Option<LogId>
             ..OpenFailure::other(folders::missing(&data_dir.join(SNAPSHOTS), cause))
         });
     }
+
     let reach = snapshots.check_reach(purged.as_ref());
     reach.map_err(|error| OpenFailure { is_damage: true, ..OpenFailure::other(unusable(&error)) })
 }

@@ -197,7 +197,7 @@ mod tests {
     use crate::api::builder::Builder;
     use crate::create_cluster;
     use crate::state::application::erased::ApplicationState;
-    use crate::state::replicated::stores::StoreFactory;
+    use crate::state::replicated::backing::StoreFactory;
     use crate::storage::groups_folder::GroupStorage;
     use crate::storage::identity::DirectoryIdentity;
     use crate::storage::log::encoded_vote;

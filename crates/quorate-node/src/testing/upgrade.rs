@@ -104,7 +104,7 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
             });
             let replica = agreeing
                 .filter_map(|(id, _)| replicas.remove(&id))
-                .filter(|replica| replica.state.application().holds_state())
+                .filter(|replica| replica.state.holds_state())
                 .max_by_key(|replica| replica.applied)?;
             Some((self.machines.trace_of(group).key, (replica.applied?, snapshot_of(&*replica.state)?)))
         };

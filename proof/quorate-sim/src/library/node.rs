@@ -17,7 +17,7 @@ use quorate_grpc::testing as codec;
 use quorate_log::sim_disk::SimDisk;
 use quorate_log::{LogStore, Options, Postcard, Writer};
 use quorate_node::StateMachine as _;
-use quorate_node::testing::{LogOnly, SessionReply};
+use quorate_node::testing::{SessionReply};
 use quorate_rt::{AsyncRuntime, WatchReceiver};
 use quorate_server::machine::KeyValue;
 use tokio::sync::Notify;
@@ -148,7 +148,7 @@ async fn open<C: Types>(boot: Boot<C>) -> Result<Raft<C>, String> {
     let (shared, read, state) = match is_on_disk {
         _ if is_log_only => {
             let nothing: Reader = Arc::new(|_: &str| None);
-            (Shared::new(Arc::new(LogOnly { command_version: KeyValue::COMMAND_VERSION })), nothing, None)
+            (Shared::log_only(KeyValue::COMMAND_VERSION), nothing, None)
         }
         true => open_engine::<C>(&state_disk, sessions).map_err(|error| error.to_string())?,
         false => in_memory(sessions),
@@ -158,7 +158,7 @@ async fn open<C: Types>(boot: Boot<C>) -> Result<Raft<C>, String> {
     let reaches = move |index| {
         reached.bounds().is_ok_and(|bounds| bounds.purged.is_none_or(|(purged, _)| purged <= index))
     };
-    let snapshots = Arc::new(snapshots.of(&shared, disk, reaches));
+    let snapshots = Arc::new(snapshots.of(&shared, reaches));
     let covered =
         snapshots.newest().and_then(|stored| stored.position.applied).max(shared.position().applied);
     watch.has_snapshot(id, covered.map_or(0, |last| last.index + 1));

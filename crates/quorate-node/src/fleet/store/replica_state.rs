@@ -377,12 +377,15 @@ impl ReplicaState {
         let _span =
             tracing::debug_span!(parent: None, "apply", group = self.group, index = at.index).entered();
         let types = self.command_types.as_ref();
-        let apply = || {
-            types.inspect(|types| types.store_version());
-            // The response always counts as awaited, and is encoded: each replica keeps it in the session, for a later copy.
-            apply(at, command, true)
+        let apply: ApplyCommand<'_> = &mut |at, command, is_awaited| {
+            if let Some(types) = types {
+                types.store_version();
+            }
+            apply(at, command, is_awaited)
         };
-        let mut answer = applying.command(types, at, command, apply).map_err(io::Error::other)?;
+
+        // The response always counts as awaited, and is encoded: each replica keeps it in the session, for a later copy.
+        let mut answer = applying.command(types, at, command, true, apply).map_err(io::Error::other)?;
         answer.reply.limit_for_group();
         Ok(answer)
     }

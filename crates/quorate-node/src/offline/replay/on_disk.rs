@@ -135,7 +135,7 @@ fn apply_log(
     let mut batch = Vec::new();
     let mut apply = |batch: Vec<_>| -> io::Result<()> {
         if !batch.is_empty() {
-            state.apply_batch(&on_disk, &batch, Duration::MAX)?;
+            on_disk.transact(&state, &batch, Duration::MAX)?;
             trial.applied_commands(take(&mut *commands.lock()));
         }
         Ok(())

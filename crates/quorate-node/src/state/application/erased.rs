@@ -1,8 +1,8 @@
 //! Erases the types of the application's state machine, so that the rest of this crate is compiled once for all applications.
 //!
 //! `ReplicatedState` passes encoded commands to an [`UntypedStateMachine`]. [`ApplicationState`] implements it: it decodes the command,
-//! applies it under the lock that readers share, and turns a panic into an error. [`LogOnly`] takes its place on a log-only member (a
-//! witness). A state on disk is also read through an `ApplicationState`, but its commands go through `on_disk.rs`.
+//! applies it under the lock that readers share, and turns a panic into an error. A state on disk is also read through an
+//! `ApplicationState`, but its commands go through `store.rs`.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -178,56 +178,6 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
 
     /// See [`StateMachine::restored`].
     fn restored(&self, _index: u64) {}
-
-    /// Whether there is a state. A log-only member has none.
-    fn holds_state(&self) -> bool {
-        true
-    }
-}
-
-/// The application of a log-only member. Commands have no effect on it, and snapshots hold nothing of it.
-pub struct LogOnly {
-    /// The newest command version that the program reads. Members with a state must be able to run it.
-    pub command_version: u32,
-}
-
-impl UntypedStateMachine for LogOnly {
-    fn command_version(&self) -> u32 {
-        self.command_version
-    }
-
-    fn check(&self, _command: &LogCommand) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn frees_space(&self, _command: &LogCommand) -> bool {
-        false
-    }
-
-    fn apply(
-        &self,
-        _at: ApplyPoint,
-        _command: &LogCommand,
-        _is_awaited: bool,
-    ) -> Result<SessionReply, String> {
-        Ok(ApplyReply::EMPTY.into())
-    }
-
-    fn requested(&self, _command: &LogCommand) -> Option<u64> {
-        None
-    }
-
-    fn freeze(&self) -> WriteSnapshot {
-        Box::new(|_| Ok(()))
-    }
-
-    fn install(&self, _input: &mut dyn Read) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn holds_state(&self) -> bool {
-        false
-    }
 }
 
 /// The state of an application, which callers read while commands are applied.

@@ -23,7 +23,7 @@ use crate::api::error::StopReason;
 use crate::api::verification::DivergenceKind;
 use crate::state::application::command::{LogCommand, SessionReply, unpanicked};
 use crate::state::application::digest::Schemes;
-use crate::state::application::disk_state_machine::Failed;
+use crate::state::application::disk_state_machine::{ApplyCommand, Failed};
 use crate::state::application::erased::{ApplyPoint, UntypedStateMachine, WriteSnapshot};
 use crate::state::application::serde_snapshot::is_dropped;
 use crate::state::checks::command_types::CommandTypes;
@@ -42,6 +42,11 @@ pub(crate) trait Audited: Send + Sync + 'static {
     fn audit(&self) -> &Audit;
 
     fn application(&self) -> &dyn UntypedStateMachine;
+
+    /// False on a log-only member.
+    fn holds_state(&self) -> bool {
+        true
+    }
 
     fn is_on_disk(&self) -> bool {
         false
@@ -318,7 +323,8 @@ impl<'a> Applying<'a> {
         types: Option<&Arc<CommandTypes>>,
         at: ApplyPoint,
         command: &LogCommand,
-        apply: impl FnOnce() -> Result<SessionReply, Failed>,
+        is_awaited: bool,
+        apply: ApplyCommand<'_>,
     ) -> Result<SessionReply, Failed> {
         let (replica, index) = (self.replica, at.index);
         let (version, reads) = (command.version, replica.application().command_version());
@@ -326,7 +332,7 @@ impl<'a> Applying<'a> {
             return Err(StopReason::TooOld { index, version, reads }.into());
         }
         types.map_or(Ok(()), |types| types.before_apply(command))?;
-        let answer = apply()?;
+        let answer = apply(at, command, is_awaited)?;
         self.gate.responses.push((index, replica.schemes().entry_checksum(index, answer.checksum)));
         replica.audit().observer.get().inspect(|observe| observe(replica, at, command, &answer));
         types.map_or(Ok(()), |types| types.after_apply(command, &answer))?;

@@ -189,3 +189,12 @@ impl EntryId {
         Self { index: entry.log_id.index, checksum: crc32c::crc32c(&encoded) }
     }
 }
+
+/// Approximate overhead of a command in the log, in bytes.
+const ENTRY_OVERHEAD: u64 = 100;
+
+/// Approximate size of an entry in the log, in bytes.
+pub(crate) fn entry_size<C: NodeTypes>(entry: &C::Entry) -> u64 {
+    let command = if let EntryPayload::Normal(command) = &entry.payload { command.payload.len() } else { 0 };
+    ENTRY_OVERHEAD.saturating_add(command as u64)
+}

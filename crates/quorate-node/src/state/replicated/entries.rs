@@ -10,10 +10,10 @@ use quorate::vote::RaftLeaderIdExt as _;
 use super::ReplicatedState;
 use crate::api::error::StopReason;
 use crate::api::member::EntryId;
-use crate::state::application::command::{ApplyReply, LogCommand, invalid};
+use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, invalid};
 use crate::state::application::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
-use crate::state::application::erased::{ApplyPoint, UntypedStateMachine};
-use crate::state::checks::audit::Audited;
+use crate::state::application::erased::ApplyPoint;
+use crate::state::checks::audit::{Applying, Audited};
 use crate::state::checks::damage::is_damage;
 use crate::state::records::client_sessions::{known_reply, record_reply, reply_to_duplicate};
 use crate::state::records::idempotency::IdempotencyTable;
@@ -26,38 +26,36 @@ impl<C: NodeTypes> ReplicatedState<C> {
     pub(super) fn reply_to_entry(
         &self,
         entry: &C::Entry,
-        extras: &mut TimeAndMetadata,
         is_awaited: bool,
+        extras: &mut TimeAndMetadata,
+        applying: &mut Applying<'_>,
         apply: ApplyCommand<'_>,
     ) -> io::Result<ApplyReply> {
-        match &entry.payload {
-            EntryPayload::Normal(command) => match ClusterCommand::of(command) {
-                None => match extras.reply_to(command) {
-                    Some(reply) => Ok(reply),
-                    None if !self.application.holds_state() => {
-                        if command.keyed().is_some() {
-                            extras.keys = IdempotencyTable::log_only(true);
-                        }
-                        Ok(ApplyReply::EMPTY)
-                    }
-                    None => self.apply_once(
-                        entry,
-                        extras.at(entry.log_id.index, command),
-                        &mut extras.keys,
-                        command,
-                        is_awaited,
-                        apply,
-                    ),
-                },
-                // It takes effect when the position moves to this entry.
-                Some(Ok(_)) => Ok(ApplyReply::EMPTY),
-                Some(Err(cause)) => {
-                    let cause = format!("log entry {} cannot be read: {cause}", entry.log_id.index);
-                    Err(self.fail(StopReason::Fatal { cause }))
-                }
-            },
-            EntryPayload::Blank | EntryPayload::Membership(_) => Ok(ApplyReply::EMPTY),
+        let index = entry.log_id.index;
+        let EntryPayload::Normal(command) = &entry.payload else { return Ok(ApplyReply::EMPTY) };
+
+        // The node's own commands take effect when the position moves to this entry.
+        match ClusterCommand::of(command) {
+            None => {}
+            Some(Ok(_)) => return Ok(ApplyReply::EMPTY),
+            Some(Err(cause)) => {
+                let cause = format!("log entry {index} cannot be read: {cause}");
+                return Err(self.fail(StopReason::Fatal { cause }));
+            }
         }
+        if let Some(reply) = extras.reply_to(command) {
+            return Ok(reply);
+        }
+        if let Some(reply) = self.backing.reply_without_state(command, &mut extras.keys) {
+            return Ok(reply);
+        }
+
+        let at = extras.at(index, command);
+        let call_application = |is_awaited| {
+            let answer = applying.command(self.own_command_types(), at, command, is_awaited, apply);
+            answer.map_err(|error| self.fail_at(entry, &error))
+        };
+        self.apply_once(entry, at, &mut extras.keys, command, is_awaited, call_application)
     }
 
     /// Applies a command, unless an earlier entry holds the same request. Then the reply is the same as before.
@@ -80,16 +78,15 @@ impl<C: NodeTypes> ReplicatedState<C> {
         keys: &mut IdempotencyTable,
         command: &LogCommand,
         is_awaited: bool,
-        apply: ApplyCommand<'_>,
+        apply: impl FnOnce(bool) -> io::Result<SessionReply>,
     ) -> io::Result<ApplyReply> {
         let index = entry.log_id.index;
         let request = command.request.as_ref().map(|request| tracing::field::display(&request.id));
         let _span = tracing::debug_span!(parent: None, "apply", request, index).entered();
-        let mut apply =
-            |is_awaited| apply(at, command, is_awaited).map_err(|cause| self.fail_at(entry, &cause));
         let Some(request) = &command.request else {
             return Ok(apply(is_awaited)?.reply);
         };
+
         let repeat = |first: &_| {
             if is_awaited {
                 reply_to_duplicate(&*self.application, first, command)
@@ -100,11 +97,13 @@ impl<C: NodeTypes> ReplicatedState<C> {
         if let Some(reply) = known_reply(&mut self.sessions.lock(), (index, request.id), repeat) {
             return Ok(reply);
         }
+
         let is_other = |(term, id): &_| C::LeaderId::new_committed(*term, *id) != entry.log_id.leader_id;
         let answer = match request.leader.filter(is_other) {
             Some((term, _)) => ApplyReply::NotLeader(term).into(),
             None => keys.apply_once(at, command, || apply(true))?,
         };
+
         let reply = if is_awaited { answer.reply.clone() } else { ApplyReply::EMPTY };
         // The table was not locked in the meantime, but only this task changes it.
         record_reply(&mut self.sessions.lock(), (index, request.id), answer);
@@ -118,8 +117,10 @@ impl<C: NodeTypes> ReplicatedState<C> {
             let reason = cause.downcast_ref().cloned();
             return self.fail(reason.unwrap_or(StopReason::CannotApply { entry, cause: cause.to_string() }));
         };
-        if let Some(on_disk) = self.on_disk.as_ref().filter(|_| is_damage(error)) {
-            on_disk.damage().found_by(entry, error.to_string());
+        if is_damage(error)
+            && let Some(damage) = self.backing.damage()
+        {
+            damage.found_by(entry, error.to_string());
             return invalid(format!("log entry {entry} needs a damaged part of the state: {error}"));
         }
         let advice = "check its disk, and start the node again; other members may have applied the entry";

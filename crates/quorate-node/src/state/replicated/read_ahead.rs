@@ -1,4 +1,4 @@
-//! Prefetches the data for a batch of commands on several threads, before `apply.rs` applies the batch to a state on disk.
+//! Prefetches the data for a batch of commands on several threads, before `backing/disk.rs` applies the batch to a state on disk.
 //!
 //! Commands are applied in sequence, so each cache miss would wait for the disk alone. If the data is cached, prefetching wastes
 //! time. So it begins after several slow batches, and pauses now and then to measure again.
@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use quorate::type_config::TypeConfigExt as _;
 
 use crate::state::records::raft_types::{EntryPayload, NodeTypes};
-use crate::state::replicated::stores::DiskState;
+use crate::state::replicated::stores::CurrentStore;
 
 /// Average time per command above which a batch counts as slow: it has probably waited for the disk.
 const SLOW_COMMAND: Duration = Duration::from_micros(100);
@@ -41,7 +41,7 @@ impl ReadAhead {
     /// The batch must not be empty. Its flags tell whether a caller waits for the response, and are ignored here.
     pub(crate) async fn read<C: NodeTypes>(
         &self,
-        on_disk: &Arc<DiskState>,
+        store: &Arc<CurrentStore>,
         batch: &Arc<Vec<(C::Entry, bool)>>,
     ) -> bool {
         let slow = self.slow.load(Ordering::Relaxed);
@@ -53,14 +53,15 @@ impl ReadAhead {
         self.slow.store(slow, Ordering::Relaxed);
         let length = batch.len().div_ceil(READERS);
         let readers = (0..batch.len()).step_by(length).map(|from| {
-            let (on_disk, batch) = (on_disk.clone(), batch.clone());
+            let store = store.clone();
+            let batch = batch.clone();
             C::spawn_blocking(move || {
                 let commands =
                     batch.iter().skip(from).take(length).filter_map(|(entry, _)| match &entry.payload {
                         EntryPayload::Normal(command) => Some(command),
                         EntryPayload::Blank | EntryPayload::Membership(_) => None,
                     });
-                on_disk.read_ahead(commands);
+                store.read_ahead(commands);
             })
         });
         // Errors are ignored: without the prefetch, commands only take longer.

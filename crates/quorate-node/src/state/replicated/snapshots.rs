@@ -1,12 +1,7 @@
 //! Snapshot files: written from the state, received from a leader, or sent to a follower.
 //!
-//! [`NodeSnapshots`] connects the snapshot store of `quorate-log` with the transport (`SnapshotFiles`). It also counts the growth of the
-//! log since the last snapshot, from which `storage/space.rs` decides when the next is due. What a snapshot is depends on the state:
-//!
-//! - In memory: a durable file, from which a start loads the state.
-//! - On disk: the store itself. To send it, a *view* (such as a read transaction) is serialized to an unnamed file, or streamed if there
-//!   is no space for one. The receiver loads it into a new store.
-//! - Log-only: a file with only the header.
+//! [`NodeSnapshots`] wraps the snapshot store of `quorate-log`. It also counts the growth of the log since the last snapshot, from which
+//! `storage/space.rs` decides when the next is due. What a snapshot is depends on the [`Backing`].
 
 mod transfer;
 
@@ -15,39 +10,39 @@ use std::sync::{Arc, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use quorate::rt::nonpoison::Mutex;
+use quorate::{Snapshot, SnapshotMeta};
 use quorate_log::{
     Directory, LogError, NewestSnapshot, SnapshotExport, SnapshotReader, SnapshotSizes, SnapshotStore,
     SnapshotWriter,
 };
 
+use super::backing::Backing;
 use crate::api::error::is_lack_of_space;
 use crate::state::application::command::invalid;
 use crate::state::application::disk_state_machine::NoSpaceYet;
-use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
+use crate::state::application::erased::WriteSnapshot;
 use crate::state::application::stream::ViewStream;
 use crate::state::checks::audit::Audited as _;
 use crate::state::records::header::{FrozenState, read_header};
-use crate::state::records::raft_types::{AppliedPosition, LogId, NodeConfig, NodeTypes};
+use crate::state::records::raft_types::{AppliedPosition, LogId, NodeConfig, NodeTypes, SnapshotOf};
 use crate::state::replicated::ReplicatedState;
-use crate::state::replicated::stores::{DiskState, Prepared};
+use crate::state::replicated::stores::Prepared;
 use crate::state::replicated::views::{SerializedView, SerializedViews, TransferFailure};
 use quorate_host::HostDirectory;
 
 /// Number of snapshots to keep: the newest, and the one before, in case the newest is damaged.
 const SNAPSHOTS_KEPT: usize = 2;
 
-/// Size in bytes from which a snapshot counts as large. Large snapshots are taken less often.
-const LARGE_BYTES: u64 = 64 * 1024 * 1024;
-/// Before another large snapshot is taken, the log must grow by the size of the newest one, divided by this.
-const GROWTH_DIVISOR: u64 = 4;
-
 /// Free space in bytes that temporary files leave to the log.
-const LOG_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
+pub(super) const LOG_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Election timeouts for which a snapshot with a replay mismatch is not sent. A healthy voter can take over the leadership in that time.
 pub(crate) const WITHHOLD_TIMEOUTS: u32 = 10;
 /// Election timeouts after which a new transfer waits again, because a healthy voter may have returned.
 pub(crate) const WITHHOLD_AGAIN_TIMEOUTS: u32 = 100;
+
+/// A snapshot with its position, as the library takes it.
+pub(crate) type NodeSnapshot<C, D> = SnapshotOf<SnapshotFile<C, D>, C>;
 
 /// The snapshots of a node, in a directory of their own.
 pub struct NodeSnapshots<C: NodeTypes = NodeConfig, D: Directory = HostDirectory> {
@@ -60,27 +55,17 @@ pub struct NodeSnapshots<C: NodeTypes = NodeConfig, D: Directory = HostDirectory
     /// The errors of damaged snapshots that are newer than the newest intact one, when the directory was opened.
     damaged: Vec<LogError>,
     growth: Mutex<LogGrowth>,
-    /// Whether only the headers of received snapshots are stored, because the node holds no state.
-    headers_only: bool,
-    /// Set if the state is in a storage engine on disk. Then files are written only to send them.
-    disk: Option<DiskStateFiles<C, D>>,
+    backing: Backing,
+    pub(super) views: SerializedViews<C, D>,
+    /// Whether a view may be sent without a file. That needs a thread.
+    pub(super) may_stream: bool,
+    /// The folder of the stores, if it is on another disk than the snapshots.
+    pub(super) separate_states: Option<D>,
     transfer_failure: Arc<TransferFailure>,
     /// The state and the election timeout of a running node.
     pub(crate) node: OnceLock<(Weak<ReplicatedState<C>>, Duration)>,
     /// Time since a member first needed a snapshot that contains a replay mismatch.
     withheld: Mutex<Option<Duration>>,
-}
-
-struct DiskStateFiles<C: NodeTypes, D: Directory> {
-    on_disk: Arc<DiskState>,
-    /// The state that callers see.
-    application: Arc<dyn UntypedStateMachine>,
-    directory: D,
-    /// The folder of the states, if it is on another disk than `directory`.
-    separate_states: Option<D>,
-    views: SerializedViews<C, D>,
-    /// Whether a view may be sent without a file. That needs a thread.
-    streams: bool,
 }
 
 /// Bytes of the log that were applied since the newest snapshot.
@@ -143,8 +128,10 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
             changing: Mutex::default(),
             damaged,
             growth: Mutex::default(),
-            headers_only: false,
-            disk: None,
+            backing: Backing::Memory,
+            views: SerializedViews::new(|_| false),
+            may_stream: false,
+            separate_states: None,
             transfer_failure: Arc::default(),
             node: OnceLock::new(),
             withheld: Mutex::default(),
@@ -155,25 +142,14 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     pub fn of(
         self,
         replicated: &ReplicatedState<C>,
-        directory: D,
         reaches: impl Fn(u64) -> bool + Send + Sync + 'static,
     ) -> Self {
-        let headers_only = !replicated.application.holds_state();
-        let (application, views) = (replicated.application.clone(), SerializedViews::new(reaches));
-        let files = |on_disk| DiskStateFiles {
-            on_disk,
-            application,
-            directory,
-            separate_states: None,
-            views,
-            streams: false,
-        };
-        Self { headers_only, disk: replicated.on_disk.clone().map(files), ..self }
+        Self { backing: replicated.backing.clone(), views: SerializedViews::new(reaches), ..self }
     }
 
     /// Lets a state on disk be sent without a file, on threads. `separate_states` is the folder of the states, if it is on another disk.
     pub(crate) fn with_streams(self, separate_states: Option<D>) -> Self {
-        Self { disk: self.disk.map(|disk| DiskStateFiles { separate_states, streams: true, ..disk }), ..self }
+        Self { separate_states, may_stream: true, ..self }
     }
 
     /// Checks that no entry is missing between the newest snapshot and a log that begins after `purged`.
@@ -208,6 +184,11 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         growth.bytes = growth.bytes.saturating_add(bytes);
     }
 
+    /// Bytes of the log that were applied since the newest snapshot.
+    pub(super) fn bytes_since_newest(&self) -> u64 {
+        self.growth.lock().bytes
+    }
+
     /// Bytes of the log that were applied, but are not in a finished snapshot or in the one in progress.
     pub(crate) fn grown(&self) -> u64 {
         let growth = self.growth.lock();
@@ -221,19 +202,13 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// Whether a snapshot was requested, or enough has changed for one that is not postponed.
     pub(crate) fn is_worthwhile(&self) -> bool {
-        let (newest, is_postponed) = (self.store.sizes().newest, self.is_postponed());
-        let mut growth = self.growth.lock();
-        std::mem::take(&mut growth.is_requested)
-            || self.is_on_disk()
-            || !is_postponed && (newest < LARGE_BYTES || growth.bytes >= newest / GROWTH_DIVISOR)
+        let is_requested = std::mem::take(&mut self.growth.lock().is_requested);
+        is_requested || self.backing.is_snapshot_worthwhile(self)
     }
 
-    /// Whether the next snapshot waits, because the replay differs from the node's past, or has not reached its checkpoint yet.
-    ///
-    /// The former program computes the right state from the stored snapshot and the log. A new snapshot would replace both by the wrong
-    /// state. A state on disk has no such way back, and its storage engine needs the syncs.
+    /// Whether the next snapshot waits, because it would prevent the rollback of a changed program.
     pub(crate) fn is_postponed(&self) -> bool {
-        !self.is_on_disk() && self.running().is_some_and(|state| state.audit().record().awaits_replay())
+        self.running().is_some_and(|state| self.backing.is_snapshot_postponed(&state))
     }
 
     fn running(&self) -> Option<Arc<ReplicatedState<C>>> {
@@ -247,7 +222,8 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     pub(crate) fn begin_build(&self) {
         let mut growth = self.growth.lock();
         growth.in_build = Some(growth.bytes);
-        (growth.has_received, growth.has_spool) = (false, false);
+        growth.has_received = false;
+        growth.has_spool = false;
     }
 
     pub(crate) fn is_building(&self) -> bool {
@@ -256,14 +232,18 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     pub(crate) fn end_build(&self, failure: Option<&io::Error>) {
         let mut growth = self.growth.lock();
-        let covered = growth.in_build.take().filter(|_| failure.is_none());
-        growth.bytes = growth.bytes.saturating_sub(covered.unwrap_or(0));
+        let covered = growth.in_build.take().unwrap_or(0);
+        if failure.is_none() {
+            // An installed snapshot may have reset the count since this one began.
+            growth.bytes = growth.bytes.saturating_sub(covered);
+        }
         growth.failure = failure.map(ToString::to_string);
         growth.lacks_space = failure.is_some_and(NoSpaceYet::is_in);
         growth.avoids_spool |= growth.has_spool && failure.is_some_and(is_lack_of_space);
         drop(growth);
+
         // Frees the space of a file that is of no more use.
-        drop(self.sent());
+        drop(self.views.sent());
     }
 
     /// Why the last snapshot was not taken, if it failed.
@@ -282,7 +262,15 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// The stored size of the state, in bytes: that of the newest snapshot, or of the folder of a storage engine.
     pub(crate) fn state_bytes(&self) -> u64 {
-        self.disk.as_ref().map_or_else(|| self.store.sizes().newest, |disk| disk.on_disk.bytes())
+        self.backing.stored_bytes(self)
+    }
+
+    pub(super) fn sizes(&self) -> SnapshotSizes {
+        self.store.sizes()
+    }
+
+    pub(super) fn directory(&self) -> &D {
+        self.store.directory()
     }
 
     /// The size of the snapshots before the newest, in bytes.
@@ -292,17 +280,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
 
     /// Whether the state is in a storage engine on disk.
     pub(crate) fn is_on_disk(&self) -> bool {
-        self.disk.is_some()
-    }
-
-    /// The last snapshot of a state on disk that was written to be sent, if it is still of use.
-    pub(crate) fn sent(&self) -> Option<SerializedView<C, D>> {
-        self.disk.as_ref()?.views.sent()
-    }
-
-    /// Drops that snapshot, because its state was wrong.
-    pub(crate) fn forget_sent(&self) {
-        self.disk.iter().for_each(|disk| disk.views.forget_sent());
+        self.backing.is_on_disk()
     }
 
     /// Why this node cannot send or receive a snapshot, if it has just tried.
@@ -322,12 +300,12 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
             *age = age.saturating_add(passed);
             *age >= self.election_timeouts(WITHHOLD_AGAIN_TIMEOUTS)
         });
-        self.disk.iter().for_each(|disk| disk.views.age(passed, is_disk_full));
+        self.views.age(passed, is_disk_full);
     }
 
     /// Closes the views that are still read, when the node stops.
     pub(crate) fn close_views(&self) {
-        self.disk.iter().for_each(|disk| disk.views.close());
+        self.views.close();
     }
 
     /// Removes all files. Blocks.
@@ -337,23 +315,17 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         self.store.clear().map_err(io::Error::other)
     }
 
-    /// Maximum number of free bytes that the next snapshot needs. It may be larger than the newest by everything that
-    /// was applied since. Older snapshots are deleted to make space.
+    /// Maximum number of free bytes that the next snapshot needs.
     pub fn needs(&self) -> u64 {
-        if let Some(disk) = &self.disk {
-            // A storage engine may write everything twice: to its own log, and to its place.
-            return self.growth.lock().bytes.saturating_mul(2).saturating_add(disk.on_disk.spare_bytes());
-        }
-        let SnapshotSizes { newest, older, unfinished, .. } = self.store.sizes();
-        let next = newest.saturating_add(self.growth.lock().bytes);
-        next.saturating_sub(older).saturating_sub(unfinished)
+        self.backing.space_needed(self)
     }
 
     /// Whether the spool of a snapshot may grow to `bytes` bytes. `written` bytes are on the disk already. Blocks.
     pub(crate) fn has_space_for_spool(&self, bytes: u64, written: u64) -> bool {
         let free = self.store.directory().free().unwrap_or(u64::MAX).saturating_add(written);
         // The spool, the snapshot, and the margin below which `storage/space.rs` stops keeping log for other members.
-        let (copies, growth) = (bytes.max(self.state_bytes()).saturating_mul(4), self.growth.lock());
+        let copies = bytes.max(self.state_bytes()).saturating_mul(4);
+        let growth = self.growth.lock();
         !growth.avoids_spool && free >= copies.saturating_add(growth.bytes).saturating_add(LOG_RESERVE_BYTES)
     }
 
@@ -401,75 +373,25 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         }
     }
 
-    /// As [`keep`](Self::keep), but only after `install` has read the snapshot. If this program cannot, it could not start again. Blocks.
-    pub(crate) fn keep_if(
-        &self,
-        received: SnapshotWriter<D>,
-        install: impl FnOnce(&mut dyn Read) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let received = DurableSnapshot::<C, D>::of(received.finish_unnamed().map_err(io::Error::other)?)?;
-        let mut copy = self.begin()?;
-        io::copy(&mut received.read(), &mut copy)?;
-        copy.sync()?;
-        install(&mut received.read())?;
-        self.keep(SnapshotFile::Received(Box::new(copy))).map(drop)
-    }
-
     /// Writes a view to a file without a name, whose space is free again when its last reader is dropped. Blocks.
     pub(crate) fn write_unnamed(&self, view: FrozenState<C>) -> io::Result<DurableSnapshot<C, D>> {
         self.write_file(&mut self.writer(view))
     }
 
-    /// As [`write_unnamed`](Self::write_unnamed) if there is space. Otherwise, the view is written while it is read. A file is better:
-    /// the storage engine need not keep old data for a slow reader. Blocks.
+    /// Turns a view into bytes for a transfer or a backup. Blocks.
     pub(crate) fn write_view(&self, view: FrozenState<C>) -> io::Result<SerializedView<C, D>> {
-        let (position, mut write) = (view.position.clone(), self.writer(view));
-        match (self.write_file(&mut write), &self.disk) {
-            (Err(error), Some(DiskStateFiles { streams: true, views, .. })) if is_lack_of_space(&error) => {
-                let stream = Arc::new(ViewStream::new(write)?);
-                views.add(&stream);
-                Ok(SerializedView::Stream(position, stream))
-            }
-            (stored, _) => stored.map(SerializedView::File),
-        }
+        self.backing.serialize(self, view)
     }
 
-    fn writer(&self, mut view: FrozenState<C>) -> WriteSnapshot {
-        match &self.disk {
-            Some(disk) => disk.on_disk.writer(view),
-            None => Box::new(move |out| view.write_and_keep(out)),
-        }
+    pub(super) fn writer(&self, mut view: FrozenState<C>) -> WriteSnapshot {
+        self.backing.pin_view(Box::new(move |out| view.write_and_keep(out)))
     }
 
-    fn write_file(&self, write: &mut WriteSnapshot) -> io::Result<DurableSnapshot<C, D>> {
-        self.check_free(self.state_bytes(), 0)?;
+    pub(super) fn write_file(&self, write: &mut WriteSnapshot) -> io::Result<DurableSnapshot<C, D>> {
+        self.backing.check_space(self, self.state_bytes(), 0)?;
         let mut writer = self.begin()?;
         write(&mut writer)?;
-        DurableSnapshot::of(writer.finish_unnamed().map_err(io::Error::other)?)
-    }
-
-    /// Checks that a state on disk and its log still have enough space when files and another state of these sizes are written.
-    fn check_free(&self, files: u64, state: u64) -> io::Result<()> {
-        let Some(disk) = &self.disk else { return Ok(()) };
-        let check = |directory: &D, needed: u64| {
-            let free = directory.free()?;
-            if free >= needed {
-                return Ok(());
-            }
-            let [free_mib, needed_mib] = [free, needed].map(|bytes| bytes.div_ceil(1024 * 1024));
-            let place = directory.location();
-            let cause = format!(
-                "the disk of {place} has {free_mib} MiB free, and needs {needed_mib} MiB; make space on it"
-            );
-            Err(io::Error::new(io::ErrorKind::StorageFull, cause))
-        };
-        match &disk.separate_states {
-            None => check(&disk.directory, files.saturating_add(state).saturating_add(self.needs())),
-            Some(_) if state == 0 => check(&disk.directory, files.saturating_add(LOG_RESERVE_BYTES)),
-            Some(states) => {
-                self.check_free(files, 0).and_then(|()| check(states, state.saturating_add(self.needs())))
-            }
-        }
+        DurableSnapshot::unnamed(writer)
     }
 
     fn finish(
@@ -494,6 +416,16 @@ impl<C: NodeTypes, D: Directory> DurableSnapshot<C, D> {
         Ok(Self { position: read_header(&mut reader.rewound())?, reader: Arc::new(reader) })
     }
 
+    /// Ends a file without giving it a name. Its space is free again when its last reader is dropped. Blocks.
+    pub(super) fn unnamed(writer: SnapshotWriter<D>) -> io::Result<Self> {
+        Self::of(writer.finish_unnamed().map_err(io::Error::other)?)
+    }
+
+    pub(super) fn into_snapshot(self) -> NodeSnapshot<C, D> {
+        let position = self.position.clone();
+        SnapshotFile::Stored(self).at(&position)
+    }
+
     /// The bytes of a snapshot file with the same content, and with this metadata.
     pub(crate) fn export(&self, meta: &[u8]) -> io::Result<SnapshotExport<D>> {
         Ok(SnapshotExport::new(self.reader.clone(), meta)?)
@@ -502,6 +434,27 @@ impl<C: NodeTypes, D: Directory> DurableSnapshot<C, D> {
     /// Reads the snapshot from its beginning. The last read fails if the file has changed since it was verified.
     pub fn read(&self) -> SnapshotReader<D> {
         self.reader.rewound()
+    }
+}
+
+impl<C: NodeTypes, D: Directory> SnapshotFile<C, D> {
+    /// A snapshot that covers no entries.
+    pub(super) fn no_snapshot() -> NodeSnapshot<C, D> {
+        Self::Missing.at(&AppliedPosition::default())
+    }
+
+    /// A snapshot that is written when it is sent.
+    pub(super) fn view(view: FrozenState<C>) -> NodeSnapshot<C, D> {
+        let position = view.position.clone();
+        Self::View(Mutex::new(Some(view))).at(&position)
+    }
+
+    pub(super) fn at(self, position: &AppliedPosition<C>) -> NodeSnapshot<C, D> {
+        let meta = SnapshotMeta {
+            last_log_id: position.applied.clone(),
+            last_membership: position.members.membership.clone(),
+        };
+        Snapshot { meta, snapshot: self }
     }
 }
 
@@ -514,7 +467,6 @@ mod tests {
 
     use super::*;
     use crate::state::application::command::encode;
-    use crate::state::application::erased::LogOnly;
 
     fn position(index: u64) -> AppliedPosition {
         let leader_id = quorate::vote::leader_id_adv::LeaderId { term: 1, node_id: 1 };
@@ -597,9 +549,9 @@ mod tests {
     #[test]
     fn a_log_only_node_stores_the_header_of_a_received_snapshot_alone() {
         let disk = SimDisk::new(1);
-        let log_only = ReplicatedState::<NodeConfig>::new(Arc::new(LogOnly { command_version: 0 }));
+        let log_only = ReplicatedState::<NodeConfig>::log_only(0);
         let snapshots = NodeSnapshots::<NodeConfig, _>::open(disk.clone()).unwrap();
-        let snapshots = snapshots.of(&log_only, disk, |_| true);
+        let snapshots = snapshots.of(&log_only, |_| true);
         let header = encode(&position(7)).unwrap();
         let length = u32::try_from(header.len()).unwrap();
         let whole = [&1u32.to_le_bytes(), &length.to_le_bytes(), &header[..], &[7; 1000]].concat();

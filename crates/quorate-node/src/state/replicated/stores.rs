@@ -1,13 +1,12 @@
-//! Runs an application's [`DiskStateMachine`]: opens its store, applies batches to it, syncs it, and replaces it by a snapshot.
+//! The stores of the main group's state on disk: opens, syncs and replaces them, so that a crash always leaves a complete one.
 //!
 //! A *store* is one instance of the application's storage engine, in a folder of its own (`storage/state_folders.rs`). [`StoreLocation`]
-//! opens or creates one, which is then [`Prepared`]. [`DiskState`] owns the store in use.
+//! opens or creates one, which is then [`Prepared`]. [`CurrentStore`] owns the store in use.
 //!
 //! A received snapshot is loaded into a new store, beside the one in use. After everything in it is durable, a marker file declares it
 //! complete, and a start opens the newest complete store. So a crash at any point leaves the old state or the new one.
 //!
-//! The store also serves as the Raft snapshot: taking a snapshot only syncs it, after which the log may be purged. The applied position
-//! is read from the Raft metadata in the store. The position in the marker is only a lower bound, as of the last sync.
+//! The applied position is read from the Raft metadata in the store. That in the marker is only a lower bound, as of the last sync.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Write};
@@ -24,12 +23,12 @@ use crate::state::application::command::{LogCommand, SessionReply, invalid};
 use crate::state::application::disk_state_machine::{
     ApplyCommand, DiskStateMachine, Failed, NoSpaceYet, RaftMetadataChanges, io_error,
 };
-use crate::state::application::erased::{LogOnly, UntypedStateMachine, WriteSnapshot};
+use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
 use crate::state::application::store::{
     StateStore, UntilClosed, UntypedStoreOpener, call, read_all, run_batch, stopped, store_first_rows,
 };
 use crate::state::checks::damage::StateDamage;
-use crate::state::records::header::{FrozenState, read_whole_header};
+use crate::state::records::header::read_whole_header;
 use crate::state::records::raft_metadata::{MetadataRows, RaftMetadata, encode_row};
 use crate::state::records::raft_types::{AppliedPosition, NodeTypes};
 
@@ -73,30 +72,6 @@ pub trait StoreFolders: Send + Sync + 'static {
     /// There are too many open files.
     fn check_descriptors(&self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// The state machine of an application, without its types.
-#[derive(Clone)]
-pub(crate) enum StoreFactory {
-    /// The state before any command.
-    Memory(Arc<dyn UntypedStateMachine>),
-    /// The states on disk.
-    Disk(Arc<dyn UntypedStoreOpener>),
-}
-
-impl StoreFactory {
-    /// What a log-only member has in place of this state machine.
-    pub(crate) fn log_only(&self) -> Self {
-        Self::Memory(Arc::new(LogOnly { command_version: self.command_version() }))
-    }
-
-    /// The newest command version that the state machine can read.
-    pub(crate) fn command_version(&self) -> u32 {
-        match self {
-            Self::Memory(application) => application.command_version(),
-            Self::Disk(opener) => opener.command_version(),
-        }
     }
 }
 
@@ -154,6 +129,7 @@ impl StoreLocation {
         let opened = self.open_folder(path, true)?;
         let metadata = call(|| opened.store.raft_metadata())
             .and_then(|stored| MetadataRows::read(stored, self.owner))?;
+
         // After the process was killed, the store may show transactions that exist only in the page cache. The library takes the position
         // of the store for that of a durable snapshot, and may purge the log up to it. Without this sync, a power failure would then lose
         // entries from both the store and the log.
@@ -190,6 +166,7 @@ impl StoreLocation {
     ) -> io::Result<Prepared<C>> {
         let opened = self.open_folder(self.folders.create()?, false)?;
         call(|| fill(&*opened.store))?;
+
         let mut rows = MetadataRows::new(self.owner);
         let changes = rows.add(&position, &sessions, sessions.keys().collect()).map_err(io_error)?;
         store_first_rows(&*opened.store, changes)?;
@@ -248,8 +225,8 @@ fn marker_of<C: NodeTypes>(owner: Uid, position: &AppliedPosition<C>) -> io::Res
     encode_row(owner, position, &Sessions::default()).map_err(invalid)
 }
 
-/// The state in use.
-pub(crate) struct DiskState {
+/// The store in use.
+pub(crate) struct CurrentStore {
     location: StoreLocation,
     opened: RwLock<Arc<StoreInFolder>>,
     /// The Raft metadata in the storage engine; `None` once the state is closed. Locked while a batch is applied.
@@ -261,19 +238,28 @@ pub(crate) struct DiskState {
     is_closed: AtomicBool,
 }
 
-impl DiskState {
+/// A store that has just been put to use, and what it holds.
+pub(super) struct ShownStore<C: NodeTypes> {
+    pub(super) store: Arc<CurrentStore>,
+    pub(super) application: Arc<dyn UntypedStateMachine>,
+    pub(super) position: AppliedPosition<C>,
+    pub(super) sessions: Sessions<SessionReply>,
+}
+
+impl CurrentStore {
     /// Uses a state, and shows it to callers. If it has no marker yet, the first [`sync`](Self::sync) writes one.
-    pub(crate) fn new<C: NodeTypes>(
-        location: StoreLocation,
-        prepared: Prepared<C>,
-    ) -> (Arc<Self>, Arc<dyn UntypedStateMachine>, AppliedPosition<C>, Sessions<SessionReply>) {
+    pub(super) fn show<C: NodeTypes>(location: StoreLocation, prepared: Prepared<C>) -> ShownStore<C> {
         let Prepared { opened, metadata: RaftMetadata { position, sessions, rows } } = prepared;
         let application = opened.store.show();
-        let bytes = AtomicU64::new(location.folders.size(&opened.folder.path));
-        let (opened, rows) = (RwLock::new(Arc::new(opened)), Mutex::new(Some(rows)));
-        let (replaced, is_closed) = (Mutex::default(), AtomicBool::new(false));
-        let on_disk = Self { location, opened, rows, replaced, bytes, is_closed };
-        (Arc::new(on_disk), application, position, sessions)
+        let current = Self {
+            bytes: AtomicU64::new(location.folders.size(&opened.folder.path)),
+            location,
+            opened: RwLock::new(Arc::new(opened)),
+            rows: Mutex::new(Some(rows)),
+            replaced: Mutex::default(),
+            is_closed: AtomicBool::new(false),
+        };
+        ShownStore { store: Arc::new(current), application, position, sessions }
     }
 
     /// Runs a batch in one transaction. `run` applies its commands, and returns the Raft metadata. Blocks.
@@ -299,7 +285,7 @@ impl DiskState {
         Ok(MetadataRows::read::<C>(stored, self.location.owner)?.sessions)
     }
 
-    /// See [`DiskStateMachine::next_wake`]. Blocks.
+    /// See `DiskStateMachine::next_wake`. Blocks.
     pub(crate) fn next_wake(&self) -> io::Result<Option<Time>> {
         call(|| self.current().store.next_wake())
     }
@@ -307,7 +293,9 @@ impl DiskState {
     /// Lets the state read what commands will need. Blocks.
     pub(crate) fn read_ahead<'a>(&self, commands: impl Iterator<Item = &'a LogCommand>) {
         let opened = self.current();
-        commands.for_each(|command| opened.store.read_ahead(command));
+        for command in commands {
+            opened.store.read_ahead(command);
+        }
     }
 
     /// Makes the state durable, at least up to `position`, which it had before the call. Blocks.
@@ -316,6 +304,7 @@ impl DiskState {
         // A storage engine that cannot open a file may fail permanently. The snapshot can wait instead.
         self.location.folders.check_descriptors()?;
         call(|| opened.store.sync())?;
+
         opened.mark(self.location.owner, position).map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => io_error(NoSpaceYet.into()),
             _ => error,
@@ -354,17 +343,13 @@ impl DiskState {
         if rows.is_some() { Ok(freeze()) } else { Err(stopped()) }
     }
 
-    /// Writes a view of the state, as often as the result is called. The files of the state stay until that is dropped.
-    pub(crate) fn writer<C: NodeTypes>(self: &Arc<Self>, mut view: FrozenState<C>) -> WriteSnapshot {
-        self.while_open(Box::new(move |out| view.write_and_keep(out)))
-    }
-
-    /// As [`writer`](Self::writer), for any bytes of a view.
+    /// Keeps the files of a view until the result is dropped. Its writing fails once the store is closed.
     pub(crate) fn while_open(self: &Arc<Self>, mut write: WriteSnapshot) -> WriteSnapshot {
-        let (on_disk, opened) = (self.clone(), self.current());
+        let current = self.clone();
+        let opened = self.current();
         Box::new(move |out| {
             let _kept = &opened;
-            write(&mut UntilClosed { inner: out, is_closed: &on_disk.is_closed })
+            write(&mut UntilClosed { inner: out, is_closed: &current.is_closed })
         })
     }
 
@@ -378,11 +363,13 @@ impl DiskState {
         prepared.keep()?;
         let Prepared { opened, metadata: RaftMetadata { position, sessions, rows } } = prepared;
         self.bytes.store(self.location.folders.size(&opened.folder.path), Ordering::Relaxed);
+
         // In this order, an alarm about damage ends only after readers have the intact state.
         opened.store.show();
         let replaced = std::mem::replace(&mut *self.opened.write(), Arc::new(opened));
         replaced.folder.is_kept.store(false, Ordering::Relaxed);
         *present = rows;
+
         self.replaced.lock().push(replaced);
         self.remove_replaced();
         Ok((position, sessions))
@@ -393,7 +380,7 @@ impl DiskState {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// See [`DiskStateMachine::spare_bytes`].
+    /// See `DiskStateMachine::spare_bytes`.
     pub(crate) fn spare_bytes(&self) -> u64 {
         self.current().store.spare_bytes()
     }

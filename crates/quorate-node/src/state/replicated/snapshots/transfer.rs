@@ -7,15 +7,14 @@ use std::sync::Arc;
 use quorate_grpc::{SnapshotFiles, SnapshotSink, SnapshotSource};
 use quorate_log::{Directory, SnapshotReader, SnapshotWriter};
 
-use super::{DurableSnapshot, NodeSnapshots, SnapshotFile, WITHHOLD_TIMEOUTS};
+use super::{NodeSnapshots, SnapshotFile, WITHHOLD_TIMEOUTS};
 use crate::state::application::command::invalid;
-use crate::state::application::erased::UntypedStateMachine;
 use crate::state::application::stream::{ViewStream, read_exact_at};
 use crate::state::checks::audit::Audited as _;
 use crate::state::checks::divergences::MAIN;
-use crate::state::records::header::{FrozenState, check_format};
-use crate::state::records::raft_types::{AppliedPosition, NodeTypes};
-use crate::state::replicated::stores::DiskState;
+use crate::state::records::header::check_format;
+use crate::state::records::raft_types::NodeTypes;
+use crate::state::replicated::backing::Backing;
 use crate::state::replicated::views::TransferFailure;
 
 /// Size of the format version and the length before the header of a snapshot.
@@ -34,15 +33,13 @@ impl<C: NodeTypes, D: Directory> SnapshotFiles for NodeSnapshots<C, D> {
 
     fn create(&self, _from: &str, length: u64) -> io::Result<Receiving<C, D>> {
         // The file, and the state that is read from it.
-        let writer = self.check_free(length, length).and_then(|()| self.begin());
-        let on_disk = self.disk.as_ref().map(|disk| disk.on_disk.clone());
+        let writer = self.backing.check_space(self, length, length).and_then(|()| self.begin());
         Ok(Receiving {
             writer: writer.inspect_err(|error| self.transfer_failure.record("receive", error))?,
             failure: self.transfer_failure.clone(),
             start: Vec::new(),
             written: 0,
-            header_only: self.headers_only,
-            on_disk,
+            backing: self.backing.clone(),
             types: PhantomData,
         })
     }
@@ -53,15 +50,8 @@ impl<C: NodeTypes, D: Directory> SnapshotFiles for NodeSnapshots<C, D> {
     }
 
     fn own(&self, length: u64) -> io::Result<Option<SnapshotSend<D>>> {
-        let Some(disk) = &self.disk else {
-            return Ok(self.newest().map(|stored| SnapshotSend::File(stored.reader)));
-        };
-        // Leave space for what is received.
-        self.check_free(length.saturating_add(self.state_bytes()), length)?;
-        // The transport only looks for chunks that it need not fetch, so the position does not matter.
-        let write = disk.on_disk.between_batches(|| disk.application.freeze())?;
-        self.write_unnamed(FrozenState::new(AppliedPosition::default(), write))
-            .map(|stored| Some(SnapshotSend::File(stored.reader)))
+        let copy = self.backing.local_copy(self, length)?;
+        Ok(copy.map(|stored| SnapshotSend::File(stored.reader)))
     }
 }
 
@@ -92,9 +82,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
             SnapshotFile::View(view) => {
                 let view = view.lock().take();
                 let written = self.write_view(view.ok_or_else(|| invalid("this view was sent already"))?)?;
-                if let Some(disk) = &self.disk {
-                    disk.views.set_sent(written.clone());
-                }
+                self.views.set_sent(written.clone());
                 self.open_to_send(&written.into_file())
             }
             SnapshotFile::Received(_) | SnapshotFile::Prepared(_) => {
@@ -145,10 +133,7 @@ pub struct Receiving<C, D: Directory> {
     start: Vec<u8>,
     /// Bytes written so far.
     written: u64,
-    /// Whether everything after the header is dropped.
-    header_only: bool,
-    /// The state to replace, if it is in a storage engine on disk.
-    on_disk: Option<Arc<DiskState>>,
+    backing: Backing,
     types: PhantomData<C>,
 }
 
@@ -162,34 +147,30 @@ impl<C: NodeTypes, D: Directory> SnapshotSink for Receiving<C, D> {
         if let Some(format) = self.start.first_chunk() {
             check_format(u32::from_le_bytes(*format))?;
         }
-        let kept = match self.start.last_chunk() {
-            Some(length) if self.header_only && self.start.len() == HEADER_START_BYTES => {
-                let end = u64::from(u32::from_le_bytes(*length)).saturating_add(HEADER_START_BYTES as u64);
-                usize::try_from(end.saturating_sub(self.written)).unwrap_or(usize::MAX).min(bytes.len())
-            }
-            _ => bytes.len(),
-        };
-        self.written = self.written.saturating_add(kept as u64);
-        let written = self.writer.write_all(bytes.get(..kept).unwrap_or_default());
+
+        let wanted = usize::try_from(self.length_to_keep() - self.written).unwrap_or(usize::MAX);
+        let (kept, _) = bytes.split_at(wanted.min(bytes.len()));
+        self.written += kept.len() as u64;
+        let written = self.writer.write_all(kept);
         written.inspect_err(|error| self.failure.record("receive", error))
     }
 
     fn finish(self) -> io::Result<SnapshotFile<C, D>> {
-        let failure = self.failure.clone();
-        self.store().inspect(|_| failure.forget()).inspect_err(|error| failure.record("receive", error))
+        let Self { writer, failure, backing, .. } = self;
+        let received = backing.receive(writer);
+        received.inspect(|_| failure.forget()).inspect_err(|error| failure.record("receive", error))
     }
 }
 
 impl<C: NodeTypes, D: Directory> Receiving<C, D> {
-    fn store(mut self) -> io::Result<SnapshotFile<C, D>> {
-        // If the disk is full, the transfer fails here, and the leader repeats it. During the installation, an error
-        // would stop the node.
-        if let Some(on_disk) = self.on_disk {
-            let received = self.writer.finish_unnamed().map_err(io::Error::other)?;
-            let state = on_disk.read(&mut DurableSnapshot::<C, D>::of(received)?.read())?;
-            return Ok(SnapshotFile::Prepared(Box::new(state)));
+    /// Has no limit until the length of the header has arrived.
+    fn length_to_keep(&self) -> u64 {
+        match self.start.last_chunk() {
+            Some(length) if self.start.len() == HEADER_START_BYTES => {
+                let header_end = HEADER_START_BYTES as u64 + u64::from(u32::from_le_bytes(*length));
+                self.backing.bytes_to_keep(header_end)
+            }
+            _ => u64::MAX,
         }
-        self.writer.sync()?;
-        Ok(SnapshotFile::Received(Box::new(self.writer)))
     }
 }
