@@ -342,6 +342,9 @@ impl ReplicaState {
         }
         let outcome = self.apply_request(&mut header.extras, index, command, apply)?;
         session.outcomes.insert(proposal.number, outcome.clone());
+        if cfg!(debug_assertions) {
+            header.sessions.check(proposal);
+        }
         Ok(outcome)
     }
 

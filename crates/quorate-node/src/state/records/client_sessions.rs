@@ -10,10 +10,21 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply};
 use crate::state::application::erased::UntypedStateMachine;
 
+/// Maximum number of sessions for which [`ClientSessions::check`] reads the whole table.
+const CHECKED_SESSIONS_MAX: usize = 32;
+
 /// A table of sessions, and a local limit for its tagged replies.
 ///
 /// Their sizes differ between programs, so they must not decide which sessions are evicted. Instead, each member empties its oldest ones.
 /// A retry then gets no response, and is still not applied again.
+///
+/// # Invariants
+///
+/// | number | invariant |
+/// |---|---|
+/// | C1 | A request that was just applied is in the table, so that its next copy is not applied. |
+/// | C2 | `local_bytes` is the size of the tagged replies. |
+/// | C3 | After a new reply, the tagged replies are within the limit, or only one is left. |
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "Sessions<SessionReply>")]
 pub(crate) struct ClientSessions {
@@ -31,6 +42,22 @@ impl ClientSessions {
     pub(crate) fn absorb(&mut self, later: Sessions<SessionReply>) {
         self.table.absorb(later);
         self.recount();
+    }
+
+    /// Checks the invariants after the reply to `id` was recorded.
+    fn check(&self, id: RequestId) {
+        assert!(self.response(id).is_some(), "C1: an applied request is in the table");
+        if self.len() > CHECKED_SESSIONS_MAX {
+            return;
+        }
+
+        let answers = self.keys().filter_map(|(client, session)| self.latest_response(client, session));
+        let sizes: Vec<_> = answers.map(|answer| answer.reply.local_size()).collect();
+        assert_eq!(self.local_bytes, sizes.iter().sum::<usize>(), "C2: the tagged replies are counted");
+        assert!(
+            self.local_bytes <= self.response_bytes_max() || sizes.contains(&self.local_bytes),
+            "C3: the tagged replies are within the limit"
+        );
     }
 
     fn recount(&mut self) {
@@ -99,16 +126,24 @@ pub(crate) fn record_reply(
     (index, id): (u64, RequestId),
     answer: SessionReply,
 ) {
-    let replaced =
-        (sessions.local_bytes > 0).then(|| sessions.latest_response(id.client, id.session)).flatten();
-    let kept = sessions.local_bytes.saturating_sub(replaced.map_or(0, |it| it.reply.local_size()));
+    let replaced = match sessions.local_bytes {
+        0 => None,
+        _ => sessions.latest_response(id.client, id.session),
+    };
+    let freed = replaced.map_or(0, |answer| answer.reply.local_size());
+    debug_assert!(freed <= sessions.local_bytes, "C2: the tagged replies are counted");
+
     if let Lookup::New(new) = sessions.table.look_up(index, id) {
-        sessions.local_bytes = kept.saturating_add(answer.reply.local_size());
+        sessions.local_bytes = sessions.local_bytes.saturating_sub(freed) + answer.reply.local_size();
         let size = answer.reply.replicated_size();
         new.applied(answer, size);
     }
     if sessions.local_bytes > sessions.response_bytes_max() {
         sessions.empty_oldest();
+    }
+
+    if cfg!(debug_assertions) {
+        sessions.check(id);
     }
 }
 

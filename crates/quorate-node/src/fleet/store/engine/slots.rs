@@ -82,6 +82,15 @@ impl<E: StorageEngine> UntypedEngine for E {
 }
 
 /// The open storage engine of a node.
+///
+/// # Invariants
+///
+/// | number | invariant |
+/// |---|---|
+/// | T1 | A marker keeps the slot that it is sure to name. |
+/// | T2 | A marker keeps each slot once. |
+/// | T3 | No slot that a marker keeps is destroyed. |
+/// | T4 | A slot has one guard, so it becomes unused once. |
 pub(crate) struct Slots {
     /// `None` once the node has stopped. Its handles may live on, and must not keep the files of the engine locked.
     engine: RwLock<Option<Arc<dyn UntypedEngine>>>,
@@ -98,7 +107,7 @@ pub(crate) struct Slots {
 /// What is known of the snapshot file of a replica.
 #[derive(Default)]
 struct Marker {
-    /// The slot that it is sure to name.
+    /// The slot that it is sure to name, if the storage engine has that slot.
     named: Option<Slot>,
     /// The slots that it may name. There are several if it cannot be read, or if its replacement has failed.
     kept: Vec<Arc<SlotGuard>>,
@@ -114,7 +123,9 @@ pub(crate) struct SlotGuard {
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {
-        self.unused.lock().extend(self.is_written.get_mut().then_some(self.slot));
+        if *self.is_written.get_mut() {
+            self.unused.lock().push(self.slot);
+        }
     }
 }
 
@@ -135,6 +146,7 @@ impl Slots {
             markers: Mutex::default(),
             unused: Arc::default(),
         };
+
         // After a kill, the engine may show transactions that exist only in the page cache. Each replica takes the position of its slot
         // for that of a durable snapshot, and may purge its log up to there.
         slots.call(|engine| engine.sync())?;
@@ -148,17 +160,20 @@ impl Slots {
         let mut unnamed = BTreeMap::from_iter(
             BTreeSet::from_iter(all).into_iter().map(|slot| (slot, self.guard(slot, true))),
         );
+
         let purged = self.log.groups().into_iter().filter(|stored| stored.purged.is_some());
-        let (mut markers, mut unreadable) = (self.markers.lock(), Vec::new());
+        let mut markers = self.markers.lock();
+        let mut unreadable = Vec::new();
         for key in BTreeSet::from_iter(purged.map(|stored| stored.key).chain(self.snapshots.keys()?)) {
             match self.snapshots.reader(key).ok().flatten().map(|mut file| named_slot(&mut file)) {
                 Some(Ok(named)) => {
-                    let kept = Vec::from_iter(named.and_then(|slot| unnamed.remove(&slot)));
-                    markers.insert(key, Marker { named, kept });
+                    let guard = named.and_then(|slot| unnamed.remove(&slot));
+                    markers.insert(key, guard.map(Marker::naming).unwrap_or_default());
                 }
                 _ => unreadable.push(key),
             }
         }
+
         // Any of the other slots may be the last copy of such a replica, and its file may be readable again later.
         for key in unreadable {
             markers.entry(key).or_default().kept.extend(unnamed.values().cloned());
@@ -208,13 +223,23 @@ impl Slots {
         if self.is_closed.load(Ordering::Relaxed) {
             return Err(stopped());
         }
+
         let mut file = self.snapshots.create(key, 0)?;
         file.write_all(&marker_of(guard.slot))?;
         // After an error, the file may be the old one or the new one.
-        self.markers.lock().entry(key).or_default().keep(&guard);
+        self.change_marker(key, |marker| marker.keep(&guard));
         file.finish()?;
-        self.markers.lock().insert(key, Marker { named: Some(guard.slot), kept: vec![guard] });
+        self.change_marker(key, |marker| *marker = Marker::naming(guard));
         Ok(())
+    }
+
+    fn change_marker(&self, key: Key, change: impl FnOnce(&mut Marker)) {
+        let mut markers = self.markers.lock();
+        let marker = markers.entry(key).or_default();
+        change(marker);
+        if cfg!(debug_assertions) {
+            marker.check();
+        }
     }
 
     /// Call this before a whole snapshot replaces the file. If its installation fails, the replica goes on in its old slot, and needs a
@@ -234,15 +259,36 @@ impl Slots {
     }
 
     pub(crate) fn destroy_unused(&self) {
-        let mut unused = std::mem::take(&mut *self.unused.lock());
-        let mut failure = None;
-        unused.retain(|slot| {
-            self.call(|engine| engine.destroy(*slot)).map_err(|error| failure = Some(error)).is_err()
-        });
-        if let Some(error) = failure.filter(|_| !self.is_closed.load(Ordering::Relaxed)) {
-            tracing::warn!(%error, slots = unused.len(), "cannot destroy unused states; trying again later");
+        let unused = std::mem::take(&mut *self.unused.lock());
+        if cfg!(debug_assertions) && !unused.is_empty() {
+            self.check(&unused);
         }
-        self.unused.lock().append(&mut unused);
+
+        let mut remaining = Vec::new();
+        let mut failure = None;
+        for slot in unused {
+            if let Err(error) = self.call(|engine| engine.destroy(slot)) {
+                remaining.push(slot);
+                failure = Some(error);
+            }
+        }
+
+        if let Some(error) = failure
+            && !self.is_closed.load(Ordering::Relaxed)
+        {
+            tracing::warn!(%error, slots = remaining.len(), "cannot destroy unused states; trying again later");
+        }
+        self.unused.lock().append(&mut remaining);
+    }
+
+    /// Checks the invariants before the `unused` slots are destroyed.
+    fn check(&self, unused: &[Slot]) {
+        let distinct = BTreeSet::from_iter(unused);
+        assert_eq!(distinct.len(), unused.len(), "T4: a slot becomes unused once");
+
+        let markers = self.markers.lock();
+        let mut kept = markers.values().flat_map(|marker| &marker.kept);
+        assert!(kept.all(|guard| !distinct.contains(&guard.slot)), "T3: no kept slot is destroyed");
     }
 
     /// Lets the shared log leave the space free that the engine needs. Does not block.
@@ -277,6 +323,16 @@ impl Slots {
 }
 
 impl Marker {
+    fn naming(guard: Arc<SlotGuard>) -> Self {
+        Self { named: Some(guard.slot), kept: vec![guard] }
+    }
+
+    fn check(&self) {
+        let kept = BTreeSet::from_iter(self.kept.iter().map(|guard| guard.slot));
+        assert!(self.named.is_none_or(|named| kept.contains(&named)), "T1: a marker keeps its slot");
+        assert_eq!(kept.len(), self.kept.len(), "T2: a marker keeps each slot once");
+    }
+
     fn keep(&mut self, guard: &Arc<SlotGuard>) {
         self.kept.retain(|other| other.slot != guard.slot);
         self.kept.push(guard.clone());

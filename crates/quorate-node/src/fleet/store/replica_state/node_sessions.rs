@@ -13,6 +13,14 @@ pub(super) const IDLE_CHECKS_MAX: u8 = 10;
 /// The sessions in a snapshot, by node. The outcomes of an expired one are [`CallOutcome::Lost`].
 type SessionMap = BTreeMap<u64, NodeSession>;
 
+/// # Invariants
+///
+/// | number | invariant |
+/// |---|---|
+/// | N1 | A node has a session or one tombstone, never both. |
+/// | N2 | A request that was just applied is in its session, so that its next copy is not applied. |
+/// | N3 | Each request removes the other outcomes below the floor of its session. |
+/// | N4 | A tombstone refuses each request that its session has applied. |
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "SessionMap", into = "SessionMap")]
 pub(super) struct NodeSessions {
@@ -61,6 +69,21 @@ impl NodeSessions {
         })
     }
 
+    /// Checks the invariants after a proposal was applied.
+    pub(super) fn check(&self, applied: &GroupProposal) {
+        let has_tombstone = self.expired.iter().any(|tombstone| tombstone.node == applied.node);
+        assert!(!has_tombstone, "N1: a node with a session has no tombstone");
+
+        let session = self.active.get(&applied.node);
+        let has_outcome = |session: &NodeSession| {
+            session.start == applied.start && session.outcomes.contains_key(&applied.number)
+        };
+        assert!(session.is_some_and(has_outcome), "N2: an applied request is in its session");
+
+        let mut below_floor = session.into_iter().flat_map(|session| session.outcomes.range(..session.floor));
+        assert!(below_floor.all(|(number, _)| *number == applied.number), "N3: old outcomes are removed");
+    }
+
     pub(super) fn nodes(&self) -> impl Iterator<Item = u64> {
         self.active.keys().copied().chain(self.expired.iter().map(|tombstone| tombstone.node))
     }
@@ -75,7 +98,9 @@ impl NodeSessions {
     /// A tombstone admits the same requests as its session; only the outcome of a late copy is unknown. So each replica may do this at its
     /// own time, without a log entry, and the states stay equal, also beside replicas of earlier versions.
     pub(super) fn expire_idle(&mut self) {
-        self.active.values_mut().for_each(|session| session.idle_checks += 1);
+        for session in self.active.values_mut() {
+            session.idle_checks += 1;
+        }
         self.expire(|session| session.idle_checks > IDLE_CHECKS_MAX);
     }
 
@@ -100,7 +125,8 @@ impl NodeSession {
         if proposal.start < self.start || proposal.number < self.floor {
             return false;
         }
-        (self.floor, self.idle_checks) = (self.floor.max(proposal.floor), 0);
+        self.floor = self.floor.max(proposal.floor);
+        self.idle_checks = 0;
         while let Some(oldest) = self.outcomes.first_entry()
             && *oldest.key() < self.floor
         {
@@ -114,7 +140,10 @@ impl NodeSession {
         while floor < u64::MAX && self.outcomes.contains_key(&floor) {
             floor += 1;
         }
-        let applied = self.outcomes.range(floor..).map(|(number, _)| *number).collect();
+        let applied: Box<[u64]> = self.outcomes.range(floor..).map(|(number, _)| *number).collect();
+
+        let is_refused = |number: &u64| *number < floor || applied.binary_search(number).is_ok();
+        debug_assert!(self.outcomes.keys().all(is_refused), "N4: a tombstone refuses the applied requests");
         SessionTombstone { node, start: self.start, floor, applied }
     }
 }
