@@ -5,8 +5,10 @@
 
 pub(crate) mod fleet_hooks;
 pub(crate) mod foreign_nodes;
+pub(crate) mod health;
 pub(crate) mod history_store;
 pub(crate) mod local_member;
+pub(crate) mod messages;
 pub(crate) mod peers;
 pub(crate) mod readers;
 pub(crate) mod roster;

@@ -21,7 +21,7 @@ use crate::api::member::{ClusterId, EntryId, Member, Uid};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::{MemberKind, MemberStatus, Members, Tombstone};
 use crate::api::time::Time;
-use crate::cluster::peers::{BootstrapObjection, TimeBroadcast, TimeReply};
+use crate::cluster::messages::{BootstrapObjection, TimeBroadcast, TimeReply};
 use crate::cluster::wire::{CALL_KIND, CommandOutcome, PeerCall, PeerRequest, PeerResponse};
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{

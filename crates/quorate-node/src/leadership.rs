@@ -37,7 +37,8 @@ use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
 use crate::api::status::Role;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{Peers, Redirect};
+use crate::cluster::messages::Redirect;
+use crate::cluster::peers::Peers;
 use crate::state::records::raft_types::{NodeConfig, StoredMembership, Vote};
 
 /// Why a leader rejects reads and membership changes while too few voters answer.

@@ -261,3 +261,18 @@ impl fmt::Display for LogPosition {
         write!(f, "{} of term {}", self.index, self.term)
     }
 }
+
+/// What a node reports about itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// Its status.
+    pub status: Status,
+    /// Latencies of the [writes](crate::Metrics::writes) through this node since it was started.
+    pub writes: Buckets,
+    /// Latencies of the [linearizable reads](crate::Metrics::reads) through this node since it was started.
+    pub reads: Buckets,
+}
+
+/// Numbers of operations by their latency. Each key is the upper bound of a bucket in microseconds; the previous key is the
+/// lower bound. The last bucket includes all longer ones.
+pub type Buckets = BTreeMap<u64, u64>;

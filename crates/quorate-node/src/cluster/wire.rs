@@ -15,7 +15,7 @@ use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
 use crate::api::time::Time;
-use crate::cluster::peers::{BATCH_MAX, BootstrapObjection, Proposed, Redirect, TimeBroadcast, TimeReply};
+use crate::cluster::messages::{BATCH_MAX, BootstrapObjection, Proposed, Redirect, TimeBroadcast, TimeReply};
 use crate::state::application::command::LogCommand;
 use crate::state::application::response::EncodedResponse;
 use crate::state::records::raft_types::{LogId, Vote};

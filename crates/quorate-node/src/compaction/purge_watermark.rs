@@ -18,7 +18,8 @@ use tokio::time::sleep;
 
 use crate::api::member::NodeId;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{PeerCallError, Peers, PurgeWatermark, Redirect};
+use crate::cluster::messages::{PeerCallError, PurgeWatermark, Redirect};
+use crate::cluster::peers::Peers;
 use crate::leadership::{Leadership, MemberProgress};
 use crate::state::records::quorums::Quorums;
 use crate::state::records::raft_types::{SnapshotMetaOf, Vote};

@@ -15,7 +15,7 @@ use crate::api::attributes::AttributesChange;
 use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
-use crate::cluster::peers::{PeerCallError, Redirect};
+use crate::cluster::messages::{PeerCallError, Redirect};
 use crate::cluster::seeds;
 use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining, PAUSE_MAX, PAUSE_MIN, is_transient};
 use crate::leadership::{RequestAttempts, RequestEffect};

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::api::error::{BootstrapError, StopReason};
 use crate::api::member::{Member, NodeId};
-use crate::cluster::peers::{BootstrapObjection, PeerCallError};
+use crate::cluster::messages::{BootstrapObjection, PeerCallError};
 use crate::cluster::roster::adopt;
 use crate::cluster::seeds;
 use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining};

@@ -4,7 +4,6 @@
 //! the leader polls the others. Leadership transfers, election priorities, membership changes, alarms, readiness and the status read
 //! the result here.
 
-mod conditions;
 pub(crate) mod stalls;
 mod voter_attributes;
 
@@ -16,12 +15,13 @@ use futures_util::future::join_all;
 use quorate::rt::nonpoison::Mutex;
 use tokio::time::{sleep, timeout};
 
-pub(crate) use self::conditions::{HealthCondition, HealthConditions, HealthGrade};
 use self::stalls::{APPLY_STALL_TIMEOUTS, APPLY_SUSPECT_TIMEOUTS};
 use crate::api::member::NodeId;
+pub(crate) use crate::cluster::health::{HealthCondition, HealthConditions, HealthGrade};
 use crate::cluster::history_store::HistoryStore;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{PeerCallError, Peers, Recipient, Topic};
+use crate::cluster::messages::PeerCallError;
+use crate::cluster::peers::{Peers, Recipient, Topic};
 use crate::leadership::{Lasting, Leadership};
 use crate::network::certificates::Certificates;
 use crate::state::checks::audit::Audited as _;

@@ -20,7 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::member::{Member, NodeId};
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{Peers, ProbeReply};
+use crate::cluster::messages::ProbeReply;
+use crate::cluster::peers::Peers;
 use crate::leadership::Leadership;
 use crate::leadership::eligibility::{Eligibility, HealthCondition};
 

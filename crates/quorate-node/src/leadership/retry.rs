@@ -14,7 +14,7 @@ use crate::api::builder::REQUEST_MAX;
 use crate::api::error::{NotAccepted, OutcomeUnknown, Unanswered};
 use crate::api::leadership_watch::Leader;
 use crate::api::member::{Member, NodeId};
-use crate::cluster::peers::{PeerCallError, Redirect};
+use crate::cluster::messages::{PeerCallError, Redirect};
 use crate::leadership::Leadership;
 use crate::util::backoff::Backoff;
 use quorate_host::Host;

@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{Changed, Peers, Redirect, Topic};
+use crate::cluster::messages::{Changed, Redirect};
+use crate::cluster::peers::{Peers, Topic};
 use crate::leadership::eligibility::{
     ASK_INTERVAL_MAX, Eligibility, HealthCondition, HealthConditions, HealthGrade, STALL_TIMEOUTS,
 };

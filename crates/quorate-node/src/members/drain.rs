@@ -12,7 +12,7 @@ use crate::api::error::{GROUPS_NAMED_MAX, MembershipError};
 use crate::api::member::NodeId;
 use crate::api::membership_change::MembershipChange;
 use crate::cluster::fleet_hooks::Drain;
-use crate::cluster::peers::Changed;
+use crate::cluster::messages::Changed;
 use crate::members::MembershipChanger;
 use crate::members::leader::RaftWriteError;
 use crate::members::plan::{MembershipStep, MembershipView};

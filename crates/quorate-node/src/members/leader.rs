@@ -18,7 +18,7 @@ use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
-use crate::cluster::peers::{Changed, Joined, Redirect};
+use crate::cluster::messages::{Changed, Joined, Redirect};
 use crate::leadership::eligibility::HealthGrade;
 use crate::leadership::{MemberProgress, UNCONFIRMED, forward_to};
 use crate::members::MembershipChanger;

@@ -19,7 +19,7 @@ use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
 use crate::api::verification::{RefillError, Refilled, Verification};
-use crate::cluster::peers::Proposed;
+use crate::cluster::messages::Proposed;
 use crate::joining::VoteIntent;
 use crate::main_group::MainGroup;
 use crate::node::start::{RunningNode, start};

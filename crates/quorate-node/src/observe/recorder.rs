@@ -14,10 +14,10 @@ use crate::api::builder::millis;
 use crate::api::history::{EventKind, Sample};
 use crate::api::member::NodeId;
 use crate::api::metrics::Metrics;
-use crate::api::status::{MemberKind, Members, Role, Status};
+use crate::api::status::{Buckets, MemberKind, Members, Role, Status};
 use crate::main_group::MainGroup;
 use crate::observe::node_status::{operations, status};
-use crate::observe::survey::{Buckets, buckets};
+use crate::observe::survey::buckets;
 use quorate_host::Host;
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -9,7 +9,8 @@ use quorate::metrics::Latencies;
 use serde::{Deserialize, Serialize};
 
 use crate::api::member::NodeId;
-use crate::api::status::{Members, QuorumStatus, Role, Status};
+use crate::api::status::{Buckets, Members, NodeReport, QuorumStatus, Role};
+use crate::cluster::messages::SurveyReply;
 use crate::cluster::peers::Topic;
 use crate::leadership::eligibility::HealthConditions;
 use crate::main_group::MainGroup;
@@ -27,31 +28,6 @@ pub struct ClusterStatus {
     pub members: Members,
     /// What each member reported, ordered by id. Members that did not respond are missing.
     pub nodes: Vec<NodeReport>,
-}
-
-/// What a node reports about itself.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeReport {
-    /// Its status.
-    pub status: Status,
-    /// Latencies of the [writes](crate::Metrics::writes) through this node since it was started.
-    pub writes: Buckets,
-    /// Latencies of the [linearizable reads](crate::Metrics::reads) through this node since it was started.
-    pub reads: Buckets,
-}
-
-/// Numbers of operations by their latency. Each key is the upper bound of a bucket in microseconds; the previous key is the
-/// lower bound. The last bucket includes all longer ones.
-pub type Buckets = BTreeMap<u64, u64>;
-
-/// What a member answers.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct SurveyReply {
-    node: NodeReport,
-    members: Members,
-    quorum: QuorumStatus,
-    #[serde(rename = "flaws")]
-    conditions: HealthConditions,
 }
 
 /// The status of all members, and of their quorums.

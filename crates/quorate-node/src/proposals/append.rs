@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::checks::check_each;
 use crate::api::error::{OutcomeUnknown, ProposeError};
 use crate::api::member::NodeId;
-use crate::cluster::peers::{Outcomes, Proposed, Redirect};
+use crate::cluster::messages::{Outcomes, Proposed, Redirect};
 use crate::leadership::forward_to;
 use crate::proposals::{Checked, Proposals};
 use crate::state::application::command::LogCommand;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::member::{Member, NodeId};
-use crate::cluster::peers::Redirect;
+use crate::cluster::messages::Redirect;
 use crate::cluster::readers::ReaderCheck;
 use crate::proposals::{Checked, Proposals, part_len};
 use crate::state::application::command::LogCommand;

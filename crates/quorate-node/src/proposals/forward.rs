@@ -18,7 +18,8 @@ use tracing::{Span, debug_span};
 
 use crate::api::error::ProposeError;
 use crate::api::member::{Member, NodeId};
-use crate::cluster::peers::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, PeerCallError, Peers};
+use crate::cluster::messages::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, PeerCallError};
+use crate::cluster::peers::Peers;
 use crate::state::application::command::LogCommand;
 use crate::state::records::admission::RETRY_AFTER;
 use crate::state::records::raft_types::NodeConfig;

@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::ProposeError;
 use crate::api::time::Time;
-use crate::cluster::peers::{Peers, Redirect};
+use crate::cluster::messages::Redirect;
+use crate::cluster::peers::Peers;
 use crate::leadership::{RequestAttempts, RequestEffect};
 use crate::proposals::Proposals;
 use crate::state::application::command::LogCommand;

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::idempotency_key::IdempotencyKey;
-use crate::cluster::peers::Proposed;
+use crate::cluster::messages::Proposed;
 use crate::proposals::Proposals;
 use crate::state::application::command::LogCommand;
 use crate::state::records::idempotency::KeyedRequest;

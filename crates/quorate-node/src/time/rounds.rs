@@ -23,7 +23,7 @@ use super::stopwatch::{Readings, Stopwatch};
 use super::{ClusterTime, StampRequest, since_1970};
 use crate::api::member::{Member, NodeId};
 use crate::api::time::Time;
-use crate::cluster::peers::{ClockReport, PeerCallError};
+use crate::cluster::messages::{ClockReport, PeerCallError};
 use crate::state::records::quorums::Quorums;
 use crate::storage::time_file::TimeRecord;
 use quorate_host::Host;

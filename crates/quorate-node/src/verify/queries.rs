@@ -16,7 +16,8 @@ use super::Verifier;
 use crate::api::builder::REQUEST_MAX;
 use crate::api::member::NodeId;
 use crate::api::verification::{Divergence, DivergenceKind, Verdict};
-use crate::cluster::peers::{PeerCallError, Topic};
+use crate::cluster::messages::PeerCallError;
+use crate::cluster::peers::Topic;
 use crate::state::application::digest::Schemes;
 use crate::state::checks::audit::Audited;
 

@@ -62,7 +62,7 @@ impl HealthConditions {
         self.0.contains(&condition)
     }
 
-    pub(super) fn set(&mut self, condition: HealthCondition, is_present: bool) {
+    pub(crate) fn set(&mut self, condition: HealthCondition, is_present: bool) {
         match is_present {
             true => self.0.insert(condition),
             false => self.0.remove(&condition),
