@@ -1,8 +1,10 @@
 //! This node as a member of its cluster, and its calls to the other members.
 //!
 //! All components of the [main group](crate::main_group) build on this layer. [`local_member`] holds the node's identity, its state and
-//! its `Raft` of "the library" (the crate `quorate`). [`peers`] sends requests to other nodes, and [`roster`] decides which nodes may connect.
+//! its `Raft` of "the library" (the crate `quorate`). [`calls`] lists the calls between nodes, [`peers`] sends them, and
+//! [`roster`] decides which nodes may connect.
 
+pub(crate) mod calls;
 pub(crate) mod fleet_hooks;
 pub(crate) mod foreign_nodes;
 pub(crate) mod health;

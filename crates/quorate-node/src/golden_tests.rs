@@ -21,7 +21,7 @@ use crate::api::member::{ClusterId, EntryId, Member, Uid};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::{MemberKind, MemberStatus, Members, Tombstone};
 use crate::api::time::Time;
-use crate::cluster::messages::{BootstrapObjection, TimeBroadcast, TimeReply};
+use crate::cluster::messages::{BootstrapObjection, CommandBatch, TimeBroadcast, TimeReply};
 use crate::cluster::wire::{CALL_KIND, CommandOutcome, PeerCall, PeerRequest, PeerResponse};
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{
@@ -129,14 +129,14 @@ fn requests() -> Vec<Value> {
         MembershipChange::SetVoters { voters: [1, 2].into() },
     ];
     let mut requests = vec![
-        PeerRequest::ReadIndex,
-        PeerRequest::Members,
-        PeerRequest::TransferLeader { to: 2 },
-        PeerRequest::Join { id: 4, member: member(4) },
-        PeerRequest::ProposeMany(vec![command(Format::Json); 2]),
-        PeerRequest::Bootstrap { id: 4 },
-        PeerRequest::HasSpace,
-        PeerRequest::Clock,
+        PeerRequest::ReadIndex(()),
+        PeerRequest::Members(()),
+        PeerRequest::TransferLeader(2),
+        PeerRequest::Join((4, member(4))),
+        PeerRequest::ProposeMany(CommandBatch(vec![command(Format::Json); 2])),
+        PeerRequest::Bootstrap(4),
+        PeerRequest::HasSpace(()),
+        PeerRequest::Uptime(()),
     ];
     requests.extend(changes.into_iter().map(PeerRequest::Change));
     let within = Duration::from_millis(2500);
@@ -172,7 +172,7 @@ fn responses() -> Vec<Value> {
         PeerResponse::MayBootstrap(Err(BootstrapObjection::Bootstrapping)),
         PeerResponse::MayBootstrap(Err(BootstrapObjection::Member(ClusterId(7)))),
         PeerResponse::HasSpace(true),
-        PeerResponse::Clock(Duration::from_millis(5)),
+        PeerResponse::Uptime(Duration::from_millis(5)),
     ];
     numbered("response", responses)
 }
@@ -268,7 +268,7 @@ fn settings() -> Vec<Value> {
     let change = MembershipChange::SetAttributes(4, change);
     vec![
         value("entry", StoredEntry::new(log_id(7), payload)),
-        value("reads-settings", call(PeerRequest::ReadsSettings)),
+        value("reads-settings", call(PeerRequest::CheckLogOnly(()))),
         value("set-attributes", call(PeerRequest::Change(change))),
     ]
 }

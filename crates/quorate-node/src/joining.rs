@@ -34,7 +34,7 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::{Joined, PeerCallError, Redirect};
 use crate::cluster::peers::Peers;
 use crate::cluster::roster::{adopt, stop_reason};
-use crate::cluster::{seeds, type_exchange};
+use crate::cluster::{calls, seeds, type_exchange};
 use crate::leadership::Leadership;
 use crate::members::MembershipChanger;
 use crate::state::application::cluster_version::{ClusterVersion, unsupported};
@@ -239,7 +239,7 @@ impl Joining {
         // An operator may have added this node as a learner during an earlier start, while the leader could not reach it. Its directory
         // shows nothing of that, so it asks the leader. It must ask before the join request: afterwards it is a member in either case.
         if intent == VoteIntent::UnlessMember && !self.is_joining().await {
-            match self.peers.is_member_at(addr, self.local.id(), remaining()).await {
+            match self.peers.ask_at::<calls::IsMember>(addr, self.local.id(), remaining()).await {
                 Ok(false) => self.record_intent_to_vote().await?,
                 Ok(true) => {
                     tracing::info!("this node was added as a learner, and stays one until it is promoted")
@@ -263,7 +263,8 @@ impl Joining {
     /// Sends one join request.
     async fn join_at(&self, addr: &str, within: Duration) -> Result<Joined, PeerCallError> {
         type_exchange::check_before_join(&self.local, &self.peers, addr, within.min(ATTEMPT_MAX)).await?;
-        self.peers.join_at(addr, (self.local.id(), self.local.member()), within.min(ATTEMPT_MAX)).await
+        let own = (self.local.id(), self.local.member().clone());
+        self.peers.ask_at::<calls::Join>(addr, own, within.min(ATTEMPT_MAX)).await
     }
 
     /// The error if the connection or the request was refused, and waiting does not help.

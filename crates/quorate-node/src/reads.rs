@@ -26,9 +26,10 @@ use tokio::time::{Instant, timeout};
 use crate::api::builder::REQUEST_MAX;
 use crate::api::error::{NotAccepted, ReadError, Unanswered};
 use crate::api::metrics::Meter;
+use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::Redirect;
-use crate::cluster::peers::{Peers, Topic};
+use crate::cluster::peers::Peers;
 use crate::leadership::{LOST_QUORUM, Leadership, RequestAttempts, RequestEffect, UNCONFIRMED, forward_to};
 use crate::reads::metadata_lease::MetadataLeases;
 use crate::reads::shared_rounds::SharedRounds;
@@ -120,8 +121,7 @@ impl Reads {
     pub(crate) async fn relay_confirms_metadata(&self, within: Duration) -> bool {
         let Some((id, relay)) = self.peers.relay() else { return false };
         let within = within.min(self.local.timeouts().election_max.saturating_mul(2));
-        let current =
-            self.peers.ask_about::<Option<u64>>((id, &relay), Topic::MetadataRevision, within).await;
+        let current = self.peers.ask::<calls::MetadataRevision>((id, &relay), (), within).await;
         current == Ok(Some(self.local.state().metadata().revision))
     }
 
@@ -130,7 +130,7 @@ impl Reads {
         let within = self.local.timeouts().election_max;
         if self.local.is_log_only() {
             let (id, leader) = self.leadership.known()?;
-            return self.peers.ask_about((id, &leader), Topic::MetadataRevision, within).await.ok()?;
+            return self.peers.ask::<calls::MetadataRevision>((id, &leader), (), within).await.ok()?;
         }
         self.catch_up(within).await.ok()?;
         Some(self.local.state().metadata().revision)
@@ -146,8 +146,9 @@ impl Reads {
             {
                 return Ok(entry);
             }
-            let there =
-                |id, member, within| async move { self.peers.read_index((id, &member), within).await };
+            let there = |id, member, within| async move {
+                self.peers.ask::<calls::ReadIndex>((id, &member), (), within).await
+            };
             self.leadership.ask(&mut attempts, |within| self.index_here(within), there).await
         });
         asked.await

@@ -36,6 +36,7 @@ use self::stopwatch::{Readings, SLIP_STEP};
 use crate::api::leadership_watch::Leader;
 use crate::api::member::NodeId;
 use crate::api::time::Time;
+use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::{ClockReport, Redirect, TimeBroadcast, TimeReply};
 use crate::cluster::peers::Peers;
@@ -141,7 +142,10 @@ impl ClusterTime {
             requests.push(async move {
                 match id == self.local.id() {
                     true => timeout(within, self.receive(record)).await.is_ok().then_some(id),
-                    false => self.peers.clocks((id, member), record, within).await.is_ok().then_some(id),
+                    false => {
+                        let report = self.peers.ask::<calls::Clocks>((id, member), record, within).await;
+                        report.is_ok().then_some(id)
+                    }
                 }
             });
         }

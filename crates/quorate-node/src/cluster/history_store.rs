@@ -8,15 +8,15 @@
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate::rt::nonpoison::Mutex;
 use tokio::time::Instant;
 
 use crate::api::builder::millis;
 use crate::api::history::{EventKind, History, ProcessHistory, Resources, Sample};
+use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::peers::{Peers, Topic};
+use crate::cluster::peers::Peers;
 use crate::storage::memory::resident_bytes;
 use crate::storage::space::Space;
 use quorate_host::Host;
@@ -96,33 +96,19 @@ impl HistoryStore {
         self.ask_members(Duration::MAX, within).await.into_iter().for_each(|received| self.learn(received));
     }
 
-    /// The answer to a member. Its question is a span in milliseconds.
-    pub(crate) fn answer(&self, question: &[u8]) -> serde_json::Result<Vec<u8>> {
-        serde_json::to_vec(&self.tell(Duration::from_millis(serde_json::from_slice(question)?)))
-    }
-
-    /// The newest records of this node, for the other members. Empty while it is idle.
-    pub(crate) fn news(&self) -> Bytes {
+    /// The newest records of this node, for the other members. `None` while it is idle.
+    pub(crate) fn news(&self) -> Option<History> {
         let (kept, now_ms) = (self.kept(), self.now_ms());
         // `before` computes a time, and `after` selects the records from then on.
         let since = kept.own.before(now_ms, Host::default().paced(NEWS_SPAN));
         if kept.changed_ms < since {
-            return Bytes::new();
+            return None;
         }
-        let news = History { now_ms, runs: vec![kept.own.after(since)], ..History::default() };
-        serde_json::to_vec(&news).unwrap_or_default().into()
+        Some(History { now_ms, runs: vec![kept.own.after(since)], ..History::default() })
     }
 
-    /// Keeps the [`news`](Self::news) of another member.
-    pub(crate) fn hear(&self, news: &[u8]) {
-        if !news.is_empty()
-            && let Ok(news) = serde_json::from_slice(news)
-        {
-            self.learn(news);
-        }
-    }
-
-    fn learn(&self, mut received: History) {
+    /// Keeps the history or the [`news`](Self::news) of another member.
+    pub(crate) fn learn(&self, mut received: History) {
         let mut kept = self.kept();
         received.runs.retain(|run| (run.node, run.incarnation) != (kept.own.node, kept.own.incarnation));
         received.resources.clear();
@@ -130,7 +116,7 @@ impl HistoryStore {
     }
 
     /// What this node remembers of the last `span`.
-    fn tell(&self, span: Duration) -> History {
+    pub(crate) fn tell(&self, span: Duration) -> History {
         let resources = self.resources();
         let kept = self.kept();
         let mut history = kept.others.last(span);
@@ -141,12 +127,11 @@ impl HistoryStore {
 
     /// The histories of the other members. Omits those that do not respond in time, or whose version lacks this request.
     async fn ask_members(&self, span: Duration, within: Duration) -> Vec<History> {
-        let (membership, question) = (self.local.metrics().membership_config, millis(span).to_string());
+        let membership = self.local.metrics().membership_config;
         let others = membership.nodes().filter(|(id, _)| **id != self.local.id());
         let answers = join_all(others.map(async |(id, member)| {
-            let received =
-                self.peers.ask_with((*id, member), Topic::History, question.clone().into(), within).await;
-            received.ok().map(|received: History| (received, Instant::now()))
+            let received = self.peers.ask::<calls::History>((*id, member), millis(span), within).await;
+            received.ok().map(|received| (received, Instant::now()))
         }));
         // An answer gets older while another member is silent.
         let aged = |(received, at): (History, Instant)| History {

@@ -1,7 +1,8 @@
-//! The requests, responses and errors of the calls between nodes.
+//! The requests, responses and errors of the [calls between nodes](super::calls).
 
 use std::fmt;
 
+use bytes::Bytes;
 use quorate::type_config::alias::LeaderIdOf;
 use quorate_grpc::{CallError, CallRefusal, HandshakeError, TransportError};
 use quorate_host::clock::ClockReading;
@@ -12,7 +13,10 @@ use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::status::{Members, NodeReport, QuorumStatus};
 use crate::api::time::Time;
 use crate::cluster::health::HealthConditions;
+use crate::state::application::command::{LogCommand, encode};
 use crate::state::application::response::EncodedResponse;
+use crate::state::checks::command_types::example::Example;
+use crate::state::checks::command_types::record::TypeRecord;
 use crate::state::records::raft_types::NodeConfig;
 use crate::storage::time_file::TimeRecord;
 
@@ -43,6 +47,42 @@ pub(crate) struct Redirect {
     pub(crate) cause: String,
 }
 
+/// The commands of one request. The receiver decodes at most [`BATCH_MAX`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct CommandBatch(pub(crate) Vec<LogCommand>);
+
+/// Asks a node for its state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StateRequest {
+    /// The member that gets the state.
+    pub(crate) to: NodeId,
+    /// The index that the sender must apply first.
+    pub(crate) applied: u64,
+}
+
+/// The caller's record of command types.
+pub(crate) enum OfferedRecord {
+    /// The caller is no member, and only asks.
+    Absent,
+    /// The caller has sent a record that this release cannot read.
+    Unreadable,
+    Record(Box<TypeRecord>),
+}
+
+/// A list of examples in postcard. It may be large, so it is encoded once for all members and retries.
+#[derive(Clone)]
+pub(crate) struct EncodedExamples(pub(super) Bytes);
+
+impl EncodedExamples {
+    pub(crate) fn new(examples: &[Example]) -> Self {
+        Self(encode(&examples).unwrap_or_default())
+    }
+
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 /// Why another node must not bootstrap a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum BootstrapObjection {
@@ -66,7 +106,7 @@ pub(crate) struct TimeBroadcast {
     pub(crate) time: Time,
 }
 
-/// The response to `PeerRequest::Time`.
+/// The response to `calls::Time`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TimeReply {
     /// Its system clock.

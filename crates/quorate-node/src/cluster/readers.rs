@@ -13,18 +13,18 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::{join_all, select_ok, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::api::error::{NotAccepted, ProposeError, is_lack_of_space};
 use crate::api::member::NodeId;
+use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
-use crate::cluster::messages::PeerCallError;
-use crate::cluster::peers::{Peers, Recipient, Topic};
+use crate::cluster::messages::{EncodedExamples, PeerCallError};
+use crate::cluster::peers::{Peers, Recipient};
 use crate::cluster::type_exchange::store;
-use crate::state::application::command::{Encoding, LogCommand, encode};
+use crate::state::application::command::{Encoding, LogCommand};
 use crate::state::checks::command_types::{CommandTypes, ProbeAnswer};
 use crate::state::records::admission::RETRY_AFTER;
 
@@ -176,7 +176,7 @@ impl ReaderCheck<'_> {
         }
 
         let probes = Vec::from_iter(self.commands.iter().map(|command| self.types.probe(command)));
-        let request = encode(&probes).unwrap_or_default();
+        let request = EncodedExamples::new(&probes);
         let mut questions = Vec::new();
         for members in programs.values() {
             questions
@@ -198,7 +198,7 @@ impl ReaderCheck<'_> {
     async fn ask_member(
         &self,
         to: Recipient<'_>,
-        request: &Bytes,
+        request: &EncodedExamples,
         deadline: Instant,
     ) -> Result<(NodeId, Readings), ()> {
         let (id, _) = to;
@@ -227,14 +227,13 @@ impl ReaderCheck<'_> {
     async fn call(
         &self,
         to: Recipient<'_>,
-        request: &Bytes,
+        request: &EncodedExamples,
         within: Duration,
     ) -> Result<Readings, PeerCallError> {
-        let answers: Vec<ProbeAnswer> =
-            match self.peers.ask_with(to, Topic::Commands, request.clone(), within).await {
-                Err(PeerCallError::Unsupported(_)) => self.call_0_1_4(to, within).await?,
-                answers => answers?,
-            };
+        let answers = match self.peers.ask::<calls::Commands>(to, request.clone(), within).await {
+            Err(PeerCallError::Unsupported(_)) => self.call_0_1_4(to, within).await?,
+            answers => answers?.ok_or(PeerCallError::Unexpected)?,
+        };
         if answers.len() != self.commands.len() {
             return Err(PeerCallError::Unexpected);
         }
@@ -254,8 +253,10 @@ impl ReaderCheck<'_> {
                 ..=OLD_PROBE_BYTES_MAX => self.types.probe(command),
                 _ => self.types.shrunk_probe(command),
             };
-            let request = serde_json::to_vec(&example).map_err(|_| PeerCallError::Unexpected)?;
-            calls.push(self.peers.ask_with(to, Topic::Probe, request.into(), within));
+            calls.push(async move {
+                let answer = self.peers.ask::<calls::Probe>(to, example, within).await?;
+                answer.ok_or(PeerCallError::Unexpected)
+            });
         }
         try_join_all(calls).await
     }

@@ -1,6 +1,7 @@
-//! The wire format of the RPCs between nodes, other than those of Raft, of a `Topic` or of a fleet. [`peers`](super::peers) sends them as
-//! calls of the transport, and [`call_handler`](crate::main_group::call_handler) serves them. Golden files pin the encoding, because
-//! versions mix during an upgrade.
+//! The wire format of the [calls between nodes](super::calls): the postcard enums of the requests, and the [`codecs`]
+//! of the topics. Golden files pin the enums, because versions mix during an upgrade.
+
+pub(crate) mod codecs;
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -15,15 +16,16 @@ use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
 use crate::api::time::Time;
-use crate::cluster::messages::{BATCH_MAX, BootstrapObjection, Proposed, Redirect, TimeBroadcast, TimeReply};
-use crate::state::application::command::LogCommand;
+use crate::cluster::messages::{
+    BATCH_MAX, BootstrapObjection, CommandBatch, PeerCallError, Proposed, Redirect, StateRequest,
+    TimeBroadcast, TimeReply,
+};
+use crate::state::application::command::decode;
 use crate::state::application::response::EncodedResponse;
 use crate::state::records::raft_types::{LogId, Vote};
 
-/// The transport's kind of call for a [`PeerCall`]. Each [`Topic`](super::peers::Topic) is a further kind, with its own encoding.
+/// The transport's kind of call for a [`PeerCall`]. Each topic is a further kind, with its own encoding.
 pub(crate) const CALL_KIND: u32 = 2;
-/// The kind for a [`PeerCall`] that a follower passes on to its leader. The leader gets it as [`CALL_KIND`], so it takes one hop at most.
-pub(crate) const RELAY_KIND: u32 = 99;
 
 /// A request, and how long the caller waits for the response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,45 +34,29 @@ pub(crate) struct PeerCall {
     pub(crate) request: PeerRequest,
 }
 
-/// A request to another node. Add new variants at the end: the position of a variant is its number on the wire.
+/// A request to another node. The row of the same name in the [table](super::calls) describes it.
+///
+/// Add new variants at the end: the position of a variant is its number on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerRequest {
-    /// Get the entry that must be applied before a linearizable read.
-    ReadIndex,
-    /// Get the members and their progress.
-    Members,
-    /// Change the membership.
+    ReadIndex(()),
+    Members(()),
     Change(MembershipChange),
-    /// Transfer leadership.
-    TransferLeader { to: NodeId },
-    /// Add this node as a learner, or confirm that it is a member.
-    Join { id: NodeId, member: Member },
-    /// Propose several commands, in order.
-    ProposeMany(#[serde(deserialize_with = "batch")] Vec<LogCommand>),
-    /// Ask whether a node without a cluster may bootstrap one.
-    Bootstrap { id: NodeId },
-    /// Ask whether the node's disk has space for commands.
-    HasSpace,
-    /// Ask for the time since the node was started, to measure the drift of its clock or to check that it responds.
-    Clock,
-    /// Ask whether the settings say that the node is log-only, if it is.
-    ReadsSettings,
-    /// Ask the leader which entries all members with a state hold.
-    PurgeWatermark,
-    /// Ask the leader which entries a quorum holds, without counting log-only voters.
-    QuorumWatermark,
-    /// Ask whether the node has an intact state.
-    HoldsState,
-    /// Ask the node to send its state to a member, when it has applied this index. It responds after the transfer.
-    SendState { to: NodeId, applied: u64 },
-    /// Ask whether the node knows a cluster time. The field is always `None`, and remains a part of the encoding.
+    TransferLeader(NodeId),
+    Join((NodeId, Member)),
+    ProposeMany(CommandBatch),
+    Bootstrap(NodeId),
+    HasSpace(()),
+    Uptime(()),
+    CheckLogOnly(()),
+    PurgeWatermark(()),
+    QuorumWatermark(()),
+    HoldsState(()),
+    SendState(StateRequest),
     Time(Option<TimeBroadcast>),
-    /// Ask the leader for a timestamp for the groups of a fleet.
-    GroupStamp,
-    /// Ask a member to fetch that timestamp from the leader.
-    RelayGroupStamp,
-    /// Ask the leader whether the caller, which has this id, is a member already. Unknown to 0.1.4.
-    IsMember { id: NodeId },
+    GroupStamp(()),
+    RelayGroupStamp(()),
+    IsMember(NodeId),
 }
 
 /// The response to a [`PeerRequest`]. Add new variants at the end.
@@ -85,7 +71,7 @@ pub(crate) enum PeerResponse {
     ReadIndex(LogId),
     /// The members.
     Members(Members),
-    /// The result of a change of the membership or the leader. Also the response to `ReadsSettings`, to a refused `Join`, and to a
+    /// The result of a change of the membership or the leader. Also the response to `CheckLogOnly`, to a refused `Join`, and to a
     /// successful `HoldsState` or `SendState`.
     Changed(Result<(), MembershipError>),
     /// The node is a member of this cluster.
@@ -97,7 +83,7 @@ pub(crate) enum PeerResponse {
     /// Whether the node's disk has space for commands.
     HasSpace(bool),
     /// The time since the node was started.
-    Clock(Duration),
+    Uptime(Duration),
     /// The voters hold the entries below `end`, according to the leader with this vote. Also the response to `QuorumWatermark`.
     PurgeWatermark { vote: Vote, end: u64 },
     /// The clocks of the node.
@@ -106,6 +92,16 @@ pub(crate) enum PeerResponse {
     GroupStamp(Result<Time, ProposeError>),
     /// Whether the caller is a member.
     IsMember(bool),
+}
+
+impl PeerResponse {
+    /// Decodes a response, and turns a redirect into an error.
+    pub(super) fn decode(body: &[u8]) -> Result<Self, PeerCallError> {
+        match decode(body).map_err(PeerCallError::Unanswered)? {
+            Self::Redirect { leader, cause } => Err(Redirect { leader: leader.map(Box::new), cause }.into()),
+            response => Ok(response),
+        }
+    }
 }
 
 impl From<Redirect> for PeerResponse {
@@ -149,6 +145,12 @@ impl From<CommandOutcome> for Result<Proposed, Redirect> {
     }
 }
 
+impl<'de> Deserialize<'de> for CommandBatch {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        batch(deserializer).map(Self)
+    }
+}
+
 /// Decodes a list of at most [`BATCH_MAX`] elements.
 ///
 /// An element takes far more memory than its shortest encoding. Without this limit, the largest message that a
@@ -181,11 +183,11 @@ fn batch<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::application::command::{decode, encode};
+    use crate::state::application::command::{LogCommand, encode};
 
     #[test]
     fn a_peer_cannot_ask_for_more_than_a_batch() {
-        let many = |count| vec![LogCommand::new(Bytes::new()); count];
+        let many = |count| CommandBatch(vec![LogCommand::new(Bytes::new()); count]);
         let most = encode(&PeerRequest::ProposeMany(many(BATCH_MAX))).unwrap();
         assert!(decode::<PeerRequest>(&most).is_ok());
         let more = encode(&PeerRequest::ProposeMany(many(BATCH_MAX + 1))).unwrap();

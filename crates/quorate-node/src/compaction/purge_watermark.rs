@@ -17,9 +17,10 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::api::member::NodeId;
+use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::{PeerCallError, PurgeWatermark, Redirect};
-use crate::cluster::peers::Peers;
+use crate::cluster::peers::{Peers, Recipient};
 use crate::leadership::{Leadership, MemberProgress};
 use crate::state::records::quorums::Quorums;
 use crate::state::records::raft_types::{SnapshotMetaOf, Vote};
@@ -45,12 +46,15 @@ impl PurgeWatermarks {
         while self.local.is_log_only() {
             sleep(Host::default().paced(INTERVAL)).await;
             if let Some((id, member)) = self.leadership.known().filter(|(id, _)| *id != self.local.id())
-                && let Ok(watermark) =
-                    self.peers.purge_watermark((id, &member), self.local.timeouts().election_max).await
+                && let Ok(watermark) = self.ask_leader((id, &member)).await
             {
                 self.local.raft().set_purge_watermark(&watermark);
             }
         }
+    }
+
+    async fn ask_leader(&self, leader: Recipient<'_>) -> Result<PurgeWatermark, PeerCallError> {
+        self.peers.ask::<calls::PurgeWatermark>(leader, (), self.local.timeouts().election_max).await
     }
 
     /// Whether the leader with this vote confirms that a quorum of voters with a state holds the entries that a snapshot covers.
@@ -58,14 +62,15 @@ impl PurgeWatermarks {
         let within = self.local.timeouts().election_max;
         // This node knows only the members in the snapshot. If the leader has joined later, those members redirect to it.
         let others = meta.last_membership.nodes().filter(|(id, _)| **id != self.local.id());
-        let mut answers =
-            join_all(others.map(|(id, member)| self.peers.quorum_watermark((*id, member), within))).await;
+        let asked =
+            others.map(|(id, member)| self.peers.ask::<calls::QuorumWatermark>((*id, member), (), within));
+        let mut answers = join_all(asked).await;
         let leader = answers.iter().find_map(|answer| match answer {
             Err(PeerCallError::Redirect(Redirect { leader, .. })) => leader.as_deref().cloned(),
             _ => None,
         });
         if let Some((id, member)) = leader.filter(|(id, _)| meta.last_membership.get_node(id).is_none()) {
-            answers.push(self.peers.quorum_watermark((id, &member), within).await);
+            answers.push(self.peers.ask::<calls::QuorumWatermark>((id, &member), (), within).await);
         }
         let end = meta.last_log_id.map_or(0, |last| last.index.saturating_add(1));
         answers.into_iter().flatten().any(|watermark| watermark.vote == *vote && watermark.end >= end)

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::api::member::{Member, NodeId};
+use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::state::records::quorums::Quorums;
@@ -57,7 +58,9 @@ impl<'a> VoterSpace<'a> {
         if id == self.local.id() {
             return Some((id, self.space.has_free_space()));
         }
-        Some((id, self.peers.has_space((id, member), self.local.timeouts().election_max).await?))
+        let within = self.local.timeouts().election_max;
+        let has_space = self.peers.ask::<calls::HasSpace>((id, member), (), within).await.ok()?;
+        Some((id, has_space))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::api::error::MembershipError;
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::cluster::messages::{PeerCallError, Redirect};
-use crate::cluster::seeds;
+use crate::cluster::{calls, seeds};
 use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining, PAUSE_MAX, PAUSE_MIN, is_transient};
 use crate::leadership::{RequestAttempts, RequestEffect};
 use crate::state::records::raft_types::StoredMembership;
@@ -117,9 +117,11 @@ impl Joining {
     /// Asks the leader to confirm this node's id and addresses. In a fleet, the node then has the replicas of its machine's earlier
     /// nodes.
     pub(crate) async fn is_accepted_by_leader(&self) -> bool {
-        let own = (self.local.id(), self.local.member());
-        let here = |within| self.members.join_here(own.0, own.1.clone(), within);
-        let there = |id, member, within| async move { self.peers.join((id, &member), own, within).await };
+        let here = |within| self.members.join_here(self.local.id(), self.local.member().clone(), within);
+        let there = |id, member, within| async move {
+            let own = (self.local.id(), self.local.member().clone());
+            self.peers.ask::<calls::Join>((id, &member), own, within).await
+        };
         matches!(
             self.leadership
                 .ask(&mut RequestAttempts::new(RequestEffect::Change, ATTEMPT_MAX), here, there)
@@ -183,7 +185,7 @@ impl Joining {
 
     /// Any answer will do: the handshake of the connection tells both ends what they need.
     async fn greet(&self, id: NodeId, member: &Member) -> bool {
-        self.peers.clock((id, member), ATTEMPT_MAX).await.is_some()
+        self.peers.ask::<calls::Uptime>((id, member), (), ATTEMPT_MAX).await.is_ok()
     }
 }
 

@@ -24,7 +24,7 @@ use crate::api::error::{BootstrapError, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::messages::{BootstrapObjection, PeerCallError};
 use crate::cluster::roster::adopt;
-use crate::cluster::seeds;
+use crate::cluster::{calls, seeds};
 use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining};
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::records::settings::ClusterCommand;
@@ -183,7 +183,7 @@ impl Joining {
     /// One that belongs to a cluster decides, even if others do not answer: then there is nothing to bootstrap.
     async fn ask_all(&self) -> Result<BTreeMap<String, String>, BootstrapError> {
         let ask = |addr: String| async move {
-            let answer = self.peers.may_bootstrap(&addr, self.local.id(), ATTEMPT_MAX).await;
+            let answer = self.peers.ask_at::<calls::Bootstrap>(&addr, self.local.id(), ATTEMPT_MAX).await;
             (addr, answer)
         };
         let (mut answers, mut objections) = (FuturesUnordered::new(), BTreeMap::new());

@@ -17,11 +17,12 @@ use tokio::time::{sleep, timeout};
 
 use self::stalls::{APPLY_STALL_TIMEOUTS, APPLY_SUSPECT_TIMEOUTS};
 use crate::api::member::NodeId;
+use crate::cluster::calls;
 pub(crate) use crate::cluster::health::{HealthCondition, HealthConditions, HealthGrade};
 use crate::cluster::history_store::HistoryStore;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::PeerCallError;
-use crate::cluster::peers::{Peers, Recipient, Topic};
+use crate::cluster::peers::{Peers, Recipient};
 use crate::leadership::{Lasting, Leadership};
 use crate::network::certificates::Certificates;
 use crate::state::checks::audit::Audited as _;
@@ -282,7 +283,7 @@ impl Eligibility {
         to: Recipient<'_>,
         within: Duration,
     ) -> Result<HealthConditions, PeerCallError> {
-        let conditions = self.peers.ask_with(to, Topic::Health, self.history_store.news(), within).await?;
+        let conditions = self.peers.ask::<calls::Health>(to, self.history_store.news(), within).await?;
         self.others.lock().insert(to.0, conditions);
         Ok(self.conditions_of(to.0))
     }

@@ -15,9 +15,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
+use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::{Changed, Redirect};
-use crate::cluster::peers::{Peers, Topic};
+use crate::cluster::peers::Peers;
 use crate::leadership::eligibility::{
     ASK_INTERVAL_MAX, Eligibility, HealthCondition, HealthConditions, HealthGrade, STALL_TIMEOUTS,
 };
@@ -195,10 +196,8 @@ impl LeadershipTransfer {
         for id in responding.iter().copied().filter(|id| !absent.is_empty() && is_log_only(id)) {
             let within = self.local.timeouts().election_max;
             // The response lists the other voters that this voter reaches, and that would vote.
-            let reached = self
-                .peers
-                .ask_about::<BTreeSet<NodeId>>((id, members.get_node(&id)?), Topic::Reach, within)
-                .await;
+            let member = members.get_node(&id)?;
+            let reached = self.peers.ask::<calls::Reach>((id, member), (), within).await;
             if reached.is_ok_and(|reached| !reached.is_disjoint(&absent)) {
                 return Some(id);
             }
@@ -284,8 +283,7 @@ impl LeadershipTransfer {
             return false;
         };
         let within = self.local.timeouts().election_max;
-        let reached =
-            self.peers.ask_about::<BTreeSet<NodeId>>((successor, member), Topic::Reach, within).await;
+        let reached = self.peers.ask::<calls::Reach>((successor, member), (), within).await;
         reached.is_ok_and(|reached| quorums.can_elect(|id| *id == successor || reached.contains(id)))
     }
 

@@ -18,6 +18,7 @@ use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::Members;
+use crate::cluster::calls;
 use crate::cluster::messages::{Changed, Joined, Redirect};
 use crate::leadership::eligibility::HealthGrade;
 use crate::leadership::{MemberProgress, UNCONFIRMED, forward_to};
@@ -286,7 +287,8 @@ impl MembershipChanger {
         };
         let asked = members.membership.nodes().filter(|(id, _)| **id != self.local.id() && is_new(id));
         let checks = asked.map(async |(id, member)| {
-            let answer = self.peers.check_log_only((*id, member), self.local.timeouts().election_max).await;
+            let within = self.local.timeouts().election_max;
+            let answer = self.peers.ask::<calls::CheckLogOnly>((*id, member), (), within).await;
             answer.map_err(|_| self.not_ready(*id))?
         });
         join_all(checks).await.into_iter().collect()

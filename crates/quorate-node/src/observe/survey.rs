@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::member::NodeId;
 use crate::api::status::{Buckets, Members, NodeReport, QuorumStatus, Role};
+use crate::cluster::calls;
 use crate::cluster::messages::SurveyReply;
-use crate::cluster::peers::Topic;
 use crate::leadership::eligibility::HealthConditions;
 use crate::main_group::MainGroup;
 use crate::observe::node_status::{operations, status};
@@ -34,14 +34,9 @@ pub struct ClusterStatus {
 pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     let own = report(group);
     let others = own.members.members.iter().filter(|member| member.id != group.local.id());
-    let reports = join_all(others.map(|other| {
-        group.peers.ask_about(
-            (other.id, &other.member),
-            Topic::Report,
-            group.local.timeouts().scaled(REPORT_MAX),
-        )
-    }))
-    .await;
+    let within = group.local.timeouts().scaled(REPORT_MAX);
+    let asked = others.map(|other| group.peers.ask::<calls::Report>((other.id, &other.member), (), within));
+    let reports = join_all(asked).await;
     let reports: Vec<SurveyReply> = reports.into_iter().flatten().collect();
     let followers = reports.iter().chain([&own]).filter(|report| report.node.status.role != Role::Leader);
     let conditions: BTreeMap<NodeId, HealthConditions> =
@@ -61,12 +56,8 @@ pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     (status, quorum)
 }
 
-/// The status of this node, as the response to another member's survey.
-pub(crate) fn encoded_report(group: &MainGroup) -> serde_json::Result<Vec<u8>> {
-    serde_json::to_vec(&report(group))
-}
-
-fn report(group: &MainGroup) -> SurveyReply {
+/// The status of this node, for its own survey or that of another member.
+pub(crate) fn report(group: &MainGroup) -> SurveyReply {
     let metrics = operations(group);
     let (writes, reads) = (buckets(&metrics.writes), buckets(&metrics.reads));
     let quorum = quorum::status(group, &group.local.metrics());

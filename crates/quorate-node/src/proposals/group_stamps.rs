@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::ProposeError;
 use crate::api::time::Time;
+use crate::cluster::calls;
 use crate::cluster::messages::Redirect;
 use crate::cluster::peers::Peers;
 use crate::leadership::{RequestAttempts, RequestEffect};
@@ -41,8 +42,8 @@ impl Proposals {
         sleep(timeouts.election_min / 2).await;
         let mut relays = Vec::new();
         for id in members.membership.voter_ids().filter(|id| *id != self.local.id()) {
-            let stamp =
-                peers.group_stamp((id, members.membership.get_node(&id)?), true, timeouts.election_max);
+            let member = members.membership.get_node(&id)?;
+            let stamp = peers.ask::<calls::RelayGroupStamp>((id, member), (), timeouts.election_max);
             relays.push(Box::pin(async { stamp.await.map_err(drop)?.map_err(drop) }));
         }
         if relays.is_empty() {
@@ -57,7 +58,9 @@ impl Proposals {
         within: Duration,
     ) -> Result<Time, ProposeError> {
         let mut attempts = RequestAttempts::new(RequestEffect::Query, within);
-        let there = |id, member, within| async move { peers.group_stamp((id, &member), false, within).await };
+        let there = |id, member, within| async move {
+            peers.ask::<calls::GroupStamp>((id, &member), (), within).await
+        };
         self.leadership.ask(&mut attempts, |within| self.group_stamp_here(within), there).await?
     }
 

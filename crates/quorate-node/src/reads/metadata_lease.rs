@@ -13,7 +13,7 @@ use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::Reads;
-use crate::cluster::peers::Topic;
+use crate::cluster::calls;
 use crate::state::application::cluster_version::ClusterVersion;
 
 /// Duration of a lease. All nodes must agree on it, so it does not depend on their timeouts, and a later release must not raise it.
@@ -119,8 +119,8 @@ impl Reads {
         self.leases.lock().own_end?;
         let (id, leader) = self.leadership.known().filter(|(id, _)| *id != self.local.id())?;
         let asked = Instant::now();
-        let shared: Option<(u64, Duration)> =
-            self.peers.ask_about((id, &leader), Topic::MetadataLease, RENEWAL_INTERVAL).await.ok()?;
+        let shared =
+            self.peers.ask::<calls::MetadataLease>((id, &leader), (), RENEWAL_INTERVAL).await.ok()?;
         let (index, left) = shared?;
         self.local.state().wait_applied_index(index).await;
         self.extend_lease(asked + left.min(LEASE));
@@ -133,8 +133,7 @@ impl Reads {
         let mut requests = Vec::new();
         for (&id, member) in members.membership.nodes().filter(|(id, _)| **id != self.local.id()) {
             requests.push(async move {
-                let body = revision.to_string().into();
-                let applied = self.peers.ask_with((id, member), Topic::AppliesMetadata, body, EXPIRY_WAIT);
+                let applied = self.peers.ask::<calls::AppliesMetadata>((id, member), revision, EXPIRY_WAIT);
                 if applied.await == Ok(true) { Ok(()) } else { Err(()) }
             });
         }

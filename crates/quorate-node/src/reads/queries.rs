@@ -10,6 +10,7 @@ use bytes::Bytes;
 use quorate::rt::nonpoison::Mutex;
 
 use crate::api::member::NodeId;
+use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::leadership::Leadership;
@@ -51,7 +52,9 @@ impl ApplicationQueries {
         voters.sort_by_key(|id| Some(*id) != leader);
         for id in voters {
             let Some(member) = members.membership.get_node(&id) else { continue };
-            if let Ok(answer) = self.peers.ask_application((id, member), query.clone(), within).await {
+            if let Ok(answer) =
+                self.peers.ask::<calls::Application>((id, member), query.clone(), within).await
+            {
                 return Some(answer);
             }
         }

@@ -15,6 +15,7 @@ use quorate::rt::nonpoison::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::api::member::{Member, NodeId};
+use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use quorate_host::Host;
@@ -102,7 +103,7 @@ impl ClockDriftMonitor {
     /// The time here and at another member.
     async fn read_clock(&self, id: NodeId, member: &Member) -> Option<(Instant, Duration)> {
         let begun = Instant::now();
-        let there = self.peers.clock((id, member), READING_MAX).await?;
+        let there = self.peers.ask::<calls::Uptime>((id, member), (), READING_MAX).await.ok()?;
         Some((begun + begun.elapsed() / 2, there))
     }
 

@@ -23,6 +23,7 @@ use super::stopwatch::{Readings, Stopwatch};
 use super::{ClusterTime, StampRequest, since_1970};
 use crate::api::member::{Member, NodeId};
 use crate::api::time::Time;
+use crate::cluster::calls;
 use crate::cluster::messages::{ClockReport, PeerCallError};
 use crate::state::records::quorums::Quorums;
 use crate::storage::time_file::TimeRecord;
@@ -242,7 +243,10 @@ impl<'a> TimeRounds<'a> {
         self.requests.push(Box::pin(async move {
             let response = match id == time.local.id() {
                 true => Ok(time.receive(record).await),
-                false => time.peers.clocks((id, &member), record, time.local.timeouts().election_max).await,
+                false => {
+                    let within = time.local.timeouts().election_max;
+                    time.peers.ask::<calls::Clocks>((id, &member), record, within).await
+                }
             };
             (id, number, response)
         }));

@@ -8,11 +8,13 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use super::judge::{ChecksumsAt, Evidence};
-use super::queries::{AuditQuery, AuditSummary, CATCH_UP_TIMEOUTS, DigestReply, INDEXES_MAX, VerdictNotice};
+use super::queries::{
+    AuditSummary, CATCH_UP_TIMEOUTS, ChecksumsQuery, DigestQuery, DigestReply, INDEXES_MAX, Query,
+    SummaryQuery, VerdictNotice,
+};
 use super::{Verifier, from_replay};
 use crate::api::builder::REQUEST_MAX;
 use crate::api::member::NodeId;
@@ -47,7 +49,7 @@ impl<'a> Comparison<'a> {
         let evidence = Evidence { group, participants: verifier.participants(group), ..Evidence::default() };
         let mut this = Self { verifier, evidence, cost: Duration::ZERO };
         let all = this.evidence.participants.keys().copied().collect();
-        this.evidence.summaries = this.ask_all(&all, AuditQuery::Summary).await;
+        this.evidence.summaries = this.ask_all(&all, SummaryQuery).await;
         let mut nodes = this.remaining();
         // The first difference must not hide a later one among the other members.
         while nodes.len() > 1
@@ -85,8 +87,7 @@ impl<'a> Comparison<'a> {
         nodes: &BTreeSet<NodeId>,
         cuts: &[u64],
     ) -> Option<(Range<u64>, ChecksumsAt)> {
-        let sums: BTreeMap<_, Vec<Option<u32>>> =
-            self.ask_all(nodes, AuditQuery::Checksums(cuts.to_vec())).await;
+        let sums = self.ask_all(nodes, ChecksumsQuery(cuts.to_vec())).await;
         cuts.iter().zip(cuts.iter().skip(1)).enumerate().find_map(|(cut, (start, end))| {
             let of_span =
                 |sums: &[Option<u32>]| Some((*sums.get(cut + 1)?)?.wrapping_sub((*sums.get(cut)?)?));
@@ -108,7 +109,7 @@ impl<'a> Comparison<'a> {
         };
         let (before, mut margin) = (newest(&self.evidence.summaries), None);
         for _ in 0..ATTEMPTS_MAX {
-            let reached = newest(&self.ask_all(&self.remaining(), AuditQuery::Summary).await);
+            let reached = newest(&self.ask_all(&self.remaining(), SummaryQuery).await);
             let end =
                 reached.saturating_add(margin.unwrap_or(reached.saturating_sub(before).saturating_mul(4)));
             match self.digests_at(end, reached).await {
@@ -131,7 +132,8 @@ impl<'a> Comparison<'a> {
 
     /// Fails with the position of a member that has missed `end`. One that has not even `reached` the others is left out instead.
     async fn digests_at(&mut self, end: u64, reached: u64) -> Result<BTreeMap<NodeId, u64>, u64> {
-        let (query, mut silent) = (AuditQuery::Digest { end }, self.remaining());
+        let query = DigestQuery { end };
+        let mut silent = self.remaining();
         let mut replies = FuturesUnordered::from_iter(self.queries(&silent, &query));
         let (begun, mut limit, mut values) = (Instant::now(), REQUEST_MAX, BTreeMap::new());
         let catch_up = self.verifier.local.timeouts().election_max.saturating_mul(2 * CATCH_UP_TIMEOUTS);
@@ -190,7 +192,7 @@ impl<'a> Comparison<'a> {
                 predates_alarm: evidence.known(node).is_none(),
             };
             // A member that misses its verdict is still due, and compares itself.
-            drop(self.verifier.ask::<()>(node, key, &AuditQuery::Verdict(notice)).await);
+            drop(self.verifier.ask(node, key, &notice).await);
         }
         match (&verdict, summary.replay_mismatch.filter(|_| !confirms_replay)) {
             (Verdict::Differs(found), _) if found.is_outvoted => verdict,
@@ -213,11 +215,11 @@ impl<'a> Comparison<'a> {
             .collect()
     }
 
-    async fn ask_all<T: DeserializeOwned>(
+    async fn ask_all<Q: Query>(
         &mut self,
         nodes: &BTreeSet<NodeId>,
-        query: AuditQuery,
-    ) -> BTreeMap<NodeId, T> {
+        query: Q,
+    ) -> BTreeMap<NodeId, Q::Response> {
         let mut responses = BTreeMap::new();
         for (node, response) in join_all(self.queries(nodes, &query)).await {
             match response {
@@ -228,11 +230,11 @@ impl<'a> Comparison<'a> {
         responses
     }
 
-    fn queries<'q, T: DeserializeOwned>(
+    fn queries<'q, Q: Query>(
         &self,
         nodes: &BTreeSet<NodeId>,
-        query: &'q AuditQuery,
-    ) -> Vec<impl Future<Output = (NodeId, Result<T, String>)> + use<'q, T>> {
+        query: &'q Q,
+    ) -> Vec<impl Future<Output = (NodeId, Result<Q::Response, String>)> + use<'q, Q>> {
         let asked = self.evidence.participants.iter().filter(|(node, _)| nodes.contains(node));
         let schemes = |node| self.evidence.summaries.get(node).map(|summary| summary.schemes);
         let asked = asked.map(|(node, it)| (self.verifier.clone(), *node, it.key, schemes(node)));

@@ -3,6 +3,7 @@
 //! A position is an *end* here: the index of the next entry to apply.
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +16,9 @@ use tokio::time::timeout;
 use super::Verifier;
 use crate::api::builder::REQUEST_MAX;
 use crate::api::member::NodeId;
-use crate::api::verification::{Divergence, DivergenceKind, Verdict};
+use crate::api::verification::{Divergence, DivergenceKind, RefillError, Verdict};
+use crate::cluster::calls;
 use crate::cluster::messages::PeerCallError;
-use crate::cluster::peers::Topic;
 use crate::state::application::digest::Schemes;
 use crate::state::checks::audit::Audited;
 
@@ -26,23 +27,79 @@ pub(super) const INDEXES_MAX: usize = 2048;
 /// Maximum wait for a replica that lags, but makes progress, in election timeouts.
 pub(super) const CATCH_UP_TIMEOUTS: u32 = 30;
 
+/// A query, with the type of its response.
+pub(super) trait Query: Sync {
+    type Response: Serialize + DeserializeOwned + Send;
+
+    fn to_wire(&self) -> AuditQuery;
+}
+
+/// Asks what a replica can compare.
+pub(super) struct SummaryQuery;
+
+impl Query for SummaryQuery {
+    type Response = AuditSummary;
+
+    fn to_wire(&self) -> AuditQuery {
+        AuditQuery::Summary
+    }
+}
+
+/// Asks for the running checksum before each of these indexes, where the replica has it.
+pub(super) struct ChecksumsQuery(pub(super) Vec<u64>);
+
+impl Query for ChecksumsQuery {
+    type Response = Vec<Option<u32>>;
+
+    fn to_wire(&self) -> AuditQuery {
+        AuditQuery::Checksums(self.0.clone())
+    }
+}
+
+/// Asks for the digest of the state with the entries below `end`.
+pub(super) struct DigestQuery {
+    pub(super) end: u64,
+}
+
+impl Query for DigestQuery {
+    type Response = DigestReply;
+
+    fn to_wire(&self) -> AuditQuery {
+        AuditQuery::Digest { end: self.end }
+    }
+}
+
+/// Lets a replica take the state of a donor. The response names the file with the former state.
+pub(super) struct RefillQuery {
+    pub(super) group: Option<u64>,
+    pub(super) donors: Vec<NodeId>,
+}
+
+impl Query for RefillQuery {
+    type Response = Result<PathBuf, RefillError>;
+
+    fn to_wire(&self) -> AuditQuery {
+        AuditQuery::Refill { group: self.group, donors: self.donors.clone() }
+    }
+}
+
+impl Query for VerdictNotice {
+    type Response = ();
+
+    fn to_wire(&self) -> AuditQuery {
+        AuditQuery::Verdict(self.clone())
+    }
+}
+
+/// A [`Query`] on the wire.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum AuditQuery {
-    /// Returns an [`AuditSummary`].
     Summary,
-    /// Returns the running checksum before each of these indexes, where the replica has it.
     Checksums(Vec<u64>),
-    /// Returns a [`DigestReply`] for the state with the entries below `end`.
-    Digest {
-        end: u64,
-    },
+    Digest { end: u64 },
     Verdict(VerdictNotice),
-    /// Returns the file with the former state, or a `RefillError`.
-    Refill {
-        group: Option<u64>,
-        donors: Vec<NodeId>,
-    },
+    Refill { group: Option<u64>, donors: Vec<NodeId> },
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -84,12 +141,12 @@ pub(super) struct VerdictNotice {
 
 impl Verifier {
     /// Sends a query to the replica with this key on a member, which may be this node.
-    pub(super) async fn ask<T: DeserializeOwned>(
+    pub(super) async fn ask<Q: Query>(
         self: &Arc<Self>,
         node: NodeId,
         key: u64,
-        query: &AuditQuery,
-    ) -> Result<T, String> {
+        query: &Q,
+    ) -> Result<Q::Response, String> {
         self.ask_program(node, key, None, query).await
     }
 
@@ -97,66 +154,75 @@ impl Verifier {
     ///
     /// A member may restart with another version between two queries of a comparison. Its new digest would then be compared as one of the
     /// version in its summary, and raise a false alarm.
-    pub(super) async fn ask_program<T: DeserializeOwned>(
+    pub(super) async fn ask_program<Q: Query>(
         self: &Arc<Self>,
         node: NodeId,
         key: u64,
         schemes: Option<Schemes>,
-        query: &AuditQuery,
-    ) -> Result<T, String> {
+        query: &Q,
+    ) -> Result<Q::Response, String> {
+        let query = &query.to_wire();
         let within = match query {
             AuditQuery::Digest { .. } | AuditQuery::Refill { .. } => REQUEST_MAX,
             _ => self.local.timeouts().election_max.saturating_mul(2),
         };
         let body = serde_json::to_vec(&(key, schemes, query)).map_err(|error| error.to_string())?;
+
         if node == self.local.id() {
             let response = timeout(within, self.respond(&body)).await.map_err(|_| "it does not respond")?;
             return response
                 .and_then(|json| serde_json::from_slice(&json))
                 .map_err(|error| error.to_string())?;
         }
+
         let members = self.local.state().members();
         let member = members.membership.get_node(&node).ok_or("it is no member")?;
-        let ask = || self.peers.ask_with((node, member), Topic::Verify, body.clone().into(), within);
+        let ask = || self.peers.ask::<calls::Verify>((node, member), body.clone().into(), within);
         let mut response = ask().await;
         // The first query may meet a connection that a restart has broken.
         if matches!((query, &response), (AuditQuery::Summary, Err(PeerCallError::Undelivered(_)))) {
             tokio::time::sleep(self.local.timeouts().election_min).await;
             response = ask().await;
         }
-        response.map_err(|error| format!("it does not respond ({error})"))?
+
+        let json = response.map_err(|error| format!("it does not respond ({error})"))?;
+        serde_json::from_slice(&json).map_err(|error| format!("it does not respond ({error})"))?
     }
 
     /// Serves a query. The response is a `Result` whose error is a text.
     pub(crate) async fn respond(self: &Arc<Self>, body: &[u8]) -> serde_json::Result<Vec<u8>> {
-        fn json(response: Result<impl Serialize, String>) -> serde_json::Result<Vec<u8>> {
+        fn json<Q: Query>(response: Result<Q::Response, String>) -> serde_json::Result<Vec<u8>> {
             serde_json::to_vec(&response)
         }
+        fn failure(cause: &str) -> serde_json::Result<Vec<u8>> {
+            serde_json::to_vec(&Err::<(), _>(cause))
+        }
+
         let (key, schemes, query): (_, Option<Schemes>, _) = serde_json::from_slice(body)?;
         let Some(replica) = self.replica(key).await else {
-            return json(Err::<(), _>("its replica does not run".to_owned()));
+            return failure("its replica does not run");
         };
         if schemes.is_some_and(|schemes| schemes != replica.schemes()) {
-            return json(Err::<(), _>("it has restarted with another version; try again".to_owned()));
+            return failure("it has restarted with another version; try again");
         }
+
         match query {
-            AuditQuery::Summary => json(Ok(self.summary(key, &*replica))),
+            AuditQuery::Summary => json::<SummaryQuery>(Ok(self.summary(key, &*replica))),
             AuditQuery::Checksums(indexes) => {
                 let record = replica.audit().record();
-                json(Ok(Vec::from_iter(
-                    indexes.iter().take(INDEXES_MAX).map(|index| record.responses.before(*index)),
-                )))
+                let checksums = indexes.iter().take(INDEXES_MAX).map(|index| record.responses.before(*index));
+                json::<ChecksumsQuery>(Ok(checksums.collect()))
             }
-            AuditQuery::Digest { end } => json(self.digest(replica, end).await),
+            AuditQuery::Digest { end } => json::<DigestQuery>(self.digest(replica, end).await),
             AuditQuery::Verdict(notice) => {
                 self.accept(key, &*replica, notice);
                 self.store_divergences().await;
                 self.replace_wrong_checkpoint(&*replica).await;
-                json(Ok(()))
+                json::<VerdictNotice>(Ok(()))
             }
             AuditQuery::Refill { group, donors } => {
                 drop(replica);
-                json(Ok(self.refill_here(group, key, donors).await))
+                json::<RefillQuery>(Ok(self.refill_here(group, key, donors).await))
             }
         }
     }

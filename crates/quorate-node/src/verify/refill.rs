@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::Verifier;
 use super::compare::Comparison;
 use super::judge::Evidence;
-use super::queries::AuditQuery;
+use super::queries::RefillQuery;
 use crate::api::member::NodeId;
 use crate::api::verification::{DivergenceKind, RefillError, Refilled, Verdict};
 
@@ -31,8 +31,7 @@ impl Verifier {
         comparison.add_states().await;
         comparison.conclude().await;
         let donors = donors(&comparison.evidence, node, from).map_err(refused)?;
-        let saved: Result<Result<PathBuf, RefillError>, _> =
-            self.ask(node, key, &AuditQuery::Refill { group, donors }).await;
+        let saved = self.ask(node, key, &RefillQuery { group, donors }).await;
         let saved = saved.map_err(|cause| RefillError::Unfinished { node, cause })??;
         Ok(Refilled { saved, verification: self.verify(group).await })
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_host::{Host, fs};
 
 use super::Verifier;
-use super::queries::{AuditQuery, AuditSummary};
+use super::queries::{AuditSummary, SummaryQuery};
 use crate::api::member::NodeId;
 use crate::state::checks::audit::Audited;
 
@@ -33,7 +33,7 @@ impl Verifier {
         replica: &dyn Audited,
         (sender, sender_key): (NodeId, u64),
     ) -> bool {
-        let other: Option<AuditSummary> = self.ask(sender, sender_key, &AuditQuery::Summary).await.ok();
+        let other = self.ask(sender, sender_key, &SummaryQuery).await.ok();
         let own = self.summary(key, replica);
         let has_alarm = |it: &AuditSummary| it.divergence.is_some() || it.replay_mismatch.is_some();
         if !has_alarm(&own) && !other.as_ref().is_some_and(has_alarm) {

@@ -1,6 +1,5 @@
 //! Notices that the log or the state of this node stands still, and lets a node whose disk hangs give way.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -11,7 +10,7 @@ use tokio::time::sleep;
 
 use super::{Eligibility, HealthCondition};
 use crate::api::member::NodeId;
-use crate::cluster::peers::Topic;
+use crate::cluster::calls;
 use crate::state::records::quorums::Quorums;
 
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -76,7 +75,7 @@ impl Eligibility {
         let could_win = async |id: NodeId| {
             let voter = (id, members.get_node(&id)?);
             let votes = self.ask(voter, within).await.ok()?.votes();
-            let reached: BTreeSet<NodeId> = self.peers.ask_about(voter, Topic::Reach, within).await.ok()?;
+            let reached = self.peers.ask::<calls::Reach>(voter, (), within).await.ok()?;
             Some(votes && quorums.can_elect(|other| *other == id || reached.contains(other)))
         };
         let mut verdicts = FuturesUnordered::new();
