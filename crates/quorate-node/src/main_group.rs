@@ -105,72 +105,153 @@ pub(crate) struct MainGroup {
 impl MainGroup {
     /// Builds the components, and starts the library.
     pub(crate) fn new(parts: OpenedResources, options: &Builder) -> Arc<Self> {
-        let OpenedResources { local, log, snapshots, space, repair, probes, transport, clock, .. } = parts;
-        let (local, limits, dir) = (Arc::new(local), options.limits, &options.data_dir);
-        let seed_addrs =
-            || options.members.iter().filter(|addr| **addr != local.member().peer_addr).cloned().collect();
+        let OpenedResources {
+            local,
+            log,
+            snapshots,
+            space,
+            repair,
+            probes,
+            transport,
+            reports,
+            certificates,
+            clock,
+        } = parts;
+        let local = Arc::new(local);
+        let mut seed_addrs = options.members.clone();
+        seed_addrs.retain(|addr| *addr != local.member().peer_addr);
 
-        let peers =
-            Arc::new(Peers::new(transport, local.timeouts().election_max, options.imitates_unsupported));
-        let leadership = Arc::new(Leadership::new(local.clone(), peers.clone(), limits.learner_lag));
-        let (me, leader, others) = (|| local.clone(), || leadership.clone(), || peers.clone());
-        let foreign_nodes = Arc::new(ForeignNodes::new(me(), others(), parts.reports, seed_addrs()));
-        let history_store = Arc::new(HistoryStore::new(me(), others(), space.clone()));
+        // The other nodes, and which of them leads.
+        let election_max = local.timeouts().election_max;
+        let peers = Arc::new(Peers::new(transport, election_max, options.imitates_unsupported));
+        let leadership = Arc::new(Leadership::new(local.clone(), peers.clone(), options.limits.learner_lag));
+        let foreign_nodes =
+            Arc::new(ForeignNodes::new(local.clone(), peers.clone(), reports, seed_addrs.clone()));
+        let history_store = Arc::new(HistoryStore::new(local.clone(), peers.clone(), space.clone()));
         let eligibility = Arc::new(Eligibility::new(
-            me(),
-            leader(),
-            others(),
+            local.clone(),
+            leadership.clone(),
+            peers.clone(),
             probes,
             space.clone(),
             repair.clone(),
-            parts.certificates,
+            certificates,
             history_store.clone(),
         ));
-        let transfer = Arc::new(LeadershipTransfer::new(me(), leader(), others(), eligibility.clone()));
-        let reads = Arc::new(Reads::new(me(), leader(), others()));
-        let time = Arc::new(ClusterTime::new(me(), leader(), others(), reads.clone(), dir.clone(), clock));
-        let proposals =
-            Proposals::new(me(), leader(), others(), reads.clone(), time.clone(), space.clone(), limits);
-        let proposals = Arc::new(proposals);
-        let (health, successors) = (eligibility.clone(), transfer.clone());
-        let members = MembershipChanger::new(me(), leader(), others(), health, successors, reads.clone());
-        let members = Arc::new(members);
-        let (changer, foreign) = (members.clone(), foreign_nodes.clone());
-        let joining = Joining::new(me(), leader(), others(), changer, foreign, options, seed_addrs());
-        let backups =
-            Arc::new(BackupTaker::new(me(), reads.clone(), time.clone(), snapshots.clone(), dir.clone()));
-        let watermarks = Arc::new(PurgeWatermarks::new(me(), leader(), others()));
-        let state_repair = StateRepair::new(me(), others(), reads.clone(), backups.clone(), snapshots, log);
-        let state_repair = Arc::new(state_repair);
-        let verifier =
-            Verifier::new(me(), others(), transfer.clone(), backups.clone(), state_repair.clone(), options);
+        let transfer = Arc::new(LeadershipTransfer::new(
+            local.clone(),
+            leadership.clone(),
+            peers.clone(),
+            eligibility.clone(),
+        ));
+
+        // Reads and writes.
+        let reads = Arc::new(Reads::new(local.clone(), leadership.clone(), peers.clone()));
+        let time = Arc::new(ClusterTime::new(
+            local.clone(),
+            leadership.clone(),
+            peers.clone(),
+            reads.clone(),
+            options.data_dir.clone(),
+            clock,
+        ));
+        let proposals = Arc::new(Proposals::new(
+            local.clone(),
+            leadership.clone(),
+            peers.clone(),
+            reads.clone(),
+            time.clone(),
+            space.clone(),
+            options.limits,
+        ));
+
+        // Changes of the membership.
+        let members = Arc::new(MembershipChanger::new(
+            local.clone(),
+            leadership.clone(),
+            peers.clone(),
+            eligibility.clone(),
+            transfer.clone(),
+            reads.clone(),
+        ));
+        let joining = Arc::new(Joining::new(
+            local.clone(),
+            leadership.clone(),
+            peers.clone(),
+            members.clone(),
+            foreign_nodes.clone(),
+            options,
+            seed_addrs,
+        ));
+
+        // Backups, repair and comparison of the state.
+        let backups = Arc::new(BackupTaker::new(
+            local.clone(),
+            reads.clone(),
+            time.clone(),
+            snapshots.clone(),
+            options.data_dir.clone(),
+        ));
+        let watermarks = Arc::new(PurgeWatermarks::new(local.clone(), leadership.clone(), peers.clone()));
+        let state_repair = Arc::new(StateRepair::new(
+            local.clone(),
+            peers.clone(),
+            reads.clone(),
+            backups.clone(),
+            snapshots,
+            log,
+        ));
+        let verifier = Verifier::new(
+            local.clone(),
+            peers.clone(),
+            transfer.clone(),
+            backups.clone(),
+            state_repair.clone(),
+            options,
+        );
 
         // The library must know whether this node is log-only before it runs.
         eligibility.update_voter_attributes();
         local.raft().run();
+
+        // No other component uses these.
+        let links =
+            Arc::new(Links::new(local.clone(), leadership.clone(), peers.clone(), eligibility.clone()));
+        let clock_drift = ClockDriftMonitor::new(local.clone(), peers.clone());
+        let queries =
+            ApplicationQueries::new(local.clone(), leadership.clone(), peers.clone(), repair.clone());
+        let log_repair = Arc::new(LogRepair::new(
+            local.clone(),
+            leadership.clone(),
+            members.clone(),
+            watermarks.clone(),
+            repair,
+        ));
+        let timers = Timers::new(local.clone(), leadership.clone(), time.clone(), proposals.clone());
+
         Arc::new(Self {
-            joining: Arc::new(joining),
-            links: Arc::new(Links::new(me(), leader(), others(), eligibility.clone())),
-            space,
-            verifier,
-            state_repair,
-            clock_drift: ClockDriftMonitor::new(me(), others()),
-            queries: ApplicationQueries::new(me(), leader(), others(), repair.clone()),
-            log_repair: Arc::new(LogRepair::new(me(), leader(), members.clone(), watermarks.clone(), repair)),
-            timers: Timers::new(me(), leader(), time.clone(), proposals.clone()),
-            checks: AlarmChecks::default(),
             local,
             peers,
             leadership,
             foreign_nodes,
             eligibility,
+            links,
             transfer,
             reads,
             time,
             proposals,
+            timers,
             members,
+            joining,
             backups,
+            space,
             watermarks,
+            log_repair,
+            state_repair,
+            verifier,
+            clock_drift,
+            queries,
+            checks: AlarmChecks::default(),
             history_store,
         })
     }
@@ -193,22 +274,27 @@ impl MainGroup {
             self.verifier.clone(),
             self.space.clone(),
         ));
-        let (transport, snapshots) = (self.peers.transport().clone(), self.backups.snapshots().clone());
-        let answers = Arc::new(PeerCallHandler::new(Arc::downgrade(self), report));
+        let transport = self.peers.transport().clone();
+        let snapshots = self.backups.snapshots().clone();
+        let calls = Arc::new(PeerCallHandler::new(Arc::downgrade(self), report));
         let serving = TokioRuntime::spawn(async move {
             let stop = async move { drop(stopped_serving.await) };
-            transport.serve::<NodeConfig, _, _, _>(incoming, raft, snapshots, answers, stop).await
+            transport.serve::<NodeConfig, _, _, _>(incoming, raft, snapshots, calls, stop).await
         });
-        let (group, (down, is_down)) = (self.clone(), watch::channel(false));
+
+        let group = self.clone();
+        let (down, is_down) = watch::channel(false);
         TokioRuntime::spawn(async move {
             group.supervise(handles).await;
             group.take_down().await;
+
             drop(stop_serving);
             match serving.await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::warn!(%error, "the server for peers failed while stopping"),
                 Err(error) => tracing::warn!(%error, "the server for peers failed while stopping"),
             }
+
             group.joining.note_replacement().await;
             group.local.close().await;
             down.send_replace(true);
@@ -238,6 +324,7 @@ impl MainGroup {
         self.spawn(|group| async move { type_exchange::keep_exchanged(&group.local, &group.peers).await });
         self.spawn(|group| async move { type_exchange::keep_stored(&group.local).await });
         self.spawn(|group| async move { group.time.keep_stored().await });
+
         // Idempotency keys need the time, also if the state does not.
         if self.local.state().backing.holds_state() {
             self.spawn(|group| async move { group.time.keep_time().await });
@@ -287,15 +374,17 @@ impl MainGroup {
 
     /// Shuts down the library and all connections. Only `Node::shutdown` has tried to transfer leadership and store checkpoints first.
     async fn take_down(&self) {
-        if let Some(reason) =
-            self.local.lifecycle().stop_reason().filter(|reason| *reason != StopReason::Shutdown)
+        if let Some(reason) = self.local.lifecycle().stop_reason()
+            && reason != StopReason::Shutdown
         {
             tracing::error!(%reason, "stopping the node");
         }
+
         self.backups.snapshots().close_views();
         if let Err(error) = self.local.raft().shutdown().await {
             tracing::warn!(%error, "the Raft library failed while stopping");
         }
+
         self.leadership.close();
         self.eligibility.probes().stop();
         self.proposals.close();

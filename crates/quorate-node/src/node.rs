@@ -185,7 +185,7 @@ impl<S: StateMachine> Node<S> {
         command: S::Command,
         within: Duration,
     ) -> Result<S::Response, ProposeError> {
-        self.propose_encoded(command, None, within).await
+        self.encode_and_propose(command, None, within).await
     }
 
     /// As [`read`](Self::read), within the given time.
@@ -243,10 +243,12 @@ impl<S: StateMachine> Node<S> {
         commands: Vec<S::Command>,
     ) -> Result<Vec<Result<S::Response, ProposeError>>, ProposeError> {
         let digests = RequestDigests::of::<S>(&commands).map_err(|cause| NotAccepted::Invalid { cause })?;
-        let (mut encoded, mut within) = (Vec::with_capacity(commands.len()), self.request_timeout());
+        let mut within = self.request_timeout();
+        let mut encoded = Vec::with_capacity(commands.len());
         for command in commands {
             encoded.push(self.encode(command, key.envelope_bytes(), &mut within).await?);
         }
+
         let digest = digests.for_cluster(self.inner.local.state().version.get());
         let results = self.inner.propose_with_key(key, digest, encoded, within).await;
         let results = results.map_err(|error| self.explained(error))?;
@@ -267,7 +269,7 @@ impl<S: StateMachine> Node<S> {
         id: Option<RequestId>,
         command: S::Command,
     ) -> Result<S::Response, ProposeError> {
-        self.propose_encoded(command, id, self.request_timeout()).await
+        self.encode_and_propose(command, id, self.request_timeout()).await
     }
 
     /// As [`propose_many`](Self::propose_many), with ids of remote clients as for
@@ -280,22 +282,25 @@ impl<S: StateMachine> Node<S> {
         &self,
         commands: Vec<(Option<RequestId>, S::Command)>,
     ) -> Vec<Result<S::Response, ProposeError>> {
-        let (mut encoded, mut within) = (Vec::with_capacity(commands.len()), self.request_timeout());
+        let mut within = self.request_timeout();
+        let mut encoded = Vec::with_capacity(commands.len());
         for (id, command) in commands {
             encoded.push((id, self.encode(command, 0, &mut within).await));
         }
+
         let results = self.inner.propose_many(encoded, within).await;
         results.into_iter().map(|result| self.decode(result)).collect()
     }
 
-    async fn propose_encoded(
+    async fn encode_and_propose(
         &self,
         command: S::Command,
         id: Option<RequestId>,
         mut within: Duration,
     ) -> Result<S::Response, ProposeError> {
         let encoded = self.encode(command, 0, &mut within).await?;
-        self.decode(self.inner.propose(encoded, id, within).await)
+        let result = self.inner.propose(encoded, id, within).await;
+        self.decode(result)
     }
 }
 
@@ -360,7 +365,8 @@ impl<S: StateMachine> Node<S> {
     ) -> Result<S::Response, ProposeError> {
         let mut within = self.request_timeout();
         let encoded = self.encode(command, 0, &mut within).await?;
-        self.decode(self.inner.propose_as(leader, encoded, within).await)
+        let result = self.inner.propose_as(leader, encoded, within).await;
+        self.decode(result)
     }
 
     /// The leader, if this node had contact with it within an election timeout.

@@ -37,7 +37,7 @@ use crate::cluster::messages::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, Proposed, R
 use crate::cluster::peers::Peers;
 use crate::leadership::{Leadership, RequestAttempts, RequestEffect};
 use crate::reads::Reads;
-use crate::state::application::command::{CallerRequest as Once, LogCommand};
+use crate::state::application::command::{CallerRequest, LogCommand};
 pub(crate) use crate::state::records::admission::Checked;
 use crate::state::records::admission::{BatchPermit, ProposalsInFlight, RETRY_AFTER};
 use crate::state::records::replicated_metadata::ReplicatedMetadata;
@@ -147,13 +147,15 @@ impl Proposals {
         let mut checked = Ok(command);
         let (_permit, within) = self.admit(slice::from_mut(&mut checked), within).await;
         let mut proposal = self.begin(checked?, id);
+
         // A leader writes to its own log. Any other node sends the command to the leader.
-        if proposal.result.is_none()
+        if proposal.is_open()
             && self.local.raft().is_leader()
             && let Ok(result) = self.propose_here(proposal.command.clone(), None, within).await
         {
             proposal.settle(result);
         }
+
         self.finish(&mut attempts, proposal).await
     }
 
@@ -171,11 +173,13 @@ impl Proposals {
         if let Some(request) = &mut proposal.command.request {
             request.leader = Some(leader.token());
         }
+
         let leader = LeaderId { term: leader.term, node_id: leader.id };
         match self.propose_here(proposal.command.clone(), Some(leader), within).await {
             Ok(result) => proposal.settle(result),
             Err(_) => proposal.settle(Err(NotAccepted::NotLeader { term: leader.term }.into())),
         }
+
         // The next leader knows whether the command was applied.
         self.finish(&mut attempts, proposal).await
     }
@@ -190,8 +194,11 @@ impl Proposals {
         if bytes.len() > ReplicatedMetadata::BYTES_MAX {
             return Err(ProposeError::TooLarge { size: bytes.len(), max: ReplicatedMetadata::BYTES_MAX });
         }
+
+        let command = LogCommand::set_metadata(replaced, &bytes);
+        let response = self.propose(command, None, within).await?;
         // The response is a boolean in one byte; see `TimeAndMetadata::reply_to`.
-        Ok(*self.propose(LogCommand::set_metadata(replaced, &bytes), None, within).await?.bytes == [1])
+        Ok(*response.bytes == [1])
     }
 
     /// Proposes several commands. Returns the encoded response to each, in order.
@@ -203,17 +210,20 @@ impl Proposals {
         let mut attempts = RequestAttempts::new(RequestEffect::Proposal, within);
         let (ids, mut commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
         let (_permit, _) = self.admit(&mut commands, within).await;
-        let begin = |(id, command): (_, Checked)| command.map(|command| self.begin(command, id));
-        let mut proposals: Vec<Result<Proposal<'_>, ProposeError>> =
-            ids.into_iter().zip(commands).map(begin).collect();
-        let is_open = |proposal: &&mut Proposal<'_>| proposal.result.is_none();
-        let mut open: Vec<&mut Proposal<'_>> = proposals.iter_mut().flatten().filter(is_open).collect();
+        let mut proposals = Vec::with_capacity(commands.len());
+        for (id, checked) in ids.into_iter().zip(commands) {
+            proposals.push(checked.map(|command| self.begin(command, id)));
+        }
+
+        let mut open: Vec<_> = proposals.iter_mut().flatten().filter(|proposal| proposal.is_open()).collect();
         // One part after the other. If two parts were in flight, the second could enter the log first.
         while !open.is_empty() {
-            let rest = open.split_off(part_len(open.iter().map(|proposal| proposal.command.payload.len())));
-            self.settle(&mut attempts, open).await;
+            let sizes = open.iter().map(|proposal| proposal.command.payload.len());
+            let rest = open.split_off(part_len(sizes));
+            self.propose_until_settled(&mut attempts, open).await;
             open = rest;
         }
+
         let waited = attempts.elapsed();
         proposals.into_iter().map(|proposal| self.end(proposal?, waited)).collect()
     }
@@ -221,10 +231,15 @@ impl Proposals {
     /// Checks and admits the commands of a caller. Also returns the time that is left.
     async fn admit(&self, commands: &mut [Checked], within: Duration) -> (BatchPermit, Duration) {
         let within = self.check_types(commands, within).await;
+
         let offered = commands.iter().flatten().count();
         check_each(commands, |command| self.check_size(command));
         let permit = self.in_flight.admit(commands);
-        (commands.iter().flatten().count()..offered).for_each(|_| self.meter.count_failure());
+
+        let admitted = commands.iter().flatten().count();
+        for _ in admitted..offered {
+            self.meter.count_failure();
+        }
         (permit, within)
     }
 
@@ -237,15 +252,17 @@ impl Proposals {
                 (request.id(), RequestOrigin::Local(request))
             }
         };
+
         let span = tracing::debug_span!("propose", request = %id);
-        let command = command.with_request(Once { id, leader: None });
+        let command = command.with_request(CallerRequest { id, leader: None });
         let result = self.known_result(&command);
         Proposal { command, caller, result, _span: span }
     }
 
+    /// Brings a command that is still open to the leader, and returns its result.
     async fn finish(&self, attempts: &mut RequestAttempts, mut proposal: Proposal<'_>) -> Proposed {
-        if proposal.result.is_none() {
-            self.settle(attempts, vec![&mut proposal]).await;
+        if proposal.is_open() {
+            self.propose_until_settled(attempts, vec![&mut proposal]).await;
         }
         self.end(proposal, attempts.elapsed())
     }
@@ -258,13 +275,16 @@ impl Proposals {
     }
 
     /// Proposes commands that fit into one message, until each has a result or the time is over.
-    async fn settle(&self, attempts: &mut RequestAttempts, mut open: Vec<&mut Proposal<'_>>) {
-        while open.iter().any(|proposal| proposal.result.is_none()) {
+    async fn propose_until_settled(&self, attempts: &mut RequestAttempts, mut open: Vec<&mut Proposal<'_>>) {
+        while open.iter().any(|proposal| proposal.is_open()) {
             self.look_up(attempts, &mut open).await;
             end_overtaken(&mut open);
-            open.retain(|proposal| proposal.result.is_none());
+            open.retain(|proposal| proposal.is_open());
+
             if let Err(unanswered) = self.attempt(attempts, &mut open).await {
-                open.iter_mut().for_each(|proposal| proposal.fail(&unanswered, attempts.elapsed()));
+                for proposal in open.iter_mut() {
+                    proposal.fail(&unanswered, attempts.elapsed());
+                }
             }
         }
     }
@@ -275,16 +295,18 @@ impl Proposals {
     /// panics: this node tries to apply the first copy itself before it proposes another. That is best effort: if it gets no read index,
     /// or does not apply up to it in time, the command may be proposed again.
     async fn look_up(&self, attempts: &RequestAttempts, open: &mut [&mut Proposal<'_>]) {
-        if !open.iter().any(|proposal| proposal.result.is_none() && proposal.is_in_doubt()) {
+        if !open.iter().any(|proposal| proposal.is_open() && proposal.is_in_doubt()) {
             return;
         }
+
         let Ok(entry) = self.reads.index(attempts.remaining()).await else { return };
         // If this node lags, stop waiting: it is safe to propose the commands again.
         let apply_timeout = attempts.remaining().min(self.local.timeouts().election_max.saturating_mul(2));
         if timeout(apply_timeout, self.local.state().wait_applied(&entry)).await.is_err() {
             return;
         }
-        for proposal in open.iter_mut().filter(|proposal| proposal.result.is_none()) {
+
+        for proposal in open.iter_mut().filter(|proposal| proposal.is_open()) {
             let reply = match &proposal.caller {
                 RequestOrigin::Local(request) => self.local.state().reply_to_own(request.id()),
                 RequestOrigin::Remote { .. } => self.local.state().reply_to(&proposal.command),
@@ -295,6 +317,7 @@ impl Proposals {
         }
     }
 
+    /// Sends the commands to the leader, and settles those that it decides. Pauses if any must be proposed again.
     async fn attempt(
         &self,
         attempts: &mut RequestAttempts,
@@ -304,41 +327,43 @@ impl Proposals {
             return Ok(());
         }
         attempts.check()?;
+
         let commands = || open.iter().map(|proposal| proposal.command.clone());
         let here = |within| async move {
-            merge_redirects(self.propose_many_here(commands().map(Ok).collect(), None, within).await?)
+            let outcomes = self.propose_many_here(commands().map(Ok).collect(), None, within).await?;
+            merge_redirects(outcomes)
         };
         let there = |id, member, within| async move {
-            Ok(merge_redirects(self.forwarder.propose((id, &member), commands().collect(), within).await?)?)
+            let outcomes = self.forwarder.propose((id, &member), commands().collect(), within).await?;
+            Ok(merge_redirects(outcomes)?)
         };
         // A lost answer may hide that a leader has applied only the end of a batch, so `look_up` must come before the next copy.
         attempts.ends_at_doubt = open.len() > 1;
         let outcomes = self.leadership.ask(attempts, here, there).await;
+
         if attempts.take_doubt() {
-            open.iter_mut().for_each(|proposal| proposal.unanswered());
+            for proposal in open.iter_mut() {
+                proposal.unanswered();
+            }
         }
         if matches!(outcomes, Err(Unanswered::OutcomeUnknown(OutcomeUnknown::LeaderChanged))) {
             return Ok(());
         }
-        for (proposal, outcome) in open.iter_mut().zip(outcomes?) {
-            let Ok(mut result) = outcome else { continue };
-            // The caller has waited for all attempts.
-            match &mut result {
-                Err(ProposeError::NotAccepted(reason)) => reason.waited(attempts.elapsed()),
-                Err(ProposeError::OutcomeUnknown(reason)) => reason.waited(attempts.elapsed()),
-                _ => {}
-            }
-            proposal.settle(result);
+
+        settle_each(open, outcomes?, attempts);
+        if open.iter().any(|proposal| proposal.is_open()) {
+            self.leadership.pause(attempts).await?;
         }
-        if open.iter().any(|proposal| proposal.result.is_none()) {
-            self.leadership.pause(attempts).await
-        } else {
-            Ok(())
-        }
+        Ok(())
     }
 }
 
 impl Proposal<'_> {
+    /// Whether the command has no result yet.
+    fn is_open(&self) -> bool {
+        self.result.is_none()
+    }
+
     /// Records that a copy of the command may be in the log of a leader.
     fn unanswered(&mut self) {
         match &mut self.caller {
@@ -372,7 +397,9 @@ impl Proposal<'_> {
             }
             (Err(ProposeError::Expired { index }), RequestOrigin::Local(request)) => {
                 if request.expired(index) {
-                    self.command.request.iter_mut().for_each(|once| once.id = request.id());
+                    if let Some(sent) = &mut self.command.request {
+                        sent.id = request.id();
+                    }
                     None
                 } else {
                     Some(Err(OutcomeUnknown::Expired.into()))
@@ -416,6 +443,20 @@ impl Proposal<'_> {
     fn into_result(self) -> Proposed {
         // Each proposal is settled, or has failed.
         self.result.unwrap_or_else(|| Err(OutcomeUnknown::LeaderChanged.into()))
+    }
+}
+
+/// Passes the leader's outcomes to their proposals. A command that was redirected stays open.
+fn settle_each(batch: &mut [&mut Proposal<'_>], outcomes: Outcomes, attempts: &RequestAttempts) {
+    for (proposal, outcome) in batch.iter_mut().zip(outcomes) {
+        let Ok(mut result) = outcome else { continue };
+        // The caller has waited for all attempts.
+        match &mut result {
+            Err(ProposeError::NotAccepted(reason)) => reason.waited(attempts.elapsed()),
+            Err(ProposeError::OutcomeUnknown(reason)) => reason.waited(attempts.elapsed()),
+            _ => {}
+        }
+        proposal.settle(result);
     }
 }
 
@@ -492,7 +533,7 @@ mod tests {
         let caller = RequestOrigin::Local(client.begin(1));
         let mut proposal = Proposal { command, caller, result: None, _span: Span::none() };
         proposal.settle(Err(NotAccepted::Reused.into()));
-        assert!(proposal.result.is_none() && proposal.is_in_doubt());
+        assert!(proposal.is_open() && proposal.is_in_doubt());
     }
 
     #[test]

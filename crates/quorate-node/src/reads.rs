@@ -21,7 +21,7 @@ use quorate::ReadPolicy;
 use quorate::errors::{LinearizableReadError, RaftError};
 use quorate::raft::linearizable_read::{Linearizer, ReadLogId};
 use quorate::rt::nonpoison::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::builder::REQUEST_MAX;
 use crate::api::error::{NotAccepted, ReadError, Unanswered};
@@ -73,6 +73,7 @@ impl Reads {
         if !self.local.state().divergences.serves(MAIN) {
             return Err(ReadError::Diverged);
         }
+
         let begun = Instant::now();
         let result = self.catch_up(within).await;
         self.meter.record(begun.elapsed(), &result);
@@ -83,37 +84,48 @@ impl Reads {
     pub(crate) async fn catch_up(&self, within: Duration) -> Result<(), ReadError> {
         let begun = Instant::now();
         let deadline = begun + within.min(REQUEST_MAX);
-        let remaining = || deadline.saturating_duration_since(Instant::now());
-        let wanted = loop {
-            match timeout(remaining() + GRACE, self.index(remaining())).await {
-                Ok(Ok(wanted)) => break wanted,
+        let wanted = self.index_before(deadline, within).await?;
+
+        tokio::select! {
+            biased;
+            () = self.wait_applied(wanted) => {
+                self.note_read(begun);
+                Ok(())
+            }
+            reason = self.local.lifecycle().stopping() => Err(ReadError::Stopped(reason)),
+            () = sleep(time_until(deadline)) => {
+                // Small calls may pass a link on which the entries are stuck.
+                if let Some((leader, _)) = self.leadership.known() {
+                    self.peers.suspect(leader);
+                }
+                let applied = self.local.state().applied();
+                Err(ReadError::Lagging { wanted: wanted.index, applied, waited: within })
+            }
+        }
+    }
+
+    /// Joins rounds until one gets a read index, or the deadline passes. `within` is the timeout that an error reports.
+    async fn index_before(&self, deadline: Instant, within: Duration) -> Result<LogId, ReadError> {
+        loop {
+            match timeout(time_until(deadline) + GRACE, self.index(time_until(deadline))).await {
+                Ok(Ok(wanted)) => return Ok(wanted),
                 // Another reader of the round may have sent the request with a shorter timeout.
                 Ok(Err(Unanswered::NotAccepted(
                     NotAccepted::NoLeader { .. } | NotAccepted::LeaderUnreachable { .. },
-                ))) if remaining() > Duration::ZERO => {}
+                ))) if Instant::now() < deadline => {}
                 Ok(Err(unanswered)) => return Err(unanswered.into()),
                 Err(_) => return Err(NotAccepted::NoLeader { waited: within }.into()),
             }
-        };
-        let applied = async {
-            if self.local.state().applied() < Some(wanted.index) {
-                // A follower applies new entries at once only if the library knows of a read that waits for them.
-                let read = Linearizer::new(self.local.id(), ReadLogId::from_log_id(wanted), None);
-                let _ = read.await_ready(self.local.raft()).await;
-            }
-            self.local.state().wait_applied(&wanted).await;
-            self.note_read(begun);
-        };
-        tokio::select! {
-            biased;
-            () = applied => Ok(()),
-            reason = self.local.lifecycle().stopping() => Err(ReadError::Stopped(reason)),
-            () = tokio::time::sleep(remaining()) => {
-                // Small calls may pass a link on which the entries are stuck.
-                self.leadership.known().into_iter().for_each(|(leader, _)| self.peers.suspect(leader));
-                Err(ReadError::Lagging { wanted: wanted.index, applied: self.local.state().applied(), waited: within })
-            }
         }
+    }
+
+    async fn wait_applied(&self, wanted: LogId) {
+        if self.local.state().applied() < Some(wanted.index) {
+            // A follower applies new entries at once only if the library knows of a read that waits for them.
+            let read = Linearizer::new(self.local.id(), ReadLogId::from_log_id(wanted), None);
+            let _ = read.await_ready(self.local.raft()).await;
+        }
+        self.local.state().wait_applied(&wanted).await;
     }
 
     /// Whether the relay confirms that the replicated metadata on this node is current. A node that gets no entries cannot read, but may
@@ -138,20 +150,24 @@ impl Reads {
 
     /// The entry that must be applied before a read that begins now.
     pub(crate) async fn index(&self, within: Duration) -> Result<LogId, Unanswered> {
-        let asked = self.rounds.share(|| async {
-            let mut attempts = RequestAttempts::new(RequestEffect::Query, within);
-            // The leader needs no other node to find itself.
-            if self.local.raft().is_leader()
-                && let Ok(entry) = self.index_here(within).await
-            {
-                return Ok(entry);
-            }
-            let there = |id, member, within| async move {
-                self.peers.ask::<calls::ReadIndex>((id, &member), (), within).await
-            };
-            self.leadership.ask(&mut attempts, |within| self.index_here(within), there).await
-        });
-        asked.await
+        self.rounds.share(|| self.index_of_leader(within)).await
+    }
+
+    /// The request of one round.
+    async fn index_of_leader(&self, within: Duration) -> Result<LogId, Unanswered> {
+        let mut attempts = RequestAttempts::new(RequestEffect::Query, within);
+        // The leader needs no other node to find itself.
+        if self.local.raft().is_leader()
+            && let Ok(entry) = self.index_here(within).await
+        {
+            return Ok(entry);
+        }
+
+        let here = |within| self.index_here(within);
+        let there = |id, member, within| async move {
+            self.peers.ask::<calls::ReadIndex>((id, &member), (), within).await
+        };
+        self.leadership.ask(&mut attempts, here, there).await
     }
 
     /// The leader's side of [`index`](Self::index): confirms with a quorum that this node still leads.
@@ -160,6 +176,7 @@ impl Reads {
         else {
             return Err(self.leadership.redirect(UNCONFIRMED));
         };
+
         match confirmed {
             Ok((read, _applied)) => Ok(*read.log_id()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
@@ -171,4 +188,8 @@ impl Reads {
             Err(error) => Err(self.leadership.redirect(error.to_string())),
         }
     }
+}
+
+fn time_until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
 }

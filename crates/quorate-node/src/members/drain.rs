@@ -97,10 +97,11 @@ impl MembershipChanger {
 
     /// Gives a node the replicas of the earlier nodes of its machine: those that are removed, or whose address it has taken.
     pub(super) async fn inherit(&self, view: &MembershipView, id: NodeId) -> Result<(), RaftWriteError> {
-        // Only the ids from `id_on_machine` belong to a machine.
-        let Some(placements) = self.local.placements().filter(|_| is_same_machine(id, id)) else {
+        if !belongs_to_machine(id) {
             return Ok(());
-        };
+        }
+        let Some(placements) = self.local.placements() else { return Ok(()) };
+
         let mut from = placements.nodes();
         from.retain(|old| {
             is_same_machine(*old, id) && (!view.nodes.contains_key(old) || view.is_displaced(*old, id))
@@ -108,8 +109,9 @@ impl MembershipChanger {
         if from.is_empty() {
             return Ok(());
         }
-        self.write_moves(placements.drain(&Drain { from, successor: Some(id), ..Drain::default() }).moves)
-            .await
+
+        let plan = placements.drain(&Drain { from, successor: Some(id), ..Drain::default() });
+        self.write_moves(plan.moves).await
     }
 
     async fn write_moves(&self, moves: Vec<LogCommand>) -> Result<(), RaftWriteError> {
@@ -142,4 +144,9 @@ fn has_replicas(id: NodeId, mut groups: Vec<u64>, is_moving: bool) -> Membership
     let count = groups.len() as u64;
     groups.truncate(GROUPS_NAMED_MAX);
     MembershipError::HasReplicas { id, count, groups, is_moving }
+}
+
+/// Whether an id comes from `id_on_machine`. Any other id has no machine, and shares none even with itself.
+fn belongs_to_machine(id: NodeId) -> bool {
+    is_same_machine(id, id)
 }

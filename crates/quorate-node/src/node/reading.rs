@@ -21,11 +21,15 @@ impl<S: StateMachine> Node<S> {
         if !is_stale {
             self.read(|_| ()).await?;
         }
-        let (state, replicated) = (self.state.clone(), self.inner.local.state().clone());
+
+        let state = self.state.clone();
+        let replicated = self.inner.local.state().clone();
         Ok(Box::new(move || {
             let _no_transaction = state.transactions.read_blocking();
             let locked = state.read();
-            (read(&locked), state.index().max(replicated.applied().unwrap_or(0)))
+            let value = read(&locked);
+            let index = state.index().max(replicated.applied().unwrap_or(0));
+            (value, index)
         }))
     }
 

@@ -206,7 +206,7 @@ pub(crate) async fn open(
     };
     let group = MainGroup::new(parts, options);
     let (handles, last_handle) = watch::channel(());
-    let down = group.serve(security.incoming(listener), last_handle, survey::encoded_report);
+    let down = group.serve(security.incoming(listener), last_handle, survey::report);
     Ok(RunningNode { group, handles, down })
 }
 

@@ -61,7 +61,7 @@ impl UntypedNode {
     pub(crate) fn history(&self, span: Duration) -> BoxFuture<'_, History> {
         // A longer span has larger responses.
         let within = (span / 20).clamp(Duration::from_millis(500), Duration::from_secs(2));
-        Box::pin(self.0.history_store.gather(span, within))
+        Box::pin(self.history_store.gather(span, within))
     }
 
     pub(crate) fn propose(
@@ -70,7 +70,7 @@ impl UntypedNode {
         id: Option<RequestId>,
         within: Duration,
     ) -> BoxFuture<'_, Proposed> {
-        Box::pin(self.0.proposals.propose(command, id, within))
+        Box::pin(self.proposals.propose(command, id, within))
     }
 
     pub(crate) fn propose_many(
@@ -78,7 +78,7 @@ impl UntypedNode {
         commands: Vec<(Option<RequestId>, Checked)>,
         within: Duration,
     ) -> BoxFuture<'_, Vec<Proposed>> {
-        Box::pin(self.0.proposals.propose_many(commands, within))
+        Box::pin(self.proposals.propose_many(commands, within))
     }
 
     pub(crate) fn propose_with_key(
@@ -97,7 +97,7 @@ impl UntypedNode {
         command: LogCommand,
         within: Duration,
     ) -> BoxFuture<'a, Proposed> {
-        Box::pin(self.0.proposals.propose_as(leader, command, within))
+        Box::pin(self.proposals.propose_as(leader, command, within))
     }
 
     pub(crate) fn set_metadata(
@@ -106,31 +106,31 @@ impl UntypedNode {
         bytes: Bytes,
         within: Duration,
     ) -> BoxFuture<'_, Result<bool, ProposeError>> {
-        Box::pin(self.0.proposals.set_metadata(replaced, bytes, within))
+        Box::pin(self.proposals.set_metadata(replaced, bytes, within))
     }
 
     pub(crate) fn relay_confirms_metadata(&self, within: Duration) -> BoxFuture<'_, bool> {
-        Box::pin(self.0.reads.relay_confirms_metadata(within))
+        Box::pin(self.reads.relay_confirms_metadata(within))
     }
 
     pub(crate) fn keep_metadata_lease(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async { match self.0.reads.keep_metadata_lease().await {} })
+        Box::pin(async { match self.reads.keep_metadata_lease().await {} })
     }
 
     pub(crate) fn enforce_metadata(&self, within: Duration) -> BoxFuture<'_, Result<(), Duration>> {
-        Box::pin(self.0.reads.enforce_metadata(within))
+        Box::pin(self.reads.enforce_metadata(within))
     }
 
     pub(crate) fn wait_linearizable(&self, within: Duration) -> BoxFuture<'_, Result<(), ReadError>> {
-        Box::pin(self.0.reads.wait_linearizable(within))
+        Box::pin(self.reads.wait_linearizable(within))
     }
 
     pub(crate) fn fetch_members(&self, within: Duration) -> BoxFuture<'_, Result<Members, ReadError>> {
-        Box::pin(async move { Ok(self.0.members.list(within).await?) })
+        Box::pin(async move { Ok(self.members.list(within).await?) })
     }
 
     pub(crate) fn bootstrap(&self, within: Duration) -> BoxFuture<'_, Result<(), BootstrapError>> {
-        Box::pin(self.0.joining.bootstrap(within))
+        Box::pin(self.joining.bootstrap(within))
     }
 
     pub(crate) fn join<'a>(
@@ -139,11 +139,11 @@ impl UntypedNode {
         intent: VoteIntent,
         within: Duration,
     ) -> BoxFuture<'a, Result<(), JoinError>> {
-        Box::pin(self.0.joining.join(members, intent, within))
+        Box::pin(self.joining.join(members, intent, within))
     }
 
     pub(crate) fn vote_when_ready(&self, within: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.joining.vote_when_ready(within))
+        Box::pin(self.joining.vote_when_ready(within))
     }
 
     pub(crate) fn change(
@@ -151,7 +151,7 @@ impl UntypedNode {
         change: MembershipChange,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members.change(change, within))
+        Box::pin(self.members.change(change, within))
     }
 
     pub(crate) fn change_when_drained(
@@ -159,7 +159,7 @@ impl UntypedNode {
         change: MembershipChange,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members.change_when_drained(change, within))
+        Box::pin(self.members.change_when_drained(change, within))
     }
 
     pub(crate) fn transfer_leader(
@@ -167,7 +167,7 @@ impl UntypedNode {
         to: NodeId,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members.transfer_leader(to, within))
+        Box::pin(self.members.transfer_leader(to, within))
     }
 
     pub(crate) fn change_when_ready(
@@ -176,7 +176,7 @@ impl UntypedNode {
         progress_timeout: Duration,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members.change_when_ready(change, progress_timeout, within))
+        Box::pin(self.members.change_when_ready(change, progress_timeout, within))
     }
 
     pub(crate) fn replace(
@@ -186,19 +186,19 @@ impl UntypedNode {
         member: Option<Member>,
         within: Duration,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
-        Box::pin(self.0.members.replace(old, new, member, within))
+        Box::pin(self.members.replace(old, new, member, within))
     }
 
     pub(crate) fn snapshot(&self, within: Duration) -> BoxFuture<'_, Result<u64, ReadError>> {
-        Box::pin(self.0.backups.snapshot(within))
+        Box::pin(self.backups.snapshot(within))
     }
 
     pub(crate) fn backup(&self, within: Duration) -> BoxFuture<'_, Result<Backup, BackupError>> {
-        Box::pin(self.0.backups.backup(within))
+        Box::pin(self.backups.backup(within))
     }
 
     pub(crate) fn ask_voters(&self, question: Bytes, within: Duration) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.0.queries.ask_voters(question, within))
+        Box::pin(self.queries.ask_voters(question, within))
     }
 
     pub(crate) fn ready(&self, within: Duration) -> BoxFuture<'_, Result<(), NotReady>> {
@@ -206,7 +206,7 @@ impl UntypedNode {
     }
 
     pub(crate) fn verify(&self, group: Option<u64>) -> BoxFuture<'_, Verification> {
-        Box::pin(self.0.verifier.verify(group))
+        Box::pin(self.verifier.verify(group))
     }
 
     pub(crate) fn refill(
@@ -215,17 +215,17 @@ impl UntypedNode {
         node: NodeId,
         from: Option<NodeId>,
     ) -> BoxFuture<'_, Result<Refilled, RefillError>> {
-        Box::pin(self.0.verifier.refill(group, node, from))
+        Box::pin(self.verifier.refill(group, node, from))
     }
 
     pub(crate) fn step_down(&self) -> BoxFuture<'_, bool> {
-        Box::pin(self.0.transfer.step_down())
+        Box::pin(self.transfer.step_down())
     }
 
     pub(crate) fn prepare_stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            self.0.transfer.prepare_stop().await;
-            tokio::join!(biased; self.0.time.prepare_stop(), self.0.verifier.store_checkpoints());
+            self.transfer.prepare_stop().await;
+            tokio::join!(biased; self.time.prepare_stop(), self.verifier.store_checkpoints());
         })
     }
 }

@@ -38,9 +38,11 @@ const FORWARDED_RESPONSE_BYTES_MAX: usize = quorate_grpc::MESSAGE_SIZE_MAX - 256
 impl Proposals {
     /// Proposes the commands of another node, if this one leads.
     pub(crate) async fn propose_for_peer(&self, commands: Vec<LogCommand>, within: Duration) -> Outcomes {
-        let (number, check) = (commands.len(), |command| self.check_of_peer(&command).map(|()| command));
-        let mut commands: Vec<Checked> = commands.into_iter().map(check).collect();
+        let number = commands.len();
+        let mut commands: Vec<Checked> = commands.into_iter().map(Ok).collect();
+        check_each(&mut commands, |command| self.check_of_peer(command));
         let within = self.check_types(&mut commands, within).await;
+
         let outcomes = self.propose_many_here(commands, None, within).await;
         // A batch is answered command by command: its sender accepts nothing else.
         let mut outcomes = outcomes.unwrap_or_else(|redirect| vec![Err(redirect); number]);
@@ -82,16 +84,12 @@ impl Proposals {
         leader: Option<LeaderId>,
         within: Duration,
     ) -> Result<Outcomes, Redirect> {
-        let (started, mut repeated) = (Instant::now(), Vec::new());
-        for (position, checked) in commands.iter_mut().enumerate() {
-            if checked.as_ref().is_ok_and(|command| self.is_repeated(command)) {
-                // The error keeps the copy out of the log, until the result of the first one replaces it.
-                let copy = std::mem::replace(checked, Err(OutcomeUnknown::LeaderChanged.into()));
-                repeated.extend(copy.map(|command| (position, command)));
-            }
-        }
+        let started = Instant::now();
         let left = || within.saturating_sub(started.elapsed());
+
+        let repeated = self.take_repeated(&mut commands);
         let mut outcomes = self.write(commands, leader, left, within).await?;
+
         for (position, command) in repeated {
             if let Some(outcome) = outcomes.get_mut(position) {
                 *outcome = Ok(self.result_of_first(&command, left()).await);
@@ -100,7 +98,23 @@ impl Proposals {
         Ok(outcomes)
     }
 
-    /// `left` returns the rest of the time `within`.
+    /// Takes the [repeated](Self::is_repeated) commands out of a batch. Returns each with its position.
+    fn take_repeated(&self, commands: &mut [Checked]) -> Vec<(usize, LogCommand)> {
+        let mut repeated = Vec::new();
+        for (position, checked) in commands.iter_mut().enumerate() {
+            if checked.as_ref().is_ok_and(|command| self.is_repeated(command)) {
+                // The error keeps the copy out of the log, until the result of the first one replaces it.
+                let placeholder = Err(OutcomeUnknown::LeaderChanged.into());
+                if let Ok(copy) = std::mem::replace(checked, placeholder) {
+                    repeated.push((position, copy));
+                }
+            }
+        }
+        repeated
+    }
+
+    /// Admits commands, passes them to the library, and waits for their results. Each step may replace a command by its
+    /// refusal. `left` returns the rest of the time `within`.
     async fn write(
         &self,
         mut commands: Vec<Checked>,
@@ -111,26 +125,29 @@ impl Proposals {
         self.check_here(&mut commands)?;
         let permit = self.proposed.admit(&mut commands);
         if commands.iter().all(Result::is_err) {
-            return Ok(commands
-                .into_iter()
-                .filter_map(Result::err)
-                .map(|refusal| Ok(Err(refusal)))
-                .collect());
+            let refusals = commands.into_iter().filter_map(Result::err);
+            return Ok(refusals.map(|refusal| Ok(Err(refusal))).collect());
         }
+
         let slot = self.enter_window(&mut commands, within).await?;
         let permit = self.check_space(&mut commands, permit, left()).await;
         if commands.iter().flatten().any(|command| command.stamp().is_some()) {
-            let time = Box::pin(self.time.stamp(left())).await?;
-            commands.iter_mut().flatten().for_each(|command| command.set_stamp(time));
-            // The capacity for idempotency keys depends on the stamp.
-            check_each(&mut commands, |command| self.check_key_bytes(command));
+            Box::pin(self.stamp(&mut commands, left())).await?;
         }
-        let (batch, results) = LoggedBatch::new(commands.len(), permit, slot);
-        let (count, mut refusals) = (commands.len(), Vec::new());
-        let writes = commands.into_iter().enumerate().filter_map(|(position, checked)| {
-            let command = checked.map_err(|refusal| refusals.push((position, refusal))).ok()?;
-            let responder = batch.responder(position, &command);
-            Some((command, Some(responder)))
+
+        // The library gets the commands that are left. From here on, their responders hold the permit and the slot.
+        let count = commands.len();
+        let (batch, results) = LoggedBatch::new(count, permit, slot);
+        let mut refusals = Vec::new();
+        let writes = commands.into_iter().enumerate().filter_map(|(position, checked)| match checked {
+            Ok(command) => {
+                let responder = batch.responder(position, &command);
+                Some((command, Some(responder)))
+            }
+            Err(refusal) => {
+                refusals.push((position, refusal));
+                None
+            }
         });
         let mut request = self.local.raft().write_many(writes);
         drop(batch);
@@ -140,14 +157,33 @@ impl Proposals {
         if refusals.len() < count {
             request.await.map_err(|stopped| self.leadership.redirect(stopped.to_string()))?;
         }
+
         let (results, has_ended) = results.wait(left()).await;
+
+        // Put the refusals back between the results.
         let mut refusals = refusals.into_iter().peekable();
-        let outcome = |(position, result)| match (refusals.next_if(|(at, _)| *at == position), result) {
-            (Some((_, refusal)), _) => Ok(Err(refusal)),
-            (None, None) if !has_ended => Ok(Err(OutcomeUnknown::Timeout { waited: within }.into())),
-            (None, result) => self.outcome_of(result),
-        };
-        Ok(results.into_iter().enumerate().map(outcome).collect())
+        let outcomes = results.into_iter().enumerate().map(|(position, result)| {
+            if let Some((_, refusal)) = refusals.next_if(|(at, _)| *at == position) {
+                return Ok(Err(refusal));
+            }
+            if result.is_none() && !has_ended {
+                return Ok(Err(OutcomeUnknown::Timeout { waited: within }.into()));
+            }
+            self.outcome_of(result)
+        });
+        Ok(outcomes.collect())
+    }
+
+    /// Gives the cluster time to the commands that need it.
+    async fn stamp(&self, commands: &mut [Checked], within: Duration) -> Result<(), Redirect> {
+        let time = self.time.stamp(within).await?;
+        for command in commands.iter_mut().flatten() {
+            command.set_stamp(time);
+        }
+
+        // The capacity for idempotency keys depends on the stamp.
+        check_each(commands, |command| self.check_key_bytes(command));
+        Ok(())
     }
 
     /// Without a result, the library has dropped the responder.
@@ -177,6 +213,7 @@ impl Proposals {
             Err(full) if self.local.raft().is_leader() => Err(ProposeError::from(full)),
             _ => return permit,
         };
+
         // Those that free space may still fit, without the others. A retry that waits for the old permit only proposes its command again.
         check_each(
             commands,
@@ -203,6 +240,7 @@ impl Proposals {
             commands: commands.iter().flatten().filter(|command| !command.is_urgent()).count(),
             bytes,
         };
+
         let window = match bytes {
             0..=TINY_BYTES_MAX if size.commands == 0 => return Ok(None),
             0..=TINY_BYTES_MAX => &self.tiny_window,
@@ -221,7 +259,9 @@ impl Proposals {
                 let ordinary = commands
                     .iter_mut()
                     .filter(|checked| checked.as_ref().is_ok_and(|command| !command.is_urgent()));
-                ordinary.skip(slot.commands()).for_each(|checked| *checked = Err(overloaded.clone()));
+                for checked in ordinary.skip(slot.commands()) {
+                    *checked = Err(overloaded.clone());
+                }
             }
             Some(_) => {}
         }
@@ -271,8 +311,11 @@ impl Proposals {
         {
             return Err(OutcomeUnknown::Timeout { waited: within }.into());
         }
-        let reply = self.local.state().reply_to(command);
-        reply.map_or(Err(OutcomeUnknown::LeaderChanged.into()), |reply| reply.into_result())
+
+        match self.local.state().reply_to(command) {
+            Some(reply) => reply.into_result(),
+            None => Err(OutcomeUnknown::LeaderChanged.into()),
+        }
     }
 }
 

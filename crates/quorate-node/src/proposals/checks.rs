@@ -45,6 +45,7 @@ impl Proposals {
         if self.local.state().is_halted() {
             return Err(self.leadership.redirect("its state is damaged, and it applies no commands"));
         }
+
         if commands.iter().flatten().any(|command| command.version > 0) {
             let server = self.local.raft().server_metrics().borrow_watched().clone();
             // Only the leader knows which command version each member reads.
@@ -55,14 +56,21 @@ impl Proposals {
                 self.check_readers(command.version, server.membership_config.nodes())
             });
         }
-        check_each(commands, |command| {
-            let leaving = self.leaving_target(command).map(|node| {
-                format!("node {node} is leaving the cluster, or has left it; place the group on other nodes")
-            });
-            leaving
-                .or_else(|| self.objection(command))
-                .map_or(Ok(()), |cause| Err(NotAccepted::Invalid { cause }.into()))
-        });
+
+        check_each(commands, |command| self.check_placement(command));
+        Ok(())
+    }
+
+    /// Rejects a command for the catalog of a fleet that conflicts with a change of the members.
+    fn check_placement(&self, command: &LogCommand) -> Result<(), ProposeError> {
+        if let Some(node) = self.leaving_target(command) {
+            let cause =
+                format!("node {node} is leaving the cluster, or has left it; place the group on other nodes");
+            return Err(NotAccepted::Invalid { cause }.into());
+        }
+        if let Some(cause) = self.objection(command) {
+            return Err(NotAccepted::Invalid { cause }.into());
+        }
         Ok(())
     }
 
@@ -79,19 +87,17 @@ impl Proposals {
     /// no quorum from its start.
     fn leaving_target(&self, command: &LogCommand) -> Option<NodeId> {
         let targets = self.local.placements()?.targets_of(command);
+
         // The log may hold a removal that is not applied yet, also one of an earlier leader. Metrics are published with a delay.
-        let (applied, published) = (
-            self.local.state().members(),
-            self.local.raft().server_metrics().borrow_watched().membership_config.clone(),
-        );
+        let applied = self.local.state().members();
+        let published = self.local.raft().server_metrics().borrow_watched().membership_config.clone();
         let newest =
             if published.log_id() > applied.membership.log_id() { &*published } else { &applied.membership };
+
         let configs = newest.get_joint_config();
-        let leaves = |node: &NodeId| {
-            configs
-                .first()
-                .zip(configs.last())
-                .is_some_and(|(old, new)| old.contains(node) && !new.contains(node))
+        let leaves = |node: &NodeId| match (configs.first(), configs.last()) {
+            (Some(old), Some(new)) => old.contains(node) && !new.contains(node),
+            _ => false,
         };
         targets.into_iter().find(|node| {
             newest.get_node(node).is_none() || leaves(node) || self.local.fleet().is_draining(*node)
@@ -99,7 +105,8 @@ impl Proposals {
     }
 
     pub(crate) fn check_size(&self, command: &LogCommand) -> Result<(), ProposeError> {
-        let (size, max) = (command.payload.len(), self.command_bytes_max);
+        let size = command.payload.len();
+        let max = self.command_bytes_max;
         if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
     }
 
@@ -111,13 +118,14 @@ impl Proposals {
         let Some(types) = self.local.state().own_command_types() else { return within };
         let mut doubtful = Vec::new();
         for checked in commands {
-            if checked
-                .as_ref()
-                .is_ok_and(|command| self.check_size(command).is_ok() && types.needs_admission(command))
+            if let Ok(command) = checked
+                && self.check_size(command).is_ok()
+                && types.needs_admission(command)
             {
                 doubtful.push(checked);
             }
         }
+
         if doubtful.is_empty() {
             return within;
         }
@@ -133,6 +141,7 @@ impl Proposals {
         let started = Instant::now();
         let quorums = Quorums::of(self.local.metrics().membership_config.membership());
         let has_quorum_without = |absent: &BTreeSet<NodeId>| quorums.can_commit(|id| !absent.contains(id));
+
         while !doubtful.is_empty() {
             let commands = doubtful.iter().filter_map(|checked| checked.as_ref().ok());
             let count = part_len(commands.clone().map(|command| command.payload.len()));
@@ -145,6 +154,7 @@ impl Proposals {
                 has_quorum_without: &has_quorum_without,
             };
             let verdicts = check.run(within.saturating_sub(started.elapsed())).await;
+
             for (checked, verdict) in doubtful.drain(..count).zip(verdicts) {
                 if let Err(error) = verdict {
                     self.meter.count_failure();
@@ -164,10 +174,10 @@ impl Proposals {
         let own = self.local.id();
         let others = members.into_iter().filter(|(id, _)| **id != own);
         let readers = others.filter_map(|(id, member)| Some((*id, member.command_version?)));
-        match readers
-            .chain([(own, self.local.state().application.command_version())])
-            .min_by_key(|(_, reads)| *reads)
-        {
+        let own_version = self.local.state().application.command_version();
+        let oldest = readers.chain([(own, own_version)]).min_by_key(|(_, reads)| *reads);
+
+        match oldest {
             Some((member, reads)) if reads < version => Err(ProposeError::TooNew { version, member, reads }),
             _ => Ok(()),
         }

@@ -49,6 +49,18 @@ enum Priority {
     Large,
 }
 
+impl Priority {
+    fn of(commands: &[LogCommand], bytes: usize) -> Self {
+        if commands.iter().all(LogCommand::is_urgent) {
+            Self::Urgent
+        } else if bytes <= SMALL_BYTES_MAX {
+            Self::Small
+        } else {
+            Self::Large
+        }
+    }
+}
+
 /// The queued commands of one caller. They are sent in one request.
 #[derive(Debug)]
 struct QueuedForward {
@@ -80,35 +92,40 @@ impl Forwarder {
         commands: Vec<LogCommand>,
         within: Duration,
     ) -> Result<Outcomes, PeerCallError> {
-        let (reply, answer) = oneshot::channel();
         let number = commands.len();
         let bytes = commands.iter().map(|command| command.payload.len()).sum();
-        let priority = match bytes {
-            _ if commands.iter().all(LogCommand::is_urgent) => Priority::Urgent,
-            0..=SMALL_BYTES_MAX => Priority::Small,
-            _ => Priority::Large,
-        };
-        let sender = self.to(leader, priority);
+        let queue = self.queue(leader, Priority::of(&commands, bytes));
+
         let pending = PendingCommands::new(commands);
+        let (reply, answer) = oneshot::channel();
         let now = Instant::now();
-        let (send_by, deadline) = (now + wait_max(within), now + within);
-        let waiting = QueuedForward { commands: pending.clone(), number, bytes, send_by, deadline, reply };
+        let waiting = QueuedForward {
+            commands: pending.clone(),
+            number,
+            bytes,
+            send_by: now + wait_max(within),
+            deadline: now + within,
+            reply,
+        };
         let mut proposed = pin!(async {
-            sender
-                .send(waiting)
-                .await
-                .map_err(|_| PeerCallError::Undelivered("the node is stopping".to_owned()))?;
+            if queue.send(waiting).await.is_err() {
+                return Err(PeerCallError::Undelivered("the node is stopping".to_owned()));
+            }
             answer.await.map_err(|_| PeerCallError::Unanswered("the node is stopping".to_owned()))?
         });
+
         let _withdrawn = ForwardGuard(&pending);
-        match timeout(within, &mut proposed).await {
+        if let Ok(answer) = timeout(within, &mut proposed).await {
+            return answer;
+        }
+
+        // The time is over. Commands that are still here have not been sent, and now never will be.
+        if pending.take().is_some() {
+            return Err(PeerCallError::Undelivered("other proposals were not answered".to_owned()));
+        }
+        match timeout(END_WITHIN, proposed).await {
             Ok(answer) => answer,
-            Err(_) if pending.take().is_some() => {
-                Err(PeerCallError::Undelivered("other proposals were not answered".to_owned()))
-            }
-            Err(_) => timeout(END_WITHIN, proposed)
-                .await
-                .unwrap_or_else(|_| Err(PeerCallError::Unanswered("no answer in time".to_owned()))),
+            Err(_) => Err(PeerCallError::Unanswered("no answer in time".to_owned())),
         }
     }
 
@@ -117,26 +134,32 @@ impl Forwarder {
         self.queues.lock().clear();
     }
 
-    /// The sender of a queue, which is created if necessary. A *sender* here is a queue, not a `Lane` of the transport.
-    fn to(&self, (id, member): (NodeId, &Member), priority: Priority) -> mpsc::Sender<QueuedForward> {
+    /// The queue for a leader and a priority. Creates it and its sending task if necessary.
+    fn queue(&self, (id, member): (NodeId, &Member), priority: Priority) -> mpsc::Sender<QueuedForward> {
         let mut queues = self.queues.lock();
         if let Some((known, sender)) = queues.get(&(id, priority))
             && known == member
         {
             return sender.clone();
         }
+
         if queues.len() >= QUEUES_MAX {
             queues.clear();
         }
         let (sender, queue) = mpsc::channel(QUEUE_MAX);
-        TokioRuntime::spawn(run(self.peers.clone(), id, member.clone(), queue));
+        TokioRuntime::spawn(send_batches(self.peers.clone(), id, member.clone(), queue));
         queues.insert((id, priority), (member.clone(), sender.clone()));
         sender
     }
 }
 
 /// Sends queued proposals in batches until all senders are dropped.
-async fn run(peers: Arc<Peers>, id: NodeId, member: Member, mut queue: mpsc::Receiver<QueuedForward>) {
+async fn send_batches(
+    peers: Arc<Peers>,
+    id: NodeId,
+    member: Member,
+    mut queue: mpsc::Receiver<QueuedForward>,
+) {
     let calls = Arc::new(Semaphore::new(CALLS_MAX));
     let mut left_over = None;
     // Acquire a permit first: while there is none, proposals gather for the next batch.
@@ -148,7 +171,10 @@ async fn run(peers: Arc<Peers>, id: NodeId, member: Member, mut queue: mpsc::Rec
                 None => return,
             },
         };
-        let (mut number, mut bytes) = (first.number, first.bytes);
+
+        // Add the callers that wait already, until the batch is full.
+        let mut number = first.number;
+        let mut bytes = first.bytes;
         let mut batch: Vec<OutgoingCommands> = first.take_for_sending().into_iter().collect();
         // Limit the batch by the speed of the link, so that a caller does not wait long for the commands of others.
         let bytes_max = peers.transport().call_size::<NodeConfig>(&id, &member).min(BATCH_BYTES_MAX);
@@ -162,7 +188,9 @@ async fn run(peers: Arc<Peers>, id: NodeId, member: Member, mut queue: mpsc::Rec
             bytes = bytes.saturating_add(next.bytes);
             batch.extend(next.take_for_sending());
         }
-        let (peers, member) = (peers.clone(), member.clone());
+
+        let peers = peers.clone();
+        let member = member.clone();
         TokioRuntime::spawn(async move {
             deliver(&peers, id, &member, batch).await;
             drop(permit);
@@ -170,23 +198,32 @@ async fn run(peers: Arc<Peers>, id: NodeId, member: Member, mut queue: mpsc::Rec
     }
 }
 
+/// Sends a batch in one request, and gives each caller the outcomes of its own commands.
 async fn deliver(peers: &Peers, id: NodeId, member: &Member, mut batch: Vec<OutgoingCommands>) {
     let Some(deadline) = batch.iter().map(|outgoing| outgoing.deadline).max() else { return };
     let within = deadline.saturating_duration_since(Instant::now());
     let numbers: Vec<usize> = batch.iter().map(|outgoing| outgoing.commands.len()).collect();
     let commands: Vec<LogCommand> =
         batch.iter_mut().flat_map(|outgoing| std::mem::take(&mut outgoing.commands)).collect();
-    let requests = commands.iter().filter_map(|command| command.request.as_ref());
-    let spans =
-        requests.map(|request| debug_span!(parent: None, "forward", request = %request.id, leader = id));
-    let _spans: Vec<Span> = spans.filter(|span| !span.is_disabled()).collect();
+
+    let _spans = forward_spans(&commands, id);
     let mut answered = peers.propose((id, member), commands, within).await.map(Vec::into_iter);
+
     for (outgoing, number) in batch.into_iter().zip(numbers) {
-        let own =
-            answered.as_mut().map(|answers| answers.take(number).collect()).map_err(|error| error.clone());
+        let own = match &mut answered {
+            Ok(outcomes) => Ok(outcomes.take(number).collect()),
+            Err(failure) => Err(failure.clone()),
+        };
         // Ignore callers that gave up.
         let _ = outgoing.reply.send(own);
     }
+}
+
+/// One span for each command with a request id, if such spans are enabled.
+fn forward_spans(commands: &[LogCommand], leader: NodeId) -> Vec<Span> {
+    let requests = commands.iter().filter_map(|command| command.request.as_ref());
+    let spans = requests.map(|request| debug_span!(parent: None, "forward", request = %request.id, leader));
+    spans.filter(|span| !span.is_disabled()).collect()
 }
 
 impl QueuedForward {

@@ -38,8 +38,10 @@ impl Proposals {
     /// Asks the other voters to fetch it, after a while. Otherwise one broken link to the leader would stop the timers of all groups that
     /// this node leads, although each of them has its quorum.
     async fn relayed_group_stamp(&self, peers: &Peers) -> Option<Time> {
-        let (timeouts, members) = (self.local.timeouts(), self.local.state().members());
+        let timeouts = self.local.timeouts();
+        let members = self.local.state().members();
         sleep(timeouts.election_min / 2).await;
+
         let mut relays = Vec::new();
         for id in members.membership.voter_ids().filter(|id| *id != self.local.id()) {
             let member = members.membership.get_node(&id)?;

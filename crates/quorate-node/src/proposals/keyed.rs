@@ -30,17 +30,22 @@ impl Proposals {
             };
             command.with_key(&request).map_err(|cause| ProposeError::from(NotAccepted::Invalid { cause }))
         });
+
         let Some(first) = keyed.next() else { return Ok(Vec::new()) };
         // The first command claims the key for the whole batch. If all were proposed at once, a longer batch with a used key would have
         // its additional commands applied.
-        let mut results = vec![Ok(self.propose(first?, None, remaining()).await?)];
-        results.extend(self.propose_many(keyed.map(|command| (None, command)).collect(), remaining()).await);
+        let response = self.propose(first?, None, remaining()).await?;
+        let mut results = vec![Ok(response)];
+
+        let rest = keyed.map(|command| (None, command)).collect();
+        results.extend(self.propose_many(rest, remaining()).await);
         Ok(results)
     }
 
     /// Rejects a stamped command with a new key while the kept responses are too large.
     pub(crate) fn check_key_bytes(&self, command: &LogCommand) -> Result<(), ProposeError> {
-        let Some(((request, _), now)) = command.keyed().zip(command.stamp()) else { return Ok(()) };
+        let Some((request, _)) = command.keyed() else { return Ok(()) };
+        let Some(now) = command.stamp() else { return Ok(()) };
         let has_space = self.local.state().position().extras.keys.has_bytes_for(&request.key, now);
         if has_space { Ok(()) } else { Err(NotAccepted::TooManyKeyBytes.into()) }
     }

@@ -45,6 +45,14 @@ struct EarlierLeases {
     end: Option<Instant>,
 }
 
+/// When earlier leases have expired.
+struct LeaseEnds {
+    /// The leases from before the last change of the metadata.
+    before_change: Instant,
+    /// The leases of removed members.
+    before_removal: Instant,
+}
+
 impl Reads {
     /// Whether this node is known to have applied every enforced change of the metadata.
     pub(crate) fn has_metadata_lease(&self) -> bool {
@@ -72,17 +80,20 @@ impl Reads {
         if !self.local.fleet().has_groups() {
             return Ok(());
         }
+
         let begun = Instant::now();
-        let (mut end, deadline) = (begun + EXPIRY_WAIT, begun + within.min(EXPIRY_WAIT));
+        let deadline = begun + within.min(EXPIRY_WAIT);
+        let mut end = begun + EXPIRY_WAIT;
         if self.catch_up(deadline - begun).await.is_ok() {
             if !self.uses_leases() {
                 return Ok(());
             }
-            end = end.min(self.note_changes().0);
+            end = end.min(self.note_changes().before_change);
             if timeout_at(deadline.min(end), self.members_apply_metadata()).await == Ok(true) {
-                end = end.min(self.note_changes().1);
+                end = end.min(self.note_changes().before_removal);
             }
         }
+
         if end > deadline.max(Instant::now()) {
             return Err(end.saturating_duration_since(Instant::now()));
         }
@@ -117,11 +128,13 @@ impl Reads {
         // The first lease needs a read. Before its restart, this node may have confirmed a change that it has not applied again yet,
         // and the lease of the leader may be older than that change.
         self.leases.lock().own_end?;
+
         let (id, leader) = self.leadership.known().filter(|(id, _)| *id != self.local.id())?;
         let asked = Instant::now();
         let shared =
             self.peers.ask::<calls::MetadataLease>((id, &leader), (), RENEWAL_INTERVAL).await.ok()?;
         let (index, left) = shared?;
+
         self.local.state().wait_applied_index(index).await;
         self.extend_lease(asked + left.min(LEASE));
         Some(())
@@ -129,7 +142,8 @@ impl Reads {
 
     /// Whether all other members confirm that they have applied the metadata of this node.
     async fn members_apply_metadata(&self) -> bool {
-        let (revision, members) = (self.local.state().metadata().revision, self.local.state().members());
+        let revision = self.local.state().metadata().revision;
+        let members = self.local.state().members();
         let mut requests = Vec::new();
         for (&id, member) in members.membership.nodes().filter(|(id, _)| **id != self.local.id()) {
             requests.push(async move {
@@ -140,11 +154,15 @@ impl Reads {
         try_join_all(requests).await.is_ok()
     }
 
-    /// Returns when the leases from before the last change of the metadata have expired, and when those of removed members have.
-    fn note_changes(&self) -> (Instant, Instant) {
-        let (state, mut leases) = (self.local.state(), self.leases.lock());
+    /// Notes changes of the metadata and removals of members. Returns when the leases from before them have expired.
+    fn note_changes(&self) -> LeaseEnds {
+        let state = self.local.state();
+        let mut leases = self.leases.lock();
         let removed = state.members().tombstones.len() as u64;
-        (leases.before_change.end(state.metadata().revision), leases.before_removal.end(removed))
+        LeaseEnds {
+            before_change: leases.before_change.end(state.metadata().revision),
+            before_removal: leases.before_removal.end(removed),
+        }
     }
 
     fn uses_leases(&self) -> bool {

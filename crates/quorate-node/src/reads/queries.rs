@@ -45,11 +45,12 @@ impl ApplicationQueries {
 
     /// Asks the voters with a state one by one, the leader first, until one answers. Each has `within` for that.
     pub(crate) async fn ask_voters(&self, query: Bytes, within: Duration) -> Option<Bytes> {
-        let (members, leader) =
-            (self.local.state().members(), self.leadership.confirmed(&self.local.metrics()));
+        let members = self.local.state().members();
+        let leader = self.leadership.confirmed(&self.local.metrics());
         let has_state = |id: &NodeId| *id != self.local.id() && !members.settings.of(*id).log_only;
         let mut voters: Vec<NodeId> = members.membership.voter_ids().filter(has_state).collect();
         voters.sort_by_key(|id| Some(*id) != leader);
+
         for id in voters {
             let Some(member) = members.membership.get_node(&id) else { continue };
             if let Ok(answer) =
@@ -65,9 +66,10 @@ impl ApplicationQueries {
     pub(crate) fn answer(&self, query: &[u8]) -> Option<Bytes> {
         // Code of the application never runs under a lock.
         let answer = self.answer.lock().as_ref().map(Arc::clone)?;
-        (!self.local.is_log_only()
-            && !self.repair.is_running()
-            && self.local.state().divergences.serves(MAIN))
-        .then(|| answer(query).into())
+        let has_state = !self.local.is_log_only() && !self.repair.is_running();
+        if !has_state || !self.local.state().divergences.serves(MAIN) {
+            return None;
+        }
+        Some(answer(query).into())
     }
 }
