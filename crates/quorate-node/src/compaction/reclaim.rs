@@ -17,7 +17,7 @@ pub(crate) const QUIET_TIME: Duration = Duration::from_secs(15);
 /// Size of the stored data below which it does not look, in bytes. The log alone keeps segments of this size.
 pub(crate) const DATA_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// The pause after a measurement of the state, as a multiple of its duration.
-pub(crate) const PAUSE_FACTOR: u32 = 50;
+const PAUSE_FACTOR: u32 = 50;
 
 /// Background task.
 pub(crate) async fn keep_reclaiming(local: &LocalMember, space: &Space, snapshots: &NodeSnapshots) {
@@ -35,9 +35,7 @@ pub(crate) async fn keep_reclaiming(local: &LocalMember, space: &Space, snapshot
         checked = applied;
 
         // A snapshot on disk writes only what has changed. One in memory writes the whole state, so it must at least halve the data.
-        let began = Instant::now();
-        if !usage.is_on_disk && measure(local).await.is_none_or(|bytes| bytes > stored / 2) {
-            sleep(began.elapsed().saturating_mul(PAUSE_FACTOR)).await;
+        if !usage.is_on_disk && !is_worth_a_snapshot(stored, measure(local)).await {
             continue;
         }
         // Two, because the snapshot before the newest is kept too.
@@ -50,6 +48,17 @@ pub(crate) async fn keep_reclaiming(local: &LocalMember, space: &Space, snapshot
     }
 }
 
+/// Whether a snapshot, whose size `measurement` yields, would at least halve the `stored` bytes. If not, this pauses
+/// before it returns, so that futile measurements take little of the node's time.
+pub(crate) async fn is_worth_a_snapshot(stored: u64, measurement: impl Future<Output = Option<u64>>) -> bool {
+    let began = Instant::now();
+    if measurement.await.is_some_and(|bytes| bytes <= stored / 2) {
+        return true;
+    }
+    sleep(began.elapsed().saturating_mul(PAUSE_FACTOR)).await;
+    false
+}
+
 /// The size that a snapshot would have, in bytes.
 async fn measure(local: &LocalMember) -> Option<u64> {
     let view = local.raft().with_state_machine(|applier| Box::pin(async { applier.view() })).await.ok()?;
@@ -60,7 +69,8 @@ async fn measure(local: &LocalMember) -> Option<u64> {
     Host::default().blocking(count).await.ok()?
 }
 
-struct ByteCounter(u64);
+/// Counts the bytes that are written to it.
+pub(crate) struct ByteCounter(pub(crate) u64);
 
 impl io::Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use quorate_host::Host;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::driver::DriverRequest;
 use super::snapshot_files;
-use crate::compaction::reclaim::{DATA_BYTES_MIN, PAUSE_FACTOR, QUIET_TIME};
+use crate::compaction::reclaim::{DATA_BYTES_MIN, QUIET_TIME, is_worth_a_snapshot};
 use crate::fleet::model::entry::Key;
 
 /// Stored bytes below which a replica is not worth the syncs of a snapshot.
@@ -42,11 +42,8 @@ pub(crate) async fn keep_reclaiming(driver: mpsc::Sender<DriverRequest>) -> Opti
             if !is_due || !checked.insert(position) {
                 continue;
             }
-            let began = Instant::now();
-            if measure(&driver, replica.key).await.is_some_and(|bytes| bytes <= replica.bytes / 2) {
+            if is_worth_a_snapshot(replica.bytes, measure(&driver, replica.key)).await {
                 driver.send(DriverRequest::Compact(replica.key)).await.ok()?;
-            } else {
-                sleep(began.elapsed().saturating_mul(PAUSE_FACTOR)).await;
             }
         }
 

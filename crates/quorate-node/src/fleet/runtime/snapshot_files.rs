@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::context::{Setup, SnapshotWriteError};
 use super::scheduling::{DropOnWorker, DropQueue};
+use crate::compaction::reclaim::ByteCounter;
 use crate::fleet::model::entry::{Key, LogId};
 use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::GroupId;
@@ -55,7 +56,9 @@ impl SourceFile {
             .snapshots
             .reader(key)?
             .ok_or(ReplicaFailure::Damage("its snapshot is missing".to_owned()))?;
-        let (mut start, length, checksum) = (Vec::new(), reader.data_len(), reader.data_crc());
+        let mut start = Vec::new();
+        let length = reader.data_len();
+        let checksum = reader.data_crc();
         let is_small = length <= SMALL_BYTES_MAX;
         let wanted = if is_small { length } else { POSITION_BYTES_MAX as u64 };
         reader.by_ref().take(wanted).read_to_end(&mut start).map_err(|error| reader.classify(&error))?;
@@ -84,7 +87,8 @@ impl SourceFile {
     }
 
     fn new(reader: SnapshotReader<HostDirectory>, counted: Option<CountedBytes>, dropped: DropQueue) -> Self {
-        let (length, checksum) = (reader.data_len(), reader.data_crc());
+        let length = reader.data_len();
+        let checksum = reader.data_crc();
         let data = SourceData::Large { reader, _counted: counted };
         Self { data: DropOnWorker::new((data, Vec::new()), dropped), length, checksum }
     }
@@ -168,8 +172,8 @@ impl ReplicaFiles {
     fn begin(self, length: u64) -> Option<DropOnWorker<IncomingFile>> {
         let is_small = length <= SMALL_BYTES_MAX;
         let permit = if is_small { None } else { Some(self.permits.clone().try_acquire_owned().ok()?) };
-        let (dropped, counted) =
-            (self.dropped.clone(), CountedBytes { progress: self.progress.clone(), bytes: 0 });
+        let dropped = self.dropped.clone();
+        let counted = CountedBytes { progress: self.progress.clone(), bytes: 0 };
         Some(DropOnWorker::new(
             IncomingFile { files: self, length, start: Vec::new(), writer: None, counted, permit },
             dropped,
@@ -323,12 +327,9 @@ pub(crate) fn store(
 
 /// The size of a snapshot, without storing it.
 pub(crate) fn measure(frozen: FrozenReplica) -> io::Result<u64> {
-    let mut bytes = 0_u64;
-    frozen.write_snapshot(ChunkWriter(|piece: &[u8]| {
-        bytes = bytes.saturating_add(piece.len() as u64);
-        Ok(())
-    }))?;
-    Ok(bytes)
+    let mut counter = ByteCounter(0);
+    frozen.write_snapshot(&mut counter)?;
+    Ok(counter.0)
 }
 
 fn check_space(setup: &Setup, written: u64, more: u64, replaced: u64) -> io::Result<()> {
