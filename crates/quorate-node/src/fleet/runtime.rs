@@ -1,4 +1,67 @@
 //! Runs the replicas of a node.
+//!
+//! One task, the [driver], owns all [replicas](replica), and works in *rounds*. A round passes each input to its
+//! replica in a *step*, and then gives that replica a *turn*, in which it produces writes, messages and *jobs*. Jobs
+//! may block, so they run on worker threads. Their results are inputs of a later round. Other tasks reach the replicas
+//! through a [`DriverRequest`](driver::DriverRequest).
+//!
+//! | files | subject |
+//! |---|---|
+//! | `driver.rs`, `driver/` | rounds, and all work that concerns several replicas. Begin with `round`. |
+//! | `replica.rs`, `replica/` | one replica: its Raft core, its state machine and its callers. Begin with `turn`. |
+//! | `context.rs` | the resources that the driver lends to a replica, and the results of jobs |
+//! | `scheduling.rs`, `window.rs` | queues, permits, worker threads, and flow control for commands |
+//! | `links.rs`, `links/`, `framed.rs` | the streams to other nodes, which all groups share |
+//! | `snapshot_files.rs`, `transfers.rs` | snapshots on the disk, and on their way to a peer |
+//! | `timer_queue.rs` | the application's timers, for the groups that this node leads |
+//! | `reclaim.rs` | returns the disk space of deleted data |
+//! | `skip.rs` | blanks the entries that an operator has given up |
+//! | `probe.rs` | shows the replicas to a test cluster |
+//!
+//! # A write to a group
+//!
+//! 1. [`Group::propose`](crate::fleet::Group::propose) encodes the command. `fleet/client.rs` sends each attempt as a
+//!    `DriverRequest::Call`.
+//! 2. `take_call` (`driver.rs`) passes it to the leader. If that is on another node, `forward` sends it there. All
+//!    requests of other nodes arrive through `take_request` (`driver/incoming.rs`) at `receive`
+//!    (`replica/messages.rs`).
+//! 3. `propose_command` (`replica/calls.rs`) admits the command, and `propose` gives it a log id.
+//! 4. In the leader's `turn`, `stage_writes` (`replica.rs`) appends the entry to the shared log, and `send_append`
+//!    (`replica/messages.rs`) writes it to the links. `flush` (`driver.rs`) starts the sync, and sends the frames.
+//! 5. A follower takes the entry in `receive_entries` (`replica/messages.rs`), and stages it in its turn. After the
+//!    sync, `note_durable` (`driver.rs`) tells its core, and `send_durable_responses` acknowledges the entry.
+//! 6. The leader's core commits the entry once `take_response` (`replica/messages.rs`) and `note_durable` have reported
+//!    a quorum.
+//! 7. `start_next_job` (`replica/apply.rs`) lets a worker run `apply_up_to`. The result returns through `take_result`
+//!    (`driver.rs`) and `finish_job` (`replica.rs`) to `applied`, which sends the outcome to the caller.
+//!
+//! # A move of a replica
+//!
+//! 1. [`Fleet::place`](crate::fleet::Fleet::place), or an operation such as the balancer, changes the group's plan in
+//!    the catalog (`fleet/model/catalog.rs`). The plan now lists both the old replica and the new one.
+//! 2. On each node, `follow_catalog` (`driver/reconcile.rs`) gives the plan to the group's replica. On the new node,
+//!    `create` first makes an empty one.
+//! 3. In each turn, the leader runs `follow_plan` and `advance_move` (`replica/moves.rs`). `next_members` first adds
+//!    the new replica as a learner.
+//! 4. The learner gets entries as in a write. If those are purged, `send_snapshot` (`replica/snapshot_sending.rs`)
+//!    sends a snapshot to `begin_reception` (`driver/receptions.rs`). When its data is complete, `offer`, `install` and
+//!    `installed` (`replica/snapshot_receiving.rs`) replace the learner's state.
+//! 5. Once the learner `is_ready`, `next_members` changes the voters through a joint configuration. Then `report`
+//!    proposes `CatalogCommand::Settle`, which removes the old replica from the plan.
+//! 6. On the old node, `follow_catalog` calls `delete_unlisted`.
+//!
+//! # A checkpoint
+//!
+//! A checkpoint lets replicas with states on disk purge their logs. `driver/checkpoint.rs` explains its order.
+//!
+//! 1. The core wants a snapshot, because the log has grown, or `compact` was called. In the replica's turn,
+//!    `request_checkpoint` (both in `replica/snapshot_building.rs`) queues the replica with its last applied entry.
+//! 2. At the next `tick` of the driver, `tick_engine` calls `begin_checkpoint` (`driver/checkpoint.rs`). Its job,
+//!    `sync_and_mark`, syncs the storage engine once for the queued replicas, and writes their missing markers.
+//! 3. `finish_checkpoint` passes each replica its result. `built` (`replica/snapshot_building.rs`) tells the core of
+//!    the snapshot, and `stage_writes` purges the log in the next turn.
+//!
+//! A state in memory reaches `built` through `freeze` and `build` instead, which write a snapshot file.
 
 pub(crate) mod context;
 pub(crate) mod driver;

@@ -47,6 +47,9 @@ const APPLY_ENTRIES_MAX: u64 = 256;
 /// Maximum wait before failed work is repeated, in election timeouts.
 const BACKOFF_TIMEOUTS_MAX: u32 = 4;
 
+/// The key for a job of the driver itself. No replica has it.
+pub(crate) const NO_REPLICA: Key = 0;
+
 /// What is needed to open replicas, on any thread.
 #[derive(Clone)]
 pub(crate) struct Setup {
@@ -84,7 +87,7 @@ pub(crate) struct DriverContext {
     /// Replicas that may have work.
     pub(crate) ready: ReplicaQueue,
     /// Writes that are not durable yet, oldest first.
-    pub(crate) unsynced: VecDeque<(Position, Key, Synced)>,
+    pub(crate) unsynced: VecDeque<UnsyncedWrite>,
     /// Permits to load a state. Otherwise, the commands of loaded replicas would wait behind all other loads.
     pub(crate) loading: ReplicaSemaphore,
     /// Permits to build a snapshot, and the replicas that wait for one.
@@ -99,7 +102,8 @@ pub(crate) struct DriverContext {
     /// Permits to keep the file of a received snapshot open.
     pub(crate) receiving: Arc<Semaphore>,
     /// The files of transfers that have ended. The driver passes them to a worker.
-    pub(crate) dropped: (DropQueue, mpsc::UnboundedReceiver<Box<dyn Send>>),
+    pub(crate) dropped: DropQueue,
+    pub(crate) dropped_receiver: mpsc::UnboundedReceiver<Box<dyn Send>>,
     /// Permits to campaign. They limit the concurrent elections after the failure of a node that led many groups.
     pub(crate) campaigning: ReplicaSemaphore,
     /// The states of replicas that have ended. A reader may still hold one, and would free it on a thread of the runtime if it held the
@@ -118,8 +122,16 @@ pub(crate) struct DriverContext {
 }
 
 /// A write to the shared log that needs an action once it is durable.
+pub(crate) struct UnsyncedWrite {
+    pub(crate) position: Position,
+    pub(crate) key: Key,
+    pub(crate) action: Synced,
+}
+
 pub(crate) enum Synced {
+    /// Tell the replica's core.
     Write(WriteSeq),
+    /// Delete the snapshot of the removed replica.
     Removal,
 }
 
@@ -144,10 +156,13 @@ pub(crate) enum JobResult {
         first: Option<u64>,
         failure: ReplicaFailure,
     },
-    /// With the size of its snapshot, if that was measured.
-    Frozen(Box<FrozenReplica>, Option<u64>, OwnedSemaphorePermit),
-    /// The last entry of a snapshot and its size, or why it could not be stored.
-    Built(Result<(Option<LogId>, u64), SnapshotWriteError>),
+    Frozen {
+        frozen: Box<FrozenReplica>,
+        /// The size of its snapshot, if that was measured.
+        size: Option<u64>,
+        permit: OwnedSemaphorePermit,
+    },
+    Built(Result<BuiltSnapshot, SnapshotWriteError>),
     /// A snapshot for a peer, in this session of the core's replication stream.
     Opened {
         ticket: Ticket,
@@ -163,6 +178,13 @@ pub(crate) enum JobResult {
     DeletionFailed,
     Failed(ReplicaFailure),
     Nothing,
+}
+
+/// A snapshot that is durable.
+pub(crate) struct BuiltSnapshot {
+    pub(crate) last: Option<LogId>,
+    /// 0 for the marker of a state on disk.
+    pub(crate) bytes: u64,
 }
 
 /// Why a snapshot is not on the disk.
@@ -250,6 +272,17 @@ impl Setup {
 }
 
 impl DriverContext {
+    /// Passes free permits to the replicas that wait for them.
+    pub(crate) fn pass_permits(&mut self) {
+        let ready = &mut self.ready;
+        self.loading.wake_waiting(ready);
+        self.builders.revoke_unused(self.now, ready);
+        while self.builders.grant(ready, || self.building.clone().try_acquire_owned().ok()) {}
+        self.opening.wake_waiting(ready);
+        self.campaigning.wake_waiting(ready);
+        self.links.pass_permits(self.now, &self.sending, ready);
+    }
+
     /// See [`Builder::stop_serving_if_diverged`].
     pub(crate) fn serves(&self, key: Key) -> bool {
         self.inner.local.state().divergences.serves(key)
@@ -291,7 +324,9 @@ impl DriverContext {
     pub(crate) fn dispose_of_ended(&mut self) {
         let unused: Vec<_> =
             self.ended.extract_if(.., |(_, machine)| Arc::strong_count(machine) == 1).collect();
-        unused.into_iter().for_each(|(key, machine)| self.dispose(key, machine));
+        for (key, machine) in unused {
+            self.dispose(key, machine);
+        }
     }
 
     /// Deletes the snapshot of a replica that is gone. After a transient error the driver repeats that, and otherwise the next start does.
@@ -317,7 +352,7 @@ pub(crate) fn options_of(builder: &Builder) -> Options {
         lease: timeouts.election_max,
         heartbeat_interval: timeouts.heartbeat,
         pre_vote: true,
-        // Each membership names the plan that it follows, so all come from `moves`.
+        // Each membership names the plan that it follows, so all come from `replica/moves.rs`.
         finish_joint: false,
         removed_leader_step_down: Some(std::time::Duration::ZERO),
         inflight_bytes_max: APPEND_BYTES_MAX,

@@ -13,6 +13,7 @@ mod budget;
 pub(crate) mod checkpoint;
 mod damage;
 mod incoming;
+mod invariants;
 mod receptions;
 mod reconcile;
 mod sizes;
@@ -29,16 +30,22 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_core::Time;
+use quorate_log::LogError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, Sleep};
 
 pub(crate) use self::audit::AuditRequest;
 use self::budget::Budget;
+use self::damage::UnreadableEntry;
 use self::incoming::Deferred;
 use self::receptions::Reception;
 use self::reconcile::CatalogWatermark;
 pub(crate) use self::reconcile::{InitialSnapshot, OpenedReplicas};
-use super::context::{CallOrigin, DriverContext, JobResult, Reader, Setup, SnapshotWriteError, Synced};
+use self::superseded::Superseded;
+use super::context::{
+    CallOrigin, DriverContext, JobResult, NO_REPLICA, Reader, Setup, SnapshotWriteError, Synced,
+    UnsyncedWrite,
+};
 use super::links::{Links, NetworkEvent, PendingRequest};
 use super::reclaim::StoredReplica;
 use super::replica::{CAMPAIGNS_MAX, GroupReplica};
@@ -53,7 +60,6 @@ use crate::fleet::model::reports::BalanceReport;
 use crate::fleet::model::signal::Signal;
 use crate::fleet::model::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall, ReplicaRequest};
-use crate::fleet::runtime::driver::superseded::Superseded;
 use crate::fleet::store::replica_state::EXPIRY_INTERVAL;
 use crate::leadership::eligibility::HealthCondition;
 use crate::leadership::eligibility::stalls::STUCK_LOG_TIMEOUTS;
@@ -115,12 +121,28 @@ pub(crate) enum DriverRequest {
     Leave(oneshot::Sender<bool>),
 }
 
+/// Owns the replicas of a node, and the resources that they share.
+///
+/// # Invariants
+///
+/// They hold after each round, and [`check`](Self::check) verifies them in debug builds.
+///
+/// | number | invariant |
+/// |---|---|
+/// | D1 | `keys_by_group` lists each running or absent replica, so a change of the catalog reaches it. |
+/// | D2 | Only a running replica receives a snapshot. |
+/// | D3 | The timer of each replica is among the `deadlines`. |
+/// | D4 | Running replicas hold all permits to campaign that are taken. One that waits for a permit is in a queue. |
+/// | D5 | A running replica is in the queue for a checkpoint only while it waits for one. |
+/// | D6 | The unsynced writes are in the order of the shared log, so the durable ones are a prefix. |
+/// | D7 | The windows of a link count exactly its requests in flight. |
 pub(crate) struct FleetDriver {
     replicas: BTreeMap<Key, Box<GroupReplica>>,
     /// Replicas that are placed on this node, and have failed or are missing.
     absent: BTreeMap<Key, Absent>,
     /// The keys of `replicas` and `absent`, by group. A group has two while it replaces a replica on this node.
     keys_by_group: BTreeSet<(GroupId, Key)>,
+
     /// The revision of the catalog at which this node last created or deleted a replica. `None` if it was lost to damage.
     watermark: Option<CatalogWatermark>,
     /// Snapshots and entries without a label in the log, which may be all that damage has left of a replica.
@@ -131,16 +153,18 @@ pub(crate) struct FleetDriver {
     superseded: BTreeSet<Key>,
     /// Snapshots of removed replicas whose deletion is repeated at the next tick.
     undeleted: Vec<Key>,
+
     /// The members from which [`Links::renamed`] was last computed.
     members: Arc<KnownMembers>,
     /// Whether this node has a link to itself, which it needs while it runs two replicas of one group.
     has_local_link: bool,
-    /// Key and index of the last entry that the shared log's garbage collector could not read, and since when.
-    unreadable: Option<((Key, u64), Time)>,
+    unreadable: Option<UnreadableEntry>,
     catalog: Arc<Catalog>,
+
     /// The snapshots that are arriving.
     receptions: BTreeMap<Key, Reception>,
     interrupted_space: Arc<InterruptedSpace>,
+
     context: DriverContext,
     budget: Budget,
     /// Messages that have arrived, and wait for the budget of a later round.
@@ -148,13 +172,15 @@ pub(crate) struct FleetDriver {
     /// Replicas whose turn begins new work: for a timer, a link or the log. They join [`DriverContext::ready`] a few at a time.
     due: ReplicaQueue,
     /// The timers of the replicas. An entry whose time differs from [`GroupReplica::armed`] is outdated, and ignored.
-    deadlines: BinaryHeap<Reverse<(Time, Key)>>,
+    deadlines: BinaryHeap<Reverse<Deadline>>,
+
     next_tick: Time,
     /// When the replicas next drop the responses of idle sessions.
     next_expiry: Time,
     /// When the leaders may next evict sessions of clients.
     next_eviction: Time,
     next_memory_count: Time,
+
     /// Since when writes wait for the disk without any becoming durable.
     disk_waits_since: Option<Time>,
     /// Raised by the thread of the shared log when writes have become durable.
@@ -175,6 +201,13 @@ struct Absent {
     is_stored: bool,
     snapshot_bytes: u64,
     problem: HealthProblem,
+}
+
+/// When a replica needs a turn. Ordered by time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Deadline {
+    at: Time,
+    key: Key,
 }
 
 /// What a round handles.
@@ -201,8 +234,13 @@ impl FleetDriver {
         let durable_signal = Arc::new(Signal::default());
         let signal = durable_signal.clone();
         setup.log.on_durable(move || signal.raise());
+
         let mut due = ReplicaQueue::default();
-        opened.replicas.keys().for_each(|key| due.push(*key));
+        for key in opened.replicas.keys() {
+            due.push(*key);
+        }
+
+        let (dropped, dropped_receiver) = mpsc::unbounded_channel();
         let context = DriverContext {
             now: Time::ZERO,
             links: Links::new(inner.clone(), setup.unreachable.clone()),
@@ -216,7 +254,8 @@ impl FleetDriver {
             opening: ReplicaSemaphore::new(setup.limits.snapshots),
             sending: semaphore(setup.limits.snapshots),
             receiving: Arc::new(Semaphore::new(receptions::files_max(setup.limits))),
-            dropped: mpsc::unbounded_channel(),
+            dropped,
+            dropped_receiver,
             campaigning: ReplicaSemaphore::new(CAMPAIGNS_MAX),
             ended: Vec::new(),
             counters: Default::default(),
@@ -228,6 +267,7 @@ impl FleetDriver {
             setup,
             inner,
         };
+
         let running = opened.replicas.iter().map(|(key, replica)| (replica.group, *key));
         let keys_by_group =
             running.chain(opened.absent.iter().map(|(key, absent)| (absent.group, *key))).collect();
@@ -273,7 +313,10 @@ impl FleetDriver {
                 lifecycle.stop(StopReason::Fatal { cause: format!("the log of the groups failed: {error}") });
             }
         }
-        self.context.setup.slots().inspect(|slots| slots.interrupt());
+
+        if let Some(slots) = self.context.setup.slots() {
+            slots.interrupt();
+        }
         let host = self.context.setup.host.clone();
         let replicas = (std::mem::take(&mut self.replicas), std::mem::take(&mut self.context.ended));
         let mut workers = self.into_workers();
@@ -287,8 +330,9 @@ impl FleetDriver {
         self.context.workers
     }
 
-    async fn run_rounds(&mut self) -> quorate_log::LogError {
-        let (mut inputs, mut timer) = (Inputs::default(), pin!(tokio::time::sleep_until(self.origin)));
+    async fn run_rounds(&mut self) -> LogError {
+        let mut inputs = Inputs::default();
+        let mut timer = pin!(tokio::time::sleep_until(self.origin));
         loop {
             poll_fn(|cx| self.gather(cx, &mut inputs, timer.as_mut())).await;
             self.context.now = Time(self.origin.elapsed());
@@ -296,6 +340,10 @@ impl FleetDriver {
                 Ok(next) => self.origin + next.0,
                 Err(error) => return error,
             };
+            if cfg!(debug_assertions) {
+                self.check();
+            }
+
             // A timer that fires early costs an empty round. Under load, that is cheaper than a reset in each round.
             if timer.is_elapsed() || next < timer.deadline() {
                 timer.as_mut().reset(next);
@@ -305,12 +353,14 @@ impl FleetDriver {
             if self.has_work_left() || self.budget.is_busy() {
                 yield_to_io().await;
             }
+
             let time = self.origin.elapsed().saturating_sub(self.context.now.0);
             self.budget.end_round(time, self.context.setup.options.heartbeat_interval);
             self.context.campaigning.set_limit(self.budget.campaigns());
         }
     }
 
+    /// Collects the inputs of the next round. Pending if that round would have nothing to do.
     fn gather(&mut self, cx: &mut Context<'_>, inputs: &mut Inputs, timer: Pin<&mut Sleep>) -> Poll<()> {
         let is_due = timer.poll(cx).is_ready();
         if self.backlog.len() < BACKLOG_MAX {
@@ -318,7 +368,9 @@ impl FleetDriver {
             self.context.links.poll(cx, self.backlog.len() < self.budget.steps(), &mut inputs.events);
         }
         self.context.workers.poll(cx, &mut inputs.results, self.budget.steps());
-        let _ = self.context.dropped.1.poll_recv_many(cx, &mut inputs.dropped_files, self.budget.steps());
+        let _ =
+            self.context.dropped_receiver.poll_recv_many(cx, &mut inputs.dropped_files, self.budget.steps());
+
         // A round that admits nothing registers no waker for requests. It needs none: work is left, so the next round follows at once.
         inputs.begins_work = self.budget.admits(self.context.ready.len() + self.backlog.len());
         if inputs.begins_work {
@@ -326,6 +378,7 @@ impl FleetDriver {
         }
         inputs.has_durable_writes = self.durable_signal.take(cx);
         inputs.has_catalog_changed = self.has_catalog_changed(cx);
+
         let has_arrived =
             !(inputs.requests.is_empty() && inputs.events.is_empty() && inputs.results.is_empty());
         let has_changes =
@@ -345,60 +398,93 @@ impl FleetDriver {
     }
 
     /// Returns when the next round is due at the latest.
-    fn round(&mut self, inputs: &mut Inputs) -> Result<Time, quorate_log::LogError> {
+    fn round(&mut self, inputs: &mut Inputs) -> Result<Time, LogError> {
+        self.take_inputs(inputs)?;
+        if self.context.now >= self.next_tick {
+            self.tick();
+        }
+
+        self.fire_deadlines();
+        if inputs.begins_work {
+            self.due.pass(self.budget.steps(), &mut self.context.ready);
+        }
+        self.give_turns();
+        #[cfg(feature = "testing")]
+        self.report_to_probe();
+
+        self.context.pass_permits();
+        self.flush();
+
+        let next_supervision = self.context.workers.supervise(&self.context.setup.host, self.context.now);
+        let next_deadline = self.deadlines.peek().map(|Reverse(deadline)| deadline.at);
+        Ok([next_supervision, next_deadline].into_iter().flatten().fold(self.next_tick, Time::min))
+    }
+
+    /// Passes each input to its replica, and queues that replica for a turn.
+    fn take_inputs(&mut self, inputs: &mut Inputs) -> Result<(), LogError> {
         if inputs.has_catalog_changed {
             self.follow_catalog()?;
         }
         if inputs.has_durable_writes {
             self.note_durable()?;
         }
-        inputs.events.drain(..).for_each(|event| self.take_network_event(event));
-        inputs.dropped_files.drain(..).for_each(|file| self.context.dispose(0, file));
-        self.take_backlog();
-        inputs.results.drain(..).for_each(|(key, done)| self.take_result(key, done));
-        inputs.requests.drain(..).try_for_each(|request| self.take_driver_request(request))?;
-        let now = self.context.now;
-        if now >= self.next_tick {
-            self.tick();
+
+        for event in inputs.events.drain(..) {
+            self.take_network_event(event);
         }
-        while let Some(&Reverse((at, key))) = self.deadlines.peek().filter(|Reverse((at, _))| *at <= now) {
+        for file in inputs.dropped_files.drain(..) {
+            self.context.dispose(NO_REPLICA, file);
+        }
+        self.take_backlog();
+
+        for (key, done) in inputs.results.drain(..) {
+            self.take_result(key, done);
+        }
+        for request in inputs.requests.drain(..) {
+            self.take_driver_request(request)?;
+        }
+        Ok(())
+    }
+
+    /// Queues the replicas whose timers have expired.
+    fn fire_deadlines(&mut self) {
+        while let Some(&Reverse(Deadline { at, key })) = self.deadlines.peek()
+            && at <= self.context.now
+        {
             self.deadlines.pop();
-            if let Some(replica) = self.replicas.get_mut(&key).filter(|replica| replica.armed == Some(at)) {
+            if let Some(replica) = self.replicas.get_mut(&key)
+                && replica.armed == Some(at)
+            {
                 replica.armed = None;
                 self.due.push(key);
             }
         }
-        let steps = self.budget.steps();
-        self.due.pass(if inputs.begins_work { steps } else { 0 }, &mut self.context.ready);
-        for _ in 0..steps {
-            let Some(key) = self.context.ready.pop() else { break };
-            self.turn(key);
-        }
-        #[cfg(feature = "testing")]
-        if let Some(probe) = &self.context.setup.probe {
-            self.absent.values().for_each(|absent| probe.note_problem(absent.group, &absent.problem));
-        }
-        self.pass_permits();
-        let DriverContext { setup, links, workers, unsynced, .. } = &mut self.context;
-        setup.log.flush();
-        links.flush();
-        if !unsynced.is_empty() {
-            self.disk_waits_since.get_or_insert(now);
-        }
-        let others = [workers.supervise(&setup.host, now), self.deadlines.peek().map(|Reverse((at, _))| *at)];
-        Ok(others.into_iter().flatten().fold(self.next_tick, Time::min))
     }
 
-    /// Passes free permits to the replicas that wait for them.
-    fn pass_permits(&mut self) {
-        self.context.loading.wake_waiting(&mut self.context.ready);
-        let DriverContext { now, links, ready, building, builders, opening, sending, campaigning, .. } =
-            &mut self.context;
-        builders.revoke_unused(*now, ready);
-        while builders.grant(ready, || building.clone().try_acquire_owned().ok()) {}
-        opening.wake_waiting(ready);
-        campaigning.wake_waiting(ready);
-        links.pass_permits(*now, sending, ready);
+    fn give_turns(&mut self) {
+        for _ in 0..self.budget.steps() {
+            let Some(key) = self.context.ready.pop() else { break };
+            if let Some(at) = self.step(key, turn_and_arm).flatten() {
+                self.deadlines.push(Reverse(Deadline { at, key }));
+            }
+        }
+    }
+
+    #[cfg(feature = "testing")]
+    fn report_to_probe(&self) {
+        let Some(probe) = &self.context.setup.probe else { return };
+        for absent in self.absent.values() {
+            probe.note_problem(absent.group, &absent.problem);
+        }
+    }
+
+    /// Passes the outputs of all turns to the disk and the network. Neither call blocks.
+    fn flush(&mut self) {
+        self.context.setup.log.flush();
+        self.context.links.flush();
+        if !self.context.unsynced.is_empty() {
+            self.disk_waits_since.get_or_insert(self.context.now);
+        }
     }
 
     /// Steps a replica, if there is one, and stops it if it fails.
@@ -423,7 +509,9 @@ impl FleetDriver {
         key: Key,
         step: impl FnOnce(&mut GroupReplica, &mut DriverContext) -> T,
     ) -> Option<T> {
-        self.step(key, step).inspect(|_| self.context.ready.push(key))
+        let result = self.step(key, step)?;
+        self.context.ready.push(key);
+        Some(result)
     }
 
     /// Gives a turn to each replica for which `mark` returns true.
@@ -438,40 +526,16 @@ impl FleetDriver {
         }
     }
 
-    fn turn(&mut self, key: Key) {
-        let armed = self.step(key, |replica, context| {
-            let deadline = replica.turn(context)?.max(context.now + Duration::from_millis(1));
-            replica.armed.is_none_or(|armed| deadline < armed).then(|| *replica.armed.insert(deadline))
-        });
-        self.deadlines.extend(armed.flatten().map(|deadline| Reverse((deadline, key))));
-    }
-
-    fn take_driver_request(&mut self, request: DriverRequest) -> Result<(), quorate_log::LogError> {
+    fn take_driver_request(&mut self, request: DriverRequest) -> Result<(), LogError> {
         // Each caller may have given up.
         match request {
-            DriverRequest::Call { caller, .. } if caller.is_closed() => {}
-            DriverRequest::Call { to, call, is_relayed, caller }
-                if self.context.links.hosting_node(to.node) != self.context.setup.node =>
-            {
-                self.forward(to, call, is_relayed, caller);
+            DriverRequest::Call { to, call, is_relayed, caller } => {
+                self.take_call(to, call, is_relayed, caller)
             }
-            DriverRequest::Call { to, call, caller, .. } if self.replicas.contains_key(&to.since) => {
-                self.wake(to.since, |replica, context| replica.call(context, call, CallOrigin::Here(caller)));
-            }
-            DriverRequest::Call { caller, .. } => drop(caller.send(CallOutcome::NotLeader(None))),
-            DriverRequest::Read { key, reader, .. } if !self.context.serves(key) => {
-                drop(reader.send(Err("its state differs from that of the majority".to_owned())));
-            }
-            DriverRequest::Read { key, end, reader } => match self.absent.get(&key) {
-                Some(Absent {
-                    problem: HealthProblem::Failed { cause } | HealthProblem::Damaged { cause },
-                    ..
-                }) => drop(reader.send(Err(cause.clone()))),
-                _ => drop(self.wake(key, |replica, _| replica.add_reader(end, reader))),
-            },
+            DriverRequest::Read { key, end, reader } => self.take_reader(key, end, reader),
             DriverRequest::ReadIfLoaded(key, reader) => {
                 if self.replicas.get(&key).is_none_or(|replica| !replica.is_loading()) {
-                    self.take_driver_request(DriverRequest::Read { key, end: 0, reader })?;
+                    self.take_reader(key, 0, reader);
                 }
             }
             DriverRequest::Audit(request) => self.take_audit_request(request),
@@ -494,6 +558,38 @@ impl FleetDriver {
             DriverRequest::Leave(caller) => drop(caller.send(self.leave())),
         }
         Ok(())
+    }
+
+    fn take_reader(&mut self, key: Key, end: u64, reader: Reader) {
+        if !self.context.serves(key) {
+            let _ = reader.send(Err("its state differs from that of the majority".to_owned()));
+        } else if let Some(absent) = self.absent.get(&key)
+            && let HealthProblem::Failed { cause } | HealthProblem::Damaged { cause } = &absent.problem
+        {
+            let _ = reader.send(Err(cause.clone()));
+        } else {
+            self.wake(key, |replica, _| replica.add_reader(end, reader));
+        }
+    }
+
+    /// Brings a call from this node to the replica `to`, which the caller takes for the leader.
+    fn take_call(
+        &mut self,
+        to: ReplicaId,
+        call: LeaderCall,
+        is_relayed: bool,
+        caller: oneshot::Sender<CallOutcome>,
+    ) {
+        if caller.is_closed() {
+            return;
+        }
+        if self.context.links.hosting_node(to.node) != self.context.setup.node {
+            self.forward(to, call, is_relayed, caller);
+        } else if self.replicas.contains_key(&to.since) {
+            self.wake(to.since, |replica, context| replica.call(context, call, CallOrigin::Here(caller)));
+        } else {
+            let _ = caller.send(CallOutcome::NotLeader(None));
+        }
     }
 
     /// Sends a call to a replica on another node.
@@ -546,43 +642,52 @@ impl FleetDriver {
             }
             _ => {}
         }
+
         if self.replicas.contains_key(&key) {
-            self.wake(key, |replica, context| replica.finish(context, done));
-            return;
+            self.wake(key, |replica, context| replica.finish_job(context, done));
+        } else {
+            self.take_late_result(key, done);
         }
-        if let (JobResult::Failed(ReplicaFailure::Damage(cause)), Some(absent)) =
-            (&done, self.absent.get_mut(&key))
+    }
+
+    /// Takes the result of a job whose replica has stopped, or was removed.
+    fn take_late_result(&mut self, key: Key, done: JobResult) {
+        if let JobResult::Failed(ReplicaFailure::Damage(cause)) = &done
+            && let Some(absent) = self.absent.get_mut(&key)
         {
             absent.problem = HealthProblem::Damaged { cause: cause.clone() };
         }
+
         let has_written =
             matches!(done, JobResult::Built(_) | JobResult::Installed(_) | JobResult::Failed(_));
         let is_removed = !self.absent.contains_key(&key);
         // It may hold a frozen copy of the state.
         self.context.dispose(key, done);
         // If the removal is not durable yet, the file is deleted when it is.
-        if is_removed && has_written && !self.context.unsynced.iter().any(|(_, unsynced, _)| *unsynced == key)
-        {
+        if is_removed && has_written && !self.context.unsynced.iter().any(|write| write.key == key) {
             self.context.delete_snapshot(key);
         }
     }
 
-    fn note_durable(&mut self) -> Result<(), quorate_log::LogError> {
+    /// Tells the replicas which of their writes have become durable.
+    fn note_durable(&mut self) -> Result<(), LogError> {
         let durable = self.context.setup.log.durable()?;
         self.has_log_changed = true;
-        let count = self.context.unsynced.partition_point(|(position, ..)| *position <= durable);
+        let count = self.context.unsynced.partition_point(|write| write.position <= durable);
         if count > self.budget.steps() {
             self.durable_signal.keep_raised();
         }
+
         for _ in 0..count.min(self.budget.steps()) {
-            let Some((_, key, synced)) = self.context.unsynced.pop_front() else { break };
-            match synced {
+            let Some(UnsyncedWrite { key, action, .. }) = self.context.unsynced.pop_front() else { break };
+            match action {
                 Synced::Write(seq) => {
                     self.wake(key, |replica, context| replica.flushed(context.now, seq));
                 }
                 Synced::Removal => self.context.delete_snapshot(key),
             }
         }
+
         if count > 0 {
             self.context.counters.syncs += u64::from(count <= self.budget.steps());
             self.disk_waits_since = None;
@@ -592,33 +697,46 @@ impl FleetDriver {
 
     /// Sends the coalesced heartbeats, and does the other periodic work of the node.
     fn tick(&mut self) {
-        let (now, options) = (self.context.now, &self.context.setup.options);
+        let now = self.context.now;
+        let options = &self.context.setup.options;
         let lease = options.lease;
         self.next_tick = now + options.heartbeat_interval;
+
         self.follow_renamed_nodes();
-        self.undeleted.drain(..).for_each(|key| self.context.delete_snapshot(key));
+        for key in self.undeleted.drain(..) {
+            self.context.delete_snapshot(key);
+        }
         self.context.dispose_of_ended();
         self.tick_engine();
+
         self.end_silent(lease);
         self.expire_receptions();
         self.context.counters.beats += self.context.links.tick(now);
+
         self.check_disk();
         self.count_memory();
         if std::mem::take(&mut self.has_log_changed) {
-            // These replicas keep old segments of the shared log from being deleted.
-            for key in self.context.setup.log.pinning() {
-                if let Some(replica) = self.replicas.get_mut(&key) {
-                    replica.compact();
-                    self.due.push(key);
-                }
-            }
+            self.compact_pinning();
             self.release_damaged_entry();
         }
+
         if now >= self.next_expiry {
             self.next_expiry = now + EXPIRY_INTERVAL;
-            self.replicas.values().for_each(|replica| replica.expire_responses());
+            for replica in self.replicas.values() {
+                replica.expire_responses();
+            }
         }
         self.evict_sessions();
+    }
+
+    /// Compacts the replicas that keep old segments of the shared log from being deleted.
+    fn compact_pinning(&mut self) {
+        for key in self.context.setup.log.pinning() {
+            if let Some(replica) = self.replicas.get_mut(&key) {
+                replica.compact();
+                self.due.push(key);
+            }
+        }
     }
 
     /// Passes the verdict of the node's disk probes on to the replicas, and to the other nodes.
@@ -628,13 +746,15 @@ impl FleetDriver {
         if self.has_log_changed || self.disk_waits_since.is_some() {
             inner.eligibility.probes().wake();
         }
+
         let hanging = inner.eligibility.probes().hanging();
         let stuck_after = setup.options.election_timeout_max.saturating_mul(STUCK_LOG_TIMEOUTS);
         let disk_hangs = hanging.iter().any(|folder| folder.path == GROUPS);
         let is_stalled = self.disk_waits_since.is_some_and(|since| disk_hangs || *now >= since + stuck_after);
         links.own_disk_hangs = is_stalled || !hanging.is_empty();
 
-        if std::mem::replace(&mut self.context.is_stalled, is_stalled) != is_stalled {
+        if self.context.is_stalled != is_stalled {
+            self.context.is_stalled = is_stalled;
             if is_stalled {
                 tracing::error!("the log of the groups hangs; other nodes may take over their leadership");
             }
@@ -644,7 +764,8 @@ impl FleetDriver {
 
     /// See [`deduplication`](crate::fleet::store::deduplication).
     fn evict_sessions(&mut self) {
-        let (now, setup) = (self.context.now, &self.context.setup);
+        let now = self.context.now;
+        let setup = &self.context.setup;
         let limit = setup.limits.session_bytes;
         if now < self.next_eviction || setup.deduplication.get().session_bytes <= limit {
             return;
@@ -657,6 +778,16 @@ impl FleetDriver {
             self.wake(key, |replica, context| replica.evict_sessions(context, keep));
         }
     }
+}
+
+/// Gives a replica its turn. Returns its next deadline, unless a timer is armed that fires by then.
+fn turn_and_arm(replica: &mut GroupReplica, context: &mut DriverContext) -> Option<Time> {
+    let deadline = replica.turn(context)?.max(context.now + Duration::from_millis(1));
+    if replica.armed.is_some_and(|armed| armed <= deadline) {
+        return None;
+    }
+    replica.armed = Some(deadline);
+    Some(deadline)
 }
 
 /// Yields until the runtime has polled its sockets and timers.

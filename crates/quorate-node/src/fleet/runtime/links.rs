@@ -63,7 +63,8 @@ pub(crate) type UnreachableNodes = Mutex<BTreeSet<NodeId>>;
 
 pub(crate) struct Links {
     inner: UntypedNode,
-    /// Maps a removed node id to the member that has its data directory now, and runs its replicas (`catalog/locations.rs`).
+    /// Maps a removed node id to the member that has its data directory now, and runs its replicas
+    /// (`fleet/model/catalog/locations.rs`).
     pub(crate) renamed: BTreeMap<NodeId, NodeId>,
     /// The nodes that this one sends requests to.
     outbound: BTreeMap<NodeId, OutboundStream>,
@@ -312,7 +313,20 @@ impl Links {
             link.control.flush();
             link.bulk.flush();
         }
-        self.inbound.values_mut().for_each(|inbound| inbound.stream.flush());
+        for inbound in self.inbound.values_mut() {
+            inbound.stream.flush();
+        }
+    }
+
+    /// D7 of the [driver](super::driver::FleetDriver), for the links with few requests in flight.
+    pub(crate) fn check(&self, scan_max: usize) {
+        for outbound in self.outbound.values().take(scan_max) {
+            if let OutboundStream::Up(link) = outbound
+                && link.pending.len() <= scan_max
+            {
+                link.check();
+            }
+        }
     }
 
     // --- To other nodes.
@@ -354,13 +368,17 @@ impl Links {
         // A node that joined again under a new id also runs the replicas of its old id. While a group moves from one id to the other,
         // two of its replicas are on this node, and exchange the usual messages.
         if node == self.inner.local.id() {
-            let ((control, control_end), (bulk, bulk_end)) = (Framed::local(), Framed::local());
+            let (control, control_end) = Framed::local();
+            let (bulk, bulk_end) = Framed::local();
             let events = [
                 NetworkEvent::Accepted(node, Lane::Control, Box::new(control_end)),
                 NetworkEvent::Accepted(node, Lane::Bulk, Box::new(bulk_end)),
                 NetworkEvent::Dialed(node, Some(Box::new(Link::new(control, bulk)))),
             ];
-            return events.into_iter().for_each(|event| self.dialing.push(Box::pin(async { event })));
+            for event in events {
+                self.dialing.push(Box::pin(async { event }));
+            }
+            return;
         }
         let inner = self.inner.clone();
         self.dialing.push(Box::pin(async move {
@@ -423,8 +441,9 @@ impl Links {
         snapshot: OutgoingSnapshot,
         pending: PendingRequest,
     ) -> Option<oneshot::Sender<()>> {
-        let (inner, node, events) =
-            (self.inner.clone(), self.hosting_node(snapshot.to.node), self.snapshot_events());
+        let inner = self.inner.clone();
+        let node = self.hosting_node(snapshot.to.node);
+        let events = self.snapshot_events();
         let (link, number) = self.begin_request(snapshot.to.node, pending)?;
         let sender = SnapshotSender { inner, node, events };
         let (cancel, cancelled) = oneshot::channel();
@@ -461,7 +480,8 @@ impl Links {
 
     /// Sends a coalesced heartbeat on each link, and dials the links that are down. Returns the number of heartbeats.
     pub(crate) fn tick(&mut self, now: Time) -> u64 {
-        let (mut down, mut sent) = (Vec::new(), 0);
+        let mut down = Vec::new();
+        let mut sent = 0;
         for (&node, outbound) in &mut self.outbound {
             match outbound {
                 OutboundStream::Down => down.push(node),
@@ -479,7 +499,9 @@ impl Links {
             inbound.ticks_since_heartbeat = inbound.ticks_since_heartbeat.saturating_add(1);
         }
         down.retain(|node| !self.faults.broken.contains(node));
-        down.into_iter().for_each(|node| self.dial(node));
+        for node in down {
+            self.dial(node);
+        }
         self.messages_sent += sent;
         sent
     }
@@ -499,7 +521,8 @@ impl Links {
             silent >= ticks_max || late >= ticks_max.saturating_mul(HEARTBEATS_LATE_LEASES_MAX)
         };
         let links = self.outbound.iter().filter(|(_, outbound)| {
-            matches!(outbound, OutboundStream::Up(link) if is_dead(link.silent_ticks, link.unacked_heartbeats.len().try_into().unwrap_or(u32::MAX)))
+            let OutboundStream::Up(link) = outbound else { return false };
+            is_dead(link.silent_ticks, link.unacked_heartbeats.len().try_into().unwrap_or(u32::MAX))
         });
         let silence_of = |node| {
             self.inbound.values().filter(|stream| stream.node == node).map(|stream| stream.silent_ticks).min()
@@ -545,7 +568,8 @@ impl Links {
         is_loading: bool,
     ) {
         if let Some(inbound) = self.inbound.get_mut(&stream) {
-            (inbound.heard, inbound.ticks_since_heartbeat) = (now, 0);
+            inbound.heard = now;
+            inbound.ticks_since_heartbeat = 0;
         }
         if self.own_disk_hangs {
             self.respond(stream, &LinkResponse::DISK_HANGS);
@@ -643,6 +667,25 @@ impl Link {
     pub(crate) fn heartbeat_acknowledged(&mut self) {
         self.acked = self.unacked_heartbeats.pop_front().unwrap_or(self.acked);
         self.health = std::mem::take(&mut self.reported);
+    }
+
+    fn check(&self) {
+        let mut entry_bytes = 0;
+        let mut heartbeats = 0;
+        let mut snapshots = 0;
+        for pending in self.pending.values() {
+            let PendingRequest::Raft { sent, .. } = pending else { continue };
+            match sent {
+                SentRequest::Append { bytes, .. } => entry_bytes += bytes,
+                SentRequest::Heartbeat(_) => heartbeats += 1,
+                SentRequest::Snapshot { .. } => snapshots += 1,
+                SentRequest::Vote { .. } | SentRequest::Transfer => {}
+            }
+        }
+
+        assert_eq!(self.entries.in_flight(), entry_bytes, "D7: the window counts the entries in flight");
+        assert_eq!(self.heartbeats.in_flight(), heartbeats, "D7: the window counts the heartbeats in flight");
+        assert_eq!(self.snapshots.in_flight(), snapshots, "D7: the window counts the snapshots in flight");
     }
 
     /// The window in which a request counts, and for how much.

@@ -10,8 +10,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use quorate::rt::nonpoison::Mutex;
 
 use crate::fleet::model::entry::{Key, Label};
+use crate::fleet::model::types::{GroupId, HealthProblem};
 use crate::fleet::store::replica_state::ReplicaState;
-use crate::fleet::{GroupId, HealthProblem};
 use crate::node::subscription::FeedProgress as _;
 use crate::state::checks::audit::{ApplyObserver, Audited};
 

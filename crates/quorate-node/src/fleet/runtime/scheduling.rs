@@ -33,7 +33,14 @@ impl ReplicaQueue {
     }
 
     pub(crate) fn pop(&mut self) -> Option<Key> {
-        self.order.pop_front().filter(|key| self.present.remove(key))
+        let key = self.order.pop_front()?;
+        let was_present = self.present.remove(&key);
+        debug_assert!(was_present, "a replica is queued at most once");
+        Some(key)
+    }
+
+    pub(crate) fn contains(&self, key: Key) -> bool {
+        self.present.contains(&key)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -46,7 +53,10 @@ impl ReplicaQueue {
 
     /// Moves up to `count` replicas to the end of another queue.
     pub(crate) fn pass(&mut self, count: usize, to: &mut Self) {
-        std::iter::from_fn(|| self.pop()).take(count).for_each(|key| to.push(key));
+        for _ in 0..count {
+            let Some(key) = self.pop() else { break };
+            to.push(key);
+        }
     }
 }
 
@@ -71,7 +81,15 @@ impl ReplicaSemaphore {
     }
 
     pub(crate) fn is_in_use(&self) -> bool {
-        self.permits.available_permits() < self.capacity || self.waiting() > 0
+        self.taken() > 0 || self.waiting() > 0
+    }
+
+    pub(crate) fn taken(&self) -> usize {
+        self.capacity - self.permits.available_permits()
+    }
+
+    pub(crate) fn is_waiting(&self, key: Key) -> bool {
+        self.waiting.contains(key)
     }
 
     fn free(&self) -> usize {
@@ -183,6 +201,10 @@ impl LinkWindow {
         self.waiting.len()
     }
 
+    pub(crate) fn in_flight(&self) -> u64 {
+        self.in_flight
+    }
+
     pub(crate) fn take(&mut self, amount: u64) {
         self.in_flight += amount;
     }
@@ -236,8 +258,10 @@ pub(crate) struct Workers<T> {
     results: (mpsc::UnboundedSender<T>, mpsc::UnboundedReceiver<T>),
     /// Jobs whose results were not taken yet.
     unfinished: usize,
-    /// The number of jobs that had begun, and since when it is the same.
-    seen: (u64, Time),
+    /// The number of jobs that had begun at the last supervision.
+    begun: u64,
+    /// When that number last changed, or a thread was started.
+    last_progress: Time,
 }
 
 struct JobQueue<T> {
@@ -253,7 +277,8 @@ impl<T: Send + 'static> Workers<T> {
             threads_max: threads_max.max(1),
             results: mpsc::unbounded_channel(),
             unfinished: 0,
-            seen: (0, Time::ZERO),
+            begun: 0,
+            last_progress: Time::ZERO,
         }
     }
 
@@ -266,7 +291,8 @@ impl<T: Send + 'static> Workers<T> {
     /// Runs a long job at once, on a thread that does not count for the limit. It must not panic.
     pub(crate) fn spawn(&mut self, host: &Host, job: impl FnOnce() -> T + Send + 'static) {
         self.unfinished += 1;
-        let (host, results) = (host.clone(), self.results.0.clone());
+        let host = host.clone();
+        let results = self.results.0.clone();
         tokio::spawn(async move { drop(host.blocking(job).await.map(|result| results.send(result))) });
     }
 
@@ -276,17 +302,20 @@ impl<T: Send + 'static> Workers<T> {
         if queue.jobs.is_empty() || queue.threads >= self.threads_max {
             return None;
         }
-        if queue.begun != self.seen.0 {
-            self.seen = (queue.begun, now);
+        if queue.begun != self.begun {
+            self.begun = queue.begun;
+            self.last_progress = now;
         }
-        if queue.threads == 0 || now >= self.seen.1 + SPAWN_DELAY {
-            (queue.threads, self.seen.1) = (queue.threads + 1, now);
+        if queue.threads == 0 || now >= self.last_progress + SPAWN_DELAY {
+            queue.threads += 1;
+            self.last_progress = now;
             drop(queue);
-            let (queue, results) = (self.queue.clone(), self.results.0.clone());
+            let queue = self.queue.clone();
+            let results = self.results.0.clone();
             // The work starts at the first poll, and goes on without its future.
             drop(host.blocking(move || work(&queue, &results)).now_or_never());
         }
-        Some(self.seen.1 + SPAWN_DELAY)
+        Some(self.last_progress + SPAWN_DELAY)
     }
 
     /// Adds up to `count` results to `results`.

@@ -1,4 +1,4 @@
-//! A replica's part in skipping a command that stops it. `operations/skip.rs` has the operator's part.
+//! A replica's part in skipping a command that stops it. `fleet/operations/skip.rs` has the operator's part.
 
 use std::sync::Arc;
 

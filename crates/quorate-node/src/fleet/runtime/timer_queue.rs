@@ -1,4 +1,5 @@
-//! One queue for the timers of all groups that a node leads. `operations/timers.rs` wakes the groups that are due.
+//! One queue for the timers of all groups that a node leads. `fleet/operations/timers.rs` wakes the groups that
+//! are due.
 //!
 //! A replica enters its deadline in its turn, and needs no further turn until that has come. So a group with a distant timer stays quiesced.
 

@@ -38,7 +38,8 @@ pub(crate) struct SnapshotSender {
 impl SnapshotSender {
     /// Returns the response of the peer, or a refusal if the transfer has failed.
     pub(crate) async fn send(self, snapshot: OutgoingSnapshot) -> ReplicaResponse {
-        let (to, is_large) = (snapshot.to, snapshot.file.length() > SMALL_BYTES_MAX);
+        let to = snapshot.to;
+        let is_large = snapshot.file.length() > SMALL_BYTES_MAX;
         let sent = if self.node == self.inner.local.id() {
             self.copy(snapshot).await.map_err(SnapshotSendError::Read)
         } else {
@@ -76,7 +77,9 @@ impl SnapshotSender {
     /// Each piece is a job of its own, so that a cancelled transfer ends soon.
     async fn copy(&self, snapshot: OutgoingSnapshot) -> io::Result<ReplicaResponse> {
         let OutgoingSnapshot { to, vote, mut file, .. } = snapshot;
-        let (host, length, mut checksum) = (Host::default(), file.length(), 0);
+        let host = Host::default();
+        let length = file.length();
+        let mut checksum = 0;
         let mut copy = match self.ask_driver(|it| NetworkEvent::CopyBegun(to.since, length, it)).await? {
             Ok(files) => host.blocking(move || files.create("this node", length)).await??,
             Err(refusal) => return Ok(refusal),

@@ -64,6 +64,7 @@ impl SharedWindow {
 
     /// Frees the slots of a command and of all earlier ones. The slot that is freed last sets the size of the window.
     pub(crate) fn leave(&mut self, number: u64) {
+        debug_assert!(number < self.first_number + self.slots.len() as u64, "the command has entered");
         while self.first_number <= number {
             self.slots.pop_front();
             self.first_number += 1;

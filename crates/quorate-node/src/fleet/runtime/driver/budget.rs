@@ -73,7 +73,8 @@ impl Budget {
             let steps = (fitting / 2).clamp(self.steps / 4, self.steps + self.steps / 4);
             self.steps = steps.clamp(STEPS_MIN, STEPS_MAX);
         }
-        (self.spent, self.rounds) = (0, self.rounds.wrapping_add(1));
+        self.spent = 0;
+        self.rounds = self.rounds.wrapping_add(1);
     }
 }
 

@@ -21,7 +21,7 @@ use crate::api::error::StopReason;
 use crate::fleet::model::entry::{Key, LogId};
 use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::GroupId;
-use crate::fleet::runtime::context::{JobResult, SnapshotWriteError};
+use crate::fleet::runtime::context::{BuiltSnapshot, JobResult, NO_REPLICA, SnapshotWriteError};
 use crate::fleet::store::engine::slots::{SlotGuard, Slots};
 use crate::state::application::disk_state_machine::NoSpaceYet;
 
@@ -44,6 +44,12 @@ pub(crate) struct Checkpoints {
     next_scan: Time,
 }
 
+impl Checkpoints {
+    fn is_due(&self) -> bool {
+        self.running_since.is_none() && (self.needs_sync || !self.waiting.is_empty())
+    }
+}
+
 /// A replica that waits for a checkpoint.
 pub(crate) struct CheckpointRequest {
     pub(crate) group: GroupId,
@@ -59,24 +65,37 @@ impl FleetDriver {
         if self.context.now >= self.context.checkpoints.next_scan {
             self.scan(slots.clone());
         }
-        let checkpoints = &mut self.context.checkpoints;
+
         let limit = self.context.setup.options.election_timeout_max.saturating_mul(HANG_TIMEOUTS);
-        let overdue = checkpoints.running_since.filter(|since| self.context.now >= *since + limit);
-        self.context.inner.eligibility.probes().report(overdue.map(|_| ENGINE));
-        if checkpoints.running_since.is_none() && (checkpoints.needs_sync || !checkpoints.waiting.is_empty())
-        {
-            (checkpoints.running_since, checkpoints.needs_sync) = (Some(self.context.now), false);
-            let requests = checkpoints.waiting.drain(..checkpoints.waiting.len().min(REPLICAS_MAX)).collect();
-            let job = move || (0, JobResult::Checkpoint(checkpoint(&slots, requests)));
-            self.context.workers.spawn(&self.context.setup.host, job);
+        let hangs =
+            self.context.checkpoints.running_since.is_some_and(|since| self.context.now >= since + limit);
+        self.context.inner.eligibility.probes().report(hangs.then_some(ENGINE));
+
+        if self.context.checkpoints.is_due() {
+            self.begin_checkpoint(slots);
         }
     }
 
+    /// Starts the job for steps 2 and 3. A replica that asks during the job waits for the next checkpoint.
+    fn begin_checkpoint(&mut self, slots: Arc<Slots>) {
+        let checkpoints = &mut self.context.checkpoints;
+        checkpoints.running_since = Some(self.context.now);
+        checkpoints.needs_sync = false;
+
+        let count = checkpoints.waiting.len().min(REPLICAS_MAX);
+        let requests = checkpoints.waiting.drain(..count).collect();
+        let job = move || (NO_REPLICA, JobResult::Checkpoint(sync_and_mark(&slots, requests)));
+        self.context.workers.spawn(&self.context.setup.host, job);
+    }
+
+    /// Step 4.
     pub(super) fn finish_checkpoint(&mut self, results: io::Result<Vec<(Key, JobResult)>>) {
         match results {
             Ok(results) => {
                 self.context.checkpoints.running_since = None;
-                results.into_iter().for_each(|(key, built)| self.take_result(key, built));
+                for (key, built) in results {
+                    self.take_result(key, built);
+                }
             }
             // No further checkpoint begins. The system may have dropped the data, and would report a second sync as successful.
             Err(error) => {
@@ -89,9 +108,11 @@ impl FleetDriver {
 
     pub(super) fn finish_destroying(&mut self) {
         // Most engines reuse space only once its deletion is durable.
-        (self.context.checkpoints.is_destroying, self.context.checkpoints.needs_sync) = (false, true);
+        self.context.checkpoints.is_destroying = false;
+        self.context.checkpoints.needs_sync = true;
     }
 
+    /// Stops the replicas whose slots are damaged, and destroys the unused slots.
     fn scan(&mut self, slots: Arc<Slots>) {
         self.context.checkpoints.next_scan =
             self.context.now + self.context.setup.options.election_timeout_max;
@@ -100,8 +121,10 @@ impl FleetDriver {
         for (key, cause) in Vec::from_iter(damaged) {
             self.stop_replica(key, ReplicaFailure::Damage(cause));
         }
-        if slots.has_unused() && !std::mem::replace(&mut self.context.checkpoints.is_destroying, true) {
-            self.context.run(0, move || {
+
+        if slots.has_unused() && !self.context.checkpoints.is_destroying {
+            self.context.checkpoints.is_destroying = true;
+            self.context.run(NO_REPLICA, move || {
                 slots.destroy_unused();
                 Ok(JobResult::SlotsDestroyed)
             });
@@ -110,7 +133,7 @@ impl FleetDriver {
 }
 
 /// Steps 2 and 3. Returns the result for each replica. Blocks.
-fn checkpoint(slots: &Slots, requests: Vec<CheckpointRequest>) -> io::Result<Vec<(Key, JobResult)>> {
+fn sync_and_mark(slots: &Slots, requests: Vec<CheckpointRequest>) -> io::Result<Vec<(Key, JobResult)>> {
     let synced = match slots.call(|engine| engine.sync()) {
         Err(error) if NoSpaceYet::is_in(&error) || lacks_descriptors(&error) => {
             tracing::warn!(%error, "cannot sync the storage engine of the groups; trying again later");
@@ -118,9 +141,20 @@ fn checkpoint(slots: &Slots, requests: Vec<CheckpointRequest>) -> io::Result<Vec
         }
         synced => Ok(synced?),
     };
-    let results = requests.into_iter().map(|CheckpointRequest { group, key, applied, guard }| {
-        let mark = |()| slots.mark(key, guard).map_err(|error| SnapshotWriteError::reported(group, &error));
-        (key, JobResult::Built(synced.and_then(mark).map(|()| (applied, 0))))
-    });
-    Ok(results.collect())
+
+    let mut results = Vec::with_capacity(requests.len());
+    for request in requests {
+        let key = request.key;
+        let built = synced.and_then(|()| mark(slots, request));
+        results.push((key, JobResult::Built(built)));
+    }
+    Ok(results)
+}
+
+/// Step 3 for one replica. Blocks.
+fn mark(slots: &Slots, request: CheckpointRequest) -> Result<BuiltSnapshot, SnapshotWriteError> {
+    match slots.mark(request.key, request.guard) {
+        Ok(()) => Ok(BuiltSnapshot { last: request.applied, bytes: 0 }),
+        Err(error) => Err(SnapshotWriteError::reported(request.group, &error)),
+    }
 }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use quorate_core::Time;
 use quorate_log::LogError;
 
 use super::{Absent, FleetDriver};
@@ -14,6 +15,13 @@ use crate::fleet::runtime::context::JobResult;
 
 /// Time for which the reads of an entry must fail before it counts as lost, unless its checksum shows that.
 const READ_FAILS_MAX: Duration = Duration::from_secs(60);
+
+/// The last entry that the shared log's garbage collector could not read.
+pub(super) struct UnreadableEntry {
+    key: Key,
+    index: u64,
+    since: Time,
+}
 
 impl FleetDriver {
     /// Stops a replica until the node restarts. Its data stays.
@@ -29,12 +37,15 @@ impl FleetDriver {
     pub(super) fn end_replica(&mut self, key: Key, problem: HealthProblem) {
         self.receptions.remove(&key);
         if let Some(replica) = self.replicas.remove(&key) {
-            let (group, generation, replica_id) = (replica.group, replica.generation, replica.replica_id());
-            let snapshot_bytes = replica.snapshot_bytes();
-            self.absent.insert(
-                key,
-                Absent { group, generation, replica_id, is_stored: true, snapshot_bytes, problem },
-            );
+            let absent = Absent {
+                group: replica.group,
+                generation: replica.generation,
+                replica_id: replica.replica_id(),
+                is_stored: true,
+                snapshot_bytes: replica.snapshot_bytes(),
+                problem,
+            };
+            self.absent.insert(key, absent);
             replica.end(&mut self.context);
         }
     }
@@ -69,11 +80,16 @@ impl FleetDriver {
             self.wake(key, |replica, _| replica.repair(Some(index), cause));
             return;
         }
+
         let now = self.context.now;
-        let since =
-            self.unreadable.filter(|(entry, _)| *entry == (key, index)).map_or(now, |(_, since)| since);
-        self.unreadable = Some(((key, index), since));
-        let (log, is_overdue) = (self.context.setup.log.clone(), now >= since + READ_FAILS_MAX);
+        let since = match &self.unreadable {
+            Some(entry) if entry.key == key && entry.index == index => entry.since,
+            _ => now,
+        };
+        self.unreadable = Some(UnreadableEntry { key, index, since });
+
+        let log = self.context.setup.log.clone();
+        let is_overdue = now >= since + READ_FAILS_MAX;
         self.context.run(key, move || match log.read(key, index..index.saturating_add(1), 0) {
             Err(error) if matches!(error, LogError::Corrupt { .. }) || error.is_damage() && is_overdue => {
                 log.overwrite(key, index, DAMAGED)?;
@@ -87,7 +103,8 @@ impl FleetDriver {
     ///
     /// A damaged replica of the same group gives its space back when this one has taken its place.
     pub(super) fn replaced_bytes(&self, key: Key) -> u64 {
-        let (Some(replica), log) = (self.replicas.get(&key), &self.context.setup.log) else { return 0 };
+        let Some(replica) = self.replicas.get(&key) else { return 0 };
+        let log = &self.context.setup.log;
         let older = self.keys_by_group.range((replica.group, 0)..(replica.group, key));
         let damaged = older.filter_map(|(_, key)| {
             let absent = self.absent.get(key).filter(|absent| absent.problem != HealthProblem::Superseded)?;
@@ -99,19 +116,8 @@ impl FleetDriver {
 
 impl Absent {
     /// A replica that is in the log, and does not run.
-    pub(super) fn stopped(
-        (group, generation): (GroupId, u64),
-        replica_id: ReplicaId,
-        failure: ReplicaFailure,
-    ) -> Self {
-        Self {
-            group,
-            generation,
-            replica_id,
-            is_stored: true,
-            snapshot_bytes: 0,
-            problem: reported(group, failure),
-        }
+    pub(super) fn stopped(label: &Label, failure: ReplicaFailure) -> Self {
+        Self { is_stored: true, ..Self::missing(label, reported(label.group, failure)) }
     }
 
     /// A replica that is in the catalog, and not in the log.

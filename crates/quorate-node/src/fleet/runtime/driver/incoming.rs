@@ -34,24 +34,12 @@ impl FleetDriver {
             }
             NetworkEvent::Accepted(node, lane, stream) => {
                 let replaced = self.context.links.accept(self.context.now, node, lane, *stream);
-                replaced.into_iter().for_each(|stream| self.end_stream(stream));
+                if let Some(replaced) = replaced {
+                    self.end_stream(replaced);
+                }
             }
-            // An earlier frame of this round has ended the stream.
-            NetworkEvent::Requests(stream, _) if self.context.links.heard(stream).is_none() => {}
-            NetworkEvent::Requests(stream, frame) => match read::<LinkRequest>(frame) {
-                Some(requests) => requests.into_iter().for_each(|request| match request.is_heartbeat() {
-                    true => self.take_request(stream, request),
-                    false => self.backlog.push_back(Deferred::Request(stream, request)),
-                }),
-                None => self.end_stream(stream),
-            },
-            NetworkEvent::Responses(node, frame) => match read::<LinkResponse>(frame) {
-                Some(responses) => responses.into_iter().for_each(|response| match response.is_heartbeat() {
-                    true => self.take_response(node, response),
-                    false => self.backlog.push_back(Deferred::Response(node, response)),
-                }),
-                None => self.end_link(node),
-            },
+            NetworkEvent::Requests(stream, frame) => self.take_request_frame(stream, frame),
+            NetworkEvent::Responses(node, frame) => self.take_response_frame(node, frame),
             NetworkEvent::SnapshotBegun(snapshot) => self.begin_reception(*snapshot),
             NetworkEvent::SnapshotReceived(key, vote, file, response) => {
                 let requester = self.context.links.register_install(response);
@@ -64,6 +52,32 @@ impl FleetDriver {
                 self.backlog.push_back(Deferred::Response(node, response))
             }
             NetworkEvent::CopyBegun(key, length, transfer) => drop(transfer.send(self.admit(key, length))),
+        }
+    }
+
+    fn take_request_frame(&mut self, stream: StreamId, frame: Option<Bytes>) {
+        if self.context.links.heard(stream).is_none() {
+            // An earlier frame of this round has ended the stream.
+            return;
+        }
+        let Some(requests) = read::<LinkRequest>(frame) else { return self.end_stream(stream) };
+        for request in requests {
+            if request.is_heartbeat() {
+                self.take_request(stream, request);
+            } else {
+                self.backlog.push_back(Deferred::Request(stream, request));
+            }
+        }
+    }
+
+    fn take_response_frame(&mut self, node: NodeId, frame: Option<Bytes>) {
+        let Some(responses) = read::<LinkResponse>(frame) else { return self.end_link(node) };
+        for response in responses {
+            if response.is_heartbeat() {
+                self.take_response(node, response);
+            } else {
+                self.backlog.push_back(Deferred::Response(node, response));
+            }
         }
     }
 
@@ -114,46 +128,62 @@ impl FleetDriver {
             _ if response == LinkResponse::MEMORY_FULL => link.reported.lacks_memory = true,
             _ if response == LinkResponse::LOADING => link.reported.is_loading = true,
             LinkResponse::Replica { number, response } => {
-                match link.take_response(number, &mut self.context.ready) {
-                    Some(PendingRequest::Raft { key, peer, sent }) => {
-                        self.wake(key, |replica, context| {
-                            replica.take_response(context, (peer, number), sent, response)
-                        });
-                    }
-                    // The caller may have given up.
-                    Some(PendingRequest::Call { caller, .. }) => drop(caller.send(match response {
-                        ReplicaResponse::Call(outcome) => outcome,
-                        ReplicaResponse::Refused => CallOutcome::NotLeader(None),
-                        _ => CallOutcome::Lost,
-                    })),
-                    Some(PendingRequest::PassedOn(requester)) => self.context.respond(requester, response),
-                    None => {}
+                if let Some(pending) = link.take_response(number, &mut self.context.ready) {
+                    self.complete_request(pending, number, response);
                 }
             }
+        }
+    }
+
+    /// Brings a response to the replica, the caller or the node that waits for it.
+    fn complete_request(&mut self, pending: PendingRequest, number: u64, response: ReplicaResponse) {
+        match pending {
+            PendingRequest::Raft { key, peer, sent } => {
+                self.wake(key, |replica, context| {
+                    replica.take_response(context, peer, number, sent, response)
+                });
+            }
+            PendingRequest::Call { caller, .. } => {
+                let outcome = match response {
+                    ReplicaResponse::Call(outcome) => outcome,
+                    ReplicaResponse::Refused => CallOutcome::NotLeader(None),
+                    _ => CallOutcome::Lost,
+                };
+                // The caller may have given up.
+                let _ = caller.send(outcome);
+            }
+            PendingRequest::PassedOn(requester) => self.context.respond(requester, response),
         }
     }
 
     /// Ends the links and frame streams that are silent or broken.
     pub(super) fn end_silent(&mut self, lease: Duration) {
         let ticks = lease.as_nanos().checked_div(self.context.setup.options.heartbeat_interval.as_nanos());
-        let (mut links, mut streams) =
-            self.context.links.silent(ticks.and_then(|ticks| ticks.try_into().ok()).unwrap_or(u32::MAX));
+        let ticks = ticks.and_then(|ticks| ticks.try_into().ok()).unwrap_or(u32::MAX);
+        let (mut links, mut streams) = self.context.links.silent(ticks);
         let (broken_links, broken_streams) = self.context.links.find_broken();
         links.extend(broken_links);
         streams.extend(broken_streams);
-        links.into_iter().for_each(|node| self.end_link(node));
-        streams.into_iter().for_each(|stream| self.end_stream(stream));
+
+        for node in links {
+            self.end_link(node);
+        }
+        for stream in streams {
+            self.end_stream(stream);
+        }
     }
 
     /// Learns which nodes have joined again under other ids, and drops the link of this node to itself when it has no use.
     pub(super) fn follow_renamed_nodes(&mut self) {
-        let (own, members) = (self.context.setup.node, self.context.inner.local.state().members());
+        let own = self.context.setup.node;
+        let members = self.context.inner.local.state().members();
         let groups = || self.keys_by_group.iter().map(|(group, _)| group);
         if self.has_local_link && groups().zip(groups().skip(1)).all(|(group, next)| group != next) {
             self.end_link(own);
             self.context.links.forget(own);
             self.has_local_link = false;
         }
+
         if Arc::ptr_eq(&members, &self.members) {
             return;
         }
@@ -164,7 +194,9 @@ impl FleetDriver {
             let moved = self.context.links.renamed.keys().chain(renamed.keys()).copied();
             let moved: Vec<_> =
                 moved.filter(|node| self.context.links.renamed.get(node) != renamed.get(node)).collect();
-            moved.into_iter().for_each(|node| self.end_link(self.context.links.hosting_node(node)));
+            for node in moved {
+                self.end_link(self.context.links.hosting_node(node));
+            }
             self.context.links.renamed = renamed;
             self.wake_all(|_, _| true);
         }

@@ -85,11 +85,13 @@ impl SnapshotInstaller for ReplicaInstaller {
 
 impl FleetDriver {
     pub(super) fn begin_reception(&mut self, snapshot: IncomingSnapshot) {
-        let (key, is_small) = (snapshot.group(), snapshot.length() <= SMALL_BYTES_MAX);
+        let key = snapshot.group();
+        let is_small = snapshot.length() <= SMALL_BYTES_MAX;
         let files = match self.admit(key, snapshot.length()) {
             Ok(files) => Arc::new(files),
             Err(refusal) => return snapshot.respond(&refusal),
         };
+
         let (stream, mut transfers) = self
             .receptions
             .remove(&key)
@@ -98,16 +100,23 @@ impl FleetDriver {
         self.count_interrupted();
         let stream = stream.unwrap_or_else(|| {
             let installer = Arc::new(ReplicaInstaller { key, events: self.context.links.snapshot_events() });
-            let (transport, progress) = (self.context.inner.peers.transport(), files.progress.clone());
+            let transport = self.context.inner.peers.transport();
+            let progress = files.progress.clone();
             StreamReceiver {
                 receiver: Arc::new(SnapshotReceiver::new(transport, installer, files)),
                 progress,
             }
         });
+
         let receiver = stream.receiver.clone();
         transfers.spawn(async move { receiver.receive(snapshot).await });
-        let (stream, last_progress) = (Some(stream), self.context.now);
-        self.receptions.insert(key, Reception { has_slot: !is_small, last_progress, stream, transfers });
+        let reception = Reception {
+            has_slot: !is_small,
+            last_progress: self.context.now,
+            stream: Some(stream),
+            transfers,
+        };
+        self.receptions.insert(key, reception);
     }
 
     /// Ends a reception, and offers its snapshot.
@@ -120,7 +129,8 @@ impl FleetDriver {
     ) {
         // The receiver would repeat its response to the next transfer of this snapshot, also a refusal. So only its tasks go on.
         if let Some(reception) = self.receptions.get_mut(&key) {
-            (reception.has_slot, reception.stream) = (false, None);
+            reception.has_slot = false;
+            reception.stream = None;
         }
         if self.wake(key, |replica, context| replica.offer(context, requester, vote, file)).is_none() {
             self.context.respond(requester, ReplicaResponse::Refused);
@@ -131,7 +141,8 @@ impl FleetDriver {
         if self.interrupted_space.is_needed.swap(false, Ordering::Relaxed) {
             self.discard_interrupted();
         }
-        let (now, setup) = (self.context.now, &self.context.setup);
+        let now = self.context.now;
+        let setup = &self.context.setup;
         self.receptions.retain(|_, reception| {
             if reception.is_interrupted() {
                 return reception.resumable_bytes().is_some()
@@ -155,56 +166,67 @@ impl FleetDriver {
     }
 
     fn count_interrupted(&mut self) {
-        let sizes = self
-            .receptions
-            .values_mut()
-            .filter_map(|it| it.resumable_bytes().filter(|_| it.is_interrupted()));
-        self.interrupted_space.bytes.store(sizes.fold(0, u64::saturating_add), Ordering::Relaxed);
+        let mut total = 0_u64;
+        for reception in self.receptions.values_mut() {
+            if let Some(bytes) = reception.resumable_bytes()
+                && reception.is_interrupted()
+            {
+                total = total.saturating_add(bytes);
+            }
+        }
+        self.interrupted_space.bytes.store(total, Ordering::Relaxed);
     }
 
     /// Checks that a replica can receive a snapshot of `length` bytes now.
     pub(super) fn admit(&mut self, key: Key, length: u64) -> Result<ReplicaFiles, ReplicaResponse> {
         // The space for a large one is checked when its file is created.
-        let (bytes, is_small) = (length.min(SMALL_BYTES_MAX), length <= SMALL_BYTES_MAX);
+        let bytes = length.min(SMALL_BYTES_MAX);
+        let is_small = length <= SMALL_BYTES_MAX;
         let replica = self.replicas.get(&key).filter(|replica| !replica.is_installing());
         let group = replica.ok_or(ReplicaResponse::Refused)?.group;
         if !is_small && !self.make_slot(key) {
             return Err(ReplicaResponse::Refused);
         }
-        let (context, replaced) = (&self.context, self.replaced_bytes(key));
+
+        let context = &self.context;
+        let replaced = self.replaced_bytes(key);
         if !context.setup.log.has_space_for_snapshot(bytes, replaced) {
             self.discard_interrupted();
             return Err(ReplicaResponse::NO_SPACE);
         }
-        let (permits, dropped) = (context.receiving.clone(), context.dropped.0.clone());
-        let (progress, interrupted) = (Arc::default(), self.interrupted_space.clone());
+
         Ok(ReplicaFiles {
             setup: context.setup.clone(),
             group,
             key,
             replaced,
-            permits,
-            dropped,
-            progress,
-            interrupted,
+            permits: context.receiving.clone(),
+            dropped: context.dropped.clone(),
+            progress: Arc::default(),
+            interrupted: self.interrupted_space.clone(),
         })
     }
 
     /// Whether a replica may receive a large snapshot beside the others. Discards the oldest interrupted ones if there are too many.
     fn make_slot(&mut self, key: Key) -> bool {
-        let (max, mut active, mut interrupted) = (receptions_max(self.context.setup.limits), 0, Vec::new());
-        for (other, reception) in
-            self.receptions.iter_mut().filter(|(other, it)| **other != key && it.has_slot)
-        {
-            match reception.is_interrupted() {
-                true => {
-                    interrupted.extend(reception.resumable_bytes().map(|_| (reception.last_progress, *other)))
-                }
-                false => active += 1,
+        let max = receptions_max(self.context.setup.limits);
+        let mut active = 0;
+        let mut interrupted = Vec::new();
+        for (&other, reception) in &mut self.receptions {
+            if other == key || !reception.has_slot {
+                continue;
+            }
+            if !reception.is_interrupted() {
+                active += 1;
+            } else if reception.resumable_bytes().is_some() {
+                interrupted.push((reception.last_progress, other));
             }
         }
+
         interrupted.sort_unstable();
-        interrupted.iter().rev().skip(max).for_each(|(_, other)| drop(self.receptions.remove(other)));
+        for (_, other) in interrupted.iter().rev().skip(max) {
+            self.receptions.remove(other);
+        }
         active < max
     }
 }

@@ -9,17 +9,19 @@
 //! or recovered. The id of this node does not matter: it changes when a disk is [mounted late](crate::fleet::model::catalog::locations).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::task::Context;
 
 use quorate_log::LogError;
 use tokio::sync::mpsc;
 
 use super::{Absent, FleetDriver};
+use crate::api::member::NodeId;
 use crate::fleet::model::catalog::{GroupPlan, locations};
 use crate::fleet::model::entry::{DAMAGED, Key, Label, LogId, ReplicaId, extend};
 use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::{GroupId, HealthProblem};
-use crate::fleet::runtime::context::{Setup, Synced};
+use crate::fleet::runtime::context::{Setup, Synced, UnsyncedWrite};
 use crate::fleet::runtime::replica::GroupReplica;
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::command::decode;
@@ -40,6 +42,16 @@ pub(super) struct CatalogWatermark {
     revision: u64,
     /// The revision up to which damage may have destroyed replicas, or 0. Such a replica may have voted, so it is not created again.
     lost: u64,
+}
+
+/// What the driver has not seen of the catalog yet.
+struct CatalogChanges {
+    /// The groups that may have changed. A removed group has no plan.
+    plans: Vec<(GroupId, Option<Arc<GroupPlan>>)>,
+    /// The watermark to store before one of these plans creates or deletes a replica.
+    watermark: CatalogWatermark,
+    /// The revision at which the catalog was restored or recovered.
+    restored: u64,
 }
 
 /// The first state of a group. Its snapshot is on the disk, with this last entry and size.
@@ -67,12 +79,13 @@ impl OpenedReplicas {
                 Ok(replica) => drop(opened.replicas.insert(stored.key, replica)),
                 Err(transient @ ReplicaFailure::Transient(_)) => return Err(transient),
                 Err(failure) => {
-                    let absent = Absent::stopped((label.group, label.generation), label.replica_id, failure);
+                    let absent = Absent::stopped(&label, failure);
                     let snapshot_bytes = setup.snapshots.file_bytes(stored.key).unwrap_or(0);
                     opened.absent.insert(stored.key, Absent { snapshot_bytes, ..absent });
                 }
             }
         }
+
         let keys = setup.snapshots.keys()?.into_iter();
         for key in keys.filter(|key| setup.log.group(*key).is_none()) {
             match watermark {
@@ -112,61 +125,80 @@ impl FleetDriver {
             && copy.changed.as_ref().is_none_or(|changed| !changed.is_empty())
     }
 
+    /// Creates and deletes replicas, and gives the others their new plans.
     pub(super) fn follow_catalog(&mut self) -> Result<(), LogError> {
-        let mut copy = self.catalog.lock();
-        let Some(watermark) = self.watermark.filter(|watermark| copy.plans.revision >= watermark.revision)
-        else {
-            return Ok(());
-        };
-        let groups = copy.changed.replace(Default::default()).unwrap_or_else(|| {
-            self.keys_by_group
-                .iter()
-                .map(|(group, _)| group)
-                .chain(copy.plans.groups.keys())
-                .copied()
-                .collect()
-        });
-        let plans: Vec<_> =
-            groups.into_iter().map(|group| (group, copy.plans.groups.get(&group).cloned())).collect();
-        let (watermark, restored) =
-            (CatalogWatermark { revision: copy.plans.revision, ..watermark }, copy.plans.restored);
-        drop(copy);
-        let (own, members) =
-            (self.context.inner.local.member().uid, self.context.inner.local.state().members());
+        let Some(changes) = self.take_catalog_changes() else { return Ok(()) };
         let node = self.context.setup.node;
-        let is_hosted = |replica_id: &&ReplicaId| {
-            replica_id.node == node || locations::directory_of(&members, replica_id.node) == Some(own)
-        };
-        for (group, plan) in plans {
-            let replica_ids = plan.as_ref().map_or(&[][..], |plan| &plan.replica_ids);
-            let present = self
-                .keys_by_group
-                .range((group, 0)..=(group, Key::MAX))
-                .filter_map(|(_, key)| self.replica_id_of(*key));
-            for replica_id in
-                present.filter(|replica_id| !replica_ids.contains(replica_id)).collect::<Vec<_>>()
-            {
-                self.raise_watermark(watermark)?;
-                if !self.keep_superseded(replica_id.since) {
-                    self.delete(group, replica_id.since)?;
+        let directory = self.context.inner.local.member().uid;
+        let members = self.context.inner.local.state().members();
+        let is_hosted = |id| id == node || locations::directory_of(&members, id) == Some(directory);
+
+        for &(group, ref plan) in &changes.plans {
+            let Some(plan) = plan else {
+                self.delete_unlisted(group, &[], changes.watermark)?;
+                continue;
+            };
+            self.delete_unlisted(group, &plan.replica_ids, changes.watermark)?;
+
+            for &replica_id in &plan.replica_ids {
+                if is_hosted(replica_id.node) && self.keys_by_group.insert((group, replica_id.since)) {
+                    self.raise_watermark(changes.watermark)?;
+                    self.create(plan, &plan.label(group, replica_id), &changes)?;
                 }
             }
-            let Some(plan) = &plan else { continue };
-            for &replica_id in replica_ids.iter().filter(is_hosted) {
-                if self.keys_by_group.insert((group, replica_id.since)) {
-                    self.raise_watermark(watermark)?;
-                    self.create(plan, plan.label(group, replica_id), (restored, watermark.lost))?;
-                }
-            }
-            for key in self
-                .keys_by_group
-                .range((group, 0)..=(group, Key::MAX))
-                .map(|(_, key)| *key)
-                .collect::<Vec<_>>()
-            {
+            for key in self.keys_of(group) {
                 self.wake(key, |replica, _| replica.set_plan(plan.clone()));
             }
         }
+
+        self.delete_orphans()
+    }
+
+    /// `None` while the catalog is older than the watermark, or the watermark is lost.
+    fn take_catalog_changes(&self) -> Option<CatalogChanges> {
+        let mut copy = self.catalog.lock();
+        let watermark = self.watermark?;
+        if copy.plans.revision < watermark.revision {
+            return None;
+        }
+
+        let changed = copy.changed.replace(Default::default());
+        let groups = changed.unwrap_or_else(|| {
+            // Any group may have changed.
+            let local = self.keys_by_group.iter().map(|(group, _)| group);
+            local.chain(copy.plans.groups.keys()).copied().collect()
+        });
+        Some(CatalogChanges {
+            plans: groups.into_iter().map(|group| (group, copy.plans.groups.get(&group).cloned())).collect(),
+            watermark: CatalogWatermark { revision: copy.plans.revision, ..watermark },
+            restored: copy.plans.restored,
+        })
+    }
+
+    fn keys_of(&self, group: GroupId) -> Vec<Key> {
+        self.keys_by_group.range((group, 0)..=(group, Key::MAX)).map(|(_, key)| *key).collect()
+    }
+
+    /// Deletes the replicas of a group that have left the catalog, unless they must be saved first.
+    fn delete_unlisted(
+        &mut self,
+        group: GroupId,
+        listed: &[ReplicaId],
+        watermark: CatalogWatermark,
+    ) -> Result<(), LogError> {
+        for key in self.keys_of(group) {
+            if self.replica_id_of(key).is_some_and(|replica_id| !listed.contains(&replica_id)) {
+                self.raise_watermark(watermark)?;
+                if !self.keep_superseded(key) {
+                    self.delete(group, key)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the data without a label that no replica of the catalog has claimed.
+    fn delete_orphans(&mut self) -> Result<(), LogError> {
         if self.keeps_superseded {
             return Ok(());
         }
@@ -202,45 +234,35 @@ impl FleetDriver {
     }
 
     /// Creates an empty replica, unless its id may have been in use: before the catalog was `restored`, or before replicas were `lost`.
-    fn create(
-        &mut self,
-        plan: &GroupPlan,
-        label: Label,
-        (restored, lost): (u64, u64),
-    ) -> Result<(), LogError> {
-        let (Label { group, replica_id, .. }, setup) = (label.clone(), &self.context.setup);
-        let initial_voters = plan.initial_members.voters.first().into_iter().flatten();
-        let is_initial_voter = initial_voters.clone().any(|voter| *voter == replica_id);
-        let is_stored = setup.log.group(replica_id.since).is_some();
-        if is_stored
-            || replica_id.since < restored
-            || replica_id.since <= lost
-            || plan.is_seeded && is_initial_voter
-        {
-            let problem = match is_stored || replica_id.since <= lost {
-                true => {
-                    HealthProblem::Damaged { cause: "it was lost with a part of the shared log".to_owned() }
-                }
-                false => HealthProblem::NoReplica,
-            };
-            self.absent.insert(replica_id.since, Absent { is_stored, ..Absent::missing(&label, problem) });
+    fn create(&mut self, plan: &GroupPlan, label: &Label, changes: &CatalogChanges) -> Result<(), LogError> {
+        let setup = &self.context.setup;
+        let key = label.replica_id.since;
+        let is_stored = setup.log.group(key).is_some();
+        if is_stored || key <= changes.watermark.lost {
+            let cause = "it was lost with a part of the shared log".to_owned();
+            let absent = Absent::missing(label, HealthProblem::Damaged { cause });
+            self.absent.insert(key, Absent { is_stored, ..absent });
             return Ok(());
         }
-        setup.log.create(replica_id.since, &label.encode())?;
-        match GroupReplica::empty(setup, self.context.now, &label) {
+
+        let is_initial_voter = initial_voters(plan).any(|voter| *voter == label.replica_id);
+        let awaits_seed = plan.is_seeded && is_initial_voter;
+        if key < changes.restored || awaits_seed {
+            self.absent.insert(key, Absent::missing(label, HealthProblem::NoReplica));
+            return Ok(());
+        }
+
+        setup.log.create(key, &label.encode())?;
+        match GroupReplica::empty(setup, self.context.now, label) {
             Ok(mut replica) => {
-                // Without a preference, the groups take turns in who leads first.
-                let turn = usize::try_from(group).unwrap_or(0).checked_rem(initial_voters.clone().count());
-                let by_turn = initial_voters.map(|voter| voter.node).nth(turn.unwrap_or(0));
-                if is_initial_voter && plan.placement.preferred.or(by_turn) == Some(replica_id.node) {
+                if is_initial_voter && first_leader(label.group, plan) == Some(label.replica_id.node) {
                     replica.schedule_first_campaign(self.context.now);
                 }
-                self.replicas.insert(replica_id.since, replica);
+                self.replicas.insert(key, replica);
             }
-            Err(cause) => drop(self.absent.insert(
-                replica_id.since,
-                Absent::stopped((group, plan.generation), replica_id, cause.into()),
-            )),
+            Err(cause) => {
+                self.absent.insert(key, Absent::stopped(label, cause.into()));
+            }
         }
         Ok(())
     }
@@ -251,19 +273,25 @@ impl FleetDriver {
         InitialSnapshot { label, machine, snapshot }: InitialSnapshot,
     ) -> Result<(), LogError> {
         self.follow_catalog()?;
-        let (key, last) = (label.replica_id.since, snapshot.0);
+        let key = label.replica_id.since;
+        let last = snapshot.0;
         let is_awaited =
             self.absent.get(&key).is_some_and(|absent| absent.problem == HealthProblem::NoReplica);
-        let Some(plan) = self.catalog.plan(label.group).filter(|_| is_awaited) else {
+        let plan = if is_awaited { self.catalog.plan(label.group) } else { None };
+        let Some(plan) = plan else {
             self.context.delete_snapshot(key);
             self.context.dispose(key, machine);
             return Ok(());
         };
+
         let setup = &self.context.setup;
         setup.log.create(key, &label.encode())?;
         setup.log.purge(key, last.index, &extend(Vec::new(), &last))?;
         #[cfg(feature = "testing")]
-        setup.probe.iter().for_each(|probe| probe.observe(&label, &machine, true));
+        if let Some(probe) = &setup.probe {
+            probe.observe(&label, &machine, true);
+        }
+
         self.absent.remove(&key);
         self.replicas.insert(key, GroupReplica::seeded(setup, self.context.now, &label, machine, snapshot));
         if plan.generation == label.generation {
@@ -285,10 +313,23 @@ impl FleetDriver {
     pub(super) fn delete_files(&mut self, key: Key, is_stored: bool) -> Result<(), LogError> {
         if is_stored {
             let position = self.context.setup.log.remove(key)?;
-            self.context.unsynced.push_back((position, key, Synced::Removal));
+            self.context.unsynced.push_back(UnsyncedWrite { position, key, action: Synced::Removal });
         } else {
             self.context.delete_snapshot(key);
         }
         Ok(())
     }
+}
+
+fn initial_voters(plan: &GroupPlan) -> impl Iterator<Item = &ReplicaId> {
+    plan.initial_members.voters.first().into_iter().flatten()
+}
+
+/// The node that campaigns first in a new group. Without a preference, the groups take turns.
+fn first_leader(group: GroupId, plan: &GroupPlan) -> Option<NodeId> {
+    if let Some(preferred) = plan.placement.preferred {
+        return Some(preferred);
+    }
+    let turn = usize::try_from(group).unwrap_or(0).checked_rem(initial_voters(plan).count())?;
+    initial_voters(plan).nth(turn).map(|voter| voter.node)
 }

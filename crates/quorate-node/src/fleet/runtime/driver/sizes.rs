@@ -13,7 +13,8 @@ const COPIES_PER_SNAPSHOT: usize = 3;
 
 impl FleetDriver {
     pub(super) fn count_memory(&mut self) {
-        let (setup, memory) = (&self.context.setup, &self.context.inner.space.memory);
+        let setup = &self.context.setup;
+        let memory = &self.context.inner.space.memory;
         let is_due = self.has_log_changed || self.context.now >= self.next_memory_count;
         if !is_due || !memory.has_limit() || setup.slots().is_some() {
             return;

@@ -13,7 +13,8 @@ const STOPPED_MAX: usize = 100_000;
 
 impl FleetDriver {
     pub(super) fn status(&mut self) -> FleetStatus {
-        let (mut status, mut lagging) = (FleetStatus::default(), Vec::new());
+        let mut status = FleetStatus::default();
+        let mut lagging = Vec::new();
         let mut unhealthy: Vec<_> =
             self.absent.iter().map(|(key, absent)| (absent.problem.clone(), *key)).collect();
         for (key, replica) in &mut self.replicas {
@@ -22,11 +23,13 @@ impl FleetDriver {
             unhealthy.extend(problem.map(|problem| (problem, *key)));
             lagging.extend(replica.lag_positions().map(|position| (*key, position)));
         }
+
         self.context.lagging.sample(lagging);
         let now = self.context.now;
         self.context
             .catch_up
             .sample(self.replicas.values().flat_map(|replica| replica.catch_up_samples(now)));
+
         unhealthy.sort_unstable();
         let log = self.context.setup.log.clone();
         let group_of = |key: Key| {
@@ -35,8 +38,8 @@ impl FleetDriver {
         };
         let local = self.context.inner.local.clone();
         let members = local.state().members();
-        let (groups, messages_sent) =
-            (self.catalog.lock().plans.groups.len(), self.context.links.messages_sent);
+        let groups = self.catalog.lock().plans.groups.len();
+        let messages_sent = self.context.links.messages_sent;
         let usage = self.context.setup.deduplication.get();
         FleetStatus {
             groups,
@@ -70,11 +73,13 @@ impl FleetDriver {
     }
 
     pub(super) fn balance_report(&mut self) -> BalanceReport {
-        let (log, mut away, mut sizes) = (self.context.setup.log.clone(), Vec::new(), Vec::new());
+        let log = self.context.setup.log.clone();
+        let mut away = Vec::new();
+        let mut sizes = Vec::new();
         for (key, replica) in &mut self.replicas {
             sizes.push((replica.snapshot_bytes().saturating_add(log.bytes_of(*key)), replica.group));
             replica.step(&mut self.context, |replica, context| {
-                away.extend(replica.replaceable(context).map(|node| (replica.group, node)))
+                away.extend(replica.replaceable(context).into_iter().map(|node| (replica.group, node)))
             });
         }
         away.truncate(STOPPED_MAX / 2);

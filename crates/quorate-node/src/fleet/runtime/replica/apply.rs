@@ -12,7 +12,6 @@ use super::GroupReplica;
 use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::entry::{Key, LogId};
 use crate::fleet::model::failure::ReplicaFailure;
-use crate::fleet::model::timer::GroupTimer;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::CallOutcome;
 use crate::fleet::runtime::context::{APPEND_BYTES_MAX, DriverContext, JobResult};
@@ -24,19 +23,28 @@ use quorate_host::HostDirectory;
 /// Entries in one transaction while a state on disk replays its log.
 const REPLAY_BATCH_ENTRIES: usize = 64;
 
+/// A job that a transient error has interrupted. The state machine counts as busy until the job is complete.
+pub(super) struct ApplyRetry {
+    pub(super) at: Time,
+    /// The last entry to apply.
+    last: LogId,
+}
+
 impl GroupReplica {
     /// Gives the state machine its next job, if it has none.
-    pub(super) fn work(&mut self, context: &mut DriverContext) {
+    pub(super) fn start_next_job(&mut self, context: &mut DriverContext) {
         if self.is_loading() {
             return self.load(context);
         }
         self.request_checkpoint(context);
-        if let Some(again) = self.apply_again.take_if(|again| again.0 <= context.now) {
-            self.apply(context, again.1);
+
+        if let Some(retry) = self.apply_retry.take_if(|retry| retry.at <= context.now) {
+            self.apply(context, retry.last);
         }
         if let Some(since) = self.busy_since {
             return self.hold_build_permit(context, since);
         }
+
         if self.install(context) || self.freeze(context) {
             self.busy_since = Some(context.now);
         } else if let Some(apply) = self.core.next_apply() {
@@ -55,24 +63,30 @@ impl GroupReplica {
     /// declines, and reads pause during each attempt. So the pause before the next one doubles.
     pub(super) fn transfer_if_apply_stalls(&mut self, context: &DriverContext) -> bool {
         let now = context.now;
-        if !self.apply_stalls_for(now, APPLY_STALL_TIMEOUTS) || now < self.next_transfer_at {
+        if !self.apply_stalls_for(now, APPLY_STALL_TIMEOUTS) || now < self.leading.next_transfer_at {
             return false;
         }
-        self.next_transfer_at = now + now.since(self.busy_since.unwrap_or(now));
+        self.leading.next_transfer_at = now + now.since(self.busy_since.unwrap_or(now));
         self.transfer_leadership(context)
     }
 
+    /// Starts the job that applies the entries up to `last`.
     fn apply(&self, context: &mut DriverContext, last: LogId) {
-        let (key, log, machine) = (self.key(), context.setup.log.clone(), self.machine.clone());
-        let (group, plan) = (self.group, self.plan.clone().filter(|plan| plan.generation == self.generation));
+        let key = self.key();
+        let log = context.setup.log.clone();
+        let machine = self.machine.clone();
+        let group = self.group;
+        let plan = self.plan.clone().filter(|plan| plan.generation == self.generation);
+
         context.run(key, move || {
             let mut outcomes = Vec::new();
             let is_ahead =
                 |plan: &Arc<GroupPlan>| plan.skipped.iter().any(|index| *index > machine.applied_index());
             let blanked = blank(&log, key, plan.filter(is_ahead), last.index).map_err(ReplicaFailure::from);
-            match blanked
-                .and_then(|()| apply_up_to(&log, key, group, &machine, last.index, Some(&mut outcomes)))
-            {
+            let applied = blanked
+                .and_then(|()| apply_up_to(&log, key, group, &machine, last.index, Some(&mut outcomes)));
+
+            match applied {
                 Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
                 Err(ReplicaFailure::Transient(cause)) => {
                     tracing::debug!(cause, "cannot read or store the entries to apply; trying again");
@@ -83,6 +97,7 @@ impl GroupReplica {
         });
     }
 
+    /// Takes the result of that job, and sends the outcomes to the proposers.
     pub(super) fn applied(
         &mut self,
         context: &mut DriverContext,
@@ -90,31 +105,29 @@ impl GroupReplica {
         outcomes: Vec<(u64, CallOutcome)>,
         is_complete: bool,
     ) {
+        debug_assert!(self.busy_since.is_some(), "R7: only a job applies entries");
         if is_complete {
             self.busy_since = None;
             self.core.applied_to(last);
         } else {
-            self.apply_again = Some(Box::new((context.now + self.core.options().heartbeat_interval, last)));
+            let at = context.now + self.core.options().heartbeat_interval;
+            self.apply_retry = Some(Box::new(ApplyRetry { at, last }));
         }
-        let is_over_quota =
-            self.machine.on_disk().is_none() && self.quota_bytes() > context.setup.limits.group_bytes;
-        if !outcomes.is_empty()
-            && (is_over_quota
-                || (self.snapshots.bytes > 0 || self.machine.on_disk().is_some())
-                    && !context.setup.log.has_space())
-        {
-            // These commands may have made the state smaller. Only a new snapshot shows that, and gives the disk space back.
-            self.compact();
-        }
+
         if !outcomes.is_empty() {
+            self.compact_if_short_of_space(context);
             self.request_first_marker();
         }
-        self.proposers.complete(context, outcomes);
+        self.leading.proposers.complete(context, outcomes);
     }
 
-    pub(super) fn set_next_wake(&mut self, context: &DriverContext, next_wake: Option<GroupTimer>) {
-        if std::mem::replace(&mut self.next_wake, next_wake) != next_wake {
-            context.setup.timers.set(self.replica_id(), next_wake);
+    /// Commands may have made the state smaller. Only a new snapshot shows that, and gives the disk space back.
+    fn compact_if_short_of_space(&mut self, context: &DriverContext) {
+        let is_on_disk = self.machine.on_disk().is_some();
+        let is_over_quota = !is_on_disk && self.quota_bytes() > context.setup.limits.group_bytes;
+        let occupies_disk = is_on_disk || self.snapshot_file_bytes > 0;
+        if is_over_quota || occupies_disk && !context.setup.log.has_space() {
+            self.compact();
         }
     }
 
@@ -144,6 +157,7 @@ pub(super) fn apply_up_to(
         if entries.is_empty() {
             return Err(ReplicaFailure::Damage(format!("its log lacks the committed entry {next}")));
         }
+
         let applied = match &mut outcomes {
             Some(outcomes) => machine.apply(&entries, outcomes),
             // No caller waits for a replay, and all its responses together may not fit into memory.

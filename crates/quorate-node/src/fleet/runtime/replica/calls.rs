@@ -8,6 +8,7 @@ use quorate_core::Refusal;
 use quorate_core::log::next_index;
 
 use super::GroupReplica;
+use super::leading::UnconfirmedRead;
 use super::proposers::Admission;
 use crate::fleet::model::entry::{EntryHeader, EntryKind, LeaderId, ProposalId};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall};
@@ -19,6 +20,12 @@ pub(super) const WAITING_MAX: u64 = 8192;
 
 /// Maximum bytes that wait for the disk before leaders accept no more commands.
 const QUEUED_BYTES_MAX: u64 = 64 << 20;
+
+/// A local reader that waits until the entries below `end` are applied.
+pub(super) struct WaitingReader {
+    end: u64,
+    reader: Reader,
+}
 
 impl GroupReplica {
     pub(crate) fn call(&mut self, context: &mut DriverContext, call: LeaderCall, caller: CallOrigin) {
@@ -48,9 +55,10 @@ impl GroupReplica {
         let refusal = self.refusal(context, frees_space);
         // A caller that has waited for a while tries again. A second entry would add to the load that has delayed the first.
         if !matches!(refusal, Some(CallOutcome::NotLeader(_)))
-            && let Some(earlier) = id.and_then(|id| self.proposers.caller_of(id))
+            && let Some(earlier) = id.and_then(|id| self.leading.proposers.caller_of(id))
         {
-            return context.complete_call(std::mem::replace(earlier, caller), CallOutcome::Lost);
+            let replaced = std::mem::replace(earlier, caller);
+            return context.complete_call(replaced, CallOutcome::Lost);
         }
         if let Some(refusal) = refusal {
             return context.complete_call(caller, self.unless_retry(refusal, proposal));
@@ -62,7 +70,7 @@ impl GroupReplica {
         let kind = EntryKind::Command { frees_space };
         // Timers pass the windows, because they end leases.
         let Some(id) = id else { return self.propose(context, kind, proposal, caller, None) };
-        match self.proposers.admit(context, id, proposal.len(), within) {
+        match self.leading.proposers.admit(context, id, proposal.len(), within) {
             None => context.complete_call(caller, CallOutcome::Busy),
             admission => self.propose(context, kind, proposal, caller, admission),
         }
@@ -103,14 +111,18 @@ impl GroupReplica {
         if self.transfer_if_apply_stalls(context) {
             return Some(CallOutcome::NotLeader(None));
         }
-        let (log, max) = (&context.setup.log, context.setup.limits.group_bytes);
-        let (bytes, in_log) = (self.quota_bytes(), log.bytes_of(self.key()));
+
+        let log = &context.setup.log;
+        let max = context.setup.limits.group_bytes;
+        let bytes = self.quota_bytes();
+        let in_log = log.bytes_of(self.key());
         // Only a snapshot measures a state in memory. Close to the quota, wait for a sixteenth of it in the log, or each command would
         // cause one.
         let may_exceed = bytes > max || bytes.saturating_add(in_log) > max && in_log > max / 16;
         if may_exceed && self.machine.on_disk().is_none() {
             self.compact();
         }
+
         let unapplied = self.core.log().next_index().saturating_sub(next_index(self.core.applied()));
         if self.gives_way(context) {
             Some(CallOutcome::NotLeader(None))
@@ -125,6 +137,7 @@ impl GroupReplica {
         }
     }
 
+    /// Gives an entry its log id. The next turn stages it, and `caller` waits until it is applied.
     fn propose(
         &mut self,
         context: &mut DriverContext,
@@ -137,7 +150,7 @@ impl GroupReplica {
             Ok(id) => {
                 context.counters.proposals += 1;
                 self.unwritten.push_back(EntryHeader { id, kind }.entry(proposal));
-                self.proposers.push(id.index, caller, admission);
+                self.leading.proposers.push(id.index, caller, admission);
             }
             Err(refusal) => context.complete_call(caller, outcome_of(&refusal)),
         }
@@ -150,14 +163,14 @@ impl GroupReplica {
                 self.core.pass_commit_on();
                 context.complete_call(caller, CallOutcome::Index(read.log_id.index));
             }
-            Ok(_) if self.reads.len() as u64 >= WAITING_MAX => {
+            Ok(_) if self.leading.reads.len() as u64 >= WAITING_MAX => {
                 context.complete_call(caller, CallOutcome::Busy)
             }
             Ok(read) => {
                 // A reader on a follower waits until that knows of the commit.
                 self.core.pass_commit_on();
                 self.core.heartbeat_now();
-                self.reads.push_back((read, caller));
+                self.leading.reads.push_back(UnconfirmedRead { read, caller });
             }
         }
     }
@@ -166,29 +179,34 @@ impl GroupReplica {
     pub(crate) fn add_reader(&mut self, end: u64, reader: Reader) {
         // Drop the readers that have given up, but only before the vector would grow.
         if self.readers.len() == self.readers.capacity() {
-            self.readers.retain(|(_, reader)| !reader.is_closed());
+            self.readers.retain(|waiting| !waiting.reader.is_closed());
         }
-        self.readers.push((end, reader));
+        self.readers.push(WaitingReader { end, reader });
     }
 
-    pub(super) fn serve_reads(&mut self, context: &mut DriverContext) {
-        while let Some((read, _)) = self.reads.front() {
+    /// On a leader: completes the ReadIndex requests that a quorum has confirmed, or will not confirm any more.
+    pub(super) fn confirm_reads(&mut self, context: &mut DriverContext) {
+        while let Some(UnconfirmedRead { read, .. }) = self.leading.reads.front() {
             let outcome = match self.core.read_confirmed(read) {
                 Some(true) => CallOutcome::Index(read.log_id.index),
                 Some(false) if self.core.lease_is_valid(context.now) => break,
                 _ => CallOutcome::NotLeader(None),
             };
-            if let Some((_, caller)) = self.reads.pop_front() {
+            if let Some(UnconfirmedRead { caller, .. }) = self.leading.reads.pop_front() {
                 context.complete_call(caller, outcome);
             }
         }
+    }
+
+    /// Gives the state to the local readers whose entries are applied.
+    pub(super) fn serve_readers(&mut self) {
         if self.is_loading() {
             return;
         }
         let applied = next_index(self.core.applied());
-        for (_, reader) in self.readers.extract_if(.., |(end, _)| *end <= applied) {
+        for waiting in self.readers.extract_if(.., |waiting| waiting.end <= applied) {
             // The reader may have given up.
-            let _ = reader.send(Ok(self.machine.clone()));
+            let _ = waiting.reader.send(Ok(self.machine.clone()));
         }
     }
 }

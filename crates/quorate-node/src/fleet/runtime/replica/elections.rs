@@ -9,6 +9,8 @@
 //! 2. A candidate waits longer for responses that are still in flight. Its requests cannot be lost while the link lasts.
 //! 3. After each election that it has lost in a row, a candidate waits a random time that may be twice as long, up to a limit.
 
+use std::time::Duration;
+
 use quorate_core::Time;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -28,6 +30,19 @@ const BACKOFF_TIMEOUTS_MAX: u32 = 3;
 /// Silence of a leader after which no pre-vote waits for it, in leases. Otherwise a flapping link could prevent all elections.
 const HOLD_LEASES_MAX: u32 = 3;
 
+/// Delay before one initial voter of a new group campaigns, so that the others have created their replicas.
+const FIRST_CAMPAIGN_DELAY: Duration = Duration::from_millis(10);
+
+/// Maximum attempts at that campaign. Afterwards, the election timeouts apply.
+const FIRST_CAMPAIGN_ATTEMPTS: u8 = 4;
+
+/// The next early campaign in a new group.
+#[derive(Clone, Copy)]
+pub(super) struct FirstCampaign {
+    pub(super) at: Time,
+    attempts_left: u8,
+}
+
 #[derive(Default)]
 pub(super) struct Elections {
     permit: Option<OwnedSemaphorePermit>,
@@ -44,22 +59,52 @@ pub(super) struct Elections {
 }
 
 impl GroupReplica {
+    /// Lets an initial voter campaign soon, so that a new group does not wait an election timeout for its first leader.
+    pub(crate) fn schedule_first_campaign(&mut self, now: Time) {
+        let at = now + FIRST_CAMPAIGN_DELAY;
+        self.first_campaign = Some(FirstCampaign { at, attempts_left: FIRST_CAMPAIGN_ATTEMPTS });
+    }
+
+    pub(super) fn run_first_campaign(&mut self, context: &DriverContext) {
+        let Some(campaign) = &mut self.first_campaign else { return };
+        if self.core.vote().leader_id.term > 0 || campaign.attempts_left == 0 {
+            self.first_campaign = None;
+        } else if context.now >= campaign.at {
+            campaign.at = context.now + self.core.options().heartbeat_interval;
+            campaign.attempts_left -= 1;
+            // With pre-vote, so that an attempt before the other replicas exist does not raise the term.
+            self.core.elect(context.now, context.setup.host.random(), true);
+        }
+    }
+
+    pub(crate) fn has_campaign_permit(&self) -> bool {
+        self.elections.permit.is_some()
+    }
+
+    pub(crate) fn awaits_campaign_permit(&self) -> bool {
+        self.elections.is_queued
+    }
+
     /// When the timer of the core is due, after the delays of the three rules above. A replica that loads its state has none.
     ///
     /// These only postpone a campaign, which is always safe. The replica still responds to the vote requests of others.
     pub(super) fn deadline(&self) -> Option<Time> {
-        let (deadline, elections) = (self.core.deadline()?, &self.elections);
+        let deadline = self.core.deadline()?;
+        let elections = &self.elections;
         let awaited = if elections.unanswered.is_empty() { Time::ZERO } else { elections.awaited_until };
         (!elections.is_queued && !self.is_loading()).then(|| deadline.max(awaited).max(elections.not_before))
     }
 
     /// Sends the vote requests of a campaign to the voters that can be reached, once it is this replica's turn.
     pub(super) fn campaign(&mut self, context: &mut DriverContext) {
-        (self.elections.is_queued, self.elections.held_until) = (false, None);
-        if self.leads() || self.coalesced.is_some() {
+        self.elections.is_queued = false;
+        self.elections.held_until = None;
+        if self.leads() || self.following.coalesced.is_some() {
             return;
         }
-        let (key, mut voters) = (self.key(), self.core.effective_membership().membership.voters());
+
+        let key = self.key();
+        let mut voters = self.core.effective_membership().membership.voters();
         voters.retain(|voter| {
             *voter != self.replica_id()
                 && context.links.to(voter.node).is_some()
@@ -69,6 +114,7 @@ impl GroupReplica {
         if voters.is_empty() {
             return;
         }
+
         let elections = &mut self.elections;
         if context.now >= elections.awaited_until && elections.permit.take().is_some() {
             // The responses are overdue, so go to the end of the queue. Otherwise, the groups that wait for a voter with a hanging disk
@@ -81,10 +127,13 @@ impl GroupReplica {
         if elections.is_queued {
             return;
         }
+
         let timeout = self.core.options().election_timeout_max.saturating_mul(RESPONSE_TIMEOUTS_MAX);
-        (elections.unanswered, elections.awaited_until) =
-            (voters.iter().copied().collect(), context.now + timeout);
-        voters.into_iter().for_each(|voter| self.send_election_request(context, voter));
+        elections.unanswered = voters.iter().copied().collect();
+        elections.awaited_until = context.now + timeout;
+        for voter in voters {
+            self.send_election_request(context, voter);
+        }
     }
 
     /// Holds a pre-vote request back if the link to its voter has just recovered. Returns whether it does.
@@ -97,6 +146,7 @@ impl GroupReplica {
         let heard = self.core.leader().and(self.core.leader_heard());
         let reconnected = context.links.to(voter.node).and_then(|link| link.reconnected);
         let Some((heard, reconnected)) = heard.zip(reconnected) else { return false };
+
         let options = self.core.options();
         let end = (reconnected + options.election_timeout_min)
             .min(heard + options.lease.saturating_mul(HOLD_LEASES_MAX));

@@ -47,13 +47,14 @@
 //! stream, so the detection does not add to the election timeout.
 
 use quorate_core::Time;
+use quorate_core::log::next_index;
 use quorate_core::message::{Append, AppendReply, EntryIds, Ticket};
 use quorate_core::quorum::Quorum;
-use tokio::sync::oneshot;
 
 use super::GroupReplica;
+use super::snapshot_sending::SnapshotTransfer;
 use crate::api::member::NodeId;
-use crate::fleet::model::entry::{Key, ReplicaId, Vote};
+use crate::fleet::model::entry::{Key, LeaderId, LogId, ReplicaId, Vote};
 use crate::fleet::model::wire::LinkResponse;
 use crate::fleet::runtime::context::DriverContext;
 use crate::fleet::runtime::links::{Links, StreamId};
@@ -72,14 +73,13 @@ pub(super) struct Follower {
     /// Whether the peer had no space for the last entries or snapshot, and how often in a row that or a failed snapshot has happened.
     pub(super) lacks_space: bool,
     pub(super) refusals: u32,
-    /// The snapshot in flight, with its session of the replication stream. Dropping the sender ends the transfer.
-    pub(super) snapshot_transfer: Option<Box<(u64, oneshot::Sender<()>)>>,
+    pub(super) snapshot_transfer: Option<Box<SnapshotTransfer>>,
 }
 
 /// A follower's membership in the coalesced set of a stream, for the leader with this vote.
 pub(super) struct Coalesced {
     stream: StreamId,
-    vote: Vote,
+    pub(super) vote: Vote,
     /// The arrival time of the last heartbeat that was passed to the core.
     heard: Time,
     /// Set when the stream has ended: the arrival time of its last coalesced heartbeat.
@@ -87,6 +87,19 @@ pub(super) struct Coalesced {
 }
 
 impl Follower {
+    fn new(replica_id: ReplicaId) -> Self {
+        Self {
+            replica_id,
+            offered: None,
+            coalesced: None,
+            has_lost_link: false,
+            paused_until: None,
+            lacks_space: false,
+            refusals: 0,
+            snapshot_transfer: None,
+        }
+    }
+
     pub(super) fn is_coalesced(&self) -> bool {
         self.coalesced.is_some()
     }
@@ -102,22 +115,26 @@ impl Follower {
 
 impl GroupReplica {
     /// Passes the newest coalesced heartbeat to the core, or on a leader the newest acknowledgements. Rules 1, 3, 4 and 6.
-    ///
-    /// A follower handles the end of its stream only after the last heartbeat on it, because the leader may count that one for its lease.
     pub(super) fn process_coalesced_heartbeats(&mut self, context: &mut DriverContext) {
-        if let Some(coalesced) = &mut self.coalesced
+        self.replay_heartbeat(context);
+        self.replay_acknowledgements(context);
+    }
+
+    /// A follower handles the end of its stream only after the last heartbeat on it, because the leader may count that
+    /// one for its lease.
+    fn replay_heartbeat(&mut self, context: &DriverContext) {
+        if let Some(coalesced) = &mut self.following.coalesced
             && let Some(heard) = coalesced.final_heartbeat.or_else(|| context.links.heard(coalesced.stream))
             && heard > coalesced.heard
         {
             coalesced.heard = heard;
-            let (entries, memberships) = (EntryIds::empty(0), Vec::new());
-            self.core.append(
-                heard,
-                &Append { vote: coalesced.vote, prev: None, entries, memberships, commit: None },
-            );
+            self.core.append(heard, &heartbeat(coalesced.vote, None, None));
         }
-        self.coalesced.take_if(|coalesced| coalesced.final_heartbeat.is_some());
-        for peer in &mut self.peers {
+        self.following.coalesced.take_if(|coalesced| coalesced.final_heartbeat.is_some());
+    }
+
+    fn replay_acknowledgements(&mut self, context: &mut DriverContext) {
+        for peer in &mut self.leading.peers {
             if std::mem::take(&mut peer.has_lost_link) {
                 self.core.stream_lost(&peer.replica_id, self.core.peer_ready(&peer.replica_id).session);
                 self.core.heartbeats_lost(&peer.replica_id, true);
@@ -139,30 +156,24 @@ impl GroupReplica {
 
     /// Leaves the coalesced sets in which this replica must not stay (rules 2 and 5), and updates `peers` to the membership.
     pub(super) fn update_coalescing(&mut self, context: &mut DriverContext) {
-        if self.coalesced.as_ref().is_some_and(|coalesced| coalesced.vote != *self.core.vote()) {
+        if self.following.coalesced.as_ref().is_some_and(|coalesced| coalesced.vote != *self.core.vote()) {
             self.leave_coalesced_set(context);
         }
-        let (key, sends_heartbeats) = (self.key(), self.sends_heartbeats(context));
+
+        let key = self.key();
+        let sends_heartbeats = self.sends_heartbeats(context);
         let Some(leader) = self.core.leading() else { return };
-        self.peers.retain_mut(|peer| {
+        self.leading.peers.retain_mut(|peer| {
             let is_member = leader.peers().any(|(replica_id, _)| *replica_id == peer.replica_id);
             if !is_member || !sends_heartbeats {
                 peer.stop_coalescing(context, key);
             }
             is_member
         });
+
         for (&replica_id, _) in leader.peers() {
-            if self.peer_at(replica_id).is_none() {
-                self.peers.push(Follower {
-                    replica_id,
-                    offered: None,
-                    coalesced: None,
-                    has_lost_link: false,
-                    paused_until: None,
-                    lacks_space: false,
-                    refusals: 0,
-                    snapshot_transfer: None,
-                });
+            if self.leading.peer(replica_id).is_none() {
+                self.leading.peers.push(Follower::new(replica_id));
             }
         }
     }
@@ -176,43 +187,33 @@ impl GroupReplica {
     }
 
     pub(super) fn sends_heartbeats(&self, context: &DriverContext) -> bool {
-        let leader = self.core.leading().filter(|_| !self.gives_way(context));
-        leader.is_some_and(|leader| !leader.is_quiet() && leader.transferring_to().is_none())
+        let Some(leader) = self.core.leading() else { return false };
+        !self.gives_way(context) && !leader.is_quiet() && leader.transferring_to().is_none()
     }
 
     /// Whether this replica needs no timer: coalesced heartbeats maintain the lease, and no other work depends on the time.
     pub(super) fn is_quiesced(&self, context: &mut DriverContext) -> bool {
         if self.core.leading().is_none() {
-            return self.coalesced.is_some();
+            return self.following.coalesced.is_some();
         }
-        let is_coalesced = |replica_id: &ReplicaId| {
-            self.peers.iter().any(|peer| peer.replica_id == *replica_id && peer.is_coalesced())
-        };
+
         let members = &self.core.effective_membership().membership;
         let preferred = self.plan.as_ref().and_then(|plan| plan.replica_id(plan.placement.preferred?));
         // A link that comes up gives all its groups a turn.
         let mut needs_no_heartbeat =
             |peer: &Follower| peer.is_coalesced() || context.links.to(peer.replica_id.node).is_none();
-        self.peers.iter().all(|peer| peer.paused_until.is_none() && needs_no_heartbeat(peer))
+        self.leading.peers.iter().all(|peer| peer.paused_until.is_none() && needs_no_heartbeat(peer))
             && members.is_quorum(Quorum::Write, |replica_id| {
-                replica_id == self.core.id() || is_coalesced(replica_id)
+                replica_id == self.core.id() || self.leading.is_coalesced(*replica_id)
             })
             && self.sends_heartbeats(context)
-            && !preferred.is_some_and(|replica_id| is_coalesced(&replica_id))
+            && !preferred.is_some_and(|replica_id| self.leading.is_coalesced(replica_id))
             && !self.has_plan_work()
             && !self.core.has_commit_to_pass_on()
-            && self.reads.is_empty()
+            && self.leading.reads.is_empty()
     }
 
     // --- The leader's end.
-
-    fn peer_at(&self, replica_id: ReplicaId) -> Option<usize> {
-        self.peers.iter().position(|peer| peer.replica_id == replica_id)
-    }
-
-    pub(super) fn peer(&mut self, replica_id: ReplicaId) -> Option<&mut Follower> {
-        self.peers.iter_mut().find(|peer| peer.replica_id == replica_id)
-    }
 
     /// Records that the heartbeat with this request number has added a follower to the coalesced set.
     ///
@@ -220,7 +221,7 @@ impl GroupReplica {
     /// joined the set and left it again, so to count it would break rule 3. `offered` excludes the heartbeats from before the stop.
     pub(super) fn note_coalesced(&mut self, replica_id: ReplicaId, number: u64, ticket: Ticket) {
         if let Some(peer) =
-            self.peer(replica_id).filter(|peer| peer.offered.is_some_and(|first| first <= number))
+            self.leading.peer(replica_id).filter(|peer| peer.offered.is_some_and(|first| first <= number))
         {
             peer.coalesced = Some(ticket);
         }
@@ -231,7 +232,7 @@ impl GroupReplica {
         let is_it = |peer: &&mut Follower| {
             peer.replica_id.since == key && links.hosting_node(peer.replica_id.node) == host
         };
-        if let Some(peer) = self.peers.iter_mut().find(is_it) {
+        if let Some(peer) = self.leading.peers.iter_mut().find(is_it) {
             peer.coalesced = None;
         }
     }
@@ -240,8 +241,12 @@ impl GroupReplica {
     /// replica; its next step then notifies the core.
     pub(crate) fn lose_link(&mut self, links: &Links, node: NodeId) -> bool {
         self.stop_awaiting(|voter| links.hosting_node(voter.node) == node);
-        for peer in self.peers.iter_mut().filter(|peer| links.hosting_node(peer.replica_id.node) == node) {
-            (peer.offered, peer.coalesced, peer.has_lost_link) = (None, None, true);
+        for peer in
+            self.leading.peers.iter_mut().filter(|peer| links.hosting_node(peer.replica_id.node) == node)
+        {
+            peer.offered = None;
+            peer.coalesced = None;
+            peer.has_lost_link = true;
         }
         self.may_send_to(links, node)
     }
@@ -250,7 +255,8 @@ impl GroupReplica {
     pub(crate) fn may_send_to(&self, links: &Links, node: NodeId) -> bool {
         let members = &self.core.effective_membership().membership;
         let mut replica_ids = members.configs().iter().flatten().chain(members.learners());
-        self.coalesced.is_none() && replica_ids.any(|replica_id| links.hosting_node(replica_id.node) == node)
+        self.following.coalesced.is_none()
+            && replica_ids.any(|replica_id| links.hosting_node(replica_id.node) == node)
     }
 
     // --- The follower's end.
@@ -259,18 +265,20 @@ impl GroupReplica {
     pub(super) fn join_coalesced_set(&mut self, context: &mut DriverContext, stream: StreamId) {
         let vote = *self.core.vote();
         if self
+            .following
             .coalesced
             .as_ref()
             .is_some_and(|coalesced| (coalesced.stream, coalesced.vote) != (stream, vote))
         {
             self.leave_coalesced_set(context);
         }
-        self.coalesced = Some(Coalesced { stream, vote, heard: context.now, final_heartbeat: None });
+        self.following.coalesced =
+            Some(Coalesced { stream, vote, heard: context.now, final_heartbeat: None });
         self.end_campaign();
     }
 
     pub(super) fn leave_coalesced_set(&mut self, context: &mut DriverContext) {
-        if let Some(Coalesced { stream, vote, .. }) = self.coalesced.take() {
+        if let Some(Coalesced { stream, vote, .. }) = self.following.coalesced.take() {
             context.links.respond(
                 stream,
                 &LinkResponse::StopCoalescing { to: vote.leader_id.node_id.since, from: self.key() },
@@ -280,7 +288,7 @@ impl GroupReplica {
 
     /// The leader with this key has removed the group from the coalesced set of a stream.
     pub(crate) fn leader_stopped_coalescing(&mut self, stream: StreamId, leader: Key) {
-        self.coalesced.take_if(|coalesced| {
+        self.following.coalesced.take_if(|coalesced| {
             (coalesced.stream, coalesced.vote.leader_id.node_id.since) == (stream, leader)
         });
     }
@@ -288,7 +296,18 @@ impl GroupReplica {
     /// A stream ends, whose last coalesced heartbeat arrived at `heard`. Returns whether this follower is in its coalesced set; its next
     /// step then leaves the set.
     pub(crate) fn lose_stream(&mut self, stream: StreamId, heard: Time) -> bool {
-        let coalesced = self.coalesced.as_mut().filter(|coalesced| coalesced.stream == stream);
-        coalesced.map(|coalesced| coalesced.final_heartbeat = Some(heard)).is_some()
+        match &mut self.following.coalesced {
+            Some(coalesced) if coalesced.stream == stream => {
+                coalesced.final_heartbeat = Some(heard);
+                true
+            }
+            _ => false,
+        }
     }
+}
+
+/// A heartbeat as the core takes it: an append without entries.
+pub(super) fn heartbeat(vote: Vote, prev: Option<LogId>, commit: Option<LogId>) -> Append<LeaderId> {
+    let entries = EntryIds::empty(next_index(prev.as_ref()));
+    Append { vote, prev, entries, memberships: Vec::new(), commit }
 }

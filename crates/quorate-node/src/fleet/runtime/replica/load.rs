@@ -61,26 +61,38 @@ impl GroupReplica {
 
     /// Starts the job, if it is due and it is this replica's turn.
     pub(super) fn load(&mut self, context: &mut DriverContext) {
-        let (key, group) = (self.key(), self.group);
-        let due = self.loading.as_mut().filter(|it| it.not_before.is_some_and(|at| at <= context.now));
-        let Some((loading, last)) = due.zip(self.core.applied().copied()) else { return };
+        let key = self.key();
+        let group = self.group;
+        let Some(loading) = &mut self.loading else { return };
+        let Some(&last) = self.core.applied() else { return };
+        if loading.not_before.is_none_or(|at| context.now < at) {
+            return;
+        }
         let Some(permit) = context.loading.try_acquire(key) else { return };
-        (loading.not_before, loading.permit) = (None, Some(permit));
-        let (machine, needs_snapshot) = (self.machine.clone(), loading.needs_snapshot.clone());
-        let (log, snapshots) = (context.setup.log.clone(), context.setup.snapshots.clone());
+        loading.not_before = None;
+        loading.permit = Some(permit);
+
+        let machine = self.machine.clone();
+        let needs_snapshot = loading.needs_snapshot.clone();
+        let log = context.setup.log.clone();
+        let snapshots = context.setup.snapshots.clone();
         let load = move || {
             if needs_snapshot.load(Ordering::Relaxed) {
                 let missing = || ReplicaFailure::Damage("its snapshot is missing".to_owned());
-                machine.note_space(machine.install_file(snapshots.reader(key)?.ok_or_else(missing)?))?;
+                let file = snapshots.reader(key)?.ok_or_else(missing)?;
+                machine.note_space(machine.install_file(file))?;
                 needs_snapshot.store(false, Ordering::Relaxed);
             }
-            machine.on_disk().map_or(Ok(()), |disk| disk.show())?;
+            if let Some(disk) = machine.on_disk() {
+                disk.show()?;
+            }
             apply_up_to(&log, key, group, &machine, last.index, None)
         };
         context.run(key, move || Ok(JobResult::Loaded(load())));
     }
 
     pub(super) fn loaded(&mut self, now: Time, result: Result<(), ReplicaFailure>) {
+        debug_assert!(self.is_loading(), "R7: a state is loaded once");
         let Some(loading) = &mut self.loading else { return };
         loading.permit = None;
         match result {

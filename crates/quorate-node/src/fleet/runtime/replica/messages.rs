@@ -1,6 +1,7 @@
 //! Translates between the core and the [wire](crate::fleet::model::wire): votes, leadership transfers, heartbeats and appends, in both directions.
 //!
-//! A response that depends on a write waits until that write is durable. Snapshots are in `snapshots.rs`.
+//! A response that depends on a write waits until that write is durable. Snapshots are in `snapshot_sending.rs` and
+//! `snapshot_receiving.rs`.
 
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use quorate_core::message::{
 use quorate_core::work::{self, SendAppend};
 
 use super::GroupReplica;
+use super::heartbeats::heartbeat;
+use super::moves::FollowedPlan;
 use crate::fleet::model::entry::{EntryHeader, EntryKind, LeaderId, LogId, Placed, ReplicaId, Vote};
 use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::wire::{PASS_ON, ReplicaRequest, ReplicaResponse};
@@ -22,26 +25,34 @@ use crate::fleet::runtime::links::{PendingRequest, ResponseTarget, SentRequest};
 /// Appends are exempt: the leader limits how many it has in flight.
 const RESPONSES_WAITING_MAX: usize = 64;
 
+/// A response that is sent once the write `after` is durable.
+pub(super) struct WaitingResponse {
+    after: WriteSeq,
+    pub(super) requester: ResponseTarget,
+    response: ReplicaResponse,
+}
+
 impl GroupReplica {
     // --- Sending.
 
     /// Sends the requests that are ready, with at most one append for each peer.
-    pub(super) fn send(&mut self, context: &mut DriverContext) {
+    pub(super) fn send_requests(&mut self, context: &mut DriverContext) {
         self.campaign(context);
-        for at in 0..self.peers.len() {
-            let Some((peer, is_paused)) =
-                self.peers.get(at).map(|peer| (peer.replica_id, peer.paused_until.is_some()))
-            else {
-                break;
-            };
+
+        for at in 0..self.leading.peers.len() {
+            let Some(follower) = self.leading.peers.get(at) else { break };
+            let peer = follower.replica_id;
+            let is_paused = follower.paused_until.is_some();
             // While its disk hangs, a leader sends no requests, so that its followers can elect another one.
             if self.gives_way(context) || context.links.to(peer.node).is_none() {
                 continue;
             }
+
             let ready = self.core.peer_ready(&peer);
-            if let Some(peer) = self.peers.get_mut(at) {
-                peer.snapshot_transfer.take_if(|transfer| transfer.0 != ready.session);
+            if let Some(peer) = self.leading.peers.get_mut(at) {
+                peer.snapshot_transfer.take_if(|transfer| transfer.session != ready.session);
             }
+
             if ready.ask {
                 self.send_election_request(context, peer);
             }
@@ -82,6 +93,7 @@ impl GroupReplica {
                 return;
             }
         };
+
         let VoteRequest { vote, last, transfer: is_transfer } = request;
         self.send_request(
             context,
@@ -93,21 +105,21 @@ impl GroupReplica {
 
     fn send_heartbeat(&mut self, context: &mut DriverContext, replica_id: ReplicaId) {
         // A coalesced heartbeat confirms no read (rule 4 in `heartbeats.rs`), so a waiting read needs an ordinary one.
-        let (key, is_coalesced) = (
-            self.key(),
-            self.reads.is_empty() && self.peer(replica_id).is_some_and(|peer| peer.is_coalesced()),
-        );
+        let is_coalesced = self.leading.reads.is_empty() && self.leading.is_coalesced(replica_id);
+        let key = self.key();
         if !is_coalesced
             && !context.links.to(replica_id.node).is_some_and(|link| link.heartbeats.has_capacity_for(key))
         {
             return;
         }
+
         let Some(heartbeat) = self.core.next_heartbeat(context.now, &replica_id) else { return };
         if is_coalesced {
             // The coalesced heartbeat replaces this one. Tell the core that none is in flight, or it would wait for a response.
             self.core.heartbeats_lost(&replica_id, false);
             return;
         }
+
         context.counters.heartbeats += 1;
         let request = ReplicaRequest::Heartbeat {
             vote: heartbeat.vote,
@@ -116,7 +128,7 @@ impl GroupReplica {
         };
         let number =
             self.send_request(context, replica_id, request, SentRequest::Heartbeat(heartbeat.ticket));
-        if let Some(peer) = self.peer(replica_id) {
+        if let Some(peer) = self.leading.peer(replica_id) {
             // The follower may join the coalesced set on any heartbeat. Keep the request number of the first one.
             peer.offered = peer.offered.or(number);
         }
@@ -128,33 +140,45 @@ impl GroupReplica {
             return;
         }
         let Some(append) = self.core.next_append(context.now, &peer) else { return };
-        let (range, log) = (append.first..append.end, &context.setup.log);
+
+        let range = append.first..append.end;
+        let log = &context.setup.log;
         let read = if range.is_empty() {
             Ok(Some(Vec::new()))
         } else {
-            log.read_memory(key, range.clone(), APPEND_BYTES_MAX)
+            log.read_memory(key, range, APPEND_BYTES_MAX)
         };
         match read {
             Ok(Some(entries)) => self.send_entries(context, peer, &append, entries),
-            Ok(None) => {
-                let (log, append) = (log.clone(), Box::new(append));
-                context.run(key, move || {
-                    let (ticket, first) = (append.ticket, Some(append.first));
-                    Ok(match log.read(key, range, APPEND_BYTES_MAX) {
-                        Ok(entries) => JobResult::Read { peer, append, entries },
-                        Err(error) => JobResult::ReadFailed { peer, ticket, first, failure: error.into() },
-                    })
-                });
-            }
+            Ok(None) => self.read_from_disk(context, peer, Box::new(append)),
             Err(error) => self.fail(error),
         }
+    }
+
+    /// Starts the job that reads the entries of an append. Its result goes to [`send_entries`](Self::send_entries).
+    fn read_from_disk(
+        &self,
+        context: &mut DriverContext,
+        peer: ReplicaId,
+        append: Box<SendAppend<LeaderId>>,
+    ) {
+        let key = self.key();
+        let log = context.setup.log.clone();
+        let SendAppend { ticket, first, end, .. } = *append;
+        context.run(key, move || match log.read(key, first..end, APPEND_BYTES_MAX) {
+            Ok(entries) => Ok(JobResult::Read { peer, append, entries }),
+            Err(error) => {
+                Ok(JobResult::ReadFailed { peer, ticket, first: Some(first), failure: error.into() })
+            }
+        });
     }
 
     /// Handles entries from the index `first` on, or with `None` a snapshot, that could not be read for a peer.
     pub(super) fn read_failed(
         &mut self,
         context: &DriverContext,
-        (peer, ticket): (ReplicaId, Ticket),
+        peer: ReplicaId,
+        ticket: Ticket,
         first: Option<u64>,
         failure: ReplicaFailure,
     ) {
@@ -199,7 +223,8 @@ impl GroupReplica {
     pub(crate) fn take_response(
         &mut self,
         context: &mut DriverContext,
-        (peer, number): (ReplicaId, u64),
+        peer: ReplicaId,
+        number: u64,
         sent: SentRequest,
         response: ReplicaResponse,
     ) {
@@ -208,13 +233,14 @@ impl GroupReplica {
             SentRequest::Vote { .. } => self.stop_awaiting(|voter| *voter == peer),
             // A probe without entries says nothing about the peer's space.
             SentRequest::Append { bytes: 1.., .. } if matches!(response, ReplicaResponse::Matched(_)) => {
-                self.note_stored(peer)
+                self.leading.note_stored(peer)
             }
             SentRequest::Snapshot { .. } if matches!(response, ReplicaResponse::Installed(_)) => {
-                self.note_stored(peer)
+                self.leading.note_stored(peer)
             }
             _ => {}
         }
+
         match (sent, response) {
             (
                 SentRequest::Vote { vote: requested, is_pre_vote },
@@ -260,20 +286,18 @@ impl GroupReplica {
         response: &ReplicaResponse,
     ) {
         self.core.peer_lost(&replica_id, ticket);
-        let Some(peer) = self.peer(replica_id).filter(|peer| peer.paused_until.is_none()) else { return };
+        let Some(peer) = self.leading.peer(replica_id).filter(|peer| peer.paused_until.is_none()) else {
+            return;
+        };
+
         // A zero wait still pauses: `run_timers` clears `paused_until` only when the timer fires.
         let mut wait = Duration::ZERO;
         if *response == ReplicaResponse::NO_SPACE {
             wait = context.setup.backoff(peer.refusals);
-            (peer.lacks_space, peer.refusals) = (true, peer.refusals.saturating_add(1));
+            peer.lacks_space = true;
+            peer.refusals = peer.refusals.saturating_add(1);
         }
         peer.paused_until = Some(context.now + wait);
-    }
-
-    fn note_stored(&mut self, replica_id: ReplicaId) {
-        if let Some(peer) = self.peer(replica_id) {
-            (peer.lacks_space, peer.refusals) = (false, 0);
-        }
     }
 
     // --- Receiving.
@@ -285,7 +309,6 @@ impl GroupReplica {
         requester: ResponseTarget,
         request: ReplicaRequest,
     ) {
-        let now = context.now;
         match request {
             // The vote would never become durable. Its candidate would wait for it, and keep other groups from campaigning.
             ReplicaRequest::Vote { .. } if self.gives_way(context) => {
@@ -293,42 +316,19 @@ impl GroupReplica {
             }
             ReplicaRequest::Vote { vote, last, is_pre_vote, is_transfer } => {
                 let request = VoteRequest { vote, last, transfer: is_transfer };
-                let Reply { message: VoteReply { vote, granted, last }, after } = match is_pre_vote {
-                    true => Reply { message: self.core.pre_vote(now, &request), after: 0 },
-                    false => self.core.vote_request(now, &request),
-                };
-                self.respond_after(
-                    context,
-                    after,
-                    requester,
-                    ReplicaResponse::Vote { vote, is_granted: granted, last },
-                );
+                self.receive_vote_request(context, requester, &request, is_pre_vote);
             }
             ReplicaRequest::Transfer { from, to, last } => {
-                let transfer = Transfer { from, to, last };
-                self.core.transfer_request(&transfer);
-                if to == self.replica_id() && !context.is_leaving {
-                    // `run_timers` campaigns once this replica has the leader's log, unless this deadline passes first.
-                    self.taking_over =
-                        Some(Box::new((transfer, now + self.core.options().election_timeout_min)));
-                }
+                self.receive_transfer(context, Transfer { from, to, last });
                 context.respond(requester, ReplicaResponse::Received);
             }
             ReplicaRequest::Heartbeat { vote, prev, commit } => {
-                let (entries, memberships) = (EntryIds::empty(next_index(prev.as_ref())), Vec::new());
-                let reply = self.core.append(now, &Append { vote, prev, entries, memberships, commit }).reply;
-                if matches!(reply.message, AppendReply::Success(_)) && reply.after <= self.core.flushed_seq()
-                {
-                    self.join_coalesced_set(context, requester.stream);
-                    context.respond(requester, ReplicaResponse::Coalesced);
-                } else {
-                    self.respond_after(context, reply.after, requester, reply.message.into());
-                }
+                self.receive_heartbeat(context, requester, &heartbeat(vote, prev, commit));
             }
             ReplicaRequest::Append { vote, prev, commit, entries } => {
-                match self.append(context, vote, prev, commit, entries) {
+                match self.receive_entries(context, vote, prev, commit, entries) {
                     // Queue it even if it waits for no write: the leader expects the responses to appends in the order of its requests.
-                    Ok(reply) => self.responses.push_back((reply.after, requester, reply.message.into())),
+                    Ok(reply) => self.queue_response(reply.after, requester, reply.message.into()),
                     // A refusal may overtake them: it acknowledges nothing, and the leader then gives up all appends in flight.
                     Err(refusal) => context.respond(requester, refusal),
                 }
@@ -342,9 +342,44 @@ impl GroupReplica {
         }
     }
 
+    fn receive_vote_request(
+        &mut self,
+        context: &mut DriverContext,
+        requester: ResponseTarget,
+        request: &VoteRequest<LeaderId>,
+        is_pre_vote: bool,
+    ) {
+        let reply = if is_pre_vote {
+            // A pre-vote stores nothing, so it waits for no write.
+            Reply { message: self.core.pre_vote(context.now, request), after: 0 }
+        } else {
+            self.core.vote_request(context.now, request)
+        };
+
+        let VoteReply { vote, granted, last } = reply.message;
+        let response = ReplicaResponse::Vote { vote, is_granted: granted, last };
+        self.respond_after(context, reply.after, requester, response);
+    }
+
+    fn receive_heartbeat(
+        &mut self,
+        context: &mut DriverContext,
+        requester: ResponseTarget,
+        heartbeat: &Append<LeaderId>,
+    ) {
+        let reply = self.core.append(context.now, heartbeat).reply;
+        if matches!(reply.message, AppendReply::Success(_)) && reply.after <= self.core.flushed_seq() {
+            self.join_coalesced_set(context, requester.stream);
+            context.respond(requester, ReplicaResponse::Coalesced);
+        } else {
+            self.respond_after(context, reply.after, requester, reply.message.into());
+        }
+    }
+
     /// Sends the call of a node that cannot reach the leader to that leader.
     fn pass_on(&self, context: &mut DriverContext, requester: ResponseTarget, call: ReplicaRequest) {
-        let (leader, pending) = (self.core.leader(), PendingRequest::PassedOn(requester));
+        let leader = self.core.leader();
+        let pending = PendingRequest::PassedOn(requester);
         if leader.and_then(|leader| context.links.send_request(*leader, call, pending)).is_none() {
             context.respond(requester, ReplicaResponse::Refused);
         }
@@ -361,14 +396,26 @@ impl GroupReplica {
         if after <= self.core.flushed_seq() {
             context.respond(requester, response);
         } else if self.responses.len() < RESPONSES_WAITING_MAX {
-            self.responses.push_back((after, requester, response));
+            self.queue_response(after, requester, response);
         } else {
             context.respond(requester, ReplicaResponse::Refused);
         }
     }
 
+    fn queue_response(&mut self, after: WriteSeq, requester: ResponseTarget, response: ReplicaResponse) {
+        self.responses.push_back(WaitingResponse { after, requester, response });
+    }
+
+    pub(super) fn send_durable_responses(&mut self, context: &mut DriverContext) {
+        while self.responses.front().is_some_and(|waiting| waiting.after <= self.core.flushed_seq())
+            && let Some(waiting) = self.responses.pop_front()
+        {
+            context.respond(waiting.requester, waiting.response);
+        }
+    }
+
     /// Takes a leader's entries. Refuses them if they cannot be read, or if there is no space for them.
-    fn append(
+    fn receive_entries(
         &mut self,
         context: &DriverContext,
         vote: Vote,
@@ -377,7 +424,9 @@ impl GroupReplica {
         entries: Vec<Bytes>,
     ) -> Result<Reply<AppendReply<LeaderId>>, ReplicaResponse> {
         let first = next_index(prev.as_ref());
-        let (mut ids, mut memberships, mut followed) = (EntryIds::empty(first), Vec::new(), Vec::new());
+        let mut ids = EntryIds::empty(first);
+        let mut memberships = Vec::new();
+        let mut followed = Vec::new();
         let mut needs_space = false;
         for entry in &entries {
             let (EntryHeader { id, kind }, _) =
@@ -389,19 +438,25 @@ impl GroupReplica {
             if let EntryKind::Members(members) = kind {
                 memberships.push(Placed::new(Some(id), members.membership()));
                 // The revision of the plan that this membership follows. A leader with an older plan must not move the group back.
-                followed.push((Some(id), members.plan));
+                followed.push(FollowedPlan { members_at: Some(id), revision: members.plan });
             }
         }
+
         let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
         if needs_space && !self.has_space_for(context, bytes, first..ids.end(), commit.as_ref()) {
             return Err(ReplicaResponse::NO_SPACE);
         }
+
         let appended =
             self.core.append(context.now, &Append { vote, prev, entries: ids, memberships, commit });
         if let Some(new_from) = appended.new_from {
+            // With a wrong count, `stage_writes` would stop the replica.
+            debug_assert!(new_from >= first, "R6: the new entries are among those of the request");
             let known = usize::try_from(new_from.saturating_sub(first)).unwrap_or(usize::MAX);
             self.unwritten.extend(entries.into_iter().skip(known));
-            followed.into_iter().for_each(|(id, plan)| self.note_followed(id, plan));
+            for plan in followed {
+                self.note_followed(plan.members_at, plan.revision);
+            }
         }
         Ok(appended.reply)
     }

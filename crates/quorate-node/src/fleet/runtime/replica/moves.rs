@@ -12,6 +12,7 @@
 //! to {A, D, E} is replaced by one back to {A, B, C}, which settles. Then A is elected while the catalogs of A, D and E still have the
 //! first move. Without the rule, A would make D and E voters, and their nodes would delete them as soon as their catalogs catch up.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_core::log::next_index;
@@ -27,6 +28,13 @@ use crate::state::application::command::LogCommand;
 /// Maximum entries by which a member may lag to count as ready for its vote.
 const LAG_MAX: u64 = 1000;
 
+/// The revision of the plan that a membership follows.
+pub(super) struct FollowedPlan {
+    /// The log id of the membership. `None` for the initial members.
+    pub(super) members_at: Option<LogId>,
+    pub(super) revision: u64,
+}
+
 impl GroupReplica {
     pub(crate) fn set_plan(&mut self, plan: Arc<GroupPlan>) {
         self.plan = Some(plan);
@@ -35,7 +43,7 @@ impl GroupReplica {
     /// Gives the preferred voter a priority, but only in the leader's core. Followers that knew of it would wait longer before they
     /// campaign, even if that voter is dead.
     pub(super) fn set_preference(&mut self, context: &DriverContext) {
-        let plan = self.plan.as_ref().filter(|_| self.core.leading().is_some());
+        let plan = if self.leads() { self.plan.as_ref() } else { None };
         let preferred = plan.and_then(|plan| plan.replica_id(plan.placement.preferred?));
         let other = preferred
             .filter(|replica_id| replica_id != self.core.id() && context.links.can_lead(replica_id.node));
@@ -44,10 +52,10 @@ impl GroupReplica {
         );
     }
 
-    pub(super) fn note_followed(&mut self, members_at: Option<LogId>, plan: u64) {
+    pub(super) fn note_followed(&mut self, members_at: Option<LogId>, revision: u64) {
         let committed = self.core.committed_membership().log_id;
-        self.followed.retain(|(id, _)| *id >= committed);
-        self.followed.push((members_at, plan));
+        self.followed.retain(|followed| followed.members_at >= committed);
+        self.followed.push(FollowedPlan { members_at, revision });
     }
 
     /// Whether a leader has work in [`follow_plan`](Self::follow_plan), now or later.
@@ -56,6 +64,7 @@ impl GroupReplica {
         is_leaving || self.machine.is_sealed() || self.plan.as_ref().is_some_and(|plan| plan.is_moving)
     }
 
+    /// On a leader: takes the next step of a move, or of the removal of the group.
     pub(super) fn follow_plan(&mut self, context: &mut DriverContext) {
         if self.core.leading().is_none() {
             return;
@@ -65,30 +74,55 @@ impl GroupReplica {
             return self
                 .report(context, CatalogCommand::Remove { group: self.group, generation: self.generation });
         }
+
         // The core lets a leader that has become a learner go on leading.
         let learners = self.core.effective_membership().membership.learners();
         if learners.contains(self.core.id()) && !self.core.is_changing() {
             self.transfer_leadership(context);
         }
-        let Some(plan) = self.plan.clone().filter(|plan| plan.is_moving) else { return };
-        let effective = self.core.effective_membership().clone();
-        let Some(&(_, followed)) = self.followed.iter().find(|(id, _)| *id == effective.log_id) else {
-            return;
-        };
-        if followed > plan.revision || self.core.is_changing() || self.core.uncommitted_first().is_some() {
+
+        if let Some(plan) = self.plan.clone()
+            && plan.is_moving
+        {
+            self.advance_move(context, &plan);
+        }
+    }
+
+    /// Proposes the next membership, or reports that the move is complete.
+    fn advance_move(&mut self, context: &DriverContext, plan: &GroupPlan) {
+        let Some(current) = self.changeable_members() else { return };
+        if current.plan > plan.revision {
+            // The catalog of this node lags.
             return;
         }
-        let (voters, learners) =
-            (effective.membership.configs().to_vec(), effective.membership.learners().clone());
-        let current = GroupMembership { voters, learners, plan: followed };
-        let next = self.next_members(context, &plan, &current);
+
+        let next = self.next_members(context, plan, &current);
         if next != current {
-            if let Ok(id) = self.core.propose_membership(context.now, next.membership(), None) {
-                self.note_followed(Some(id), next.plan);
-                self.unwritten.push_back(EntryHeader { id, kind: EntryKind::Members(next) }.entry(&[]));
-            }
+            self.propose_members(context, next);
         } else if next.voters == [plan.replica_ids_of(&plan.placement.voters)] {
             self.report(context, CatalogCommand::Settle { group: self.group, revision: plan.revision });
+        }
+    }
+
+    /// The current membership, once both it and an entry of this leader are committed.
+    fn changeable_members(&self) -> Option<GroupMembership> {
+        if self.core.is_changing() || self.core.uncommitted_first().is_some() {
+            return None;
+        }
+        let effective = self.core.effective_membership();
+        let followed = self.followed.iter().find(|followed| followed.members_at == effective.log_id)?;
+        Some(GroupMembership {
+            voters: effective.membership.configs().to_vec(),
+            learners: effective.membership.learners().clone(),
+            plan: followed.revision,
+        })
+    }
+
+    /// If the core refuses, a later turn tries again.
+    fn propose_members(&mut self, context: &DriverContext, members: GroupMembership) {
+        if let Ok(id) = self.core.propose_membership(context.now, members.membership(), None) {
+            self.note_followed(Some(id), members.plan);
+            self.unwritten.push_back(EntryHeader { id, kind: EntryKind::Members(members) }.entry(&[]));
         }
     }
 
@@ -99,24 +133,20 @@ impl GroupReplica {
         plan: &GroupPlan,
         current: &GroupMembership,
     ) -> GroupMembership {
-        let wanted = plan.replica_ids_of(&plan.placement.voters);
-        let with_voters = |voters: Vec<_>| {
-            let all = wanted.iter().copied().chain(plan.replica_ids_of(&plan.placement.learners));
-            let learners =
-                all.filter(|replica_id| !voters.iter().flatten().any(|voter| voter == replica_id)).collect();
-            GroupMembership { voters, learners, plan: plan.revision }
-        };
+        // First leave a joint configuration, and add the new members as learners.
         let voters = current.voters.last().cloned().unwrap_or_default();
-        let uniform = with_voters(vec![voters.clone()]);
+        let uniform = with_voters(plan, vec![voters.clone()]);
+        let wanted = plan.replica_ids_of(&plan.placement.voters);
+        if uniform != *current || voters == wanted {
+            return uniform;
+        }
+
         let ready = |replica_id: &ReplicaId| self.is_ready(context, *replica_id);
         // A joint configuration takes effect when it is appended. Without a quorum of the new voters, the group could commit nothing
         // more, not even the way back.
         let may_change = wanted.difference(&voters).all(ready)
             && Membership::new(vec![wanted.clone()], []).is_quorum(Quorum::Write, ready);
-        if uniform == *current && voters != wanted && may_change {
-            return with_voters(vec![voters, wanted.clone()]);
-        }
-        uniform
+        if may_change { with_voters(plan, vec![voters, wanted]) } else { uniform }
     }
 
     /// Whether a member responds, and has almost all entries.
@@ -124,28 +154,29 @@ impl GroupReplica {
     /// It must have the last membership, which is newer than the plan. Otherwise a learner that died just before its promotion was
     /// ordered would count, and the joint configuration could wait for it permanently.
     fn is_ready(&self, context: &DriverContext, replica_id: ReplicaId) -> bool {
+        if replica_id == self.replica_id() {
+            return true;
+        }
+        let Some(leader) = self.core.leading() else { return false };
+        let Some((_, progress)) = leader.peers().find(|(peer, _)| **peer == replica_id) else { return false };
+
         let members_at = self.core.effective_membership().log_id;
-        let mut peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
-        replica_id == self.replica_id()
-            || peers.any(|(peer, progress)| {
-                *peer == replica_id
-                    && !context.links.health(peer.node).hangs
-                    && progress.mode() == Mode::Stream
-                    && progress.matched().is_some_and(|matched| Some(*matched) >= members_at)
-                    && next_index(progress.matched()).saturating_add(LAG_MAX) >= self.core.log().next_index()
-                    && progress
-                        .acked_time()
-                        .is_some_and(|acked| context.now < acked + self.core.options().lease)
-            })
+        let has_members = progress.matched().is_some_and(|matched| Some(*matched) >= members_at);
+        let is_close = next_index(progress.matched()).saturating_add(LAG_MAX) >= self.core.log().next_index();
+        let responds = self.is_recent(context.now, progress.acked_time());
+        let hangs = context.links.health(replica_id.node).hangs;
+        responds && !hangs && progress.mode() == Mode::Stream && has_members && is_close
     }
 
     /// Proposes a change to the catalog in the background, at most once in an election timeout.
     fn report(&mut self, context: &DriverContext, change: CatalogCommand) {
-        if context.now < self.report_at {
+        if context.now < self.leading.report_at {
             return;
         }
-        let (within, inner) = (self.core.options().election_timeout_max, context.inner.clone());
-        self.report_at = context.now + within;
+        let within = self.core.options().election_timeout_max;
+        let inner = context.inner.clone();
+        self.leading.report_at = context.now + within;
+
         let Ok(command) = LogCommand::of::<CatalogMachine<()>>(&change, false) else { return };
         context.inner.local.lifecycle().spawn(async move {
             if let Err(error) = inner.propose(command, None, within).await {
@@ -170,6 +201,7 @@ impl GroupReplica {
         if let Some(target) = leader.transferring_to() {
             return Some(*target);
         }
+
         let members = &self.core.effective_membership().membership;
         let ready = leader
             .peers()
@@ -181,8 +213,17 @@ impl GroupReplica {
         let best = ready.max_by_key(|(replica_id, progress)| {
             (context.links.can_lead(replica_id.node), next_index(progress.matched()), spread(replica_id))
         });
+
         let target = *best?.0;
         self.core.transfer(context.now, target);
         Some(target)
     }
+}
+
+/// A membership with these sets of voters. All other replicas of the placement are its learners.
+fn with_voters(plan: &GroupPlan, voters: Vec<BTreeSet<ReplicaId>>) -> GroupMembership {
+    let mut learners = plan.replica_ids_of(&plan.placement.voters);
+    learners.extend(plan.replica_ids_of(&plan.placement.learners));
+    learners.retain(|replica_id| !voters.iter().any(|set| set.contains(replica_id)));
+    GroupMembership { voters, learners, plan: plan.revision }
 }

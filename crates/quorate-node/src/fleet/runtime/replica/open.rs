@@ -15,7 +15,12 @@ use quorate_log::shared::StoredGroup;
 use tokio::sync::mpsc;
 
 use super::GroupReplica;
-use super::snapshots::ReplicaSnapshots;
+use super::elections::Elections;
+use super::following::Following;
+use super::leading::Leading;
+use super::moves::FollowedPlan;
+use super::snapshot_building::Building;
+use super::snapshot_receiving::Receiving;
 use crate::fleet::model::entry::{
     DAMAGED, EntryHeader, EntryKind, GroupMembership, Key, Label, LeaderId, LogId, Placed, Vote, extend,
 };
@@ -34,11 +39,79 @@ use crate::state::checks::audit::Audited;
 struct RecoveredLog {
     vote: Option<Vote>,
     log: Log<LeaderId>,
-    snapshot: Option<(LogId, u64)>,
+    /// The last entry of the snapshot.
+    snapshot: Option<LogId>,
+    snapshot_bytes: u64,
     /// Where the state will be once it is loaded. `None` for a new replica.
     loaded: Option<SnapshotPosition>,
     /// The memberships in the log after that position.
     members: Vec<(Option<LogId>, GroupMembership)>,
+}
+
+impl RecoveredLog {
+    /// Reads the vote and all log ids, and cuts off the entries that do not continue the snapshot. Blocks.
+    fn read(setup: &Setup, stored: &StoredGroup, machine: &ReplicaState) -> Result<Self, ReplicaFailure> {
+        let vote = stored.vote.as_deref().map(decode).transpose()?;
+        let (mut loaded, bytes) = snapshot_position(setup, stored, machine)?;
+        let snapshot = loaded.applied;
+        let snapshot_bytes = if snapshot.is_some() { bytes } else { 0 };
+
+        let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;
+        if next_index(purged.as_ref()) > next_index(snapshot.as_ref()) {
+            return Err(ReplicaFailure::Damage("its snapshot is missing, or older than its log".to_owned()));
+        }
+        let mut end = stored.end;
+        if let Some(last) = snapshot.filter(|last| Some(*last) != purged)
+            && !continues_snapshot(setup, stored, last)?
+        {
+            setup.log.truncate(stored.key, last.index.min(stored.end))?;
+            setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last))?;
+            purged = Some(last);
+            end = 0;
+        }
+
+        let mut uncommitted_members = Vec::new();
+        let mut ids = EntryIds::empty(next_index(purged.as_ref()));
+        let covered = next_index(snapshot.as_ref());
+        let committed = stored.committed;
+        while ids.end() < end {
+            let entries = setup.log.read(stored.key, ids.end()..end, APPEND_BYTES_MAX)?;
+            if entries.is_empty() {
+                return Err(ReplicaFailure::Damage(format!("its log lacks entry {}", ids.end())));
+            }
+            for entry in entries {
+                if let Some(last) = snapshot
+                    && entry == DAMAGED
+                    && ids.end() < covered
+                {
+                    // The snapshot replaces the lost entry.
+                    setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last))?;
+                    purged = Some(last);
+                    ids = EntryIds::empty(covered);
+                    break;
+                }
+
+                let EntryHeader { id, kind } = header_of(&entry)?;
+                if Some(id) <= purged || ids.push(id).is_err() {
+                    return Err(ReplicaFailure::Damage(format!(
+                        "entry {id} of its log does not follow the one before"
+                    )));
+                }
+                match kind {
+                    _ if id.index < covered => {}
+                    EntryKind::Members(members) if Some(id.index) <= committed => {
+                        loaded = SnapshotPosition { applied: Some(id), members_at: Some(id), members };
+                    }
+                    _ if Some(id.index) <= committed => loaded.applied = Some(id),
+                    EntryKind::Members(members) => uncommitted_members.push((Some(id), members)),
+                    _ => {}
+                }
+            }
+        }
+
+        let log = Log::new(purged, ids.runs().iter().copied());
+        Ok(Self { vote, log, snapshot, snapshot_bytes, loaded: Some(loaded), members: uncommitted_members })
+    }
 }
 
 impl GroupReplica {
@@ -58,7 +131,8 @@ impl GroupReplica {
     ) -> Box<Self> {
         let found = RecoveredLog {
             log: Log::new(Some(last), []),
-            snapshot: Some((last, bytes)),
+            snapshot: Some(last),
+            snapshot_bytes: bytes,
             ..RecoveredLog::default()
         };
         Self::new(setup, now, label, machine, found)
@@ -71,96 +145,40 @@ impl GroupReplica {
         stored: &StoredGroup,
         progress: &mpsc::Sender<()>,
     ) -> Result<Box<Self>, ReplicaFailure> {
-        skip::blank(
-            &setup.log,
-            stored.key,
-            setup.catalog.plan(label.group).filter(|plan| plan.generation == label.generation),
-            u64::MAX,
-        )?;
+        let plan = setup.catalog.plan(label.group).filter(|plan| plan.generation == label.generation);
+        skip::blank(&setup.log, stored.key, plan, u64::MAX)?;
         if stored.vote.as_deref() == Some(DAMAGED) {
             return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
         }
         let machine = setup.empty_state(label.group, label.initial_members.clone())?;
         machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
-        let mut found =
-            RecoveredLog { vote: stored.vote.as_deref().map(decode).transpose()?, ..RecoveredLog::default() };
-        let (mut loaded, bytes) = snapshot_position(setup, stored, &machine)?;
-        let snapshot = loaded.applied;
-        found.snapshot = snapshot.map(|last| (last, bytes));
-        let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;
-        if next_index(purged.as_ref()) > next_index(snapshot.as_ref()) {
-            return Err(ReplicaFailure::Damage("its snapshot is missing, or older than its log".to_owned()));
-        }
-        let mut end = stored.end;
-        if let Some(last) = snapshot.filter(|last| Some(*last) != purged)
-            && !continues_snapshot(setup, stored, last)?
-        {
-            setup.log.truncate(stored.key, last.index.min(stored.end))?;
-            setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last))?;
-            (purged, end) = (Some(last), 0);
-        }
-        let mut ids = EntryIds::empty(next_index(purged.as_ref()));
-        let (covered, committed) = (next_index(snapshot.as_ref()), stored.committed);
-        while ids.end() < end {
-            let entries = setup.log.read(stored.key, ids.end()..end, APPEND_BYTES_MAX)?;
-            if entries.is_empty() {
-                return Err(ReplicaFailure::Damage(format!("its log lacks entry {}", ids.end())));
-            }
-            for entry in entries {
-                if let Some(last) = snapshot.filter(|_| entry == DAMAGED && ids.end() < covered) {
-                    // The snapshot replaces the lost entry.
-                    setup.log.purge(stored.key, last.index, &extend(Vec::new(), &last))?;
-                    (purged, ids) = (Some(last), EntryIds::empty(covered));
-                    break;
-                }
-                let EntryHeader { id, kind } = header_of(&entry)?;
-                if Some(id) <= purged || ids.push(id).is_err() {
-                    return Err(ReplicaFailure::Damage(format!(
-                        "entry {id} of its log does not follow the one before"
-                    )));
-                }
-                match kind {
-                    _ if id.index < covered => {}
-                    EntryKind::Members(members) if Some(id.index) <= committed => {
-                        loaded = SnapshotPosition { applied: Some(id), members_at: Some(id), members };
-                    }
-                    _ if Some(id.index) <= committed => loaded.applied = Some(id),
-                    EntryKind::Members(members) => found.members.push((Some(id), members)),
-                    _ => {}
-                }
-            }
-        }
-        found.log = Log::new(purged, ids.runs().iter().copied());
-        found.loaded = Some(loaded);
+        let found = RecoveredLog::read(setup, stored, &machine)?;
+
         let mut replica = Self::new(setup, Time::ZERO, label, machine, found);
         replica.schedule_load(progress);
         Ok(replica)
     }
 
     fn new(setup: &Setup, now: Time, label: &Label, machine: ReplicaState, found: RecoveredLog) -> Box<Self> {
-        let header = machine.header();
-        let (applied, of_state) = match found.loaded {
-            Some(loaded) => (loaded.applied, (loaded.members_at, loaded.members)),
-            None => (header.applied, (header.members_at, header.members.clone())),
-        };
-        drop(header);
+        let position = found.loaded.unwrap_or_else(|| position_of(&machine));
         let mut members = found.members;
         let effective = members.pop();
         // A membership is proposed only when the one before is committed.
-        let committed = members.pop().unwrap_or(of_state);
+        let committed = members.pop().unwrap_or((position.members_at, position.members));
         let placed =
             |(id, members): &(Option<LogId>, GroupMembership)| Placed::new(*id, members.membership());
         let stored = Stored {
             vote: found.vote,
             log: found.log,
-            applied,
+            applied: position.applied,
             committed: placed(&committed),
             effective: effective.as_ref().map(placed),
-            snapshot: found.snapshot.map(|(last, _)| last),
+            snapshot: found.snapshot,
         };
-        let followed = std::iter::once(committed).chain(effective).map(|(id, members)| (id, members.plan));
-        let mut snapshots = ReplicaSnapshots::default();
-        snapshots.bytes = found.snapshot.map_or(0, |(_, bytes)| bytes);
+        let followed = std::iter::once(committed)
+            .chain(effective)
+            .map(|(members_at, members)| FollowedPlan { members_at, revision: members.plan });
+
         let mut core = quorate_core::Replica::new(
             label.replica_id,
             setup.options.clone(),
@@ -172,13 +190,16 @@ impl GroupReplica {
         core.set_failover(quorate_core::Failover::AtLeaseEnd);
         // Hashed, because the ids of the groups that one node leads often follow a pattern.
         core.set_succession_rotation(mix(1, label.group) >> 32);
-        if snapshots.bytes > 0 && machine.on_disk().is_some() {
+        if found.snapshot_bytes > 0 && machine.on_disk().is_some() {
             // Until a checkpoint replaces the whole snapshot by a marker, each start loads it again.
             core.snapshot_now();
         }
+
         let machine = Arc::new(machine);
         #[cfg(feature = "testing")]
-        setup.probe.iter().for_each(|probe| probe.add(label, &machine));
+        if let Some(probe) = &setup.probe {
+            probe.add(label, &machine);
+        }
         Box::new(Self {
             group: label.group,
             generation: label.generation,
@@ -186,25 +207,20 @@ impl GroupReplica {
             machine,
             plan: None,
             followed: followed.collect(),
-            report_at: Time::ZERO,
-            next_transfer_at: Time::ZERO,
             unwritten: VecDeque::new(),
             responses: VecDeque::new(),
             loading: None,
             busy_since: None,
-            apply_again: None,
-            snapshots,
-            refused_at: None,
-            elections: Default::default(),
-            peers: Vec::new(),
-            coalesced: None,
-            taking_over: None,
+            apply_retry: None,
+            snapshot_file_bytes: found.snapshot_bytes,
+            building: Building::default(),
+            receiving: Receiving::Idle,
+            elections: Elections::default(),
             first_campaign: None,
-            armed: None,
-            next_wake: None,
-            proposers: Default::default(),
-            reads: VecDeque::new(),
+            leading: Leading::default(),
+            following: Following::default(),
             readers: Vec::new(),
+            armed: None,
             failure: None,
         })
     }
@@ -223,14 +239,22 @@ fn snapshot_position(
         file => file?,
     };
     let Some(mut file) = file else {
-        let header = machine.header();
-        let (applied, members_at, members) = (header.applied, header.members_at, header.members.clone());
-        return Ok((SnapshotPosition { applied, members_at, members }, 0));
+        return Ok((position_of(machine), 0));
     };
+
     let mut start = Vec::new();
     let read = file.by_ref().take(POSITION_BYTES_MAX as u64).read_to_end(&mut start);
     read.map_err(|error| file.classify(&error))?;
     Ok((SnapshotPosition::of(&start)?, file.data_len()))
+}
+
+fn position_of(machine: &ReplicaState) -> SnapshotPosition {
+    let header = machine.header();
+    SnapshotPosition {
+        applied: header.applied,
+        members_at: header.members_at,
+        members: header.members.clone(),
+    }
 }
 
 /// The snapshot file of a replica, unless it is a marker. Then this opens its slot.

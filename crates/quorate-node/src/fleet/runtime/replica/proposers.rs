@@ -34,6 +34,20 @@ pub(super) struct Admission {
 }
 
 impl Proposers {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// R4, for the newest two proposers. A step adds at most one.
+    pub(super) fn check(&self, log_end: u64) {
+        assert!(self.indexes.len() <= self.waiting.len(), "R4: each indexed command has a proposer");
+        let mut end = log_end;
+        for proposer in self.waiting.iter().rev().take(2) {
+            assert!(proposer.index < end, "R4: proposers wait for entries of the log, in log order");
+            end = proposer.index;
+        }
+    }
+
     /// `None` if the command is unlikely to be applied in time.
     pub(super) fn admit(
         &mut self,
@@ -51,15 +65,18 @@ impl Proposers {
     }
 
     pub(super) fn push(&mut self, index: u64, caller: CallOrigin, admission: Option<Admission>) {
-        self.indexes.extend(admission.as_ref().map(|admission| (admission.id, index)));
+        if let Some(admission) = &admission {
+            self.indexes.insert(admission.id, index);
+        }
         self.waiting.push_back(Proposer { index, caller, admission });
     }
 
     /// The caller of an earlier attempt at this command, if its entry is not applied yet.
     pub(super) fn caller_of(&mut self, id: ProposalId) -> Option<&mut CallOrigin> {
-        let position =
-            self.waiting.binary_search_by_key(self.indexes.get(&id)?, |proposer| proposer.index).ok()?;
-        self.waiting.get_mut(position).map(|proposer| &mut proposer.caller)
+        let index = self.indexes.get(&id)?;
+        let position = self.waiting.binary_search_by_key(index, |proposer| proposer.index);
+        debug_assert!(position.is_ok(), "R4: each indexed command has a proposer");
+        self.waiting.get_mut(position.ok()?).map(|proposer| &mut proposer.caller)
     }
 
     /// Sends the outcomes of applied entries to their callers. The index identifies a caller, because a step down removes all callers.
@@ -75,8 +92,11 @@ impl Proposers {
                 }
             }
         }
+
+        // Thousands of idle groups must not keep the memory of their queues.
         if self.waiting.is_empty() {
-            *self = Self { window: self.window.take().filter(|window| !window.is_idle()), ..Self::default() };
+            let window = self.window.take().filter(|window| !window.is_idle());
+            *self = Self { window, ..Self::default() };
         }
     }
 

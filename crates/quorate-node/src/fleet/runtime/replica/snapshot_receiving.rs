@@ -6,17 +6,47 @@ use quorate_core::log::next_index;
 use super::GroupReplica;
 use crate::fleet::model::entry::{Placed, ReplicaId, Vote};
 use crate::fleet::model::failure::ReplicaFailure;
+use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::ReplicaResponse;
 use crate::fleet::runtime::context::{DriverContext, JobResult, SnapshotWriteError};
 use crate::fleet::runtime::links::{NetworkEvent, ResponseTarget};
 use crate::fleet::runtime::scheduling::DropOnWorker;
 use crate::fleet::runtime::snapshot_files::IncomingFile;
-use crate::fleet::store::replica_state::SnapshotPosition;
+use crate::fleet::store::replica_state::{ReplicaState, SnapshotPosition};
+use crate::state::checks::audit::Audited as _;
+
+/// The phases of a snapshot that the core has accepted, in their order. Its sender gets a response at their end.
+#[derive(Default)]
+pub(super) enum Receiving {
+    #[default]
+    Idle,
+    /// Waits until the present state is saved, or known to be undisputed.
+    Preparing(Box<ReceivedSnapshot>),
+    /// Waits for the earlier writes and jobs of the replica.
+    Ready(Box<ReceivedSnapshot>),
+    /// A job of the state machine has the file.
+    Installing { sender: ResponseTarget },
+}
+
+pub(super) struct ReceivedSnapshot {
+    file: DropOnWorker<IncomingFile>,
+    sender: ResponseTarget,
+}
+
+impl Receiving {
+    pub(super) fn sender(&self) -> Option<ResponseTarget> {
+        match self {
+            Self::Idle => None,
+            Self::Preparing(snapshot) | Self::Ready(snapshot) => Some(snapshot.sender),
+            Self::Installing { sender } => Some(*sender),
+        }
+    }
+}
 
 impl GroupReplica {
     /// A load counts too: only its end shows whether the state is disputed, and must be saved before a snapshot replaces it.
     pub(crate) fn is_installing(&self) -> bool {
-        self.snapshots.sender.is_some() || self.is_loading()
+        !matches!(self.receiving, Receiving::Idle) || self.is_loading()
     }
 
     /// Offers a complete snapshot to the core.
@@ -31,12 +61,17 @@ impl GroupReplica {
         let Some(SnapshotPosition { applied: Some(last), members_at, members }) = position else {
             return context.respond(requester, ReplicaResponse::Refused);
         };
+
         match self.core.install(context.now, &vote, &last, Placed::new(members_at, members.membership())) {
             Install::Accepted => {
                 self.note_followed(members_at, members.plan);
-                (self.snapshots.received, self.snapshots.sender) = (Some(Box::new(file)), Some(requester));
+                debug_assert!(self.receiving.sender().is_none(), "the core accepts one snapshot at a time");
+                let snapshot = Box::new(ReceivedSnapshot { file, sender: requester });
                 if self.core.applied().is_some() {
+                    self.receiving = Receiving::Preparing(snapshot);
                     self.prepare_install(context, vote.leader_id.node_id);
+                } else {
+                    self.receiving = Receiving::Ready(snapshot);
                 }
             }
             Install::Covered(reply) | Install::HigherVote(reply) => {
@@ -52,10 +87,12 @@ impl GroupReplica {
     }
 
     /// Lets the verifier save the present state, if it is disputed.
-    fn prepare_install(&mut self, context: &DriverContext, sender: ReplicaId) {
-        self.snapshots.is_preparing = true;
-        let (group, key, state) = (self.group, self.key(), self.machine.clone());
-        let (verifier, events) = (context.inner.verifier.clone(), context.links.snapshot_events());
+    fn prepare_install(&self, context: &DriverContext, sender: ReplicaId) {
+        let group = self.group;
+        let key = self.key();
+        let state = self.machine.clone();
+        let verifier = context.inner.verifier.clone();
+        let events = context.links.snapshot_events();
         context.inner.local.lifecycle().spawn(async move {
             let is_allowed =
                 verifier.prepare_install(Some(group), key, &*state, (sender.node, sender.since)).await;
@@ -65,64 +102,85 @@ impl GroupReplica {
     }
 
     pub(crate) fn install_prepared(&mut self, context: &mut DriverContext, is_allowed: bool) {
-        if !std::mem::take(&mut self.snapshots.is_preparing) || is_allowed {
-            return;
-        }
-        self.core.install_failed();
-        self.snapshots.received = None;
-        if let Some(requester) = self.snapshots.sender.take() {
-            context.respond(requester, ReplicaResponse::Refused);
-        }
+        debug_assert!(matches!(self.receiving, Receiving::Preparing(_)), "the verifier responds once");
+        self.receiving = match std::mem::take(&mut self.receiving) {
+            Receiving::Preparing(snapshot) if is_allowed => Receiving::Ready(snapshot),
+            Receiving::Preparing(snapshot) => {
+                self.core.install_failed();
+                drop(snapshot.file);
+                context.respond(snapshot.sender, ReplicaResponse::Refused);
+                Receiving::Idle
+            }
+            other => other,
+        };
     }
 
     /// Starts the job that installs the received snapshot, if that is due.
     pub(super) fn install(&mut self, context: &mut DriverContext) -> bool {
-        if self.snapshots.is_preparing || self.snapshots.is_writing || self.core.next_install().is_none() {
+        let Receiving::Ready(snapshot) = &mut self.receiving else { return false };
+        // A snapshot that is being built is older, and its file could replace the received one.
+        if self.building.is_running() || self.core.next_install().is_none() {
             return false;
         }
-        let file = self.snapshots.received.take().and_then(|mut file| file.take());
-        let (group, machine) = (self.group, self.machine.clone());
+        let file = snapshot.file.take();
+        self.receiving = Receiving::Installing { sender: snapshot.sender };
+
         if let Some(slots) = context.setup.slots() {
             slots.unmark(self.key());
             // After the installation, a checkpoint replaces the file by a marker.
             self.core.snapshot_now();
         }
+
+        let group = self.group;
+        let machine = self.machine.clone();
         context.run(self.key(), move || {
             let file = file.ok_or_else(|| "the snapshot to install was not received".to_owned())?;
-            Ok(JobResult::Installed(match file.publish() {
-                Ok(stored) => match machine.install_file(stored) {
-                    Err(ReplicaFailure::Transient(_)) if machine.is_on_disk() => {
-                        Err(SnapshotWriteError::NoSpace)
-                    }
-                    installed => Ok(installed?),
-                },
-                Err(error) => Err(SnapshotWriteError::reported(group, &error)),
-            }))
+            publish_and_load(group, file, &machine)
         });
         true
     }
 
     pub(super) fn installed(&mut self, context: &mut DriverContext, bytes: Result<u64, SnapshotWriteError>) {
         self.busy_since = None;
-        let reply = bytes.ok().and_then(|_| self.core.installed());
-        // Ends the installation if the snapshot was not stored. After a success, this has no effect.
-        self.core.install_failed();
-        self.snapshots.bytes = bytes.unwrap_or(self.snapshots.bytes);
-        context.counters.snapshots_installed += u64::from(reply.is_some());
-        debug_assert!(reply.is_none() || next_index(self.core.applied()) == self.core.log().first_index());
-        match (self.snapshots.sender.take(), reply) {
-            (Some(requester), Some(reply)) => {
-                self.respond_after(
-                    context,
-                    reply.after,
-                    requester,
-                    ReplicaResponse::Installed(reply.message),
-                );
+        let Receiving::Installing { sender } = self.receiving else {
+            let cause = "invariant R8 is broken: the installed snapshot was not received";
+            return self.fail(ReplicaFailure::Fatal(cause.to_owned()));
+        };
+        self.receiving = Receiving::Idle;
+
+        match bytes {
+            Ok(bytes) => self.snapshot_file_bytes = bytes,
+            Err(error) => {
+                self.core.install_failed();
+                return context.respond(sender, error.response());
             }
-            (Some(requester), None) => {
-                context.respond(requester, bytes.err().unwrap_or(SnapshotWriteError::Other).response())
-            }
-            (None, _) => {}
         }
+
+        let Some(reply) = self.core.installed() else {
+            // The log contradicts the snapshot. The core is broken, which stops the replica (R1).
+            return context.respond(sender, ReplicaResponse::Refused);
+        };
+        debug_assert_eq!(next_index(self.core.applied()), self.core.log().first_index());
+        context.counters.snapshots_installed += 1;
+        self.respond_after(context, reply.after, sender, ReplicaResponse::Installed(reply.message));
+    }
+}
+
+/// Replaces the snapshot file of a replica, and then its state. Blocks.
+fn publish_and_load(
+    group: GroupId,
+    file: IncomingFile,
+    machine: &ReplicaState,
+) -> Result<JobResult, ReplicaFailure> {
+    let stored = match file.publish() {
+        Ok(stored) => stored,
+        Err(error) => return Ok(JobResult::Installed(Err(SnapshotWriteError::reported(group, &error)))),
+    };
+    match machine.install_file(stored) {
+        Ok(bytes) => Ok(JobResult::Installed(Ok(bytes))),
+        Err(ReplicaFailure::Transient(_)) if machine.is_on_disk() => {
+            Ok(JobResult::Installed(Err(SnapshotWriteError::NoSpace)))
+        }
+        Err(failure) => Err(failure),
     }
 }

@@ -1,10 +1,11 @@
 //! Sends the snapshot of a leader to a peer that needs purged entries. `transfers.rs` carries the data.
 
+use quorate_core::Time;
 use quorate_core::log::next_index;
 use quorate_core::message::Ticket;
+use tokio::sync::oneshot;
 
 use super::GroupReplica;
-use super::snapshots::Withholding;
 use crate::fleet::model::entry::ReplicaId;
 use crate::fleet::model::wire::ReplicaResponse;
 use crate::fleet::runtime::context::{DriverContext, JobResult};
@@ -14,10 +15,27 @@ use crate::fleet::runtime::transfers::OutgoingSnapshot;
 use crate::state::checks::audit::Audited as _;
 use crate::state::replicated::snapshots::{WITHHOLD_AGAIN_TIMEOUTS, WITHHOLD_TIMEOUTS};
 
+/// A snapshot in flight to a peer.
+pub(super) struct SnapshotTransfer {
+    /// Identifies the core's replication stream to the peer.
+    pub(super) session: u64,
+    /// Dropping it ends the transfer.
+    _cancel: oneshot::Sender<()>,
+}
+
+/// A leader's search for another sender, because its own snapshot contains a replay mismatch.
+pub(super) struct Withholding {
+    since: Time,
+    /// The voters that were offered the leadership.
+    tried: Vec<ReplicaId>,
+    /// The term of the last offer, until its result is known.
+    offered_in: Option<u64>,
+}
+
 impl GroupReplica {
     pub(super) fn send_snapshot(&mut self, context: &mut DriverContext, peer: ReplicaId) {
         // Send only to a peer that acknowledges heartbeats. One that does not respond would hold a permit that other groups need.
-        if !self.peer(peer).is_some_and(|peer| peer.is_coalesced()) {
+        if !self.leading.is_coalesced(peer) {
             return;
         }
         if self.is_loading() && self.machine.is_on_disk() {
@@ -29,23 +47,34 @@ impl GroupReplica {
         }
         if self.withholds_snapshot(context) {
             let until = context.now + self.core.options().election_timeout_max;
-            self.peer(peer).into_iter().for_each(|peer| peer.paused_until = Some(until));
+            if let Some(peer) = self.leading.peer(peer) {
+                peer.paused_until = Some(until);
+            }
             // The request of a leadership transfer leaves in the next step.
             context.ready.push(self.key());
             return;
         }
+        self.open_snapshot(context, peer);
+    }
+
+    /// Starts the job that opens the snapshot for a peer, once this replica has the permits.
+    fn open_snapshot(&mut self, context: &mut DriverContext, peer: ReplicaId) {
         let key = self.key();
         let Some(link) = context.links.to(peer.node) else { return };
         // The size of a file that is being replaced is unknown.
-        let is_small = self.snapshot_bytes() <= SMALL_BYTES_MAX && !self.snapshots.is_writing;
+        let is_small = self.snapshot_bytes() <= SMALL_BYTES_MAX && !self.building.is_running();
         let Some(permits) = link.acquire_for_snapshot(key, is_small) else { return };
-        let opening = is_small.then(|| context.opening.try_acquire(key));
-        if matches!(opening, Some(None)) {
+        let opening = if is_small { context.opening.try_acquire(key) } else { None };
+        if is_small && opening.is_none() {
             return;
         }
+
         let Some(work) = self.core.next_snapshot(context.now, &peer) else { return };
-        let (ticket, vote, session) = (work.ticket, work.vote, self.core.peer_ready(&peer).session);
-        let (setup, dropped) = (context.setup.clone(), context.dropped.0.clone());
+        let ticket = work.ticket;
+        let vote = work.vote;
+        let session = self.core.peer_ready(&peer).session;
+        let setup = context.setup.clone();
+        let dropped = context.dropped.clone();
         let machine = self.machine.clone();
         context.run(key, move || {
             let _opening = opening;
@@ -70,26 +99,32 @@ impl GroupReplica {
     fn withholds_snapshot(&mut self, context: &DriverContext) -> bool {
         let Some((_, mismatch)) = self.machine.audit().record().replay_mismatch else { return false };
         if next_index(self.core.snapshot()) <= mismatch
-            && !self.snapshots.is_writing
+            && !self.building.is_running()
             && !self.machine.is_on_disk()
         {
             return false;
         }
-        let (now, timeout) = (context.now, self.core.options().election_timeout_max);
+
+        let now = context.now;
+        let timeout = self.core.options().election_timeout_max;
         let is_within =
             |search: &Withholding, timeouts| now < search.since + timeout.saturating_mul(timeouts);
-        let search = self.snapshots.withholding.take().filter(|it| is_within(it, WITHHOLD_AGAIN_TIMEOUTS));
-        let mut search = search
-            .unwrap_or_else(|| Box::new(Withholding { since: now, tried: Vec::new(), offered_in: None }));
-        let (term, is_early) = (self.core.vote().leader_id.term, is_within(&search, WITHHOLD_TIMEOUTS));
+        let mut search = match self.leading.withholding.take() {
+            Some(search) if is_within(&search, WITHHOLD_AGAIN_TIMEOUTS) => search,
+            _ => Box::new(Withholding { since: now, tried: Vec::new(), offered_in: None }),
+        };
+
+        let term = self.core.vote().leader_id.term;
+        let is_early = is_within(&search, WITHHOLD_TIMEOUTS);
         if is_early && search.offered_in == Some(term) {
             // That voter has not taken over. It may have been unreachable for a moment.
             search.tried.pop();
         }
+
         let target = self.transfer_except(context, &search.tried);
         search.offered_in = target.map(|_| term);
         search.tried.extend(target);
-        self.snapshots.withholding = Some(search);
+        self.leading.withholding = Some(search);
         is_early || target.is_some()
     }
 
@@ -100,16 +135,19 @@ impl GroupReplica {
         session: u64,
         snapshot: OutgoingSnapshot,
     ) {
-        let (key, peer, sent) =
-            (self.key(), snapshot.to, SentRequest::Snapshot { ticket, last: snapshot.last });
+        let key = self.key();
+        let peer = snapshot.to;
+        let sent = SentRequest::Snapshot { ticket, last: snapshot.last };
         // `session` identifies the core's replication stream to this peer. Drop a transfer of an earlier stream.
         if self.core.peer_ready(&peer).session != session {
             return;
         }
+
         context.counters.snapshots_sent += 1;
         let cancel = context.links.send_snapshot(snapshot, PendingRequest::Raft { key, peer, sent });
-        if let Some(peer) = self.peer(peer) {
-            peer.snapshot_transfer = cancel.map(|cancel| Box::new((session, cancel)));
+        if let Some(peer) = self.leading.peer(peer) {
+            peer.snapshot_transfer =
+                cancel.map(|cancel| Box::new(SnapshotTransfer { session, _cancel: cancel }));
         }
     }
 
@@ -122,7 +160,9 @@ impl GroupReplica {
         refusal: &ReplicaResponse,
     ) {
         self.pause(context, peer, ticket, refusal);
-        if let Some(peer) = self.peer(peer).filter(|_| *refusal != ReplicaResponse::NO_SPACE) {
+        if *refusal != ReplicaResponse::NO_SPACE
+            && let Some(peer) = self.leading.peer(peer)
+        {
             peer.paused_until = Some(context.now + context.setup.backoff(peer.refusals));
             peer.refusals = peer.refusals.saturating_add(1);
         }

@@ -34,6 +34,7 @@ impl GroupReplica {
     fn voter_lacks_memory(&self, context: &DriverContext) -> bool {
         let membership = &self.core.effective_membership().membership;
         let mut full = self
+            .leading
             .peers
             .iter()
             .map(|peer| &peer.replica_id)
@@ -44,7 +45,7 @@ impl GroupReplica {
     /// The size that the state reports. Until it is loaded, that of its snapshot.
     pub(crate) fn memory_bytes(&self) -> Option<u64> {
         let bytes = self.machine.application().memory_bytes()?;
-        Some(if self.is_loading() { bytes.max(self.snapshots.bytes) } else { bytes })
+        Some(if self.is_loading() { bytes.max(self.snapshot_file_bytes) } else { bytes })
     }
 
     /// `None` while the state cannot be measured.
@@ -58,15 +59,16 @@ impl GroupReplica {
 
     /// A node whose lack of space harms this group.
     pub(super) fn node_without_space(&self, context: &DriverContext) -> Option<NodeId> {
-        let has_refused = self.peers.iter().find(|peer| peer.lacks_space).map(|peer| peer.replica_id.node);
-        let is_full = || {
-            self.peers
-                .iter()
-                .map(|peer| peer.replica_id.node)
-                .find(|node| context.links.health(*node).is_full)
-        };
-        let is_own = self.snapshots.lacks_space.then_some(context.setup.node);
-        is_own.or(has_refused).or_else(|| is_full().filter(|_| self.quorum_lacks_space(context)))
+        if self.building.lacks_space() {
+            return Some(context.setup.node);
+        }
+        if let Some(peer) = self.leading.peers.iter().find(|peer| peer.lacks_space) {
+            return Some(peer.replica_id.node);
+        }
+
+        let mut nodes = self.leading.peers.iter().map(|peer| peer.replica_id.node);
+        let full = nodes.find(|node| context.links.health(*node).is_full)?;
+        self.quorum_lacks_space(context).then_some(full)
     }
 
     /// Whether a follower stores commands that free no space. They take `bytes` bytes, and have these indexes.
@@ -81,42 +83,43 @@ impl GroupReplica {
         commit: Option<&LogId>,
     ) -> bool {
         if self.has_space(context) {
-            self.refused_at = None;
+            self.following.refused_at = None;
             return true;
         }
         if indexes.start > self.core.log().next_index() {
             // They follow entries that were refused.
             return false;
         }
+
         let committed = next_index(commit);
-        let is_blocking = self.refused_at.replace(committed) == Some(committed) && indexes.end > committed;
+        let refused_before = self.following.refused_at.replace(committed);
+        let is_blocking = refused_before == Some(committed) && indexes.end > committed;
         is_blocking && context.setup.log.has_reserve_for(bytes)
     }
 
     /// Whether a leader has entries that it cannot commit without a follower that has refused entries for lack of space.
     pub(super) fn is_blocked_by_space(&self, context: &DriverContext) -> bool {
-        self.peers.iter().any(|peer| peer.lacks_space)
+        self.leading.peers.iter().any(|peer| peer.lacks_space)
             && self.core.committed() < self.core.log().last()
             && self.quorum_lacks_space(context)
     }
 
     /// The log of a group whose snapshot does not fit is never purged. If it grew, it would fill the disk for all groups.
     fn has_space(&self, context: &DriverContext) -> bool {
-        !self.snapshots.lacks_space && !self.machine.lacks_space() && context.setup.log.has_space()
+        !self.building.lacks_space() && !self.machine.lacks_space() && context.setup.log.has_space()
     }
 
     /// Whether the voters that have responded recently can commit only with a full one. A follower is full if its node has reported
     /// that, or if it has refused entries of this group for lack of space, and has stored none since.
     fn quorum_lacks_space(&self, context: &DriverContext) -> bool {
         let is_full = |replica_id: &ReplicaId| {
-            context.links.health(replica_id.node).is_full
-                || self.peers.iter().any(|peer| peer.replica_id == *replica_id && peer.lacks_space)
+            context.links.health(replica_id.node).is_full || self.leading.lacks_space(*replica_id)
         };
-        let Some(leader) =
-            self.core.leading().filter(|_| self.peers.iter().any(|peer| is_full(&peer.replica_id)))
-        else {
+        let Some(leader) = self.core.leading() else { return false };
+        if !self.leading.peers.iter().any(|peer| is_full(&peer.replica_id)) {
             return false;
-        };
+        }
+
         lacks_space(&self.core.effective_membership().membership, |replica_id| {
             if replica_id == self.core.id() {
                 return Some(self.has_space(context));
@@ -128,10 +131,10 @@ impl GroupReplica {
 
     /// Transfers the leadership to a voter whose disk may have space. If the leadership returns soon, commands are refused instead.
     fn transfer_for_space(&mut self, context: &DriverContext) -> CallOutcome {
-        if context.now < self.next_transfer_at || !self.transfer_leadership(context) {
+        if context.now < self.leading.next_transfer_at || !self.transfer_leadership(context) {
             return CallOutcome::NoSpace;
         }
-        self.next_transfer_at =
+        self.leading.next_transfer_at =
             context.now + self.core.options().election_timeout_max.saturating_mul(SPACE_TRANSFER_TIMEOUTS);
         CallOutcome::NotLeader(None)
     }

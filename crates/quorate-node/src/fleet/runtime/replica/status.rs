@@ -67,7 +67,8 @@ impl GroupReplica {
 
     fn leader(&self, now: Time) -> Option<NodeId> {
         let is_there = self.core.lease_is_valid(now) || self.is_recent(now, self.core.leader_heard());
-        self.core.leader().filter(|_| is_there).map(|replica_id| replica_id.node)
+        let leader = self.core.leader()?;
+        is_there.then_some(leader.node)
     }
 
     fn problem(&self, context: &DriverContext) -> Option<HealthProblem> {
@@ -88,7 +89,8 @@ impl GroupReplica {
         {
             // The backlog is at least half of that at which a leader refuses commands, or one job of the state machine has lasted a lease.
             Some(HealthProblem::ApplyLags { entries })
-        } else if self.next_wake.is_some_and(|timer| timer.is_overdue(context.inner.time.estimate())) {
+        } else if self.leading.next_wake.is_some_and(|timer| timer.is_overdue(context.inner.time.estimate()))
+        {
             Some(HealthProblem::TimersOverdue)
         } else if let Some(node) = self.members_away(context).next() {
             Some(HealthProblem::MemberAway { node })
@@ -116,12 +118,15 @@ impl GroupReplica {
     fn is_under_replicated(&self, context: &DriverContext) -> bool {
         context.links.own_disk_hangs
             || self.members_away(context).next().is_some()
-            || self.peers.iter().any(|peer| peer.lacks_space)
+            || self.leading.peers.iter().any(|peer| peer.lacks_space)
     }
 
     /// The members that are away, if this replica leads with a quorum. Otherwise the fault may be its own.
-    pub(crate) fn replaceable(&self, context: &DriverContext) -> impl Iterator<Item = NodeId> {
-        self.members_away(context).filter(|_| self.core.lease_is_valid(context.now))
+    pub(crate) fn replaceable(&self, context: &DriverContext) -> Vec<NodeId> {
+        if !self.core.lease_is_valid(context.now) {
+            return Vec::new();
+        }
+        self.members_away(context).collect()
     }
 
     /// On a leader: the members that do not respond, whose disks hang, or whose logs stand still.
@@ -143,7 +148,7 @@ impl GroupReplica {
         let behind = peers.filter(|(id, progress)| {
             progress.matched() < self.core.log().last()
                 && progress.mode() != Mode::Snapshot
-                && !self.peers.iter().any(|peer| peer.replica_id == **id && peer.lacks_space)
+                && !self.leading.lacks_space(**id)
         });
         let term = self.core.vote().leader_id.term;
         behind.map(move |(id, progress)| LagPosition {
