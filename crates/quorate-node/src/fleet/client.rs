@@ -3,7 +3,9 @@
 //! Each attempt is a [`DriverRequest`]. The driver passes it to a local replica or to another node, and never retries. All attempts of a
 //! call share one [`RetryBudget`]. Changes of the catalog are proposed to the main group instead.
 
+mod catalog;
 pub(crate) mod prepare;
+pub(crate) mod timed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,24 +16,26 @@ use quorate::watch;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::client::prepare::CommandPreparer;
-use super::model::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
+use self::prepare::CommandPreparer;
+use super::model::catalog::{Catalog, GroupPlan};
 use super::model::entry::{GroupProposal, Key, ReplicaId};
 use super::model::error::GroupError;
-use super::model::extras::GroupExtras;
-use super::model::types::GroupId;
+use super::model::extras::{GroupExtras, SavedState};
+use super::model::types::{FleetStatus, GroupId};
 use super::model::wire::{CallOutcome, LeaderCall};
 use super::runtime::context::Setup;
 use super::runtime::driver::DriverRequest;
-use super::store::replica_state::ReplicaState;
+use super::store::replica_state::{FrozenReplica, ReplicaState};
 use crate::api::builder::GroupLimits;
-use crate::api::error::{NotAccepted, ProposeError, ReadError, StopReason};
+use crate::api::error::{NotAccepted, StopReason};
 use crate::api::member::{NodeId, Uid};
 use crate::node::Node;
+use crate::node::untyped::UntypedNode;
 use crate::state::application::cluster_version::ClusterVersion;
-use crate::state::application::command::{Format, LogCommand};
+use crate::state::application::command::LogCommand;
 use crate::state::application::response::EncodedResponse;
 use crate::state::records::window::wait_max;
+use crate::storage::spool::Spool;
 use crate::util::backoff::Backoff;
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
@@ -83,6 +87,10 @@ pub(crate) struct RetryBudget {
 }
 
 impl FleetClient {
+    pub(crate) fn inner(&self) -> &UntypedNode {
+        self.node.inner()
+    }
+
     pub(crate) fn retry_budget(&self, timeout: Duration) -> RetryBudget {
         // A timeout such as `Duration::MAX` would overflow the `Instant`.
         let (began, timeout) = (Instant::now(), timeout.min(Duration::from_secs(365 * 86_400)));
@@ -112,71 +120,21 @@ impl FleetClient {
         self.request(request).await.ok_or_else(|| self.stopped())
     }
 
-    // --- The catalog.
-
-    /// Waits until this node's catalog has all changes that were made before this call.
-    pub(crate) async fn refresh(&self, budget: &RetryBudget) -> Result<(), GroupError> {
-        self.node.inner().wait_linearizable(budget.left()).await.map_err(|error| match error {
-            ReadError::Stopped(reason) => GroupError::Stopped(reason),
-            ReadError::Uninitialized => GroupError::Catalog(ProposeError::Uninitialized),
-            // This read had only the rest of the time.
-            ReadError::NoLeader(NotAccepted::NoLeader { .. }) => GroupError::no_catalog(budget.waited()),
-            ReadError::NoLeader(reason) => GroupError::Catalog(reason.into()),
-            _ => GroupError::no_catalog(budget.waited()),
-        })
+    /// The status of the replicas on this node.
+    pub(crate) async fn status(&self) -> Result<FleetStatus, GroupError> {
+        self.ask(DriverRequest::Status).await
     }
 
-    /// The plan of a group, which may be outdated. Only the absence of a group is linearizable.
-    pub(crate) async fn plan(
+    /// Runs `work` on a thread that may block. Its error or panic counts as a failure of the group.
+    pub(crate) async fn on_blocking_thread<T: Send + 'static>(
         &self,
         group: GroupId,
-        budget: &RetryBudget,
-    ) -> Result<Arc<GroupPlan>, GroupError> {
-        match self.catalog.plan(group) {
-            Some(plan) => Ok(plan),
-            None => self.fresh_plan(group, budget).await,
-        }
+        work: impl FnOnce() -> Result<T, String> + Send + 'static,
+    ) -> Result<T, GroupError> {
+        let done = self.setup.host.blocking(work).await;
+        done.unwrap_or_else(|error| Err(error.to_string()))
+            .map_err(|cause| GroupError::Failed { group, cause })
     }
-
-    pub(crate) async fn fresh_plan(
-        &self,
-        group: GroupId,
-        budget: &RetryBudget,
-    ) -> Result<Arc<GroupPlan>, GroupError> {
-        self.refresh(budget).await?;
-        self.catalog.plan(group).ok_or(GroupError::NotFound { group })
-    }
-
-    /// Changes the catalog. Returns the revision of the plan.
-    pub(crate) async fn change(
-        &self,
-        change: &CatalogCommand,
-        budget: &RetryBudget,
-    ) -> Result<u64, GroupError> {
-        let command = LogCommand::of::<CatalogMachine<()>>(change, false)
-            .map_err(|cause| GroupError::Invalid { cause })?;
-        let response = self.node.inner().propose(command, None, budget.left()).await;
-        let response = response.map_err(GroupError::of_catalog)?;
-        Format::Json.decode(&response.bytes).map_err(|cause| GroupError::NoResponse { cause })?
-    }
-
-    /// Waits until `look` finds something in this node's catalog, once that has reached `revision`.
-    pub(crate) async fn until<T>(
-        &self,
-        (group, revision): (GroupId, u64),
-        budget: &mut RetryBudget,
-        look: impl Fn(Option<Arc<GroupPlan>>) -> Option<T>,
-    ) -> Option<T> {
-        loop {
-            let is_current = self.catalog.lock().plans.revision >= revision;
-            let found = is_current.then(|| look(self.catalog.plan(group))).flatten();
-            if found.is_some() || self.requests.is_closed() || !budget.pause().await {
-                return found;
-            }
-        }
-    }
-
-    // --- Groups.
 
     /// Applies a command once, and returns its encoded response.
     ///
@@ -262,6 +220,26 @@ impl FleetClient {
                 None => return Err(budget.timeout(group)),
             }
         }
+    }
+
+    /// Freezes a local state, and lets `write` encode it. The encoding may exceed the budget by `extra_time`.
+    pub(crate) async fn export(
+        &self,
+        group: GroupId,
+        machine: Arc<ReplicaState>,
+        budget: &RetryBudget,
+        extra_time: Duration,
+        spool: Spool,
+        write: fn(FrozenReplica, Spool) -> Result<SavedState, String>,
+    ) -> Result<SavedState, GroupError> {
+        if !timeout_at(budget.deadline, machine.is_whole()).await.map_err(|_| budget.timeout(group))? {
+            return Err(GroupError::Failed { group, cause: "the state machine panicked".to_owned() });
+        }
+        let exported = self.setup.host.blocking(move || write(machine.freeze_for(&spool)?, spool));
+        let exported =
+            timeout_at(budget.deadline + extra_time, exported).await.map_err(|_| budget.timeout(group))?;
+        let exported = exported.unwrap_or_else(|error| Err(error.to_string()));
+        exported.map_err(|cause| GroupError::Failed { group, cause })
     }
 
     /// The plan of a group, and its replica on this node.

@@ -114,7 +114,8 @@ impl CommandPreparer {
 
     /// The cluster time, as measured after this call has begun.
     pub(crate) async fn stamp(&self, within: Duration) -> Result<Time, GroupError> {
-        let (deadline, mut failure) = (Instant::now() + within, GroupError::no_catalog(within));
+        let deadline = Instant::now() + within;
+        let mut failure = GroupError::no_catalog(within);
         loop {
             let round = self.stamps.share(|| Box::pin(self.node.proposals.group_stamp(&self.node.peers)));
             match timeout_at(deadline, round).await.map_err(|_| failure)? {

@@ -12,13 +12,13 @@ use tokio::time::timeout_at;
 use crate::api::error::NotAccepted;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::member::NodeId;
-use crate::fleet::client::{FleetClient, RetryBudget};
+use crate::fleet::client::RetryBudget;
+use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::locations::hosting_node;
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::SavedState;
 use crate::fleet::model::types::{GroupId, GroupSnapshot, GroupStatus};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall};
-use crate::fleet::runtime::driver::DriverRequest;
 use crate::fleet::store::replica_state::{FrozenReplica, ReplicaState};
 use crate::node::subscription::Subscription;
 use crate::state::application::command::{CallerRequest, LogCommand};
@@ -27,17 +27,16 @@ use crate::state::application::feed::{Feed, FeedError};
 use crate::state::application::response::{EncodedResponse, explain};
 use crate::state::application::state_machine::StateMachine;
 use crate::state::records::idempotency::{KeyedRequest, RequestDigests};
-use crate::storage::spool::{SPOOL_TIME, Spool};
+use crate::storage::spool::Spool;
 
 /// One group of a [`Fleet`](crate::fleet::Fleet), by its id. Cheap to clone; it keeps the node running, as the fleet's handle does.
 ///
 /// Each call fails with [`GroupError::NotFound`] if there is no such group. A call may be dropped at any time; a command may then
 /// still be applied.
 pub struct Group<S> {
-    pub(crate) client: Arc<FleetClient>,
-    pub(crate) id: GroupId,
-    pub(crate) timeout: Duration,
-    pub(crate) state: PhantomData<fn() -> S>,
+    pub(super) client: TimedClient,
+    pub(super) id: GroupId,
+    pub(super) state: PhantomData<fn() -> S>,
 }
 
 /// Where the replicas of a group are, as far as one node knows.
@@ -86,7 +85,7 @@ impl<S: StateMachine> Group<S> {
         command: S::Command,
     ) -> Result<S::Response, GroupError> {
         let request = id.map(|id| CallerRequest { id, leader: None });
-        let budget = self.retry_budget();
+        let budget = self.client.budget();
         let frees_space = S::frees_space(&command);
         let encoded = self.encode(command, 0, &budget).await?;
         let response = self.send(LogCommand { request, ..encoded }, frees_space, budget).await?;
@@ -106,7 +105,7 @@ impl<S: StateMachine> Group<S> {
     ) -> Result<S::Response, GroupError> {
         let invalid = |cause| GroupError::of_catalog(NotAccepted::Invalid { cause }.into());
         let digests = RequestDigests::of::<S>(std::slice::from_ref(&command)).map_err(invalid)?;
-        let budget = self.retry_budget();
+        let budget = self.client.budget();
         let frees_space = S::frees_space(&command);
         let encoded = self.encode(command, key.envelope_bytes(), &budget).await?;
 
@@ -149,7 +148,7 @@ impl<S: StateMachine> Group<S> {
         feed: fn(&S) -> &Feed<E>,
         after: u64,
     ) -> Result<Subscription<E>, GroupError> {
-        let (key, machine) = self.client.read_stale(self.id, &mut self.retry_budget()).await?;
+        let (key, machine) = self.client.read_stale(self.id, &mut self.client.budget()).await?;
         if after > machine.applied_index() && after > self.read_at(|_| ()).await?.1 {
             let cause = format!(
                 "group {} has no index {after}; read it again, and continue from the index of that state",
@@ -186,7 +185,7 @@ impl<S: StateMachine> Group<S> {
     ///
     /// [`GroupError::NotHere`] if this node has no replica.
     pub async fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
-        let mut budget = self.retry_budget();
+        let mut budget = self.client.budget();
         let (_, machine) = self.client.read_stale(self.id, &mut budget).await?;
         Ok(self.look(&machine, &budget, read).await?.0)
     }
@@ -198,7 +197,7 @@ impl<S: StateMachine> Group<S> {
         is_stale: bool,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<PreparedRead<T>, GroupError> {
-        let mut budget = self.retry_budget();
+        let mut budget = self.client.budget();
         let machine = match is_stale {
             true => self.client.read_stale(self.id, &mut budget).await?.1,
             false => Box::pin(self.client.read(self.id, false, &mut budget)).await?,
@@ -219,18 +218,17 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read`](Self::read).
     pub async fn snapshot(&self) -> Result<GroupSnapshot, GroupError> {
-        let mut budget = self.retry_budget();
+        let mut budget = self.client.budget();
         let machine = self.client.read(self.id, false, &mut budget).await?;
-        let export =
-            self.export(machine, &budget, Duration::ZERO, Spool::default(), FrozenReplica::without_extras);
+        let export = self.client.export(
+            self.id,
+            machine,
+            &budget,
+            Duration::ZERO,
+            Spool::default(),
+            FrozenReplica::without_extras,
+        );
         self.in_memory(export.await?)
-    }
-
-    pub(crate) async fn save(&self) -> Result<SavedState, GroupError> {
-        let mut budget = self.retry_budget();
-        let machine = self.client.read(self.id, false, &mut budget).await?;
-        let spool = self.client.setup.spool();
-        self.export(machine, &budget, SPOOL_TIME, spool, FrozenReplica::export).await
     }
 
     /// The state on this node as it is, for a group that has lost its quorum.
@@ -239,11 +237,19 @@ impl<S: StateMachine> Group<S> {
     ///
     /// As for [`read_stale`](Self::read_stale). [`GroupError::Failed`] if the replica has joined the group later, and is still empty.
     pub async fn snapshot_stale(&self) -> Result<GroupSnapshot, GroupError> {
-        let mut budget = self.retry_budget();
+        let mut budget = self.client.budget();
         let (plan, key) = self.client.local_replica(self.id, &budget).await?;
         let (_, machine) = self.client.read_stale(self.id, &mut budget).await?;
         let snapshot = self
-            .export(machine, &budget, Duration::ZERO, Spool::default(), FrozenReplica::without_extras)
+            .client
+            .export(
+                self.id,
+                machine,
+                &budget,
+                Duration::ZERO,
+                Spool::default(),
+                FrozenReplica::without_extras,
+            )
             .await?;
         // The key of an initial replica equals the generation. Any other replica is empty until it receives the group's state. A caller
         // would take that empty state for the group's, and abandon the replicas that have the data.
@@ -261,7 +267,7 @@ impl<S: StateMachine> Group<S> {
     ///
     /// [`GroupError::NoLeader`] without a quorum.
     pub async fn fetch_index(&self) -> Result<u64, GroupError> {
-        let mut budget = self.retry_budget();
+        let mut budget = self.client.budget();
         loop {
             let (plan, call) =
                 (self.client.plan(self.id, &budget).await?, LeaderCall::ReadIndex { by_lease: true });
@@ -279,7 +285,7 @@ impl<S: StateMachine> Group<S> {
     ///
     /// [`GroupError::NotFound`], or [`GroupError::Catalog`] if the cluster has no quorum to confirm that.
     pub async fn locate(&self) -> Result<GroupLocation, GroupError> {
-        let plan = self.client.plan(self.id, &self.retry_budget()).await?;
+        let plan = self.client.plan(self.id, &self.client.budget()).await?;
         let (here, members) = (self.client.setup.node, self.client.node.inner().local.state().members());
         let hosts = plan.replica_ids.iter().filter_map(|replica_id| hosting_node(&members, replica_id.node));
         let with_address = |node| Some((node, members.membership.get_node(&node)?.client_addr.clone()));
@@ -317,21 +323,7 @@ impl<S: StateMachine> Group<S> {
     ///
     /// [`GroupError::NotHere`] if this node has none.
     pub async fn status(&self) -> Result<GroupStatus, GroupError> {
-        let mut budget = self.retry_budget();
-        loop {
-            let (_, key) = self.client.local_replica(self.id, &budget).await?;
-            match self.client.request(|caller| DriverRequest::GroupStatus(key, caller)).await {
-                Some(status) => {
-                    let plan = self.client.setup.catalog.plan(self.id);
-                    return Ok(GroupStatus {
-                        skipped: plan.map(|plan| plan.skipped.clone()).unwrap_or_default(),
-                        ..status
-                    });
-                }
-                None if budget.pause().await => {}
-                None => return Err(budget.timeout(self.id)),
-            }
-        }
+        self.client.replica_status(self.id).await
     }
 
     /// Encodes a command, to whose envelope the caller adds `extra_bytes`.
@@ -380,16 +372,12 @@ impl<S: StateMachine> Group<S> {
         GroupError::Failed { group: self.id, cause: cause.to_owned() }
     }
 
-    fn retry_budget(&self) -> RetryBudget {
-        self.client.retry_budget(self.timeout)
-    }
-
     async fn read_current<T>(
         &self,
         by_lease: bool,
         read: impl FnOnce(&S) -> T,
     ) -> Result<(T, u64), GroupError> {
-        let mut budget = self.retry_budget();
+        let mut budget = self.client.budget();
         let machine = Box::pin(self.client.read(self.id, by_lease, &mut budget)).await?;
         self.look(&machine, &budget, read).await
     }
@@ -413,24 +401,6 @@ impl<S: StateMachine> Group<S> {
             }
             timeout_at(budget.deadline, changed).await.map_err(|_| budget.timeout(self.id))?;
         }
-    }
-
-    async fn export(
-        &self,
-        machine: Arc<ReplicaState>,
-        budget: &RetryBudget,
-        extra_time: Duration,
-        spool: Spool,
-        write: fn(FrozenReplica, Spool) -> Result<SavedState, String>,
-    ) -> Result<SavedState, GroupError> {
-        if !timeout_at(budget.deadline, machine.is_whole()).await.map_err(|_| budget.timeout(self.id))? {
-            return Err(self.failed("the state machine panicked"));
-        }
-        let exported = self.client.setup.host.blocking(move || write(machine.freeze_for(&spool)?, spool));
-        let exported =
-            timeout_at(budget.deadline + extra_time, exported).await.map_err(|_| budget.timeout(self.id))?;
-        let exported = exported.unwrap_or_else(|error| Err(error.to_string()));
-        exported.map_err(|cause| GroupError::Failed { group: self.id, cause })
     }
 }
 

@@ -1,10 +1,11 @@
 //! What a test cluster asks of a fleet, beside its public interface.
 
-use crate::fleet::{Fleet, GroupId, ListedGroup};
+use super::Fleet;
+use crate::fleet::model::types::{GroupId, ListedGroup};
 
 impl Fleet<()> {
     pub(crate) fn generation(&self, group: GroupId) -> Option<u64> {
-        Some(self.catalog().plan(group)?.generation)
+        Some(self.client.catalog.plan(group)?.generation)
     }
 
     pub(crate) fn listed_group(&self, group: GroupId) -> Option<ListedGroup> {
@@ -13,10 +14,9 @@ impl Fleet<()> {
 
     /// Whether this node leads a group, and has applied all commands that were acknowledged before the call.
     pub(crate) async fn confirm_leadership(&self, group: GroupId) -> bool {
-        let (client, own) = (&self.client, Some(self.client.setup.node));
+        let client = &self.client;
+        let own = Some(self.client.setup.node);
         let leads = async || self.group(group).status().await.is_ok_and(|status| status.leader == own);
-        leads().await
-            && client.read(group, false, &mut client.retry_budget(self.timeout)).await.is_ok()
-            && leads().await
+        leads().await && client.read(group, false, &mut client.budget()).await.is_ok() && leads().await
     }
 }

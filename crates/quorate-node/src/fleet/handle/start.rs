@@ -1,10 +1,11 @@
 //! The second half of a fleet's start, once the main group runs: opens the shared log and the replicas, and spawns the driver.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate::impls::TokioRuntime;
 use quorate::{AsyncRuntime as _, watch};
 use quorate_host::fs;
@@ -16,9 +17,19 @@ use crate::api::error::{ConfigError, StartError, StopReason};
 use crate::api::member::Uid;
 use crate::fleet::client::FleetClient;
 use crate::fleet::client::prepare::CommandPreparer;
+use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::Catalog;
+use crate::fleet::model::catalog::placements::{CatalogPlacements, Starting};
 use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::Limits;
+use crate::fleet::operations::balance::task::Balancer;
+use crate::fleet::operations::observe::alarms::{HealthAlarm, watch_limits};
+use crate::fleet::operations::observe::ready::Readiness;
+use crate::fleet::operations::query_server::QueryServer;
+use crate::fleet::operations::recovery::superseded::SupersededTask;
+use crate::fleet::operations::repair::Repair;
+use crate::fleet::operations::timers::TimerTask;
+use crate::fleet::operations::verify::GroupVerifier;
 use crate::fleet::runtime::context::{Setup, options_of};
 use crate::fleet::runtime::driver::{FleetDriver, OpenedReplicas};
 use crate::fleet::store::engine::slots::{OpenEngine, Slots};
@@ -58,8 +69,61 @@ impl Drop for OpenStorage {
     }
 }
 
+/// Starts the groups and their background work on a node whose main group runs. Stops the node if that fails.
+///
+/// The future is boxed, because the body of an `async fn` would be compiled in the crate of each application.
+pub(super) fn start_groups(
+    builder: Builder,
+    limits: Limits,
+    node: Node<()>,
+    catalog: Arc<Catalog>,
+    states: StateSource,
+    wake_version: Option<u32>,
+) -> BoxFuture<'static, Result<TimedClient, StartError>> {
+    Box::pin(async move {
+        if builder.members.is_empty() && node.inner().is_rejoining() {
+            node.shutdown().await;
+            return Err(ConfigError::RejoinsWithoutAddress.into());
+        }
+        let (started, starting) = quorate::watch::channel(None);
+        let placements = CatalogPlacements { node: builder.id, catalog: catalog.clone(), starting };
+        node.inner().local.fleet().set_placements(Box::new(placements));
+        node.inner().backups.leave_to_fleet();
+        let (dir, timeout) = (builder.data_dir.clone(), builder.timeouts.request);
+        let (progress, loads) = tokio::sync::mpsc::channel(1);
+        let opening = start_driver(builder, limits, node.clone(), catalog, states, wake_version, progress);
+        let client = match Box::pin(opening).await {
+            Ok(client) => TimedClient::new(client, timeout),
+            Err(error) => {
+                node.abort().await;
+                return Err(error);
+            }
+        };
+        spawn_background_work(&client, started, dir);
+
+        until_loaded(&client.setup, loads).await;
+        if let Some(within) = node.inner().joining.deferred_promotion() {
+            node.inner().vote_when_ready(within).await;
+        }
+        Ok(client)
+    })
+}
+
+/// All of this work ends with the node, and none of it keeps the node running.
+fn spawn_background_work(client: &TimedClient, starting: watch::Sender<Starting>, dir: PathBuf) {
+    QueryServer::spawn(client);
+    GroupVerifier::register(client);
+    TimerTask::spawn(client);
+    HealthAlarm::spawn(client);
+    watch_limits(client);
+    Readiness::spawn(client, starting);
+    Repair::spawn(client);
+    Balancer::spawn(client);
+    SupersededTask::spawn(client, dir);
+}
+
 /// Opens the replicas, and runs the driver until the node stops. See [`until_loaded`] for `progress`.
-pub(crate) async fn start(
+async fn start_driver(
     builder: Builder,
     limits: Limits,
     node: Node<()>,
@@ -144,7 +208,7 @@ pub(crate) async fn start(
 ///
 /// The node already takes part in its groups. But an application that calls them right after the start would run into its timeouts while
 /// thousands of replicas wait for their load.
-pub(crate) async fn until_loaded(setup: &Setup, mut progress: mpsc::Receiver<()>) {
+async fn until_loaded(setup: &Setup, mut progress: mpsc::Receiver<()>) {
     let stall_max = setup.options.election_timeout_max;
     while tokio::time::timeout(stall_max, progress.recv()).await == Ok(Some(())) {}
 }

@@ -11,9 +11,9 @@ use quorate::impls::TokioRuntime;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use super::Fleet;
 use super::group::Group;
 use crate::api::error::StopReason;
-use crate::fleet::Fleet;
 use crate::fleet::model::entry::Key;
 use crate::fleet::model::types::GroupId;
 use crate::state::application::state_machine::StateMachine;
@@ -36,9 +36,9 @@ impl<S: StateMachine> Fleet<S> {
     {
         // Dropping a sender cancels its task.
         let (mut running, task) = (BTreeMap::<_, oneshot::Sender<()>>::new(), Arc::new(task));
-        let local = &self.inner().local;
+        let local = &self.client.inner().local;
         loop {
-            let revision = || self.catalog().lock().plans.revision;
+            let revision = || self.client.catalog.lock().plans.revision;
             let scanned = revision();
             let replicas = self.local_replicas();
             running.retain(|replica, _| replicas.contains(replica));
@@ -64,7 +64,8 @@ impl<S: StateMachine> Fleet<S> {
     }
 
     fn local_replicas(&self) -> BTreeSet<(GroupId, Key)> {
-        let (copy, node) = (self.catalog().lock(), self.client.setup.node);
+        let copy = self.client.catalog.lock();
+        let node = self.client.setup.node;
         copy.plans.groups.iter().filter_map(|(id, plan)| Some((*id, plan.replica_id(node)?.since))).collect()
     }
 }

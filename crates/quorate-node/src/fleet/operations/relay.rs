@@ -13,10 +13,9 @@ use tokio::time::timeout;
 
 use crate::api::member::NodeId;
 use crate::cluster::peers::StreamPurpose;
-use crate::fleet::Fleet;
-use crate::state::application::state_machine::StateMachine;
+use crate::fleet::client::timed::TimedClient;
 
-/// Maximum size of a [relayed](Fleet::relay) request, in bytes.
+/// Maximum size of a [relayed](crate::fleet::Fleet::relay) request, in bytes.
 pub const RELAY_REQUEST_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of its response, in bytes.
 pub const RELAY_RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -27,7 +26,7 @@ const UNDELIVERED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Timeout for the transfer of a request or a response.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A [relayed](Fleet::relay) request got no response. The member may have handled it.
+/// A [relayed](crate::fleet::Fleet::relay) request got no response. The member may have handled it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no response from node {node}: {cause}")]
 pub struct RelayError {
@@ -35,48 +34,51 @@ pub struct RelayError {
     cause: String,
 }
 
-impl<S: StateMachine> Fleet<S> {
-    /// Sends a request to [`serve_relayed`](Self::serve_relayed) on another member, over the connections between members. With this, a
-    /// server answers a read for a group that is [elsewhere](crate::fleet::Group::locate).
-    ///
-    /// # Errors
-    ///
-    /// If the member does not accept the request within an election timeout, or does not respond within the timeout of this handle. Also
-    /// beyond [`RELAY_REQUEST_BYTES_MAX`] and [`RELAY_RESPONSE_BYTES_MAX`].
-    pub async fn relay(&self, node: NodeId, channel: u8, request: Bytes) -> Result<Bytes, RelayError> {
-        let failed = |cause: &str| RelayError { node, cause: cause.to_owned() };
-        if request.len() > RELAY_REQUEST_BYTES_MAX {
-            return Err(failed("the request is too large"));
-        }
-        let member = self.inner().local.state().members().membership.get_node(&node).cloned();
-        let member = member.ok_or_else(|| failed("it is no member of the cluster"))?;
-        let exchange = async {
-            let within = self.client.setup.options.election_timeout_max;
-            let opened =
-                self.inner().peers.open_stream((node, &member), StreamPurpose::Relay(channel), within).await;
-            let mut stream = opened.map_err(|error| failed(&error.reason().to_string()))?;
-            stream.sender.send(request);
-            stream.receiver.next().await.ok_or_else(|| failed("it is overloaded, or the connection broke"))
-        };
-        timeout(self.timeout, Box::pin(exchange)).await.map_err(|_| failed("the time is over"))?
+/// Sends a request to a member, and waits for its response.
+pub(crate) async fn relay(
+    client: &TimedClient,
+    node: NodeId,
+    channel: u8,
+    request: Bytes,
+) -> Result<Bytes, RelayError> {
+    let failed = |cause: &str| RelayError { node, cause: cause.to_owned() };
+    if request.len() > RELAY_REQUEST_BYTES_MAX {
+        return Err(failed("the request is too large"));
     }
+    let member = client.inner().local.state().members().membership.get_node(&node).cloned();
+    let member = member.ok_or_else(|| failed("it is no member of the cluster"))?;
 
-    /// Responds to the requests that other members [`relay`](Self::relay) on a channel, until the node stops, or this is dropped or
-    /// called again with that channel. `quorate-service` uses channel 255. All responses run in this task, so spawn slow ones.
-    pub async fn serve_relayed<F: Future<Output = Bytes>>(&self, channel: u8, respond: impl Fn(Bytes) -> F) {
-        let mut streams = self.inner().peers.accept(StreamPurpose::Relay(channel));
-        let (respond, undelivered) = (&respond, &Semaphore::new(UNDELIVERED_BYTES_MAX));
-        let served = stream::poll_fn(|cx| streams.poll_recv(cx)).for_each_concurrent(
-            SERVED_MAX,
-            |(_, _, stream)| async move {
-                serve(stream, respond, undelivered).await;
-            },
-        );
-        tokio::select! {
-            biased;
-            _ = self.inner().local.lifecycle().stopping() => {}
-            () = served => {}
-        }
+    let exchange = async {
+        let within = client.setup.options.election_timeout_max;
+        let opened =
+            client.inner().peers.open_stream((node, &member), StreamPurpose::Relay(channel), within).await;
+        let mut stream = opened.map_err(|error| failed(&error.reason().to_string()))?;
+        stream.sender.send(request);
+        stream.receiver.next().await.ok_or_else(|| failed("it is overloaded, or the connection broke"))
+    };
+    timeout(client.timeout, Box::pin(exchange)).await.map_err(|_| failed("the time is over"))?
+}
+
+/// Responds to the requests on a channel, until the node stops.
+pub(crate) async fn serve_relayed<F: Future<Output = Bytes>>(
+    client: &TimedClient,
+    channel: u8,
+    respond: impl Fn(Bytes) -> F,
+) {
+    let mut streams = client.inner().peers.accept(StreamPurpose::Relay(channel));
+    let respond = &respond;
+    let undelivered = &Semaphore::new(UNDELIVERED_BYTES_MAX);
+    let served = stream::poll_fn(|cx| streams.poll_recv(cx)).for_each_concurrent(
+        SERVED_MAX,
+        |(_, _, stream)| async move {
+            serve(stream, respond, undelivered).await;
+        },
+    );
+
+    tokio::select! {
+        biased;
+        _ = client.inner().local.lifecycle().stopping() => {}
+        () = served => {}
     }
 }
 
@@ -93,6 +95,7 @@ async fn serve<F: Future<Output = Bytes>>(
         _ = stream.receiver.next() => return None,
         response = respond(request) => response,
     };
+
     let size = Some(response.len()).filter(|size| *size <= RELAY_RESPONSE_BYTES_MAX)?;
     let _permit = undelivered.try_acquire_many(size as u32).ok()?;
     stream.sender.send(response);

@@ -11,10 +11,12 @@
 //! learner, and replaces the old one in a joint configuration. To Raft, the old replica is only a voter that is down. The move needs a
 //! quorum of the other voters. The damaged data is deleted only afterwards, because a recovery may need it if there is no such quorum.
 
+use std::time::Duration;
+
 use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep;
 
-use crate::fleet::Fleet;
+use crate::fleet::client::timed::{TimedClient, WeakClient};
 use crate::fleet::model::catalog::CatalogCommand;
 use crate::fleet::model::entry::ReplicaId;
 use crate::fleet::model::types::GroupId;
@@ -23,57 +25,77 @@ use crate::fleet::runtime::driver::DriverRequest;
 /// Maximum changes of the catalog in flight.
 const RENEWALS_IN_FLIGHT_MAX: usize = 64;
 
-impl Fleet<()> {
-    /// Looks for damaged replicas once in an election timeout, until the node stops.
-    pub(crate) fn repair_replicas(&self) {
-        let interval = self.client.setup.options.election_timeout_max;
-        let fleet = self.with_timeout(interval).downgrade();
-        self.inner().local.lifecycle().spawn(async move {
-            while let Some(fleet) = fleet.upgrade() {
-                if fleet.client.request(DriverRequest::Damaged).await == Some(None) {
-                    // Damage has destroyed the catalog watermark, so the driver has answered `None`. Until the watermark is back, a new
-                    // group on this node counts as damaged. So do not pause for long.
-                    if fleet.read_catalog().await.is_ok() {
-                        fleet.confirm_catalog().await;
-                    }
-                    drop(fleet);
-                    sleep(interval / 100).await;
-                    continue;
-                }
-                fleet.renew_replicas().await;
-                drop(fleet);
-                sleep(interval).await;
-            }
-        });
+/// Looks for damaged replicas once in an election timeout.
+pub(crate) struct Repair {
+    client: WeakClient,
+    interval: Duration,
+}
+
+/// What the driver knows about damage on this node.
+enum Damage {
+    /// The catalog watermark is destroyed, so the driver cannot tell a lost replica from a new one.
+    WatermarkLost,
+    /// The damaged replicas, if any.
+    Replicas(Vec<(GroupId, ReplicaId)>),
+}
+
+impl Repair {
+    pub(crate) fn spawn(client: &TimedClient) {
+        let interval = client.setup.options.election_timeout_max;
+        let repair = Self { client: client.with_timeout(interval).downgrade(), interval };
+        client.inner().local.lifecycle().spawn(repair.run());
     }
 
-    /// Requests a new replica id for each damaged replica.
-    async fn renew_replicas(&self) {
-        let client = &self.client;
-        let mut damaged = client.request(DriverRequest::Damaged).await.flatten().unwrap_or_default();
+    async fn run(self) {
+        while let Some(client) = self.client.upgrade() {
+            let pause = self.round(&client).await;
+            drop(client);
+            sleep(pause).await;
+        }
+    }
+
+    /// Returns the pause until the next round.
+    async fn round(&self, client: &TimedClient) -> Duration {
+        if let Damage::WatermarkLost = find_damage(client).await {
+            if client.read_catalog().await.is_ok() {
+                client.confirm_catalog().await;
+            }
+            // Until the watermark is back, a new group on this node counts as damaged. So do not pause for long.
+            return self.interval / 100;
+        }
+
+        renew_replicas(client).await;
+        self.interval
+    }
+}
+
+async fn find_damage(client: &TimedClient) -> Damage {
+    match client.request(DriverRequest::Damaged).await {
+        Some(replicas) => replicas.map_or(Damage::WatermarkLost, Damage::Replicas),
+        // The driver has ended.
+        None => Damage::Replicas(Vec::new()),
+    }
+}
+
+/// Requests a new replica id for each damaged replica.
+async fn renew_replicas(client: &TimedClient) {
+    let Damage::Replicas(mut damaged) = find_damage(client).await else { return };
+    damaged.retain(|&(group, replica_id)| {
+        let Some(plan) = client.catalog.plan(group) else { return false };
         // A sole replica has nothing to be rebuilt from.
-        let needs_renewal = |(group, replica_id): &(GroupId, ReplicaId)| {
-            self.catalog()
-                .plan(*group)
-                .is_some_and(|plan| plan.is_placed(*replica_id) && plan.replica_ids.len() > 1)
-        };
-        damaged.retain(needs_renewal);
-        let renew = |(group, ReplicaId { node, since })| async move {
-            let change = CatalogCommand::Renew { group, node, since };
-            match client.change(&change, &client.retry_budget(self.timeout)).await {
-                Ok(_) => tracing::warn!(group, "rebuilding a damaged replica from the other copies"),
-                Err(error) => {
-                    tracing::debug!(group, %error, "cannot get a new id for a damaged replica; trying again")
-                }
-            }
-        };
-        stream::iter(damaged).for_each_concurrent(RENEWALS_IN_FLIGHT_MAX, renew).await;
-    }
+        plan.is_placed(replica_id) && plan.replica_ids.len() > 1
+    });
 
-    /// Tells the driver that the catalog has just been read, so that it can replace the catalog watermark if damage has destroyed that.
-    pub(crate) async fn confirm_catalog(&self) {
-        let revision = self.catalog().lock().plans.revision;
-        // If the driver has ended, the caller's next request fails.
-        drop(self.client.requests.send(DriverRequest::CatalogIsCurrent(revision)).await);
+    stream::iter(damaged)
+        .for_each_concurrent(RENEWALS_IN_FLIGHT_MAX, |(group, replica_id)| renew(client, group, replica_id))
+        .await;
+}
+
+async fn renew(client: &TimedClient, group: GroupId, ReplicaId { node, since }: ReplicaId) {
+    match client.change_catalog(&CatalogCommand::Renew { group, node, since }).await {
+        Ok(_) => tracing::warn!(group, "rebuilding a damaged replica from the other copies"),
+        Err(error) => {
+            tracing::debug!(group, %error, "cannot get a new id for a damaged replica; trying again")
+        }
     }
 }

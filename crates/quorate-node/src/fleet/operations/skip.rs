@@ -7,30 +7,30 @@
 //! The entry is committed, so its index identifies it. An `EntryId` could also be passed to `Builder::skip_entry` by mistake, which
 //! would change the cluster id.
 
-use crate::fleet::Fleet;
+use super::observe::survey::Surveys;
 use crate::fleet::client::RetryBudget;
-use crate::fleet::model::catalog::CatalogCommand;
+use crate::fleet::client::timed::TimedClient;
+use crate::fleet::model::catalog::{CatalogCommand, GroupPlan};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{GroupId, GroupStatus, HealthProblem};
 use crate::fleet::runtime::skip::remedy;
-use crate::state::application::state_machine::StateMachine;
 
 /// Maximum skipped entries of a group.
 const SKIPPED_MAX: usize = 1024;
 
-impl<S: StateMachine> Fleet<S> {
-    /// Gives up a command that no replica of a group can apply. The status of the stopped replicas names the index of the `entry`.
-    ///
-    /// Afterwards, restart their nodes one by one, **with the same program**. The other groups go on. See the
-    /// manual (`docs/how-to/groups.md#when-a-command-stops-a-group`).
-    ///
-    /// # Errors
-    ///
-    /// [`GroupError::Invalid`] if no replica has stopped at this entry, or if one may have applied it. Nothing has changed then.
-    /// After [`GroupError::OutcomeUnknown`], call it again before any restart: a node may not know of the skip yet.
-    pub async fn skip_entry(&self, group: GroupId, entry: u64) -> Result<(), GroupError> {
-        let (budget, refused) =
-            (self.client.retry_budget(self.timeout), |cause| Err(GroupError::Invalid { cause }));
+/// Checks that an entry may be skipped, and records that in the catalog.
+pub(crate) struct EntrySkipper {
+    client: TimedClient,
+    surveys: Surveys,
+}
+
+impl EntrySkipper {
+    pub(crate) fn new(client: &TimedClient) -> Self {
+        Self { client: client.clone(), surveys: Surveys::new(client) }
+    }
+
+    pub(crate) async fn skip_entry(&self, group: GroupId, entry: u64) -> Result<(), GroupError> {
+        let budget = self.client.budget();
         let plan = self.client.fresh_plan(group, &budget).await?;
         if plan.skipped.contains(&entry) {
             return self.until_skip_is_known(group, entry, budget).await;
@@ -38,15 +38,33 @@ impl<S: StateMachine> Fleet<S> {
         if plan.skipped.len() >= SKIPPED_MAX {
             return refused(format!("group {group} has skipped {SKIPPED_MAX} entries; correct the program"));
         }
-        let (mut replicas, members) = (self.survey_group(group).await?.replicas, self.untyped().hosts(&plan));
+        self.check_unapplied(group, entry, &plan).await?;
+
+        self.client
+            .change(&CatalogCommand::Skip { group, generation: plan.generation, entry }, &budget)
+            .await?;
+        tracing::warn!(group, entry, "skipping a log entry of a group");
+        self.until_skip_is_known(group, entry, budget).await
+    }
+
+    /// Fails unless a replica has stopped at the entry, and none can have applied it.
+    async fn check_unapplied(&self, group: GroupId, entry: u64, plan: &GroupPlan) -> Result<(), GroupError> {
+        let mut replicas = self.surveys.survey_group(group).await?.replicas;
+        let members = self.client.hosts(plan);
         replicas.retain(|node, _| members.contains(node));
+
+        // The status from another node has the cause only as text.
         let command = remedy(group, entry);
-        let is_at_entry = |status: &GroupStatus| matches!(&status.illness, Some(HealthProblem::Failed { cause }) if cause.ends_with(&command));
+        let is_at_entry = |status: &GroupStatus| match &status.illness {
+            Some(HealthProblem::Failed { cause }) => cause.ends_with(&command),
+            _ => false,
+        };
         if !replicas.values().flatten().any(is_at_entry) {
             return refused(format!(
                 "no replica of group {group} has stopped at entry {entry}; see its status"
             ));
         }
+
         for (node, status) in replicas {
             let doubt = match status {
                 Err(cause) => format!("does not respond ({cause}); start it, or remove it by force"),
@@ -64,11 +82,7 @@ impl<S: StateMachine> Fleet<S> {
                 "entry {entry} is skipped only if no replica has applied it, and node {node} {doubt}"
             ));
         }
-        self.client
-            .change(&CatalogCommand::Skip { group, generation: plan.generation, entry }, &budget)
-            .await?;
-        tracing::warn!(group, entry, "skipping a log entry of a group");
-        self.until_skip_is_known(group, entry, budget).await
+        Ok(())
     }
 
     /// Waits for the catalog on each member with a replica. One that restarted without the skip would stop at the entry again.
@@ -79,8 +93,8 @@ impl<S: StateMachine> Fleet<S> {
         mut budget: RetryBudget,
     ) -> Result<(), GroupError> {
         loop {
-            let mut replicas = self.survey_group(group).await?.replicas;
-            replicas.retain(|node, _| self.untyped().hosting_node(*node).is_some());
+            let mut replicas = self.surveys.survey_group(group).await?.replicas;
+            replicas.retain(|node, _| self.client.hosting_node(*node).is_some());
             if replicas.into_values().all(|status| status.is_ok_and(|status| status.skipped.contains(&entry)))
             {
                 return Ok(());
@@ -90,4 +104,8 @@ impl<S: StateMachine> Fleet<S> {
             }
         }
     }
+}
+
+fn refused(cause: String) -> Result<(), GroupError> {
+    Err(GroupError::Invalid { cause })
 }

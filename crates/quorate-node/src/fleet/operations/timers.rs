@@ -8,8 +8,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use crate::fleet::Fleet;
 use crate::fleet::client::prepare::CommandPreparer;
+use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::entry::{GroupProposal, ReplicaId};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::timer::TimerKind;
@@ -22,7 +22,7 @@ use crate::state::application::command::LogCommand;
 /// Maximum wake entries of a node in flight.
 const WAKES_IN_FLIGHT_MAX: usize = 256;
 
-struct TimerTask {
+pub(crate) struct TimerTask {
     preparer: Arc<CommandPreparer>,
     requests: mpsc::Sender<DriverRequest>,
     wake_version: u32,
@@ -34,25 +34,24 @@ struct TimerTask {
     has_warned: AtomicBool,
 }
 
-impl Fleet<()> {
+impl TimerTask {
     /// Wakes the groups that are due, until the node stops.
-    pub(crate) fn run_timers(&self) {
-        let task = TimerTask {
-            preparer: self.client.preparer.clone(),
-            requests: self.client.requests.clone(),
-            wake_version: self.client.setup.wake_version.unwrap_or_default(),
-            within: self.client.setup.options.election_timeout_max.saturating_mul(2),
-            queue: self.client.setup.timers.clone(),
+    pub(crate) fn spawn(client: &TimedClient) {
+        let task = Self {
+            preparer: client.preparer.clone(),
+            requests: client.requests.clone(),
+            wake_version: client.setup.wake_version.unwrap_or_default(),
+            within: client.setup.options.election_timeout_max.saturating_mul(2),
+            queue: client.setup.timers.clone(),
             in_flight: Semaphore::new(WAKES_IN_FLIGHT_MAX),
             has_warned: AtomicBool::new(false),
         };
-        self.inner().local.lifecycle().spawn(task.run());
+        client.inner().local.lifecycle().spawn(task.run());
     }
-}
 
-impl TimerTask {
     async fn run(self) {
-        let (mut due, mut waking) = (Box::pin(self.next_due()), FuturesUnordered::new());
+        let mut due = Box::pin(self.next_due());
+        let mut waking = FuturesUnordered::new();
         loop {
             tokio::select! {
                 biased;
@@ -82,6 +81,7 @@ impl TimerTask {
                 break;
             }
         }
+
         // The clock here may be ahead. No entry is written before a majority agrees.
         let now = self.preparer.stamp(self.within).await;
         if let Err(error) = &now {
@@ -115,9 +115,10 @@ impl TimerTask {
         };
         self.preparer.check_readers(&command)?;
         self.preparer.prepare(&mut command, self.within).await?;
+
         let proposal = GroupProposal { node: 0, start: 0, number: 0, floor: 0, command }.encode();
-        let (call, (caller, outcome)) =
-            (LeaderCall::Propose { proposal, frees_space: true }, oneshot::channel());
+        let call = LeaderCall::Propose { proposal, frees_space: true };
+        let (caller, outcome) = oneshot::channel();
         // If the driver has ended, the outcome fails.
         drop(self.requests.send(DriverRequest::Call { to, call, is_relayed: false, caller }).await);
         Ok(matches!(timeout(self.within, outcome).await, Ok(Ok(CallOutcome::Response(_)))))

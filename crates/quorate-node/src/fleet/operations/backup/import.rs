@@ -3,22 +3,24 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use quorate_host::fs::File;
 
-use super::restore::{Origin, RESTORING_BYTES_MAX, RESTORING_MAX, Restored, not_restored};
-use super::{SavedGroup, blocking};
+use super::restore::{Origin, RESTORING_BYTES_MAX, RESTORING_MAX, Restored, Restorer, not_restored};
 use crate::api::member::ClusterId;
 use crate::api::time::Time;
-use crate::fleet::Fleet;
+use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::CatalogCommand;
 use crate::fleet::model::entry::extend;
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::GroupExtras;
 use crate::fleet::model::types::{GroupId, Placement};
+use crate::fleet::operations::backup_writer::SavedGroup;
+use crate::fleet::operations::balance::Placer;
+use crate::fleet::operations::groups::GroupAdmin;
 use crate::offline::restore::read_for_import;
 use crate::state::application::disk_state_machine::{Failed, io_error};
 use crate::state::application::erased::ApplicationState;
@@ -28,14 +30,14 @@ use crate::state::application::stream::write_checked;
 use crate::state::records::header::read_header;
 use crate::state::records::raft_types::NodeConfig;
 use crate::state::records::replicated_metadata::TimeAndMetadata;
-use crate::storage::backup_file::{BackupError, BackupInfo, open_file, time_and_date, verify_opened};
+use crate::storage::backup_file::{BackupError, BackupInfo, time_and_date, verify_opened};
 use crate::storage::spool::Spool;
 use crate::storage::state_bytes::StateBytes;
 
 /// The name in errors of a backup that has none.
-const UPLOAD: &str = "the upload";
+pub(crate) const UPLOAD: &str = "the upload";
 
-/// The backup that [`Fleet::import_streamed`] divides, and the groups that were made of it so far. Reads and writes block.
+/// The backup that [`Fleet::import_streamed`](crate::fleet::Fleet::import_streamed) divides, and the groups that were made of it so far. Reads and writes block.
 pub struct StreamedImport {
     snapshot: StateBytes,
     parts: SpooledParts,
@@ -53,107 +55,12 @@ struct SpooledParts {
     parts: Vec<(GroupId, Placement, u64)>,
 }
 
-struct DividedBackup {
+pub(crate) struct DividedBackup {
     /// Of the backup, and of the ids of the groups.
     digest: u64,
     origin: Origin,
     metadata: Bytes,
     groups: Vec<(SavedGroup, StateBytes)>,
-}
-
-impl<S: StateMachine> Fleet<S> {
-    /// Takes over the data of a single [`Node`](crate::Node): reads its [backup](crate::Node::backup_to) into `empty`, and creates the
-    /// groups that `divide` makes of it. Returns once all are placed. `docs/how-to/groups.md#from-one-group-to-many` has the steps.
-    ///
-    /// After an error or a crash, call it again with the same backup. Groups that it has created are left as they are, so `divide` must
-    /// return the same each time; after changing it, import into a new cluster. It runs on a thread that may block, and
-    /// all its parts are in memory at once. Their snapshots pass through a temporary file (`docs/reference/groups.md#snapshots`).
-    /// After a success, a further call in this cluster changes nothing.
-    ///
-    /// No group repeats a log index or a time of the backup. The replicated metadata, which has the tokens of a
-    /// service, comes along [unless this cluster has other metadata](Restored::kept_metadata). Old request ids are expired.
-    /// **Idempotency keys do not come along.**
-    ///
-    /// # Errors
-    ///
-    /// As for [`read_backup`](crate::read_backup). [`BackupError::NotRestored`] if a group cannot be created, or exists without being from
-    /// this backup.
-    pub async fn import<Old: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
-        &self,
-        backup: impl Into<PathBuf>,
-        empty: Old,
-        divide: impl FnOnce(Old) -> Parts + Send + 'static,
-    ) -> Result<Restored, BackupError> {
-        let (file, spool) = (backup.into(), self.client.setup.spool());
-        self.import_with(move || DividedBackup::read(&file, open_file(&file)?, empty, divide, spool)).await
-    }
-
-    /// As [`import`](Self::import), with no state whole in memory: `divide` reads the snapshot in the backup as a stream, and writes the
-    /// snapshot of each group. Use it for [groups on disk](Self::start_on_disk), or for the backup of a state on disk.
-    ///
-    /// ```
-    /// # use quorate_node::fleet::{Fleet, Placement};
-    /// # use std::io::BufRead;
-    /// # async fn import(fleet: Fleet<()>) -> anyhow::Result<()> {
-    /// // These snapshots have a line for each key. Each group gets a million lines.
-    /// let imported = fleet.import_streamed("single.backup", |import| {
-    ///     let (mut lines, mut group) = (import.snapshot().lines().peekable(), 0);
-    ///     while lines.peek().is_some() {
-    ///         group += 1;
-    ///         import.add_group(group, Placement::copies(3), |out| {
-    ///             lines.by_ref().take(1_000_000).try_for_each(|line| Ok(writeln!(out, "{}", line?)?))
-    ///         })?;
-    ///     }
-    ///     Ok(())
-    /// });
-    /// println!("{} groups", imported.await?.created);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// As for [`import`](Self::import). An error of `divide` gives [`BackupError::Damaged`], before any group is created. The type of the
-    /// old state is unknown here, so `divide` or `read_snapshot` must refuse the bytes of another application.
-    pub async fn import_streamed(
-        &self,
-        backup: impl Into<PathBuf>,
-        divide: impl FnOnce(&mut StreamedImport) -> Result<(), Failed> + Send + 'static,
-    ) -> Result<Restored, BackupError> {
-        let (file, spool) = (backup.into(), self.client.setup.spool());
-        self.import_with(move || DividedBackup::stream(&file, open_file(&file)?, divide, spool)).await
-    }
-
-    /// As [`import`](Self::import), for an open file without a name. For `quorate-service`; not a stable API.
-    #[doc(hidden)]
-    pub async fn import_upload<Old: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
-        &self,
-        backup: File,
-        empty: Old,
-        divide: impl FnOnce(Old) -> Parts + Send + 'static,
-    ) -> Result<Restored, BackupError> {
-        let (name, spool) = (Path::new(UPLOAD), self.client.setup.spool());
-        self.import_with(move || DividedBackup::read(name, backup, empty, divide, spool)?.with_groups()).await
-    }
-
-    /// The same for [`import_streamed`](Self::import_streamed). Not a stable API.
-    #[doc(hidden)]
-    pub async fn import_upload_streamed(
-        &self,
-        backup: File,
-        divide: impl FnOnce(&mut StreamedImport) -> Result<(), Failed> + Send + 'static,
-    ) -> Result<Restored, BackupError> {
-        let (name, spool) = (Path::new(UPLOAD), self.client.setup.spool());
-        self.import_with(move || DividedBackup::stream(name, backup, divide, spool)?.with_groups()).await
-    }
-
-    async fn import_with(
-        &self,
-        divide: impl FnOnce() -> Result<DividedBackup, BackupError> + Send + 'static,
-    ) -> Result<Restored, BackupError> {
-        let divided = blocking(divide).await?;
-        Box::pin(self.untyped().import_groups(divided)).await
-    }
 }
 
 impl StreamedImport {
@@ -189,14 +96,19 @@ impl fmt::Debug for StreamedImport {
 
 impl DividedBackup {
     /// Divides a state in memory. Blocks.
-    fn read<Old: StateMachine, S: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
+    pub(crate) fn read<
+        Old: StateMachine,
+        S: StateMachine,
+        Parts: IntoIterator<Item = (GroupId, Placement, S)>,
+    >(
         file: &Path,
         opened: File,
         empty: Old,
         divide: impl FnOnce(Old) -> Parts,
         spool: Spool,
     ) -> Result<Self, BackupError> {
-        let (scratch, empty) = (spool.scratch(), ApplicationState::new(empty));
+        let scratch = spool.scratch();
+        let empty = ApplicationState::new(empty);
         let (state, info, old, time_and_date) = read_for_import(file, opened, empty)?;
         let mut parts = SpooledParts { spool, ..SpooledParts::default() };
         for (id, placement, part) in divide(state) {
@@ -207,7 +119,7 @@ impl DividedBackup {
     }
 
     /// Divides a state as a stream. Blocks.
-    fn stream(
+    pub(crate) fn stream(
         file: &Path,
         opened: File,
         divide: impl FnOnce(&mut StreamedImport) -> Result<(), Failed>,
@@ -215,8 +127,10 @@ impl DividedBackup {
     ) -> Result<Self, BackupError> {
         let damaged = |cause: String| BackupError::Damaged { file: file.to_owned(), cause };
         let (content, position, info) = verify_opened(file, opened)?;
-        let (time_and_date, mut snapshot) = (time_and_date(content.meta()), StateBytes::from(content));
+        let time_and_date = time_and_date(content.meta());
+        let mut snapshot = StateBytes::from(content);
         read_header::<NodeConfig>(&mut snapshot).map_err(|error| damaged(error.to_string()))?;
+
         let parts = SpooledParts { spool, ..SpooledParts::default() };
         let mut import = StreamedImport { snapshot, parts, error: None };
         let divided = divide(&mut import).map_err(|error| damaged(error.to_string()));
@@ -225,7 +139,7 @@ impl DividedBackup {
     }
 
     /// Refuses an upload without groups. The command `group import` could not tell it from one that was imported before.
-    fn with_groups(self) -> Result<Self, BackupError> {
+    pub(crate) fn with_groups(self) -> Result<Self, BackupError> {
         if self.groups.is_empty() {
             let cause = "the program makes no group of it; check the function that divides it".to_owned();
             return Err(BackupError::Damaged { file: UPLOAD.into(), cause });
@@ -259,15 +173,18 @@ impl SpooledParts {
         time_and_date: Option<(Time, Time)>,
     ) -> Result<DividedBackup, BackupError> {
         // A snapshot that was copied from a data directory has no cluster id.
-        let (cluster_id, index) = (info.cluster_id.unwrap_or(ClusterId(0)), info.index);
+        let cluster_id = info.cluster_id.unwrap_or(ClusterId(0));
+        let index = info.index;
         let digest = self.ids.into_iter().chain([cluster_id.0 as u64, index, info.bytes]).fold(1, mix);
         let extras = GroupExtras { time: old.time, ..GroupExtras::default() };
         let extras = Bytes::from(extend(Vec::new(), &extras));
+
         let failed = |error: io::Error| BackupError::NotRestored {
             what: "the backup".to_owned(),
             cause: format!("cannot store a temporary copy of its parts: {error}"),
         };
-        let (mut all, mut groups) = (self.spool.finish().map_err(failed)?, Vec::new());
+        let mut all = self.spool.finish().map_err(failed)?;
+        let mut groups = Vec::new();
         for (id, placement, size) in self.parts {
             let extras_bytes = extras.len().try_into().ok();
             // `restore_group` uses the generation and the term only if the origin is stale, which that of an import is not.
@@ -275,38 +192,60 @@ impl SpooledParts {
             groups.push((group, all.split_range(size).map_err(failed)?.with_prefix(extras.clone())));
         }
         groups.sort_by_key(|(group, _)| group.id);
+
         let origin = Origin { cluster_id, catalog_index: index, is_stale: false, time_and_date };
         Ok(DividedBackup { digest, origin, metadata: old.metadata.bytes, groups })
     }
 }
 
-impl Fleet<()> {
-    async fn import_groups(&self, mut backup: DividedBackup) -> Result<Restored, BackupError> {
+/// Creates the groups of a divided backup.
+pub(crate) struct Importer {
+    client: TimedClient,
+    placer: Placer,
+    groups: GroupAdmin,
+    restorer: Restorer,
+}
+
+impl Importer {
+    pub(crate) fn new(client: &TimedClient) -> Self {
+        Self {
+            client: client.clone(),
+            placer: Placer::new(client),
+            groups: GroupAdmin::new(client),
+            restorer: Restorer::new(client),
+        }
+    }
+
+    pub(crate) async fn import_groups(&self, mut backup: DividedBackup) -> Result<Restored, BackupError> {
         let failed = |error: GroupError| not_restored("the backup".to_owned(), &error);
-        self.read_catalog().await.map_err(failed)?;
+        self.client.read_catalog().await.map_err(failed)?;
         // A further call must not bring back the groups that were removed since.
-        if self.catalog().lock().plans.imports.contains(&backup.digest) {
+        if self.client.catalog.lock().plans.imports.contains(&backup.digest) {
             tracing::info!("this cluster has imported the backup already");
-            let existing = backup.groups.iter().filter(|(group, _)| self.catalog().plan(group.id).is_some());
+            let existing =
+                backup.groups.iter().filter(|(group, _)| self.client.catalog.plan(group.id).is_some());
             return Ok(Restored { existing: existing.count() as u64, ..Restored::default() });
         }
+
         self.choose_nodes(&mut backup.groups).await.map_err(failed)?;
         let mut total = Restored::default();
         // The existing groups come first, so that neither tokens nor groups are added to those of another import.
         let (existing, new): (Vec<_>, Vec<_>) =
-            backup.groups.iter().partition(|(group, _)| self.catalog().plan(group.id).is_some());
+            backup.groups.iter().partition(|(group, _)| self.client.catalog.plan(group.id).is_some());
         self.import_all(&backup, &existing, &mut total).await?;
+
         // The tokens must guard the data from its first group on.
         if !backup.metadata.is_empty() {
             // A placement that is refused only later would leave the clients locked out of a cluster without the data.
             for batch in new.chunks(RESTORING_MAX) {
-                let (budget, mut checks) = (self.client.retry_budget(self.timeout), Vec::new());
+                let budget = self.client.budget();
+                let mut checks = Vec::new();
                 for (group, _) in batch {
-                    checks.push(self.check(&group.placement, &budget));
+                    checks.push(self.groups.check(&group.placement, &budget));
                 }
                 try_join_all(checks).await.map_err(failed)?;
             }
-            let restored = self.restore_metadata(backup.metadata.clone()).await;
+            let restored = self.restorer.restore_metadata(backup.metadata.clone()).await;
             total.kept_metadata =
                 !restored.map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;
         }
@@ -315,13 +254,11 @@ impl Fleet<()> {
                 "the cluster keeps its own replicated metadata, such as tokens; that of the backup is not imported"
             );
         }
+
         self.import_all(&backup, &new, &mut total).await?;
         // Each of these groups has extras, so no member runs a version that would stop at this command.
         if !backup.groups.is_empty() {
-            self.client
-                .change(&CatalogCommand::Imported(backup.digest), &self.client.retry_budget(self.timeout))
-                .await
-                .map_err(failed)?;
+            self.client.change_catalog(&CatalogCommand::Imported(backup.digest)).await.map_err(failed)?;
         }
         Ok(total)
     }
@@ -339,8 +276,8 @@ impl Fleet<()> {
             }
             for (imported, (group, _)) in join_all(imports).await.into_iter().zip(batch) {
                 let one = imported.map_err(|error| not_restored(format!("group {}", group.id), &error))?;
-                (total.created, total.existing) =
-                    (total.created + one.created, total.existing + one.existing);
+                total.created += one.created;
+                total.existing += one.existing;
             }
         }
         Ok(())
@@ -354,8 +291,10 @@ impl Fleet<()> {
                 groups.iter_mut().map(|(group, _)| group).filter(|group| group.placement == asked),
             );
             let ids = Vec::from_iter(alike.iter().map(|group| group.id));
-            let chosen = self.resolve_all(&ids, &asked, &self.client.retry_budget(self.timeout)).await?;
-            alike.into_iter().zip(chosen).for_each(|(group, (_, placement))| group.placement = placement);
+            let chosen = self.placer.resolve_all(&ids, &asked, &self.client.budget()).await?;
+            for (group, (_, placement)) in alike.into_iter().zip(chosen) {
+                group.placement = placement;
+            }
         }
         Ok(())
     }
@@ -367,14 +306,15 @@ impl Fleet<()> {
         state: &StateBytes,
     ) -> Result<Restored, GroupError> {
         // A restore would make do with fewer voters if a node has not joined yet.
-        self.check(&group.placement, &self.client.retry_budget(self.timeout)).await?;
-        self.restore_from(origin, Some(digest), group.clone(), state.clone()).await
+        self.groups.check(&group.placement, &self.client.budget()).await?;
+        self.restorer.restore_from(origin, Some(digest), group.clone(), state.clone()).await
     }
 }
 
 /// Divides groups into those that are imported together, by the limits of a restore.
 fn batches<'a>(groups: &[&'a (SavedGroup, StateBytes)]) -> Vec<Vec<&'a (SavedGroup, StateBytes)>> {
-    let (mut batches, mut bytes) = (Vec::<Vec<_>>::new(), 0_u64);
+    let mut batches = Vec::<Vec<_>>::new();
+    let mut bytes = 0_u64;
     for &group in groups {
         match batches.last_mut() {
             Some(batch) if batch.len() < RESTORING_MAX && bytes < RESTORING_BYTES_MAX => batch.push(group),

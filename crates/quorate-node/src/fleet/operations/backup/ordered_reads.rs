@@ -18,15 +18,15 @@ use quorate_core::Membership;
 use quorate_core::quorum::Quorum;
 use tokio::time::timeout;
 
-use super::{BackupWriter, SavedGroup};
 use crate::api::member::NodeId;
-use crate::fleet::Fleet;
+use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::SavedState;
 use crate::fleet::model::types::{GroupId, GroupStatus, HealthProblem};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall};
-use crate::fleet::operations::observe::survey::{QueryError, SilentNodes};
+use crate::fleet::operations::backup_writer::{BackupWriter, SavedGroup};
+use crate::fleet::operations::queries::{Queries, QueryError, SilentNodes};
 use crate::storage::group_backup_file::Missing;
 
 /// Maximum passes over the catalog. Each one reads the groups that were created during the one before, so they get shorter.
@@ -44,7 +44,8 @@ const GROUPS_PER_GROWTH: usize = 4;
 
 /// The progress of one backup.
 pub(crate) struct OrderedReads<'a> {
-    fleet: &'a Fleet<()>,
+    client: &'a TimedClient,
+    queries: &'a Queries,
     /// The generation and the log index of each group in the file.
     saved: BTreeMap<GroupId, (u64, u64)>,
     missing: Missing,
@@ -71,31 +72,31 @@ enum Obstacle {
 impl<'a> OrderedReads<'a> {
     /// Writes each group that can be read. Returns the number of these, and the others. This node's catalog must be up to date.
     pub(crate) async fn write_all(
-        fleet: &'a Fleet<()>,
+        client: &'a TimedClient,
+        queries: &'a Queries,
         writer: &mut BackupWriter,
     ) -> Result<(u64, Missing), String> {
-        let (saved, missing, removed, lasting, backoff) = Default::default();
-        let mut reads = Self { fleet, saved, missing, removed, lasting, has_failed: false, backoff };
-        let mut plans = fleet.plans_after(0);
+        let mut reads = Self {
+            client,
+            queries,
+            saved: BTreeMap::new(),
+            missing: Missing::default(),
+            removed: Vec::new(),
+            lasting: BTreeSet::new(),
+            has_failed: false,
+            backoff: SilentNodes::default(),
+        };
+
+        let mut plans = client.plans_after(0);
         for _ in 0..PASSES_MAX {
             let Some(newest) = plans.last().map(|(_, plan)| plan.generation) else { break };
-            let mut may_have_moved_data = false;
-            let (mut unsaved, mut credit) = (std::mem::take(&mut plans).into_iter(), 0);
-            while unsaved.len() > 0 {
-                let size = (credit / GROUPS_PER_GROWTH).min(unsaved.len());
-                let mut states = reads.read_batch(unsaved.as_slice().split_at(size).0).await.into_iter();
-                let count = states.len().max(1);
-                credit = if count < size { credit / 2 } else { credit + count };
-                credit = credit.min(BATCH_GROUPS_MAX * GROUPS_PER_GROWTH);
-                for (group, plan) in unsaved.by_ref().take(count) {
-                    may_have_moved_data |= reads.save(group, plan, states.next(), writer).await?;
-                }
-            }
+            let may_have_moved_data = reads.save_pass(std::mem::take(&mut plans), writer).await?;
             if may_have_moved_data {
-                fleet.read_catalog().await.map_err(|error| error.to_string())?;
-                plans = fleet.plans_after(newest);
+                client.read_catalog().await.map_err(|error| error.to_string())?;
+                plans = client.plans_after(newest);
             }
         }
+
         for (group, _) in plans {
             reads.missing.add(group, "groups are created faster than the backup reads them");
         }
@@ -103,12 +104,35 @@ impl<'a> OrderedReads<'a> {
         Ok((reads.saved.len() as u64, reads.missing))
     }
 
+    /// Saves these groups in batches. Returns whether one of them may have moved data to a newer group.
+    async fn save_pass(
+        &mut self,
+        plans: Vec<(GroupId, Arc<GroupPlan>)>,
+        writer: &mut BackupWriter,
+    ) -> Result<bool, String> {
+        let mut may_have_moved_data = false;
+        let mut unsaved = plans.into_iter();
+        let mut credit = 0;
+        while unsaved.len() > 0 {
+            let size = (credit / GROUPS_PER_GROWTH).min(unsaved.len());
+            let mut states = self.read_batch(unsaved.as_slice().split_at(size).0).await.into_iter();
+            let count = states.len().max(1);
+            credit = if count < size { credit / 2 } else { credit + count };
+            credit = credit.min(BATCH_GROUPS_MAX * GROUPS_PER_GROWTH);
+            for (group, plan) in unsaved.by_ref().take(count) {
+                may_have_moved_data |= self.save(group, plan, states.next(), writer).await?;
+            }
+        }
+        Ok(may_have_moved_data)
+    }
+
     /// Reads groups in parallel, with one attempt each. Returns the states of the first ones, as far as they may be saved.
     async fn read_batch(&self, plans: &[(GroupId, Arc<GroupPlan>)]) -> Vec<SavedState> {
         if plans.len() < 2 {
             return Vec::new();
         }
-        let (mut reads, mut bytes) = (Vec::new(), 0_u64);
+        let mut reads = Vec::new();
+        let mut bytes = 0_u64;
         let sources = Vec::from_iter(plans.iter().map(|(group, plan)| self.healthy_source(*group, plan)));
         for source in join_all(sources).await {
             let Some((node, status)) = source else { break };
@@ -116,9 +140,10 @@ impl<'a> OrderedReads<'a> {
             if bytes > BATCH_BYTES_MAX {
                 break;
             }
-            let read = self.backoff.query(node, self.fleet.state_on(node, status.id, status.generation));
+            let read = self.backoff.query(node, self.queries.state_on(node, status.id, status.generation));
             reads.push(async move { (read.await, status.committed) });
         }
+
         let mut states = Vec::new();
         for (state, committed) in join_all(reads).await {
             let Ok(state) = state else { break };
@@ -134,8 +159,8 @@ impl<'a> OrderedReads<'a> {
     /// The first node to ask for a state and the status of its replica, if that can probably be read at once.
     async fn healthy_source(&self, group: GroupId, plan: &GroupPlan) -> Option<(NodeId, GroupStatus)> {
         let node = self.sources(plan).first().copied().filter(|node| !self.backoff.is_paused(*node))?;
-        let within = self.fleet.client.setup.options.lease;
-        let status = timeout(within, self.fleet.replica_on(node, group)).await.ok()?.ok()?;
+        let within = self.client.setup.options.lease;
+        let status = timeout(within, self.queries.replica_on(node, group)).await.ok()?.ok()?;
         let is_healthy = matches!(status.illness, None | Some(HealthProblem::MemberAway { .. }));
         (is_healthy && status.generation == plan.generation).then_some((node, status))
     }
@@ -155,11 +180,12 @@ impl<'a> OrderedReads<'a> {
             self.missing.add(group, "it was removed and created again after it was saved");
             return Ok(true);
         }
+
         let state = if state.is_some() { Ok(state) } else { self.read(group, generation).await };
         match state {
             Ok(Some(SavedState { index, extras_bytes, bytes })) => {
                 let extras_bytes = extras_bytes.try_into().ok();
-                let placement = self.fleet.plan_of(group, generation).unwrap_or(plan).placement.clone();
+                let placement = self.client.plan_of(group, generation).unwrap_or(plan).placement.clone();
                 let saved = SavedGroup { id: group, generation, placement, index, term: None, extras_bytes };
                 writer.write_group(saved, &[bytes]).await?;
                 self.saved.insert(group, (generation, index));
@@ -174,11 +200,12 @@ impl<'a> OrderedReads<'a> {
 
     /// The current state of a group. `None` if it is removed.
     async fn read(&mut self, group: GroupId, generation: u64) -> Result<Option<SavedState>, String> {
-        let (fleet, mut causes) = (self.fleet, BTreeMap::new());
-        let mut budget = fleet.client.retry_budget(fleet.timeout);
+        let client = self.client;
+        let mut causes = BTreeMap::new();
+        let mut budget = client.budget();
         let mut is_last = false;
         loop {
-            let Some(plan) = fleet.plan_of(group, generation) else { return Ok(None) };
+            let Some(plan) = client.plan_of(group, generation) else { return Ok(None) };
             let mut nodes = self.sources(&plan);
             let mut obstacle = None;
             if !self.has_failed {
@@ -186,13 +213,14 @@ impl<'a> OrderedReads<'a> {
             } else {
                 obstacle = Some(self.keep_led(group, &plan, &mut nodes, &mut causes).await);
             }
+
             for node in nodes {
-                match self.backoff.query(node, fleet.state_on(node, group, generation)).await {
+                match self.backoff.query(node, self.queries.state_on(node, group, generation)).await {
                     Ok(snapshot) => return Ok(Some(snapshot)),
                     // The group is sealed, and its leader is about to take it out of the catalog.
                     Err(QueryError::Refused(GroupError::NotFound { .. })) => {
-                        let mut budget = fleet.client.retry_budget(fleet.timeout);
-                        while fleet.plan_of(group, generation).is_some() {
+                        let mut budget = client.budget();
+                        while client.plan_of(group, generation).is_some() {
                             if !budget.pause().await {
                                 return Err("its removal has begun, and does not finish".to_owned());
                             }
@@ -202,6 +230,7 @@ impl<'a> OrderedReads<'a> {
                     Err(error) => drop(causes.insert(node, error.to_string())),
                 }
             }
+
             self.has_failed = true;
             if let Some(obstacle) = obstacle.filter(|obstacle| is_last || self.lasting.contains(obstacle)) {
                 self.lasting.insert(obstacle);
@@ -216,9 +245,9 @@ impl<'a> OrderedReads<'a> {
 
     /// The nodes to ask for a state: this one first, then the last known leader. Those that did not respond lately come last.
     fn sources(&self, plan: &GroupPlan) -> Vec<NodeId> {
-        let mut nodes = Vec::from_iter(self.fleet.hosts(plan));
-        let (here, leader) =
-            (self.fleet.client.setup.node, plan.last_leader().map(|replica_id| replica_id.node));
+        let mut nodes = Vec::from_iter(self.client.hosts(plan));
+        let here = self.client.setup.node;
+        let leader = plan.last_leader().map(|replica_id| replica_id.node);
         nodes.sort_by_key(|node| (self.backoff.is_paused(*node), *node != here, Some(*node) != leader));
         nodes
     }
@@ -233,7 +262,7 @@ impl<'a> OrderedReads<'a> {
         causes: &mut BTreeMap<NodeId, String>,
     ) -> Obstacle {
         let queries = std::mem::take(nodes).into_iter().map(|node| async move {
-            (node, self.backoff.query(node, self.fleet.replica_on(node, group)).await)
+            (node, self.backoff.query(node, self.queries.replica_on(node, group)).await)
         });
         let mut electing = BTreeSet::new();
         let mut statuses = join_all(queries).await;
@@ -252,11 +281,14 @@ impl<'a> OrderedReads<'a> {
                 Err(error) => drop(causes.insert(node, error.to_string())),
             }
         }
+
         let members = Membership::new(vec![plan.placement.voters.clone()], []);
-        match () {
-            () if !nodes.is_empty() => Obstacle::State,
-            () if members.is_quorum(Quorum::Election, |node| electing.contains(node)) => Obstacle::Leader,
-            () => Obstacle::Quorum,
+        if !nodes.is_empty() {
+            Obstacle::State
+        } else if members.is_quorum(Quorum::Election, |node| electing.contains(node)) {
+            Obstacle::Leader
+        } else {
+            Obstacle::Quorum
         }
     }
 
@@ -269,12 +301,14 @@ impl<'a> OrderedReads<'a> {
         let mut older: Vec<_> = self.saved.iter().map(|(group, saved)| (*saved, *group)).collect();
         older.retain(|((generation, _), _)| *generation < newest);
         older.sort_unstable();
-        let fleet = self.fleet;
+
+        let client = self.client;
         let checks = stream::iter(older).map(|((generation, index), group)| async move {
-            has_changed(fleet, group, generation, index).await.then_some((group, generation))
+            has_changed(client, group, generation, index).await.then_some((group, generation))
         });
         let mut changed = checks.buffered(CHECKS_MAX).filter_map(std::future::ready);
         let Some((target, oldest)) = changed.next().await else { return };
+
         let cause = format!(
             "it was removed during the backup, and group {target} may have received its data after it was saved; try again"
         );
@@ -285,10 +319,10 @@ impl<'a> OrderedReads<'a> {
 }
 
 /// Whether a group may have committed an entry after `index`. One that is removed since may have received data, and passed it on.
-async fn has_changed(fleet: &Fleet<()>, group: GroupId, generation: u64, index: u64) -> bool {
-    let Some(plan) = fleet.plan_of(group, generation) else { return true };
-    let mut budget = fleet.client.retry_budget(fleet.timeout);
-    match fleet.client.call(group, plan, &LeaderCall::ReadIndex { by_lease: false }, &mut budget).await {
+async fn has_changed(client: &TimedClient, group: GroupId, generation: u64, index: u64) -> bool {
+    let Some(plan) = client.plan_of(group, generation) else { return true };
+    let mut budget = client.budget();
+    match client.call(group, plan, &LeaderCall::ReadIndex { by_lease: false }, &mut budget).await {
         Ok(CallOutcome::Index(committed)) => committed > index,
         Ok(_) | Err(_) => true,
     }

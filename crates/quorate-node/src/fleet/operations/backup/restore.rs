@@ -7,18 +7,25 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quorate_host::fs;
 use serde::{Deserialize, Serialize};
 
-use super::{SavedGroup, blocking, store};
+use super::Backups;
 use crate::api::member::{ClusterId, NodeId};
 use crate::api::status::LogPosition;
 use crate::api::time::Time;
-use crate::fleet::Fleet;
+use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::shares::choose_target;
 use crate::fleet::model::catalog::{CatalogMachine, GroupPlan};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::{GroupExtras, SavedState};
 use crate::fleet::model::types::{GroupId, Limits, Placement};
+use crate::fleet::operations::backup_writer::{SavedGroup, blocking, store};
+use crate::fleet::operations::groups::GroupAdmin;
+use crate::fleet::operations::groups::seed::{ReplacedGroup, SeededGroup};
+use crate::fleet::operations::queries::Queries;
+use crate::fleet::operations::recovery::superseded::SupersededReplicas;
+use crate::fleet::operations::recovery::survivors::{Recovery, RestoreVerdict, is_unfinished};
 use crate::offline::inspect::Survivor;
 use crate::offline::recover::RecoverError;
 use crate::offline::restore::GAP_RANDOM;
@@ -27,15 +34,13 @@ use crate::state::application::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupFile, open_file};
 use crate::storage::group_backup_file::{BackupRecord, BackupTrailer, Decoder, Verified, verify};
 use crate::storage::replace::Recovered;
-use crate::storage::spool::Spool;
 use crate::storage::state_bytes::{EncodedState, StateBytes};
-use quorate_host::fs;
 
 /// Maximum groups that are restored at once, and the size of their states in bytes above which no further one begins.
 pub(super) const RESTORING_MAX: usize = 32;
 pub(super) const RESTORING_BYTES_MAX: u64 = 16 << 20;
 
-/// What a [restore](Fleet::restore) or a [recovery](Fleet::recover) has done.
+/// What a [restore](crate::fleet::Fleet::restore) or a [recovery](crate::fleet::Fleet::recover) has done.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -46,15 +51,15 @@ pub struct Restored {
     pub shrunk: u64,
     /// Groups that existed already, and were left as they are.
     pub existing: u64,
-    /// Groups that have no surviving replica. [Abandon](Fleet::abandon) them, and [restore](Fleet::restore_only) them from a backup.
+    /// Groups that have no surviving replica. [Abandon](crate::fleet::Fleet::abandon) them, and [restore](crate::fleet::Fleet::restore_only) them from a backup.
     pub lost: Vec<GroupId>,
-    /// Groups that an interrupted restore or recovery has left without a state. [Restore](Fleet::restore) the file of that attempt.
+    /// Groups that an interrupted restore or recovery has left without a state. [Restore](crate::fleet::Fleet::restore) the file of that attempt.
     pub stateless: Vec<GroupId>,
-    /// Groups that the file lacks, because it is a [partial backup](Fleet::partial_backup). Restore them from another one.
+    /// Groups that the file lacks, because it is a [partial backup](crate::fleet::Fleet::partial_backup). Restore them from another one.
     pub missing: Vec<GroupId>,
     /// Recovered groups that may lack entries of a survivor, because of damage, or because an entry cannot be applied.
     pub truncated: Vec<GroupId>,
-    /// Groups that lost their quorum during their [removal](Fleet::remove), and are not recovered. [Abandon](Fleet::abandon) them.
+    /// Groups that lost their quorum during their [removal](crate::fleet::Fleet::remove), and are not recovered. [Abandon](crate::fleet::Fleet::abandon) them.
     pub sealed: Vec<GroupId>,
     /// Whether the cluster has kept its own replicated metadata, such as access tokens, in place of the other one in the file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -89,101 +94,11 @@ pub struct SavedGroups {
     decoders: [Decoder; 2],
 }
 
-impl<S: StateMachine> Fleet<S> {
-    /// Creates the groups of a [backup](Self::backup_to) in this cluster, and returns once all are placed. Let all nodes join first,
-    /// and keep clients away until it is complete. After an error or a crash, call it again.
-    ///
-    /// A group keeps the nodes of its placement whose ids are members of this cluster. Members that respond take the places of missing
-    /// voters, spread over the zones, as far as there are any; missing learners are left out. The replicated
-    /// metadata is restored last, unless this cluster has one.
-    ///
-    /// A group continues with greater indexes than the file has. They may be lower than those of an earlier restore of the same file.
-    ///
-    /// A backup overwrites no state. A group that exists is left as it is, if it was restored from this backup or the backup is of this cluster.
-    /// If a group was restored from another backup, the call fails before it creates any group.
-    /// Only the file of a recovery, or of superseded replicas, replaces the group that it was taken from, if that has lost its quorum.
-    /// Of a [partial backup](Self::partial_backup), the result names the [missing](Restored::missing) groups.
-    ///
-    /// # Errors
-    ///
-    /// [`BackupError::Damaged`] before anything is changed. [`BackupError::NotRestored`] if a group cannot be created, also if
-    /// another one has its id, or if one that is being moved may have its only state on a removed node.
-    pub async fn restore(&self, file: impl Into<PathBuf>) -> Result<Restored, BackupError> {
-        self.restore_some(file.into(), None).await
-    }
-
-    /// Like [`restore`](Self::restore), for these groups only, and without the replicated metadata. Use it to get a lost group back from an
-    /// older backup: `restore` would also create the groups that were removed since. Only your application knows whether the old state
-    /// still fits to the other groups, for example after a split.
-    ///
-    /// # Errors
-    ///
-    /// As for [`restore`](Self::restore). It is no error if the file lacks a group.
-    pub async fn restore_only(
-        &self,
-        file: impl Into<PathBuf>,
-        ids: &BTreeSet<GroupId>,
-    ) -> Result<Restored, BackupError> {
-        self.restore_some(file.into(), Some(ids)).await
-    }
-
-    async fn restore_some(
-        &self,
-        file: PathBuf,
-        ids: Option<&BTreeSet<GroupId>>,
-    ) -> Result<Restored, BackupError> {
-        let (fleet, saved) = (&self.untyped(), SavedGroups::open(file).await?);
-        let (origin, metadata) = (saved.origin, saved.metadata.clone());
-        let restore = |group: SavedGroup, state| async move {
-            if ids.is_some_and(|ids| !ids.contains(&group.id)) {
-                return Ok(Restored::default());
-            }
-            let note = if origin.is_stale { ", of which the file may hold the only copy now," } else { "" };
-            let what = format!("group {}{note}", group.id);
-            fleet.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
-        };
-        fleet.read_catalog().await.map_err(|error| not_restored("the backup".to_owned(), &error))?;
-        let existing = fleet.groups().into_iter().collect();
-        let mut restored = saved.restore_each(&existing, restore).await?;
-        if !metadata.is_empty() && ids.is_none() {
-            restored.kept_metadata = !fleet
-                .restore_metadata(metadata)
-                .await
-                .map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;
-        }
-        Ok(restored)
-    }
-
-    /// Replaces the groups that have lost a majority of their voters by new ones. Each continues from the surviving replica with the
-    /// newest log, with all entries that this has on its disk, committed or not. **Commands that reached no survivor are lost, even
-    /// acknowledged ones.** The other survivors fill the gaps of a damaged log, with
-    /// entries that provably belong to it. The state ends before the first gap that stays, or entry that cannot be applied; the result
-    /// then names the group as [truncated](Restored::truncated).
-    ///
-    /// First [remove](crate::Node::force_remove) the lost nodes from the cluster, and let their successors join. A voter is lost if no
-    /// member has its data directory, or if its replica is damaged or gone. Groups that wait for a member that is down, or for the restart
-    /// of a failed replica, are not touched. All members must run this version or a later one. If the cluster itself has lost
-    /// its quorum, begin with [`fleet::recover`](crate::fleet::recover).
-    ///
-    /// The states are written to `file` before any group is changed. If that exists after an error or a crash, continue with
-    /// [`restore`](Self::restore). The new groups are placed as described there.
-    ///
-    /// # Errors
-    ///
-    /// [`BackupError::Io`] if the file exists. Those of [`backup_to`](Self::backup_to) and [`restore`](Self::restore).
-    pub async fn recover(&self, file: impl Into<PathBuf>) -> Result<Restored, BackupError> {
-        let file = file.into();
-        SavedGroups::refuse_existing(file.clone()).await?;
-        store(self.untyped().salvage().await?, file.clone(), BackupFile::finish).await?;
-        self.restore(file).await
-    }
-}
-
 /// As [`quorate_node::recover`](crate::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
 ///
 /// The node keeps its replicas, and saves those that its catalog does not list (`docs/reference/groups.md#late-survivors`). Start it,
 /// let the other survivors [`rejoin`](crate::fleet::rejoin) with theirs, let new nodes join, and call
-/// [`Fleet::recover`]. While the node is the only member, a further call returns the same result.
+/// [`Fleet::recover`](crate::fleet::Fleet::recover). While the node is the only member, a further call returns the same result.
 ///
 /// # Errors
 ///
@@ -225,21 +140,86 @@ pub fn rejoin(
     )
 }
 
-impl Spool {
-    /// An empty spool on the disk of this node, for a state that arrives in pieces.
-    pub fn of(fleet: &Fleet<()>) -> Self {
-        fleet.client.setup.spool()
-    }
+/// Creates the groups of a file.
+pub(crate) struct Restorer {
+    client: TimedClient,
+    queries: Queries,
+    groups: GroupAdmin,
+    recovery: Recovery,
+    superseded: SupersededReplicas,
+    backups: Backups,
 }
 
-impl Fleet<()> {
-    /// Restores one group of a file. Not a stable API.
-    #[doc(hidden)]
-    pub async fn restore_group(
+impl Restorer {
+    pub(crate) fn new(client: &TimedClient) -> Self {
+        Self {
+            client: client.clone(),
+            queries: Queries::new(client),
+            groups: GroupAdmin::new(client),
+            recovery: Recovery::new(client),
+            superseded: SupersededReplicas::new(client),
+            backups: Backups::new(client),
+        }
+    }
+
+    /// Saves the groups that have lost their quorum in a new file, and replaces them from that file.
+    pub(crate) async fn recover(&self, file: PathBuf) -> Result<Restored, BackupError> {
+        SavedGroups::refuse_existing(file.clone()).await?;
+        store(self.backups.salvage().await?, file.clone(), BackupFile::finish).await?;
+        self.restore(file, None).await
+    }
+
+    /// Restores the groups with these `ids`, or else all groups and the replicated metadata.
+    pub(crate) async fn restore(
+        &self,
+        file: PathBuf,
+        ids: Option<&BTreeSet<GroupId>>,
+    ) -> Result<Restored, BackupError> {
+        let saved = SavedGroups::open(file).await?;
+        let origin = saved.origin;
+        let metadata = saved.metadata.clone();
+
+        self.client.read_catalog().await.map_err(|error| not_restored("the backup".to_owned(), &error))?;
+        let existing = self.client.groups().into_iter().collect();
+        let restore = |group: SavedGroup, EncodedState(state)| async move {
+            if ids.is_some_and(|ids| !ids.contains(&group.id)) {
+                return Ok(Restored::default());
+            }
+            let note = if origin.is_stale { ", of which the file may hold the only copy now," } else { "" };
+            let what = format!("group {}{note}", group.id);
+            self.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
+        };
+        let mut restored = saved.restore_each(&existing, restore).await?;
+
+        if !metadata.is_empty() && ids.is_none() {
+            let is_set = self.restore_metadata(metadata).await;
+            let is_set =
+                is_set.map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;
+            restored.kept_metadata = !is_set;
+        }
+        Ok(restored)
+    }
+
+    /// Sets the replicated metadata, unless the cluster has another one. Returns whether it has this one now.
+    pub(crate) async fn restore_metadata(&self, bytes: Bytes) -> Result<bool, GroupError> {
+        self.client.read_catalog().await?;
+        let metadata = self.client.node.metadata();
+        let is_set = match metadata.bytes.is_empty() {
+            true => {
+                self.client.node.set_metadata(metadata.revision, bytes).await.map_err(GroupError::Catalog)?
+            }
+            false => metadata.bytes == bytes,
+        };
+        // These may be the first access tokens. Without a time limit, the wait cannot fail.
+        _ = self.client.node.enforce_metadata(std::time::Duration::MAX).await;
+        Ok(is_set)
+    }
+
+    pub(crate) async fn restore_group(
         &self,
         origin: Origin,
         saved: SavedGroup,
-        EncodedState(state): EncodedState,
+        state: StateBytes,
     ) -> Result<Restored, GroupError> {
         // A recovery continues the group that it was taken from, and so keeps its source.
         let parts =
@@ -259,19 +239,16 @@ impl Fleet<()> {
         let SavedGroup { id, index, .. } = saved;
         // A group that was restored from this file before has used the indexes after the fixed gap.
         let index = index.saturating_add(self.client.setup.host.random() % GAP_RANDOM);
-        self.read_catalog().await?;
-        let old = self.catalog().plan(id);
-        let replica_ids = old.iter().flat_map(|plan| &plan.replica_ids);
-        let unasked = replica_ids
-            .map(|replica_id| replica_id.node)
-            .filter(|node| self.hosting_node(*node).is_none())
-            .collect();
+        self.client.read_catalog().await?;
+
+        let old = self.existing_group(id);
         let mut truncated = Vec::new();
-        if let Some(plan) = &old {
+        if let Some(ReplacedGroup { plan, .. }) = &old {
             match self.verdict(origin, &saved, plan).await.map_err(|cause| GroupError::Invalid { cause })? {
                 RestoreVerdict::Keep => {
                     if is_unfinished(plan) {
-                        self.place(id, adapt(id, &plan.placement, &self.candidates().await)).await?;
+                        let placement = adapt(id, &plan.placement, &self.candidates().await);
+                        self.groups.place(id, placement).await?;
                     }
                     if let Some(source) = source {
                         self.check_source(origin, source, &saved, plan).await?;
@@ -283,23 +260,38 @@ impl Fleet<()> {
             }
             // This node may have been recovered a moment ago. It has examined its own replicas, and need not save them.
             if self.client.setup.is_returning {
-                self.pass_barrier().await?;
-                self.end_keeping().await;
+                self.superseded.pass_barrier().await?;
+                self.superseded.end_keeping().await;
             }
         }
+
         // Only now, or a file that is refused would set the time.
         self.client.preparer.continue_time(origin.time_and_date).await?;
+        let placement = self.placement_for(&saved).await;
+        let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
+
+        let extras_bytes = saved.extras_bytes.map_or(0, usize::from);
+        let state = SavedState { index, extras_bytes, bytes: state };
+        self.groups.create_in_place_of(old, SeededGroup { id, placement, state, source }).await?;
+        Ok(Restored { created: 1, shrunk, truncated, ..Restored::default() })
+    }
+
+    /// The group that has this id now. A recovery cannot ask those of its nodes whose directory no member has.
+    fn existing_group(&self, id: GroupId) -> Option<ReplacedGroup> {
+        let plan = self.client.catalog.plan(id)?;
+        let nodes = plan.replica_ids.iter().map(|replica_id| replica_id.node);
+        let unasked = nodes.filter(|node| self.client.hosting_node(*node).is_none()).collect();
+        Some(ReplacedGroup { plan, unasked })
+    }
+
+    /// Adapts the saved placement to the members of this cluster.
+    async fn placement_for(&self, saved: &SavedGroup) -> Placement {
         let mut candidates = self.candidates().await;
         if saved.placement.copies.is_some() {
-            candidates.avoid(&self.catalog().lock().plans.balancing.drained, saved.placement.voters.len());
+            let drained = &self.client.catalog.lock().plans.balancing.drained;
+            candidates.avoid(drained, saved.placement.voters.len());
         }
-        let placement = adapt(id, &saved.placement, &candidates);
-        let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
-        let old = old.as_deref().map(|plan| (plan, unasked));
-        let state =
-            SavedState { index, extras_bytes: saved.extras_bytes.map_or(0, usize::from), bytes: state };
-        self.create_in_place_of(old, id, placement, state, source).await?;
-        Ok(Restored { created: 1, shrunk, truncated, ..Restored::default() })
+        adapt(saved.id, &saved.placement, &candidates)
     }
 
     /// Refuses to take a group from another backup for the saved one. After a rehearsal with Monday's backup, a restore of Tuesday's
@@ -311,10 +303,11 @@ impl Fleet<()> {
         saved: &SavedGroup,
         plan: &GroupPlan,
     ) -> Result<(), GroupError> {
-        let is_ours = self.node().cluster_id() == Some(origin.cluster_id);
+        let is_ours = self.client.node.cluster_id() == Some(origin.cluster_id);
         if is_ours && (plan.generation == saved.generation || !plan.is_seeded) {
             return Ok(());
         }
+
         let cause = match self.extras_of(saved.id).await?.source {
             Some(found) if found == source => return Ok(()),
             // The application or a recovery has created the group after this cluster took the backup.
@@ -331,10 +324,10 @@ impl Fleet<()> {
 
     /// Fetches the whole state of a group, because no query returns only its extras.
     async fn extras_of(&self, group: GroupId) -> Result<GroupExtras, GroupError> {
-        let plan = self.catalog().plan(group).ok_or(GroupError::NotFound { group })?;
+        let plan = self.client.catalog.plan(group).ok_or(GroupError::NotFound { group })?;
         let mut cause = "it has no replica".to_owned();
-        for node in self.hosts(&plan) {
-            match self.state_on(node, group, plan.generation).await {
+        for node in self.client.hosts(&plan) {
+            match self.queries.state_on(node, group, plan.generation).await {
                 Ok(SavedState { bytes, extras_bytes, .. }) => {
                     let extras =
                         bytes.unblocked(move |mut bytes| GroupExtras::read(&mut bytes, extras_bytes));
@@ -347,16 +340,18 @@ impl Fleet<()> {
     }
 
     async fn candidates(&self) -> Candidates {
-        let (known, timeout) =
-            (self.inner().local.state().members(), self.client.setup.options.election_timeout_max);
+        let known = self.client.inner().local.state().members();
+        let timeout = self.client.setup.options.election_timeout_max;
         let members = known.membership.nodes().map(|(node, _)| (*node, known.settings.of(*node)));
         let members = members
             .filter(|(_, attributes)| !attributes.log_only)
             .map(|(node, attributes)| (node, attributes.zone));
+
         // Without a response, the next change of the catalog fails anyway.
         let fetched = self
-            .node()
-            .with_timeout(self.timeout)
+            .client
+            .node
+            .with_timeout(self.client.timeout)
             .fetch_members()
             .await
             .map_or_else(|_| Vec::new(), |fetched| fetched.members);
@@ -366,20 +361,6 @@ impl Fleet<()> {
         Candidates { members: members.collect(), silent: silent.map(|it| it.id).collect() }
     }
 
-    /// Sets the replicated metadata, unless the cluster has another one. Returns whether it has this one now. Not a stable API.
-    #[doc(hidden)]
-    pub async fn restore_metadata(&self, bytes: Bytes) -> Result<bool, GroupError> {
-        self.read_catalog().await?;
-        let metadata = self.node().metadata();
-        let is_set = match metadata.bytes.is_empty() {
-            true => self.node().set_metadata(metadata.revision, bytes).await.map_err(GroupError::Catalog)?,
-            false => metadata.bytes == bytes,
-        };
-        // These may be the first access tokens. Without a time limit, the wait cannot fail.
-        _ = self.node().enforce_metadata(std::time::Duration::MAX).await;
-        Ok(is_set)
-    }
-
     /// What to do with the group that has the id of a saved one. It is an error if it is neither replaced nor the same.
     async fn verdict(
         &self,
@@ -387,18 +368,20 @@ impl Fleet<()> {
         saved: &SavedGroup,
         plan: &GroupPlan,
     ) -> Result<RestoreVerdict, String> {
-        let (id, is_ours) = (saved.id, self.node().cluster_id() == Some(origin.cluster_id));
+        let id = saved.id;
+        let is_ours = self.client.node.cluster_id() == Some(origin.cluster_id);
         if origin.is_stale && is_ours && plan.generation == saved.generation {
-            return self.compare_survivors(saved, plan).await;
+            return self.recovery.compare_survivors(saved, plan).await;
         }
         // The node that was to create it may have crashed before it had stored the state.
         if is_unfinished(plan) {
-            return Ok(if self.has_no_state(id, plan).await? {
+            return Ok(if self.recovery.has_no_state(id, plan).await? {
                 RestoreVerdict::Replace
             } else {
                 RestoreVerdict::Keep
             });
         }
+
         if plan.is_seeded || is_ours && !origin.is_stale {
             return Ok(RestoreVerdict::Keep);
         }
@@ -409,14 +392,6 @@ impl Fleet<()> {
         }
         Err(format!("this cluster has a group {id} of its own; remove it, or restore into a new cluster"))
     }
-}
-
-/// What a saved state means for the group that has its id.
-pub(crate) enum RestoreVerdict {
-    Keep,
-    Replace,
-    /// Replace it, although a survivor has later entries that cannot be applied.
-    Truncate,
 }
 
 /// The members on which groups can be restored.
@@ -437,20 +412,6 @@ impl Candidates {
             self.members.retain(|node, _| !avoided.contains(node));
         }
     }
-}
-
-/// Whether a group is created from a state, and may never have reached a placement. Its first replica stays in the plan until then.
-///
-/// A later move of a group that still has this replica looks the same. So this is no proof that the group lacks a state.
-pub(crate) fn is_unfinished(plan: &GroupPlan) -> bool {
-    plan.is_seeded
-        && plan.is_moving
-        && plan
-            .initial_members
-            .voters
-            .iter()
-            .flatten()
-            .all(|replica_id| plan.replica_ids.contains(replica_id))
 }
 
 /// The placement that is closest to an old one. A new voter is from the zone with the fewest; among equals, the groups take turns.
@@ -483,6 +444,7 @@ impl SavedGroups {
             } = verify(&path, file.clone())?;
             let (decoder, head, metadata) = Decoder::open(&path, file.clone())?;
             let decoders = [decoder, Decoder::open(&path, file)?.0];
+
             let origin = Origin {
                 cluster_id: head.cluster_id,
                 catalog_index: head.index,
@@ -534,6 +496,7 @@ impl SavedGroups {
                 Ok((decoder, groups, is_read))
             })
             .await?;
+
             let running: FuturesUnordered<_> = groups
                 .into_iter()
                 .filter(|(group, _)| is_chosen(&group.id))
@@ -548,6 +511,7 @@ impl SavedGroups {
                 total.truncated.extend(one.truncated);
             }
         }
+
         total.truncated.sort_unstable();
         total.truncated.dedup();
         Ok(total)
@@ -559,7 +523,8 @@ type Batch = Vec<(SavedGroup, StateBytes)>;
 
 /// Reads the groups that are restored together, and tells whether they are the last. Blocks.
 fn next_groups(decoder: &mut Decoder) -> Result<(Batch, bool), BackupError> {
-    let (mut groups, mut bytes) = (Vec::new(), 0_u64);
+    let mut groups = Vec::new();
+    let mut bytes = 0_u64;
     while groups.len() < RESTORING_MAX && bytes < RESTORING_BYTES_MAX {
         let (BackupRecord::Group(group), state) = decoder.next()? else { return Ok((groups, true)) };
         bytes = bytes.saturating_add(state.len());

@@ -3,6 +3,7 @@
 //! Silence and the health of a disk come from the main group, as for a single node. A survey adds what only the drivers know.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
@@ -10,8 +11,10 @@ use tokio::time::{Instant, timeout};
 use super::planner::{Availability, Topology};
 use super::space::FleetSpace;
 use crate::api::member::NodeId;
-use crate::fleet::Fleet;
-use crate::fleet::model::types::{GroupId, HealthProblem};
+use crate::fleet::client::timed::TimedClient;
+use crate::fleet::model::reports::BalanceReport;
+use crate::fleet::model::types::{FleetStatus, GroupId, HealthProblem};
+use crate::fleet::operations::queries::Queries;
 use crate::leadership::Lasting;
 
 /// Election timeouts for which a report of a full disk or a stopped replica holds. A move that is taken back also ends the report that
@@ -34,16 +37,41 @@ pub(super) struct Observations {
     pub(super) surveyed: Option<Instant>,
 }
 
+/// What one member has told in a survey.
+struct NodeSurvey {
+    node: NodeId,
+    status: FleetStatus,
+    /// The groups whose replicas have stopped, if the status does not name all unhealthy ones.
+    stopped: Vec<GroupId>,
+    report: Option<BalanceReport>,
+}
+
+impl NodeSurvey {
+    /// `None` if the member tells no status. `within` is the timeout of each query.
+    async fn ask(queries: &Queries, node: NodeId, within: Duration) -> Option<Self> {
+        let status = timeout(within, queries.status_on(node)).await.ok()?.ok()?;
+        let mut stopped = Vec::new();
+        if status.ill_count > status.ill.len()
+            && let Ok(Ok(groups)) = timeout(within, queries.stopped_on(node)).await
+        {
+            stopped = groups;
+        }
+        let report = timeout(within, queries.balance_report_on(node)).await.ok().and_then(Result::ok);
+        Some(Self { node, status, stopped, report })
+    }
+}
+
 impl Observations {
     /// Adds all observations to the present health of the members.
-    pub(super) fn add_to(&mut self, fleet: &Fleet<()>, mut topology: Topology) -> Topology {
-        let (absence_max, report_time) =
-            (fleet.balancing().absence_max, fleet.timeout.saturating_mul(REPORT_TIMEOUTS));
+    pub(super) fn add_to(&mut self, client: &TimedClient, mut topology: Topology) -> Topology {
+        let absence_max = client.balancing().absence_max;
+        let report_time = client.timeout.saturating_mul(REPORT_TIMEOUTS);
         self.full.retain(|_, at| at.elapsed() < report_time);
         self.stopped.retain(|_, at| at.elapsed() < report_time);
         self.silent.sample(topology.nodes_where(|it| !it.responds()));
         self.filled
             .sample(topology.nodes_where(|it| it == Availability::Full).chain(self.nearly_full.clone()));
+
         for (node, availability) in &mut topology.nodes {
             if self.silent.has_lasted(node, absence_max) {
                 *availability = Availability::Gone;
@@ -61,21 +89,16 @@ impl Observations {
     }
 
     /// Asks the members that respond about their disks and replicas.
-    pub(super) async fn survey(&mut self, fleet: &Fleet<()>, topology: &Topology) {
+    pub(super) async fn survey(&mut self, client: &TimedClient, topology: &Topology) {
         let nodes = BTreeSet::from_iter(topology.nodes_where(Availability::responds));
-        let queries = nodes.iter().map(async |&node| {
-            let status = timeout(fleet.timeout, fleet.status_on(node)).await.ok()?.ok()?;
-            let mut stopped = None;
-            if status.ill_count > status.ill.len() {
-                stopped = timeout(fleet.timeout, fleet.stopped_on(node)).await.ok().and_then(Result::ok);
-            }
-            let report =
-                timeout(fleet.timeout, fleet.balance_report_on(node)).await.ok().and_then(Result::ok);
-            Some((node, status, stopped.unwrap_or_default(), report))
-        });
-        let (statuses, now) = (join_all(queries).await, Instant::now());
-        let (mut away, mut spaces) = (Vec::new(), BTreeMap::new());
-        for (node, status, stopped, report) in statuses.into_iter().flatten() {
+        let queries = Queries::new(client);
+        let responses =
+            join_all(nodes.iter().map(|&node| NodeSurvey::ask(&queries, node, client.timeout))).await;
+
+        let now = Instant::now();
+        let mut away = Vec::new();
+        let mut spaces = BTreeMap::new();
+        for NodeSurvey { node, status, stopped, report } in responses.into_iter().flatten() {
             self.stopped.extend(stopped.into_iter().map(|group| ((group, node), now)));
             self.full.extend(status.is_full.then_some((node, now)));
             for replica in status.ill {
@@ -92,12 +115,15 @@ impl Observations {
                 spaces.insert(node, report.space);
             }
         }
+
         self.away.sample(away);
-        self.lost = self.away.older_than(fleet.balancing().absence_max).copied().collect();
+        self.lost = self.away.older_than(client.balancing().absence_max).copied().collect();
         self.nearly_full =
             spaces.iter().filter(|(_, it)| it.is_nearly_full()).map(|(node, _)| *node).collect();
-        (self.space, self.surveyed) = (FleetSpace::of(&spaces), Some(now));
+        self.space = FleetSpace::of(&spaces);
+        self.surveyed = Some(now);
+
         let without_room = self.space.room.iter().filter(|(_, room)| **room <= 0).map(|(node, _)| *node);
-        fleet.catalog().lock().without_room = without_room.collect();
+        client.catalog.lock().without_room = without_room.collect();
     }
 }

@@ -1,7 +1,7 @@
 //! Decides where replicas and leaders go. These are pure functions of the placements and the states of the members.
 //!
 //! A move replaces one voter, adds one, or changes the preferred leader. The group drops a voter only once the new one has caught up
-//! (`replica/moves.rs`), so no move costs a healthy copy.
+//! (`fleet/runtime/replica/moves.rs`), so no move costs a healthy copy.
 //!
 //! The moves end while the members stay as they are. Each lowers one of these numbers, and raises none before it: missing copies, replicas
 //! on leaving nodes, replicas on overfull nodes, pairs of a group's voters in one zone, the sum of the squared replicas of each node, leaders

@@ -5,10 +5,11 @@
 use std::collections::BTreeSet;
 
 use super::planner::{Availability, Topology};
+use super::topology_of;
 use crate::api::attributes::QuorumRule;
 use crate::api::member::NodeId;
 use crate::api::membership_change::MembershipChange;
-use crate::fleet::Fleet;
+use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::CatalogCommand;
 use crate::fleet::model::catalog::shares::others_in_zone;
 use crate::leadership::eligibility::STALL_TIMEOUTS;
@@ -26,52 +27,56 @@ pub(super) struct CatalogVoters<'a> {
     topology: &'a Topology,
 }
 
-impl Fleet<()> {
-    /// On the leader: replaces one of these voters, or else regains one that was not replaced. After a failure, the next round tries again.
-    pub(super) async fn heal_voters(&self, unfit: Vec<NodeId>) -> Option<()> {
-        let (wanted, group) = (self.catalog().lock().plans.voters_wanted, self.inner());
-        if unfit.is_empty() && wanted == 0
-            || group.local.state().members().settings.rule != QuorumRule::Majority
-        {
-            return None;
-        }
-        let topology = self.topology(&self.node().members());
-        let (catalog, within) = (CatalogVoters::new(group, &topology), self.timeout.saturating_mul(2));
-        let promote =
-            async |id| group.members.change_here(MembershipChange::Promote { id }, within).await.ok()?.ok();
-        let Some(old) = unfit.into_iter().max_by_key(|voter| catalog.has_failed(*voter)) else {
-            return match catalog.voters.len() < wanted {
-                // One more voter alone would only raise the quorum.
-                true if catalog.voters.len() % 2 == 1 && catalog.learners().count() < 2 => None,
-                true => promote(catalog.successor(None)?).await,
-                false => self.want_voters(0).await,
-            };
-        };
-        let widest =
-            self.catalog().lock().plans.groups.values().map(|plan| plan.placement.voters.len()).max();
-        let new = catalog.replacement(old, widest?)?;
-        match new {
-            Some(new) => promote(new).await?,
-            None if catalog.voters.len() % 2 == 1 => {
-                self.want_voters(catalog.voters.len().max(wanted)).await?
-            }
-            None => {}
-        }
-        let is_demoted = group.members.demote_here(old, within).await;
-        is_demoted.then(|| {
-            tracing::warn!(node = old, successor = new, "a voter of the catalog has become a learner")
-        })
+/// The decision that an unfit voter becomes a learner.
+struct Demotion {
+    /// The learner to promote first, if any.
+    successor: Option<NodeId>,
+}
+
+/// On the leader: replaces one of these voters, or else regains one that was not replaced. After a failure, the next round tries again.
+pub(super) async fn heal_voters(client: &TimedClient, unfit: Vec<NodeId>) -> Option<()> {
+    let wanted = client.catalog.lock().plans.voters_wanted;
+    let group = client.inner();
+    if unfit.is_empty() && wanted == 0 || group.local.state().members().settings.rule != QuorumRule::Majority
+    {
+        return None;
     }
 
-    async fn want_voters(&self, count: usize) -> Option<()> {
-        if self.inner().local.state().cluster_version() >= ClusterVersion::V4 {
-            self.client
-                .change(&CatalogCommand::WantVoters(count), &self.client.retry_budget(self.timeout))
-                .await
-                .ok()?;
+    let topology = topology_of(client, &client.node.members());
+    let catalog = CatalogVoters::new(group, &topology);
+    let within = client.timeout.saturating_mul(2);
+    let promote =
+        async |id| group.members.change_here(MembershipChange::Promote { id }, within).await.ok()?.ok();
+
+    let Some(old) = unfit.into_iter().max_by_key(|voter| catalog.has_failed(*voter)) else {
+        return match catalog.voters.len() < wanted {
+            // One more voter alone would only raise the quorum.
+            true if catalog.voters.len() % 2 == 1 && catalog.learners().count() < 2 => None,
+            true => promote(catalog.successor(None)?).await,
+            false => want_voters(client, 0).await,
+        };
+    };
+
+    let widest = client.catalog.lock().plans.groups.values().map(|plan| plan.placement.voters.len()).max();
+    let Demotion { successor: new } = catalog.demotion(old, widest?)?;
+    match new {
+        Some(new) => promote(new).await?,
+        None if catalog.voters.len() % 2 == 1 => {
+            want_voters(client, catalog.voters.len().max(wanted)).await?
         }
-        Some(())
+        None => {}
     }
+
+    let is_demoted = group.members.demote_here(old, within).await;
+    is_demoted
+        .then(|| tracing::warn!(node = old, successor = new, "a voter of the catalog has become a learner"))
+}
+
+async fn want_voters(client: &TimedClient, count: usize) -> Option<()> {
+    if client.inner().local.state().cluster_version() >= ClusterVersion::V4 {
+        client.change_catalog(&CatalogCommand::WantVoters(count)).await.ok()?;
+    }
+    Some(())
 }
 
 impl<'a> CatalogVoters<'a> {
@@ -91,16 +96,19 @@ impl<'a> CatalogVoters<'a> {
             || self.topology.nodes.get(&voter).is_none_or(|it| !it.responds() || *it == Availability::Full)
     }
 
-    /// The learner to promote before an unfit voter is demoted, if any. `None` if that voter must stay. The catalog keeps as many healthy
+    /// How an unfit voter is demoted. `None` if that voter must stay. The catalog keeps as many healthy
     /// voters as the largest group has, which is `group_voters`.
     ///
     /// A leader may fail between the promotion and the demotion, and leave an even number of voters. Its successor then only demotes.
     /// That is right for any even number: it survives no more failures than the odd number below it.
-    fn replacement(&self, old: NodeId, group_voters: usize) -> Option<Option<NodeId>> {
+    fn demotion(&self, old: NodeId, group_voters: usize) -> Option<Demotion> {
         let healthy = self.voters.iter().filter(|voter| !self.has_failed(**voter)).count();
         let may_shrink = self.has_failed(old) && healthy >= group_voters.max(VOTERS_MIN);
-        let new = self.successor(Some(old)).filter(|_| !may_shrink || self.voters.len() % 2 == 1);
-        (new.is_some() || may_shrink).then_some(new)
+        if may_shrink && self.voters.len().is_multiple_of(2) {
+            return Some(Demotion { successor: None });
+        }
+        let successor = self.successor(Some(old));
+        (successor.is_some() || may_shrink).then_some(Demotion { successor })
     }
 
     fn successor(&self, old: Option<NodeId>) -> Option<NodeId> {

@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 
 use quorate_core::quorum;
 
-use super::survey::FleetSurvey;
+use super::survey::{FleetSurvey, Surveys};
 use crate::api::error::{GROUPS_NAMED_MAX, Groups};
 use crate::api::member::NodeId;
-use crate::fleet::Fleet;
+use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::locations::hosting_node;
 use crate::fleet::model::catalog::{Catalog, GroupPlan};
 use crate::fleet::model::types::GroupId;
 use crate::observe::quorum::explained_voters;
-use crate::state::application::state_machine::StateMachine;
 use crate::state::records::raft_types::KnownMembers;
 
 /// How close a group is to the loss of its quorum, judged by its placement.
@@ -50,33 +49,33 @@ impl FleetSurvey {
     }
 }
 
-impl<S: StateMachine> Fleet<S> {
-    /// Like [`Node::explain_quorum`](crate::Node::explain_quorum), after a [survey](Self::survey). So it also counts stopped replicas,
-    /// and knows on any node which members respond.
-    pub async fn explain_quorum(&self) -> Vec<String> {
-        let (inner, catalog) = (self.inner().clone(), self.client.catalog.clone());
-        let (survey, (_, quorum)) =
-            tokio::join!(self.survey(), Box::pin(crate::observe::survey::survey(&inner)));
-        let explained = self.client.setup.host.blocking(move || {
-            let members = inner.local.state().members();
-            let mut lines = explain(&catalog, &members, |node| survey.nodes.contains_key(&node));
-            let problems = survey.problems();
-            if !problems.is_empty() {
-                lines.insert(0, format!("At present, there are {}.", problems.join("; ")));
-            } else if survey.nodes.values().any(|node| node.ill_count > 0) {
-                // The leader of a group may not have noticed yet that it lacks a copy.
-                lines.insert(
-                    0,
-                    "At present, some replicas are unhealthy, and may not count; see `status`.".to_owned(),
-                );
-            } else if lines.is_empty() && survey.groups > 0 {
-                lines.push("Each group survives the loss of any one node.".to_owned());
-            }
-            lines.extend(explained_voters(&inner, quorum.spare_voters));
-            lines
-        });
-        explained.await.unwrap_or_else(|error| vec![format!("The explanation failed: {error}.")])
-    }
+/// Surveys the members, and explains which failures the groups and the catalog survive.
+pub(crate) async fn explain_quorum(client: &TimedClient) -> Vec<String> {
+    let inner = client.inner().clone();
+    let catalog = client.catalog.clone();
+    let surveys = Surveys::new(client);
+    let (survey, (_, quorum)) =
+        tokio::join!(surveys.survey(), Box::pin(crate::observe::survey::survey(&inner)));
+
+    let explained = client.setup.host.blocking(move || {
+        let members = inner.local.state().members();
+        let mut lines = explain(&catalog, &members, |node| survey.nodes.contains_key(&node));
+        let problems = survey.problems();
+        if !problems.is_empty() {
+            lines.insert(0, format!("At present, there are {}.", problems.join("; ")));
+        } else if survey.nodes.values().any(|node| node.ill_count > 0) {
+            // The leader of a group may not have noticed yet that it lacks a copy.
+            lines.insert(
+                0,
+                "At present, some replicas are unhealthy, and may not count; see `status`.".to_owned(),
+            );
+        } else if lines.is_empty() && survey.groups > 0 {
+            lines.push("Each group survives the loss of any one node.".to_owned());
+        }
+        lines.extend(explained_voters(&inner, quorum.spare_voters));
+        lines
+    });
+    explained.await.unwrap_or_else(|error| vec![format!("The explanation failed: {error}.")])
 }
 
 /// Names the groups that may not survive the loss of one node. Empty if there are none.
@@ -129,7 +128,7 @@ fn tolerance(plan: &GroupPlan, running_on: impl Fn(NodeId) -> Option<NodeId>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::{FleetStatus, Placement};
+    use crate::fleet::model::types::{FleetStatus, Placement};
 
     #[test]
     fn a_group_needs_a_majority_and_one_more_voter() {

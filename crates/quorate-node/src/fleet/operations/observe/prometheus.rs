@@ -1,86 +1,21 @@
-//! The metrics and the alarm of a node with many groups. No metric has a label for each group, so their number is bounded.
+//! The metrics of a node with many groups. No metric has a label for each group, so their number is bounded.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::rt::nonpoison::Mutex;
-use tokio::time::sleep;
-
-use crate::api::alarm::AlarmKind;
-use crate::api::status::Role;
-use crate::fleet::Fleet;
-use crate::fleet::model::catalog::GROUPS_MAX;
-use crate::fleet::model::types::{FleetStatus, GroupId};
+use crate::fleet::client::timed::TimedClient;
+use crate::fleet::model::types::FleetStatus;
 use crate::observe::prometheus::MetricsText;
-use crate::state::application::state_machine::StateMachine;
-use crate::verify::VerifiedGroups as _;
-
-/// Minimum interval at which the alarm looks at all replicas.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// Maximum time that the metrics wait for the status of the groups. Those of the node should arrive in any case.
 const STATUS_WITHIN: Duration = Duration::from_secs(2);
 
-impl<S: StateMachine> Fleet<S> {
-    /// The [metrics](crate::docs::metrics) of the node and the totals of its groups, in the text format of Prometheus.
-    pub async fn prometheus(&self) -> String {
-        let mut text = MetricsText(self.node().prometheus());
-        if let Ok(Ok(status)) = tokio::time::timeout(STATUS_WITHIN, self.status()).await {
-            render(&mut text, &status);
-        }
-        text.0
+/// The metrics of the node, and the totals of its groups.
+pub(crate) async fn metrics_text(client: &TimedClient) -> String {
+    let mut text = MetricsText(client.node.prometheus());
+    if let Ok(Ok(status)) = tokio::time::timeout(STATUS_WITHIN, client.status()).await {
+        render(&mut text, &status);
     }
-}
-
-impl Fleet<()> {
-    /// Raises an alarm while a group is unhealthy at two checks in a row. An election or a start is over sooner.
-    pub(crate) fn watch_health(&self) {
-        let (fleet, text) = (self.downgrade(), Arc::new(Mutex::new(None::<String>)));
-        let shown = text.clone();
-        self.node().raise_while(AlarmKind::IllGroups, move || shown.lock().clone());
-        let counted = self.downgrade();
-        self.node().watch_limit("groups", "remove or merge groups", move || {
-            (counted.upgrade().map_or(0, |fleet| fleet.catalog().lock().plans.groups.len()), GROUPS_MAX)
-        });
-        let (usage, max) = (self.client.setup.deduplication.clone(), self.client.setup.limits.key_bytes);
-        let advice = "groups refuse new idempotency keys at the limit; let busy clients use request ids, or raise `Limits::key_bytes`";
-        self.node().watch_limit("group_key_bytes", advice, move || {
-            [usage.get().key_bytes, max].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)).into()
-        });
-        self.inner().local.lifecycle().spawn(async move {
-            let (mut before, mut worst) = (BTreeSet::new(), None);
-            loop {
-                sleep(if before.is_empty() { fleet.scan_interval().max(CHECK_EVERY) } else { CHECK_EVERY }).await;
-                let Some(fleet) = fleet.upgrade() else { return };
-                let Some((unhealthy, mut phrases)) = fleet.unhealthy_groups().await else { continue };
-                // Keep naming one group while it is unhealthy, so that the text does not change with each check.
-                worst = worst.filter(|group| unhealthy.contains(group));
-                worst = worst.or_else(|| unhealthy.iter().copied().find(|group| before.contains(group)));
-                *text.lock() = worst.map(|group| {
-                    phrases.push(format!(
-                        "group {group} is unhealthy, and others may be: the status lists them with their causes"
-                    ));
-                    phrases.join("; ")
-                });
-                before = unhealthy.into_iter().collect();
-            }
-        });
-    }
-
-    /// The unhealthy groups that this node watches, and phrases with their counts.
-    ///
-    /// Each node watches its own replicas. That misses a group whose replicas are all on stopped or removed nodes, so the leader of the
-    /// catalog watches the whole cluster. One node is enough: a survey by each would grow with the square of the members.
-    async fn unhealthy_groups(&self) -> Option<(Vec<GroupId>, Vec<String>)> {
-        let ids = |status: &FleetStatus| status.ill.iter().map(|group| group.id).collect::<Vec<_>>();
-        if self.node().role() != Role::Leader || self.catalog().lock().plans.groups.is_empty() {
-            return Some((ids(&self.status().await.ok()?), Vec::new()));
-        }
-        let survey = self.survey().await;
-        let unhealthy = survey.unseen.iter().copied().chain(survey.nodes.values().flat_map(ids));
-        Some((unhealthy.collect(), survey.problems()))
-    }
+    text.0
 }
 
 fn render(text: &mut MetricsText, status: &FleetStatus) {

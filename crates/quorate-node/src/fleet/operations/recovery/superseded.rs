@@ -22,18 +22,20 @@ use bytes::Bytes;
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
 use quorate::rt::nonpoison::Mutex;
+use quorate_host::fs;
 use tokio::time::{Instant, sleep};
 
 use super::rebuild::{LogEnd, StoredReplica};
+use super::survivors::Recovery;
 use crate::api::alarm::AlarmKind;
 use crate::api::error::{GROUPS_NAMED_MAX, Groups};
-use crate::fleet::Fleet;
+use crate::fleet::client::timed::{TimedClient, WeakClient};
 use crate::fleet::model::catalog::CatalogCommand;
 use crate::fleet::model::entry::{Key, Label, LogId};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{GroupId, Placement};
-use crate::fleet::operations::backup::{BackupWriter, SavedGroup, blocking, store};
-use crate::fleet::operations::observe::survey::SilentNodes;
+use crate::fleet::operations::backup_writer::{BackupWriter, SavedGroup, blocking, file_header, store};
+use crate::fleet::operations::queries::SilentNodes;
 use crate::fleet::runtime::driver::DriverRequest;
 use crate::fleet::runtime::driver::superseded::Superseded;
 use crate::storage::backup_file::{BackupError, BackupFile, open_file};
@@ -41,7 +43,6 @@ use crate::storage::group_backup_file::{BackupHeader, BackupRecord, BackupTraile
 use crate::storage::join_file;
 use crate::util::backoff::Backoff;
 use crate::util::show::quoted;
-use quorate_host::fs;
 
 /// The name of a file has a number between these.
 const FILE_PREFIX: &str = "superseded-";
@@ -78,54 +79,106 @@ struct Triage {
     causes: Vec<String>,
 }
 
-impl Fleet<()> {
-    /// Saves the superseded replicas if the node is returning. Raises an alarm while one is kept, or the data directory has a file of them.
-    pub(crate) fn save_superseded(&self, dir: PathBuf) {
-        let (fleet, alarm) = (self.downgrade(), Arc::new(Mutex::new(None::<String>)));
-        let (shown, mut is_returning) = (alarm.clone(), self.client.setup.is_returning);
-        self.node().raise_while(AlarmKind::IllGroups, move || shown.lock().clone());
-        self.inner().local.lifecycle().spawn(async move {
-            let (mut next_attempt, mut backoff) = (Instant::now(), BACKOFF);
-            let (mut unsaved, mut saved, mut truncated) = (None, None, BTreeMap::new());
-            while let Some(fleet) = fleet.upgrade() {
-                let mut wait = INTERVAL;
-                if is_returning && Instant::now() >= next_attempt {
-                    if let Some(head) = fleet.header_after_barrier().await {
-                        unsaved = fleet
-                            .end_return(&dir, head, &mut truncated)
-                            .await
-                            .err()
-                            .map(|cause| unsaved_text(&dir, &cause));
-                        is_returning = unsaved.is_some();
-                        next_attempt = Instant::now() + backoff.advance();
-                    } else {
-                        wait = fleet.client.setup.options.heartbeat_interval;
-                    }
-                }
-                drop(fleet);
-                let has_read_dir = find_file(dir.clone(), &mut saved).await.is_ok();
-                let texts = unsaved.iter().chain(saved.iter().map(|(_, text)| text)).cloned();
-                *alarm.lock() = texts.reduce(|one, two| format!("{one}. Also, {two}"));
-                if has_read_dir && saved.is_none() && !is_returning {
-                    return;
-                }
-                sleep(wait).await;
+/// Saves the superseded replicas if the node is returning. Raises an alarm while one is kept, or the data directory has
+/// a file of them.
+pub(crate) struct SupersededTask {
+    client: WeakClient,
+    dir: PathBuf,
+    /// The text of the alarm, while it is raised.
+    alarm: Arc<Mutex<Option<String>>>,
+    is_returning: bool,
+    next_attempt: Instant,
+    backoff: Backoff,
+    /// The text for the alarm if the last attempt has left a replica.
+    unsaved: Option<String>,
+    /// The [truncated](Triage::truncated) replicas of all attempts.
+    truncated: BTreeMap<Key, GroupId>,
+    saved: Option<SavedFile>,
+}
+
+/// A file of superseded replicas, and the text for its alarm.
+#[derive(Clone)]
+struct SavedFile {
+    file: PathBuf,
+    text: String,
+}
+
+impl SupersededTask {
+    pub(crate) fn spawn(client: &TimedClient, dir: PathBuf) {
+        let task = Self {
+            client: client.downgrade(),
+            dir,
+            alarm: Arc::default(),
+            is_returning: client.setup.is_returning,
+            next_attempt: Instant::now(),
+            backoff: BACKOFF,
+            unsaved: None,
+            truncated: BTreeMap::new(),
+            saved: None,
+        };
+        let alarm = task.alarm.clone();
+        client.node.raise_while(AlarmKind::IllGroups, move || alarm.lock().clone());
+        client.inner().local.lifecycle().spawn(task.run());
+    }
+
+    async fn run(mut self) {
+        while let Some(client) = self.client.upgrade() {
+            let is_due = self.is_returning && Instant::now() >= self.next_attempt;
+            let pause = if is_due { self.attempt(&client).await } else { INTERVAL };
+            drop(client);
+
+            let has_read_dir = find_file(self.dir.clone(), &mut self.saved).await.is_ok();
+            self.update_alarm();
+            if has_read_dir && self.saved.is_none() && !self.is_returning {
+                return;
             }
-        });
+            sleep(pause).await;
+        }
+    }
+
+    /// Tries to save all superseded replicas. Returns the pause until the next round.
+    async fn attempt(&mut self, client: &TimedClient) -> Duration {
+        let replicas = SupersededReplicas::new(client);
+        let Some(head) = replicas.header_after_barrier().await else {
+            return client.setup.options.heartbeat_interval;
+        };
+
+        let ended = replicas.end_return(&self.dir, head, &mut self.truncated).await;
+        self.unsaved = ended.err().map(|cause| unsaved_text(&self.dir, &cause));
+        self.is_returning = self.unsaved.is_some();
+        self.next_attempt = Instant::now() + self.backoff.advance();
+        INTERVAL
+    }
+
+    fn update_alarm(&self) {
+        let texts = self.unsaved.iter().chain(self.saved.iter().map(|saved| &saved.text)).cloned();
+        *self.alarm.lock() = texts.reduce(|one, two| format!("{one}. Also, {two}"));
+    }
+}
+
+/// Decides which superseded replicas of this node are dispensable, and writes the others to a file.
+pub(crate) struct SupersededReplicas {
+    client: TimedClient,
+    recovery: Recovery,
+}
+
+impl SupersededReplicas {
+    pub(crate) fn new(client: &TimedClient) -> Self {
+        Self { client: client.clone(), recovery: Recovery::new(client) }
     }
 
     /// Brings the catalog up to date, and returns the first record of a file.
     async fn header_after_barrier(&self) -> Option<BackupHeader> {
-        self.read_catalog().await.ok()?;
+        self.client.read_catalog().await.ok()?;
         self.pass_barrier().await.ok()?;
-        self.file_header(true).await.ok()
+        file_header(&self.client, true).await.ok()
     }
 
     /// Waits until this node's catalog has all recoveries that did not see its return.
     ///
     /// A read is not enough: the leader may have accepted a recovery just before it saw this node's join, and ordered it after that.
     pub(crate) async fn pass_barrier(&self) -> Result<(), GroupError> {
-        self.client.change(&CatalogCommand::BARRIER, &self.client.retry_budget(self.timeout)).await.map(drop)
+        self.client.change_catalog(&CatalogCommand::BARRIER).await.map(drop)
     }
 
     /// Saves and deletes as many superseded replicas as possible. Fails if one is left.
@@ -146,6 +199,7 @@ impl Fleet<()> {
             let at = if matches!(error, BackupError::Damaged { .. }) { triage.causes.len() } else { 0 };
             triage.causes.insert(at, error.to_string());
         }
+
         // If the driver has ended, the next start deletes them.
         drop(self.client.requests.send(DriverRequest::DeleteSuperseded(triage.deletable)).await);
         truncated.append(&mut triage.truncated);
@@ -154,6 +208,7 @@ impl Fleet<()> {
         if let Some(cause) = triage.causes.into_iter().chain(truncated.values().map(partly)).next() {
             return Err(cause);
         }
+
         let dir = dir.to_owned();
         let ended = blocking(move || {
             join_file::end_return(&dir).map_err(|error| BackupError::io("write", &dir, &error))
@@ -163,7 +218,7 @@ impl Fleet<()> {
 
     /// Tells the driver that no further replica is superseded. This node's catalog must be up to date.
     pub(crate) async fn end_keeping(&self) {
-        self.confirm_catalog().await;
+        self.client.confirm_catalog().await;
         // If the driver has ended, the caller's next request fails.
         drop(self.client.requests.send(DriverRequest::EndKeeping).await);
     }
@@ -171,7 +226,9 @@ impl Fleet<()> {
     async fn triage(&self, replicas: Vec<Superseded>) -> Triage {
         let probe = |replica: Superseded| async move { (replica, self.runs_elsewhere(replica).await) };
         let probed: Vec<_> = stream::iter(replicas).map(probe).buffered(PROBES_IN_FLIGHT_MAX).collect().await;
-        let (mut triage, backoff) = (Triage::default(), &SilentNodes::default());
+
+        let mut triage = Triage::default();
+        let backoff = &SilentNodes::default();
         for (Superseded { key, group }, runs_elsewhere) in probed {
             if runs_elsewhere {
                 triage.deletable.push(key);
@@ -182,17 +239,18 @@ impl Fleet<()> {
                 continue;
             };
             let stored = self.stopped_replica(group, key);
-            let log = match self.on_blocking_thread(group, move || stored.log_end()).await {
+            let log = match self.client.on_blocking_thread(group, move || stored.log_end()).await {
                 Ok(log) => log,
                 Err(error) => {
                     triage.causes.push(error.to_string());
                     continue;
                 }
             };
+
             // A group that has moved away, and has lost its quorum since, is recovered from the newest replica in its plan.
-            let is_covered = match self.plan_of(group, generation) {
+            let is_covered = match self.client.plan_of(group, generation) {
                 Some(plan) if log.stored_last.is_some() => {
-                    self.is_covered(group, &plan, log.stored_last, backoff).await
+                    self.recovery.is_covered(group, &plan, log.stored_last, backoff).await
                 }
                 _ => false,
             };
@@ -211,13 +269,14 @@ impl Fleet<()> {
     /// committed.
     async fn runs_elsewhere(&self, replica: Superseded) -> bool {
         let Some((group, generation)) = replica.group else { return false };
-        let Some(plan) = self.plan_of(group, generation) else { return false };
-        self.has_quorum(
-            group,
-            plan,
-            self.client.setup.options.election_timeout_max.saturating_mul(PROBE_TIMEOUTS),
-        )
-        .await
+        let Some(plan) = self.client.plan_of(group, generation) else { return false };
+        self.recovery
+            .has_quorum(
+                group,
+                plan,
+                self.client.setup.options.election_timeout_max.saturating_mul(PROBE_TIMEOUTS),
+            )
+            .await
     }
 
     /// Writes the savable replicas to a new file. One whose state cannot be built does not keep the others out of it.
@@ -227,12 +286,15 @@ impl Fleet<()> {
         head: BackupHeader,
         triage: &mut Triage,
     ) -> Result<(), BackupError> {
-        let (file, (mut writer, bytes)) = (new_file(dir.to_owned()).await?, BackupWriter::new());
+        let file = new_file(dir.to_owned()).await?;
+        let (mut writer, bytes) = BackupWriter::new();
         let Triage { savable, deletable, truncated, causes } = triage;
+
         // If the file fails, so do all further writes, and `store` returns the cause.
         let write = async move {
             drop(writer.write(&BackupRecord::Head(head), Bytes::new()).await);
-            let (mut end, mut keys) = (BackupTrailer::default(), Vec::new());
+            let mut end = BackupTrailer::default();
+            let mut keys = Vec::new();
             for (&group, replica) in savable.iter() {
                 match self.write_replica(&mut writer, &mut end, group, replica).await {
                     Ok(reached) => {
@@ -251,6 +313,7 @@ impl Fleet<()> {
             }
             keys
         };
+
         let (keys, stored) = join(write, store(bytes, file, BackupFile::finish)).await;
         stored?;
         for (key, group, is_complete) in keys {
@@ -268,12 +331,13 @@ impl Fleet<()> {
         Savable { key, generation, log, .. }: &Savable,
     ) -> Result<Option<LogId>, String> {
         let stored = self.stopped_replica(group, *key);
-        let rebuilt = self.on_blocking_thread(group, move || stored.rebuild()).await;
+        let rebuilt = self.client.on_blocking_thread(group, move || stored.rebuild()).await;
         let (rebuilt, snapshot) = rebuilt.map_err(|error| error.to_string())?;
         // The file must leave space for the entries of the groups that run.
         if !self.client.setup.log.has_space_for_snapshot(snapshot.len(), 0) {
             return Err("the disk has no space for it".to_owned());
         }
+
         let voters: BTreeSet<_> =
             log.members.voters.last().into_iter().flatten().map(|replica_id| replica_id.node).collect();
         let placement =
@@ -332,16 +396,17 @@ async fn new_file(dir: PathBuf) -> Result<PathBuf, BackupError> {
 }
 
 /// Updates the first file of superseded replicas in a data directory, and the text of its alarm.
-async fn find_file(dir: PathBuf, known: &mut Option<(PathBuf, String)>) -> Result<(), BackupError> {
+async fn find_file(dir: PathBuf, known: &mut Option<SavedFile>) -> Result<(), BackupError> {
     let before = known.clone();
     *known = blocking(move || {
         let entries = fs::list(&dir).map_err(|error| BackupError::io("read", &dir, &error))?;
         let is_saved = |name: &str| name.starts_with(FILE_PREFIX) && name.ends_with(FILE_SUFFIX);
         let first = entries.into_iter().filter(|entry| is_saved(&entry.name())).map(|entry| entry.path).min();
         let Some(file) = first else { return Ok(None) };
-        if let Some(before) = before.filter(|(known, _)| *known == file) {
+        if let Some(before) = before.filter(|known| known.file == file) {
             return Ok(Some(before));
         }
+
         let text = match groups_in(&file) {
             Ok(groups) => saved_text(&file, &groups),
             Err(error) => format!(
@@ -349,7 +414,7 @@ async fn find_file(dir: PathBuf, known: &mut Option<(PathBuf, String)>) -> Resul
             ),
         };
         tracing::error!("{text}");
-        Ok(Some((file, text)))
+        Ok(Some(SavedFile { file, text }))
     })
     .await?;
     Ok(())
@@ -357,7 +422,8 @@ async fn find_file(dir: PathBuf, known: &mut Option<(PathBuf, String)>) -> Resul
 
 /// Blocks.
 fn groups_in(file: &Path) -> Result<Vec<GroupId>, BackupError> {
-    let (mut decoder, mut groups) = (Decoder::open(file, open_file(file)?)?.0, Vec::new());
+    let mut decoder = Decoder::open(file, open_file(file)?)?.0;
+    let mut groups = Vec::new();
     while let (BackupRecord::Group(SavedGroup { id, .. }), _) = decoder.next()? {
         groups.push(id);
     }
@@ -365,8 +431,8 @@ fn groups_in(file: &Path) -> Result<Vec<GroupId>, BackupError> {
 }
 
 fn saved_text(file: &Path, groups: &[GroupId]) -> String {
-    let (file, groups) =
-        (quoted(file), Groups(groups.len() as u64, groups.get(..GROUPS_NAMED_MAX).unwrap_or(groups)));
+    let file = quoted(file);
+    let groups = Groups(groups.len() as u64, groups.get(..GROUPS_NAMED_MAX).unwrap_or(groups));
     format!(
         "the cluster has recovered, removed or moved {groups} without this node. Its copies are in {file}, and may hold writes that the \
          cluster lacks. `group restore --from {file} ID` brings back one that the cluster has removed. Going back in a group that runs \

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use quorate_core::Membership;
 use quorate_core::quorum::Quorum;
@@ -19,15 +20,14 @@ use serde::{Deserialize, Serialize};
 use super::merge;
 use super::rebuild::{LogEnd, Rebuilt, StateReplay, StoredReplica};
 use crate::api::member::NodeId;
-use crate::fleet::Fleet;
+use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::entry::{LogId, ReplicaId};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{GroupId, GroupStatus, HealthProblem};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall};
-use crate::fleet::operations::backup::restore::{RestoreVerdict, is_unfinished};
-use crate::fleet::operations::backup::{BackupWriter, SavedGroup};
-use crate::fleet::operations::observe::survey::{QueryError, STATES_MAX, SilentNodes};
+use crate::fleet::operations::backup_writer::{BackupWriter, SavedGroup};
+use crate::fleet::operations::queries::{FleetQuery, Queries, QueryError, STATES_MAX, SilentNodes, response};
 use crate::fleet::runtime::driver::DriverRequest;
 use crate::storage::group_backup_file::BackupTrailer;
 use crate::storage::state_bytes::StateBytes;
@@ -81,14 +81,35 @@ enum SalvagedState {
     State(Rebuilt, StateBytes),
 }
 
-impl Fleet<()> {
+/// What a saved state means for the group that has its id.
+pub(crate) enum RestoreVerdict {
+    Keep,
+    Replace,
+    /// Replace it, although a survivor has later entries that cannot be applied.
+    Truncate,
+}
+
+/// Examines the replicas of a group on all members, and reports on those of this node.
+#[derive(Clone)]
+pub(crate) struct Recovery {
+    client: TimedClient,
+    queries: Queries,
+}
+
+impl Recovery {
+    pub(crate) fn new(client: &TimedClient) -> Self {
+        Self { client: client.clone(), queries: Queries::new(client) }
+    }
+
     /// Writes the newest state of each group that has lost its quorum. This node's catalog must be up to date.
     pub(crate) async fn write_survivors(&self, writer: &mut BackupWriter) -> Result<BackupTrailer, String> {
-        let (mut end, backoff) = (BackupTrailer::default(), &SilentNodes::default());
-        let salvaged =
-            stream::iter(self.plans_after(0)).map(|(group, plan): (GroupId, Arc<GroupPlan>)| async move {
+        let mut end = BackupTrailer::default();
+        let backoff = &SilentNodes::default();
+        let salvaged = stream::iter(self.client.plans_after(0)).map(
+            |(group, plan): (GroupId, Arc<GroupPlan>)| async move {
                 (group, self.salvage_group(group, &plan, backoff).await, plan)
-            });
+            },
+        );
         let mut salvaged = salvaged.buffered(STATES_MAX);
         while let Some((id, salvage, plan)) = salvaged.next().await {
             match salvage.map_err(|cause| format!("the state of group {id} cannot be read: {cause}"))? {
@@ -116,6 +137,7 @@ impl Fleet<()> {
             let is_stateless = is_unfinished(plan) && self.is_unseeded(group, plan, backoff).await;
             return Ok(if is_stateless { SalvagedState::Stateless } else { SalvagedState::Intact });
         };
+
         let mut best: Option<(Rebuilt, StateBytes)> = None;
         let reached =
             |best: &Option<(Rebuilt, StateBytes)>| best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
@@ -131,6 +153,7 @@ impl Fleet<()> {
                 best = Some((rebuilt, snapshot));
             }
         }
+
         // A replica that looks older may have newer entries behind its damage.
         let mut damaged = survivors.iter().map(|survivor| &survivor.log).filter(|log| !log.is_whole);
         if survivors.len() > 1 && damaged.any(|log| log.stored_last > reached(&best)) {
@@ -139,6 +162,7 @@ impl Fleet<()> {
                 best = Some(merged);
             }
         }
+
         let Some((mut rebuilt, snapshot)) = best else { return Ok(SalvagedState::Lost) };
         let last = rebuilt.last.map_or((0, 0), term_and_index);
         rebuilt.is_whole &= !survivors.iter().any(|survivor| survivor.may_exceed(last));
@@ -157,8 +181,10 @@ impl Fleet<()> {
             let read = self.remains_on(host, group, replica_id).await;
             remains.push(read.map_err(|error| format!("node {host}: {error}"))?);
         }
-        let (setup, initial_members) = (self.client.setup.clone(), plan.initial_members.clone());
-        let merged = self.on_blocking_thread(group, move || {
+
+        let setup = self.client.setup.clone();
+        let initial_members = plan.initial_members.clone();
+        let merged = self.client.on_blocking_thread(group, move || {
             let remains = remains
                 .into_iter()
                 .map(|bytes| merge::Remains::decode(bytes).map_err(|error| error.to_string()))
@@ -186,16 +212,19 @@ impl Fleet<()> {
         saved: &SavedGroup,
         plan: &GroupPlan,
     ) -> Result<RestoreVerdict, String> {
-        let (group, backoff) = (saved.id, &SilentNodes::default());
+        let group = saved.id;
+        let backoff = &SilentNodes::default();
         let Some(survivors) = self.survivors(group, plan, backoff).await? else {
             return Ok(RestoreVerdict::Keep);
         };
+
         // The file of an earlier version has no term.
         let newest = survivors.first().and_then(|survivor| survivor.log.last);
         let saved = (saved.term.or(newest.map(|last| last.leader_id.term)).unwrap_or(0), saved.index);
         if !survivors.iter().any(|survivor| survivor.may_exceed(saved)) {
             return Ok(RestoreVerdict::Replace);
         }
+
         // The saved state also ends early if the next entry cannot be read or applied.
         if let SalvagedState::State(rebuilt, _) = self.salvage_group(group, plan, backoff).await?
             && rebuilt.last.map(term_and_index) > Some(saved)
@@ -210,11 +239,7 @@ impl Fleet<()> {
     /// Whether the replica that was to get the first state of a group is known to be empty, and no other one reports a state.
     async fn is_unseeded(&self, group: GroupId, plan: &GroupPlan, backoff: &SilentNodes) -> bool {
         let mut reports = BTreeMap::new();
-        for (replica_id, host) in plan
-            .replica_ids
-            .iter()
-            .filter_map(|replica_id| Some((*replica_id, self.hosting_node(replica_id.node)?)))
-        {
+        for (replica_id, host) in self.hosted_replicas(plan) {
             let report = backoff.query(host, self.report_on(host, group, replica_id)).await;
             reports.extend(report.map(|report| (replica_id, report)));
         }
@@ -229,11 +254,7 @@ impl Fleet<()> {
         last: Option<LogId>,
         backoff: &SilentNodes,
     ) -> bool {
-        for (replica_id, host) in plan
-            .replica_ids
-            .iter()
-            .filter_map(|replica_id| Some((*replica_id, self.hosting_node(replica_id.node)?)))
-        {
+        for (replica_id, host) in self.hosted_replicas(plan) {
             if backoff
                 .query(host, self.report_on(host, group, replica_id))
                 .await
@@ -247,9 +268,10 @@ impl Fleet<()> {
 
     /// Whether no replica of a group has ever had a state. Fails if one that cannot be asked may have the only one.
     pub(crate) async fn has_no_state(&self, group: GroupId, plan: &GroupPlan) -> Result<bool, String> {
-        let (mut removed, mut reports) = (None, BTreeMap::new());
+        let mut removed = None;
+        let mut reports = BTreeMap::new();
         for &replica_id in &plan.replica_ids {
-            let Some(host) = self.hosting_node(replica_id.node) else {
+            let Some(host) = self.client.hosting_node(replica_id.node) else {
                 removed = Some(replica_id.node);
                 continue;
             };
@@ -261,6 +283,7 @@ impl Fleet<()> {
             }
             reports.insert(replica_id, report);
         }
+
         if !are_stateless(plan, &reports) {
             return Ok(false);
         }
@@ -279,14 +302,18 @@ impl Fleet<()> {
         backoff: &SilentNodes,
     ) -> Result<Option<Vec<SurvivingReplica>>, String> {
         for _ in 0..ATTEMPTS_MAX {
-            let Some(plan) = self.plan_of(group, plan.generation) else { return Ok(None) };
+            let Some(plan) = self.client.plan_of(group, plan.generation) else { return Ok(None) };
             let survivors = self.examine(group, &plan, backoff).await;
             if matches!(survivors, Ok(None)) {
                 return survivors;
             }
             // A healthy group may have moved to replicas that were not asked, and would look as if these were lost.
-            self.read_catalog().await.map_err(|error| error.to_string())?;
-            if self.plan_of(group, plan.generation).is_some_and(|now| now.replica_ids == plan.replica_ids) {
+            self.client.read_catalog().await.map_err(|error| error.to_string())?;
+            if self
+                .client
+                .plan_of(group, plan.generation)
+                .is_some_and(|now| now.replica_ids == plan.replica_ids)
+            {
                 return survivors;
             }
         }
@@ -300,9 +327,10 @@ impl Fleet<()> {
         backoff: &SilentNodes,
     ) -> Result<Option<Vec<SurvivingReplica>>, String> {
         // This is cheap, and settles almost all groups.
-        let (mut responding, mut has_leader) = (BTreeSet::new(), false);
-        for host in self.hosts(plan) {
-            if let Ok(status) = backoff.query(host, self.replica_on(host, group)).await {
+        let mut responding = BTreeSet::new();
+        let mut has_leader = false;
+        for host in self.client.hosts(plan) {
+            if let Ok(status) = backoff.query(host, self.queries.replica_on(host, group)).await {
                 responding.insert(host);
                 has_leader |= status.leader.is_some();
             }
@@ -311,12 +339,11 @@ impl Fleet<()> {
         if has_leader && self.has_quorum(group, plan.clone(), self.client.setup.options.lease).await {
             return Ok(None);
         }
-        let (mut reports, mut silent, mut survivors) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-        for (replica_id, host) in plan
-            .replica_ids
-            .iter()
-            .filter_map(|replica_id| Some((*replica_id, self.hosting_node(replica_id.node)?)))
-        {
+
+        let mut reports = BTreeMap::new();
+        let mut silent = BTreeMap::new();
+        let mut survivors = Vec::new();
+        for (replica_id, host) in self.hosted_replicas(plan) {
             match backoff.query(host, self.report_on(host, group, replica_id)).await {
                 Ok(report) => {
                     let log = report.log.clone();
@@ -333,6 +360,7 @@ impl Fleet<()> {
         if has_winner(&reports, |replica_id| silent.contains_key(replica_id)) {
             return Ok(None);
         }
+
         survivors.sort_by_key(|survivor| Reverse((survivor.log.last, survivor.log.is_whole)));
         // A member that is down may have the newest log, and a membership that no other replica knows.
         let Some((host, error)) = silent.values().next() else { return Ok(Some(survivors)) };
@@ -351,10 +379,60 @@ impl Fleet<()> {
 
     /// Whether a quorum confirms a leader of this generation of a group in time.
     pub(crate) async fn has_quorum(&self, group: GroupId, plan: Arc<GroupPlan>, within: Duration) -> bool {
-        let (read, mut budget) =
-            (LeaderCall::ReadIndex { by_lease: false }, self.client.retry_budget(within));
+        let read = LeaderCall::ReadIndex { by_lease: false };
+        let mut budget = self.client.retry_budget(within);
         matches!(self.client.call(group, plan, &read, &mut budget).await, Ok(CallOutcome::Index(_)))
     }
+
+    /// The replicas whose data directory a member has, each with that member.
+    fn hosted_replicas(&self, plan: &GroupPlan) -> impl Iterator<Item = (ReplicaId, NodeId)> + Send {
+        plan.replica_ids
+            .iter()
+            .filter_map(|replica_id| Some((*replica_id, self.client.hosting_node(replica_id.node)?)))
+    }
+
+    // --- The queries of a recovery: the side that asks.
+
+    async fn report_on(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        replica_id: ReplicaId,
+    ) -> Result<ReplicaReport, QueryError> {
+        if node == self.client.inner().local.id() {
+            return Ok(self.report_here(group, replica_id).await?);
+        }
+        self.queries
+            .repeat_query(node, FleetQuery::Report { group, replica_id }, |mut stream| async move {
+                response(&mut stream).await
+            })
+            .await
+    }
+
+    /// A snapshot of the state that a node builds from all that it stores for a replica.
+    async fn rebuilt_on(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        replica_id: ReplicaId,
+    ) -> Result<(Rebuilt, StateBytes), QueryError> {
+        self.queries
+            .fetch(node, FleetQuery::Rebuilt { group, replica_id }, self.rebuilt_here(group, replica_id))
+            .await
+    }
+
+    /// The encoded [`Remains`](merge::Remains) of a replica on a node.
+    async fn remains_on(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        replica_id: ReplicaId,
+    ) -> Result<StateBytes, QueryError> {
+        let here = self.remains_here(group, replica_id).map_ok(|bytes| ((), bytes));
+        Ok(self.queries.fetch(node, FleetQuery::Remains { group, replica_id }, here).await?.1)
+    }
+
+    // --- The side that responds.
 
     /// Reports on a replica that this node hosts.
     pub(crate) async fn report_here(
@@ -367,7 +445,8 @@ impl Fleet<()> {
         if self.client.requests.is_closed() {
             return Err(self.client.stopped());
         }
-        let restored = self.catalog().lock().plans.restored;
+
+        let restored = self.client.catalog.lock().plans.restored;
         // `create_from` was interrupted. It may have left a snapshot, which no replica has ever used.
         let awaits_seed = replica_id.since >= restored
             && status.as_ref().is_some_and(|it| it.illness == Some(HealthProblem::NoReplica));
@@ -381,7 +460,8 @@ impl Fleet<()> {
                 replica_id.node == stored.setup.node || stored.setup.log.group(replica_id.since).is_some()
             }
         };
-        let log = self.on_blocking_thread(group, move || stored.log_end()).await?;
+
+        let log = self.client.on_blocking_thread(group, move || stored.log_end()).await?;
         // A replica that has stopped may have had more than can be read.
         let is_sound = |status: GroupStatus| {
             matches!(status.illness, Some(HealthProblem::NoReplica | HealthProblem::NoLeader) | None)
@@ -398,7 +478,7 @@ impl Fleet<()> {
         replica_id: ReplicaId,
     ) -> Result<(Rebuilt, StateBytes), GroupError> {
         let (_, stored) = self.stored_replica(group, replica_id).await?;
-        self.on_blocking_thread(group, move || stored.rebuild()).await
+        self.client.on_blocking_thread(group, move || stored.rebuild()).await
     }
 
     /// The encoded [`Remains`](merge::Remains) of a replica that this node hosts.
@@ -408,10 +488,11 @@ impl Fleet<()> {
         replica_id: ReplicaId,
     ) -> Result<StateBytes, GroupError> {
         let (_, stored) = self.stored_replica(group, replica_id).await?;
-        self.on_blocking_thread(group, move || {
-            stored.remains()?.encode(stored.setup.spool()).map_err(|error| error.to_string())
-        })
-        .await
+        self.client
+            .on_blocking_thread(group, move || {
+                stored.remains()?.encode(stored.setup.spool()).map_err(|error| error.to_string())
+            })
+            .await
     }
 
     async fn stored_replica(
@@ -419,26 +500,32 @@ impl Fleet<()> {
         group: GroupId,
         replica_id: ReplicaId,
     ) -> Result<(Arc<GroupPlan>, StoredReplica), GroupError> {
-        let plan = self.client.fresh_plan(group, &self.client.retry_budget(self.timeout)).await?;
+        let plan = self.client.fresh_plan(group, &self.client.budget()).await?;
         if !plan.replica_ids.contains(&replica_id) {
             return Err(GroupError::NotHere { group, nodes: plan.placement.nodes().collect() });
         }
-        let (setup, key, initial_members) =
-            (self.client.setup.clone(), replica_id.since, plan.initial_members.clone());
+
+        let setup = self.client.setup.clone();
+        let key = replica_id.since;
+        let initial_members = plan.initial_members.clone();
         let running =
             self.client.request(|reader| DriverRequest::ReadIfLoaded(key, reader)).await.and_then(Result::ok);
         Ok((plan, StoredReplica { setup, group, key, initial_members, running }))
     }
+}
 
-    pub(crate) async fn on_blocking_thread<T: Send + 'static>(
-        &self,
-        group: GroupId,
-        work: impl FnOnce() -> Result<T, String> + Send + 'static,
-    ) -> Result<T, GroupError> {
-        let done = self.client.setup.host.blocking(work).await;
-        done.unwrap_or_else(|error| Err(error.to_string()))
-            .map_err(|cause| GroupError::Failed { group, cause })
-    }
+/// Whether a group is created from a state, and may never have reached a placement. Its first replica stays in the plan until then.
+///
+/// A later move of a group that still has this replica looks the same. So this is no proof that the group lacks a state.
+pub(crate) fn is_unfinished(plan: &GroupPlan) -> bool {
+    plan.is_seeded
+        && plan.is_moving
+        && plan
+            .initial_members
+            .voters
+            .iter()
+            .flatten()
+            .all(|replica_id| plan.replica_ids.contains(replica_id))
 }
 
 /// Whether none of these replicas has ever had a state.

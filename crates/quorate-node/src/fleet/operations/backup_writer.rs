@@ -1,0 +1,156 @@
+//! Writes the records of a [file with groups](crate::storage::group_backup_file). Backups and recoveries use it, and so
+//! does a node that saves a superseded or disputed replica.
+
+use std::io::Write as _;
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use quorate_host::Host;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use crate::api::error::{ReadError, StartError};
+use crate::fleet::client::FleetClient;
+use crate::fleet::model::types::{GroupId, Placement};
+use crate::fleet::store::replica_state::ReplicaHeader;
+use crate::state::application::command::invalid;
+use crate::storage::backup_file::{BackupError, BackupFile};
+use crate::storage::group_backup_file::{BackupHeader, BackupRecord, Encoder};
+use crate::storage::state_bytes::{PIECE_BYTES, StateBytes};
+
+/// What a file says about a group, beside its state. Not a stable API.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
+pub struct SavedGroup {
+    pub id: GroupId,
+    pub generation: u64,
+    pub placement: Placement,
+    pub index: u64,
+    /// The term of the entry at that index, in the file of a recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub term: Option<u64>,
+    /// The size of the group's time and idempotency keys, which precede its state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extras_bytes: Option<NonZeroUsize>,
+}
+
+/// Sends the records of a file.
+pub(crate) struct BackupWriter {
+    encoder: Encoder,
+    out: mpsc::Sender<Bytes>,
+}
+
+impl BackupWriter {
+    /// A writer, and the bytes that it produces.
+    pub(crate) fn new() -> (Self, BoxStream<'static, Bytes>) {
+        let (out, mut bytes) = mpsc::channel(1);
+        (Self { encoder: Encoder::default(), out }, stream::poll_fn(move |cx| bytes.poll_recv(cx)).boxed())
+    }
+
+    /// Writes one generation of a group from the snapshot of a [rebuilt](super::recovery::rebuild) replica.
+    pub(crate) async fn write_rebuilt(
+        &mut self,
+        (id, generation): (GroupId, u64),
+        placement: Placement,
+        snapshot: StateBytes,
+    ) -> Result<(), String> {
+        let read =
+            snapshot.unblocked(|mut rest| Ok((ReplicaHeader::read(&mut rest)?.map_err(invalid)?, rest)));
+        let ((header @ ReplicaHeader { applied, .. }, ahead), rest) =
+            read.await.map_err(|error| error.to_string())?;
+        let index = applied.map_or(0, |last| last.index);
+        let term = applied.map(|last| last.leader_id.term);
+        let extras = header.saved_extras();
+        let extras_bytes = NonZeroUsize::new(extras.len());
+        let state = [StateBytes::Memory([extras, ahead].concat().into()), rest];
+        self.write_group(SavedGroup { id, generation, placement, index, term, extras_bytes }, &state).await
+    }
+
+    pub(crate) async fn write_group(
+        &mut self,
+        group: SavedGroup,
+        state: &[StateBytes],
+    ) -> Result<(), String> {
+        let record =
+            if group.extras_bytes.is_some() { BackupRecord::GroupWithExtras } else { BackupRecord::Group };
+        self.write_joined(&record(group), state).await
+    }
+
+    pub(crate) async fn write(
+        &mut self,
+        record: &BackupRecord<SavedGroup>,
+        data: Bytes,
+    ) -> Result<(), String> {
+        self.write_joined(record, &[data.into()]).await
+    }
+
+    /// Writes a record with the concatenation of `data`. After an error, the file fails its verification.
+    async fn write_joined(
+        &mut self,
+        record: &BackupRecord<SavedGroup>,
+        data: &[StateBytes],
+    ) -> Result<(), String> {
+        let begin = self.encoder.begin(record, data.iter().map(StateBytes::len).sum());
+        self.send(begin.map_err(|error| error.to_string())?).await?;
+        for bytes in data {
+            let mut pieces = bytes.clone().pieces();
+            while let Some(piece) = pieces.next().await {
+                let piece =
+                    piece.inspect_err(|error| tracing::error!(%error, "cannot read a state for a backup"));
+                let piece = self.encoder.data(piece.map_err(|error| error.to_string())?);
+                self.send(piece).await?;
+            }
+        }
+        self.send(self.encoder.end()).await
+    }
+
+    async fn send(&self, bytes: Bytes) -> Result<(), String> {
+        self.out.send(bytes).await.map_err(|error| error.to_string())
+    }
+}
+
+/// The first record of a file. Brings this node's catalog up to date.
+///
+/// `is_stale` marks states that are read without a quorum, and so may lack acknowledged commands.
+pub(crate) async fn file_header(client: &FleetClient, is_stale: bool) -> Result<BackupHeader, BackupError> {
+    let ((), index) = client.node.read_at(|()| ()).await?;
+    let cluster_id = client.node.cluster_id().ok_or(ReadError::Uninitialized)?;
+    let members = client.inner().local.state().members();
+    let members = members.membership.nodes().map(|(id, member)| (*id, member.peer_addr.clone())).collect();
+    Ok(BackupHeader { cluster_id, index, members, is_stale, time_and_date: client.inner().time.dated() })
+}
+
+/// Writes the bytes of a backup to a file, and ends it with `finish`.
+pub(crate) async fn store<T: Send + 'static>(
+    mut bytes: BoxStream<'static, Bytes>,
+    path: PathBuf,
+    finish: fn(BackupFile) -> Result<T, BackupError>,
+) -> Result<T, BackupError> {
+    let name = path.clone();
+    let mut file = blocking(move || BackupFile::create(name)).await?;
+    loop {
+        let mut batch = Vec::new();
+        let path = path.clone();
+        while batch.len() < PIECE_BYTES
+            && let Some(piece) = bytes.next().await
+        {
+            batch.extend_from_slice(&piece);
+        }
+        if batch.is_empty() {
+            return blocking(move || finish(file)).await;
+        }
+        let write = move || {
+            file.write_all(&batch).map(|()| file).map_err(|error| BackupError::io("write", &path, &error))
+        };
+        file = blocking(write).await?;
+    }
+}
+
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, BackupError> {
+    let done = Host::default().blocking(work).await;
+    done.unwrap_or_else(|error| Err(StartError::Storage { cause: error.to_string() }.into()))
+}
