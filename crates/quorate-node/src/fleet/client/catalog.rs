@@ -5,13 +5,15 @@ use std::ops::RangeFrom;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{FleetClient, RetryBudget};
+use super::FleetClient;
+use super::retry::RetryBudget;
 use crate::api::error::{NotAccepted, ProposeError, ReadError};
 use crate::api::member::NodeId;
 use crate::fleet::model::catalog::locations::hosting_node;
 use crate::fleet::model::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{Balancing, GroupId, ListedGroup};
+use crate::fleet::operations::balance::planner::*;
 use crate::fleet::runtime::driver::DriverRequest;
 use crate::state::application::command::{Format, LogCommand};
 

@@ -4,11 +4,13 @@ use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::{FleetClient, RetryBudget};
+use super::FleetClient;
+use super::retry::RetryBudget;
 use crate::fleet::model::catalog::CatalogCommand;
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::SavedState;
 use crate::fleet::model::types::{GroupId, GroupStatus};
+use crate::fleet::operations::balance::planner::*;
 use crate::fleet::runtime::driver::DriverRequest;
 use crate::fleet::store::replica_state::FrozenReplica;
 use crate::storage::spool::SPOOL_TIME;

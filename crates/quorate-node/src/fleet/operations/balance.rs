@@ -14,13 +14,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use self::planner::{Availability, Planner, Topology};
+use self::planner::{Availability, Planner, Topology, *};
 use super::queries::{FleetQuery, Queries};
 use crate::api::error::NotAccepted;
 use crate::api::member::NodeId;
 use crate::api::status::Members;
+use crate::fleet::client::FleetClient;
+use crate::fleet::client::retry::RetryBudget;
 use crate::fleet::client::timed::TimedClient;
-use crate::fleet::client::{FleetClient, RetryBudget};
 use crate::fleet::model::catalog::locations::may_be_hidden;
 use crate::fleet::model::catalog::shares::Shares;
 use crate::fleet::model::error::GroupError;

@@ -6,7 +6,8 @@
 pub(crate) mod seed;
 
 use super::balance::Placer;
-use crate::fleet::client::RetryBudget;
+use super::balance::planner::*;
+use crate::fleet::client::retry::RetryBudget;
 use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::{CatalogCommand, GROUPS_MAX, GroupPlan, too_many_groups};
 use crate::fleet::model::error::GroupError;

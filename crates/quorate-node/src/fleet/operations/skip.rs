@@ -7,8 +7,9 @@
 //! The entry is committed, so its index identifies it. An `EntryId` could also be passed to `Builder::skip_entry` by mistake, which
 //! would change the cluster id.
 
+use super::balance::planner::*;
 use super::observe::survey::Surveys;
-use crate::fleet::client::RetryBudget;
+use crate::fleet::client::retry::RetryBudget;
 use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::{CatalogCommand, GroupPlan};
 use crate::fleet::model::error::GroupError;
