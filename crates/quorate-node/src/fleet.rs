@@ -1,7 +1,8 @@
 //! Multi-Raft: many Raft groups on the same nodes, for applications that shard their data.
 //!
-//! A [`Fleet`] is a [`Node`](crate::Node) with many groups. Each group has its own state, log order, leader and members. All share the node's
-//! connections, certificates and log file, and one heartbeat for each pair of nodes. An idle group costs memory, and almost no time.
+//! A [`Fleet`] is a [`Node`](crate::Node) with many groups. Each group has its own state, log order, leader and
+//! members. All share the node's connections, certificates and log file, and one heartbeat for each pair of nodes. An
+//! idle group costs memory, and almost no time.
 //!
 //! ```
 //! use quorate_node::fleet::{Fleet, Placement};

@@ -2,6 +2,10 @@
 //!
 //! Each attempt is a [`DriverRequest`]. The driver passes it to a local replica or to another node, and never retries. All attempts of a
 //! call share one [`RetryBudget`]. Changes of the catalog are proposed to the main group instead.
+//!
+//! This file has the steps of a [write](FleetClient::propose) and of a [read](FleetClient::read). A write passes
+//! [`admission`] and [`prepare`], and both reach the leader through [`routing`]. [`catalog`] knows where the groups
+//! are. The layers above hold the client through [`timed`].
 
 mod admission;
 mod catalog;
@@ -27,7 +31,6 @@ use super::model::error::GroupError;
 use super::model::extras::{GroupExtras, SavedState};
 use super::model::types::{FleetStatus, GroupId};
 use super::model::wire::{CallOutcome, LeaderCall};
-use super::operations::balance::planner::*;
 use super::runtime::context::Setup;
 use super::runtime::driver::DriverRequest;
 use super::store::replica_state::{FrozenReplica, ReplicaState};
@@ -47,17 +50,41 @@ pub(crate) struct FleetClient {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) requests: mpsc::Sender<DriverRequest>,
     pub(crate) limits: GroupLimits,
-    pub(crate) in_flight: Mutex<CommandsInFlight>,
+    in_flight: Mutex<CommandsInFlight>,
     /// How long the last attempt took in which a command was applied.
-    pub(crate) last_write_time: Mutex<Duration>,
+    last_write_time: Mutex<Duration>,
     pub(crate) preparer: Arc<CommandPreparer>,
     /// Turns true when the driver has ended and the log is closed.
     pub(crate) down: watch::Receiver<bool>,
 }
 
 impl FleetClient {
+    pub(crate) fn new(
+        node: Node<()>,
+        setup: Setup,
+        limits: GroupLimits,
+        requests: mpsc::Sender<DriverRequest>,
+        down: watch::Receiver<bool>,
+    ) -> Self {
+        Self {
+            catalog: setup.catalog.clone(),
+            preparer: Arc::new(CommandPreparer::new(node.inner().clone())),
+            in_flight: Mutex::default(),
+            last_write_time: Mutex::default(),
+            node,
+            setup,
+            requests,
+            limits,
+            down,
+        }
+    }
+
     pub(crate) fn inner(&self) -> &UntypedNode {
         self.node.inner()
+    }
+
+    pub(crate) fn retry_budget(&self, timeout: Duration) -> RetryBudget {
+        RetryBudget::new(timeout, self.setup.options.heartbeat_interval)
     }
 
     pub(crate) fn stopped(&self) -> GroupError {
@@ -110,28 +137,38 @@ impl FleetClient {
         frees_space: bool,
         mut budget: RetryBudget,
     ) -> Result<EncodedResponse, GroupError> {
-        let (size, max) = (command.payload.len(), self.limits.command_bytes);
+        let size = command.payload.len();
+        let max = self.limits.command_bytes;
         if size > max {
             return Err(GroupError::TooLarge { size, max });
         }
         self.preparer.check_readers(&command)?;
         let permit = self.admit(group, size)?;
+
         let mut plan = self.plan(group, &budget).await?;
         self.preparer.check_types(&command, &plan.placement.voters, budget.left()).await?;
         if GroupExtras::are_used_by(&command) {
             Box::pin(self.preparer.prepare(&mut command, budget.left())).await?;
         }
-        let identity = self.node.inner().local.identity();
-        let (node, start) = (session_of(identity.uid(), self.setup.node), identity.incarnation());
-        let (number, floor) = (permit.number, permit.floor);
-        let proposal = GroupProposal { node, start, number, floor, command }.encode();
+
+        let identity = self.inner().local.identity();
+        let proposal = GroupProposal {
+            node: session_of(identity.uid(), self.setup.node),
+            start: identity.incarnation(),
+            number: permit.number,
+            floor: permit.floor,
+            command,
+        }
+        .encode();
         let call = LeaderCall::Propose { proposal, frees_space };
+
         loop {
             match self.call(group, plan.clone(), &call, &mut budget).await? {
                 CallOutcome::Response(response) => return Ok(EncodedResponse::plain(response)),
                 CallOutcome::Tagged(response) => return Ok(EncodedResponse::tagged(response)),
                 CallOutcome::NoResponse(cause) => return Err(GroupError::NoResponse { cause }),
                 CallOutcome::Rejected(error) => return Err(GroupError::Request(*error)),
+                // The group is sealed.
                 _ => plan = self.successor(group, &plan, &budget).await?,
             }
         }
@@ -144,24 +181,24 @@ impl FleetClient {
         by_lease: bool,
         budget: &mut RetryBudget,
     ) -> Result<Arc<ReplicaState>, GroupError> {
+        let call = LeaderCall::ReadIndex { by_lease };
         loop {
             let (plan, key) = self.local_replica(group, budget).await?;
-            let machine =
-                match self.call(group, plan.clone(), &LeaderCall::ReadIndex { by_lease }, budget).await {
-                    Ok(CallOutcome::Index(index)) => {
-                        self.machine(group, key, index.saturating_add(1), budget).await?
-                    }
-                    Ok(_) => None,
-                    // Report the failure of the local replica, if any. The same cause has most likely stopped the other replicas.
-                    Err(error) => {
-                        let here = self.request(|reader| DriverRequest::ReadIfLoaded(key, reader)).await;
-                        let cause = here.and_then(Result::err);
-                        return Err(cause.map_or(error, |cause| GroupError::Failed { group, cause }));
-                    }
-                };
+
+            let machine = match self.call(group, plan.clone(), &call, budget).await {
+                Ok(CallOutcome::Index(index)) => {
+                    self.applied_state(group, key, index.saturating_add(1), budget).await?
+                }
+                Ok(_) => None,
+                // Report the failure of the local replica, if any. The same cause has most likely stopped the others.
+                Err(error) => return Err(self.local_failure(group, key).await.unwrap_or(error)),
+            };
+
             match machine {
                 Some(machine) if !machine.is_sealed() => return Ok(machine),
+                // The group is removed. Continue only if another one has taken its id.
                 Some(_) => drop(self.successor(group, &plan, budget).await?),
+                // The local replica has left, or is not open yet.
                 None if budget.pause().await => {}
                 None => return Err(budget.timeout(group)),
             }
@@ -176,7 +213,7 @@ impl FleetClient {
     ) -> Result<(Key, Arc<ReplicaState>), GroupError> {
         loop {
             let (_, key) = self.local_replica(group, budget).await?;
-            match self.machine(group, key, 0, budget).await? {
+            match self.applied_state(group, key, 0, budget).await? {
                 Some(machine) => return Ok((key, machine)),
                 None if budget.pause().await => {}
                 None => return Err(budget.timeout(group)),
@@ -197,6 +234,7 @@ impl FleetClient {
         if !timeout_at(budget.deadline, machine.is_whole()).await.map_err(|_| budget.timeout(group))? {
             return Err(GroupError::Failed { group, cause: "the state machine panicked".to_owned() });
         }
+
         let exported = self.setup.host.blocking(move || write(machine.freeze_for(&spool)?, spool));
         let exported =
             timeout_at(budget.deadline + extra_time, exported).await.map_err(|_| budget.timeout(group))?;
@@ -217,6 +255,7 @@ impl FleetClient {
         if self.requests.is_closed() {
             return Err(self.stopped());
         }
+
         match here(self.plan(group, budget).await?) {
             // The group may just have moved here. If the catalog has no quorum, still refer the caller to the known nodes.
             Err(elsewhere) => match self.fresh_plan(group, &budget.part(self.setup.options.lease)).await {
@@ -228,20 +267,22 @@ impl FleetClient {
     }
 
     /// The state of a replica, once the entries below `end` are applied. `None` if there is no such replica now.
-    async fn machine(
+    async fn applied_state(
         &self,
         group: GroupId,
         key: Key,
         end: u64,
         budget: &RetryBudget,
     ) -> Result<Option<Arc<ReplicaState>>, GroupError> {
-        let found =
-            timeout_at(budget.deadline, self.request(|reader| DriverRequest::Read { key, end, reader }))
-                .await;
-        found
-            .map_err(|_| budget.timeout(group))?
-            .transpose()
-            .map_err(|cause| GroupError::Failed { group, cause })
+        let request = self.request(|reader| DriverRequest::Read { key, end, reader });
+        let found = timeout_at(budget.deadline, request).await.map_err(|_| budget.timeout(group))?;
+        found.transpose().map_err(|cause| GroupError::Failed { group, cause })
+    }
+
+    /// Why a local replica has stopped, if it has.
+    async fn local_failure(&self, group: GroupId, key: Key) -> Option<GroupError> {
+        let cause = self.request(|reader| DriverRequest::ReadIfLoaded(key, reader)).await?.err()?;
+        Some(GroupError::Failed { group, cause })
     }
 
     /// The group that has taken the id of a sealed one.

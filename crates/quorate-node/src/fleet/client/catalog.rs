@@ -13,7 +13,6 @@ use crate::fleet::model::catalog::locations::hosting_node;
 use crate::fleet::model::catalog::{Catalog, CatalogCommand, CatalogMachine, GroupPlan};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{Balancing, GroupId, ListedGroup};
-use crate::fleet::operations::balance::planner::*;
 use crate::fleet::runtime::driver::DriverRequest;
 use crate::state::application::command::{Format, LogCommand};
 
@@ -28,7 +27,7 @@ const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(30);
 impl FleetClient {
     /// Waits until this node's catalog has all changes that were made before this call.
     pub(crate) async fn refresh(&self, budget: &RetryBudget) -> Result<(), GroupError> {
-        self.node.inner().wait_linearizable(budget.left()).await.map_err(|error| match error {
+        self.inner().wait_linearizable(budget.left()).await.map_err(|error| match error {
             ReadError::Stopped(reason) => GroupError::Stopped(reason),
             ReadError::Uninitialized => GroupError::Catalog(ProposeError::Uninitialized),
             // This read had only the rest of the time.
@@ -132,7 +131,7 @@ impl FleetClient {
     ) -> Result<u64, GroupError> {
         let command = LogCommand::of::<CatalogMachine<()>>(change, false)
             .map_err(|cause| GroupError::Invalid { cause })?;
-        let response = self.node.inner().propose(command, None, budget.left()).await;
+        let response = self.inner().propose(command, None, budget.left()).await;
         let response = response.map_err(GroupError::of_catalog)?;
         Format::Json.decode(&response.bytes).map_err(|cause| GroupError::NoResponse { cause })?
     }

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::FleetClient;
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::LeaderCall;
-use crate::fleet::operations::balance::planner::*;
+use crate::state::records::window::wait_max;
 use crate::util::backoff::Backoff;
 
 /// The first pause between two attempts. It doubles up to a heartbeat interval.
@@ -16,27 +15,30 @@ const PAUSE_MIN: Duration = Duration::from_millis(2);
 
 /// The deadline of one call, and the exponential back-off between its attempts.
 pub(crate) struct RetryBudget {
-    pub(super) began: Instant,
+    began: Instant,
     pub(crate) deadline: Instant,
     backoff: Backoff,
 }
 
-impl FleetClient {
-    pub(crate) fn retry_budget(&self, timeout: Duration) -> RetryBudget {
-        // A timeout such as `Duration::MAX` would overflow the `Instant`.
-        let (began, timeout) = (Instant::now(), timeout.min(Duration::from_secs(365 * 86_400)));
-        let backoff = Backoff::new(PAUSE_MIN, self.setup.options.heartbeat_interval);
-        RetryBudget { began, deadline: began + timeout, backoff }
-    }
-}
-
 impl RetryBudget {
+    pub(super) fn new(timeout: Duration, pause_max: Duration) -> Self {
+        // A timeout such as `Duration::MAX` would overflow the `Instant`.
+        let timeout = timeout.min(Duration::from_secs(365 * 86_400));
+        let began = Instant::now();
+        Self { began, deadline: began + timeout, backoff: Backoff::new(PAUSE_MIN, pause_max) }
+    }
+
     pub(crate) fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
     pub(super) fn waited(&self) -> Duration {
         self.began.elapsed()
+    }
+
+    /// Whether the call has used the share of its time for which it may wait for a busy leader.
+    pub(super) fn has_queued_too_long(&self) -> bool {
+        self.waited() >= wait_max(self.deadline - self.began)
     }
 
     /// The time for one step, which takes at most `time`.

@@ -10,7 +10,6 @@ use crate::fleet::model::catalog::CatalogCommand;
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::SavedState;
 use crate::fleet::model::types::{GroupId, GroupStatus};
-use crate::fleet::operations::balance::planner::*;
 use crate::fleet::runtime::driver::DriverRequest;
 use crate::fleet::store::replica_state::FrozenReplica;
 use crate::storage::spool::SPOOL_TIME;

@@ -19,7 +19,8 @@ use crate::storage::state_bytes::EncodedState;
 
 impl<S: StateMachine> Fleet<S> {
     /// Takes a backup of all groups of the cluster, also of those without a replica on this node. Write the bytes to a
-    /// [`BackupFile`](crate::BackupFile), on this machine or another one. It verifies them, and tells if a group is missing.
+    /// [`BackupFile`](crate::BackupFile), on this machine or another one. It verifies them, and tells if a group is
+    /// missing.
     ///
     /// Each group is consistent by itself, and holds every command that was acknowledged before this call. **The backup is no snapshot
     /// across groups**: they are saved in the order of their creation, and those that are created during the backup
@@ -60,7 +61,8 @@ impl<S: StateMachine> Fleet<S> {
     }
 
     /// As [`backup`](Self::backup), but if groups are missing, the others can still be restored. End the file with
-    /// [`BackupFile::finish_partial`](crate::BackupFile::finish_partial). It counts as a backup of the cluster only if no group is missing.
+    /// [`BackupFile::finish_partial`](crate::BackupFile::finish_partial). It counts as a backup of the cluster only if
+    /// no group is missing.
     ///
     /// # Errors
     ///
@@ -73,7 +75,8 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// # Errors
     ///
-    /// Those of [`backup`](Self::backup) and of [`BackupFile`](crate::BackupFile). [`BackupError::Incomplete`] if the catalog loses its quorum.
+    /// Those of [`backup`](Self::backup) and of [`BackupFile`](crate::BackupFile). [`BackupError::Incomplete`] if the
+    /// catalog loses its quorum.
     pub async fn partial_backup_to(&self, file: impl Into<PathBuf>) -> Result<PartialBackup, BackupError> {
         Backups::new(&self.client).partial_backup_to(file.into()).await
     }

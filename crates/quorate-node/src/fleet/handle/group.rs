@@ -1,4 +1,5 @@
-//! [`Group`], the typed handle of one group. It encodes commands and runs the closures of reads; routing and retries are in `client.rs`.
+//! [`Group`], the typed handle of one group. It encodes commands and runs the closures of reads; routing and retries
+//! are in `fleet/client.rs`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +20,6 @@ use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::SavedState;
 use crate::fleet::model::types::{GroupId, GroupSnapshot, GroupStatus};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall};
-use crate::fleet::operations::balance::planner::*;
 use crate::fleet::store::replica_state::{FrozenReplica, ReplicaState};
 use crate::node::subscription::Subscription;
 use crate::state::application::command::{CallerRequest, LogCommand};
@@ -89,6 +89,7 @@ impl<S: StateMachine> Group<S> {
         let budget = self.client.budget();
         let frees_space = S::frees_space(&command);
         let encoded = self.encode(command, 0, &budget).await?;
+
         let response = self.send(LogCommand { request, ..encoded }, frees_space, budget).await?;
         response.decode(S::FORMAT.into()).map_err(|cause| GroupError::NoResponse { cause })
     }
@@ -110,9 +111,11 @@ impl<S: StateMachine> Group<S> {
         let frees_space = S::frees_space(&command);
         let encoded = self.encode(command, key.envelope_bytes(), &budget).await?;
 
-        let digest = digests.for_cluster(self.client.node.inner().local.state().version.get());
+        let digest = digests.for_cluster(self.client.inner().local.state().version.get());
         let request = KeyedRequest { key, digest, needs_time: encoded.stamp().is_some() };
-        let response = self.send(encoded.with_key(&request).map_err(invalid)?, frees_space, budget).await?;
+        let keyed = encoded.with_key(&request).map_err(invalid)?;
+
+        let response = self.send(keyed, frees_space, budget).await?;
         response.keyed().decode(S::FORMAT.into()).map_err(|cause| GroupError::NoResponse { cause })
     }
 
@@ -157,7 +160,9 @@ impl<S: StateMachine> Group<S> {
             );
             return Err(GroupError::Invalid { cause });
         }
-        let (state, local) = (self.typed(&machine)?, &self.client.node.inner().local);
+
+        let state = self.typed(&machine)?;
+        let local = &self.client.inner().local;
         let divergences = local.state().divergences.clone();
         let batches = Box::new(move |after, last| {
             if !divergences.serves(key) {
@@ -188,7 +193,7 @@ impl<S: StateMachine> Group<S> {
     pub async fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, GroupError> {
         let mut budget = self.client.budget();
         let (_, machine) = self.client.read_stale(self.id, &mut budget).await?;
-        Ok(self.look(&machine, &budget, read).await?.0)
+        Ok(self.read_locked(&machine, &budget, read).await?.0)
     }
 
     /// As `Node::prepare_read`.
@@ -199,12 +204,13 @@ impl<S: StateMachine> Group<S> {
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<PreparedRead<T>, GroupError> {
         let mut budget = self.client.budget();
-        let machine = match is_stale {
-            true => self.client.read_stale(self.id, &mut budget).await?.1,
-            false => Box::pin(self.client.read(self.id, false, &mut budget)).await?,
+        let machine = if is_stale {
+            self.client.read_stale(self.id, &mut budget).await?.1
+        } else {
+            Box::pin(self.client.read(self.id, false, &mut budget)).await?
         };
         // A group whose transaction hangs must not take a thread for each of its readers.
-        self.look(&machine, &budget, |_| ()).await?;
+        self.read_locked(&machine, &budget, |_| ()).await?;
 
         let state = self.typed(&machine)?;
         Ok(Box::new(move || {
@@ -252,6 +258,7 @@ impl<S: StateMachine> Group<S> {
                 FrozenReplica::without_extras,
             )
             .await?;
+
         // The key of an initial replica equals the generation. Any other replica is empty until it receives the group's state. A caller
         // would take that empty state for the group's, and abandon the replicas that have the data.
         if snapshot.index == 0 && key != plan.generation {
@@ -270,8 +277,8 @@ impl<S: StateMachine> Group<S> {
     pub async fn fetch_index(&self) -> Result<u64, GroupError> {
         let mut budget = self.client.budget();
         loop {
-            let (plan, call) =
-                (self.client.plan(self.id, &budget).await?, LeaderCall::ReadIndex { by_lease: true });
+            let plan = self.client.plan(self.id, &budget).await?;
+            let call = LeaderCall::ReadIndex { by_lease: true };
             match Box::pin(self.client.call(self.id, plan, &call, &mut budget)).await? {
                 CallOutcome::Index(index) => return Ok(index),
                 _ if budget.pause().await => {}
@@ -287,9 +294,11 @@ impl<S: StateMachine> Group<S> {
     /// [`GroupError::NotFound`], or [`GroupError::Catalog`] if the cluster has no quorum to confirm that.
     pub async fn locate(&self) -> Result<GroupLocation, GroupError> {
         let plan = self.client.plan(self.id, &self.client.budget()).await?;
-        let (here, members) = (self.client.setup.node, self.client.node.inner().local.state().members());
+        let here = self.client.setup.node;
+        let members = self.client.inner().local.state().members();
         let hosts = plan.replica_ids.iter().filter_map(|replica_id| hosting_node(&members, replica_id.node));
         let with_address = |node| Some((node, members.membership.get_node(&node)?.client_addr.clone()));
+
         Ok(GroupLocation {
             generation: plan.generation,
             is_here: plan.replica_id(here).is_some(),
@@ -302,7 +311,7 @@ impl<S: StateMachine> Group<S> {
     /// Waits until [`locate`](Self::locate) would return something other than `known`, without a timeout. Only a node with a replica is
     /// woken by an election, and a stopped node by nothing.
     pub async fn location_changed(&self, known: &GroupLocation) {
-        let state = self.client.node.inner().local.state();
+        let state = self.client.inner().local.state();
         loop {
             let next = state.applied().map_or(0, |applied| applied.saturating_add(1));
             let Some(plan) = self.client.catalog.plan(self.id) else { return };
@@ -338,17 +347,19 @@ impl<S: StateMachine> Group<S> {
         let version = &node.local.state().version;
         let uses_time = self.client.setup.wake_version.is_some();
         let bytes_max = self.client.limits.command_bytes.saturating_sub(extra_bytes);
+
         let encode = move || LogCommand::for_cluster::<S>(&command, uses_time, version.get(), bytes_max);
         node.encode(encode, &mut budget.left()).await.map_err(GroupError::of_catalog)
     }
 
+    /// Proposes a command. If it has no response, adds what the type of the state tells about the cause.
     async fn send(
         &self,
         encoded: LogCommand,
         frees_space: bool,
         budget: RetryBudget,
     ) -> Result<EncodedResponse, GroupError> {
-        let version = &self.client.node.inner().local.state().version;
+        let version = &self.client.inner().local.state().version;
         match Box::pin(self.client.propose(self.id, encoded, frees_space, budget)).await {
             Err(GroupError::NoResponse { cause }) => {
                 Err(GroupError::NoResponse { cause: explain::<S>(cause, version) })
@@ -373,6 +384,7 @@ impl<S: StateMachine> Group<S> {
         GroupError::Failed { group: self.id, cause: cause.to_owned() }
     }
 
+    /// Waits until the local replica has applied the read index of the leader, and runs `read` on its state.
     async fn read_current<T>(
         &self,
         by_lease: bool,
@@ -380,13 +392,13 @@ impl<S: StateMachine> Group<S> {
     ) -> Result<(T, u64), GroupError> {
         let mut budget = self.client.budget();
         let machine = Box::pin(self.client.read(self.id, by_lease, &mut budget)).await?;
-        self.look(&machine, &budget, read).await
+        self.read_locked(&machine, &budget, read).await
     }
 
     /// Runs `read` under the read lock of the state, and adds the index of that.
     ///
     /// Never blocks: readers of a slow state machine would otherwise occupy the threads that all groups need.
-    async fn look<T>(
+    async fn read_locked<T>(
         &self,
         machine: &ReplicaState,
         budget: &RetryBudget,

@@ -14,9 +14,10 @@ impl Fleet<()> {
 
     /// Whether this node leads a group, and has applied all commands that were acknowledged before the call.
     pub(crate) async fn confirm_leadership(&self, group: GroupId) -> bool {
-        let client = &self.client;
         let own = Some(self.client.setup.node);
         let leads = async || self.group(group).status().await.is_ok_and(|status| status.leader == own);
-        leads().await && client.read(group, false, &mut client.budget()).await.is_ok() && leads().await
+        leads().await
+            && self.client.read(group, false, &mut self.client.budget()).await.is_ok()
+            && leads().await
     }
 }

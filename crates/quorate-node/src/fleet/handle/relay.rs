@@ -13,8 +13,9 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// # Errors
     ///
-    /// If the member does not accept the request within an election timeout, or does not respond within the timeout of this handle. Also
-    /// beyond [`RELAY_REQUEST_BYTES_MAX`](crate::fleet::RELAY_REQUEST_BYTES_MAX) and [`RELAY_RESPONSE_BYTES_MAX`](crate::fleet::RELAY_RESPONSE_BYTES_MAX).
+    /// If the member does not accept the request within an election timeout, or does not respond within the timeout of
+    /// this handle. Also beyond [`RELAY_REQUEST_BYTES_MAX`](crate::fleet::RELAY_REQUEST_BYTES_MAX) and
+    /// [`RELAY_RESPONSE_BYTES_MAX`](crate::fleet::RELAY_RESPONSE_BYTES_MAX).
     pub async fn relay(&self, node: NodeId, channel: u8, request: Bytes) -> Result<Bytes, RelayError> {
         relay(&self.client, node, channel, request).await
     }

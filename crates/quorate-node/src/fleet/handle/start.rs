@@ -1,4 +1,5 @@
-//! The second half of a fleet's start, once the main group runs: opens the shared log and the replicas, and spawns the driver.
+//! The second half of a fleet's start, once the main group runs: opens the shared log and the replicas,
+//! spawns the driver and the background work, and waits for the states. Begin with [`start_groups`].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,15 +9,14 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate::impls::TokioRuntime;
 use quorate::{AsyncRuntime as _, watch};
-use quorate_host::fs;
+use quorate_host::{Host, fs};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::api::builder::Builder;
+use crate::api::builder::{Builder, GroupLimits};
 use crate::api::error::{ConfigError, StartError, StopReason};
 use crate::api::member::Uid;
 use crate::fleet::client::FleetClient;
-use crate::fleet::client::prepare::CommandPreparer;
 use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::Catalog;
 use crate::fleet::model::catalog::placements::{CatalogPlacements, Starting};
@@ -32,6 +32,7 @@ use crate::fleet::operations::timers::TimerTask;
 use crate::fleet::operations::verify::GroupVerifier;
 use crate::fleet::runtime::context::{Setup, options_of};
 use crate::fleet::runtime::driver::{FleetDriver, OpenedReplicas};
+use crate::fleet::runtime::reclaim::keep_reclaiming;
 use crate::fleet::store::engine::slots::{OpenEngine, Slots};
 use crate::fleet::store::replica_state::NewState;
 use crate::node::Node;
@@ -60,6 +61,13 @@ struct OpenStorage {
     new_state: NewState,
 }
 
+impl OpenStorage {
+    /// Closing the log waits for its last writes.
+    async fn close(self, host: &Host) {
+        let _ = host.blocking(move || drop(self)).await;
+    }
+}
+
 impl Drop for OpenStorage {
     /// The engine is closed first, because the lock of the log keeps the next start from opening it.
     fn drop(&mut self) {
@@ -85,12 +93,16 @@ pub(super) fn start_groups(
             node.shutdown().await;
             return Err(ConfigError::RejoinsWithoutAddress.into());
         }
-        let (started, starting) = quorate::watch::channel(None);
+
+        // The main group now asks the catalog about placements, and refuses backups of its own state.
+        let (started, starting) = watch::channel(None);
         let placements = CatalogPlacements { node: builder.id, catalog: catalog.clone(), starting };
         node.inner().local.fleet().set_placements(Box::new(placements));
         node.inner().backups.leave_to_fleet();
-        let (dir, timeout) = (builder.data_dir.clone(), builder.timeouts.request);
-        let (progress, loads) = tokio::sync::mpsc::channel(1);
+
+        let dir = builder.data_dir.clone();
+        let timeout = builder.timeouts.request;
+        let (progress, loads) = mpsc::channel(1);
         let opening = start_driver(builder, limits, node.clone(), catalog, states, wake_version, progress);
         let client = match Box::pin(opening).await {
             Ok(client) => TimedClient::new(client, timeout),
@@ -135,73 +147,102 @@ async fn start_driver(
     if node.is_log_only() {
         return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
     }
-    let (host, inner) = (builder.host.clone(), node.inner().clone());
-    let dir = builder.data_dir.clone();
-    let is_returning =
-        host.blocking(move || is_returning(&dir).map_err(|error| StartError::io("read", &dir, &error))).await;
-    let is_returning = is_returning.map_err(|error| StartError::Storage { cause: error.to_string() })??;
+
+    let is_returning = read_is_returning(&builder).await?;
     let storage = open_storage(&builder, node.member().uid, limits, states).await?;
+    let setup = new_setup(&builder, limits, &node, catalog, &storage, wake_version, is_returning);
+
+    let opening = with_checkpoints(&setup, &builder, &node).await;
+    let opened = open_replicas(opening, progress, builder.bind_timeout).await;
+    match opened {
+        Ok(opened) => Ok(spawn_driver(node, setup, builder.limits, opened, storage)),
+        Err(cause) => {
+            storage.close(&builder.host).await;
+            Err(StartError::Storage { cause })
+        }
+    }
+}
+
+/// Whether the data directory may have [superseded](crate::fleet::operations::recovery::superseded) replicas.
+async fn read_is_returning(builder: &Builder) -> Result<bool, StartError> {
+    let dir = builder.data_dir.clone();
+    let read = move || is_returning(&dir).map_err(|error| StartError::io("read", &dir, &error));
+    builder.host.blocking(read).await.map_err(|error| StartError::Storage { cause: error.to_string() })?
+}
+
+/// Collects what the driver, the replicas and the client share.
+fn new_setup(
+    builder: &Builder,
+    limits: Limits,
+    node: &Node<()>,
+    catalog: Arc<Catalog>,
+    storage: &OpenStorage,
+    wake_version: Option<u32>,
+    is_returning: bool,
+) -> Setup {
+    let state = node.inner().local.state();
     let setup = Setup {
         node: builder.id,
-        host: host.clone(),
-        options: options_of(&builder),
+        host: builder.host.clone(),
+        options: options_of(builder),
         limits,
         new_state: storage.new_state.clone(),
         wake_version,
         timers: Arc::default(),
         deduplication: Default::default(),
-        command_types: inner.local.state().command_types().cloned(),
+        command_types: state.command_types().cloned(),
         log: storage.files.log.clone(),
         snapshots: storage.files.snapshots.clone(),
-        catalog: catalog.clone(),
+        catalog,
         unreachable: Arc::default(),
         is_returning,
         checkpoints: Arc::default(),
         #[cfg(feature = "testing")]
         probe: crate::fleet::runtime::probe::PROBE.try_with(Arc::clone).ok(),
     };
-    setup.log.reuse_segments(inner.local.state().version.clone().allows_stamps());
-    let setup = with_shared_parts(setup, inner.local.state().version.clone());
-    let (dir, cluster) = (builder.data_dir.clone(), node.cluster_id());
-    let checkpoints =
-        builder.verify_every.and(host.blocking(move || CHECKSUMS.read(&dir, cluster)).await.ok());
-    let checkpoints = Arc::new(checkpoints.unwrap_or_default());
-    let opened = open_replicas(&Setup { checkpoints, ..setup.clone() }, progress, builder.bind_timeout).await;
-    let opened = match opened {
-        Ok(opened) => opened,
-        Err(cause) => {
-            // Closing the log waits for its last writes.
-            let _ = host.blocking(move || drop(storage)).await;
-            return Err(StartError::Storage { cause });
-        }
-    };
+    setup.log.reuse_segments(state.version.clone().allows_stamps());
+    with_shared_parts(setup, state.version.clone())
+}
 
-    let ((requests, received), (is_down, down)) = (mpsc::channel(DRIVER_REQUESTS_MAX), watch::channel(false));
-    let preparer = Arc::new(CommandPreparer::new(inner.clone()));
-    let lifecycle = inner.local.lifecycle().clone();
-    let reclaiming = crate::fleet::runtime::reclaim::keep_reclaiming(requests.clone());
+/// Adds the checksums that the verifier has stored. Only the replicas that open at the start need them.
+async fn with_checkpoints(setup: &Setup, builder: &Builder, node: &Node<()>) -> Setup {
+    let dir = builder.data_dir.clone();
+    let cluster = node.cluster_id();
+    let stored = builder.host.blocking(move || CHECKSUMS.read(&dir, cluster)).await;
+    let checkpoints = match stored {
+        Ok(stored) if builder.verify_every.is_some() => Arc::new(stored),
+        _ => Arc::default(),
+    };
+    Setup { checkpoints, ..setup.clone() }
+}
+
+/// Spawns the driver, and a task that closes the storage after the driver has ended.
+fn spawn_driver(
+    node: Node<()>,
+    setup: Setup,
+    limits: GroupLimits,
+    opened: OpenedReplicas,
+    storage: OpenStorage,
+) -> FleetClient {
+    let (requests, received) = mpsc::channel(DRIVER_REQUESTS_MAX);
+    let lifecycle = node.inner().local.lifecycle().clone();
+    let reclaiming = keep_reclaiming(requests.clone());
     lifecycle.spawn(async { _ = reclaiming.await });
+
     let driver =
-        TokioRuntime::spawn(FleetDriver::new(setup.clone(), inner, catalog.clone(), opened, received).run());
+        FleetDriver::new(setup.clone(), node.inner().clone(), setup.catalog.clone(), opened, received);
+    let driver = TokioRuntime::spawn(driver.run());
+
+    let (is_down, down) = watch::channel(false);
+    let host = setup.host.clone();
     TokioRuntime::spawn(async move {
         if let Err(error) = driver.await {
             lifecycle.stop(StopReason::Fatal { cause: format!("the task of the groups failed: {error}") });
         }
-        // Closing the log waits for its last writes.
-        let _ = host.blocking(move || drop(storage)).await;
+        storage.close(&host).await;
         is_down.send_replace(true);
     });
-    Ok(FleetClient {
-        node,
-        setup,
-        catalog,
-        requests,
-        limits: builder.limits,
-        in_flight: Default::default(),
-        last_write_time: Default::default(),
-        preparer,
-        down,
-    })
+    FleetClient::new(node, setup, limits, requests, down)
 }
 
 /// Waits until all states are loaded, or no load has finished for an election timeout.
@@ -219,7 +260,8 @@ async fn open_storage(
     limits: Limits,
     states: StateSource,
 ) -> Result<OpenStorage, StartError> {
-    let (files, groups) = (open_log(builder, owner, limits).await?, builder.data_dir.join(GROUPS));
+    let files = open_log(builder, owner, limits).await?;
+    let groups = builder.data_dir.join(GROUPS);
     let open = move || Ok(OpenStorage { new_state: open_states(states, &groups, owner, &files)?, files });
     builder.host.blocking(open).await.map_err(|error| StartError::Storage { cause: error.to_string() })?
 }
@@ -237,8 +279,10 @@ fn open_states(
         StateSource::Memory(new_state) => return Ok(new_state),
         StateSource::Disk(open) => open,
     };
+
     let created = fs::create_private_dir_all(&dir).and_then(|()| fs::sync(groups));
     created.map_err(|error| StartError::io("create", &dir, &error))?;
+
     Slots::open(open, &dir, owner, files).map(NewState::Disk).map_err(|error| {
         if error.kind() == io::ErrorKind::StorageFull {
             return StartError::io("open", &dir, &error);
@@ -273,19 +317,16 @@ async fn open_log(builder: &Builder, owner: Uid, limits: Limits) -> Result<Group
 
 /// Opens the replicas, and repeats that after a transient error until the `timeout`.
 async fn open_replicas(
-    setup: &Setup,
+    setup: Setup,
     progress: mpsc::Sender<()>,
     timeout: Duration,
 ) -> Result<OpenedReplicas, String> {
     let started = Instant::now();
     loop {
-        let (opening, progress) = (setup.clone(), progress.clone());
-        match setup
-            .host
-            .blocking(move || OpenedReplicas::open(&opening, &progress))
-            .await
-            .map_err(|error| error.to_string())?
-        {
+        let opening = setup.clone();
+        let progress = progress.clone();
+        let opened = setup.host.blocking(move || OpenedReplicas::open(&opening, &progress)).await;
+        match opened.map_err(|error| error.to_string())? {
             Ok(opened) => return Ok(opened),
             Err(ReplicaFailure::Transient(cause)) if started.elapsed() < timeout => {
                 tracing::warn!(cause, "cannot open the replicas; trying again");

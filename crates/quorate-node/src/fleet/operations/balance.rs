@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use self::planner::{Availability, Planner, Topology, *};
+use self::planner::{Availability, Planner, Topology};
 use super::queries::{FleetQuery, Queries};
 use crate::api::error::NotAccepted;
 use crate::api::member::NodeId;

@@ -6,7 +6,6 @@
 pub(crate) mod seed;
 
 use super::balance::Placer;
-use super::balance::planner::*;
 use crate::fleet::client::retry::RetryBudget;
 use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::{CatalogCommand, GROUPS_MAX, GroupPlan, too_many_groups};

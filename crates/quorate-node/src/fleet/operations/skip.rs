@@ -7,7 +7,6 @@
 //! The entry is committed, so its index identifies it. An `EntryId` could also be passed to `Builder::skip_entry` by mistake, which
 //! would change the cluster id.
 
-use super::balance::planner::*;
 use super::observe::survey::Surveys;
 use crate::fleet::client::retry::RetryBudget;
 use crate::fleet::client::timed::TimedClient;

@@ -37,7 +37,8 @@ use crate::storage::state_bytes::StateBytes;
 /// The name in errors of a backup that has none.
 pub(crate) const UPLOAD: &str = "the upload";
 
-/// The backup that [`Fleet::import_streamed`](crate::fleet::Fleet::import_streamed) divides, and the groups that were made of it so far. Reads and writes block.
+/// The backup that [`Fleet::import_streamed`](crate::fleet::Fleet::import_streamed) divides, and the groups that were
+/// made of it so far. Reads and writes block.
 pub struct StreamedImport {
     snapshot: StateBytes,
     parts: SpooledParts,

@@ -51,15 +51,19 @@ pub struct Restored {
     pub shrunk: u64,
     /// Groups that existed already, and were left as they are.
     pub existing: u64,
-    /// Groups that have no surviving replica. [Abandon](crate::fleet::Fleet::abandon) them, and [restore](crate::fleet::Fleet::restore_only) them from a backup.
+    /// Groups that have no surviving replica. [Abandon](crate::fleet::Fleet::abandon) them, and
+    /// [restore](crate::fleet::Fleet::restore_only) them from a backup.
     pub lost: Vec<GroupId>,
-    /// Groups that an interrupted restore or recovery has left without a state. [Restore](crate::fleet::Fleet::restore) the file of that attempt.
+    /// Groups that an interrupted restore or recovery has left without a state. [Restore](crate::fleet::Fleet::restore)
+    /// the file of that attempt.
     pub stateless: Vec<GroupId>,
-    /// Groups that the file lacks, because it is a [partial backup](crate::fleet::Fleet::partial_backup). Restore them from another one.
+    /// Groups that the file lacks, because it is a [partial backup](crate::fleet::Fleet::partial_backup). Restore them
+    /// from another one.
     pub missing: Vec<GroupId>,
     /// Recovered groups that may lack entries of a survivor, because of damage, or because an entry cannot be applied.
     pub truncated: Vec<GroupId>,
-    /// Groups that lost their quorum during their [removal](crate::fleet::Fleet::remove), and are not recovered. [Abandon](crate::fleet::Fleet::abandon) them.
+    /// Groups that lost their quorum during their [removal](crate::fleet::Fleet::remove), and are not recovered.
+    /// [Abandon](crate::fleet::Fleet::abandon) them.
     pub sealed: Vec<GroupId>,
     /// Whether the cluster has kept its own replicated metadata, such as access tokens, in place of the other one in the file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -96,9 +100,10 @@ pub struct SavedGroups {
 
 /// As [`quorate_node::recover`](crate::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
 ///
-/// The node keeps its replicas, and saves those that its catalog does not list (`docs/reference/groups.md#late-survivors`). Start it,
-/// let the other survivors [`rejoin`](crate::fleet::rejoin) with theirs, let new nodes join, and call
-/// [`Fleet::recover`](crate::fleet::Fleet::recover). While the node is the only member, a further call returns the same result.
+/// The node keeps its replicas, and saves those that its catalog does not list
+/// (`docs/reference/groups.md#late-survivors`). Start it, let the other survivors [`rejoin`](crate::fleet::rejoin) with
+/// theirs, let new nodes join, and call [`Fleet::recover`](crate::fleet::Fleet::recover). While the node is the only
+/// member, a further call returns the same result.
 ///
 /// # Errors
 ///

@@ -17,7 +17,6 @@ use crate::fleet::model::entry::{INDEX_GAP, Label, LeaderId, LogId, ReplicaId};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::{GroupExtras, SavedState};
 use crate::fleet::model::types::{GroupId, GroupSnapshot, Placement};
-use crate::fleet::operations::balance::planner::*;
 use crate::fleet::runtime::context::Setup;
 use crate::fleet::runtime::driver::{DriverRequest, InitialSnapshot};
 use crate::fleet::runtime::snapshot_files;
