@@ -10,6 +10,7 @@
 pub(crate) mod locations;
 pub(crate) mod placements;
 pub(crate) mod shares;
+pub(crate) mod tolerance;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};

@@ -408,6 +408,18 @@ pub struct Balancing {
 }
 
 /// These values are part of the catalog's format: a snapshot leaves them out.
+impl Balancing {
+    pub(crate) fn apply(&mut self, change: BalancingChange) {
+        match change {
+            BalancingChange::Paused(is_paused) => self.is_paused = is_paused,
+            BalancingChange::MovesMax(moves) => self.moves_max = moves,
+            BalancingChange::AbsenceMax(time) => self.absence_max = time,
+            BalancingChange::Drain(node) => _ = self.drained.insert(node),
+            BalancingChange::Undrain(node) => _ = self.drained.remove(&node),
+        }
+    }
+}
+
 impl Default for Balancing {
     fn default() -> Self {
         Self {

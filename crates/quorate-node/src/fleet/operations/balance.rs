@@ -154,15 +154,3 @@ fn topology_of(client: &FleetClient, members: &Members) -> Topology {
     }
     topology
 }
-
-impl Balancing {
-    pub(crate) fn apply(&mut self, change: BalancingChange) {
-        match change {
-            BalancingChange::Paused(is_paused) => self.is_paused = is_paused,
-            BalancingChange::MovesMax(moves) => self.moves_max = moves,
-            BalancingChange::AbsenceMax(time) => self.absence_max = time,
-            BalancingChange::Drain(node) => _ = self.drained.insert(node),
-            BalancingChange::Undrain(node) => _ = self.drained.remove(&node),
-        }
-    }
-}

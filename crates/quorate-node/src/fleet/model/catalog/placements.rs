@@ -127,9 +127,7 @@ impl Placements for CatalogPlacements {
     }
 
     fn explain(&self, members: &KnownMembers, silent: &BTreeSet<NodeId>) -> Vec<String> {
-        let lines = crate::fleet::operations::observe::health::explain(&self.catalog, members, |node| {
-            !silent.contains(&node)
-        });
+        let lines = super::tolerance::explain(&self.catalog, members, |node| !silent.contains(&node));
         let verdict = "If all its replicas run, each group survives the loss of any one node.";
         if lines.is_empty() { vec![verdict.to_owned()] } else { lines }
     }
