@@ -17,9 +17,9 @@ use crate::api::error::{ReadError, StopReason};
 use crate::api::member::ClusterId;
 use crate::cluster::local_member::LocalMember;
 use crate::reads::Reads;
+use crate::state::application::error::{StateError, StateErrorKind, is_damage};
 use crate::state::checks::audit::Audited as _;
 use crate::state::checks::command_types::record::TypeRecord;
-use crate::state::checks::damage::is_damage;
 use crate::state::checks::divergences::MAIN;
 use crate::state::replicated::snapshots::{DurableSnapshot, NodeSnapshots};
 use crate::state::replicated::views::SerializedView;
@@ -163,10 +163,19 @@ impl BackupTaker {
         match taken.await {
             Ok(metrics) => Ok(metrics.snapshot.map_or(wanted, |snapshot| snapshot.index)),
             Err(WaitError::Timeout(..)) => Err(match self.snapshots.failure() {
-                Some(cause) if !self.snapshots.is_building() => ReadError::SnapshotFailed { cause },
+                Some(error) if !self.snapshots.is_building() => snapshot_failed(&error),
                 _ => ReadError::SnapshotUnfinished { waited },
             }),
             Err(WaitError::ShuttingDown) => Err(stopped("it is shutting down".to_owned())),
         }
     }
+}
+
+fn snapshot_failed(error: &StateError) -> ReadError {
+    let cause = match error.kind() {
+        // It has its own remedy.
+        StateErrorKind::Unsavable => error.to_string(),
+        _ => format!("{error}; check its disk and the space on it, or use another member"),
+    };
+    ReadError::SnapshotFailed { cause }
 }

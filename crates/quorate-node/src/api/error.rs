@@ -291,12 +291,9 @@ pub enum ReadError {
     #[doc(alias = "witness")]
     LogOnly,
     /// The requested snapshot cannot be written, for example because the disk is full.
-    #[error(
-        "this node cannot write a snapshot ({cause}){}",
-        if cause.starts_with(UNSAVABLE) { "" } else { "; check its disk and the space on it, or use another member" }
-    )]
+    #[error("this node cannot write a snapshot ({cause})")]
     SnapshotFailed {
-        /// The error of the last attempt.
+        /// The error of the last attempt, and its remedy.
         cause: String,
     },
     /// The node has [stopped serving](crate::Builder::stop_serving_if_diverged).
@@ -441,7 +438,7 @@ pub enum StopReason {
     },
 }
 
-/// Begins each error about a value that no snapshot can hold. Such an error has its own remedy.
+/// Begins each error about a value that no snapshot can hold.
 pub(crate) const UNSAVABLE: &str = "the state cannot be saved";
 
 /// Why a member cannot read a command.

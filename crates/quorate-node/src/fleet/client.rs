@@ -40,6 +40,7 @@ use crate::api::member::{NodeId, Uid};
 use crate::node::Node;
 use crate::node::untyped::UntypedNode;
 use crate::state::application::command::LogCommand;
+use crate::state::application::error::StateError;
 use crate::state::application::response::EncodedResponse;
 use crate::storage::spool::Spool;
 
@@ -118,16 +119,19 @@ impl FleetClient {
     pub(crate) async fn on_blocking_thread<T: Send + 'static>(
         &self,
         group: GroupId,
-        work: impl FnOnce() -> Result<T, String> + Send + 'static,
+        work: impl FnOnce() -> Result<T, StateError> + Send + 'static,
     ) -> Result<T, GroupError> {
-        let done = self.setup.host.blocking(work).await;
-        done.unwrap_or_else(|error| Err(error.to_string()))
-            .map_err(|cause| GroupError::Failed { group, cause })
+        let cause = match self.setup.host.blocking(work).await {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        Err(GroupError::Failed { group, cause })
     }
 
     /// Applies a command once, and returns its encoded response.
     ///
-    /// The proposal is encoded once, so all attempts have the same request number, and `ReplicaState::apply_once` recognizes duplicates. It
+    /// The proposal is encoded once, so all attempts have the same request number, and `Change::apply_once` recognizes duplicates. It
     /// goes to a later generation of the group only after [`CallOutcome::Sealed`], which proves that no attempt had an effect: the new
     /// generation does not have the sessions of the old one.
     pub(crate) async fn propose(
@@ -229,17 +233,14 @@ impl FleetClient {
         budget: &RetryBudget,
         extra_time: Duration,
         spool: Spool,
-        write: fn(FrozenReplica, Spool) -> Result<SavedState, String>,
+        write: fn(FrozenReplica, Spool) -> Result<SavedState, StateError>,
     ) -> Result<SavedState, GroupError> {
         if !timeout_at(budget.deadline, machine.is_whole()).await.map_err(|_| budget.timeout(group))? {
             return Err(GroupError::Failed { group, cause: "the state machine panicked".to_owned() });
         }
 
-        let exported = self.setup.host.blocking(move || write(machine.freeze_for(&spool)?, spool));
-        let exported =
-            timeout_at(budget.deadline + extra_time, exported).await.map_err(|_| budget.timeout(group))?;
-        let exported = exported.unwrap_or_else(|error| Err(error.to_string()));
-        exported.map_err(|cause| GroupError::Failed { group, cause })
+        let exported = self.on_blocking_thread(group, move || write(machine.freeze_for(&spool)?, spool));
+        timeout_at(budget.deadline + extra_time, exported).await.map_err(|_| budget.timeout(group))?
     }
 
     /// The plan of a group, and its replica on this node.

@@ -28,7 +28,9 @@ pub fn groups<S: StateMachine>(new_state: fn() -> S, bytes: &[u8]) -> Vec<Vec<u8
         requests.map(|requests| requests.iter().fold(vec![PROTOCOL], extend)),
         messages::<LinkResponse>(bytes).map(|responses| responses.iter().fold(vec![PROTOCOL], extend)),
         Label::decode(bytes).map(|label| label.encode()),
-        machine().and_then(|machine| machine.install(bytes).and_then(|()| machine.freeze()?.snapshot())),
+        machine()
+            .and_then(|machine| machine.install(bytes).and_then(|()| machine.freeze()?.snapshot()))
+            .map_err(String::from),
         catalog.map_err(|error| error.to_string()),
     ];
     values.into_iter().flatten().collect()

@@ -12,7 +12,6 @@ pub(crate) mod catalog;
 pub(crate) mod entry;
 pub(crate) mod error;
 pub(crate) mod extras;
-pub(crate) mod failure;
 pub(crate) mod reports;
 pub(crate) mod signal;
 pub(crate) mod timer;

@@ -25,9 +25,8 @@ use crate::network::certificates::Certificates;
 use crate::network::listen::listen;
 use crate::network::security::Security;
 use crate::observe::{recorder, survey};
-use crate::state::application::serde_snapshot::UNREADABLE;
 use crate::state::checks::audit::Audited;
-use crate::state::checks::command_types::{CommandTypes, ProgramCommands};
+use crate::state::checks::command_types::{CommandTypes, ProgramCommands, data_of_single_group};
 use crate::state::checks::divergences::MAIN;
 use crate::state::records::entry::NodeEntry;
 use crate::state::records::raft_types::NodeConfig;
@@ -96,15 +95,12 @@ pub(crate) async fn start(
     // Before the identity counts this start, so that a refusal changes nothing.
     type_exchange::check_directory(&options, &commands).await?;
     let identity = Arc::new(when_free(&options, open_identity).await?);
-    let types = type_exchange::open(&options, commands.clone(), identity.clone()).await?;
+    let types = type_exchange::open(&options, commands, identity.clone()).await?;
 
-    // The record of 0.1.3 shows no use of its command type. The usual error would offer to skip the entry.
-    let is_other_kind = types.is_none() && options.has_groups;
+    // The usual error would offer to skip the entry.
+    let is_other_kind = may_be_single_group(&options, types.as_deref());
     let explain = |error| match error {
-        StartError::Stopped(StopReason::CannotApply { .. }) if is_other_kind => commands.other_kind(),
-        StartError::Storage { cause } if is_other_kind && cause.starts_with(UNREADABLE) => {
-            commands.other_kind()
-        }
+        StartError::Stopped(StopReason::CannotApply { .. }) if is_other_kind => data_of_single_group(),
         error => error,
     };
 
@@ -121,6 +117,12 @@ pub(crate) async fn start(
         return Err(explain(error));
     }
     Ok(running)
+}
+
+/// Whether a fleet starts in the directory of a single group. That is allowed if the directory holds no data. But the record of 0.1.3
+/// shows no use of its command type, so only the snapshot or an entry reveals the mistake.
+fn may_be_single_group(options: &Builder, types: Option<&CommandTypes>) -> bool {
+    options.has_groups && types.is_none()
 }
 
 /// Opens a group that serves other nodes, and does nothing else in the background yet.
@@ -144,6 +146,7 @@ pub(crate) async fn open(
     skip(&options.skipped, &identity, &mut storage).await?;
     let conversion = Conversion::of(&storage, &identity)?;
     let NodeStorage { replicated, mut log, snapshots, space, .. } = storage;
+    let is_other_kind = may_be_single_group(options, types.as_deref());
     prepare_state(options, &identity, &replicated, types).await?;
     snapshots.node.get_or_init(|| (Arc::downgrade(&replicated), options.timeouts.election_max));
 
@@ -175,7 +178,11 @@ pub(crate) async fn open(
         log,
         NodeApplier::new(replicated.clone(), snapshots.clone()),
     );
-    let raft = raft.await.map_err(|error| replicated.start_error(&error))?;
+    let raft = match raft.await {
+        Ok(raft) => raft,
+        Err(_) if is_other_kind && replicated.has_unreadable_snapshot() => return Err(data_of_single_group()),
+        Err(error) => return Err(replicated.start_error(&error)),
+    };
     if let Some(conversion) = conversion {
         conversion.finish_after_replay(&options.data_dir, &lifecycle).await?;
     }

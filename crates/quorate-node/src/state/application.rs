@@ -15,6 +15,7 @@ pub(crate) mod compression;
 pub(crate) mod digest;
 pub(crate) mod disk_state_machine;
 pub(crate) mod erased;
+pub(crate) mod error;
 pub(crate) mod evicted_keys;
 pub(crate) mod feed;
 pub(crate) mod fingerprint;

@@ -42,7 +42,7 @@ use crate::state::application::disk_state_machine::{Disk, DiskStateMachine, Fail
 #[cfg(feature = "testing")]
 use crate::state::application::erased::ApplicationState;
 use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
-use crate::state::application::serde_snapshot::UNREADABLE;
+use crate::state::application::error::{StateError, StateErrorKind};
 #[cfg(feature = "testing")]
 use crate::state::application::store::StoreOpener;
 use crate::state::checks::audit::{Applying, Audit, Audited, MAIN_ENTRIES};
@@ -75,6 +75,8 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     loaded: AtomicU64,
     /// Why an entry could not be applied.
     failure: OnceLock<StopReason>,
+    /// Why this program has refused a snapshot. The library keeps only the text of the error, after the whole position of the snapshot.
+    unreadable: OnceLock<StateError>,
     /// Times to apply the entries that were committed together.
     pub(crate) applies: LatencyHistogram,
     may_block: AtomicBool,
@@ -171,6 +173,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
             loaded: AtomicU64::new(index_of(applied.as_ref())),
             applied: watch::Sender::new(applied),
             failure: OnceLock::new(),
+            unreadable: OnceLock::new(),
             applies: LatencyHistogram::default(),
             may_block: AtomicBool::new(false),
             command_types: OnceLock::new(),
@@ -240,13 +243,23 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     /// The error of a node whose library did not start on this state.
     pub(crate) fn start_error(&self, error: &dyn std::error::Error) -> StartError {
-        match self.failure() {
-            Some(reason) => reason.clone().into(),
-            None => {
-                // The library puts the whole position of a snapshot before its error.
-                let mut cause = error.to_string();
-                StartError::Storage { cause: cause.split_off(cause.find(UNREADABLE).unwrap_or(0)) }
-            }
+        if let Some(reason) = self.failure() {
+            return reason.clone().into();
+        }
+        let cause = self.unreadable.get().map_or_else(|| error.to_string(), StateError::to_string);
+        StartError::Storage { cause }
+    }
+
+    /// Whether the library has stopped at a snapshot that this program does not read.
+    pub(crate) fn has_unreadable_snapshot(&self) -> bool {
+        self.unreadable.get().is_some()
+    }
+
+    fn note_failed_install(&self, error: &io::Error) {
+        if let Some(error) = StateError::within(error)
+            && error.kind() == StateErrorKind::Unreadable
+        {
+            self.unreadable.get_or_init(|| error.clone());
         }
     }
 

@@ -261,9 +261,8 @@ fn in_memory<S: StateMachine>(empty: impl Fn(GroupId) -> S + 'static) -> Rc<Rebu
                         .install(&mut &*seed)
                         .map_err(|cause| format!("cannot read the group's first state: {cause}"))?;
                 }
-                trace.replay::<S>(last, &mut |at, command, is_awaited| {
-                    Ok(state.apply(at, command, is_awaited)?)
-                })?;
+                trace
+                    .replay::<S>(last, &mut |at, command, is_awaited| state.apply(at, command, is_awaited))?;
             }
             StateSource::Snapshot(mut bytes) => state.install(&mut bytes)?,
         }

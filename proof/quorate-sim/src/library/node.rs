@@ -17,7 +17,7 @@ use quorate_grpc::testing as codec;
 use quorate_log::sim_disk::SimDisk;
 use quorate_log::{LogStore, Options, Postcard, Writer};
 use quorate_node::StateMachine as _;
-use quorate_node::testing::{SessionReply};
+use quorate_node::testing::SessionReply;
 use quorate_rt::{AsyncRuntime, WatchReceiver};
 use quorate_server::machine::KeyValue;
 use tokio::sync::Notify;

@@ -20,7 +20,6 @@ use crate::fleet::client::FleetClient;
 use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::Catalog;
 use crate::fleet::model::catalog::placements::{CatalogPlacements, Starting};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::Limits;
 use crate::fleet::operations::balance::task::Balancer;
 use crate::fleet::operations::observe::alarms::{HealthAlarm, watch_limits};
@@ -38,6 +37,7 @@ use crate::fleet::store::replica_state::NewState;
 use crate::node::Node;
 use crate::node::start::when_free;
 use crate::state::application::cluster_version::AppliedVersion;
+use crate::state::application::error::StateError;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::folders::GROUPS;
 use crate::storage::groups_folder::{GroupStorage, OpenError};
@@ -328,8 +328,8 @@ async fn open_replicas(
         let opened = setup.host.blocking(move || OpenedReplicas::open(&opening, &progress)).await;
         match opened.map_err(|error| error.to_string())? {
             Ok(opened) => return Ok(opened),
-            Err(ReplicaFailure::Transient(cause)) if started.elapsed() < timeout => {
-                tracing::warn!(cause, "cannot open the replicas; trying again");
+            Err(error) if error.is_transient() && started.elapsed() < timeout => {
+                tracing::warn!(cause = error.to_string(), "cannot open the replicas; trying again");
                 sleep(setup.options.election_timeout_min).await;
             }
             Err(failure) => return Err(failure.into()),

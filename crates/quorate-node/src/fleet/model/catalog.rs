@@ -31,7 +31,7 @@ use super::types::{GroupId, Placement};
 use crate::api::member::NodeId;
 use crate::fleet::model::types::{Balancing, BalancingChange};
 use crate::state::application::command::{Format, invalid};
-use crate::state::application::serde_snapshot::UNREADABLE;
+use crate::state::application::serde_snapshot::unreadable_state;
 use crate::state::application::state_machine::{Snapshot, StateMachine};
 
 /// Maximum groups in a cluster. Each node holds the plans of all.
@@ -546,9 +546,7 @@ impl<S: StateMachine> Snapshot for CatalogMachine<S> {
         let ([first, second], mut head) = (SNAPSHOT_HEADS, Vec::new());
         input.take(first.len() as u64).read_to_end(&mut head)?;
         if head != first && head != second {
-            return Err(invalid(format!(
-                "{UNREADABLE}: it is no catalog of groups, or that of a later version"
-            )));
+            return Err(unreadable_state("it is no catalog of groups, or that of a later version"));
         }
         let read =
             Plans { is_version_2: head == second, ..serde_json::from_reader(io::BufReader::new(input))? };

@@ -14,6 +14,7 @@ use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, decode, invalid};
 use crate::state::application::erased::{ApplyPoint, UntypedStateMachine};
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::records::client_sessions::{ClientSessions, known_reply, record_reply, reply_to_duplicate};
 use crate::state::records::idempotency::IdempotencyTable;
 use crate::storage::state_bytes::StateBytes;
@@ -54,8 +55,8 @@ impl GroupExtras {
         application: &dyn UntypedStateMachine,
         index: u64,
         command: &LogCommand,
-        apply: impl FnOnce(ApplyPoint) -> io::Result<SessionReply>,
-    ) -> io::Result<ApplyReply> {
+        apply: impl FnOnce(ApplyPoint) -> Result<SessionReply, StateError>,
+    ) -> Result<ApplyReply, StateError> {
         self.time = self.time.max(command.application_stamp());
         let at = ApplyPoint { index, time: self.time };
         if command.keyed().is_some() {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::api::member::NodeId;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::state_machine::Snapshot;
 
 /// The id of a group, chosen by the application. After a removal, it can be given to another group.
@@ -460,4 +461,17 @@ pub struct ListedGroup {
     pub is_moving: bool,
     /// The nodes that hold a replica, including those that it is leaving.
     pub nodes: BTreeSet<NodeId>,
+}
+
+impl HealthProblem {
+    /// What is wrong with a replica that has stopped for this error. A damaged one is replaced. Any other keeps its data.
+    pub(crate) fn of_stopped(error: &StateError) -> Self {
+        match error.kind() {
+            StateErrorKind::Damaged => Self::Damaged { cause: error.to_string() },
+            StateErrorKind::Engine => {
+                Self::Failed { cause: format!("{error}; check the disk, or correct the program") }
+            }
+            _ => Self::Failed { cause: error.to_string() },
+        }
+    }
 }

@@ -22,7 +22,6 @@ use crate::api::builder::Builder;
 use crate::api::member::NodeId;
 use crate::fleet::model::catalog::Catalog;
 use crate::fleet::model::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::{Counters, GroupId, Limits};
 use crate::fleet::model::wire::{CallOutcome, LinkResponse, ReplicaResponse};
 use crate::fleet::runtime::timer_queue::TimerQueue;
@@ -32,6 +31,7 @@ use crate::fleet::store::replica_state::{FrozenReplica, NewState, ReplicaState};
 use crate::leadership::{CatchUpRounds, LagPosition, Lasting};
 use crate::node::untyped::UntypedNode;
 use crate::state::application::command::unpanicked;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::checks::audit::{Audited as _, Checkpoint};
 use crate::state::checks::command_types::CommandTypes;
 use crate::storage::groups_folder::GroupSnapshots;
@@ -137,7 +137,7 @@ pub(crate) enum Synced {
 
 /// The result of a job.
 pub(crate) enum JobResult {
-    Loaded(Result<(), ReplicaFailure>),
+    Loaded(Result<(), StateError>),
     Applied {
         last: LogId,
         outcomes: Vec<(u64, CallOutcome)>,
@@ -154,7 +154,7 @@ pub(crate) enum JobResult {
         peer: ReplicaId,
         ticket: Ticket,
         first: Option<u64>,
-        failure: ReplicaFailure,
+        failure: StateError,
     },
     Frozen {
         frozen: Box<FrozenReplica>,
@@ -162,7 +162,7 @@ pub(crate) enum JobResult {
         size: Option<u64>,
         permit: OwnedSemaphorePermit,
     },
-    Built(Result<BuiltSnapshot, SnapshotWriteError>),
+    Built(Result<BuiltSnapshot, StateError>),
     /// A snapshot for a peer, in this session of the core's replication stream.
     Opened {
         ticket: Ticket,
@@ -170,13 +170,13 @@ pub(crate) enum JobResult {
         snapshot: Box<OutgoingSnapshot>,
     },
     /// The size of a received snapshot, or why it could not be stored.
-    Installed(Result<u64, SnapshotWriteError>),
+    Installed(Result<u64, StateError>),
     /// The result for each replica of a checkpoint, unless its sync has failed.
     Checkpoint(io::Result<Vec<(Key, JobResult)>>),
     SlotsDestroyed,
     /// A transient error has kept the snapshot of a removed replica.
     DeletionFailed,
-    Failed(ReplicaFailure),
+    Failed(StateError),
     Nothing,
 }
 
@@ -187,34 +187,10 @@ pub(crate) struct BuiltSnapshot {
     pub(crate) bytes: u64,
 }
 
-/// Why a snapshot is not on the disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SnapshotWriteError {
-    NoSpace,
-    Other,
-}
-
-impl SnapshotWriteError {
-    /// Logs an error, and classifies it.
-    pub(crate) fn reported(group: GroupId, error: &io::Error) -> Self {
-        tracing::warn!(group, %error, "cannot store a snapshot; trying again later");
-        Self::of(error)
-    }
-
-    pub(crate) fn of(error: &io::Error) -> Self {
-        match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace,
-            _ => Self::Other,
-        }
-    }
-
-    /// The response to the sender of the snapshot.
-    pub(crate) fn response(self) -> ReplicaResponse {
-        match self {
-            Self::NoSpace => ReplicaResponse::NO_SPACE,
-            Self::Other => ReplicaResponse::Refused,
-        }
-    }
+/// Logs why a snapshot is not on the disk, and classifies it. The replica goes on.
+pub(crate) fn report_unstored(group: GroupId, error: io::Error) -> StateError {
+    tracing::warn!(group, %error, "cannot store a snapshot; trying again later");
+    StateError::of_file(error)
 }
 
 /// The destination for the outcome of a call: a task on this node, or another node.
@@ -232,13 +208,13 @@ impl Setup {
         &self,
         group: GroupId,
         initial_members: GroupMembership,
-    ) -> Result<ReplicaState, String> {
+    ) -> Result<ReplicaState, StateError> {
         let state = ReplicaState::new(&self.new_state, group, initial_members)?;
         // A node without a replica stamps commands too, and cannot ask this state.
         if state.application().wake_version().is_some() && self.wake_version.is_none() {
-            return Err(
-                "its state has a clock, and that of group 0 has none; give all states a clock".to_owned()
-            );
+            return Err(StateError::wrong_program(
+                "its state has a clock, and that of group 0 has none; give all states a clock",
+            ));
         }
         state.count_in(&self.deduplication);
         state.publish();
@@ -258,7 +234,7 @@ impl Setup {
     }
 
     /// Removes the snapshot file of a replica, and releases the slot that it names. Blocks.
-    pub(crate) fn remove_snapshot(&self, key: Key) -> Result<(), ReplicaFailure> {
+    pub(crate) fn remove_snapshot(&self, key: Key) -> Result<(), StateError> {
         self.snapshots.remove(key)?;
         self.slots().inspect(|slots| slots.release(key));
         Ok(())
@@ -304,7 +280,7 @@ impl DriverContext {
     pub(crate) fn run(
         &mut self,
         key: Key,
-        job: impl FnOnce() -> Result<JobResult, ReplicaFailure> + Send + 'static,
+        job: impl FnOnce() -> Result<JobResult, StateError> + Send + 'static,
     ) {
         self.workers.push(move || (key, job().unwrap_or_else(JobResult::Failed)));
     }
@@ -334,7 +310,7 @@ impl DriverContext {
         let setup = self.setup.clone();
         self.run(key, move || match setup.remove_snapshot(key) {
             Ok(()) => Ok(JobResult::Nothing),
-            Err(ReplicaFailure::Transient(_)) => Ok(JobResult::DeletionFailed),
+            Err(error) if error.is_transient() => Ok(JobResult::DeletionFailed),
             Err(cause) => {
                 tracing::warn!(%cause, "cannot delete the snapshot of a removed replica");
                 Ok(JobResult::Nothing)

@@ -43,8 +43,7 @@ use self::reconcile::CatalogWatermark;
 pub(crate) use self::reconcile::{InitialSnapshot, OpenedReplicas};
 use self::superseded::Superseded;
 use super::context::{
-    CallOrigin, DriverContext, JobResult, NO_REPLICA, Reader, Setup, SnapshotWriteError, Synced,
-    UnsyncedWrite,
+    CallOrigin, DriverContext, JobResult, NO_REPLICA, Reader, Setup, Synced, UnsyncedWrite,
 };
 use super::links::{Links, NetworkEvent, PendingRequest};
 use super::reclaim::StoredReplica;
@@ -55,7 +54,6 @@ use super::window::SharedWindow;
 use crate::api::error::StopReason;
 use crate::fleet::model::catalog::Catalog;
 use crate::fleet::model::entry::{Key, ProposalId, ReplicaId};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::reports::BalanceReport;
 use crate::fleet::model::signal::Signal;
 use crate::fleet::model::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
@@ -64,6 +62,7 @@ use crate::fleet::store::replica_state::EXPIRY_INTERVAL;
 use crate::leadership::eligibility::HealthCondition;
 use crate::leadership::eligibility::stalls::STUCK_LOG_TIMEOUTS;
 use crate::node::untyped::UntypedNode;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::records::raft_types::KnownMembers;
 use crate::storage::folders::GROUPS;
 
@@ -636,7 +635,7 @@ impl FleetDriver {
             JobResult::Checkpoint(results) => return self.finish_checkpoint(results),
             JobResult::SlotsDestroyed => return self.finish_destroying(),
             JobResult::DeletionFailed => return self.undeleted.push(key),
-            JobResult::Built(Err(SnapshotWriteError::NoSpace)) => {
+            JobResult::Built(Err(ref error)) if error.is_lack_of_space() => {
                 self.context.setup.log.release_reusable_files();
                 self.discard_interrupted();
             }
@@ -652,10 +651,11 @@ impl FleetDriver {
 
     /// Takes the result of a job whose replica has stopped, or was removed.
     fn take_late_result(&mut self, key: Key, done: JobResult) {
-        if let JobResult::Failed(ReplicaFailure::Damage(cause)) = &done
+        if let JobResult::Failed(error) = &done
+            && error.is_damage()
             && let Some(absent) = self.absent.get_mut(&key)
         {
-            absent.problem = HealthProblem::Damaged { cause: cause.clone() };
+            absent.problem = HealthProblem::of_stopped(error);
         }
 
         let has_written =

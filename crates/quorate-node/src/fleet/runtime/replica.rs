@@ -45,10 +45,10 @@ use self::snapshot_receiving::Receiving;
 use super::context::{DriverContext, JobResult, Synced, UnsyncedWrite};
 use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::entry::{EntryHeader, EntryKind, Key, LeaderId, ReplicaId, extend};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::ReplicaResponse;
 use crate::fleet::store::replica_state::ReplicaState;
+use crate::state::application::error::{StateError, StateErrorKind};
 
 /// One replica of a group.
 ///
@@ -101,7 +101,7 @@ pub(crate) struct GroupReplica {
     /// The time under which the driver keeps this replica among its deadlines.
     pub(crate) armed: Option<Time>,
     /// Why the driver must stop this replica.
-    pub(crate) failure: Option<ReplicaFailure>,
+    pub(crate) failure: Option<StateError>,
 }
 
 impl GroupReplica {
@@ -232,7 +232,7 @@ impl GroupReplica {
                 // The core leaves a joint configuration by itself only on request. `moves.rs` proposes each membership instead, with
                 // the revision of its plan.
                 InternalEntry::Membership(id, _) => {
-                    self.fail(format!("entry {id} is a membership without a plan"))
+                    self.fail(StateError::broken(format!("entry {id} is a membership without a plan")))
                 }
             }
         }
@@ -262,15 +262,15 @@ impl GroupReplica {
                 tracing::error!(group = self.group, %peer, "a peer lost acknowledged entries; resending them");
             }
             Event::Contradiction(index) => {
-                self.fail(format!(
+                self.fail(StateError::broken(format!(
                     "the leader has another entry at index {index} than the one committed here"
-                ));
+                )));
             }
             _ => {}
         }
     }
 
-    fn fail(&mut self, failure: impl Into<ReplicaFailure>) {
+    fn fail(&mut self, failure: impl Into<StateError>) {
         self.failure.get_or_insert(failure.into());
     }
 
@@ -292,7 +292,7 @@ impl GroupReplica {
     }
 
     /// Stages the writes for the log. They are readable at once.
-    fn stage_writes(&mut self, context: &mut DriverContext) -> Result<(), ReplicaFailure> {
+    fn stage_writes(&mut self, context: &mut DriverContext) -> Result<(), StateError> {
         let key = self.key();
         let log = &context.setup.log;
         while let Some(write) = self.core.next_write() {
@@ -320,19 +320,17 @@ impl GroupReplica {
 
         // The next append would store these entries under the indexes of others.
         if !self.unwritten.is_empty() {
-            return Err(ReplicaFailure::Fatal(
-                "invariant R6 is broken: an entry belongs to no append".to_owned(),
-            ));
+            return Err(StateError::broken("invariant R6 is broken: an entry belongs to no append"));
         }
         self.unwritten.shrink_to(4);
         Ok(())
     }
 
     /// The entries for one append. With fewer, the replica would acknowledge entries that it has not stored.
-    fn take_unwritten(&mut self, first: u64, last: u64) -> Result<Vec<Bytes>, ReplicaFailure> {
+    fn take_unwritten(&mut self, first: u64, last: u64) -> Result<Vec<Bytes>, StateError> {
         match usize::try_from(last - first + 1) {
             Ok(count) if count <= self.unwritten.len() => Ok(self.unwritten.drain(..count).collect()),
-            _ => Err(ReplicaFailure::Fatal(format!("invariant R6 is broken: an append lacks entry {last}"))),
+            _ => Err(StateError::broken(format!("invariant R6 is broken: an append lacks entry {last}"))),
         }
     }
 

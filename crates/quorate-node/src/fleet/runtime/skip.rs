@@ -12,11 +12,21 @@ use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::entry::{EntryHeader, EntryKind, GroupProposal, Key};
 use crate::fleet::model::types::GroupId;
 use crate::fleet::store::replica_state::ReplicaState;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::state_machine::StateMachine;
 use crate::state::checks::audit::Audited as _;
 
-/// Adds the remedy to the `cause` for which a state has failed to apply one of these entries, if that one can be skipped. Blocks.
-pub(crate) fn with_remedy(cause: String, group: GroupId, state: &ReplicaState, entries: &[Bytes]) -> String {
+/// Adds the remedy to the `error` with which a state has failed to apply one of these entries, if that one can be skipped. Blocks.
+pub(crate) fn with_remedy(
+    error: StateError,
+    group: GroupId,
+    state: &ReplicaState,
+    entries: &[Bytes],
+) -> StateError {
+    if !error.is_of_program() {
+        return error;
+    }
+
     let index = next_index(state.header().applied.as_ref());
     let failed = entries.iter().find_map(|entry| {
         let (_, proposal) = EntryHeader::of(entry).ok().filter(|(header, _)| header.id.index == index)?;
@@ -24,13 +34,13 @@ pub(crate) fn with_remedy(cause: String, group: GroupId, state: &ReplicaState, e
     });
     match failed {
         Some(command) if command.is_wake() => {
-            format!("{cause}; correct the program, because a skipped timer would fire again")
+            error.advise("correct the program, because a skipped timer would fire again")
         }
         // The command of a newer program needs an upgrade: the other replicas have applied it.
-        Some(command) if command.version <= state.application().command_version() => {
-            format!("{cause}; use a program that applies it, or give it up with {}", remedy(group, index))
-        }
-        _ => cause,
+        Some(command) if command.version <= state.application().command_version() => error.advise(
+            format_args!("use a program that applies it, or give it up with {}", remedy(group, index)),
+        ),
+        _ => error,
     }
 }
 

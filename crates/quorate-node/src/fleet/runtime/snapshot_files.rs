@@ -11,15 +11,15 @@ use quorate_host::HostDirectory;
 use quorate_log::{SnapshotReader, SnapshotWriter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::context::{Setup, SnapshotWriteError};
+use super::context::{Setup, report_unstored};
 use super::scheduling::{DropOnWorker, DropQueue};
 use crate::compaction::reclaim::ByteCounter;
 use crate::fleet::model::entry::{Key, LogId};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::SNAPSHOT_NO_SPACE;
 use crate::fleet::store::replica_state::{FrozenReplica, ReplicaState, SnapshotPosition};
 use crate::state::application::command::invalid;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::stream::{ChunkWriter, read_exact_at};
 use crate::storage::state_bytes::{FileRange, PIECE_BYTES, StateBytes};
 
@@ -51,11 +51,9 @@ impl SourceFile {
         key: Key,
         permits: Vec<OwnedSemaphorePermit>,
         dropped: DropQueue,
-    ) -> Result<(Self, Option<LogId>), ReplicaFailure> {
-        let mut reader = setup
-            .snapshots
-            .reader(key)?
-            .ok_or(ReplicaFailure::Damage("its snapshot is missing".to_owned()))?;
+    ) -> Result<(Self, Option<LogId>), StateError> {
+        let mut reader =
+            setup.snapshots.reader(key)?.ok_or(StateError::damaged("its snapshot is missing"))?;
         let mut start = Vec::new();
         let length = reader.data_len();
         let checksum = reader.data_crc();
@@ -74,15 +72,16 @@ impl SourceFile {
         state: &ReplicaState,
         permits: Vec<OwnedSemaphorePermit>,
         dropped: DropQueue,
-    ) -> Result<(Self, Option<LogId>), ReplicaFailure> {
+    ) -> Result<(Self, Option<LogId>), StateError> {
         let frozen = state.freeze()?;
         let last = frozen.applied();
-        let (length, checksum, data) = match frozen.into_bytes(setup.spool())? {
-            StateBytes::Memory(bytes) => {
-                (bytes.len() as u64, crc32c::crc32c(&bytes), SourceData::Small(bytes.into()))
-            }
-            StateBytes::File(whole) => (whole.len, whole.expected, SourceData::View(whole)),
-        };
+        let (length, checksum, data) =
+            match frozen.into_bytes(setup.spool()).map_err(StateError::of_engine)? {
+                StateBytes::Memory(bytes) => {
+                    (bytes.len() as u64, crc32c::crc32c(&bytes), SourceData::Small(bytes.into()))
+                }
+                StateBytes::File(whole) => (whole.len, whole.expected, SourceData::View(whole)),
+            };
         Ok((Self { data: DropOnWorker::new((data, permits), dropped), length, checksum }, last))
     }
 
@@ -183,8 +182,9 @@ impl ReplicaFiles {
     /// Records the failure of a transfer. Returns the error as the sender gets it.
     fn fail(&self, length: u64, error: io::Error) -> io::Error {
         self.progress.has_failed.store(true, Ordering::Relaxed);
-        if SnapshotWriteError::reported(self.group, &error) != SnapshotWriteError::NoSpace {
-            return error;
+        let error = report_unstored(self.group, error);
+        if !error.is_lack_of_space() {
+            return error.into_io();
         }
         // A snapshot that can never fit is sent again and again. It must not keep all others from resuming.
         let fits = |freed| self.setup.log.has_space_for_stream(length, freed, self.replaced);

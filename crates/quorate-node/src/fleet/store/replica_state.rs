@@ -1,8 +1,9 @@
 //! The replicated state of one replica: the application's state, the membership, and the sessions that apply each command at most once.
 //!
 //! A snapshot is a [`ReplicaHeader`], its [`GroupExtras`] if it has any, and the application's bytes. Methods block unless they say
-//! otherwise, so workers call them.
+//! otherwise, so workers call them. `entries.rs` applies the log, and `on_disk.rs` has all that only a state in a slot needs.
 
+mod entries;
 mod node_sessions;
 mod on_disk;
 mod published;
@@ -31,19 +32,20 @@ use crate::fleet::model::entry::{
     split_format,
 };
 use crate::fleet::model::extras::{GroupExtras, SavedState, check_request_index};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::CallOutcome;
 use crate::state::application::command::{LogCommand, SessionReply, decode_first, unpanicked};
 use crate::state::application::disk_state_machine::ApplyCommand;
 use crate::state::application::erased::{ApplicationState, ApplyPoint, UntypedStateMachine, WriteSnapshot};
+use crate::state::application::error::{StateError, StateErrorKind, is_damage};
 use crate::state::application::state_machine::StateMachine;
 use crate::state::application::stream::{ViewStream, read_checked, write_checked};
 use crate::state::checks::audit::{Applying, Audit, Audited, GROUP_ENTRIES};
 use crate::state::checks::command_types::CommandTypes;
-use crate::state::checks::damage::is_damage;
 use crate::storage::spool::Spool;
 use crate::storage::state_bytes::StateBytes;
+
+const UNREAD: &str = "the snapshot cannot be read";
 
 /// Bytes that are read for the first attempt to decode the header of a snapshot.
 const HEADER_READ_BYTES: usize = 4096;
@@ -54,9 +56,6 @@ pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The state of an application, behind an interface of bytes and with its type.
 pub(crate) type Typed = (Arc<dyn UntypedStateMachine>, AnyState);
 pub(crate) type AnyState = Arc<dyn Any + Send + Sync>;
-
-/// Passes a command to the application.
-type Apply<'a> = &'a mut dyn FnMut(ApplyPoint, &LogCommand) -> io::Result<SessionReply>;
 
 /// Creates the empty state of a group.
 #[derive(Clone)]
@@ -141,17 +140,20 @@ impl ReplicaState {
         new_state: &NewState,
         group: GroupId,
         initial_members: GroupMembership,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, StateError> {
         let (disk, (application, typed)) = match new_state {
             NewState::Memory(new) => {
-                let panicked = |panic| format!("the function that creates its state panicked: {panic}");
+                let panicked = |panic| {
+                    StateError::panicked(format!("the function that creates its state panicked: {panic}"))
+                };
                 (None, unpanicked(|| new(group)).map_err(panicked)?)
             }
             NewState::Disk(slots) => {
-                let (disk, typed) = DiskReplica::new(slots, group).map_err(|error| error.to_string())?;
+                let (disk, typed) = DiskReplica::new(slots, group)?;
                 (Some(Box::new(disk)), typed)
             }
         };
+
         let header = ReplicaHeader {
             applied: None,
             members_at: None,
@@ -193,16 +195,18 @@ impl ReplicaState {
         last: LogId,
         initial_members: GroupMembership,
         now: Option<Time>,
-    ) -> Result<(), ReplicaFailure> {
+    ) -> Result<(), StateError> {
         let mut header = self.header();
         if let Some((extras, now)) = header.extras.as_mut().zip(now) {
             extras.continue_at(last.index, now);
         }
-        (header.applied, header.members) = (Some(last), initial_members);
+        header.applied = Some(last);
+        header.members = initial_members;
         if let Some(disk) = self.on_disk() {
             disk.replace(disk.current(), disk.write_header(&disk.current(), &header)?);
             disk.show()?;
         }
+
         Applying::begin(self).replaced(Some(last.index));
         self.published().loaded = last.index;
         self.note_stored(header.bytes());
@@ -223,176 +227,6 @@ impl ReplicaState {
         self.is_sealed.load(Ordering::Acquire)
     }
 
-    /// Applies the next entries, and adds the outcomes that callers may wait for, with their indexes.
-    pub(crate) fn apply(
-        &self,
-        mut entries: &[Bytes],
-        outcomes: &mut Vec<(u64, CallOutcome)>,
-    ) -> Result<(), ReplicaFailure> {
-        let (mut header, mut applied) = (self.header(), Ok(()));
-        while let (Ok(()), [entry, ..]) = (&applied, entries) {
-            let count = match self.on_disk() {
-                Some(disk) => self.note_space(self.apply_batch(disk, &mut header, entries, outcomes)),
-                None => self.apply_in_memory(&mut header, entry, outcomes).map(|()| 1),
-            };
-            applied = count.map(|count| entries = entries.get(count..).unwrap_or_default());
-        }
-        self.changed.notify_waiters();
-        applied
-    }
-
-    fn apply_in_memory(
-        &self,
-        header: &mut ReplicaHeader,
-        entry: &[u8],
-        outcomes: &mut Vec<(u64, CallOutcome)>,
-    ) -> Result<(), ReplicaFailure> {
-        let mut applying = Applying::begin(self);
-        let apply: ApplyCommand<'_> =
-            &mut |at, command, is_awaited| Ok(self.application.apply(at, command, is_awaited)?);
-        let apply: Apply<'_> = &mut |at, command| self.apply_command(at, command, &mut applying, apply);
-        let index = self.apply_one(header, entry, outcomes, &mut |_| {}, apply)?;
-        applying.finish(index);
-        Ok(())
-    }
-
-    /// Returns the index of the entry. `inspect` sees its proposal.
-    fn apply_one(
-        &self,
-        header: &mut ReplicaHeader,
-        entry: &[u8],
-        outcomes: &mut Vec<(u64, CallOutcome)>,
-        inspect: &mut dyn FnMut(&GroupProposal),
-        apply: Apply<'_>,
-    ) -> Result<u64, String> {
-        let index = quorate_core::log::next_index(header.applied.as_ref());
-        let outcome = self.outcome_of(header, index, entry, inspect, apply);
-        let outcome = outcome.map_err(|cause| format!("cannot apply log entry {index}: {cause}"))?;
-        outcomes.extend(outcome.map(|outcome| (index, outcome)));
-        Ok(index)
-    }
-
-    fn outcome_of(
-        &self,
-        header: &mut ReplicaHeader,
-        index: u64,
-        entry: &[u8],
-        inspect: &mut dyn FnMut(&GroupProposal),
-        apply: Apply<'_>,
-    ) -> Result<Option<CallOutcome>, String> {
-        let (EntryHeader { id, kind }, proposal) = EntryHeader::of(entry)?;
-        if id.index != index {
-            return Err(format!("the log holds entry {id} in its place"));
-        }
-        let outcome = match kind {
-            EntryKind::Blank => None,
-            EntryKind::Members(members) => {
-                (header.members_at, header.members) = (Some(id), members);
-                None
-            }
-            EntryKind::Command { .. } => Some(self.apply_once(
-                header,
-                index,
-                &GroupProposal::decode(proposal).inspect(inspect)?,
-                apply,
-            )?),
-            EntryKind::EvictSessions { keep } => {
-                header.extras.iter_mut().for_each(|extras| extras.evict_sessions(keep));
-                None
-            }
-            EntryKind::Seal => {
-                header.is_sealed = true;
-                self.is_sealed.store(true, Ordering::Release);
-                Some(CallOutcome::Sealed)
-            }
-        };
-        header.applied = Some(id);
-        Ok(outcome)
-    }
-
-    fn apply_once(
-        &self,
-        header: &mut ReplicaHeader,
-        index: u64,
-        proposal: &GroupProposal,
-        apply: Apply<'_>,
-    ) -> Result<CallOutcome, String> {
-        let command = &proposal.command;
-        // A wake entry needs no session: it fires only the timers that are due, so a second copy does no harm.
-        if let Some(now) = command.key_expiry() {
-            header.extras.get_or_insert_default().keys.take_if(|keys| keys.drop_expired(now));
-            return Ok(CallOutcome::Response(Bytes::new()));
-        }
-        if command.is_wake() {
-            return if header.is_sealed {
-                Ok(CallOutcome::Sealed)
-            } else {
-                self.apply_request(&mut header.extras, index, command, apply)
-            };
-        }
-        let session = header.sessions.activate(proposal.node);
-        if !session.advance(proposal) {
-            return Ok(CallOutcome::Lost);
-        }
-        if let Some(outcome) = session.outcomes.get(&proposal.number) {
-            return Ok(outcome.clone());
-        }
-        if header.is_sealed {
-            return Ok(CallOutcome::Sealed);
-        }
-        let outcome = self.apply_request(&mut header.extras, index, command, apply)?;
-        session.outcomes.insert(proposal.number, outcome.clone());
-        if cfg!(debug_assertions) {
-            header.sessions.check(proposal);
-        }
-        Ok(outcome)
-    }
-
-    /// Applies the first copy that a node has proposed. Its client may have sent the same request through another node before.
-    fn apply_request(
-        &self,
-        extras: &mut Option<Box<GroupExtras>>,
-        index: u64,
-        command: &LogCommand,
-        apply: Apply<'_>,
-    ) -> Result<CallOutcome, String> {
-        if GroupExtras::are_used_by(command) {
-            extras.get_or_insert_default();
-        }
-        if let Err(error) = check_request_index(index, command) {
-            return Ok(CallOutcome::Rejected(Box::new(error)));
-        }
-        let mut apply = |at| apply(at, command);
-        let reply = match extras {
-            Some(extras) => extras.apply_once(&*self.application, index, command, apply),
-            None => apply(ApplyPoint { index, time: None }).map(|answer| answer.reply),
-        };
-        reply.map(CallOutcome::from).map_err(|error| error.to_string())
-    }
-
-    fn apply_command(
-        &self,
-        at: ApplyPoint,
-        command: &LogCommand,
-        applying: &mut Applying<'_>,
-        apply: ApplyCommand<'_>,
-    ) -> io::Result<SessionReply> {
-        let _span =
-            tracing::debug_span!(parent: None, "apply", group = self.group, index = at.index).entered();
-        let types = self.command_types.as_ref();
-        let apply: ApplyCommand<'_> = &mut |at, command, is_awaited| {
-            if let Some(types) = types {
-                types.store_version();
-            }
-            apply(at, command, is_awaited)
-        };
-
-        // The response always counts as awaited, and is encoded: each replica keeps it in the session, for a later copy.
-        let mut answer = applying.command(types, at, command, true, apply).map_err(io::Error::other)?;
-        answer.reply.limit_for_group();
-        Ok(answer)
-    }
-
     /// See [`NodeSessions::expire_idle`]. Does not block.
     pub(crate) fn expire_responses(&self) {
         if let Ok(mut header) = self.header.try_lock() {
@@ -400,19 +234,20 @@ impl ReplicaState {
         }
     }
 
-    pub(crate) fn freeze(&self) -> Result<FrozenReplica, String> {
+    pub(crate) fn freeze(&self) -> Result<FrozenReplica, StateError> {
         self.freeze_by(|| self.application.freeze())
     }
 
     /// Freezes a state that is written to `spool`, and uses the disk only if that does.
-    pub(crate) fn freeze_for(&self, spool: &Spool) -> Result<FrozenReplica, String> {
+    pub(crate) fn freeze_for(&self, spool: &Spool) -> Result<FrozenReplica, StateError> {
         self.freeze_by(|| self.application.freeze_with(Some(spool.scratch())))
     }
 
-    fn freeze_by(&self, freeze: impl FnOnce() -> WriteSnapshot) -> Result<FrozenReplica, String> {
+    fn freeze_by(&self, freeze: impl FnOnce() -> WriteSnapshot) -> Result<FrozenReplica, StateError> {
         let header = self.header();
-        let write = unpanicked(|| self.view_by(freeze))
-            .map_err(|panic| format!("the state machine panicked while it was frozen: {panic}"))?;
+        let write = unpanicked(|| self.view_by(freeze)).map_err(|panic| {
+            StateError::panicked(format!("the state machine panicked while it was frozen: {panic}"))
+        })?;
         Ok(FrozenReplica { header: header.clone(), write })
     }
 
@@ -424,29 +259,27 @@ impl ReplicaState {
     }
 
     /// Replaces everything by a stored snapshot, and returns its size.
-    pub(crate) fn install_file(
-        &self,
-        mut file: SnapshotReader<HostDirectory>,
-    ) -> Result<u64, ReplicaFailure> {
+    pub(crate) fn install_file(&self, mut file: SnapshotReader<HostDirectory>) -> Result<u64, StateError> {
         self.on_disk().map_or(Ok(()), |disk| disk.check_space(file.data_len()))?;
         let installed = read_checked(&mut file, |snapshot| self.install_from(snapshot));
         installed.map_err(|error| file.classify(&error))?.map(|()| file.data_len())
     }
 
     #[cfg(any(test, feature = "testing"))]
-    pub(crate) fn install(&self, mut snapshot: &[u8]) -> Result<(), String> {
-        Ok(self.install_from(&mut snapshot)?)
+    pub(crate) fn install(&self, mut snapshot: &[u8]) -> Result<(), StateError> {
+        self.install_from(&mut snapshot)
     }
 
     /// Replaces everything by a snapshot. After a transient failure, a state on disk is unchanged.
-    pub(crate) fn install_from(&self, snapshot: &mut dyn Read) -> Result<(), ReplicaFailure> {
+    pub(crate) fn install_from(&self, snapshot: &mut dyn Read) -> Result<(), StateError> {
         let mut counted = snapshot.take(u64::MAX);
-        let (installed, ahead) = ReplicaHeader::read(&mut counted).map_err(|error| error.to_string())??;
+        let (installed, ahead) = ReplicaHeader::read(&mut counted).map_err(StateError::of_file)??;
         let header_bytes = u64::MAX - counted.limit() - ahead.len() as u64;
         let keys = installed.extras.as_ref().and_then(|extras| extras.keys.as_ref());
         if let Some((types, keys)) = self.command_types.as_ref().zip(keys) {
-            types.check_keys(keys).map_err(|reason| reason.to_string())?;
+            types.check_keys(keys).map_err(StateError::wrong_program)?;
         }
+
         let state = &mut ahead.as_slice().chain(snapshot);
         match self.on_disk() {
             Some(disk) => {
@@ -454,11 +287,12 @@ impl ReplicaState {
                 let rows = disk.write_header(&store, &installed)?;
                 self.replace(installed, || {
                     disk.replace(store, rows);
-                    Ok(disk.show()?)
+                    disk.show()
                 })?;
             }
             None => self.replace(installed, || self.install_state(state))?,
         }
+
         self.note_stored(header_bytes);
         self.publish();
         Ok(())
@@ -468,11 +302,12 @@ impl ReplicaState {
     fn replace(
         &self,
         installed: ReplicaHeader,
-        replace_state: impl FnOnce() -> Result<(), ReplicaFailure>,
-    ) -> Result<(), ReplicaFailure> {
+        replace_state: impl FnOnce() -> Result<(), StateError>,
+    ) -> Result<(), StateError> {
         let mut header = self.header();
         self.is_sealed.store(installed.is_sealed, Ordering::Release);
         self.published().loaded = installed.applied.map_or(0, |last| last.index);
+
         let applying = Applying::begin(self);
         self.application.expect_snapshot(installed.applied.map_or(0, |last| last.index));
         replace_state()?;
@@ -493,33 +328,34 @@ impl ReplicaState {
     }
 
     /// Tells the application that its state continues at this index.
-    pub(crate) fn restored(&self, index: u64) -> Result<(), ReplicaFailure> {
+    pub(crate) fn restored(&self, index: u64) -> Result<(), StateError> {
         self.application.restored(index);
-        Ok(self.on_disk().map_or(Ok(()), |disk| disk.restored(index))?)
+        self.on_disk().map_or(Ok(()), |disk| disk.restored(index))
     }
 
     /// Replaces the application's state. On disk, [`begin`](Self::begin) must follow.
-    pub(crate) fn install_state(&self, state: &mut dyn Read) -> Result<(), ReplicaFailure> {
+    pub(crate) fn install_state(&self, state: &mut dyn Read) -> Result<(), StateError> {
         if let Some(disk) = self.on_disk() {
             return disk.fill(state).map(|store| disk.replace(store, Default::default()));
         }
-        let check = |layout: &_| {
-            self.command_types
-                .iter()
-                .try_for_each(|types| types.check_state(layout))
-                .map_err(io::Error::other)
+
+        let check = |layout: &_| match &self.command_types {
+            Some(types) => {
+                types.check_state(layout).map_err(|reason| StateError::wrong_program(reason).into_io())
+            }
+            None => Ok(()),
         };
         let installed = self.application.install_checked(state, &check);
         self.changed.notify_waiters();
-        installed.map_err(|error| format!("the snapshot cannot be read: {error}").into())
+        installed.map_err(|error| error.downcast().unwrap_or_else(StateError::unreadable).context(UNREAD))
     }
 }
 
 impl SnapshotPosition {
     /// Decodes the beginning of a snapshot. Does not block.
-    pub(crate) fn of(part: &[u8]) -> Result<Self, String> {
+    pub(crate) fn of(part: &[u8]) -> Result<Self, StateError> {
         let decoded = split_format(part, FORMAT_EXTRAS).and_then(|(_, bytes)| decode_first(bytes));
-        decoded.map(|(position, _)| position).map_err(|cause| format!("the snapshot cannot be read: {cause}"))
+        decoded.map(|(position, _)| position).map_err(|cause| StateError::unreadable(cause).context(UNREAD))
     }
 }
 
@@ -527,7 +363,7 @@ impl ReplicaHeader {
     /// Reads the header of a snapshot. Also returns the first bytes of the application's state, which were read with it.
     ///
     /// The format does not store the length of the header, so this reads twice as much until it decodes.
-    pub(crate) fn read(snapshot: &mut dyn Read) -> io::Result<Result<(Self, Vec<u8>), String>> {
+    pub(crate) fn read(snapshot: &mut dyn Read) -> io::Result<Result<(Self, Vec<u8>), StateError>> {
         let mut bytes = Vec::new();
         loop {
             let more = snapshot.take(bytes.len().max(HEADER_READ_BYTES) as u64).read_to_end(&mut bytes)?;
@@ -539,13 +375,13 @@ impl ReplicaHeader {
     }
 
     /// Splits a snapshot into its header and the application's state.
-    pub(crate) fn of(snapshot: &[u8]) -> Result<(Self, &[u8]), String> {
+    pub(crate) fn of(snapshot: &[u8]) -> Result<(Self, &[u8]), StateError> {
         let split = split_format(snapshot, FORMAT_EXTRAS).and_then(|(format, bytes)| match format {
             FORMAT => decode_first(bytes),
             _ => decode_first(bytes)
                 .map(|((header, extras), state)| (Self { extras: Some(extras), ..header }, state)),
         });
-        split.map_err(|cause| format!("the snapshot cannot be read: {cause}"))
+        split.map_err(|cause| StateError::unreadable(cause).context(UNREAD))
     }
 
     /// The extras as they precede the state in a backup. Empty if there are none.
@@ -575,11 +411,11 @@ impl FrozenReplica {
         self.write_after(&self.head(), out)
     }
 
-    pub(crate) fn spooled(self, spool: Spool) -> Result<StateBytes, String> {
+    pub(crate) fn spooled(self, spool: Spool) -> Result<StateBytes, StateError> {
         self.into_bytes(spool).map_err(unwritten)
     }
 
-    /// The same with the kind of the error.
+    /// The same for a caller that classifies the error, as one of a storage engine.
     pub(crate) fn into_bytes(self, spool: Spool) -> io::Result<StateBytes> {
         let head = self.head();
         self.bytes_after(head, spool)
@@ -587,7 +423,7 @@ impl FrozenReplica {
 
     /// The whole snapshot in memory.
     #[cfg(any(test, feature = "testing"))]
-    pub(crate) fn snapshot(self) -> Result<Vec<u8>, String> {
+    pub(crate) fn snapshot(self) -> Result<Vec<u8>, StateError> {
         let mut bytes = Vec::new();
         self.write_snapshot(&mut bytes).map(|()| bytes).map_err(unwritten)
     }
@@ -597,8 +433,9 @@ impl FrozenReplica {
     }
 
     /// The state for backups.
-    pub(crate) fn export(self, spool: Spool) -> Result<SavedState, String> {
-        let (index, extras) = (self.applied().map_or(0, |applied| applied.index), self.header.saved_extras());
+    pub(crate) fn export(self, spool: Spool) -> Result<SavedState, StateError> {
+        let index = self.applied().map_or(0, |applied| applied.index);
+        let extras = self.header.saved_extras();
         Ok(SavedState {
             index,
             extras_bytes: extras.len(),
@@ -607,7 +444,7 @@ impl FrozenReplica {
     }
 
     /// The state for applications.
-    pub(crate) fn without_extras(mut self, spool: Spool) -> Result<SavedState, String> {
+    pub(crate) fn without_extras(mut self, spool: Spool) -> Result<SavedState, StateError> {
         self.header.extras = None;
         self.export(spool)
     }
@@ -636,19 +473,24 @@ impl FrozenReplica {
 
     fn write_after(&mut self, head: &[u8], mut out: impl Write) -> io::Result<()> {
         out.write_all(head)?;
-        write_checked(out, |out| unpanicked(|| (self.write)(out)).map_err(io::Error::other)?)
+        let panicked = |panic| io::Error::other(StateError::panicked(panic));
+        write_checked(out, |out| unpanicked(|| (self.write)(out)).map_err(panicked)?)
     }
 }
 
-fn unwritten(error: io::Error) -> String {
-    format!("the snapshot cannot be written: {error}")
+fn unwritten(error: io::Error) -> StateError {
+    StateError::of_snapshot(error).context("the snapshot cannot be written")
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::node_sessions::IDLE_CHECKS_MAX;
     use super::*;
     use crate::fleet::golden_tests::{add, id, machine, sum};
+    use crate::fleet::model::entry::{EntryHeader, EntryKind};
+    use crate::fleet::model::wire::CallOutcome;
 
     fn outcomes(machine: &ReplicaState, entries: &[Bytes]) -> Vec<CallOutcome> {
         let mut outcomes = Vec::new();

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use crate::api::time::Time;
 use crate::state::application::command::{Format, LogCommand, SessionReply};
 use crate::state::application::erased::{ApplyPoint, answer};
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::state_machine::{Snapshot, StateMachine};
 
 /// Any error. `?` turns the errors of a storage engine into it.
@@ -227,16 +228,10 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     }
 }
 
-/// An error of the storage engine while it applied a command. Unlike a panic, it says nothing about the command: on other members, it
-/// may succeed.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct StoreFailed(pub(crate) io::Error);
-
 /// Applies a command within the transaction of a batch: its place in the log, the command, and whether a caller waits for the
 /// response.
 pub(crate) type ApplyCommand<'a> =
-    &'a mut dyn FnMut(ApplyPoint, &LogCommand, bool) -> Result<SessionReply, Failed>;
+    &'a mut dyn FnMut(ApplyPoint, &LogCommand, bool) -> Result<SessionReply, StateError>;
 
 /// Applies the commands of a batch, and returns its Raft metadata.
 pub(crate) type Run<'a> = Box<dyn FnOnce(ApplyCommand<'_>) -> Result<RaftMetadataChanges, Failed> + 'a>;
@@ -293,8 +288,8 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
         mut step: impl FnMut(ApplyPoint, Option<S::Command>) -> Result<Option<S::Response>, Failed>,
     ) -> Result<RaftMetadataChanges, Failed> {
         (self.run)(&mut |at, command, is_awaited| {
-            let apply = |command| step(at, command).map_err(|error| StoreFailed(io_error(error)).into());
-            answer::<Disk<S>, Failed>(command, is_awaited, apply)
+            let apply = |command| step(at, command).map_err(|error| StateError::of_engine(io_error(error)));
+            answer::<Disk<S>>(command, is_awaited, apply)
         })
     }
 }

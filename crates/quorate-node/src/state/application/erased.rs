@@ -16,6 +16,7 @@ use crate::api::time::Time;
 use crate::state::application::cluster_version::AppliedVersion;
 use crate::state::application::command::{ApplyReply, Encoding, LogCommand, SessionReply, unpanicked};
 use crate::state::application::digest::{Schemes, response_checksum};
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::fingerprint::request_digest;
 use crate::state::application::layout::{ValueLayout, defaults_hash, signature};
 use crate::state::application::serde_snapshot::{Scratch, in_memory};
@@ -63,7 +64,12 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// # Errors
     ///
     /// Why the command cannot be read, or the panic message of the state machine.
-    fn apply(&self, at: ApplyPoint, command: &LogCommand, is_awaited: bool) -> Result<SessionReply, String>;
+    fn apply(
+        &self,
+        at: ApplyPoint,
+        command: &LogCommand,
+        is_awaited: bool,
+    ) -> Result<SessionReply, StateError>;
 
     /// Locks readers out while `change` runs a transaction of a fleet's replica on disk, which returns the index of its last entry.
     ///
@@ -291,9 +297,9 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         ApplyPoint { index, time }: ApplyPoint,
         command: &LogCommand,
         is_awaited: bool,
-    ) -> Result<SessionReply, String> {
+    ) -> Result<SessionReply, StateError> {
         // A panic poisons the lock, which tells readers about it.
-        answer::<S, String>(command, is_awaited, |command| {
+        answer::<S>(command, is_awaited, |command| {
             let mut machine = self.machine.write().unwrap_or_else(PoisonError::into_inner);
             self.index.store(index, Ordering::Relaxed);
             if let (Some(time), Some(clock)) = (time, machine.clock()) {
@@ -354,7 +360,8 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn freeze_with(&self, scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
-        let (mut frozen, version) = (Some(self.read().freeze()), self.version.get().cloned());
+        let mut frozen = Some(self.read().freeze());
+        let version = self.version.get().cloned();
         Box::new(move |out| {
             if let Some(written) = frozen.as_ref().and_then(|frozen| S::write_and_keep(frozen, out)) {
                 return written;
@@ -417,12 +424,13 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         input.take(1).read_to_end(&mut first)?;
         let input = &mut first.chain(input);
         // Nothing else changes the state now: the library's task for the state machine waits here.
-        let machine = unpanicked(|| self.read().read_snapshot_dropping(input, S::DROPPED_FIELDS)).map_err(
-            |panic| {
-                let cause = format!("the state machine panicked while it read a snapshot: {panic}");
-                io::Error::new(io::ErrorKind::InvalidData, cause)
-            },
-        )??;
+        let read = unpanicked(|| self.read().read_snapshot_dropping(input, S::DROPPED_FIELDS));
+        let panicked = |panic| {
+            StateError::panicked(format!("the state machine panicked while it read a snapshot: {panic}"))
+                .into_io()
+        };
+        let machine = read.map_err(panicked)??;
+
         // Only the last read of a file verifies its checksum.
         io::copy(input, &mut io::sink())?;
         if first == [Encoding::Postcard.number()] {
@@ -439,32 +447,44 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
 /// # Errors
 ///
 /// Why the command cannot be read, the error of `apply`, or its panic message.
-pub(crate) fn answer<S: StateMachine, E: From<String>>(
+pub(crate) fn answer<S: StateMachine>(
     command: &LogCommand,
     is_awaited: bool,
-    apply: impl FnOnce(Option<S::Command>) -> Result<Option<S::Response>, E>,
-) -> Result<SessionReply, E> {
-    let (format, has_request) = (command.format, command.request.is_some());
+    apply: impl FnOnce(Option<S::Command>) -> Result<Option<S::Response>, StateError>,
+) -> Result<SessionReply, StateError> {
+    let decoded = if command.is_wake() { None } else { Some(command.decode().map_err(unreadable_command)?) };
+    let requested = match &decoded {
+        Some(decoded) if command.request.is_some() => digest_of_request::<S>(decoded),
+        _ => None,
+    };
     let defaults = defaults_hash(command);
-    let command = (!command.is_wake()).then(|| command.decode()).transpose();
-    let command = command.map_err(|cause| {
-        format!(
-            "its command cannot be read: {cause}. If the other members run a newer program, upgrade this node"
-        )
-    })?;
-    let requested = command.as_ref().filter(|_| has_request).and_then(digest_of_request::<S>);
-    let of_command = command.as_ref().map_or(0, |command| signature(command, defaults));
-    let response = unpanicked(|| apply(command));
-    let response = response.map_err(|panic| format!("the state machine panicked: {panic}"))??;
+    let of_command = decoded.as_ref().map_or(0, |decoded| signature(decoded, defaults));
+
+    let response = unpanicked(|| apply(decoded));
+    let response =
+        response.map_err(|panic| StateError::panicked(format!("the state machine panicked: {panic}")))??;
     let checksum = unpanicked(|| response_checksum::<S>(response.as_ref())).unwrap_or(0);
-    let of_response = response
-        .as_ref()
-        .filter(|_| defaults.is_none() && is_awaited)
-        .map_or(0, |response| signature(response, None));
-    let reply = response
-        .filter(|_| is_awaited)
-        .map_or(ApplyReply::EMPTY, |response| ApplyReply::of(&response, format, S::FORMAT));
+
+    let response = match response {
+        Some(response) if is_awaited => response,
+        _ => {
+            return Ok(SessionReply {
+                reply: ApplyReply::EMPTY,
+                requested,
+                checksum,
+                signatures: [of_command, 0],
+            });
+        }
+    };
+    let of_response = if defaults.is_none() { signature(&response, None) } else { 0 };
+    let reply = ApplyReply::of(&response, command.format, S::FORMAT);
     Ok(SessionReply { reply, requested, checksum, signatures: [of_command, of_response] })
+}
+
+fn unreadable_command(cause: String) -> StateError {
+    StateError::unreadable(format!(
+        "its command cannot be read: {cause}. If the other members run a newer program, upgrade this node"
+    ))
 }
 
 fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {

@@ -20,13 +20,11 @@ use self::borrowing::{BorrowingJson, JsonContext, PostcardInput, UntypedValues};
 use crate::api::error::UNSAVABLE;
 use crate::state::application::cluster_version::{AppliedVersion, RAISE_FIRST, RAISE_REMEDY};
 use crate::state::application::command::{Encoding, invalid};
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::stream::{read_checked, write_checked};
 
 /// The path of the whole state, as a dropped field.
 const ALL_FIELDS: &[&str] = &[""];
-
-/// Begins each error about a state that this program does not read.
-pub(crate) const UNREADABLE: &str = "the state cannot be read";
 
 /// Stores what its argument writes, and returns two readers of these bytes.
 pub(crate) type Scratch =
@@ -50,13 +48,14 @@ const LAYOUTS: [Layout; 5] = [
     Layout { number: 5, encoding: Encoding::Postcard, has_header: true },
 ];
 
-/// Marks an error as one of the disk, which the caller must not blame on the state machine.
-#[derive(Debug, thiserror::Error)]
-#[error(transparent)]
-struct ScratchError(io::Error);
-
+/// Whether a snapshot has failed because of its temporary file, which the caller must not blame on the state machine.
 pub(crate) fn is_scratch_error(error: &io::Error) -> bool {
-    error.get_ref().is_some_and(|cause| cause.is::<ScratchError>())
+    StateError::within(error).is_some_and(|error| !error.is_of_program())
+}
+
+/// The error for a state that this program does not read.
+pub(crate) fn unreadable_state(cause: impl std::fmt::Display) -> io::Error {
+    StateError::unreadable(format!("the state cannot be read: {cause}")).into_io()
 }
 
 /// Without a `version`, the readers are unknown, and the state gets the oldest layout that holds it.
@@ -109,8 +108,8 @@ pub(crate) fn read<S: Serialize + DeserializeOwned>(input: &mut dyn Read, droppe
     lost.retain(|path| !is_dropped(path, dropped));
     let advice = if layout.has_header { "" } else { RAISE_FIRST };
     quorate_codec::Error::refuse_lost(lost).map(|()| state).map_err(|cause| {
-        invalid(format!(
-            "{UNREADABLE}: {cause}. Use the program that wrote it, or a newer one. Keep the name of a renamed field with `serde(rename)`. \
+        unreadable_state(format!(
+            "{cause}. Use the program that wrote it, or a newer one. Keep the name of a renamed field with `serde(rename)`. \
              To drop or convert a field on purpose, add its path to StateMachine::DROPPED_FIELDS; in your own call of `read_snapshot`, \
              use `read_snapshot_dropping`{advice}"
         ))
@@ -164,12 +163,11 @@ fn write_first_layout(
     };
     let (has_names, mut cause) = (version.is_some_and(AppliedVersion::has_names), String::new());
     for layout in LAYOUTS.into_iter().filter(|layout| layout.has_header || !has_names) {
-        match attempt(layout.encoding).map_err(|error| io::Error::new(error.kind(), ScratchError(error)))? {
+        match attempt(layout.encoding).map_err(|error| StateError::of_file(error).into_io())? {
             Ok(mut bytes) => {
                 if version.is_some() && layout.has_header && !has_names {
-                    return Err(invalid(format!(
-                        "{UNSAVABLE} in cluster version 3: {cause}; {RAISE_REMEDY}"
-                    )));
+                    let cause = format!("{UNSAVABLE} in cluster version 3: {cause}; {RAISE_REMEDY}");
+                    return Err(StateError::new(StateErrorKind::Unsavable, cause).into_io());
                 }
                 if layout.encoding == Encoding::Postcard && version.is_some() {
                     tracing::warn!(
@@ -206,8 +204,8 @@ fn read_layout(input: &mut dyn Read) -> io::Result<Layout> {
     input.take(1).read_to_end(&mut number)?;
     let number = number.first().ok_or_else(|| invalid("the snapshot holds no state"))?;
     let layout = LAYOUTS.into_iter().find(|layout| layout.number == *number);
-    layout.ok_or_else(|| invalid(format!(
-            "{UNREADABLE}: it has format {number}, which this version does not read. A newer release has written it, or a program with \
+    layout.ok_or_else(|| unreadable_state(format!(
+            "it has format {number}, which this version does not read. A newer release has written it, or a program with \
              its own snapshots, such as one with its state on disk; run that program")))
 }
 
@@ -268,14 +266,15 @@ fn unreadable(layout: Layout, cause: &str) -> io::Error {
             "Use the program that wrote it, or a newer one that keeps its names and types. A new field needs `serde(default)`"
         }
     };
-    invalid(format!("{UNREADABLE}: {cause}. {remedy}"))
+    unreadable_state(format!("{cause}. {remedy}"))
 }
 
 fn unsavable(cause: impl std::fmt::Display) -> io::Error {
-    invalid(format!(
+    let cause = format!(
         "{UNSAVABLE}: {cause}. Change or remove this value with a command, or start a program in which its `Deserialize` reads what \
          its `Serialize` writes"
-    ))
+    );
+    StateError::new(StateErrorKind::Unsavable, cause).into_io()
 }
 
 fn text(error: impl std::fmt::Display) -> String {

@@ -25,6 +25,7 @@ use crate::state::application::command::{LogCommand, SessionReply, unpanicked};
 use crate::state::application::digest::Schemes;
 use crate::state::application::disk_state_machine::{ApplyCommand, Failed};
 use crate::state::application::erased::{ApplyPoint, UntypedStateMachine, WriteSnapshot};
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::serde_snapshot::is_dropped;
 use crate::state::checks::command_types::CommandTypes;
 
@@ -317,7 +318,7 @@ impl<'a> Applying<'a> {
 
     /// Applies a command with `apply`, to a state in memory or in a transaction, and records its response and its types.
     ///
-    /// The error is a [`StopReason`] if this program cannot read the command, and otherwise that of `apply`.
+    /// If the command is known to need another program, the cause of the error is a [`StopReason`].
     pub(crate) fn command(
         &mut self,
         types: Option<&Arc<CommandTypes>>,
@@ -325,17 +326,27 @@ impl<'a> Applying<'a> {
         command: &LogCommand,
         is_awaited: bool,
         apply: ApplyCommand<'_>,
-    ) -> Result<SessionReply, Failed> {
-        let (replica, index) = (self.replica, at.index);
-        let (version, reads) = (command.version, replica.application().command_version());
+    ) -> Result<SessionReply, StateError> {
+        let replica = self.replica;
+        let index = at.index;
+        let version = command.version;
+        let reads = replica.application().command_version();
         if version > reads {
-            return Err(StopReason::TooOld { index, version, reads }.into());
+            return Err(StateError::wrong_program(StopReason::TooOld { index, version, reads }));
         }
-        types.map_or(Ok(()), |types| types.before_apply(command))?;
+        if let Some(types) = types {
+            types.before_apply(command).map_err(StateError::wrong_program)?;
+        }
+
         let answer = apply(at, command, is_awaited)?;
+
         self.gate.responses.push((index, replica.schemes().entry_checksum(index, answer.checksum)));
-        replica.audit().observer.get().inspect(|observe| observe(replica, at, command, &answer));
-        types.map_or(Ok(()), |types| types.after_apply(command, &answer))?;
+        if let Some(observe) = replica.audit().observer.get() {
+            observe(replica, at, command, &answer);
+        }
+        if let Some(types) = types {
+            types.after_apply(command, &answer).map_err(StateError::wrong_program)?;
+        }
         Ok(answer)
     }
 

@@ -41,9 +41,6 @@ const OPEN_EXAMPLES_MAX: usize = 256;
 /// Size of the table of known signatures.
 const SIGNATURES_MAX: usize = 1 << 13;
 
-/// Part of each error about a position that had another meaning in 0.1.3.
-pub(crate) const MOVED: &str = "is stored by position, where release 0.1.3 had";
-
 const REMEDY: &str = "undo the change, or keep the stored name with `serde(rename)`";
 /// It is no part of the code of a refusal, so that the codes of 0.1.4 stay valid.
 const PLACEHOLDERS: &str =
@@ -148,18 +145,14 @@ impl ProgramCommands {
     /// Refuses the directory of the other kind of program, if that is known to have used it. A cluster without data may change its kind.
     pub(crate) fn check_kind(&self, other: &TypeRecord, has_groups_folder: bool) -> Result<(), StartError> {
         let is_used = !other.examples.is_empty() || other.has_groups && has_groups_folder;
-        if is_used { Err(self.other_kind()) } else { Ok(()) }
-    }
-
-    pub(crate) fn other_kind(&self) -> StartError {
-        let cause = match self.has_groups {
-            true => {
-                "it is the data of a single group; take a backup with its program, start the fleet with new directories, and \
-                 call `Fleet::import`"
-            }
-            false => "it is the data of a fleet; start the program with many groups",
-        };
-        StartError::Storage { cause: cause.to_owned() }
+        if !is_used {
+            return Ok(());
+        }
+        if self.has_groups {
+            return Err(data_of_single_group());
+        }
+        let cause = "it is the data of a fleet; start the program with many groups";
+        Err(StartError::Storage { cause: cause.to_owned() })
     }
 
     /// Removes what this program does not read. Fails if that is a command version, or an example that `is_needed`.
@@ -181,6 +174,8 @@ impl ProgramCommands {
                  `panic = \"abort\"`, `allow_trials(true)` avoids this refusal in future"
             ));
         }
+
+        let first_of_examples = causes.len();
         record.examples.retain(|example| {
             let Err(mismatch) = self.check_example(example) else { return true };
             let advice = if matches!(example.forms[..], [(Encoding::Named, _)]) { "" } else { RAISE_FIRST };
@@ -188,13 +183,15 @@ impl ProgramCommands {
             causes.extend(is_needed(example, &mismatch).then_some(cause));
             false
         });
+
         // A code names its cause, so an option that is left in a configuration does not accept the next mistake.
         let is_accepted =
             |code: String| self.accepted.iter().flat_map(|all| all.split(',')).any(|it| it == code);
         record.ignores_released |= record.released.as_ref().map(code_of).is_some_and(is_accepted);
-        if let Some(cause) = causes.iter().find(|cause| !is_accepted(code_of(cause))).cloned() {
+        if let Some((at, cause)) = causes.iter().enumerate().find(|(_, cause)| !is_accepted(code_of(cause))) {
             let code = Vec::from_iter(BTreeSet::from_iter(causes.iter().map(code_of))).join(",");
-            let cause = if cause.contains(REMEDY) { format!("{cause}. {PLACEHOLDERS}") } else { cause };
+            let cause =
+                if at >= first_of_examples { format!("{cause}. {PLACEHOLDERS}") } else { cause.clone() };
             return Err(StopReason::IncompatibleCommands { member, cause, code });
         }
         causes
@@ -571,6 +568,13 @@ fn program_name(id: u64) -> String {
 /// The code with which an operator accepts a refusal.
 fn code_of(subject: &impl serde::Serialize) -> String {
     format!("{:08x}", crc32c::crc32c(&serde_json::to_vec(subject).unwrap_or_default()))
+}
+
+/// The error of a fleet that is started in the directory of a single group.
+pub(crate) fn data_of_single_group() -> StartError {
+    let cause = "it is the data of a single group; take a backup with its program, start the fleet with new directories, and \
+                 call `Fleet::import`";
+    StartError::Storage { cause: cause.to_owned() }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use crate::api::member::EntryId;
 use crate::state::application::erased::WriteSnapshot;
+use crate::state::application::error::is_damage;
 
 /// The damage of one state. A state that takes its place begins without any.
 #[derive(Debug, Default)]
@@ -85,11 +86,6 @@ impl StateDamage {
             })
         })
     }
-}
-
-/// Whether an error of a storage engine says that its data is damaged.
-pub(crate) fn is_damage(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::InvalidData
 }
 
 /// Distinguishes the errors of an output from those of the storage engine that writes to it.

@@ -56,7 +56,9 @@ pub fn check_state_machine<S: StateMachine>(
         if plain.wake_version().is_some() && due?.is_some_and(|due| Some(due) <= time) {
             index += 1;
             for state in [&plain, &restored] {
-                state.apply(ApplyPoint { index, time }, &LogCommand::wake(0), false).map_err(failed)?;
+                state
+                    .apply(ApplyPoint { index, time }, &LogCommand::wake(0), false)
+                    .map_err(|error| failed(error.to_string()))?;
             }
         }
         index += 1;

@@ -165,12 +165,12 @@ impl IdempotencyTable {
     }
 
     /// Calls `apply`, unless the command has a key that is known, or for which there is no space.
-    pub(crate) fn apply_once(
+    pub(crate) fn apply_once<E>(
         &mut self,
         at: ApplyPoint,
         command: &LogCommand,
-        apply: impl FnOnce() -> io::Result<SessionReply>,
-    ) -> io::Result<SessionReply> {
+        apply: impl FnOnce() -> Result<SessionReply, E>,
+    ) -> Result<SessionReply, E> {
         let Some((request, _)) = command.keyed() else { return apply() };
         let now = self.time().max(command.stamp()).max(at.time).unwrap_or_default();
         let table = Arc::make_mut(self.0.get_or_insert_default());

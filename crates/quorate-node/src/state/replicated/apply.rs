@@ -113,7 +113,7 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
         self.replicated.set_installing(true);
         let installed = C::spawn_blocking(install).await;
         self.replicated.set_installing(false);
-        installed?
+        installed?.inspect_err(|error| self.replicated.note_failed_install(error))
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<NodeSnapshot<C, D>>> {

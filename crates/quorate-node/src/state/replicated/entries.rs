@@ -11,10 +11,10 @@ use super::ReplicatedState;
 use crate::api::error::StopReason;
 use crate::api::member::EntryId;
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, invalid};
-use crate::state::application::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
+use crate::state::application::disk_state_machine::{ApplyCommand, Failed};
 use crate::state::application::erased::ApplyPoint;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::checks::audit::{Applying, Audited};
-use crate::state::checks::damage::is_damage;
 use crate::state::records::client_sessions::{known_reply, record_reply, reply_to_duplicate};
 use crate::state::records::idempotency::IdempotencyTable;
 use crate::state::records::raft_types::{EntryPayload, NodeTypes};
@@ -111,18 +111,21 @@ impl<C: NodeTypes> ReplicatedState<C> {
     }
 
     /// Records why the command of an entry has failed. Damage of a state on disk does not stop the node.
-    fn fail_at(&self, entry: &C::Entry, cause: &Failed) -> io::Error {
+    fn fail_at(&self, entry: &C::Entry, error: &StateError) -> io::Error {
         let entry = EntryId::of::<C>(entry);
-        let Some(StoreFailed(error)) = cause.downcast_ref() else {
-            let reason = cause.downcast_ref().cloned();
+        let cause = error.cause();
+        if error.is_of_program() {
+            let reason = cause.downcast_ref::<StopReason>().cloned();
             return self.fail(reason.unwrap_or(StopReason::CannotApply { entry, cause: cause.to_string() }));
-        };
-        if is_damage(error)
+        }
+
+        if error.is_damage()
             && let Some(damage) = self.backing.damage()
         {
-            damage.found_by(entry, error.to_string());
-            return invalid(format!("log entry {entry} needs a damaged part of the state: {error}"));
+            damage.found_by(entry, cause.to_string());
+            return invalid(format!("log entry {entry} needs a damaged part of the state: {cause}"));
         }
+
         let advice = "check its disk, and start the node again; other members may have applied the entry";
         let cause = format!("the state failed at log entry {entry} ({cause}): {advice}");
         self.fail(StopReason::Fatal { cause })

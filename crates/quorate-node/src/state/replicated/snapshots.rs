@@ -21,6 +21,7 @@ use crate::api::error::is_lack_of_space;
 use crate::state::application::command::invalid;
 use crate::state::application::disk_state_machine::NoSpaceYet;
 use crate::state::application::erased::WriteSnapshot;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::stream::ViewStream;
 use crate::state::checks::audit::Audited as _;
 use crate::state::records::header::{FrozenState, read_header};
@@ -79,7 +80,7 @@ struct LogGrowth {
     /// The next snapshot was requested, and is taken even if little has changed.
     is_requested: bool,
     /// Why the last snapshot was not taken.
-    failure: Option<String>,
+    failure: Option<StateError>,
     /// Whether the last snapshot failed because a state on disk lacked free space.
     lacks_space: bool,
     /// Whether the snapshot in progress has a spool on the disk.
@@ -230,16 +231,16 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
         self.growth.lock().in_build.is_some()
     }
 
-    pub(crate) fn end_build(&self, failure: Option<&io::Error>) {
+    pub(crate) fn end_build(&self, failure: Option<io::Error>) {
         let mut growth = self.growth.lock();
         let covered = growth.in_build.take().unwrap_or(0);
         if failure.is_none() {
             // An installed snapshot may have reset the count since this one began.
             growth.bytes = growth.bytes.saturating_sub(covered);
         }
-        growth.failure = failure.map(ToString::to_string);
-        growth.lacks_space = failure.is_some_and(NoSpaceYet::is_in);
-        growth.avoids_spool |= growth.has_spool && failure.is_some_and(is_lack_of_space);
+        growth.lacks_space = failure.as_ref().is_some_and(NoSpaceYet::is_in);
+        growth.avoids_spool |= growth.has_spool && failure.as_ref().is_some_and(is_lack_of_space);
+        growth.failure = failure.map(StateError::of_snapshot);
         drop(growth);
 
         // Frees the space of a file that is of no more use.
@@ -247,7 +248,7 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     }
 
     /// Why the last snapshot was not taken, if it failed.
-    pub(crate) fn failure(&self) -> Option<String> {
+    pub(crate) fn failure(&self) -> Option<StateError> {
         self.growth.lock().failure.clone()
     }
 

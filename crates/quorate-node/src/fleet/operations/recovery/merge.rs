@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::rebuild::{Rebuilt, StateReplay};
 use crate::fleet::model::entry::{EntryHeader, LeaderId, LogId, extend};
 use crate::state::application::command::{decode, invalid};
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::storage::spool::Spool;
 use crate::storage::state_bytes::StateBytes;
 
@@ -57,7 +58,7 @@ pub(crate) fn rebuild(
     replay: &StateReplay,
     survivors: &[Remains],
     spool: Spool,
-) -> Result<(Rebuilt, StateBytes), String> {
+) -> Result<(Rebuilt, StateBytes), StateError> {
     let Merged { log, snapshot, goal } = merge(survivors);
     let snapshot = snapshot.map(|(_, snapshot)| snapshot);
     let machine = replay.run(snapshot.as_ref(), u64::MAX, |indexes, visit| {

@@ -29,6 +29,7 @@ use crate::fleet::model::wire::{CallOutcome, LeaderCall};
 use crate::fleet::operations::backup_writer::{BackupWriter, SavedGroup};
 use crate::fleet::operations::queries::{FleetQuery, Queries, QueryError, STATES_MAX, SilentNodes, response};
 use crate::fleet::runtime::driver::DriverRequest;
+use crate::state::application::error::StateError;
 use crate::storage::group_backup_file::BackupTrailer;
 use crate::storage::state_bytes::StateBytes;
 
@@ -187,7 +188,7 @@ impl Recovery {
         let merged = self.client.on_blocking_thread(group, move || {
             let remains = remains
                 .into_iter()
-                .map(|bytes| merge::Remains::decode(bytes).map_err(|error| error.to_string()))
+                .map(|bytes| merge::Remains::decode(bytes).map_err(StateError::of_file))
                 .collect::<Result<Vec<_>, _>>()?;
             let spool = setup.spool();
             merge::rebuild(
@@ -490,7 +491,7 @@ impl Recovery {
         let (_, stored) = self.stored_replica(group, replica_id).await?;
         self.client
             .on_blocking_thread(group, move || {
-                stored.remains()?.encode(stored.setup.spool()).map_err(|error| error.to_string())
+                stored.remains()?.encode(stored.setup.spool()).map_err(StateError::of_file)
             })
             .await
     }

@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 
 use super::FleetDriver;
 use crate::fleet::model::entry::Key;
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::store::replica_state::ReplicaState;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::verify::{LocalReplica, ReplicaFilter};
 
 pub(crate) enum AuditRequest {
@@ -48,10 +48,7 @@ impl FleetDriver {
                 let _ = caller.send(self.replicas.contains_key(&key) || self.absent.contains_key(&key));
             }
             AuditRequest::Discard(key) => {
-                self.stop_replica(
-                    key,
-                    ReplicaFailure::Damage("its state differs from that of the majority".to_owned()),
-                );
+                self.stop_replica(key, StateError::damaged("its state differs from that of the majority"));
             }
         }
     }

@@ -19,11 +19,11 @@ use quorate_host::probe::ProbedFolder;
 use super::FleetDriver;
 use crate::api::error::StopReason;
 use crate::fleet::model::entry::{Key, LogId};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::GroupId;
-use crate::fleet::runtime::context::{BuiltSnapshot, JobResult, NO_REPLICA, SnapshotWriteError};
+use crate::fleet::runtime::context::{BuiltSnapshot, JobResult, NO_REPLICA, report_unstored};
 use crate::fleet::store::engine::slots::{SlotGuard, Slots};
 use crate::state::application::disk_state_machine::NoSpaceYet;
+use crate::state::application::error::{StateError, StateErrorKind};
 
 /// Maximum replicas in one checkpoint. They all take its result in one round.
 const REPLICAS_MAX: usize = 1024;
@@ -119,7 +119,7 @@ impl FleetDriver {
         let damaged =
             self.replicas.iter().filter_map(|(key, it)| Some((*key, it.state().on_disk()?.damage()?)));
         for (key, cause) in Vec::from_iter(damaged) {
-            self.stop_replica(key, ReplicaFailure::Damage(cause));
+            self.stop_replica(key, StateError::damaged(cause));
         }
 
         if slots.has_unused() && !self.context.checkpoints.is_destroying {
@@ -137,7 +137,7 @@ fn sync_and_mark(slots: &Slots, requests: Vec<CheckpointRequest>) -> io::Result<
     let synced = match slots.call(|engine| engine.sync()) {
         Err(error) if NoSpaceYet::is_in(&error) || lacks_descriptors(&error) => {
             tracing::warn!(%error, "cannot sync the storage engine of the groups; trying again later");
-            Err(SnapshotWriteError::of(&error))
+            Err(StateError::of_file(error))
         }
         synced => Ok(synced?),
     };
@@ -145,16 +145,16 @@ fn sync_and_mark(slots: &Slots, requests: Vec<CheckpointRequest>) -> io::Result<
     let mut results = Vec::with_capacity(requests.len());
     for request in requests {
         let key = request.key;
-        let built = synced.and_then(|()| mark(slots, request));
+        let built = synced.clone().and_then(|()| mark(slots, request));
         results.push((key, JobResult::Built(built)));
     }
     Ok(results)
 }
 
 /// Step 3 for one replica. Blocks.
-fn mark(slots: &Slots, request: CheckpointRequest) -> Result<BuiltSnapshot, SnapshotWriteError> {
+fn mark(slots: &Slots, request: CheckpointRequest) -> Result<BuiltSnapshot, StateError> {
     match slots.mark(request.key, request.guard) {
         Ok(()) => Ok(BuiltSnapshot { last: request.applied, bytes: 0 }),
-        Err(error) => Err(SnapshotWriteError::reported(request.group, &error)),
+        Err(error) => Err(report_unstored(request.group, error)),
     }
 }

@@ -9,9 +9,9 @@ use quorate_log::LogError;
 
 use super::{Absent, FleetDriver};
 use crate::fleet::model::entry::{DAMAGED, Key, Label, ReplicaId};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::{GroupId, HealthProblem};
 use crate::fleet::runtime::context::JobResult;
+use crate::state::application::error::{StateError, StateErrorKind};
 
 /// Time for which the reads of an entry must fail before it counts as lost, unless its checksum shows that.
 const READ_FAILS_MAX: Duration = Duration::from_secs(60);
@@ -25,9 +25,9 @@ pub(super) struct UnreadableEntry {
 
 impl FleetDriver {
     /// Stops a replica until the node restarts. Its data stays.
-    pub(super) fn stop_replica(&mut self, key: Key, failure: ReplicaFailure) {
+    pub(super) fn stop_replica(&mut self, key: Key, failure: StateError) {
         // If the whole engine has failed, so does the sync, which stops the node.
-        self.context.checkpoints.needs_sync |= matches!(failure, ReplicaFailure::Engine(_));
+        self.context.checkpoints.needs_sync |= failure.kind() == StateErrorKind::Engine;
         if let Some(replica) = self.replicas.get(&key) {
             let problem = reported(replica.group, failure);
             self.end_replica(key, problem);
@@ -93,7 +93,7 @@ impl FleetDriver {
         self.context.run(key, move || match log.read(key, index..index.saturating_add(1), 0) {
             Err(error) if matches!(error, LogError::Corrupt { .. }) || error.is_damage() && is_overdue => {
                 log.overwrite(key, index, DAMAGED)?;
-                Err(ReplicaFailure::Damage(cause))
+                Err(StateError::damaged(cause))
             }
             _ => Ok(JobResult::Nothing),
         });
@@ -116,7 +116,7 @@ impl FleetDriver {
 
 impl Absent {
     /// A replica that is in the log, and does not run.
-    pub(super) fn stopped(label: &Label, failure: ReplicaFailure) -> Self {
+    pub(super) fn stopped(label: &Label, failure: StateError) -> Self {
         Self { is_stored: true, ..Self::missing(label, reported(label.group, failure)) }
     }
 
@@ -134,8 +134,8 @@ impl Absent {
 }
 
 /// Logs the failure of a replica.
-fn reported(group: GroupId, failure: ReplicaFailure) -> HealthProblem {
-    let problem = failure.into_problem();
+fn reported(group: GroupId, failure: StateError) -> HealthProblem {
+    let problem = HealthProblem::of_stopped(&failure);
     tracing::error!(group, cause = %problem, "a replica has stopped; the other groups go on");
     problem
 }

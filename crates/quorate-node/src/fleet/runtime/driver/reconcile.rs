@@ -19,12 +19,12 @@ use super::{Absent, FleetDriver};
 use crate::api::member::NodeId;
 use crate::fleet::model::catalog::{GroupPlan, locations};
 use crate::fleet::model::entry::{DAMAGED, Key, Label, LogId, ReplicaId, extend};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::{GroupId, HealthProblem};
 use crate::fleet::runtime::context::{Setup, Synced, UnsyncedWrite};
 use crate::fleet::runtime::replica::GroupReplica;
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::command::decode;
+use crate::state::application::error::{StateError, StateErrorKind};
 
 /// The replicas on the disk.
 pub(crate) struct OpenedReplicas {
@@ -63,8 +63,9 @@ pub(crate) struct InitialSnapshot {
 
 impl OpenedReplicas {
     /// Opens all replicas. One that fails does not stop the others, unless the error is transient or its label is undecodable. Blocks.
-    pub(crate) fn open(setup: &Setup, progress: &mpsc::Sender<()>) -> Result<Self, ReplicaFailure> {
-        let watermark = CatalogWatermark::decode(setup.log.note().as_deref())?;
+    pub(crate) fn open(setup: &Setup, progress: &mpsc::Sender<()>) -> Result<Self, StateError> {
+        let watermark =
+            CatalogWatermark::decode(setup.log.note().as_deref()).map_err(StateError::unreadable)?;
         let mut opened =
             Self { replicas: BTreeMap::new(), absent: BTreeMap::new(), watermark, orphans: Vec::new() };
         for stored in setup.log.groups() {
@@ -73,11 +74,11 @@ impl OpenedReplicas {
                 opened.orphans.push(stored.key);
                 continue;
             }
-            let label =
-                Label::decode(&stored.label).map_err(|cause| format!("a replica cannot be read: {cause}"))?;
+            let label = Label::decode(&stored.label)
+                .map_err(|cause| StateError::unreadable(cause).context("a replica cannot be read"))?;
             match GroupReplica::open(setup, &label, &stored, progress) {
                 Ok(replica) => drop(opened.replicas.insert(stored.key, replica)),
-                Err(transient @ ReplicaFailure::Transient(_)) => return Err(transient),
+                Err(error) if error.is_transient() => return Err(error),
                 Err(failure) => {
                     let absent = Absent::stopped(&label, failure);
                     let snapshot_bytes = setup.snapshots.file_bytes(stored.key).unwrap_or(0);
@@ -261,7 +262,7 @@ impl FleetDriver {
                 self.replicas.insert(key, replica);
             }
             Err(cause) => {
-                self.absent.insert(key, Absent::stopped(label, cause.into()));
+                self.absent.insert(key, Absent::stopped(label, cause));
             }
         }
         Ok(())

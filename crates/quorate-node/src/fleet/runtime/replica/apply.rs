@@ -11,13 +11,13 @@ use quorate_core::log::next_index;
 use super::GroupReplica;
 use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::entry::{Key, LogId};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::CallOutcome;
 use crate::fleet::runtime::context::{APPEND_BYTES_MAX, DriverContext, JobResult};
 use crate::fleet::runtime::skip::{blank, with_remedy};
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::leadership::eligibility::stalls::APPLY_STALL_TIMEOUTS;
+use crate::state::application::error::{StateError, StateErrorKind};
 use quorate_host::HostDirectory;
 
 /// Entries in one transaction while a state on disk replays its log.
@@ -82,14 +82,17 @@ impl GroupReplica {
             let mut outcomes = Vec::new();
             let is_ahead =
                 |plan: &Arc<GroupPlan>| plan.skipped.iter().any(|index| *index > machine.applied_index());
-            let blanked = blank(&log, key, plan.filter(is_ahead), last.index).map_err(ReplicaFailure::from);
+            let blanked = blank(&log, key, plan.filter(is_ahead), last.index).map_err(StateError::from);
             let applied = blanked
                 .and_then(|()| apply_up_to(&log, key, group, &machine, last.index, Some(&mut outcomes)));
 
             match applied {
                 Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
-                Err(ReplicaFailure::Transient(cause)) => {
-                    tracing::debug!(cause, "cannot read or store the entries to apply; trying again");
+                Err(error) if error.is_transient() => {
+                    tracing::debug!(
+                        cause = error.to_string(),
+                        "cannot read or store the entries to apply; trying again"
+                    );
                     Ok(JobResult::Applied { last, outcomes, is_complete: false })
                 }
                 Err(failure) => Err(failure),
@@ -149,13 +152,13 @@ pub(super) fn apply_up_to(
     machine: &ReplicaState,
     last: u64,
     mut outcomes: Option<&mut Vec<(u64, CallOutcome)>>,
-) -> Result<(), ReplicaFailure> {
+) -> Result<(), StateError> {
     let mut next = next_index(machine.header().applied.as_ref());
     let batch = if machine.on_disk().is_some() { REPLAY_BATCH_ENTRIES } else { 1 };
     while next <= last {
         let entries = log.read(key, next..last.saturating_add(1), APPEND_BYTES_MAX)?;
         if entries.is_empty() {
-            return Err(ReplicaFailure::Damage(format!("its log lacks the committed entry {next}")));
+            return Err(StateError::damaged(format!("its log lacks the committed entry {next}")));
         }
 
         let applied = match &mut outcomes {
@@ -163,10 +166,7 @@ pub(super) fn apply_up_to(
             // No caller waits for a replay, and all its responses together may not fit into memory.
             None => entries.chunks(batch).try_for_each(|batch| machine.apply(batch, &mut Vec::new())),
         };
-        applied.map_err(|failure| match failure {
-            ReplicaFailure::Fatal(cause) => with_remedy(cause, group, machine, &entries).into(),
-            other => other,
-        })?;
+        applied.map_err(|error| with_remedy(error, group, machine, &entries))?;
         next += entries.len() as u64;
     }
     Ok(machine.try_publish()?)

@@ -3,6 +3,7 @@
 use super::GroupReplica;
 use super::snapshot_building::BuildPhase;
 use super::snapshot_receiving::Receiving;
+use crate::state::application::error::{StateError, StateErrorKind};
 
 impl GroupReplica {
     /// R1. A lying peer or a damaged disk can break the core, so this stops the replica instead of asserting. Release
@@ -10,7 +11,7 @@ impl GroupReplica {
     pub(super) fn check_core(&mut self) {
         let broken = if cfg!(debug_assertions) { self.core.check().err() } else { self.core.broken() };
         if let Some(broken) = broken {
-            self.fail(broken.to_string());
+            self.fail(StateError::broken(broken));
         }
     }
 

@@ -13,8 +13,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::GroupReplica;
 use super::apply::apply_up_to;
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::runtime::context::{DriverContext, JobResult};
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::checks::audit::Audited as _;
 
 /// A load that has not finished.
@@ -78,7 +78,7 @@ impl GroupReplica {
         let snapshots = context.setup.snapshots.clone();
         let load = move || {
             if needs_snapshot.load(Ordering::Relaxed) {
-                let missing = || ReplicaFailure::Damage("its snapshot is missing".to_owned());
+                let missing = || StateError::damaged("its snapshot is missing");
                 let file = snapshots.reader(key)?.ok_or_else(missing)?;
                 machine.note_space(machine.install_file(file))?;
                 needs_snapshot.store(false, Ordering::Relaxed);
@@ -91,7 +91,7 @@ impl GroupReplica {
         context.run(key, move || Ok(JobResult::Loaded(load())));
     }
 
-    pub(super) fn loaded(&mut self, now: Time, result: Result<(), ReplicaFailure>) {
+    pub(super) fn loaded(&mut self, now: Time, result: Result<(), StateError>) {
         debug_assert!(self.is_loading(), "R7: a state is loaded once");
         let Some(loading) = &mut self.loading else { return };
         loading.permit = None;
@@ -102,8 +102,12 @@ impl GroupReplica {
                 self.loading = None;
                 self.request_first_marker();
             }
-            Err(ReplicaFailure::Transient(cause)) => {
-                tracing::debug!(group = self.group, cause, "cannot load a state; trying again");
+            Err(error) if error.is_transient() => {
+                tracing::debug!(
+                    group = self.group,
+                    cause = error.to_string(),
+                    "cannot load a state; trying again"
+                );
                 loading.not_before = Some(now + self.core.options().election_timeout_min);
             }
             Err(failure) => self.fail(failure),

@@ -16,10 +16,10 @@ use super::GroupReplica;
 use super::heartbeats::heartbeat;
 use super::moves::FollowedPlan;
 use crate::fleet::model::entry::{EntryHeader, EntryKind, LeaderId, LogId, Placed, ReplicaId, Vote};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::wire::{PASS_ON, ReplicaRequest, ReplicaResponse};
 use crate::fleet::runtime::context::{APPEND_BYTES_MAX, CallOrigin, DriverContext, JobResult};
 use crate::fleet::runtime::links::{PendingRequest, ResponseTarget, SentRequest};
+use crate::state::application::error::{StateError, StateErrorKind};
 
 /// Responses that may wait for the disk before further ones are replaced by refusals, although the core has handled their requests.
 /// Appends are exempt: the leader limits how many it has in flight.
@@ -180,15 +180,16 @@ impl GroupReplica {
         peer: ReplicaId,
         ticket: Ticket,
         first: Option<u64>,
-        failure: ReplicaFailure,
+        failure: StateError,
     ) {
         self.pause(context, peer, &ticket, &ReplicaResponse::Refused);
-        match failure {
-            ReplicaFailure::Transient(cause) => {
-                tracing::debug!(group = self.group, cause, "cannot read for a peer; trying again")
-            }
-            ReplicaFailure::Damage(cause) => self.repair(first, cause),
-            fatal @ (ReplicaFailure::Fatal(_) | ReplicaFailure::Engine(_)) => self.fail(fatal),
+        let cause = failure.to_string();
+        if failure.is_transient() {
+            tracing::debug!(group = self.group, cause, "cannot read for a peer; trying again");
+        } else if failure.is_damage() {
+            self.repair(first, cause);
+        } else {
+            self.fail(failure);
         }
     }
 

@@ -24,13 +24,13 @@ use super::snapshot_receiving::Receiving;
 use crate::fleet::model::entry::{
     DAMAGED, EntryHeader, EntryKind, GroupMembership, Key, Label, LeaderId, LogId, Placed, Vote, extend,
 };
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::runtime::context::{APPEND_BYTES_MAX, Setup};
 use crate::fleet::runtime::skip;
 use crate::fleet::runtime::snapshot_files::POSITION_BYTES_MAX;
 use crate::fleet::store::engine::slots::named_slot;
 use crate::fleet::store::replica_state::{ReplicaState, SnapshotPosition};
 use crate::state::application::command::decode;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::fingerprint::mix;
 use crate::state::checks::audit::Audited;
 
@@ -50,15 +50,16 @@ struct RecoveredLog {
 
 impl RecoveredLog {
     /// Reads the vote and all log ids, and cuts off the entries that do not continue the snapshot. Blocks.
-    fn read(setup: &Setup, stored: &StoredGroup, machine: &ReplicaState) -> Result<Self, ReplicaFailure> {
-        let vote = stored.vote.as_deref().map(decode).transpose()?;
+    fn read(setup: &Setup, stored: &StoredGroup, machine: &ReplicaState) -> Result<Self, StateError> {
+        let vote = stored.vote.as_deref().map(decode).transpose().map_err(StateError::unreadable)?;
         let (mut loaded, bytes) = snapshot_position(setup, stored, machine)?;
         let snapshot = loaded.applied;
         let snapshot_bytes = if snapshot.is_some() { bytes } else { 0 };
 
-        let mut purged: Option<LogId> = stored.purged.as_ref().map(|(_, id)| decode(id)).transpose()?;
+        let mut purged: Option<LogId> =
+            stored.purged.as_ref().map(|(_, id)| decode(id)).transpose().map_err(StateError::unreadable)?;
         if next_index(purged.as_ref()) > next_index(snapshot.as_ref()) {
-            return Err(ReplicaFailure::Damage("its snapshot is missing, or older than its log".to_owned()));
+            return Err(StateError::damaged("its snapshot is missing, or older than its log"));
         }
         let mut end = stored.end;
         if let Some(last) = snapshot.filter(|last| Some(*last) != purged)
@@ -77,7 +78,7 @@ impl RecoveredLog {
         while ids.end() < end {
             let entries = setup.log.read(stored.key, ids.end()..end, APPEND_BYTES_MAX)?;
             if entries.is_empty() {
-                return Err(ReplicaFailure::Damage(format!("its log lacks entry {}", ids.end())));
+                return Err(StateError::damaged(format!("its log lacks entry {}", ids.end())));
             }
             for entry in entries {
                 if let Some(last) = snapshot
@@ -93,7 +94,7 @@ impl RecoveredLog {
 
                 let EntryHeader { id, kind } = header_of(&entry)?;
                 if Some(id) <= purged || ids.push(id).is_err() {
-                    return Err(ReplicaFailure::Damage(format!(
+                    return Err(StateError::damaged(format!(
                         "entry {id} of its log does not follow the one before"
                     )));
                 }
@@ -116,7 +117,7 @@ impl RecoveredLog {
 
 impl GroupReplica {
     /// A replica without vote and entries.
-    pub(crate) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, String> {
+    pub(crate) fn empty(setup: &Setup, now: Time, label: &Label) -> Result<Box<Self>, StateError> {
         let machine = setup.empty_state(label.group, label.initial_members.clone())?;
         Ok(Self::new(setup, now, label, machine, RecoveredLog::default()))
     }
@@ -144,11 +145,11 @@ impl GroupReplica {
         label: &Label,
         stored: &StoredGroup,
         progress: &mpsc::Sender<()>,
-    ) -> Result<Box<Self>, ReplicaFailure> {
+    ) -> Result<Box<Self>, StateError> {
         let plan = setup.catalog.plan(label.group).filter(|plan| plan.generation == label.generation);
         skip::blank(&setup.log, stored.key, plan, u64::MAX)?;
         if stored.vote.as_deref() == Some(DAMAGED) {
-            return Err(ReplicaFailure::Damage("records of its log were lost".to_owned()));
+            return Err(StateError::damaged("records of its log were lost"));
         }
         let machine = setup.empty_state(label.group, label.initial_members.clone())?;
         machine.audit().compare_with(setup.checkpoints.get(&stored.key).cloned());
@@ -232,10 +233,10 @@ fn snapshot_position(
     setup: &Setup,
     stored: &StoredGroup,
     machine: &ReplicaState,
-) -> Result<(SnapshotPosition, u64), ReplicaFailure> {
+) -> Result<(SnapshotPosition, u64), StateError> {
     let file = match whole_snapshot(setup, stored.key, machine) {
         // The log still has all entries.
-        Err(ReplicaFailure::Damage(_)) if stored.purged.is_none() => None,
+        Err(error) if error.is_damage() && stored.purged.is_none() => None,
         file => file?,
     };
     let Some(mut file) = file else {
@@ -262,7 +263,7 @@ fn whole_snapshot(
     setup: &Setup,
     key: Key,
     machine: &ReplicaState,
-) -> Result<Option<SnapshotReader<HostDirectory>>, ReplicaFailure> {
+) -> Result<Option<SnapshotReader<HostDirectory>>, StateError> {
     let Some(mut file) = setup.snapshots.reader(key)? else { return Ok(None) };
     let Some(slot) = named_slot(&mut file)? else { return Ok(Some(file)) };
     machine.open_slot(key, slot).map(|()| None)
@@ -272,7 +273,7 @@ fn whole_snapshot(
 ///
 /// A snapshot can be durable before the log is: it was just installed, or its entries were applied while they were written. Another entry
 /// in the place of its last one was not committed, and neither were those after it.
-fn continues_snapshot(setup: &Setup, stored: &StoredGroup, last: LogId) -> Result<bool, ReplicaFailure> {
+fn continues_snapshot(setup: &Setup, stored: &StoredGroup, last: LogId) -> Result<bool, StateError> {
     let range = last.index..stored.end.min(last.index.saturating_add(2));
     match setup.log.read(stored.key, range, u64::MAX)?.as_slice() {
         [entry, ..] if entry != DAMAGED => Ok(header_of(entry)?.id == last),
@@ -283,13 +284,13 @@ fn continues_snapshot(setup: &Setup, stored: &StoredGroup, last: LogId) -> Resul
     }
 }
 
-fn header_of(entry: &[u8]) -> Result<EntryHeader, ReplicaFailure> {
+fn header_of(entry: &[u8]) -> Result<EntryHeader, StateError> {
     match entry {
         DAMAGED => Err(lost_entry()),
-        _ => Ok(EntryHeader::of(entry)?.0),
+        _ => Ok(EntryHeader::of(entry).map_err(StateError::unreadable)?.0),
     }
 }
 
-fn lost_entry() -> ReplicaFailure {
-    ReplicaFailure::Damage("an entry of its log was lost".to_owned())
+fn lost_entry() -> StateError {
+    StateError::damaged("an entry of its log was lost")
 }

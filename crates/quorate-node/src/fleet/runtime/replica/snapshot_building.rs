@@ -7,11 +7,11 @@ use quorate_core::Time;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::GroupReplica;
-use crate::fleet::model::failure::ReplicaFailure;
-use crate::fleet::runtime::context::{BuiltSnapshot, DriverContext, JobResult, Setup, SnapshotWriteError};
+use crate::fleet::runtime::context::{BuiltSnapshot, DriverContext, JobResult, Setup, report_unstored};
 use crate::fleet::runtime::driver::checkpoint::CheckpointRequest;
 use crate::fleet::runtime::snapshot_files;
 use crate::fleet::store::replica_state::FrozenReplica;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::checks::audit::Audited as _;
 use crate::storage::space::CATCH_UP_LOGS_MAX;
 use crate::storage::spool::Spool;
@@ -94,14 +94,14 @@ impl Building {
         self.space != SnapshotSpace::Ample
     }
 
-    fn note_failure(&mut self, context: &DriverContext, error: SnapshotWriteError) {
+    fn note_failure(&mut self, context: &DriverContext, error: StateErrorKind) {
         self.phase = BuildPhase::Idle;
         self.space = match error {
             // Only an attempt with a known size may use the reserve of the disk, so only its failure shows that the
             // snapshot does not fit.
-            SnapshotWriteError::NoSpace if self.needs_size() => SnapshotSpace::Lacking,
-            SnapshotWriteError::NoSpace => SnapshotSpace::Tight,
-            SnapshotWriteError::Other => SnapshotSpace::Ample,
+            StateErrorKind::NoSpace if self.needs_size() => SnapshotSpace::Lacking,
+            StateErrorKind::NoSpace => SnapshotSpace::Tight,
+            _ => SnapshotSpace::Ample,
         };
         self.failures = self.failures.saturating_add(1);
         self.not_before = context.now + context.setup.backoff(self.failures);
@@ -143,7 +143,7 @@ impl GroupReplica {
             None => !self.machine.is_on_disk(),
         };
         if !is_replaceable {
-            return self.fail(ReplicaFailure::Damage(cause));
+            return self.fail(StateError::damaged(cause));
         }
         if self.building.purpose == Purpose::Routine {
             tracing::error!(
@@ -267,7 +267,7 @@ impl GroupReplica {
             let last = frozen.applied();
             let header_bytes = frozen.header_bytes();
             let saved = snapshot_files::store(&setup, key, frozen, size)
-                .map_err(|error| SnapshotWriteError::reported(group, &error));
+                .map_err(|error| report_unstored(group, error));
             if saved.is_ok() {
                 machine.note_stored(header_bytes);
             }
@@ -277,16 +277,12 @@ impl GroupReplica {
     }
 
     /// Takes the result of [`build`](Self::build), or of a checkpoint.
-    pub(super) fn built(
-        &mut self,
-        context: &mut DriverContext,
-        built: Result<BuiltSnapshot, SnapshotWriteError>,
-    ) {
+    pub(super) fn built(&mut self, context: &mut DriverContext, built: Result<BuiltSnapshot, StateError>) {
         debug_assert!(self.building.is_running(), "only a snapshot that was begun is built");
         let BuiltSnapshot { last, bytes } = match built {
             Ok(snapshot) => snapshot,
             Err(error) => {
-                self.building.note_failure(context, error);
+                self.building.note_failure(context, error.kind());
                 self.core.built(None);
                 self.core.snapshot_now();
                 return;

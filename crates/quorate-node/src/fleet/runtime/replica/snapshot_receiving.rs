@@ -5,14 +5,14 @@ use quorate_core::log::next_index;
 
 use super::GroupReplica;
 use crate::fleet::model::entry::{Placed, ReplicaId, Vote};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::ReplicaResponse;
-use crate::fleet::runtime::context::{DriverContext, JobResult, SnapshotWriteError};
+use crate::fleet::runtime::context::{DriverContext, JobResult, report_unstored};
 use crate::fleet::runtime::links::{NetworkEvent, ResponseTarget};
 use crate::fleet::runtime::scheduling::DropOnWorker;
 use crate::fleet::runtime::snapshot_files::IncomingFile;
 use crate::fleet::store::replica_state::{ReplicaState, SnapshotPosition};
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::checks::audit::Audited as _;
 
 /// The phases of a snapshot that the core has accepted, in their order. Its sender gets a response at their end.
@@ -134,17 +134,17 @@ impl GroupReplica {
         let group = self.group;
         let machine = self.machine.clone();
         context.run(self.key(), move || {
-            let file = file.ok_or_else(|| "the snapshot to install was not received".to_owned())?;
+            let file = file.ok_or_else(|| StateError::broken("the snapshot to install was not received"))?;
             publish_and_load(group, file, &machine)
         });
         true
     }
 
-    pub(super) fn installed(&mut self, context: &mut DriverContext, bytes: Result<u64, SnapshotWriteError>) {
+    pub(super) fn installed(&mut self, context: &mut DriverContext, bytes: Result<u64, StateError>) {
         self.busy_since = None;
         let Receiving::Installing { sender } = self.receiving else {
             let cause = "invariant R8 is broken: the installed snapshot was not received";
-            return self.fail(ReplicaFailure::Fatal(cause.to_owned()));
+            return self.fail(StateError::broken(cause));
         };
         self.receiving = Receiving::Idle;
 
@@ -152,7 +152,12 @@ impl GroupReplica {
             Ok(bytes) => self.snapshot_file_bytes = bytes,
             Err(error) => {
                 self.core.install_failed();
-                return context.respond(sender, error.response());
+                let refusal = if error.is_lack_of_space() {
+                    ReplicaResponse::NO_SPACE
+                } else {
+                    ReplicaResponse::Refused
+                };
+                return context.respond(sender, refusal);
             }
         }
 
@@ -171,15 +176,16 @@ fn publish_and_load(
     group: GroupId,
     file: IncomingFile,
     machine: &ReplicaState,
-) -> Result<JobResult, ReplicaFailure> {
+) -> Result<JobResult, StateError> {
     let stored = match file.publish() {
         Ok(stored) => stored,
-        Err(error) => return Ok(JobResult::Installed(Err(SnapshotWriteError::reported(group, &error)))),
+        Err(error) => return Ok(JobResult::Installed(Err(report_unstored(group, error)))),
     };
     match machine.install_file(stored) {
         Ok(bytes) => Ok(JobResult::Installed(Ok(bytes))),
-        Err(ReplicaFailure::Transient(_)) if machine.is_on_disk() => {
-            Ok(JobResult::Installed(Err(SnapshotWriteError::NoSpace)))
+        Err(error) if error.is_transient() && machine.is_on_disk() => {
+            // The sender knows only one reason to try again.
+            Ok(JobResult::Installed(Err(StateError::new(StateErrorKind::NoSpace, error))))
         }
         Err(failure) => Err(failure),
     }

@@ -20,11 +20,11 @@ use quorate_log::shared::SharedLog;
 use super::{Slot, StorageEngine};
 use crate::api::member::Uid;
 use crate::fleet::model::entry::{FORMAT_MARKER, Key};
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::store::replica_state::{AnyState, Typed, rows};
 use crate::state::application::disk_state_machine::{Disk, Failed};
 use crate::state::application::erased::ApplicationState;
+use crate::state::application::error::StateError;
 use crate::state::application::store::{StateStore, TypedStore, call, stopped};
 use crate::storage::groups_folder::{GroupSnapshots, GroupStorage};
 
@@ -203,12 +203,10 @@ impl Slots {
     }
 
     /// The slot that the marker of a replica names.
-    pub(crate) fn named(&self, key: Key, slot: Slot) -> Result<Arc<SlotGuard>, ReplicaFailure> {
+    pub(crate) fn named(&self, key: Key, slot: Slot) -> Result<Arc<SlotGuard>, StateError> {
         let markers = self.markers.lock();
         let guard = markers.get(&key).and_then(|marker| marker.kept.iter().find(|guard| guard.slot == slot));
-        guard
-            .cloned()
-            .ok_or_else(|| ReplicaFailure::Damage("the storage engine has lost its state".to_owned()))
+        guard.cloned().ok_or_else(|| StateError::damaged("the storage engine has lost its state"))
     }
 
     fn is_marked(&self, key: Key, slot: Slot) -> bool {
@@ -344,7 +342,7 @@ pub(crate) fn marker_of(slot: Slot) -> Vec<u8> {
 }
 
 /// The slot that a snapshot file names, if it is a marker. Any other file stays unread.
-pub(crate) fn named_slot(file: &mut SnapshotReader<HostDirectory>) -> Result<Option<Slot>, ReplicaFailure> {
+pub(crate) fn named_slot(file: &mut SnapshotReader<HostDirectory>) -> Result<Option<Slot>, StateError> {
     let mut marker = [0; 1 + size_of::<Slot>()];
     // The header of a whole snapshot alone is longer.
     if file.data_len() != marker.len() as u64 {
@@ -353,6 +351,8 @@ pub(crate) fn named_slot(file: &mut SnapshotReader<HostDirectory>) -> Result<Opt
     file.read_exact(&mut marker).map_err(|error| file.classify(&error))?;
     match marker {
         [FORMAT_MARKER, slot @ ..] => Ok(Some(Slot::from_le_bytes(slot))),
-        _ => Err("its snapshot has an unknown format; run the version that wrote it".to_owned().into()),
+        _ => Err(StateError::wrong_program(
+            "its snapshot has an unknown format; run the version that wrote it",
+        )),
     }
 }

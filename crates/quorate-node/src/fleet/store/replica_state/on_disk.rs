@@ -1,6 +1,6 @@
 //! Runs the state of a replica in a slot of the node's storage engine. Methods block unless they say otherwise.
 //!
-//! A batch of entries is one transaction, which also stores the [rows](super::rows) of the header; `DiskState::apply` says why.
+//! A batch of entries is one transaction, which also stores the [rows](super::rows) of the header; `CurrentStore::apply` says why.
 
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,17 +10,19 @@ use bytes::Bytes;
 use quorate::rt::nonpoison::Mutex;
 use quorate_core::log::next_index;
 
+use super::entries::Change;
 use super::rows::ReplicaRows;
 use super::{AnyState, ReplicaHeader, ReplicaState, Typed};
+use crate::api::member::Uid;
 use crate::api::time::Time;
 use crate::fleet::model::entry::Key;
-use crate::fleet::model::failure::ReplicaFailure;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::CallOutcome;
 use crate::fleet::store::engine::Slot;
 use crate::fleet::store::engine::slots::{SlotGuard, Slots};
-use crate::state::application::disk_state_machine::{ApplyCommand, Failed, StoreFailed};
-use crate::state::application::erased::WriteSnapshot;
+use crate::state::application::disk_state_machine::{ApplyCommand, Failed, RaftMetadataChanges};
+use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::store::{
     StateStore, UntilClosed, call, read_all, run_batch, store_first_rows,
 };
@@ -58,8 +60,10 @@ impl SlotStore {
         guard: Arc<SlotGuard>,
         group: GroupId,
         shown: Option<AnyState>,
-    ) -> io::Result<(Arc<Self>, Typed)> {
-        let (store, typed) = slots.call(|engine| Ok(engine.store(guard.clone(), group, shown)))?;
+    ) -> Result<(Arc<Self>, Typed), StateError> {
+        let (store, typed) = slots
+            .call(|engine| Ok(engine.store(guard.clone(), group, shown)))
+            .map_err(StateError::of_engine)?;
         Ok((Arc::new(Self { store, guard, damage: Arc::default(), is_shown: OnceLock::new() }), typed))
     }
 
@@ -68,28 +72,34 @@ impl SlotStore {
         &*self.store
     }
 
-    fn read_rows(&self) -> io::Result<(ReplicaRows, ReplicaHeader)> {
-        ReplicaRows::read(call(|| self.store.raft_metadata())?, self.guard.slot)
+    /// The stored header, if it ends just before the entry `first`. A slot without any entry has the header `empty`.
+    fn rows_before(&self, first: u64, empty: Option<ReplicaHeader>) -> Option<(ReplicaRows, ReplicaHeader)> {
+        if let Some(empty) = empty {
+            return Some((ReplicaRows::default(), empty));
+        }
+        self.read_rows().ok().filter(|(_, stored)| next_index(stored.applied.as_ref()) == first)
+    }
+
+    fn read_rows(&self) -> Result<(ReplicaRows, ReplicaHeader), StateError> {
+        let stored = call(|| self.store.raft_metadata());
+        stored.and_then(|stored| ReplicaRows::read(stored, self.guard.slot)).map_err(StateError::of_engine)
     }
 }
 
 impl DiskReplica {
     /// An empty state in a new slot. Does not block.
-    pub(super) fn new(slots: &Arc<Slots>, group: GroupId) -> io::Result<(Self, Typed)> {
+    pub(super) fn new(slots: &Arc<Slots>, group: GroupId) -> Result<(Self, Typed), StateError> {
         let (current, typed) = SlotStore::open(slots, slots.create(), group, None)?;
-        let (current, rows) = (Mutex::new(current), Mutex::new(Some(ReplicaRows::default())));
-        Ok((
-            Self {
-                slots: slots.clone(),
-                group,
-                shown: typed.1.clone(),
-                current,
-                rows,
-                bytes: 0.into(),
-                lacks_space: false.into(),
-            },
-            typed,
-        ))
+        let disk = Self {
+            slots: slots.clone(),
+            group,
+            shown: typed.1.clone(),
+            current: Mutex::new(current),
+            rows: Mutex::new(Some(ReplicaRows::default())),
+            bytes: 0.into(),
+            lacks_space: false.into(),
+        };
+        Ok((disk, typed))
     }
 
     /// Does not block.
@@ -110,13 +120,15 @@ impl DiskReplica {
 
     /// Lets callers read the current slot, unless they do already. The application may fill caches then, so the driver and the start
     /// leave this to the first job.
-    pub(crate) fn show(&self) -> io::Result<()> {
+    pub(crate) fn show(&self) -> Result<(), StateError> {
         let current = self.current();
-        call(|| Ok(current.is_shown.get_or_init(|| drop(current.store.show())))).map(drop)
+        call(|| Ok(current.is_shown.get_or_init(|| drop(current.store.show()))))
+            .map(drop)
+            .map_err(StateError::of_engine)
     }
 
     /// The header as it is in the engine now.
-    pub(crate) fn stored_header(&self) -> io::Result<ReplicaHeader> {
+    pub(crate) fn stored_header(&self) -> Result<ReplicaHeader, StateError> {
         Ok(self.current().read_rows()?.1)
     }
 
@@ -130,12 +142,16 @@ impl DiskReplica {
         call(|| self.current().store.next_wake())
     }
 
-    pub(super) fn restored(&self, index: u64) -> io::Result<()> {
-        call(|| self.current().store.restored(index))
+    pub(super) fn restored(&self, index: u64) -> Result<(), StateError> {
+        call(|| self.current().store.restored(index)).map_err(StateError::of_engine)
     }
 
-    pub(super) fn check_space(&self, bytes: u64) -> io::Result<()> {
-        if self.slots.has_space_to_load(bytes) { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+    pub(super) fn check_space(&self, bytes: u64) -> Result<(), StateError> {
+        if self.slots.has_space_to_load(bytes) {
+            Ok(())
+        } else {
+            Err(StateError::of_engine(io::ErrorKind::StorageFull.into()))
+        }
     }
 
     /// Takes a view with `freeze`. The slot stays until the result is dropped.
@@ -143,7 +159,8 @@ impl DiskReplica {
         if self.rows.lock().is_none() || self.show().is_err() {
             return Box::new(|_| Err(torn()));
         }
-        let (slots, current) = (self.slots.clone(), self.current());
+        let slots = self.slots.clone();
+        let current = self.current();
         let mut view = (current.damage.clone().watch(freeze()), current);
         Box::new(move |out| {
             let (write, _kept) = &mut view;
@@ -152,24 +169,31 @@ impl DiskReplica {
     }
 
     /// Reads the application's part of a snapshot into a new slot.
-    pub(super) fn fill(&self, input: &mut dyn Read) -> Result<Arc<SlotStore>, ReplicaFailure> {
+    pub(super) fn fill(&self, input: &mut dyn Read) -> Result<Arc<SlotStore>, StateError> {
         let store = self.open(self.slots.create())?;
         let input = &mut UntilClosed { inner: input, is_closed: &self.slots.is_closed };
         let Err(error) = call(|| read_all(store.for_writing(), input)) else { return Ok(store) };
-        Err(match ReplicaFailure::of_engine(&error) {
-            transient @ ReplicaFailure::Transient(_) => transient,
-            // This is never damage: the bytes have a checksum, so a new replica could not read them either.
-            _ => {
-                ReplicaFailure::Engine(format!("`read_snapshot` cannot read or store the snapshot: {error}"))
-            }
-        })
+
+        let error = StateError::of_engine(error);
+        if error.is_transient() {
+            return Err(error);
+        }
+        // This is never damage: the bytes have a checksum, so a new replica could not read them either.
+        Err(error.blame_engine().context("`read_snapshot` cannot read or store the snapshot"))
     }
 
     /// Stores the whole header in a slot that was just filled.
-    pub(super) fn write_header(&self, store: &SlotStore, header: &ReplicaHeader) -> io::Result<ReplicaRows> {
+    pub(super) fn write_header(
+        &self,
+        store: &SlotStore,
+        header: &ReplicaHeader,
+    ) -> Result<ReplicaRows, StateError> {
         let mut rows = ReplicaRows::unwritten(header);
-        let changes = rows.update(self.slots.owner, store.guard.slot, header).map_err(io::Error::other)?;
-        store_first_rows(store.for_writing(), changes).map(|()| rows)
+        let changes = rows.update(self.slots.owner, store.guard.slot, header).map_err(io::Error::other);
+        changes
+            .and_then(|changes| store_first_rows(store.for_writing(), changes))
+            .map_err(StateError::of_engine)?;
+        Ok(rows)
     }
 
     /// Continues in another slot.
@@ -182,7 +206,7 @@ impl DiskReplica {
         self.current.lock().clone()
     }
 
-    fn open(&self, guard: Arc<SlotGuard>) -> io::Result<Arc<SlotStore>> {
+    fn open(&self, guard: Arc<SlotGuard>) -> Result<Arc<SlotStore>, StateError> {
         Ok(SlotStore::open(&self.slots, guard, self.group, Some(self.shown.clone()))?.0)
     }
 }
@@ -194,16 +218,18 @@ impl ReplicaState {
     }
 
     /// Records the result of a write that is repeated until it succeeds.
-    pub(crate) fn note_space<T>(&self, written: Result<T, ReplicaFailure>) -> Result<T, ReplicaFailure> {
-        let lacks_space = matches!(written, Err(ReplicaFailure::Transient(_)));
-        self.on_disk().inspect(|disk| disk.lacks_space.store(lacks_space, Ordering::Relaxed));
+    pub(crate) fn note_space<T>(&self, written: Result<T, StateError>) -> Result<T, StateError> {
+        if let Some(disk) = self.on_disk() {
+            disk.lacks_space.store(written.as_ref().is_err_and(StateError::is_transient), Ordering::Relaxed);
+        }
         written
     }
 
     /// Lets an empty state continue in the slot that the marker of the replica `key` names. Reads only its Raft metadata.
-    pub(crate) fn open_slot(&self, key: Key, slot: Slot) -> Result<(), ReplicaFailure> {
-        let disk =
-            self.on_disk().ok_or_else(|| "its state is on disk; use `Fleet::start_on_disk`".to_owned())?;
+    pub(crate) fn open_slot(&self, key: Key, slot: Slot) -> Result<(), StateError> {
+        let disk = self
+            .on_disk()
+            .ok_or_else(|| StateError::wrong_program("its state is on disk; use `Fleet::start_on_disk`"))?;
         let store = disk.open(disk.slots.named(key, slot)?)?;
         let (rows, header) = store.read_rows()?;
         self.replace(header, || {
@@ -212,70 +238,123 @@ impl ReplicaState {
         })
     }
 
-    /// Applies entries in one transaction, and returns their number. It ends early where a verification waits for the state.
-    pub(super) fn apply_batch(
+    pub(super) fn apply_on_disk(
+        &self,
+        disk: &DiskReplica,
+        header: &mut ReplicaHeader,
+        mut entries: &[Bytes],
+        outcomes: &mut Vec<(u64, CallOutcome)>,
+    ) -> Result<(), StateError> {
+        while !entries.is_empty() {
+            let count = self.note_space(self.transact(disk, header, entries, outcomes))?;
+            entries = entries.split_at(count).1;
+        }
+        Ok(())
+    }
+
+    /// Applies the first entries in one transaction, and returns their number.
+    fn transact(
         &self,
         disk: &DiskReplica,
         header: &mut ReplicaHeader,
         entries: &[Bytes],
         outcomes: &mut Vec<(u64, CallOutcome)>,
-    ) -> Result<usize, ReplicaFailure> {
+    ) -> Result<usize, StateError> {
         disk.show()?;
-        let (mut applying, store) = (Applying::begin(self), disk.current());
-        let mut rows = disk.rows.lock().take().ok_or_else(torn)?;
-        let (first, earlier) = (next_index(header.applied.as_ref()), outcomes.len());
-        let (empty, mut failure) = ((first == 0).then(|| header.clone()), None);
-        // Readers wait, so that the index of a read is exactly that of its data.
-        let committed = self.application.change(Box::new(|| {
-            run_batch(store.for_writing(), |apply| {
-                for (index, entry) in (first..).zip(entries).take(BATCH_ENTRIES_MAX) {
-                    let apply: ApplyCommand<'_> = &mut |at, command, is_awaited| {
-                        apply(at, command, is_awaited)
-                            .inspect_err(|error| failure = engine_failure(index, error))
-                    };
-                    let apply = &mut |at, command: &_| self.apply_command(at, command, &mut applying, apply);
-                    let applied = self.apply_one(header, entry, outcomes, &mut |it| rows.touch(it), apply);
-                    applied.inspect_err(|cause| _ = failure.get_or_insert(cause.clone().into()))?;
-                    if applying.is_wanted_after(index) {
-                        break;
-                    }
-                }
-                Ok(rows.update(disk.slots.owner, store.guard.slot, header)?)
-            })?;
-            Ok(header.applied.map_or(0, |last| last.index))
-        }));
+        let mut change = Change::begin(self);
+        change.rows = disk.rows.lock().take();
+        if change.rows.is_none() {
+            return Err(StateError::of_engine(torn()));
+        }
+
+        let first = next_index(header.applied.as_ref());
+        let earlier_outcomes = outcomes.len();
+        // Before the first commit, the slot has no header to go back to.
+        let empty_header = (first == 0).then(|| header.clone());
+
+        let store = disk.current();
+        let mut transaction = Transaction {
+            change: &mut change,
+            store: &store,
+            owner: disk.slots.owner,
+            header,
+            outcomes,
+            failure: None,
+        };
+        let committed = transaction.commit(&*self.application, entries);
         let failure = match committed {
             Ok(last) => {
-                *disk.rows.lock() = Some(rows);
-                applying.finish(last);
+                *disk.rows.lock() = change.rows;
+                change.applying.finish(last);
                 return Ok((last + 1 - first) as usize);
             }
-            Err(error) => failure.unwrap_or_else(|| error.into()),
+            Err(failure) => failure,
         };
-        outcomes.truncate(earlier);
-        if matches!(failure, ReplicaFailure::Transient(_)) {
-            let stored = empty.map_or_else(|| store.read_rows(), |empty| Ok((ReplicaRows::default(), empty)));
-            let stored = stored.ok().filter(|(_, stored)| next_index(stored.applied.as_ref()) == first);
-            let (rows, stored) = stored.ok_or_else(|| ReplicaFailure::Engine(failure.to_string()))?;
-            // The feeds hold events of commands that were rolled back.
-            self.restart_feeds_after(first + entries.len() as u64 - 1);
-            self.is_sealed.store(stored.is_sealed, Ordering::Release);
-            (*header, *disk.rows.lock()) = (stored, Some(rows));
-            applying.cancel();
+
+        outcomes.truncate(earlier_outcomes);
+        if !failure.is_transient() {
+            return Err(failure);
         }
+
+        // The entries are applied again later, so the header must return to where the storage engine has rolled back.
+        let Some((rows, stored)) = store.rows_before(first, empty_header) else {
+            return Err(failure.blame_engine());
+        };
+        // The feeds hold events of commands that were rolled back.
+        self.restart_feeds_after(first + entries.len() as u64 - 1);
+        self.is_sealed.store(stored.is_sealed, Ordering::Release);
+        *header = stored;
+        *disk.rows.lock() = Some(rows);
+        change.applying.cancel();
         Err(failure)
     }
 }
 
-/// The failure of the storage engine, if that is why a command has failed.
-fn engine_failure(index: u64, error: &Failed) -> Option<ReplicaFailure> {
-    let StoreFailed(error) = error.downcast_ref()?;
-    Some(match ReplicaFailure::of_engine(error) {
-        ReplicaFailure::Engine(cause) => {
-            ReplicaFailure::Engine(format!("cannot apply log entry {index}: {cause}"))
+/// One transaction of the storage engine.
+struct Transaction<'a, 'state> {
+    change: &'a mut Change<'state>,
+    store: &'a SlotStore,
+    owner: Uid,
+    header: &'a mut ReplicaHeader,
+    outcomes: &'a mut Vec<(u64, CallOutcome)>,
+    /// Why an entry has failed. The application's `apply` may return another error in its place.
+    failure: Option<StateError>,
+}
+
+impl Transaction<'_, '_> {
+    /// Returns the index of the last entry that was applied.
+    fn commit(
+        &mut self,
+        application: &dyn UntypedStateMachine,
+        entries: &[Bytes],
+    ) -> Result<u64, StateError> {
+        // Readers wait, so that the index of a read is exactly that of its data.
+        let committed = application.change(Box::new(|| self.call_engine(entries)));
+        committed.map_err(|error| self.failure.take().unwrap_or_else(|| StateError::of_engine(error)))
+    }
+
+    fn call_engine(&mut self, entries: &[Bytes]) -> io::Result<u64> {
+        run_batch(self.store.for_writing(), |apply| self.run(entries, apply))?;
+        Ok(self.header.applied.map_or(0, |last| last.index))
+    }
+
+    /// Runs inside the application's `apply`. Returns the Raft metadata, which the application commits with its data.
+    fn run(&mut self, entries: &[Bytes], apply: ApplyCommand<'_>) -> Result<RaftMetadataChanges, Failed> {
+        for entry in entries.iter().take(BATCH_ENTRIES_MAX) {
+            match self.change.apply_entry(self.header, entry, self.outcomes, apply) {
+                // A verification waits for this state.
+                Ok(index) if self.change.applying.is_wanted_after(index) => break,
+                Ok(_) => {}
+                Err(error) => {
+                    self.failure = Some(error.clone());
+                    return Err(error.into());
+                }
+            }
         }
-        other => other,
-    })
+
+        let rows = self.change.rows.as_mut().ok_or_else(torn)?;
+        Ok(rows.update(self.owner, self.store.guard.slot, self.header)?)
+    }
 }
 
 fn torn() -> io::Error {

@@ -12,6 +12,7 @@ use crate::fleet::model::wire::CallOutcome;
 use crate::fleet::store::deduplication::{NodeUsage, UsageShare};
 use crate::node::subscription::FeedProgress;
 use crate::state::application::command::unpanicked;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::feed::FeedError;
 use crate::state::records::client_sessions::reply_to_duplicate;
 use crate::state::records::idempotency::IdempotencyTable;
@@ -35,7 +36,7 @@ impl ReplicaState {
     }
 
     /// Updates the copy after a change. Fails if the storage engine cannot tell the next timer. Blocks.
-    pub(crate) fn try_publish(&self) -> io::Result<()> {
+    pub(crate) fn try_publish(&self) -> Result<(), StateError> {
         let header = self.header();
         let keys = header.extras.as_ref().and_then(|extras| extras.keys.clone());
         self.published().usage.count(header.extras.as_deref());
@@ -61,7 +62,7 @@ impl ReplicaState {
         (published.keys, published.next_wake) = (keys, first);
         drop(published);
         self.changed.notify_waiters();
-        next_wake.map(drop)
+        next_wake.map(drop).map_err(StateError::of_engine)
     }
 
     pub(crate) fn deduplication_bytes(&self) -> u64 {

@@ -9,7 +9,6 @@ use std::iter::successors;
 
 use serde::{Deserialize, Serialize};
 
-use super::MOVED;
 use crate::api::member::NodeId;
 use crate::state::application::command::Format;
 use crate::state::application::layout::{Scalar, Step, ValueLayout, path_text};
@@ -82,7 +81,9 @@ impl Schema {
     /// Checks that the positions of a value meant the same in this schema. The value may have further ones.
     pub(super) fn check(&self, layout: &ValueLayout) -> Result<(), String> {
         layout.paths.values().try_for_each(|path| match self.difference(path) {
-            Some(former) => Err(format!("`{}` {MOVED} {former}", path_text(path))),
+            Some(former) => {
+                Err(format!("`{}` is stored by position, where release 0.1.3 had {former}", path_text(path)))
+            }
             None => Ok(()),
         })
     }

@@ -181,12 +181,11 @@ impl DiskState {
         let synced = C::spawn_blocking(move || store.sync(&position)).await.and_then(|synced| synced);
 
         // No `fsync` fails for a lack of file descriptors, so nothing is lost then either.
-        let shortage =
-            synced.as_ref().err().filter(|error| NoSpaceYet::is_in(error) || lacks_descriptors(error));
-        snapshots.end_build(shortage);
-        if shortage.is_some() {
+        if synced.as_ref().is_err_and(|error| NoSpaceYet::is_in(error) || lacks_descriptors(error)) {
+            snapshots.end_build(synced.err());
             return Ok(SnapshotFile::no_snapshot());
         }
+        snapshots.end_build(None);
 
         if let Err(error) = &synced {
             damage.failed(error);

@@ -4,6 +4,7 @@ use std::io::{self, BufReader, Read};
 
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply};
 use crate::state::application::erased::{ApplyPoint, UntypedStateMachine, WriteSnapshot};
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::store::UntypedStoreOpener;
 use crate::state::records::idempotency::IdempotencyTable;
 use crate::state::records::raft_types::{LogId, NodeTypes};
@@ -57,7 +58,7 @@ impl UntypedStateMachine for LogOnly {
         _at: ApplyPoint,
         _command: &LogCommand,
         _is_awaited: bool,
-    ) -> Result<SessionReply, String> {
+    ) -> Result<SessionReply, StateError> {
         Ok(ApplyReply::EMPTY.into())
     }
 

@@ -33,7 +33,7 @@ impl MemoryState {
         state.check_failure()?;
 
         let apply: ApplyCommand<'_> =
-            &mut |at, command, is_awaited| Ok(state.application.apply(at, command, is_awaited)?);
+            &mut |at, command, is_awaited| state.application.apply(at, command, is_awaited);
         let mut extras = state.position.read().extras.clone();
         let mut applying = Applying::begin(state);
         let reply = state.reply_to_entry(entry, is_awaited, &mut extras, &mut applying, apply)?;
@@ -97,13 +97,16 @@ impl MemoryState {
             files.publish(writer, &position)
         };
         let written = C::spawn_blocking(write).await.and_then(|written| written);
-        snapshots.end_build(written.as_ref().err());
 
         match written {
-            Ok(stored) => stored.into_snapshot(),
+            Ok(stored) => {
+                snapshots.end_build(None);
+                stored.into_snapshot()
+            }
             Err(error) => {
                 // An error would stop the node. The log is complete, so the previous snapshot is enough until the next one.
                 tracing::error!(%error, "cannot take a snapshot; keeping the previous one, and more of the log");
+                snapshots.end_build(Some(error));
                 snapshots.newest().map_or_else(SnapshotFile::no_snapshot, DurableSnapshot::into_snapshot)
             }
         }
