@@ -1,5 +1,9 @@
 //! Batches of entries to append, encoded and checksummed outside the log's lock.
 
+use std::io;
+
+use crate::error::LogError;
+
 /// Encoded entries for one [`Log::append`](crate::Log::append); reuse a batch to save allocations.
 #[derive(Debug, Default, Clone)]
 pub struct EntryBatch {
@@ -14,6 +18,14 @@ struct Encoded {
     start: usize,
     end: usize,
     crc: u32,
+}
+
+/// An entry of a batch.
+pub(crate) struct BatchEntry<'a> {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    pub(crate) payload: &'a [u8],
+    pub(crate) payload_crc: u32,
 }
 
 impl EntryBatch {
@@ -35,7 +47,7 @@ impl EntryBatch {
         self.finish(index, term, start);
     }
 
-    /// Adds an entry; `encode` appends its payload to the given buffer.
+    /// Adds an entry; `encode` appends its payload to the given buffer, and must not change what is there.
     ///
     /// # Errors
     /// The error of `encode`; the entry is not added.
@@ -69,18 +81,46 @@ impl EntryBatch {
         self.bytes.len()
     }
 
-    /// Index, term, payload and payload checksum of each entry.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, u64, &[u8], u32)> {
+    /// The entries; `None` for one whose payload is lost, because an encoder has shortened the buffer.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Option<BatchEntry<'_>>> {
         self.entries.iter().map(|entry| {
-            let payload = self.bytes.get(entry.start..entry.end).unwrap_or_default();
-            (entry.index, entry.term, payload, entry.crc)
+            let payload = self.bytes.get(entry.start..entry.end)?;
+            Some(BatchEntry { index: entry.index, term: entry.term, payload, payload_crc: entry.crc })
         })
+    }
+
+    /// The error for a batch with a lost payload. Such an entry must not become a valid empty record.
+    #[cold]
+    pub(crate) fn shortened() -> LogError {
+        let cause = "the encoder of an entry has removed bytes from its buffer; it must only append";
+        LogError::io("appending to", "the log", &io::Error::new(io::ErrorKind::InvalidInput, cause))
     }
 
     fn finish(&mut self, index: u64, term: u64, start: usize) {
         let end = self.bytes.len();
-        let payload = self.bytes.get(start..end).unwrap_or_default();
-        let crc = crc32c::crc32c(payload);
+        // If the range is inverted, `iter` reports the payload as lost, and the checksum is never used.
+        let crc = self.bytes.get(start..end).map_or(0, crc32c::crc32c);
         self.entries.push(Encoded { index, term, start, end, crc });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim_disk::SimDisk;
+
+    #[test]
+    fn a_batch_that_an_encoder_has_shortened_is_refused() {
+        let mut batch = EntryBatch::new();
+        batch.push(1, 1, b"first");
+        let replace = |buffer: &mut Vec<u8>| {
+            *buffer = vec![2];
+            Ok::<(), ()>(())
+        };
+        batch.push_with(2, 1, replace).unwrap();
+
+        let opened = crate::open(SimDisk::new(1), crate::Options::default()).unwrap();
+        assert_eq!(opened.log.append(&batch, Box::new(drop)), Err(EntryBatch::shortened()));
+        assert_eq!(opened.log.bounds().unwrap().entries, None);
     }
 }

@@ -274,6 +274,13 @@ impl LogError {
         Self::Corrupt { file: file.into(), offset, what: what.into() }
     }
 
+    /// An invariant of the log does not hold. This is neither damage nor transient, so nothing repairs or retries it.
+    #[cold]
+    pub(crate) fn broken(rule: &str) -> Self {
+        let error = io::Error::other(format!("an invariant is broken, please report this bug: {rule}"));
+        Self::io("running", "the log", &error)
+    }
+
     /// The error that every later call returns after this failure.
     pub(crate) fn latched(self) -> Self {
         match self {

@@ -153,6 +153,12 @@ pub(crate) struct SegmentHeader {
 const SEGMENT_MAGIC: [u8; 8] = *b"QRTELOG\n";
 
 impl SegmentHeader {
+    /// The log offset of a position in this segment. Saturates, because `start` may come from the disk.
+    pub(crate) fn offset_of(&self, position: u64) -> u64 {
+        debug_assert!(position >= FILE_HEADER as u64, "records follow the header block");
+        self.start.saturating_add(position.saturating_sub(FILE_HEADER as u64))
+    }
+
     pub(crate) fn layout(&self) -> SectorLayout {
         if self.is_stamped {
             SectorLayout::stamped(seed_of(self.log_id), self.sequence)
@@ -206,6 +212,7 @@ fn encode_block_with(magic: [u8; 8], features: u64, body: &[u8]) -> Vec<u8> {
     let mut rest = Vec::with_capacity(FILE_HEADER);
     rest.extend_from_slice(&features.to_le_bytes());
     rest.extend_from_slice(body);
+    debug_assert!(FEATURES_AT + rest.len() <= FILE_HEADER, "the body fits in its block");
     rest.resize(FILE_HEADER.saturating_sub(16), 0);
     let crc = crc32c::crc32c_append(block_seed(magic, FORMAT_VERSION), &rest);
     let mut block = Vec::with_capacity(FILE_HEADER);
@@ -252,6 +259,7 @@ fn block_seed(magic: [u8; 8], version: u32) -> u32 {
 }
 
 fn put(rest: &mut &mut [u8], bytes: &[u8]) {
+    debug_assert!(bytes.len() <= rest.len(), "each field fits in its header");
     if let Some((head, tail)) = std::mem::take(rest).split_at_mut_checked(bytes.len()) {
         head.copy_from_slice(bytes);
         *rest = tail;

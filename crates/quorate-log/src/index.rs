@@ -62,7 +62,7 @@ impl EntryIndex {
 
     /// Index that the next entry must have; `None` if any is allowed.
     pub(crate) fn next(&self) -> Option<u64> {
-        self.next.filter(|_| !self.loose)
+        if self.loose { None } else { self.next }
     }
 
     /// The argument for [`EntryIndex::new`] if the log began here.
@@ -91,35 +91,29 @@ impl EntryIndex {
     }
 
     /// Adds an entry at the end; the caller has checked it against [`EntryIndex::next`].
-    pub(crate) fn push(&mut self, index: u64, segment: u64, position: u64) {
+    pub(crate) fn push(&mut self, index: u64, segment: u64, position: u32) {
         debug_assert!(self.next().is_none_or(|next| next == index), "entries adjoin");
-        let at = u32::try_from(position).unwrap_or(u32::MAX);
         self.loose = false;
         self.next = index.checked_add(1);
-        let stride = self.stride;
+
         match self.runs.back_mut() {
             Some(run) if run.segment == segment && !self.broken => {
                 run.last = index;
-                let far = run
-                    .checkpoints
-                    .last()
-                    .is_none_or(|(_, before)| u64::from(at.saturating_sub(*before)) >= stride);
-                if far {
-                    run.checkpoints.push((index, at));
-                    self.checkpoints = self.checkpoints.saturating_add(1);
+                debug_assert!(!run.checkpoints.is_empty(), "each run has a checkpoint");
+                let previous = run.checkpoints.last().map_or(0, |(_, position)| *position);
+                if u64::from(position.saturating_sub(previous)) >= self.stride {
+                    run.checkpoints.push((index, position));
+                    self.checkpoints += 1;
                 }
             }
             _ => {
-                self.runs.push_back(EntryRun {
-                    segment,
-                    first: index,
-                    last: index,
-                    checkpoints: vec![(index, at)],
-                });
-                self.checkpoints = self.checkpoints.saturating_add(1);
+                let checkpoints = vec![(index, position)];
+                self.runs.push_back(EntryRun { segment, first: index, last: index, checkpoints });
+                self.checkpoints += 1;
             }
         }
         self.broken = false;
+
         if self.checkpoints > CHECKPOINTS_MAX {
             self.thin();
         }
@@ -208,7 +202,7 @@ mod tests {
     fn filled(range: std::ops::Range<u64>) -> EntryIndex {
         let mut index = EntryIndex::new(None);
         for i in range {
-            index.push(i, 1 + i / 100, (i % 100) * 10_000);
+            index.push(i, 1 + i / 100, (i % 100) as u32 * 10_000);
         }
         index
     }
@@ -276,7 +270,7 @@ mod tests {
     fn memory_stays_bounded_by_thinning() {
         let mut index = EntryIndex::new(None);
         for i in 0..200_000u64 {
-            index.push(i, i / 1000, (i % 1000) * STRIDE_BYTES);
+            index.push(i, i / 1000, ((i % 1000) * STRIDE_BYTES) as u32);
         }
         assert!(index.checkpoints <= CHECKPOINTS_MAX);
         for i in [0, 1, 999, 1000, 123_456, 199_999] {

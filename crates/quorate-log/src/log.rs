@@ -19,7 +19,7 @@ use crate::format::RecordKind;
 use crate::index::SegmentPosition;
 use crate::sectors::{SectorLayout, SegmentFile};
 use crate::segment::{SegmentReader, segment_name};
-use crate::state::{Completion, DiskOperation, LogBuffer, MARK_MAX};
+use crate::state::{Completion, DiskOperation, LogBuffer, MARK_MAX, Segment};
 use crate::vote::VOTE_MAX;
 
 /// Maximum number of segment files kept open for reading.
@@ -92,9 +92,12 @@ impl<D: Directory> Log<D> {
     pub fn append(&self, entries: &EntryBatch, done: Completion) -> Result<(), LogError> {
         let mut state = self.shared.open_state()?;
         state.admit(entries, self.shared.options.queue_bytes)?;
-        for (index, term, payload, crc) in entries.iter() {
-            state.stage(RecordKind::Entry, index, term, payload, crc);
+
+        // `admit` has found every payload.
+        for entry in entries.iter().flatten() {
+            state.stage(RecordKind::Entry, entry.index, entry.term, entry.payload, entry.payload_crc);
         }
+
         state.staged.completions.push(done);
         state.staged.sync = true;
         self.shared.wake(state);
@@ -214,34 +217,42 @@ impl<D: Directory> Log<D> {
         loop {
             let mut state = self.shared.state()?;
             let Some((low, high)) = state.index.bounds() else { break };
-            if *truncations.get_or_insert(state.truncations) != state.truncations
-                || first.is_some_and(|first| first < low)
-            {
+            let was_truncated = *truncations.get_or_insert(state.truncations) != state.truncations;
+            let was_purged = first.is_some_and(|first| first < low);
+            if was_truncated || was_purged {
                 // The log changed during this call: start over, to return a consistent view.
                 out.clear();
-                (bytes_left, first, truncations) = (bytes_max, None, None);
+                bytes_left = bytes_max;
+                first = None;
+                truncations = None;
                 continue;
             }
+
             let start = *first.get_or_insert(range.start.max(low));
             let from = start.saturating_add(out.len() as u64);
             let to = range.end.min(high.saturating_add(1));
             if from >= to || (bytes_left == 0 && !out.is_empty()) {
                 break;
             }
+
             state.seal_piece();
             let in_memory = state.tail.first().unwrap_or(u64::MAX);
             if from >= in_memory {
                 state.tail.read(from, to, &mut bytes_left, &mut out);
                 break;
             }
-            let Some(place) = state.index.locate(from) else { break };
-            let (start_offset, layout) = (state.start_of(place.segment), state.layout_of(place.segment));
+
+            // An entry within the bounds must never pass for absent.
+            let unplaced = || LogError::broken("B4: each entry lies in a segment");
+            let place = state.index.locate(from).ok_or_else(unplaced)?;
+            let segment = state.segment(place.segment).ok_or_else(unplaced)?;
             drop(state);
+
             let to = to.min(in_memory).min(place.last.saturating_add(1));
-            match self.read_disk(place, start_offset, layout, from..to, &mut bytes_left, &mut out) {
+            match self.read_disk(place, segment, from..to, &mut bytes_left, &mut out) {
                 // Purged during the read, and the file perhaps reused: look up the bounds again.
                 Err(_) if self.purged_since(from)? => {}
-                other => other.map_err(|error| layout.locate(error))?,
+                other => other.map_err(|error| segment.layout.locate(error))?,
             }
         }
         Ok((first.unwrap_or(range.start), out))
@@ -258,7 +269,8 @@ impl<D: Directory> Log<D> {
     ) -> Result<Option<(u64, Vec<Bytes>)>, LogError> {
         let mut state = self.shared.state()?;
         let Some((low, high)) = state.index.bounds() else { return Ok(Some((range.start, Vec::new()))) };
-        let (from, to) = (range.start.max(low), range.end.min(high.saturating_add(1)));
+        let from = range.start.max(low);
+        let to = range.end.min(high.saturating_add(1));
         let mut out = Vec::new();
         if from < to {
             state.seal_piece();
@@ -399,16 +411,16 @@ impl<D: Directory> Log<D> {
     fn read_disk(
         &self,
         place: SegmentPosition,
-        start_offset: u64,
-        layout: SectorLayout,
+        segment: Segment,
         range: Range<u64>,
         bytes_left: &mut u64,
         out: &mut Vec<Bytes>,
     ) -> Result<(), LogError> {
         let name = segment_name(place.segment);
-        let file = self.shared.handle(place.segment, &name, layout)?;
-        let mut reader = SegmentReader::new(&*file, &name, self.shared.seed, start_offset);
-        let (mut position, mut index) = (place.position, place.index);
+        let file = self.shared.handle(place.segment, &name, segment.layout)?;
+        let mut reader = SegmentReader::new(&*file, &name, self.shared.seed, segment.start);
+        let mut position = place.position;
+        let mut index = place.index;
         while index < range.end {
             let Some(record) = reader.record(position)? else {
                 let what = format!("no record where entry {index} was written");
@@ -424,6 +436,7 @@ impl<D: Directory> Log<D> {
                 return Err(LogError::corrupt(name, here, what));
             }
             index = index.saturating_add(1);
+
             if record.index < range.start {
                 continue;
             }
@@ -433,6 +446,7 @@ impl<D: Directory> Log<D> {
                 return Ok(());
             }
             *bytes_left = bytes_left.saturating_sub(len);
+
             let Some(payload) = reader.payload(here, &record)? else {
                 return Err(LogError::Faulty {
                     index: record.index,
@@ -517,6 +531,10 @@ impl<D: Directory> LogInner<D> {
 
     /// Tells the writer that there is work.
     pub(crate) fn wake(&self, mut state: MutexGuard<'_, LogBuffer>) {
+        if cfg!(debug_assertions) {
+            state.check();
+        }
+
         let sleeping = std::mem::replace(&mut state.asleep, false);
         drop(state);
         if sleeping {

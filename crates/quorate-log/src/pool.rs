@@ -8,12 +8,11 @@
 use std::time::Duration;
 
 use crate::files::{Directory, StoredFile as _};
-use crate::segment::TEMPORARY;
-use crate::writer::spare_name;
+use crate::segment::{TEMPORARY, spare_name};
 
 const PREFIX: &str = "spare-";
 /// Maximum number of files.
-const FILES_MAX: u64 = 64;
+pub(crate) const FILES_MAX: u64 = 64;
 /// The largest share of the free space that the files take, as a divisor.
 const FREE_DIVISOR: u64 = 8;
 /// A file is removed after this time in the pool. Otherwise a busy log would keep the size of its largest peak, and the free space does

@@ -4,7 +4,8 @@
 //! and reported. Anything else that cannot be read back was acknowledged, so opening fails with an error that names the
 //! place, and nothing is changed.
 
-use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,11 +17,13 @@ use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader, RecordKind, Segmen
 use crate::index::EntryIndex;
 use crate::log::{Log, LogInner, Options};
 use crate::sectors::SegmentFile;
-use crate::segment::{Fill, SegmentReader, make_spare, parse_segment_name, publish, seal, segment_name};
-use crate::state::{LogBuffer, crc_of_block};
+use crate::segment::{
+    Fill, SegmentReader, make_spare, parse_segment_name, publish, seal, segment_name, spare_name,
+};
+use crate::state::{LogBuffer, Segment, crc_of_block};
 use crate::tear::{Tear, examine};
 use crate::vote::{StoredVote, VoteFiles};
-use crate::writer::{Writer, spare_name};
+use crate::writer::Writer;
 
 /// The smallest segment, in bytes: in a smaller one, header and marks would take half the space.
 const SEGMENT_MIN: u64 = 16 * 1024;
@@ -101,35 +104,30 @@ pub(crate) fn open_with<D: Directory>(
 
     let mut report = OpenReport::default();
     let found = find_segments(&directory)?;
-    let (votes, stored) = match VoteFiles::load(&directory)? {
-        Some((votes, stored, repaired)) => {
-            report.vote_repaired = repaired.map(str::to_string);
-            (votes, stored)
-        }
-        None if found.is_empty() => create_votes(&directory)?,
-        None => {
-            let what = "both of its files are missing".to_string();
-            return Err(LogError::VoteLost { directory: directory.location(), what });
-        }
-    };
+    let (votes, stored) = open_votes(&directory, &found, &mut report)?;
     if let Some(visitor) = &mut visitor {
         visitor.vote(stored.vote.as_deref())?;
     }
+
     let seed = seed_of(stored.log_id);
     let (end, noted) = EndFile::open(&directory, seed);
     let (mut state, active) = if found.is_empty() {
         report.created = true;
         create_first_segment(&directory, &options, &stored, seed)?
     } else {
-        Scan { visitor, ..Scan::new(&directory, &stored, found, noted)? }.run(&mut report)?
+        let mut scan = Scan::new(&directory, &stored, found, noted)?;
+        scan.visitor = visitor;
+        scan.run(&mut report)?
     };
     state.segment_bytes = options.segment_bytes;
     state.vote = stored.vote.map(Bytes::from);
+
+    report.segments = state.segments.len() as u64;
+    log_repairs(&directory, &report);
+
     let position = state.position;
-    report.segments = state.starts.len() as u64;
-    say(&directory, &report);
     let shared = Arc::new(LogInner::new(directory, options, seed, state));
-    let writer = Writer::new(Arc::clone(&shared), active, position, (votes, end), lock);
+    let writer = Writer::new(Arc::clone(&shared), active, position, votes, end, lock);
     Ok(Opened { log: Log { shared }, writer, report })
 }
 
@@ -140,7 +138,7 @@ pub(crate) fn lock<D: Directory>(directory: &D) -> Result<D::Lock, LogError> {
     })
 }
 
-fn say<D: Directory>(directory: &D, report: &OpenReport) {
+fn log_repairs<D: Directory>(directory: &D, report: &OpenReport) {
     let directory = directory.location();
     if let Some(Cut { file, position, bytes }) = &report.cut {
         tracing::warn!(directory, file, position, bytes, "cut a torn tail that was never acknowledged");
@@ -150,6 +148,25 @@ fn say<D: Directory>(directory: &D, report: &OpenReport) {
     }
     for file in &report.removed {
         tracing::info!(directory, file, "removed a segment that an interrupted purge left behind");
+    }
+}
+
+/// Reads the vote. Creates its files only for a new log, which has no segments.
+fn open_votes<D: Directory>(
+    directory: &D,
+    segments: &[FoundSegment],
+    report: &mut OpenReport,
+) -> Result<(VoteFiles<D>, StoredVote), LogError> {
+    match VoteFiles::load(directory)? {
+        Some((votes, stored, repaired)) => {
+            report.vote_repaired = repaired.map(str::to_string);
+            Ok((votes, stored))
+        }
+        None if segments.is_empty() => create_votes(directory),
+        None => {
+            let what = "both of its files are missing".to_string();
+            Err(LogError::VoteLost { directory: directory.location(), what })
+        }
     }
 }
 
@@ -171,6 +188,7 @@ fn create_first_segment<D: Directory>(
         let evidence = "there is a vote but no segment".to_string();
         return Err(LogError::SegmentMissing { directory: directory.location(), missing: name, evidence });
     }
+
     let header = SegmentHeader {
         log_id: stored.log_id,
         sequence: 1,
@@ -184,6 +202,7 @@ fn create_first_segment<D: Directory>(
     let spare = spare_name();
     let file = make_spare(directory, &spare, header.file_len, Fill::Write)?;
     publish(directory, &file, &spare, &name, &block)?;
+
     let state = LogBuffer::new(EntryIndex::new(None), header, crc_of_block(&block), FILE_HEADER as u64, seed);
     Ok((state, SegmentFile::new(file, header.layout())))
 }
@@ -251,6 +270,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
             let what = "it is a segment of another log".to_string();
             return Err(LogError::SegmentForeign { file: foreign.name.clone(), what });
         }
+
         let follows = |pair: &[FoundSegment]| match pair {
             [before, after] => before.header.sequence.checked_add(1) == Some(after.header.sequence),
             _ => true,
@@ -265,6 +285,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
                 return Err(LogError::SegmentForeign { file: after.name.clone(), what });
             }
         }
+
         let next = chain.first().map(|first| first.header.next_index).filter(|next| *next != u64::MAX);
         Ok(Self {
             directory,
@@ -283,18 +304,18 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
 
     fn run(mut self, report: &mut OpenReport) -> Result<(LogBuffer, SegmentFile<D::File>), LogError> {
         let chain = std::mem::take(&mut self.chain);
-        let ends: Vec<u64> = chain.iter().skip(1).map(|segment| segment.header.start).collect();
-        let starts: VecDeque<(u64, u64)> =
-            chain.iter().map(|segment| (segment.header.sequence, segment.header.start)).collect();
-        for (segment, end) in chain.iter().zip(&ends) {
-            self.scan_complete(segment, *end).map_err(|error| segment.header.layout().locate(error))?;
+        for (segment, next) in chain.iter().zip(chain.iter().skip(1)) {
+            let scanned = self.scan_complete(segment, next.header.start);
+            scanned.map_err(|error| segment.header.layout().locate(error))?;
         }
         let Some(last) = chain.last() else {
             return Err(LogError::corrupt(self.directory.location(), 0, "no segment"));
         };
         let file = self.open(last)?;
         let (position, torn) = self.scan_last(last, &file).map_err(|error| file.layout.locate(error))?;
-        self.check_beginning(chain.first().unwrap_or(last))?;
+        let first = chain.first().unwrap_or(last);
+        self.check_beginning(first)?;
+
         // Everything is checked by now, so files may be changed.
         self.mend(last, &file, position, torn, report)?;
         self.remove_strays(report)?;
@@ -302,14 +323,14 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         if let [.., before, last] = chain.as_slice() {
             self.seal(before, last.header.start)?;
         }
-        report.records = self.records;
+
         let mut state = LogBuffer::new(self.index, last.header, last.crc, position, self.seed);
-        report.bytes = state.end().saturating_sub(starts.front().map_or(0, |(_, start)| *start));
-        state.starts = starts;
-        state.files =
-            chain.iter().map(|segment| (segment.header.file_len, segment.header.layout())).collect();
+        state.segments = chain.iter().map(|segment| Segment::of(&segment.header)).collect();
         state.purged = self.purged;
         state.committed = self.committed;
+
+        report.records = self.records;
+        report.bytes = state.end().saturating_sub(first.header.start);
         Ok((state, file))
     }
 
@@ -400,6 +421,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
             self.apply(&mut reader, name, position, &record, header.sequence)?;
             position = position.saturating_add(record.size());
         }
+
         // The readable records end here, either at a torn tail or at damage. Both fail a checksum, but they need opposite treatment. A
         // torn tail was never synced, so it was never acknowledged: it must be cut, or an ordinary power failure would keep the node
         // from starting. Damage must not be cut. Suppose that nodes 1 and 2 commit entry 9 while 3 lags, and then a bit of that entry
@@ -440,6 +462,11 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         record: &RecordHeader,
         sequence: u64,
     ) -> Result<(), LogError> {
+        // The indexes keep positions and sizes in 32 bits.
+        if position.saturating_add(record.size()) > SEGMENT_MAX {
+            return Err(LogError::corrupt(name, position, "a record ends beyond the size of any segment"));
+        }
+
         self.records = self.records.saturating_add(1);
         self.durable = self.durable.max(record.durable);
         match record.kind {
@@ -449,7 +476,7 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
                     let what = format!("entry {} where entry {expected} must follow", record.index);
                     return Err(LogError::corrupt(name, position, what));
                 }
-                self.index.push(record.index, sequence, position);
+                self.index.push(record.index, sequence, position as u32);
                 if let Some(visitor) = &mut self.visitor {
                     let begin = position.saturating_add(RECORD_HEADER as u64);
                     let payload = reader.bytes(begin, record.payload_len as usize)?;
@@ -459,11 +486,11 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
             RecordKind::Truncate => self.index.truncate(record.index),
             RecordKind::Purge => {
                 self.index.purge(record.index);
-                let id = Bytes::copy_from_slice(reader.payload(position, record)?.unwrap_or_default());
+                let id = read_log_id(reader, name, position, record)?;
                 self.purged = Some((record.index, id));
             }
             RecordKind::Committed => {
-                let id = Bytes::copy_from_slice(reader.payload(position, record)?.unwrap_or_default());
+                let id = read_log_id(reader, name, position, record)?;
                 self.committed = (record.index != 0).then_some(id);
             }
             RecordKind::Mark | RecordKind::Seal => {}
@@ -518,35 +545,11 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         // them, and its sync failed. So zero them again, unless the end is known to be durable, because then
         // nothing was written after it.
         let dirty_end = if known < position { torn.file_end } else { torn.dirty_end };
-        let mended = || {
-            if dirty_end > position {
-                // Zero the mark at the end last. Without the mark, the rest would look corrupt if this fails midway.
-                let behind = position.saturating_add(RECORD_HEADER as u64).min(dirty_end);
-                file.zero_fill(behind, dirty_end)?;
-                file.zero_fill(position, behind)?;
-            }
-            if torn.file_end < header.capacity() {
-                file.zero_fill(torn.file_end, header.capacity())?;
-            }
-            // Data that a killed process wrote without a sync is read from memory here. It may not be on the disk, and
-            // not even a later sync writes it if an earlier one failed. So write it again.
-            let mut at = known;
-            let unsure = usize::try_from(position.saturating_sub(known)).unwrap_or(usize::MAX);
-            let mut buffer = vec![0u8; unsure.min(REWRITE_CHUNK)];
-            while at < position {
-                let step =
-                    usize::try_from(position.saturating_sub(at)).unwrap_or(usize::MAX).min(buffer.len());
-                let Some(chunk) = buffer.get_mut(..step) else { break };
-                let got = file.read_at(chunk, at)?;
-                file.write_at(chunk.get(..got).unwrap_or_default(), at)?;
-                if got == 0 {
-                    break;
-                }
-                at = at.saturating_add(got as u64);
-            }
-            file.sync_data()
-        };
-        mended().map_err(|error| LogError::io("mending", name, &error))?;
+        zero_tail(file, position..dirty_end, torn.file_end..header.capacity())
+            .and_then(|()| rewrite(file, known..position))
+            .and_then(|()| file.sync_data())
+            .map_err(|error| LogError::io("mending", name, &error))?;
+
         if torn.dirty_end > position {
             let bytes = torn.dirty_end.saturating_sub(position);
             report.cut = Some(Cut { file: name.clone(), position: file.layout.file_offset(position), bytes });
@@ -564,6 +567,53 @@ impl<'a, D: Directory> Scan<'a, '_, D> {
         removed().map_err(|error| LogError::io("cleaning", self.directory.location(), &error))?;
         report.removed = self.strays.iter().map(|stray| stray.name.clone()).collect();
         Ok(())
+    }
+}
+
+/// Zeroes the `dirty` bytes after the last record, and those that are `missing` at the end of the file.
+fn zero_tail(file: &impl StoredFile, dirty: Range<u64>, missing: Range<u64>) -> io::Result<()> {
+    if !dirty.is_empty() {
+        // Zero the mark at the end last. Without the mark, the rest would look corrupt if this fails midway.
+        let after_mark = dirty.start.saturating_add(RECORD_HEADER as u64).min(dirty.end);
+        file.zero_fill(after_mark, dirty.end)?;
+        file.zero_fill(dirty.start, after_mark)?;
+    }
+    if !missing.is_empty() {
+        file.zero_fill(missing.start, missing.end)?;
+    }
+    Ok(())
+}
+
+/// Writes records again that are not known to be durable.
+///
+/// Data that a killed process wrote without a sync is read from memory here. It may not be on the disk, and not even a
+/// later sync writes it if an earlier one failed.
+fn rewrite(file: &impl StoredFile, mut unsure: Range<u64>) -> io::Result<()> {
+    while !unsure.is_empty() {
+        let len = (unsure.end - unsure.start).min(REWRITE_CHUNK as u64);
+        let mut chunk = vec![0; len as usize];
+        let got = file.read_at(&mut chunk, unsure.start)?;
+        chunk.truncate(got);
+
+        file.write_at(&chunk, unsure.start)?;
+        if got == 0 {
+            break;
+        }
+        unsure.start += got as u64;
+    }
+    Ok(())
+}
+
+/// The payload of a purge or commit record.
+fn read_log_id(
+    reader: &mut SegmentReader<'_, impl StoredFile>,
+    name: &str,
+    position: u64,
+    record: &RecordHeader,
+) -> Result<Bytes, LogError> {
+    match reader.payload(position, record)? {
+        Some(id) => Ok(Bytes::copy_from_slice(id)),
+        None => Err(LogError::corrupt(name, position, damaged(record))),
     }
 }
 

@@ -49,7 +49,8 @@ impl<F: StoredFile> SegmentFile<F> {
 
     /// Finds the layout of a segment whose header is damaged. It is stamped if a sector has its stamp, or that of an earlier segment.
     pub(crate) fn detect(file: F, seed: u32, sequence: u64) -> io::Result<Self> {
-        let (mut page, mut at) = ([0; PAGE as usize], HEADER);
+        let mut page = [0; PAGE as usize];
+        let mut at = HEADER;
         while file.read_at(&mut page, at)? > 0 {
             let mut writers = page
                 .chunks(SECTOR)
@@ -77,10 +78,14 @@ impl<F: StoredFile> SegmentFile<F> {
             if let [piece] = pieces {
                 return self.file.write_at(piece.as_ref(), position);
             }
-            pieces.iter().for_each(|piece| buffer.extend_from_slice(piece.as_ref()));
+            for piece in pieces {
+                buffer.extend_from_slice(piece.as_ref());
+            }
             return self.file.write_at(buffer, position);
         };
-        let (stamp, begin) = (stamp(seed, sequence), self.layout.file_offset(position));
+
+        let stamp = stamp(seed, sequence);
+        let begin = self.layout.file_offset(position);
         let end = |buffer: &[u8]| begin.saturating_add(buffer.len() as u64);
         let mut left = DATA - within_sector(position);
         for piece in pieces {
@@ -88,13 +93,16 @@ impl<F: StoredFile> SegmentFile<F> {
             while let Some((data, after)) = rest.split_at_checked(left) {
                 buffer.extend_from_slice(data);
                 buffer.extend_from_slice(&stamp(end(buffer)));
-                (rest, left) = (after, DATA);
+                rest = after;
+                left = DATA;
             }
             buffer.extend_from_slice(rest);
             left -= rest.len();
         }
+
         // The new stamp makes the whole sector readable, so zeroes must replace the old records in the rest of it.
         while left < DATA || end(buffer) % PAGE != 0 && end(buffer) + SECTOR as u64 <= file_len {
+            debug_assert!(left <= DATA, "the padding ends with its sector");
             buffer.extend_from_slice([0; DATA].get(..left).unwrap_or_default());
             buffer.extend_from_slice(&stamp(end(buffer)));
             left = DATA;
@@ -109,7 +117,8 @@ impl<F: StoredFile> StoredFile for SegmentFile<F> {
         let SectorLayout::Stamped { seed, sequence } = self.layout else {
             return self.file.read_at(buf, position);
         };
-        let (own, mut skip) = (stamp(seed, sequence), within_sector(position));
+        let own = stamp(seed, sequence);
+        let mut skip = within_sector(position);
         let mut sectors = vec![0; (skip + buf.len()).div_ceil(DATA) * SECTOR];
         let begin = self.layout.file_offset(position - skip as u64);
         let len = self.file.read_at(&mut sectors, begin)?;

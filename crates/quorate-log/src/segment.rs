@@ -21,6 +21,11 @@ pub(crate) fn segment_name(sequence: u64) -> String {
     format!("{PREFIX}{sequence:016}{SUFFIX}")
 }
 
+/// Name of the file that becomes the next segment.
+pub(crate) fn spare_name() -> String {
+    format!("spare{TEMPORARY}")
+}
+
 /// Parses the sequence number in the name of a segment file; `None` for other files.
 pub(crate) fn parse_segment_name(name: &str) -> Option<u64> {
     let digits = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;

@@ -217,34 +217,38 @@ pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Resul
     let (table, owner) = replay.finish()?;
 
     let mut snapshots = Snapshots::open(directory, owner.id)?;
-    // Below this, the writer takes a spare and watches the disk. It lies above the point at which entries stop.
-    let (reserved, largest) =
-        (log.shared.options.segment_bytes.saturating_mul(SEGMENTS_RESERVED), snapshots.largest());
     let left_free = Arc::new(AtomicU64::new(0));
-    let others = Arc::clone(&left_free);
-    log.leave_free(move || {
-        let kept = largest.load(Ordering::Relaxed).saturating_add(others.load(Ordering::Relaxed));
-        reserved.saturating_add(kept.saturating_mul(2))
-    });
+    reserve_space(&log, snapshots.largest(), Arc::clone(&left_free));
 
     let owner = Owner { openings: owner.openings.saturating_add(1), ..owner };
     log.save_vote(&record::encode_head(owner), Box::new(drop))?;
     writer.step()?;
 
-    let (table, snapshot_bytes) = (Mutex::new(table), snapshots.largest());
     let inner = SharedLogInner {
-        table,
+        table: Mutex::new(table),
         hook: OnceLock::new(),
         spare_bytes: AtomicU64::new(0),
-        snapshot_bytes,
+        snapshot_bytes: snapshots.largest(),
         left_free,
     };
     let log = SharedLog { log, inner: Arc::new(inner) };
+
     snapshots.on_shrink = defers_snapshots.then(|| collect::survey_hook(&log));
     let deferred = defers_snapshots.then(|| snapshots.clone());
-    writer.bytes_max = bytes_max.max(collect::SEGMENTS_MIN * log.log.shared.options.segment_bytes);
-    writer.layer = Some(Box::new(Collector::new(log.clone(), bytes_max, deferred)));
+    let collector = Collector::new(log.clone(), bytes_max, deferred);
+    let bytes_min = collect::SEGMENTS_MIN * log.log.shared.options.segment_bytes;
+    writer.set_layer(Box::new(collector), bytes_max.max(bytes_min));
     Ok(Opened { log, snapshots, writer, owner, report })
+}
+
+/// Sets the free space below which the writer takes a spare and watches the disk. It lies above the point at which
+/// entries stop.
+fn reserve_space<D: Directory>(log: &Log<D>, snapshot_bytes: Arc<AtomicU64>, left_free: Arc<AtomicU64>) {
+    let reserved = log.shared.options.segment_bytes.saturating_mul(SEGMENTS_RESERVED);
+    log.leave_free(move || {
+        let kept = snapshot_bytes.load(Ordering::Relaxed).saturating_add(left_free.load(Ordering::Relaxed));
+        reserved.saturating_add(kept.saturating_mul(2))
+    });
 }
 
 impl<D: Directory> SharedLog<D> {
@@ -315,7 +319,8 @@ impl<D: Directory> SharedLog<D> {
                 return Err(LogError::OutOfOrder { index: first, expected: group.end() });
             }
             for entry in entries {
-                group.push(stage(state, key, LogChange::Entry(group.end(), entry)));
+                let place = stage(state, key, LogChange::Entry(group.end(), entry));
+                group.push(place);
             }
             Ok(())
         })
@@ -578,6 +583,10 @@ impl<D: Directory> SharedLog<D> {
             state.staged.sync = true;
             table.position = state.end();
         }
+
+        if cfg!(debug_assertions) {
+            state.check();
+        }
         Ok(table.position)
     }
 
@@ -617,7 +626,8 @@ impl GroupTable {
     /// The places of the entries that a read returns.
     fn places(&self, key: u64, range: Range<u64>, bytes_max: u64) -> impl Iterator<Item = RecordPosition> {
         let group = self.groups.get(&key);
-        let (start, mut bytes) = (range.start, 0u64);
+        let start = range.start;
+        let mut bytes = 0u64;
         range.map_while(move |index| {
             let place = group?.place(index)?;
             bytes = bytes.saturating_add(u64::from(place.len));

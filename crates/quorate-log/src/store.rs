@@ -100,9 +100,19 @@ impl<C: RaftTypeConfig, K: Codec<C>, D: Directory> LogStore<C, K, D> {
             }
             None => purged.clone(),
         };
-        let (batch, blank, codec) = (EntryBatch::new(), Arc::default(), PhantomData);
-        let store =
-            Self { log, thread: None, runner: None, directory, report, batch, last, purged, blank, codec };
+
+        let store = Self {
+            log,
+            thread: None,
+            runner: None,
+            directory,
+            report,
+            batch: EntryBatch::new(),
+            last,
+            purged,
+            blank: Arc::default(),
+            codec: PhantomData,
+        };
         Ok((store, writer))
     }
 
@@ -218,6 +228,7 @@ impl<C: RaftTypeConfig, K: Codec<C>, D: Directory> RaftLogStorage<C> for LogStor
             })
             .await?;
         }
+
         self.batch.clear();
         let mut last = None;
         for entry in entries {
@@ -225,10 +236,12 @@ impl<C: RaftTypeConfig, K: Codec<C>, D: Directory> RaftLogStorage<C> for LogStor
             self.batch.push_with(log_id.index, K::term(&log_id), |out| K::encode_entry(&entry, out))?;
             last = Some(log_id);
         }
+
         self.log.append(
             &self.batch,
             Box::new(move |outcome| callback.io_completed(outcome.map_err(io::Error::from))),
         )?;
+
         if self.batch.payload_bytes() > BATCH_KEEP_BYTES {
             self.batch = EntryBatch::new();
         }
@@ -310,7 +323,8 @@ impl<C: RaftTypeConfig, K: Codec<C>, D: Directory> LogStoreReader<C, K, D> {
     /// Reads from the disk. Retries while file descriptors or memory are short, because an error would stop the node.
     async fn read_disk(&self, range: Range<u64>, bytes_max: u64) -> Result<Vec<Bytes>, io::Error> {
         loop {
-            let (log, range) = (self.log.clone(), range.clone());
+            let log = self.log.clone();
+            let range = range.clone();
             let read = move || log.read(range, bytes_max);
             let done = if self.blocking_threads { C::spawn_blocking(read).await? } else { read() };
             match done {

@@ -59,14 +59,14 @@ impl Tail {
     pub(crate) fn truncate(&mut self, from: u64) {
         while let Some(piece) = self.pieces.back_mut() {
             if piece.first >= from {
-                self.bytes = self.bytes.saturating_sub(piece.cost());
+                release(&mut self.bytes, piece.cost());
                 self.pieces.pop_back();
                 continue;
             }
             let before = piece.cost();
             let keep = usize::try_from(from.saturating_sub(piece.first)).unwrap_or(usize::MAX);
             piece.payloads.truncate(keep);
-            self.bytes = self.bytes.saturating_sub(before.saturating_sub(piece.cost()));
+            release(&mut self.bytes, before - piece.cost());
             return;
         }
     }
@@ -79,7 +79,7 @@ impl Tail {
             if !gone && !spare {
                 return;
             }
-            self.bytes = self.bytes.saturating_sub(piece.cost());
+            release(&mut self.bytes, piece.cost());
             self.pieces.pop_front();
         }
     }
@@ -109,7 +109,8 @@ impl Tail {
             let skip = usize::try_from(from.saturating_sub(piece.first)).unwrap_or(usize::MAX);
             let take = usize::try_from(to.saturating_sub(piece.first)).unwrap_or(usize::MAX);
             for (start, len) in piece.payloads.iter().take(take).skip(skip) {
-                let (start, len) = (*start as usize, *len as usize);
+                let start = *start as usize;
+                let len = *len as usize;
                 if *bytes_left < len as u64 && !out.is_empty() {
                     *bytes_left = 0;
                     return;
@@ -122,6 +123,12 @@ impl Tail {
             }
         }
     }
+}
+
+/// Subtracts the cost of what the tail has dropped from the bytes that it holds.
+fn release(held: &mut u64, cost: u64) {
+    debug_assert!(cost <= *held, "the tail counts each of its pieces");
+    *held = held.saturating_sub(cost);
 }
 
 #[cfg(test)]

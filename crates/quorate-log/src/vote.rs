@@ -114,6 +114,11 @@ impl<D: Directory> VoteFiles<D> {
 
     /// Makes `vote` durable in both copies, one after the other, so that one of them is always intact.
     pub(crate) fn save(&mut self, vote: &[u8]) -> Result<(), LogError> {
+        if vote.len() > VOTE_MAX {
+            // Its end would be cut off, in both copies.
+            return Err(LogError::broken("each vote fits in its block"));
+        }
+
         let sequence = self.sequence.saturating_add(1);
         let stored = StoredVote { log_id: self.log_id, sequence, vote: Some(vote.to_vec()) };
         let block = stored.encode();
@@ -138,8 +143,8 @@ impl StoredVote {
         body.extend_from_slice(&self.log_id.to_le_bytes());
         body.extend_from_slice(&self.sequence.to_le_bytes());
         let vote = self.vote.as_deref();
-        // Zero means no vote; otherwise the length plus one.
-        let len = vote.map_or(0, |vote| u32::try_from(vote.len()).unwrap_or(u32::MAX).saturating_add(1));
+        // Zero means no vote; otherwise the length plus one. A vote fits in a block.
+        let len = vote.map_or(0, |vote| vote.len() as u32 + 1);
         body.extend_from_slice(&len.to_le_bytes());
         body.extend_from_slice(vote.unwrap_or_default());
         encode_block(MAGIC, &body)

@@ -144,7 +144,7 @@ impl<D: Directory> Collector<D> {
         let segments = bytes_max.checked_div(state.segment_bytes).unwrap_or(0).max(SEGMENTS_MIN);
         let segment_bytes = capacity(state.segment_bytes, true).saturating_sub(FILE_HEADER as u64);
         let limit = (segments - SEGMENTS_ASIDE).saturating_mul(segment_bytes);
-        let oldest = state.starts.front().map_or(0, |(segment, _)| *segment);
+        let oldest = state.segments.front().map_or(0, |segment| segment.sequence);
         let (end, notified) = (state.end(), (state.durable, has_space));
         drop(state);
         Self {
@@ -202,7 +202,8 @@ impl<D: Directory> Collector<D> {
         if self.oldest == newest {
             return Ok(());
         }
-        let starts = state.starts.iter().copied().filter(|(segment, _)| *segment >= self.oldest).collect();
+        let kept = state.segments.iter().filter(|segment| segment.sequence >= self.oldest);
+        let starts = kept.map(|segment| (segment.sequence, segment.start)).collect();
         let mut layout = Layout { starts, newest, end: state.end() };
         drop(state);
 
@@ -254,7 +255,8 @@ impl<D: Directory> Collector<D> {
         let is_old = |place: RecordPosition| place.segment(newest) == self.oldest;
         for (&key, group) in &table.groups {
             if is_old(group.home) {
-                let size = record_size(PREFIX + group.description().encode().1.len());
+                // A description that cannot be encoded stops the log when it is staged.
+                let size = record_size(PREFIX + group.description().value().map_or(0, |value| value.len()));
                 self.plan.push(Item { key, index: None, place: group.home, size });
             }
             let share = group.shares(newest).find(|(segment, _)| *segment == self.oldest);
@@ -265,6 +267,7 @@ impl<D: Directory> Collector<D> {
                 left = left.saturating_sub(place.size());
                 self.plan.push(Item { key, index: Some(index), place, size: place.size() });
             }
+            debug_assert!(left == 0, "a share counts only the entries of its group");
         }
         if let Some((_, place)) = table.note.as_ref().filter(|(_, place)| is_old(*place)) {
             self.plan.push(Item { key: 0, index: None, place: *place, size: place.size() });

@@ -56,7 +56,8 @@ impl GroupIndex {
 
     pub(super) fn stored(&self, key: u64) -> StoredGroup {
         let GroupMarks { label, vote, purged, committed } = self.marks.clone();
-        let (vote, purged) = (vote.map(Bytes::from), purged.map(|(upto, id)| (upto, id.into())));
+        let vote = vote.map(Bytes::from);
+        let purged = purged.map(|(upto, id)| (upto, id.into()));
         StoredGroup { key, label: label.into(), vote, purged, committed, first: self.first, end: self.end() }
     }
 
@@ -77,6 +78,7 @@ impl GroupIndex {
 
     /// Adds the entry before the first one.
     pub(super) fn push_front(&mut self, place: RecordPosition) {
+        debug_assert!(self.first > 0, "no entry precedes index 0");
         self.first = self.first.saturating_sub(1);
         self.entries.push_front(place);
         self.hold(place);
@@ -129,7 +131,10 @@ impl GroupIndex {
 
     fn release(&mut self, place: RecordPosition) {
         let found = self.shares.iter_mut().enumerate().find(|(_, share)| share.place.is_beside(place));
+        debug_assert!(found.is_some(), "each entry has a share");
         let Some((at, share)) = found else { return };
+
+        debug_assert!(place.size() <= u64::from(share.bytes), "a share counts each of its entries");
         share.bytes = share.bytes.saturating_sub(place.size() as u32);
         if share.bytes == 0 {
             self.shares.remove(at);

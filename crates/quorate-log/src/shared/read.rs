@@ -8,7 +8,7 @@ use crate::files::{Directory, StoredFile};
 use crate::format::{FILE_HEADER, RECORD_HEADER, RecordHeader};
 use crate::log::LogInner;
 use crate::segment::segment_name;
-use crate::state::LogBuffer;
+use crate::state::{LogBuffer, Segment};
 
 /// Maximum bytes of other records between two entries of one read.
 const GAP_MAX: u64 = 4096;
@@ -20,7 +20,8 @@ pub(super) fn cached(state: &mut LogBuffer, place: RecordPosition) -> Option<Byt
     if place.len == 0 {
         return Some(Bytes::new());
     }
-    let offset = offset_of(state, place)?.saturating_add((RECORD_HEADER + PREFIX) as u64);
+    let segment = state.segment(place.segment(state.header.sequence))?;
+    let offset = offset_of(segment, place).saturating_add((RECORD_HEADER + PREFIX) as u64);
     state.tail.at(offset, place.len as usize).or_else(|| {
         state.seal_piece();
         state.tail.at(offset, place.len as usize)
@@ -32,7 +33,8 @@ pub(super) fn entries<D: Directory>(
     shared: &LogInner<D>,
     places: &[RecordPosition],
 ) -> Result<Vec<Bytes>, (usize, LogError)> {
-    let (mut entries, mut count_max) = (Vec::with_capacity(places.len()), places.len());
+    let mut entries = Vec::with_capacity(places.len());
+    let mut count_max = places.len();
     while let Some(rest) = places.get(entries.len()..).filter(|rest| !rest.is_empty()) {
         let some = rest.get(..count_max).unwrap_or(rest);
         match read_some(shared, some, &mut entries) {
@@ -57,22 +59,30 @@ fn read_some<D: Directory>(
         entries.push(entry);
         return Ok(());
     }
-    let (segment, written) = (first.segment(state.header.sequence), state.written);
-    let (name, begin) = (segment_name(segment), u64::from(first.position));
-    let offset =
-        offset_of(&state, first).ok_or_else(|| LogError::corrupt(&name, begin, "the segment is gone"))?;
-    let layout = state.layout_of(segment);
+
+    let sequence = first.segment(state.header.sequence);
+    let name = segment_name(sequence);
+    let begin = u64::from(first.position);
+    let Some(segment) = state.segment(sequence) else {
+        return Err(LogError::corrupt(&name, begin, "the segment is gone"));
+    };
+    let offset = offset_of(segment, first);
+    let layout = segment.layout;
+    let written = state.written;
     drop(state);
 
     let (places, len) = neighbours(first, places, written.saturating_sub(offset));
     let mut bytes = vec![0; len as usize];
-    let read = shared.handle(segment, &name, layout)?.read_at(&mut bytes, begin);
+    let read = shared.handle(sequence, &name, layout)?.read_at(&mut bytes, begin);
     read.map_err(|error| {
         LogError::io(READING, format!("{name} at byte {}", layout.file_offset(begin)), &error)
     })?;
+
     for place in places {
         let skip = place.position.saturating_sub(first.position);
-        let record = bytes.get(skip as usize..).unwrap_or_default();
+        let Some(record) = bytes.get(skip as usize..) else {
+            return Err(LogError::broken("a read covers each of its entries"));
+        };
         let entry = checked(record, shared.seed, offset.saturating_add(u64::from(skip)));
         let damaged = || {
             LogError::corrupt(&name, layout.file_offset(place.position.into()), "an entry fails its checksum")
@@ -84,14 +94,16 @@ fn read_some<D: Directory>(
 
 /// The places that one read from `first` on covers, and its size. Only `written` bytes from there are in the file.
 fn neighbours(first: RecordPosition, places: &[RecordPosition], written: u64) -> (&[RecordPosition], u64) {
-    let (mut count, mut len) = (1, first.size());
+    let mut count = 1;
+    let mut len = first.size();
     for place in places.iter().skip(1).take_while(|place| place.is_beside(first)) {
         let skip = u64::from(place.position.saturating_sub(first.position));
         let end = skip.saturating_add(place.size());
         if skip.checked_sub(len).is_none_or(|gap| gap > GAP_MAX) || end > written.min(READ_MAX) {
             break;
         }
-        (count, len) = (count + 1, end);
+        count += 1;
+        len = end;
     }
     (places.get(..count).unwrap_or(places), len)
 }
@@ -100,12 +112,15 @@ fn neighbours(first: RecordPosition, places: &[RecordPosition], written: u64) ->
 pub(super) fn checked(bytes: &[u8], seed: u32, offset: u64) -> Option<&[u8]> {
     let record = RecordHeader::decode(bytes, seed, offset)?;
     let payload = bytes.get(RECORD_HEADER..)?.get(..record.payload_len as usize)?;
-    payload.get(PREFIX..).filter(|_| crc32c::crc32c(payload) == record.payload_crc)
+    if crc32c::crc32c(payload) != record.payload_crc {
+        return None;
+    }
+    payload.get(PREFIX..)
 }
 
-/// The log offset of a place; `None` if its segment is removed.
-fn offset_of(state: &LogBuffer, place: RecordPosition) -> Option<u64> {
-    let at = place.segment(state.header.sequence).checked_sub(state.starts.front()?.0)?;
-    let (_, start) = state.starts.get(usize::try_from(at).ok()?)?;
-    Some(start.saturating_add(u64::from(place.position).saturating_sub(FILE_HEADER as u64)))
+/// The log offset of a place in this segment.
+#[inline]
+fn offset_of(segment: Segment, place: RecordPosition) -> u64 {
+    debug_assert!(place.position as usize >= FILE_HEADER, "records follow the header block");
+    segment.start.saturating_add(u64::from(place.position).saturating_sub(FILE_HEADER as u64))
 }

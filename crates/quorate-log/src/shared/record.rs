@@ -85,23 +85,36 @@ impl RecordPosition {
 }
 
 impl<'a> LogChange<'a> {
-    /// The payload in two parts, so that an entry is not copied: kind and index, and the value.
-    pub(super) fn encode(&self) -> ([u8; PREFIX], Cow<'a, [u8]>) {
-        // Encoding numbers and bytes into a vector cannot fail.
-        let (kind, index, value) = match *self {
-            Self::Group(end, ref marks) => (1, end, postcard::to_stdvec(marks).unwrap_or_default().into()),
-            Self::Remove => (2, 0, Cow::default()),
-            Self::Entry(index, entry) => (3, index, entry.into()),
-            Self::Copy(index, entry) => (4, index, entry.into()),
-            Self::Truncate(from) => (5, from, Cow::default()),
-            Self::Purge(upto, id) => (6, upto, id.into()),
-            Self::Vote(vote) => (7, 0, vote.into()),
-            Self::Commits(ref commits) => (8, 0, postcard::to_stdvec(commits).unwrap_or_default().into()),
-            Self::Note(note) => (9, 0, note.into()),
+    /// The first part of the payload: kind and index.
+    pub(super) fn prefix(&self) -> [u8; PREFIX] {
+        let (kind, index) = match *self {
+            Self::Group(end, _) => (1, end),
+            Self::Remove => (2, 0),
+            Self::Entry(index, _) => (3, index),
+            Self::Copy(index, _) => (4, index),
+            Self::Truncate(from) => (5, from),
+            Self::Purge(upto, _) => (6, upto),
+            Self::Vote(_) => (7, 0),
+            Self::Commits(_) => (8, 0),
+            Self::Note(_) => (9, 0),
         };
         let mut prefix = [kind; PREFIX];
         prefix[1..].copy_from_slice(&index.to_le_bytes());
-        (prefix, value)
+        prefix
+    }
+
+    /// The rest of the payload. It is a part of its own, so that an entry is not copied.
+    pub(super) fn value(&self) -> postcard::Result<Cow<'a, [u8]>> {
+        Ok(match *self {
+            Self::Group(_, ref marks) => postcard::to_stdvec(marks)?.into(),
+            Self::Commits(ref commits) => postcard::to_stdvec(commits)?.into(),
+            Self::Remove | Self::Truncate(_) => Cow::default(),
+            Self::Entry(_, value)
+            | Self::Copy(_, value)
+            | Self::Purge(_, value)
+            | Self::Vote(value)
+            | Self::Note(value) => value.into(),
+        })
     }
 
     pub(super) fn decode(payload: &'a [u8]) -> Option<Self> {
@@ -124,9 +137,17 @@ impl<'a> LogChange<'a> {
 
 /// Stages a change as the next entry of the log.
 pub(super) fn stage(state: &mut LogBuffer, key: u64, change: LogChange<'_>) -> RecordPosition {
-    let (prefix, value) = change.encode();
+    let prefix = change.prefix();
+    let value = change.value().unwrap_or_else(|_| {
+        // Numbers and bytes always encode. A record without its value would make the next opening refuse the log.
+        state.stage_failure("each change of a group can be encoded");
+        Cow::default()
+    });
     let len = PREFIX + value.len();
-    let (size, usual) = (record_size(len), state.segment_bytes);
+    let size = record_size(len);
+
+    // A large entry gets a larger segment, if it begins one.
+    let usual = state.segment_bytes;
     if size > state.record_max() {
         state.segment_bytes = usual.saturating_add(size).min(SEGMENT_MAX);
     }
@@ -134,7 +155,8 @@ pub(super) fn stage(state: &mut LogBuffer, key: u64, change: LogChange<'_>) -> R
     let crc = crc32c::crc32c_append(crc32c::crc32c(&prefix), &value);
     state.stage_parts(RecordKind::Entry, index, key, [&prefix, &value], crc);
     state.segment_bytes = usual;
-    RecordPosition::new(state.header.sequence, state.position.saturating_sub(size), len)
+
+    RecordPosition::new(state.header.sequence, state.position - size, len)
 }
 
 pub(super) fn encode_head(owner: Owner) -> Vec<u8> {

@@ -61,7 +61,9 @@ impl RecordReplay {
             LogChange::Group(end, marks) => {
                 let partial = self.partial(key);
                 partial.expect_end(end)?;
-                (partial.group.marks, partial.group.home, partial.is_described) = (marks, place, true);
+                partial.group.marks = marks;
+                partial.group.home = place;
+                partial.is_described = true;
             }
             LogChange::Remove => _ = self.groups.remove(&key),
             LogChange::Entry(index, _) => self.partial(key).expect_end(index)?.push(place),
@@ -107,7 +109,9 @@ impl Visitor for RecordReplay {
         if found.openings < openings {
             return Err(self.wrong(format!("is an older copy, from start {} of {openings}", found.openings)));
         }
-        (self.owner, self.has_head) = (found, true);
+
+        self.owner = found;
+        self.has_head = true;
         Ok(())
     }
 

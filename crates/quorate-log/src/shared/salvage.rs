@@ -24,9 +24,9 @@ use crate::error::LogError;
 use crate::files::{Directory, LockFailure, StoredFile as _};
 use crate::log::Log;
 use crate::recover::lock;
-use crate::segment::parse_segment_name;
+use crate::segment::{parse_segment_name, spare_name};
 use crate::vote;
-use crate::writer::{Writer, spare_name};
+use crate::writer::Writer;
 
 /// Begins the name of each file of the new log.
 const NEW: &str = "new.";

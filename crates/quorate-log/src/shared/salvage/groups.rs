@@ -101,7 +101,7 @@ impl SalvagedGroups {
         // A removal and a truncation have no value, so the checksum in the header identifies them.
         let has_no_value = record.payload_len as usize == PREFIX;
         let is =
-            |change: LogChange<'_>| has_no_value && crc32c::crc32c(&change.encode().0) == record.payload_crc;
+            |change: LogChange<'_>| has_no_value && crc32c::crc32c(&change.prefix()) == record.payload_crc;
         if is(LogChange::Remove) {
             self.groups.remove(&key);
             return;
