@@ -14,7 +14,7 @@ use crate::storage::{
     EntryResponder, RaftLogReader, RaftLogReaderExt, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine,
 };
 use crate::type_config::alias::{
-    LogIdListOf, LogIdOf, MembershipStateOf, SnapshotMetaOf, StoredMembershipOf, VoteOf,
+    LogIdListOf, LogIdOf, MembershipStateOf, SmSnapshotOf, SnapshotMetaOf, StoredMembershipOf, VoteOf,
 };
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::display::{DisplayList, Opt};
@@ -40,6 +40,12 @@ where
     log: &'a mut LS,
     machine: &'a mut SM,
     id: Option<C::NodeId>,
+}
+
+/// The last entry and the last membership that a state machine has applied.
+struct AppliedState<C: RaftTypeConfig> {
+    last: Option<LogIdOf<C>>,
+    membership: StoredMembershipOf<C>,
 }
 
 impl<'a, C, LS, SM> StorageHelper<'a, C, LS, SM>
@@ -76,48 +82,47 @@ where
         let mut log_ids = self.log_ids(&mut reader).await?;
         let current = self.machine.get_current_snapshot().await;
         let current = current.sto_res(|| (ErrorSubject::Snapshot(None), ErrorVerb::Read))?;
-        let (mut applied, mut of_machine) = self.applied_state().await?;
-        let covered = current.as_ref().and_then(|snapshot| snapshot.meta.last_log_id.clone());
-        ensure_one_history::<C>(&log_ids, &committed, &covered, &applied)?;
+        let mut applied = self.applied_state().await?;
 
-        // Nothing has been written so far.
+        let covered = current.as_ref().and_then(|snapshot| snapshot.meta.last_log_id.clone());
+        ensure_one_history::<C>(&log_ids, &committed, &covered, &applied.last)?;
+
+        // Nothing has been written so far. The state machine catches up first.
         let mut snapshot = current.as_ref().map(|snapshot| snapshot.meta.clone()).unwrap_or_default();
-        if let Some(newer) = current.filter(|_| covered > applied) {
-            let installed = self.machine.install_snapshot(&newer.meta, newer.snapshot).await;
-            installed.sto_res(|| (ErrorSubject::Snapshot(Some(snapshot.signature())), ErrorVerb::Write))?;
-            (applied, of_machine) = self.applied_state().await?;
+        if self.install_if_newer(current, &applied.last).await? {
+            applied = self.applied_state().await?;
         }
-        if self.reapply(&mut reader, &applied, &committed, &log_ids).await? {
-            (applied, of_machine) = self.applied_state().await?;
+        if self.reapply(&mut reader, &applied.last, &committed, &log_ids).await? {
+            applied = self.applied_state().await?;
         }
-        let unapplied = applied.next_index().max(log_ids.purged().next_index())..log_ids.last().next_index();
-        let memberships = Self::newest_two(of_machine, Self::scan_memberships(&mut reader, unapplied).await?);
-        if let Some(applied) = applied.clone().filter(|applied| applied.index >= log_ids.last().next_index())
-        {
-            // The power failed after a snapshot was installed and before the log was purged, or the state machine was
-            // durable before the entries that it had applied.
-            self.log.purge(applied.clone()).await.sto_res(|| (ErrorSubject::Logs, ErrorVerb::Delete))?;
-            log_ids = LogIdList::new(Some(applied), []);
-        }
+
+        let first_unapplied = applied.last.next_index().max(log_ids.purged().next_index());
+        let in_log =
+            Self::scan_memberships(&mut reader, first_unapplied..log_ids.last().next_index()).await?;
+        let memberships = Self::newest_two(applied.membership, in_log);
+
+        self.purge_if_behind(&mut log_ids, &applied.last).await?;
         if snapshot.last_log_id.next_index() < log_ids.purged().next_index() {
             // Without it, a peer that needs the purged entries could not catch up.
             snapshot = self.build_missing_snapshot(log_ids.purged()).await?.unwrap_or(snapshot);
         }
+
         let mut state = RaftState::fresh(vote);
         state.vote_last_modified = Some(C::now());
         state.log_ids = log_ids;
         state.membership_state = memberships;
         state.snapshot_meta = snapshot;
-        state.local_committed = applied.clone();
-        state.applied = applied;
+        state.local_committed = applied.last.clone();
+        state.applied = applied.last;
         Ok(state)
     }
 
     /// Returns the committed and the effective membership. Candidates are the state machine's last membership and those
     /// in the log after the last applied entry: the last one is effective, and the one before it is committed.
     pub async fn get_membership(&mut self) -> Result<MembershipStateOf<C>, StorageError<C>> {
-        let (applied, of_machine) = self.applied_state().await?;
-        Ok(Self::newest_two(of_machine, self.last_membership_in_log(applied.next_index()).await?))
+        let applied = self.applied_state().await?;
+        let in_log = self.last_membership_in_log(applied.last.next_index()).await?;
+        Ok(Self::newest_two(applied.membership, in_log))
     }
 
     fn newest_two(
@@ -182,10 +187,10 @@ where
         self.log.get_log_state().await.sto_res(|| (ErrorSubject::Logs, ErrorVerb::Read))
     }
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogIdOf<C>>, StoredMembershipOf<C>), StorageError<C>> {
-        self.machine.applied_state().await.sto_res(|| (ErrorSubject::StateMachine, ErrorVerb::Read))
+    async fn applied_state(&mut self) -> Result<AppliedState<C>, StorageError<C>> {
+        let state = self.machine.applied_state().await;
+        let (last, membership) = state.sto_res(|| (ErrorSubject::StateMachine, ErrorVerb::Read))?;
+        Ok(AppliedState { last, membership })
     }
 
     /// The ids of all log entries.
@@ -203,6 +208,22 @@ where
         Ok(LogIdList::new(purged, key_log_ids))
     }
 
+    /// Installs the current snapshot if it is ahead of the state machine. Returns whether it did.
+    async fn install_if_newer(
+        &mut self,
+        current: Option<SmSnapshotOf<C, SM>>,
+        applied: &Option<LogIdOf<C>>,
+    ) -> Result<bool, StorageError<C>> {
+        let Some(current) = current else { return Ok(false) };
+        let is_newer = current.meta.last_log_id > *applied;
+        if is_newer {
+            let installed = self.machine.install_snapshot(&current.meta, current.snapshot).await;
+            installed
+                .sto_res(|| (ErrorSubject::Snapshot(Some(current.meta.signature())), ErrorVerb::Write))?;
+        }
+        Ok(is_newer)
+    }
+
     /// Applies committed entries that the state machine does not contain. Returns whether there were any.
     async fn reapply(
         &mut self,
@@ -218,6 +239,7 @@ where
         if first >= end {
             return Ok(false);
         }
+
         tracing::info!(first, end, "applying committed entries again");
         while first < end {
             let until = end.min(first.saturating_add(REAPPLY_ENTRIES));
@@ -247,9 +269,28 @@ where
         });
         let applied = self.machine.apply(Box::pin(entries)).await;
         applied.sto_res(|| (ErrorSubject::StateMachine, ErrorVerb::Write))?;
+
         if expected < end {
             let text = format!("log entry {expected} is missing; it is committed and must be applied again");
             return Err(StorageError::read_log_at_index(expected, C::err_from_string(text)));
+        }
+        Ok(())
+    }
+
+    /// Purges a log that ends before the last applied entry, up to that entry.
+    ///
+    /// The power failed after a snapshot was installed and before the log was purged, or the state machine was durable
+    /// before the entries that it had applied.
+    async fn purge_if_behind(
+        &mut self,
+        log_ids: &mut LogIdListOf<C>,
+        applied: &Option<LogIdOf<C>>,
+    ) -> Result<(), StorageError<C>> {
+        if let Some(applied) = applied
+            && applied.index >= log_ids.last().next_index()
+        {
+            self.log.purge(applied.clone()).await.sto_res(|| (ErrorSubject::Logs, ErrorVerb::Delete))?;
+            *log_ids = LogIdList::new(Some(applied.clone()), []);
         }
         Ok(())
     }
@@ -262,6 +303,7 @@ where
         let Some(mut builder) = self.machine.try_create_snapshot_builder(true).await else { return Ok(None) };
         let built = builder.build_snapshot().await;
         let snapshot = built.sto_res(|| (ErrorSubject::Snapshot(None), ErrorVerb::Write))?;
+
         // A state machine may keep its previous snapshot if it cannot write a new one.
         if snapshot.meta.last_log_id.next_index() < purged.next_index() {
             let text = format!(
@@ -294,6 +336,7 @@ where
     let first = reader.get_log_id(first).await?;
     let found = reader.get_key_log_ids(first.clone()..=last.clone()).await;
     let found = found.sto_res(|| (ErrorSubject::Logs, ErrorVerb::Read))?;
+
     let grows = |pair: &[LogIdOf<C>]| match pair {
         [one, next] => one.leader_id < next.leader_id && one.index < next.index,
         _ => true,
@@ -320,6 +363,7 @@ fn ensure_one_history<C: RaftTypeConfig>(
     };
     let held = newest.as_ref().and_then(|newest| log_ids.get(newest.index));
     ensure_in_order::<C>(("the log holds", &held), (newest_is, newest))?;
+
     // All of these are committed, so they belong to one history. The rest of the log may not, if it ends before
     // `newest`: an installed snapshot may have left entries behind that no leader committed.
     let marks = [
@@ -333,6 +377,7 @@ fn ensure_one_history<C: RaftTypeConfig>(
             ensure_in_order::<C>((one_is, one), (other_is, other))?;
         }
     }
+
     if newest.next_index() < committed.next_index().min(log_ids.last().next_index()) {
         let last = committed.as_ref().and_then(|committed| log_ids.get(committed.index));
         let last = last.or(log_ids.last().cloned());

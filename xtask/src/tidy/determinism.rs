@@ -100,6 +100,7 @@ const LIBRARY: Ban = Ban {
         ("crates/quorate-log/src/golden.rs", ALL),
         // The log's threads, which run only with a real disk; otherwise `Writer::step` does the work.
         ("crates/quorate-log/src/writer.rs", &["std::thread::Builder", "std::thread::JoinHandle"]),
+        ("crates/quorate-log/src/writer/supply.rs", &["std::thread::Builder", "std::thread::JoinHandle"]),
         // The window of a real stream; the simulator only encodes and decodes requests.
         ("crates/quorate-grpc/src/append.rs", &["tokio::time"]),
         // The command returns an exit code.

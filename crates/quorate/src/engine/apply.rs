@@ -107,12 +107,14 @@ where
         let _alive = ApplyTaskGuard { engine: self.engine.clone() };
         loop {
             let has_more = self.run_commands().await;
+
             let work = self.next_work();
             if !matches!(work, ApplyWork::Wait | ApplyWork::Stop) {
                 // The state machine may block this thread. tokio would then run neither a task that was just woken here, nor any
                 // timer if its other threads sleep. A yield runs that task, and wakes another thread.
                 yield_now().await;
             }
+
             let done = match work {
                 ApplyWork::Install => self.install().await,
                 ApplyWork::Build { reason } => {
@@ -173,6 +175,7 @@ where
                 self.deferred = Some(command);
                 return false;
             }
+
             // A panic affects only the caller, which receives no result.
             let run = AssertUnwindSafe(async { (command.run)(&mut self.machine).await }).catch_unwind();
             if let Some(Err(_)) = unless_stopped(&self.engine, run).await {
@@ -182,6 +185,7 @@ where
         true
     }
 
+    /// Streams committed entries from the log store to the state machine, which responds to their `clients`.
     async fn apply(
         &mut self,
         apply: Apply<CommittedLeaderIdOf<C>>,
@@ -192,10 +196,12 @@ where
         if clients.len() > 1 {
             self.engine.many_clients.raise();
         }
+
         let read = self.reader.entries_stream(first..last.index.saturating_add(1)).await;
         let mut expected = first;
         let entries = read.map(|entry| with_client(entry?, &last, &mut expected, &mut clients));
         let applied = unless_stopped(&self.engine, self.machine.apply(pin!(entries))).await;
+
         let Some(applied) = applied else { return Ok(()) };
         applied.map_err(|error| {
             StorageError::from_io_error(ErrorSubject::Apply(last.clone()), ErrorVerb::Write, error)
@@ -204,10 +210,12 @@ where
             let missing = format!("entry {expected} of {first}..={} was not read or not applied", last.index);
             return Err(StorageError::read_log_at_index(expected, C::err_from_string(missing)));
         }
+
         self.engine.step(|state, _| {
             state.replica.applied_to(last);
             state.keep_snapshot_meta_ahead();
         });
+
         let count = expected.saturating_sub(first);
         self.engine.recording.tell(|recorder| recorder.record_apply_batch(count));
         self.engine.counting.batch(BatchOf::Applied, count);
@@ -215,12 +223,14 @@ where
         Ok(())
     }
 
+    /// Installs the snapshot that the replica has accepted, and responds to its sender.
     async fn install(&mut self) -> Result<(), StorageError<C>> {
         let offer = self.incoming.lock().take();
         let Some(AcceptedSnapshot { snapshot, membership, done }) = offer else {
             self.engine.step(|state, _| state.replica.install_failed());
             return Ok(());
         };
+
         self.engine.counting.command(CommandName::StateMachine(SMCommandName::InstallFullSnapshot));
         let meta = snapshot.meta;
         let span = debug_span!("install_snapshot", last = %Opt(&meta.last_log_id));
@@ -233,6 +243,7 @@ where
                 error,
             )
         })?;
+
         let reply = self.engine.step(|state, _| {
             let reply = state.replica.installed();
             if reply.is_some() {
@@ -250,34 +261,41 @@ where
     async fn build(&mut self, reason: &'static str) {
         let engine = self.engine.clone();
         engine.counting.command(CommandName::StateMachine(SMCommandName::BuildSnapshot));
-        let Some(mut builder) = self.machine.try_create_snapshot_builder(false).await else {
+        let Some(builder) = self.machine.try_create_snapshot_builder(false).await else {
             engine.step(|state, _| state.replica.built(None));
             return;
         };
-        let task = async move {
-            let build = AssertUnwindSafe(builder.build_snapshot()).catch_unwind();
-            match C::AsyncRuntime::select2(build, engine.until_stopped()).await {
-                Select2::First(Ok(Ok(snapshot))) => {
-                    tracing::info!(id = %engine.id, last = %Opt(&snapshot.meta.last_log_id), reason, "built a snapshot");
-                    engine.counting.notification(NotificationName::StateMachine);
-                    engine.step(|state, _| {
-                        state.replica.built(snapshot.meta.last_log_id.clone());
-                        state.keep_snapshot_meta(snapshot.meta);
-                    });
-                }
-                Select2::First(Ok(Err(error))) => {
-                    let about = ErrorSubject::Snapshot(None);
-                    engine.stop(Fatal::StorageError(StorageError::from_io_error(
-                        about,
-                        ErrorVerb::Write,
-                        error,
-                    )));
-                }
-                Select2::First(Err(_)) => engine.stop(Fatal::Panicked),
-                Select2::Second(()) => {}
+
+        let task = Self::run_builder(engine, builder, reason);
+        drop(C::spawn(task.instrument(debug_span!("build_snapshot").or_current())));
+    }
+
+    /// Builds a snapshot and reports it to the replica, unless the node stops first. If the builder fails, the node stops.
+    async fn run_builder(engine: Arc<Engine<C>>, mut builder: SM::SnapshotBuilder, reason: &'static str) {
+        let build = AssertUnwindSafe(builder.build_snapshot()).catch_unwind();
+        let Select2::First(outcome) = C::AsyncRuntime::select2(build, engine.until_stopped()).await else {
+            return;
+        };
+        let snapshot = match outcome {
+            Ok(Ok(snapshot)) => snapshot,
+            Ok(Err(error)) => {
+                let error =
+                    StorageError::from_io_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, error);
+                engine.stop(Fatal::StorageError(error));
+                return;
+            }
+            Err(_) => {
+                engine.stop(Fatal::Panicked);
+                return;
             }
         };
-        drop(C::spawn(task.instrument(debug_span!("build_snapshot").or_current())));
+
+        tracing::info!(id = %engine.id, last = %Opt(&snapshot.meta.last_log_id), reason, "built a snapshot");
+        engine.counting.notification(NotificationName::StateMachine);
+        engine.step(|state, _| {
+            state.replica.built(snapshot.meta.last_log_id.clone());
+            state.keep_snapshot_meta(snapshot.meta);
+        });
     }
 }
 
@@ -311,6 +329,7 @@ fn with_client<C: RaftTypeConfig>(
         )));
     }
     *expected = expected.saturating_add(1);
+
     let client = clients.take(log_id.index).and_then(|client| client.committed(&log_id));
     let responder = client.map(|client| ApplyResponder::new(log_id, entry.get_membership(), client));
     Ok((entry, responder))

@@ -15,10 +15,11 @@ use tracing::{Instrument, debug_span};
 
 use crate::engine::clock::random;
 use crate::engine::heartbeat;
-use crate::engine::network::{guard_call, new_client, wait_for_factory};
+use crate::engine::network::{Panicked, guard_call, new_client, wait_for_factory};
 use crate::engine::peer::PeerHandle;
 use crate::engine::peer_health::CallKind;
 use crate::engine::state::Engine;
+use crate::errors::RPCError;
 use crate::network::{NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory};
 use crate::stats::counting::{CommandName, NotificationName};
 use crate::type_config::alias::{MutexOf, VoteOf};
@@ -55,9 +56,10 @@ where
         let span = debug_span!("request", term = %engine.term());
         calls.push_back(Box::pin(use_client(&engine, &peer, client, ask).instrument(span)));
     }
+
     // The other voters should still learn of a leadership transfer after this node has stepped down.
-    let _ = Box::pin(C::timeout(Duration::from_millis(engine.config.election_timeout_min), join_all(calls)))
-        .await;
+    let timeout = Duration::from_millis(engine.config.election_timeout_min);
+    let _ = Box::pin(C::timeout(timeout, join_all(calls))).await;
 }
 
 /// Waits for a request, and creates its client. `None` if the peer is closed.
@@ -75,10 +77,17 @@ async fn next_request<C: RaftTypeConfig, NF: RaftNetworkFactory<C>>(
             peer.ask.wait().await;
             continue;
         }
-        let transfer = if engine.look(|state| state.replica.leading().is_some()) { take() } else { None };
+
+        let is_leader = engine.look(|state| state.replica.leading().is_some());
+        let transfer = if is_leader { take() } else { None };
         let client = Box::pin(new_client(peer, factory, CallKind::Vote)).await;
-        if let (Some(ask), Ok(client)) = (transfer.or_else(take), client) {
-            return Some((ask, client));
+
+        // The request may have become obsolete during the wait, or `delayed_request` may have taken it.
+        let Some(ask) = transfer.or_else(take) else { continue };
+        match client {
+            Ok(client) => return Some((ask, client)),
+            // Drop the request, as a network may. If it stayed, this loop would call the factory again without a pause.
+            Err(Panicked) => continue,
         }
     }
     None
@@ -87,8 +96,9 @@ async fn next_request<C: RaftTypeConfig, NF: RaftNetworkFactory<C>>(
 /// The network is given `election_timeout_min` for a call, or the rest of the election in a quick failover.
 fn timeout_of<C: RaftTypeConfig>(engine: &Engine<C>, ask: &Ask<C::LeaderId>) -> Duration {
     let ttl = Duration::from_millis(engine.config.election_timeout_min);
-    match engine.look(|state| (state.replica.failover(), state.replica.deadline())) {
-        (mode, Some(end)) if mode != Failover::AfterTimeout && matches!(ask, Ask::Vote(_)) => {
+    let (failover, deadline) = engine.look(|state| (state.replica.failover(), state.replica.deadline()));
+    match deadline {
+        Some(end) if failover != Failover::AfterTimeout && matches!(ask, Ask::Vote(_)) => {
             ttl.max(end.since(engine.now()))
         }
         _ => ttl,
@@ -134,68 +144,105 @@ where
     N: NetVote<C> + NetTransferLeader<C>,
 {
     let option = RPCOption::new(timeout_of(engine, &ask));
-    let (request, pre) = match ask {
-        Ask::PreVote(request) => (request, true),
-        Ask::Vote(request) => (request, false),
+    match ask {
+        Ask::PreVote(request) => request_pre_vote(engine, peer, client, request, option).await,
+        Ask::Vote(request) => request_vote(engine, peer, client, request, option).await,
         Ask::Transfer(transfer) => {
-            engine.counting.command(CommandName::BroadcastTransferLeader);
-            let is_target = transfer.to == peer.id;
-            if is_target {
-                tracing::info!(id = %engine.id, to = %peer.id, "transferring leadership");
-            }
-            let call = async { client.transfer_leader(transfer_of(transfer), option).await };
-            match guard_call(peer, call).await {
-                Ok(Err(error)) if is_target => {
-                    tracing::warn!(id = %engine.id, to = %peer.id, error = error.to_string(), "failed to send a leadership transfer to its target");
-                }
-                Ok(Err(error)) => tracing::debug!(%error, "failed to send a leadership transfer"),
-                _ => {}
-            }
-            return false;
+            send_transfer(engine, peer, client, transfer, option).await;
+            false
         }
-    };
-
-    engine.counting.command(if pre { CommandName::SendPreVote } else { CommandName::SendVote });
-    let rpc = request_of(engine, request.clone());
-    let call =
-        async { if pre { client.pre_vote(rpc, option).await } else { client.vote(rpc, option).await } };
-    let reply = match guard_call(peer, call).await.unwrap_or_else(|panicked| Err(panicked.error())) {
-        Ok(response) => reply_of(response),
-        Err(error) => {
-            peer.call_failed(CallKind::Vote, &error);
-            return false;
-        }
-    };
-    // By default, a network grants pre-votes without a call.
-    if !pre {
-        peer.call_succeeded(CallKind::Vote);
     }
+}
+
+/// Returns whether the peer has granted the pre-vote.
+async fn request_pre_vote<C: RaftTypeConfig>(
+    engine: &Engine<C>,
+    peer: &PeerHandle<C>,
+    client: &mut impl NetVote<C>,
+    request: quorate_core::message::VoteRequest<C::LeaderId>,
+    option: RPCOption,
+) -> bool {
+    engine.counting.command(CommandName::SendPreVote);
+    let rpc = request_of(engine, request.clone());
+    let outcome = guard_call(peer, async { client.pre_vote(rpc, option).await }).await;
+    // A reply does not count as a successful call: by default, a network grants pre-votes without one.
+    let Some(reply) = take_reply(peer, outcome) else { return false };
+
     if !reply.granted {
         let reason = refusal_reason::<C>(&request, &reply);
-        let (vote, last) = (&reply.vote, Opt(&reply.last));
         // A node that is cut off from the leader requests pre-votes without end.
-        match pre {
-            true => tracing::debug!(%vote, %last, reason, "the peer refused its pre-vote"),
-            false => {
-                tracing::info!(id = %engine.id, peer = %peer.id, %vote, %last, reason, "the peer refused its vote")
-            }
-        }
+        tracing::debug!(vote = %reply.vote, last = %Opt(&reply.last), reason, "the peer refused its pre-vote");
     }
 
-    engine.counting.notification(if pre {
-        NotificationName::PreVoteResponse
-    } else {
-        NotificationName::VoteResponse
-    });
+    engine.counting.notification(NotificationName::PreVoteResponse);
     let random = random::<C>();
-    engine.step(|state, now| {
-        if pre {
-            state.replica.pre_vote_answer(now, random, &peer.id, &request.vote, &reply);
-        } else {
-            state.replica.vote_answer(now, &peer.id, &request.vote, &reply);
-        }
-    });
+    engine.step(|state, now| state.replica.pre_vote_answer(now, random, &peer.id, &request.vote, &reply));
     reply.granted
+}
+
+/// Returns whether the peer has granted the vote.
+async fn request_vote<C: RaftTypeConfig>(
+    engine: &Engine<C>,
+    peer: &PeerHandle<C>,
+    client: &mut impl NetVote<C>,
+    request: quorate_core::message::VoteRequest<C::LeaderId>,
+    option: RPCOption,
+) -> bool {
+    engine.counting.command(CommandName::SendVote);
+    let rpc = request_of(engine, request.clone());
+    let outcome = guard_call(peer, async { client.vote(rpc, option).await }).await;
+    let Some(reply) = take_reply(peer, outcome) else { return false };
+    peer.call_succeeded(CallKind::Vote);
+
+    if !reply.granted {
+        let reason = refusal_reason::<C>(&request, &reply);
+        let vote = &reply.vote;
+        let last = Opt(&reply.last);
+        tracing::info!(id = %engine.id, peer = %peer.id, %vote, %last, reason, "the peer refused its vote");
+    }
+
+    engine.counting.notification(NotificationName::VoteResponse);
+    // Each response draws a number. Without this one, the recorded seeds of simulations would give other runs.
+    let _ = random::<C>();
+    engine.step(|state, now| state.replica.vote_answer(now, &peer.id, &request.vote, &reply));
+    reply.granted
+}
+
+async fn send_transfer<C: RaftTypeConfig>(
+    engine: &Engine<C>,
+    peer: &PeerHandle<C>,
+    client: &mut impl NetTransferLeader<C>,
+    transfer: Transfer<C::LeaderId>,
+    option: RPCOption,
+) {
+    engine.counting.command(CommandName::BroadcastTransferLeader);
+    let is_target = transfer.to == peer.id;
+    if is_target {
+        tracing::info!(id = %engine.id, to = %peer.id, "transferring leadership");
+    }
+
+    let call = async { client.transfer_leader(transfer_of(transfer), option).await };
+    match guard_call(peer, call).await {
+        Ok(Err(error)) if is_target => {
+            tracing::warn!(id = %engine.id, to = %peer.id, error = error.to_string(), "failed to send a leadership transfer to its target");
+        }
+        Ok(Err(error)) => tracing::debug!(%error, "failed to send a leadership transfer"),
+        _ => {}
+    }
+}
+
+/// The reply to a vote or pre-vote request. Records a failure if there is none.
+fn take_reply<C: RaftTypeConfig>(
+    peer: &PeerHandle<C>,
+    outcome: Result<Result<VoteResponse<C>, RPCError<C>>, Panicked>,
+) -> Option<VoteReply<C::LeaderId>> {
+    match outcome.unwrap_or_else(|panicked| Err(panicked.error())) {
+        Ok(response) => Some(reply_of(response)),
+        Err(error) => {
+            peer.call_failed(CallKind::Vote, &error);
+            None
+        }
+    }
 }
 
 /// What a refusal shows of its reason. The voter logs the exact one.
@@ -216,7 +263,7 @@ fn request_of<C: RaftTypeConfig>(
     engine: &Engine<C>,
     request: quorate_core::message::VoteRequest<C::LeaderId>,
 ) -> VoteRequest<C> {
-    let from = engine.look(|state| state.transfer_from.clone()).filter(|_| request.transfer);
+    let from = if request.transfer { engine.look(|state| state.transfer_from.clone()) } else { None };
     let from = from.map(|from| VoteOf::<C>::from_leader_id(from.leader_id, from.committed));
     let vote = VoteOf::<C>::from_leader_id(request.vote.leader_id, request.vote.committed);
     VoteRequest::with_transfer(vote, request.last, from)

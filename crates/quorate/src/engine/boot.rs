@@ -31,7 +31,9 @@ pub(crate) fn stored_of<C: RaftTypeConfig>(
             StorageError::read_logs(C::err_from_string(text))
         })
     };
-    let (committed, effective) = (state.membership_state.committed(), state.membership_state.effective());
+    let committed = state.membership_state.committed();
+    let effective = state.membership_state.effective();
+
     let resolved = resolve(committed)?;
     let mut stored = Stored {
         vote: Some(state.vote.to_owned_vote()),
@@ -42,7 +44,10 @@ pub(crate) fn stored_of<C: RaftTypeConfig>(
         snapshot: state.snapshot_meta.last_log_id.clone(),
     };
     let mut members = Members::new(committed.log_id().clone(), resolved);
-    if let Some(log_id) = effective.log_id().clone().filter(|_| effective != committed) {
+
+    if let Some(log_id) = effective.log_id().clone()
+        && effective != committed
+    {
         let resolved = resolve(effective)?;
         stored.effective = Some(resolved.placed(Some(log_id.clone())));
         members.push(log_id, resolved);

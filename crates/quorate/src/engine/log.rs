@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -68,27 +69,30 @@ where
     let mut appended: WriteSeq = 0;
     let lingers = !engine.config.api_batch_linger().is_zero();
     let mut linger_until = None;
-    let mut last_write = None;
+    let mut unreported = None;
     loop {
         if lingers {
-            if let Some(last) = last_write.take() {
+            if let Some(last) = unreported.take() {
                 engine.step(|state, now| report(state, now, last));
             }
             linger(&engine, &mut linger_until).await;
         }
+
         // One step reports a write and takes the next one.
-        let next = match last_write.take() {
+        let next = match unreported.take() {
             Some(last) => engine.step(|state, now| {
                 report(state, now, last);
                 next(&engine, state)
             }),
             None => engine.take(|state| next(&engine, state)),
         };
+
         // Also between writes: a store that is never idle must not keep a new peer waiting.
         for waiting in readers.take() {
             // The loop may have ended.
             let _ = waiting.send(store.get_log_reader().await);
         }
+
         let (write, entries) = match next {
             Next::Write(write, entries) => (write, entries),
             Next::Admit => {
@@ -108,22 +112,22 @@ where
         if matches!(write, Write::Append { .. }) {
             linger_until = None;
         }
+
         // Pinned first, because `instrument` would copy the large future.
-        let outcome = std::pin::pin!(perform(&engine, &mut store, &mut appended, &write, entries))
+        let outcome = pin!(perform(&engine, &mut store, &mut appended, &write, entries))
             .instrument(span_of::<C>(&write))
             .await;
-        match outcome {
-            Ok(done) => {
-                if done == WriteProgress::Flushed {
-                    count_flush(&engine);
-                }
-                last_write = Some((write, done));
-            }
+        let progress = match outcome {
+            Ok(progress) => progress,
             Err(fatal) => {
                 engine.stop(fatal);
                 return;
             }
+        };
+        if progress == WriteProgress::Flushed {
+            count_flush(&engine);
         }
+        unreported = Some(PerformedWrite { write, progress });
     }
 }
 
@@ -158,15 +162,13 @@ where
             if let Some(name) = interface::LOG_PURGED {
                 engine.counting.notification(name);
             }
-            purged
-                .map(|()| WriteProgress::Written)
-                .map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Delete, error))
+            purged.map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Delete, error))?;
+            Ok(WriteProgress::Written)
         }
         Write::Committed { commit } => {
             let saved = store.save_committed(Some(commit.clone())).await;
-            saved
-                .map(|()| WriteProgress::Written)
-                .map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Write, error))
+            saved.map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Write, error))?;
+            Ok(WriteProgress::Written)
         }
     }
 }
@@ -180,14 +182,17 @@ enum WriteProgress {
     Flushed,
 }
 
+/// A write from which the log store has returned.
+struct PerformedWrite<C: RaftTypeConfig> {
+    write: Write<C::LeaderId>,
+    progress: WriteProgress,
+}
+
 /// Reports a write to the replica.
-fn report<C: RaftTypeConfig>(
-    state: &mut EngineState<C>,
-    now: Time,
-    (write, done): (Write<C::LeaderId>, WriteProgress),
-) {
+fn report<C: RaftTypeConfig>(state: &mut EngineState<C>, now: Time, performed: PerformedWrite<C>) {
+    let PerformedWrite { write, progress } = performed;
     match write {
-        Write::Append { seq, .. } | Write::Vote { seq, .. } | Write::Truncate { seq, .. } => match done {
+        Write::Append { seq, .. } | Write::Vote { seq, .. } | Write::Truncate { seq, .. } => match progress {
             WriteProgress::Written => state.replica.written(seq),
             WriteProgress::Flushed => state.replica.flushed(now, seq),
         },
@@ -230,6 +235,7 @@ async fn linger<C: RaftTypeConfig>(engine: &Engine<C>, until: &mut Option<Instan
             leads && state.replica.append_is_next() && state.pending_len() < full
         })
     };
+
     while gathers() {
         let linger = engine.config.api_batch_linger();
         let until = *until.get_or_insert_with(|| C::now() + linger);
@@ -257,6 +263,7 @@ fn next<C: RaftTypeConfig>(engine: &Engine<C>, state: &mut EngineState<C>) -> Ne
     if !state.replica.expects_quick_commit() {
         state.enter_inbox(engine);
     }
+
     let Some(write) = state.replica.next_write() else {
         return if state.admits_writes(engine) { Next::Admit } else { Next::Wait };
     };
@@ -281,23 +288,16 @@ where
     C: RaftTypeConfig,
     LS: RaftLogStorage<C>,
 {
-    let fate = Arc::new(AtomicU8::new(APPENDING));
-    let flush = Flush { engine: engine.clone(), seq, fate: fate.clone() };
-    let callback = IOFlushed::notify(move |result| flush.tell(result));
-    let writes = entries.iter().filter(|pending| matches!(pending, Pending::Payload(..))).count() as u64;
-    engine.recording.tell(|recorder| {
-        recorder.record_append_batch(entries.len() as u64);
-        if writes > 0 {
-            recorder.record_write_batch(writes);
-        }
-    });
-    engine.counting.batch(BatchOf::Appended, entries.len() as u64);
-    engine.counting.batch(BatchOf::Written, writes);
-    engine.counting.submitted(end);
+    let status = Arc::new(AtomicU8::new(APPENDING));
+    let flush = Flush { engine: engine.clone(), seq, status: status.clone() };
+    let callback = IOFlushed::notify(move |result| flush.complete(result));
+
+    count_append(engine, &entries, end);
     let appended = store.append(entries.into_iter().map(entry_of), callback).await;
     appended.map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Write, error))?;
+
     // If `append` itself fails, its error says more than the dropped callback.
-    match fate.compare_exchange(APPENDING, APPENDED, Ordering::AcqRel, Ordering::Acquire) {
+    match status.compare_exchange(APPENDING, APPENDED, Ordering::AcqRel, Ordering::Acquire) {
         Ok(_) => Ok(WriteProgress::Written),
         Err(FLUSHED) => Ok(WriteProgress::Flushed),
         Err(_) => Err(dropped()),
@@ -316,22 +316,22 @@ const DROPPED: u8 = 3;
 struct Flush<C: RaftTypeConfig> {
     engine: Arc<Engine<C>>,
     seq: WriteSeq,
-    fate: Arc<AtomicU8>,
+    status: Arc<AtomicU8>,
 }
 
 impl<C: RaftTypeConfig> Flush<C> {
-    fn tell(self, result: Result<(), io::Error>) {
+    fn complete(self, result: Result<(), io::Error>) {
         match result {
             Ok(()) => {
                 // Otherwise the log loop reports it, as soon as `append` returns.
-                if self.fate.swap(FLUSHED, Ordering::AcqRel) == APPENDED {
+                if self.status.swap(FLUSHED, Ordering::AcqRel) == APPENDED {
                     count_flush(&self.engine);
                     self.engine.step(|state, now| state.replica.flushed(now, self.seq));
                 }
             }
             Err(error) => {
                 self.engine.stop(failed(ErrorSubject::Logs, ErrorVerb::Write, error));
-                self.fate.store(DROPPED, Ordering::Release);
+                self.status.store(DROPPED, Ordering::Release);
             }
         }
     }
@@ -339,9 +339,8 @@ impl<C: RaftTypeConfig> Flush<C> {
 
 impl<C: RaftTypeConfig> Drop for Flush<C> {
     fn drop(&mut self) {
-        if self.fate.compare_exchange(APPENDING, DROPPED, Ordering::AcqRel, Ordering::Acquire)
-            == Err(APPENDED)
-        {
+        let previous = self.status.compare_exchange(APPENDING, DROPPED, Ordering::AcqRel, Ordering::Acquire);
+        if previous == Err(APPENDED) {
             self.engine.stop(dropped());
         }
     }
@@ -374,7 +373,23 @@ async fn in_order<C: RaftTypeConfig>(
     subject: ErrorSubject<C>,
 ) -> Result<WriteProgress, Fatal<C>> {
     engine.flushed(appended).await?;
-    write.await.map(|()| WriteProgress::Flushed).map_err(|error| failed(subject, ErrorVerb::Write, error))
+    write.await.map_err(|error| failed(subject, ErrorVerb::Write, error))?;
+    Ok(WriteProgress::Flushed)
+}
+
+/// Updates the metrics for an append of the entries below `end`.
+#[inline]
+fn count_append<C: RaftTypeConfig>(engine: &Engine<C>, entries: &VecDeque<Pending<C>>, end: u64) {
+    let writes = entries.iter().filter(|pending| matches!(pending, Pending::Payload(..))).count() as u64;
+    engine.recording.tell(|recorder| {
+        recorder.record_append_batch(entries.len() as u64);
+        if writes > 0 {
+            recorder.record_write_batch(writes);
+        }
+    });
+    engine.counting.batch(BatchOf::Appended, entries.len() as u64);
+    engine.counting.batch(BatchOf::Written, writes);
+    engine.counting.submitted(end);
 }
 
 fn count_flush<C: RaftTypeConfig>(engine: &Engine<C>) {

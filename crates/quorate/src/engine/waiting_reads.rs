@@ -35,22 +35,37 @@ struct RoundRead<C: RaftTypeConfig> {
     deadline: Option<InstantOf<C>>,
 }
 
+/// A read that accepts a response to an earlier request.
+struct AgeRead<C: RaftTypeConfig> {
+    read: Read<C::LeaderId>,
+    waiter: Waiter<C>,
+    /// Maximum age of that request; `None` for the duration of the lease.
+    age_max: Option<Duration>,
+}
+
+/// What the reads by age depend on.
+#[derive(PartialEq)]
+struct LeaseState {
+    /// The last response of a quorum.
+    quorum_acked: Option<Time>,
+    is_transferring: bool,
+}
+
 /// Reads that wait until a quorum confirms that this leader still led when they arrived.
 pub(crate) struct WaitingReads<C: RaftTypeConfig> {
     /// Confirmed in order of arrival.
     by_round: VecDeque<RoundRead<C>>,
-    /// Reads that accept a response to an earlier request, with its maximum age; `None` for the duration of the lease.
-    by_age: Vec<(Read<C::LeaderId>, Waiter<C>, Option<Duration>)>,
-    /// The last response of a quorum, and whether leadership is being transferred; `None` if this node does not lead.
+    by_age: Vec<AgeRead<C>>,
+    /// The state when `by_age` was last checked; `None` if this node does not lead.
     /// While this stays the same, no read in `by_age` can be confirmed or refused.
-    looked_at: Option<(Option<Time>, bool)>,
+    checked_lease: Option<LeaseState>,
     /// Whether the last response of a quorum found several reads waiting.
     has_many_readers: bool,
 }
 
 impl<C: RaftTypeConfig> Default for WaitingReads<C> {
     fn default() -> Self {
-        Self { by_round: VecDeque::new(), by_age: Vec::new(), looked_at: None, has_many_readers: false }
+        Self { by_round: VecDeque::new(), by_age: Vec::new(), checked_lease: None, has_many_readers: false }
     }
 }
 
@@ -73,13 +88,14 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
         deadline: Option<InstantOf<C>>,
         waiter: Waiter<C>,
     ) -> bool {
-        let has_capacity = self.by_round.len().saturating_add(self.by_age.len()) < READS_MAX;
-        match age_max {
-            _ if !has_capacity => {}
-            Some(Duration::ZERO) => self.by_round.push_back(RoundRead { read, waiter, deadline }),
-            age_max => self.by_age.push((read, waiter, age_max)),
+        if self.by_round.len() + self.by_age.len() >= READS_MAX {
+            return false;
         }
-        has_capacity
+        match age_max {
+            Some(Duration::ZERO) => self.by_round.push_back(RoundRead { read, waiter, deadline }),
+            age_max => self.by_age.push(AgeRead { read, waiter, age_max }),
+        }
+        true
     }
 
     /// Removes a read whose caller gave up.
@@ -89,8 +105,8 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
         if self.by_round.get(at).is_some_and(|waiting| waiting.read == *read) {
             self.by_round.remove(at);
         }
-        let at = self.by_age.partition_point(|(waiting, ..)| waiting.round < read.round);
-        if self.by_age.get(at).is_some_and(|(waiting, ..)| waiting == read) {
+        let at = self.by_age.partition_point(|waiting| waiting.read.round < read.round);
+        if self.by_age.get(at).is_some_and(|waiting| waiting.read == *read) {
             self.by_age.remove(at);
         }
     }
@@ -146,19 +162,22 @@ impl<C: RaftTypeConfig> WaitingReads<C> {
         now: Time,
         answered: &mut Vec<(Waiter<C>, ReadOutcome)>,
     ) {
-        let look =
-            replica.leading().map(|leader| (replica.quorum_acked(now), leader.transferring_to().is_some()));
-        if self.looked_at == look && look.is_some() {
+        let lease = replica.leading().map(|leader| LeaseState {
+            quorum_acked: replica.quorum_acked(now),
+            is_transferring: leader.transferring_to().is_some(),
+        });
+        if self.checked_lease == lease && lease.is_some() {
             return;
         }
-        self.looked_at = look;
-        for (read, waiter, age_max) in take(&mut self.by_age) {
+        self.checked_lease = lease;
+
+        for AgeRead { read, waiter, age_max } in take(&mut self.by_age) {
             match replica.read_confirmed(&read) {
                 None => answered.push((waiter, ReadOutcome::Refused)),
                 Some(confirmed) if confirmed || replica.read_leased(now, age_max) => {
                     answered.push((waiter, ReadOutcome::Confirmed));
                 }
-                Some(_) => self.by_age.push((read, waiter, age_max)),
+                Some(_) => self.by_age.push(AgeRead { read, waiter, age_max }),
             }
         }
     }
