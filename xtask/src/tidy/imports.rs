@@ -11,7 +11,7 @@ pub(super) const RULES: &[Rule] = &[
     Rule { name: "layers", why: "a module must not depend on the layers above it", check: layers },
     Rule {
         name: "wire-format",
-        why: "only `peers` and `call_handler` know the encoding of calls",
+        why: "only `calls`, `peers` and `call_handler` know the encoding of calls",
         check: |repo, findings| WIRE.check(repo, findings),
     },
     Rule {
@@ -27,8 +27,23 @@ const LAYERS: &[(&str, &str)] = &[
     ("crates/quorate/src/", "types < engine < raft Raft"),
     (
         "crates/quorate-node/src/",
-        "tls api network lifecycle atomic_files < state < storage < offline < cluster < leadership < compaction < reads < time \
+        "util < tls api network lifecycle atomic_files < state < storage < offline < cluster < leadership < compaction < reads < time \
          < proposals < backups < members < joining < repair < verify < main_group < observe < node Node < fleet < testing",
+    ),
+];
+
+/// The layers inside folders of the node, from the bottom up. Each module of such a folder must be listed. What the folder's own file
+/// defines or re-exports counts as the top layer, so that a re-export cannot hide an import from above.
+const INNER_LAYERS: &[(&str, &str)] = &[
+    ("crates/quorate-node/src/state/", "application < records < checks < replicated"),
+    (
+        "crates/quorate-node/src/fleet/",
+        "model < store < runtime < client < operations < handle decoders golden_tests",
+    ),
+    (
+        "crates/quorate-node/src/fleet/operations/",
+        "queries < backup_writer < replay < relay < timers < repair < verify < observe < skip < balance < groups < recovery \
+         < backup < query_server",
     ),
 ];
 
@@ -45,6 +60,7 @@ const WIRE: Ban = Ban {
     places: &["crates/quorate-node/src/"],
     paths: &[(&["crate::cluster::wire"], "call a function of `Peers`")],
     exceptions: &[
+        ("crates/quorate-node/src/cluster/calls", ALL),
         ("crates/quorate-node/src/cluster/peers", ALL),
         ("crates/quorate-node/src/main_group/call_handler", ALL),
         ("crates/quorate-node/src/decoders.rs", ALL),
@@ -117,26 +133,56 @@ fn core_pure(repo: &Repo, findings: &mut Findings) {
 
 fn layers(repo: &Repo, findings: &mut Findings) {
     for (folder, layers) in LAYERS {
-        let layer_of = |module: &str| {
-            let top = module.split('/').next()?;
-            layers.split('<').position(|layer| layer.split_whitespace().any(|name| name == top))
-        };
-        for (file, source) in &repo.sources {
-            let Some(module) = file.trim_end_matches(".rs").strip_prefix(folder) else { continue };
-            let Some(own) = layer_of(module) else { continue };
-            for path in &source.paths {
-                if path.segments.join("/").strip_prefix("crate/").and_then(layer_of) > Some(own) {
-                    findings.add(file, path.line, format!("`{module}` uses `{}`", path.segments.join("::")));
-                }
+        check_layers(repo, folder, |name| layer_of(name, layers), findings);
+    }
+
+    for (folder, layers) in INNER_LAYERS {
+        let top = layers.matches('<').count();
+        check_layers(repo, folder, |name| layer_of(name, layers).or(Some(top)), findings);
+
+        for file in repo.sources.keys() {
+            if module_in(folder, file).is_some_and(|module| layer_of(module, layers).is_none()) {
+                findings.add(file, 1, "belongs to no layer; add it to `INNER_LAYERS`");
             }
         }
     }
 }
 
+fn check_layers(
+    repo: &Repo,
+    folder: &str,
+    layer_of: impl Fn(&str) -> Option<usize>,
+    findings: &mut Findings,
+) {
+    let (_, below_root) = folder.split_once("/src/").unwrap_or_default();
+    let prefix = format!("crate/{below_root}");
+
+    for (file, source) in &repo.sources {
+        let Some(module) = module_in(folder, file) else { continue };
+        let Some(own) = layer_of(module) else { continue };
+        for path in &source.paths {
+            if module_in(&prefix, &path.segments.join("/")).and_then(&layer_of) > Some(own) {
+                findings.add(file, path.line, format!("`{module}` uses `{}`", path.segments.join("::")));
+            }
+        }
+    }
+}
+
+/// The first name of a path below a folder.
+fn module_in<'a>(folder: &str, path: &'a str) -> Option<&'a str> {
+    path.strip_prefix(folder)?.trim_end_matches(".rs").split('/').next()
+}
+
+fn layer_of(name: &str, layers: &str) -> Option<usize> {
+    layers.split('<').position(|layer| layer.split_whitespace().any(|other| other == name))
+}
+
 /// Finds exceptions that nothing needs, and places without files: otherwise moving a file would end its checks unnoticed.
 fn stale_entry(repo: &Repo, findings: &mut Findings) {
     let bans = || determinism::BANS.iter().chain([&CORE, &WIRE]);
-    for place in bans().flat_map(|ban| ban.places).chain(LAYERS.iter().map(|(folder, _)| folder)) {
+    for place in
+        bans().flat_map(|ban| ban.places).chain(LAYERS.iter().chain(INNER_LAYERS).map(|(folder, _)| folder))
+    {
         if !repo.sources.keys().any(|file| file.starts_with(place)) {
             findings.add(place, 1, "a rule names this path, which does not exist");
         }
@@ -185,6 +231,14 @@ mod tests {
         assert_rule("layers", path, "use super::super::proposals;", "mod b { use super::super::proposals; }");
         assert_rule("layers", path, "type A = super::super::Node;", "type A = super::Node;");
         assert_rule("wire-format", path, "use crate::cluster::wire::A;", "use crate::cluster::peers::A;");
+    }
+
+    #[test]
+    fn a_layer_inside_a_folder_uses_only_lower_ones() {
+        let path = "crates/quorate-node/src/fleet/store/a.rs";
+        assert_rule("layers", path, "use crate::fleet::runtime::A;", "use crate::fleet::model::A;");
+        assert_rule("layers", path, "impl crate::fleet::Fleet {}", "impl super::b::B {}");
+        assert_eq!(findings("layers", &[("crates/quorate-node/src/state/a.rs", "")]).len(), 1);
     }
 
     #[test]

@@ -147,7 +147,6 @@ impl Play<'_> {
         self.act(act).await
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each act")]
     async fn act(&mut self, act: Act) -> Verdict {
         let Act { verb, numbers: [first, second, third, fourth] } = act;
         let clients = self.cluster.clients.clone();
