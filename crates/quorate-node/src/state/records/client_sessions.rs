@@ -186,4 +186,14 @@ mod tests {
         assert!(small.keys().eq(large.keys()));
         assert_eq!([29, 39].map(|index| large.response(id(index)).unwrap().reply.local_size()), [0, 300]);
     }
+
+    #[test]
+    #[should_panic = "C2"]
+    fn a_wrong_count_of_bytes_breaks_an_invariant() {
+        let id = RequestId { client: 1, session: 0, number: 1, after: 0 };
+        let mut sessions = ClientSessions::from(Sessions::default());
+        record_reply(&mut sessions, (1, id), ApplyReply::EMPTY.into());
+        sessions.local_bytes += 1;
+        sessions.check(id);
+    }
 }

@@ -356,3 +356,14 @@ pub(crate) fn named_slot(file: &mut SnapshotReader<HostDirectory>) -> Result<Opt
         )),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic = "T1"]
+    fn a_marker_without_its_guard_breaks_an_invariant() {
+        Marker { named: Some(1), kept: Vec::new() }.check();
+    }
+}

@@ -184,4 +184,14 @@ mod tests {
         assert_eq!(sessions, SessionMap::from(sessions.clone()).into());
         assert!(size_of::<SessionTombstone>() <= 40);
     }
+
+    #[test]
+    #[should_panic = "N2"]
+    fn an_outcome_that_is_not_recorded_breaks_an_invariant() {
+        let command = crate::state::application::command::LogCommand::wake(0);
+        let proposal = GroupProposal { node: 7, start: 1, number: 1, floor: 1, command };
+        let mut sessions = NodeSessions::default();
+        sessions.activate(7).advance(&proposal);
+        sessions.check(&proposal);
+    }
 }
