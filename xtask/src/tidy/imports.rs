@@ -27,7 +27,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("crates/quorate/src/", "types < engine < raft Raft"),
     (
         "crates/quorate-node/src/",
-        "util < tls api network lifecycle atomic_files < state < storage < offline < cluster < leadership < compaction < reads < time \
+        "util tls api network lifecycle atomic_files < state < storage < offline < cluster < leadership < compaction < reads < time \
          < proposals < backups < members < joining < repair < verify < main_group < observe < node Node < fleet < testing",
     ),
 ];

@@ -37,7 +37,6 @@ use crate::fleet::store::replica_state::NewState;
 use crate::node::Node;
 use crate::node::start::when_free;
 use crate::state::application::cluster_version::AppliedVersion;
-use crate::state::application::error::StateError;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::folders::GROUPS;
 use crate::storage::groups_folder::{GroupStorage, OpenError};

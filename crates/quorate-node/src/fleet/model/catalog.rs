@@ -30,7 +30,7 @@ use super::error::GroupError;
 use super::types::{GroupId, Placement};
 use crate::api::member::NodeId;
 use crate::fleet::model::types::{Balancing, BalancingChange};
-use crate::state::application::command::{Format, invalid};
+use crate::state::application::command::Format;
 use crate::state::application::serde_snapshot::unreadable_state;
 use crate::state::application::state_machine::{Snapshot, StateMachine};
 

@@ -14,7 +14,7 @@ use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, decode, invalid};
 use crate::state::application::erased::{ApplyPoint, UntypedStateMachine};
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::records::client_sessions::{ClientSessions, known_reply, record_reply, reply_to_duplicate};
 use crate::state::records::idempotency::IdempotencyTable;
 use crate::storage::state_bytes::StateBytes;

@@ -25,7 +25,7 @@ use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::locations::may_be_hidden;
 use crate::fleet::model::catalog::shares::Shares;
 use crate::fleet::model::error::GroupError;
-use crate::fleet::model::types::{Balancing, BalancingChange, GroupId, Placement};
+use crate::fleet::model::types::{GroupId, Placement};
 use crate::leadership::eligibility::HealthCondition;
 
 /// Maximum time for which the placement of a group counts before that group is created.

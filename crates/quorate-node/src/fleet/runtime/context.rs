@@ -31,7 +31,7 @@ use crate::fleet::store::replica_state::{FrozenReplica, NewState, ReplicaState};
 use crate::leadership::{CatchUpRounds, LagPosition, Lasting};
 use crate::node::untyped::UntypedNode;
 use crate::state::application::command::unpanicked;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::checks::audit::{Audited as _, Checkpoint};
 use crate::state::checks::command_types::CommandTypes;
 use crate::storage::groups_folder::GroupSnapshots;

@@ -62,7 +62,6 @@ use crate::fleet::store::replica_state::EXPIRY_INTERVAL;
 use crate::leadership::eligibility::HealthCondition;
 use crate::leadership::eligibility::stalls::STUCK_LOG_TIMEOUTS;
 use crate::node::untyped::UntypedNode;
-use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::records::raft_types::KnownMembers;
 use crate::storage::folders::GROUPS;
 

@@ -48,7 +48,7 @@ use crate::fleet::model::entry::{EntryHeader, EntryKind, Key, LeaderId, ReplicaI
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::ReplicaResponse;
 use crate::fleet::store::replica_state::ReplicaState;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 
 /// One replica of a group.
 ///

@@ -12,7 +12,7 @@ use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::entry::{EntryHeader, EntryKind, GroupProposal, Key};
 use crate::fleet::model::types::GroupId;
 use crate::fleet::store::replica_state::ReplicaState;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::application::state_machine::StateMachine;
 use crate::state::checks::audit::Audited as _;
 

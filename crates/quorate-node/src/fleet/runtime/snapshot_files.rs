@@ -19,7 +19,7 @@ use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::SNAPSHOT_NO_SPACE;
 use crate::fleet::store::replica_state::{FrozenReplica, ReplicaState, SnapshotPosition};
 use crate::state::application::command::invalid;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::application::stream::{ChunkWriter, read_exact_at};
 use crate::storage::state_bytes::{FileRange, PIECE_BYTES, StateBytes};
 

@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard, TryLockError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate::rt::nonpoison::Mutex;
 use quorate_host::HostDirectory;
 use quorate_log::SnapshotReader;
@@ -27,17 +26,12 @@ use self::on_disk::DiskReplica;
 use self::published::PublishedState;
 use super::engine::slots::Slots;
 use crate::api::time::Time;
-use crate::fleet::model::entry::{
-    EntryHeader, EntryKind, FORMAT, FORMAT_EXTRAS, GroupMembership, GroupProposal, LogId, extend,
-    split_format,
-};
-use crate::fleet::model::extras::{GroupExtras, SavedState, check_request_index};
+use crate::fleet::model::entry::{FORMAT, FORMAT_EXTRAS, GroupMembership, LogId, extend, split_format};
+use crate::fleet::model::extras::{GroupExtras, SavedState};
 use crate::fleet::model::types::GroupId;
-use crate::fleet::model::wire::CallOutcome;
-use crate::state::application::command::{LogCommand, SessionReply, decode_first, unpanicked};
-use crate::state::application::disk_state_machine::ApplyCommand;
-use crate::state::application::erased::{ApplicationState, ApplyPoint, UntypedStateMachine, WriteSnapshot};
-use crate::state::application::error::{StateError, StateErrorKind, is_damage};
+use crate::state::application::command::{decode_first, unpanicked};
+use crate::state::application::erased::{ApplicationState, UntypedStateMachine, WriteSnapshot};
+use crate::state::application::error::{StateError, is_damage};
 use crate::state::application::state_machine::StateMachine;
 use crate::state::application::stream::{ViewStream, read_checked, write_checked};
 use crate::state::checks::audit::{Applying, Audit, Audited, GROUP_ENTRIES};

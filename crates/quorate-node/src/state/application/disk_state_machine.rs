@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use crate::api::time::Time;
 use crate::state::application::command::{Format, LogCommand, SessionReply};
 use crate::state::application::erased::{ApplyPoint, answer};
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::application::state_machine::{Snapshot, StateMachine};
 
 /// Any error. `?` turns the errors of a storage engine into it.

@@ -16,7 +16,7 @@ use crate::api::time::Time;
 use crate::state::application::cluster_version::AppliedVersion;
 use crate::state::application::command::{ApplyReply, Encoding, LogCommand, SessionReply, unpanicked};
 use crate::state::application::digest::{Schemes, response_checksum};
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::application::fingerprint::request_digest;
 use crate::state::application::layout::{ValueLayout, defaults_hash, signature};
 use crate::state::application::serde_snapshot::{Scratch, in_memory};

@@ -23,9 +23,9 @@ use crate::api::error::StopReason;
 use crate::api::verification::DivergenceKind;
 use crate::state::application::command::{LogCommand, SessionReply, unpanicked};
 use crate::state::application::digest::Schemes;
-use crate::state::application::disk_state_machine::{ApplyCommand, Failed};
+use crate::state::application::disk_state_machine::ApplyCommand;
 use crate::state::application::erased::{ApplyPoint, UntypedStateMachine, WriteSnapshot};
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::application::serde_snapshot::is_dropped;
 use crate::state::checks::command_types::CommandTypes;
 

@@ -448,7 +448,7 @@ mod tests {
         response: &Bytes,
     ) -> bool {
         let at = ApplyPoint { index, time: Some(Time::from_millis(ms)) };
-        let apply = || Ok(ApplyReply::Response(response.clone()).into());
+        let apply = || Ok::<_, ()>(ApplyReply::Response(response.clone()).into());
         let command = command(client, index);
         table.has_bytes_for(&command.keyed().unwrap().0.key, Time::from_millis(ms))
             && table.apply_once(at, &command, apply).unwrap().reply != ApplyReply::TooManyKeys

@@ -21,7 +21,7 @@ use crate::api::error::is_lack_of_space;
 use crate::state::application::command::invalid;
 use crate::state::application::disk_state_machine::NoSpaceYet;
 use crate::state::application::erased::WriteSnapshot;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::application::stream::ViewStream;
 use crate::state::checks::audit::Audited as _;
 use crate::state::records::header::{FrozenState, read_header};

@@ -72,7 +72,7 @@ fn tolerance(plan: &GroupPlan, running_on: impl Fn(NodeId) -> Option<NodeId>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::model::types::{FleetStatus, Placement};
+    use crate::fleet::model::types::Placement;
 
     #[test]
     fn a_group_needs_a_majority_and_one_more_voter() {
@@ -91,14 +91,5 @@ mod tests {
         let shared_host = tolerance(&GroupPlan::new(1, three.clone(), None), |node| Some(node.min(2)));
         assert_eq!(shared_host, Tolerance::NoSpareVoter);
         assert_eq!(tolerance(&GroupPlan::new(1, three, Some(1)), Some), Tolerance::Moving);
-    }
-
-    #[test]
-    fn any_numbers_from_members_give_counts_within_the_groups() {
-        let status =
-            FleetStatus { leading: usize::MAX, under_replicated: usize::MAX, ..FleetStatus::default() };
-        let nodes = [(1, status.clone()), (2, status)].into();
-        let survey = FleetSurvey { groups: 5, nodes, ..FleetSurvey::default() };
-        assert_eq!((survey.without_quorum(), survey.under_replicated()), (0, 5));
     }
 }

@@ -1,19 +1,9 @@
 //! Counts the groups of a cluster that lack a quorum or a copy, and explains which node failures the groups survive.
 
-use std::collections::BTreeSet;
-
-use quorate_core::quorum;
-
 use super::survey::{FleetSurvey, Surveys};
-use crate::api::error::{GROUPS_NAMED_MAX, Groups};
-use crate::api::member::NodeId;
 use crate::fleet::client::timed::TimedClient;
-use crate::fleet::model::catalog::locations::hosting_node;
 use crate::fleet::model::catalog::tolerance::explain;
-use crate::fleet::model::catalog::{Catalog, GroupPlan};
-use crate::fleet::model::types::GroupId;
 use crate::observe::quorum::explained_voters;
-use crate::state::records::raft_types::KnownMembers;
 
 impl FleetSurvey {
     /// Groups that cannot commit: no member that responded leads them with a quorum. This includes groups without any running
@@ -66,4 +56,19 @@ pub(crate) async fn explain_quorum(client: &TimedClient) -> Vec<String> {
         lines
     });
     explained.await.unwrap_or_else(|error| vec![format!("The explanation failed: {error}.")])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::model::types::FleetStatus;
+
+    #[test]
+    fn any_numbers_from_members_give_counts_within_the_groups() {
+        let status =
+            FleetStatus { leading: usize::MAX, under_replicated: usize::MAX, ..FleetStatus::default() };
+        let nodes = [(1, status.clone()), (2, status)].into();
+        let survey = FleetSurvey { groups: 5, nodes, ..FleetSurvey::default() };
+        assert_eq!((survey.without_quorum(), survey.under_replicated()), (0, 5));
+    }
 }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::rebuild::{Rebuilt, StateReplay};
 use crate::fleet::model::entry::{EntryHeader, LeaderId, LogId, extend};
 use crate::state::application::command::{decode, invalid};
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::storage::spool::Spool;
 use crate::storage::state_bytes::StateBytes;
 

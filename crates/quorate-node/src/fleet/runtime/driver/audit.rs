@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::FleetDriver;
 use crate::fleet::model::entry::Key;
 use crate::fleet::store::replica_state::ReplicaState;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::verify::{LocalReplica, ReplicaFilter};
 
 pub(crate) enum AuditRequest {

@@ -23,7 +23,7 @@ use crate::fleet::model::types::GroupId;
 use crate::fleet::runtime::context::{BuiltSnapshot, JobResult, NO_REPLICA, report_unstored};
 use crate::fleet::store::engine::slots::{SlotGuard, Slots};
 use crate::state::application::disk_state_machine::NoSpaceYet;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 
 /// Maximum replicas in one checkpoint. They all take its result in one round.
 const REPLICAS_MAX: usize = 1024;

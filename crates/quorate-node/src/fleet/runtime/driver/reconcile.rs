@@ -24,7 +24,7 @@ use crate::fleet::runtime::context::{Setup, Synced, UnsyncedWrite};
 use crate::fleet::runtime::replica::GroupReplica;
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::command::decode;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 
 /// The replicas on the disk.
 pub(crate) struct OpenedReplicas {

@@ -17,7 +17,7 @@ use crate::fleet::runtime::context::{APPEND_BYTES_MAX, DriverContext, JobResult}
 use crate::fleet::runtime::skip::{blank, with_remedy};
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::leadership::eligibility::stalls::APPLY_STALL_TIMEOUTS;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use quorate_host::HostDirectory;
 
 /// Entries in one transaction while a state on disk replays its log.

@@ -3,7 +3,7 @@
 use super::GroupReplica;
 use super::snapshot_building::BuildPhase;
 use super::snapshot_receiving::Receiving;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 
 impl GroupReplica {
     /// R1. A lying peer or a damaged disk can break the core, so this stops the replica instead of asserting. Release

@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use super::GroupReplica;
 use super::apply::apply_up_to;
 use crate::fleet::runtime::context::{DriverContext, JobResult};
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::checks::audit::Audited as _;
 
 /// A load that has not finished.

@@ -19,7 +19,7 @@ use crate::fleet::model::entry::{EntryHeader, EntryKind, LeaderId, LogId, Placed
 use crate::fleet::model::wire::{PASS_ON, ReplicaRequest, ReplicaResponse};
 use crate::fleet::runtime::context::{APPEND_BYTES_MAX, CallOrigin, DriverContext, JobResult};
 use crate::fleet::runtime::links::{PendingRequest, ResponseTarget, SentRequest};
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 
 /// Responses that may wait for the disk before further ones are replaced by refusals, although the core has handled their requests.
 /// Appends are exempt: the leader limits how many it has in flight.

@@ -30,7 +30,7 @@ use crate::fleet::runtime::snapshot_files::POSITION_BYTES_MAX;
 use crate::fleet::store::engine::slots::named_slot;
 use crate::fleet::store::replica_state::{ReplicaState, SnapshotPosition};
 use crate::state::application::command::decode;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::application::fingerprint::mix;
 use crate::state::checks::audit::Audited;
 

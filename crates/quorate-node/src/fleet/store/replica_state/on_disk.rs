@@ -22,11 +22,10 @@ use crate::fleet::store::engine::Slot;
 use crate::fleet::store::engine::slots::{SlotGuard, Slots};
 use crate::state::application::disk_state_machine::{ApplyCommand, Failed, RaftMetadataChanges};
 use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::application::store::{
     StateStore, UntilClosed, call, read_all, run_batch, store_first_rows,
 };
-use crate::state::checks::audit::Applying;
 use crate::state::checks::damage::StateDamage;
 
 /// Maximum entries in one transaction.

@@ -1,6 +1,5 @@
 //! What the driver and subscribers need to know of a replica's state. They must not wait for a command, so the workers publish a copy.
 
-use std::io;
 use std::sync::MutexGuard;
 
 use futures_util::future::BoxFuture;
@@ -12,7 +11,7 @@ use crate::fleet::model::wire::CallOutcome;
 use crate::fleet::store::deduplication::{NodeUsage, UsageShare};
 use crate::node::subscription::FeedProgress;
 use crate::state::application::command::unpanicked;
-use crate::state::application::error::{StateError, StateErrorKind};
+use crate::state::application::error::StateError;
 use crate::state::application::feed::FeedError;
 use crate::state::records::client_sessions::reply_to_duplicate;
 use crate::state::records::idempotency::IdempotencyTable;
