@@ -33,9 +33,9 @@
 //! }
 //! ```
 //!
-//! The main group holds the catalog: which groups exist, and where. To create, move or remove a group takes a quorum of the
-//! cluster. Commands and reads take only that of their group, once their node knows the group, unless they need the
-//! time (`docs/reference/groups.md#time-and-timers`).
+//! The node's own Raft group, the *main group*, holds the catalog: which groups exist, and where. To create, move or
+//! remove a group takes a quorum of the cluster. Commands and reads take only that of their group, once their node
+//! knows the group, unless they need the time (`docs/reference/groups.md#time-and-timers`).
 
 // This file only documents and re-exports. The layers, from the top down; each uses only those below it:
 //
@@ -45,6 +45,9 @@
 //     runtime      the driver, one task that steps all replicas, and its links to other nodes
 //     store        the state of a replica, in memory or in a slot of a storage engine
 //     model        the shared types: the catalog, log entries, messages, errors
+//
+// `fleet/runtime.rs` names the functions along a write, a move of a replica, and a checkpoint.
+// `fleet/operations/queries.rs` says how to add a query between nodes.
 //
 // Inside this folder, import an item from the module that defines it, not from here.
 

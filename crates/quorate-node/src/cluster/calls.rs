@@ -7,9 +7,10 @@
 //! # Adding a call
 //!
 //! 1. Define the request and the response in [`messages`], unless existing types will do.
-//! 2. Add a row to `topics`, with the next free kind. Prefer `Json`, which a later release can extend.
+//! 2. Add a row to `topics`, with a kind above all others; do not fill the gaps. [`Route`] and [`TopicAccess`] explain
+//!    their columns, and `cluster/wire/codecs.rs` has the encodings. Prefer `Json`, which a later release can extend.
 //! 3. Implement `Serve<calls::Name>` in `main_group/call_handler/topics.rs`. Until then, the crate does not compile.
-//! 4. Call it with `peers.ask::<calls::Name>(member, request, within)`.
+//! 4. Call it with `peers.ask::<calls::Name>((id, &member), request, within)`.
 //! 5. Handle older members, because releases mix during an upgrade. A member that does not know the call refuses it
 //!    with `CallRefusal::UnknownKind`, and the caller gets `PeerCallError::Unsupported`. The call then had no effect.
 //!    Fall back to an older call, as `cluster/readers.rs` does, or use the new one only from a cluster version on.
@@ -19,6 +20,9 @@
 //! needs a variant of its name at the end of [`PeerRequest`], a variant of [`PeerResponse`], and golden files
 //! (`golden_tests.rs`). Its handler is in `main_group/call_handler/requests.rs`. An older member cannot decode the new
 //! variant, and refuses it as in step 5.
+//!
+//! These handlers see only the main group. To ask a node about the replicas of its fleet, add a query as
+//! `fleet/operations/queries.rs` describes. The messages to a single replica are in `fleet/model/wire.rs`.
 
 mod row;
 #[cfg(test)]
@@ -186,7 +190,7 @@ calls! {
 pub(crate) enum StreamPurpose {
     /// The messages of many groups, with one stream on each lane.
     Groups,
-    /// One query about the groups, on the bulk lane.
+    /// One `FleetQuery` (`fleet/operations/queries.rs`), on the bulk lane.
     Question,
     /// One request of the application on one of its channels, on the bulk lane.
     Relay(u8),

@@ -131,9 +131,10 @@ impl FleetClient {
 
     /// Applies a command once, and returns its encoded response.
     ///
-    /// The proposal is encoded once, so all attempts have the same request number, and `Change::apply_once` recognizes duplicates. It
-    /// goes to a later generation of the group only after [`CallOutcome::Sealed`], which proves that no attempt had an effect: the new
-    /// generation does not have the sessions of the old one.
+    /// The proposal is encoded once, so all attempts have the same request number, and `Change::apply_once`
+    /// (`fleet/store/replica_state/entries.rs`) recognizes duplicates. The proposal goes to a later generation of the
+    /// group only after [`CallOutcome::Sealed`], which proves that no attempt had an effect: the new generation does
+    /// not have the sessions of the old one.
     pub(crate) async fn propose(
         &self,
         group: GroupId,

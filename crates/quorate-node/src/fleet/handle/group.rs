@@ -1,5 +1,6 @@
-//! [`Group`], the typed handle of one group. It encodes commands and runs the closures of reads; routing and retries
-//! are in `fleet/client.rs`.
+//! [`Group`], the typed handle of one group. It encodes commands and runs the closures of reads; the calls on `client`
+//! go to `FleetClient` (`fleet/client.rs`), to which `TimedClient` dereferences. Routing and retries are in
+//! `fleet/client/routing.rs`.
 
 use std::collections::BTreeMap;
 use std::fmt;

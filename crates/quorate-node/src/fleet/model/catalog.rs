@@ -1,8 +1,9 @@
 //! The catalog: which groups exist, and where they should be. It is the state of the main group.
 //!
-//! It has a [`GroupPlan`] for each group. The driver of each node creates and deletes its replicas to match (`driver/reconcile.rs`), and
-//! the leader of each group changes its membership to match (`replica/moves.rs`). Commands and snapshots are JSON, so the names of their
-//! fields are part of the stored format.
+//! It has a [`GroupPlan`] for each group. The driver of each node creates and deletes its replicas to match
+//! (`fleet/runtime/driver/reconcile.rs`), and the leader of each group changes its membership to match
+//! (`fleet/runtime/replica/moves.rs`). Commands and snapshots are JSON, so the names of their fields are part of the
+//! stored format.
 //!
 //! Nodes create and delete replicas only as the catalog says, and never because of a message. So a late message cannot bring a deleted
 //! replica back without its vote.

@@ -23,8 +23,8 @@ pub(crate) const FORMAT_MARKER: u8 = 3;
 /// Log indexes that a group skips when it starts from the state of another group, which may have used further indexes since.
 pub(crate) const INDEX_GAP: u64 = 1_000_000_000;
 
-/// Replaces a value that was lost to damage: a vote, an entry, or the catalog's revision in the shared log (`CatalogWatermark` in
-/// `driver/reconcile.rs`). No version can decode it as such a value.
+/// Replaces a value that was lost to damage: a vote, an entry, or the catalog's revision in the shared log
+/// (`CatalogWatermark` in `fleet/runtime/driver/reconcile.rs`). No version can decode it as such a value.
 pub(crate) const DAMAGED: &[u8] = &[];
 
 pub(crate) type LeaderId = quorate_core::ids::leader_id_adv::LeaderId<u64, ReplicaId>;

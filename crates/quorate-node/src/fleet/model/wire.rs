@@ -25,7 +25,8 @@ pub(crate) const SNAPSHOT_NO_SPACE: &str = "the disk of the groups lacks the spa
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LinkRequest {
-    /// Repeats the last heartbeat of each group in the coalesced set of this stream. See `replica/heartbeats.rs`.
+    /// Repeats the last heartbeat of each group in the coalesced set of this stream. See
+    /// `fleet/runtime/replica/heartbeats.rs`.
     CoalescedHeartbeat,
     /// The leader `from` removes its group from the coalesced set.
     StopCoalescing {

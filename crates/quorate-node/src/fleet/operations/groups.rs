@@ -1,7 +1,8 @@
 //! Creates, moves and removes groups.
 //!
 //! Each call checks its request, changes the catalog, and waits for the effect. The nodes do the rest as they follow
-//! the catalog (`fleet/runtime/driver/reconcile.rs`). [`seed`] creates a group that begins with a state.
+//! the catalog (`fleet/runtime/driver/reconcile.rs`), and a group's leader changes its members
+//! (`fleet/runtime/replica/moves.rs`). [`seed`] creates a group that begins with a state.
 
 pub(crate) mod seed;
 

@@ -5,6 +5,16 @@
 //!
 //! The first frame in each direction is JSON. A state follows in pieces, and the asking node acknowledges each with an empty frame. The
 //! sender paces the pieces by these acknowledgements, so that a large state does not fill the buffers of a slow link.
+//!
+//! # Adding a query
+//!
+//! 1. Add a variant to [`FleetQuery`]. Its name and fields are the wire format, and must not change after a release.
+//! 2. Add it to `reads_state` and `respond` in `query_server.rs`. Data of the driver needs a [`DriverRequest`] too.
+//! 3. Ask with [`Queries::query`], as [`Queries::status_on`] does, or with [`Queries::fetch`] if a state follows. The
+//!    argument `here` gives the response if the node asks itself.
+//! 4. Test it between two nodes. `respond` must send a `Result<T, GroupError>` with the `T` that the caller decodes,
+//!    and the compiler does not check that.
+//! 5. Handle older members. They end the stream, so the caller gets [`NoResponse::Broken`], as for a lost connection.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

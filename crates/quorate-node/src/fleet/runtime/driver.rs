@@ -123,7 +123,8 @@ pub(crate) enum DriverRequest {
 ///
 /// # Invariants
 ///
-/// They hold after each round, and [`check`](Self::check) verifies them in debug builds.
+/// They hold after each round, and [`check`](Self::check) verifies them in debug builds. It samples or skips large
+/// collections.
 ///
 /// | number | invariant |
 /// |---|---|
@@ -570,7 +571,8 @@ impl FleetDriver {
         }
     }
 
-    /// Brings a call from this node to the replica `to`, which the caller takes for the leader.
+    /// Brings a call from this node to the replica `to`, which the caller takes for the leader. `to.since` is that
+    /// replica's [`Key`] on its node.
     fn take_call(
         &mut self,
         to: ReplicaId,

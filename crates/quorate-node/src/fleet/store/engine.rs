@@ -1,7 +1,7 @@
 //! The trait of a storage engine that holds the states of all replicas of a node.
 //!
-//! This is the public side. `engine/slots.rs` decides which slots are in use, `replica_state/on_disk.rs` runs a state in its slot, and
-//! `driver/checkpoint.rs` makes all states durable.
+//! This is the public side. `engine/slots.rs` decides which slots are in use, `replica_state/on_disk.rs` runs a state
+//! in its slot, and `fleet/runtime/driver/checkpoint.rs` makes all states durable.
 
 pub(crate) mod check;
 pub(crate) mod slots;

@@ -21,13 +21,15 @@ use crate::state::application::state_machine::StateMachine;
 
 /// The version of an envelope whose payload is only the command. It is independent of the application's command version.
 ///
-/// The node's own entries use 5 and 6 (`replicated_metadata.rs`), and 128 and 129 (`settings.rs`). 7 is not in use.
+/// The node's own entries use 5 and 6 (`state/records/replicated_metadata.rs`), and 128 and 129
+/// (`state/records/settings.rs`). 7 is not in use.
 pub(crate) const ENVELOPE: u8 = 3;
 /// The oldest version that this program reads. Its commands have no request.
 const ENVELOPE_MIN: u8 = 2;
 /// The version of an envelope whose payload begins with a timestamp: the leader's time in milliseconds, little-endian.
 pub(crate) const ENVELOPE_STAMPED: u8 = 4;
-/// The version of an envelope whose payload begins with a timestamp and an idempotency key (`idempotency.rs`).
+/// The version of an envelope whose payload begins with a timestamp and an idempotency key
+/// (`state/records/idempotency.rs`).
 pub(crate) const ENVELOPE_KEYED: u8 = 8;
 /// The size of a timestamp, in bytes.
 pub(crate) const STAMP_BYTES: usize = 8;

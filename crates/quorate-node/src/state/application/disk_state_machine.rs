@@ -1,6 +1,7 @@
 //! The trait of states that an application keeps in a storage engine on disk.
 //!
-//! This is the public side. `on_disk.rs` calls the trait, and `raft_metadata.rs` encodes the rows that the node stores with the data.
+//! This is the public side. `store.rs` calls the trait, and `state/records/raft_metadata.rs` encodes the rows that the
+//! node stores with the data.
 
 use std::fmt;
 use std::io::{self, Read, Write};

@@ -1,6 +1,7 @@
 //! The traits that an application implements: its state, and how a command changes it.
 //!
-//! They are for a state in memory, and `application.rs` calls them. `disk_state_machine.rs` has the trait for a state on disk.
+//! They are for a state in memory, and `erased.rs` calls them. `disk_state_machine.rs` has the trait for a state on
+//! disk.
 
 use std::io;
 

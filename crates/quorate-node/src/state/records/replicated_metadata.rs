@@ -4,8 +4,8 @@
 //! and fires the timers of the state. [`ReplicatedMetadata`] is a small value that is changed by compare-and-set; `quorate-service` keeps
 //! access tokens in it.
 //!
-//! These entries have envelopes of their own (`command.rs`), which earlier versions cannot read. Snapshots and the Raft metadata contain
-//! the two values only once they are used.
+//! These entries have envelopes of their own (`state/application/command.rs`), which earlier versions cannot read.
+//! Snapshots and the Raft metadata contain the two values only once they are used.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,9 +1,10 @@
 //! Treats a link that half works as a link that is cut.
 //!
-//! Heartbeats still pass a link that loses large packets, or that only one end can open. They would keep a leader in office that commits
-//! nothing, or that no caller reaches. So the driver has such a link [probed](crate::leadership::links), and does not use it while it is
-//! broken. A leader that is left without a quorum is then replaced by an ordinary election. Any other leader gets its calls through a
-//! replica that it still reaches (`fleet/client.rs`).
+//! Heartbeats still pass a link that loses large packets, or that only one end can open. They would keep a leader in
+//! office that commits nothing, or that no caller reaches. So the driver has such a link
+//! [probed](crate::leadership::links), and does not use it while it is broken. A leader that is left without a quorum
+//! is then replaced by an ordinary election. Any other leader gets its calls through a replica that it still reaches
+//! (`fleet/client/routing.rs`).
 
 use std::collections::BTreeSet;
 use std::mem::take;

@@ -1,6 +1,6 @@
 //! Serves callers: proposals and ReadIndex requests on the leader, and access to the local state on any replica.
 //!
-//! A call here is one attempt, and ends with a [`CallOutcome`]. `fleet/client.rs` retries.
+//! A call here is one attempt, and ends with a [`CallOutcome`]. `fleet/client/routing.rs` retries.
 
 use std::time::Duration;
 
