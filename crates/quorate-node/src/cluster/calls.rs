@@ -19,10 +19,10 @@
 //! A call that needs a redirect to the leader, the caller's timeout or a relay is a row of `requests` instead. It also
 //! needs a variant of its name at the end of [`PeerRequest`], a variant of [`PeerResponse`], and golden files
 //! (`golden_tests.rs`). Its handler is in `main_group/call_handler/requests.rs`. An older member cannot decode the new
-//! variant, and refuses it as in step 5.
+//! variant, and refuses it as in step 5. If a node may send the request about itself, add it to `is_named` there too.
 //!
 //! These handlers see only the main group. To ask a node about the replicas of its fleet, add a query as
-//! `fleet/operations/queries.rs` describes. The messages to a single replica are in `fleet/model/wire.rs`.
+//! `fleet/operations/queries/table.rs` describes. The messages to a single replica are in `fleet/model/wire.rs`.
 
 mod row;
 #[cfg(test)]
@@ -191,7 +191,7 @@ pub(crate) enum StreamPurpose {
     /// The messages of many groups, with one stream on each lane.
     Groups,
     /// One `FleetQuery` (`fleet/operations/queries.rs`), on the bulk lane.
-    Question,
+    Query,
     /// One request of the application on one of its channels, on the bulk lane.
     Relay(u8),
 }
@@ -201,7 +201,7 @@ impl StreamPurpose {
     pub(super) fn kind(self) -> u32 {
         match self {
             Self::Groups => 1,
-            Self::Question => 2,
+            Self::Query => 2,
             Self::Relay(channel) => 256 + u32::from(channel),
         }
     }

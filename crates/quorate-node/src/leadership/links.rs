@@ -19,11 +19,12 @@ use quorate::rt::nonpoison::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::member::{Member, NodeId};
+use crate::cluster::health::HealthCondition;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::ProbeReply;
 use crate::cluster::peers::Peers;
 use crate::leadership::Leadership;
-use crate::leadership::eligibility::{Eligibility, HealthCondition};
+use crate::leadership::eligibility::Eligibility;
 
 /// Election timeouts for a probe in both directions. The way back gets one less, so that its error arrives in time.
 const PROBE_TIMEOUTS: u32 = 3;

@@ -16,12 +16,13 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::calls;
+use crate::cluster::health::HealthCondition;
+use crate::cluster::health::HealthConditions;
+use crate::cluster::health::HealthGrade;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::{Changed, Redirect};
 use crate::cluster::peers::Peers;
-use crate::leadership::eligibility::{
-    ASK_INTERVAL_MAX, Eligibility, HealthCondition, HealthConditions, HealthGrade, STALL_TIMEOUTS,
-};
+use crate::leadership::eligibility::{ASK_INTERVAL_MAX, Eligibility, STALL_TIMEOUTS};
 use crate::leadership::{Leadership, MemberProgress};
 use crate::state::records::quorums::Quorums;
 use crate::state::records::raft_types::NodeConfig;

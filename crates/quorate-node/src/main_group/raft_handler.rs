@@ -17,11 +17,12 @@ use quorate::raft::{
 use quorate::rt::nonpoison::Mutex;
 use quorate_grpc::PeerService;
 
+use crate::cluster::health::HealthCondition;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::type_exchange;
 use crate::leadership::Leadership;
 use crate::leadership::connection::LeaderConnection;
-use crate::leadership::eligibility::{Eligibility, HealthCondition};
+use crate::leadership::eligibility::Eligibility;
 use crate::repair::log_refill::LogRepair;
 use crate::repair::state_refill::StateRepair;
 use crate::state::checks::divergences::MAIN;

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use quorate::RaftMetrics;
 
 use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
+use crate::cluster::health::HealthCondition;
+use crate::cluster::health::HealthConditions;
 use crate::leadership::MemberProgress;
-use crate::leadership::eligibility::{HealthCondition, HealthConditions};
 use crate::main_group::MainGroup;
 use crate::members::MEMBERS_MAX;
 use crate::observe::quorum::has_successor;

@@ -10,7 +10,9 @@ use quorate_core::quorum::majority;
 
 use crate::api::member::NodeId;
 use crate::api::status::QuorumStatus;
-use crate::leadership::eligibility::{HealthConditions, HealthGrade, STALL_TIMEOUTS};
+use crate::cluster::health::HealthConditions;
+use crate::cluster::health::HealthGrade;
+use crate::leadership::eligibility::STALL_TIMEOUTS;
 use crate::main_group::MainGroup;
 use crate::observe::explain::{explain, needs};
 use crate::state::records::quorums::{Quorums, Rule};

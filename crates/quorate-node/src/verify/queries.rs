@@ -46,17 +46,19 @@ impl Query for SummaryQuery {
 }
 
 /// Asks for the running checksum before each of these indexes, where the replica has it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct ChecksumsQuery(pub(super) Vec<u64>);
 
 impl Query for ChecksumsQuery {
     type Response = Vec<Option<u32>>;
 
     fn to_wire(&self) -> AuditQuery {
-        AuditQuery::Checksums(self.0.clone())
+        AuditQuery::Checksums(self.clone())
     }
 }
 
 /// Asks for the digest of the state with the entries below `end`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct DigestQuery {
     pub(super) end: u64,
 }
@@ -65,11 +67,12 @@ impl Query for DigestQuery {
     type Response = DigestReply;
 
     fn to_wire(&self) -> AuditQuery {
-        AuditQuery::Digest { end: self.end }
+        AuditQuery::Digest(self.clone())
     }
 }
 
 /// Lets a replica take the state of a donor. The response names the file with the former state.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct RefillQuery {
     pub(super) group: Option<u64>,
     pub(super) donors: Vec<NodeId>,
@@ -79,7 +82,7 @@ impl Query for RefillQuery {
     type Response = Result<PathBuf, RefillError>;
 
     fn to_wire(&self) -> AuditQuery {
-        AuditQuery::Refill { group: self.group, donors: self.donors.clone() }
+        AuditQuery::Refill(self.clone())
     }
 }
 
@@ -96,10 +99,10 @@ impl Query for VerdictNotice {
 #[serde(rename_all = "snake_case")]
 pub(super) enum AuditQuery {
     Summary,
-    Checksums(Vec<u64>),
-    Digest { end: u64 },
+    Checksums(ChecksumsQuery),
+    Digest(DigestQuery),
     Verdict(VerdictNotice),
-    Refill { group: Option<u64>, donors: Vec<NodeId> },
+    Refill(RefillQuery),
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -163,7 +166,7 @@ impl Verifier {
     ) -> Result<Q::Response, String> {
         let query = &query.to_wire();
         let within = match query {
-            AuditQuery::Digest { .. } | AuditQuery::Refill { .. } => REQUEST_MAX,
+            AuditQuery::Digest(_) | AuditQuery::Refill(_) => REQUEST_MAX,
             _ => self.local.timeouts().election_max.saturating_mul(2),
         };
         let body = serde_json::to_vec(&(key, schemes, query)).map_err(|error| error.to_string())?;
@@ -191,7 +194,8 @@ impl Verifier {
 
     /// Serves a query. The response is a `Result` whose error is a text.
     pub(crate) async fn respond(self: &Arc<Self>, body: &[u8]) -> serde_json::Result<Vec<u8>> {
-        fn json<Q: Query>(response: Result<Q::Response, String>) -> serde_json::Result<Vec<u8>> {
+        /// Takes the query, so that only its own type of response compiles.
+        fn json<Q: Query>(_: &Q, response: Result<Q::Response, String>) -> serde_json::Result<Vec<u8>> {
             serde_json::to_vec(&response)
         }
         fn failure(cause: &str) -> serde_json::Result<Vec<u8>> {
@@ -207,22 +211,22 @@ impl Verifier {
         }
 
         match query {
-            AuditQuery::Summary => json::<SummaryQuery>(Ok(self.summary(key, &*replica))),
-            AuditQuery::Checksums(indexes) => {
+            AuditQuery::Summary => json(&SummaryQuery, Ok(self.summary(key, &*replica))),
+            AuditQuery::Checksums(query) => {
                 let record = replica.audit().record();
-                let checksums = indexes.iter().take(INDEXES_MAX).map(|index| record.responses.before(*index));
-                json::<ChecksumsQuery>(Ok(checksums.collect()))
+                let checksums = query.0.iter().take(INDEXES_MAX).map(|index| record.responses.before(*index));
+                json(&query, Ok(checksums.collect()))
             }
-            AuditQuery::Digest { end } => json::<DigestQuery>(self.digest(replica, end).await),
+            AuditQuery::Digest(query) => json(&query, self.digest(replica, query.end).await),
             AuditQuery::Verdict(notice) => {
-                self.accept(key, &*replica, notice);
+                self.accept(key, &*replica, notice.clone());
                 self.store_divergences().await;
                 self.replace_wrong_checkpoint(&*replica).await;
-                json::<VerdictNotice>(Ok(()))
+                json(&notice, Ok(()))
             }
-            AuditQuery::Refill { group, donors } => {
+            AuditQuery::Refill(query) => {
                 drop(replica);
-                json::<RefillQuery>(Ok(self.refill_here(group, key, donors).await))
+                json(&query, Ok(self.refill_here(query.group, key, query.donors.clone()).await))
             }
         }
     }

@@ -97,6 +97,12 @@ macro_rules! calls {
             $(#[$topic_doc])*
             pub(crate) enum $topic {}
 
+            // A relay would drop the kind.
+            const _: () = assert!(
+                !matches!(Route::$topic_route, Route::Leader | Route::LeaderFullTimeout),
+                "a call to the leader is a row of `requests`"
+            );
+
             impl Call for $topic {
                 const KIND: u32 = $kind;
                 const ROUTE: Route = Route::$topic_route;

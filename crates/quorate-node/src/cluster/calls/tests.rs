@@ -93,7 +93,7 @@ fn requests_keep_their_bytes_route_and_access() {
 #[test]
 fn streams_keep_their_kind() {
     assert_eq!(StreamPurpose::Groups.kind(), 1);
-    assert_eq!(StreamPurpose::Question.kind(), 2);
+    assert_eq!(StreamPurpose::Query.kind(), 2);
     assert_eq!(StreamPurpose::Relay(0).kind(), 256);
     assert_eq!(StreamPurpose::Relay(255).kind(), 511);
 }

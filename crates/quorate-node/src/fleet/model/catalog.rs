@@ -54,7 +54,7 @@ pub(crate) struct CatalogView {
     pub(crate) plans: Plans,
     pub(crate) shares: Shares,
     /// The placements that this node has chosen for groups that it is creating, with the deadlines of those calls. They count like the
-    /// shares, or concurrent creations would all choose the same nodes.
+    /// shares, or concurrent creations would all choose the same nodes. They are here because one lock must cover both.
     pub(crate) chosen: BTreeMap<GroupId, (Placement, Instant)>,
     /// On the leader: the members that should take no further replicas, by the balancer's last survey of their disks.
     pub(crate) without_room: BTreeSet<NodeId>,

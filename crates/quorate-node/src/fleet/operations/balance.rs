@@ -15,10 +15,11 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use self::planner::{Availability, Planner, Topology};
-use super::queries::{FleetQuery, Queries};
+use super::queries::Queries;
 use crate::api::error::NotAccepted;
 use crate::api::member::NodeId;
 use crate::api::status::Members;
+use crate::cluster::health::HealthCondition;
 use crate::fleet::client::FleetClient;
 use crate::fleet::client::retry::RetryBudget;
 use crate::fleet::client::timed::TimedClient;
@@ -26,7 +27,7 @@ use crate::fleet::model::catalog::locations::may_be_hidden;
 use crate::fleet::model::catalog::shares::Shares;
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{GroupId, Placement};
-use crate::leadership::eligibility::HealthCondition;
+use crate::fleet::operations::queries::table::{self, FleetQuery, Query, StateQuery};
 
 /// Maximum time for which the placement of a group counts before that group is created.
 const CHOSEN_MAX: Duration = Duration::from_secs(60);
@@ -92,8 +93,7 @@ impl Placer {
         let mut topology = topology_of(&self.client, &members);
 
         // Sick and leaving nodes tend to have the fewest replicas, and would get all new groups. Only the leader knows them.
-        let here = async { Ok(self.availability()) };
-        let query = self.queries.query(members.from, FleetQuery::Availability, here);
+        let query = self.queries.query(members.from, table::Availability);
         if let Ok(Ok(nodes)) = timeout(self.client.setup.options.election_timeout_min, query).await {
             topology.nodes = nodes;
         }
@@ -153,4 +153,16 @@ fn topology_of(client: &FleetClient, members: &Members) -> Topology {
         topology.may_be_hidden.extend(may_be_hidden(&known, member.id).then_some(member.id));
     }
     topology
+}
+
+impl Query for table::Availability {
+    type Response = BTreeMap<NodeId, Availability>;
+
+    fn to_wire(self) -> FleetQuery {
+        FleetQuery::Availability
+    }
+
+    async fn answer(self, client: &TimedClient) -> Result<Self::Response, GroupError> {
+        Ok(Placer::new(client).availability())
+    }
 }

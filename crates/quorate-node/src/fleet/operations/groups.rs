@@ -74,9 +74,8 @@ impl GroupAdmin {
         let plan = self.client.fresh_plan(id, &budget).await?;
         let sealed = self.client.call(id, plan.clone(), &LeaderCall::Seal, &mut budget).await;
         // The leader removes a sealed group too, and may be gone before it has responded.
-        let is_gone = || self.client.catalog.plan(id).is_none_or(|now| now.generation != plan.generation);
         if let Err(error) = sealed
-            && !is_gone()
+            && self.client.plan_of(id, plan.generation).is_some()
         {
             return Err(error);
         }

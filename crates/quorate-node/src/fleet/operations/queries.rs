@@ -1,20 +1,12 @@
-//! Queries about the replicas on other nodes: their format, and the side that asks. `query_server.rs` responds.
-//! The balancer and the recovery build their own queries on [`Queries::query`] and [`Queries::fetch`].
+//! Queries about the replicas on other nodes: the side that asks. [`table`] lists them, and says how to add one.
+//! `query_server.rs` responds.
 //!
 //! Each query has a frame stream of its own, apart from the driver's links.
 //!
 //! The first frame in each direction is JSON. A state follows in pieces, and the asking node acknowledges each with an empty frame. The
 //! sender paces the pieces by these acknowledgements, so that a large state does not fill the buffers of a slow link.
-//!
-//! # Adding a query
-//!
-//! 1. Add a variant to [`FleetQuery`]. Its name and fields are the wire format, and must not change after a release.
-//! 2. Add it to `reads_state` and `respond` in `query_server.rs`. Data of the driver needs a [`DriverRequest`] too.
-//! 3. Ask with [`Queries::query`], as [`Queries::status_on`] does, or with [`Queries::fetch`] if a state follows. The
-//!    argument `here` gives the response if the node asks itself.
-//! 4. Test it between two nodes. `respond` must send a `Result<T, GroupError>` with the `T` that the caller decodes,
-//!    and the compiler does not check that.
-//! 5. Handle older members. They end the stream, so the caller gets [`NoResponse::Broken`], as for a lost connection.
+
+pub(super) mod table;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,6 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
+use self::table::{FleetQuery, Query, StateQuery};
 use crate::api::member::NodeId;
 use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::entry::ReplicaId;
@@ -48,39 +41,6 @@ pub(crate) const STATES_MAX: usize = 4;
 /// The pause of queries to a node that did not respond, as a multiple of the time that the failed query took.
 const BACKOFF_FACTOR: u32 = 10;
 
-/// The first frame of a query, in JSON. A node of an earlier version ignores unknown fields, and ends the stream after an unknown variant.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum FleetQuery {
-    Status,
-    Stopped,
-    Balance,
-    Availability,
-    Replica(GroupId),
-    /// `is_stale` is always false, but 0.1.4 requires the field.
-    State {
-        group: GroupId,
-        is_stale: bool,
-        generation: u64,
-    },
-    #[serde(rename = "seat")]
-    Report {
-        group: GroupId,
-        #[serde(rename = "seat")]
-        replica_id: ReplicaId,
-    },
-    Rebuilt {
-        group: GroupId,
-        #[serde(rename = "seat")]
-        replica_id: ReplicaId,
-    },
-    Remains {
-        group: GroupId,
-        #[serde(rename = "seat")]
-        replica_id: ReplicaId,
-    },
-}
-
 /// What precedes the pieces of a state.
 #[derive(Serialize, Deserialize)]
 struct StateHead<T> {
@@ -91,7 +51,7 @@ struct StateHead<T> {
 
 /// The fields of a [`SavedState`] other than its bytes, which follow in pieces.
 #[derive(Serialize, Deserialize)]
-pub(super) struct AppliedSample {
+pub(crate) struct AppliedSample {
     index: u64,
     #[serde(default)]
     extras_bytes: usize,
@@ -140,20 +100,20 @@ impl Queries {
     }
 
     pub(crate) async fn status_on(&self, node: NodeId) -> Result<FleetStatus, QueryError> {
-        self.query(node, FleetQuery::Status, self.client.status()).await
+        self.query(node, table::Status).await
     }
 
     /// The groups whose replicas on a node have stopped. A status names only the first ones.
     pub(crate) async fn stopped_on(&self, node: NodeId) -> Result<Vec<GroupId>, QueryError> {
-        self.query(node, FleetQuery::Stopped, self.client.ask(DriverRequest::Stopped)).await
+        self.query(node, table::Stopped).await
     }
 
     pub(crate) async fn balance_report_on(&self, node: NodeId) -> Result<BalanceReport, QueryError> {
-        self.query(node, FleetQuery::Balance, self.client.ask(DriverRequest::BalanceReport)).await
+        self.query(node, table::Balance).await
     }
 
     pub(crate) async fn replica_on(&self, node: NodeId, group: GroupId) -> Result<GroupStatus, QueryError> {
-        self.query(node, FleetQuery::Replica(group), self.client.replica_status(group)).await
+        self.query(node, table::Replica(group)).await
     }
 
     /// The current state of one generation of a group, from the replica on a node.
@@ -163,42 +123,49 @@ impl Queries {
         group: GroupId,
         generation: u64,
     ) -> Result<SavedState, QueryError> {
-        let query = FleetQuery::State { group, is_stale: false, generation };
-        let (AppliedSample { index, extras_bytes }, bytes) =
-            self.fetch(node, query, self.state_here(group, generation)).await?;
+        let query = table::State { group, is_stale: false, generation };
+        let (AppliedSample { index, extras_bytes }, bytes) = self.fetch(node, query).await?;
         Ok(SavedState { index, extras_bytes, bytes })
     }
 
-    pub(super) async fn state_here(
-        &self,
-        id: GroupId,
-        generation: u64,
-    ) -> Result<(AppliedSample, StateBytes), GroupError> {
-        let SavedState { index, extras_bytes, bytes } = self.client.save_state(id).await?;
-        // A read of a sealed group continues with the next group of that id.
-        if self.client.plan_of(id, generation).is_none() {
-            return Err(GroupError::NotFound { group: id });
+    /// Asks a node, which may be this one.
+    pub(super) async fn query<Q: Query>(&self, node: NodeId, query: Q) -> Result<Q::Response, QueryError> {
+        if node == self.client.inner().local.id() {
+            return Ok(query.answer(&self.client).await?);
         }
-        Ok((AppliedSample { index, extras_bytes }, bytes))
+        response(&mut self.open_query(node, query.to_wire()).await?).await
     }
 
-    /// As [`query`](Self::query), for a response that is followed by a state.
-    pub(super) async fn fetch<T: DeserializeOwned>(
+    /// As [`query`](Self::query), and asks again if the connection breaks.
+    pub(super) async fn query_with_retries<Q: Query>(
         &self,
         node: NodeId,
-        query: FleetQuery,
-        here: impl Future<Output = Result<(T, StateBytes), GroupError>>,
-    ) -> Result<(T, StateBytes), QueryError> {
+        query: Q,
+    ) -> Result<Q::Response, QueryError> {
         if node == self.client.inner().local.id() {
-            return Ok(here.await?);
+            return Ok(query.answer(&self.client).await?);
+        }
+        self.repeat_query(node, query.to_wire(), |mut stream| async move { response(&mut stream).await })
+            .await
+    }
+
+    /// As [`query_with_retries`](Self::query_with_retries), for a response that is followed by a state.
+    pub(super) async fn fetch<Q: StateQuery>(
+        &self,
+        node: NodeId,
+        query: Q,
+    ) -> Result<(Q::Head, StateBytes), QueryError> {
+        if node == self.client.inner().local.id() {
+            return Ok(query.answer(&self.client).await?);
         }
 
+        let query = query.to_wire();
         self.repeat_query(node, query, |mut stream| async move {
             let head = loop {
                 match response(&mut stream).await {
                     // A rebuild decodes a state and replays its log, which may take any time. So wait while the node responds.
                     Err(QueryError::Unreachable(NoResponse::Late))
-                        if matches!(query, FleetQuery::Rebuilt { .. }) =>
+                        if matches!(query, FleetQuery::Rebuilt(_)) =>
                     {
                         self.status_on(node).await?;
                     }
@@ -211,7 +178,7 @@ impl Queries {
     }
 
     /// Sends a query, and repeats it if its connection breaks. A backup or a recovery would otherwise give the node up.
-    pub(super) async fn repeat_query<T, F: Future<Output = Result<T, QueryError>>>(
+    async fn repeat_query<T, F: Future<Output = Result<T, QueryError>>>(
         &self,
         node: NodeId,
         query: FleetQuery,
@@ -261,19 +228,6 @@ impl Queries {
         Ok((about, state.and_then(|state| state).map_err(unstored)?))
     }
 
-    /// Sends a query, or awaits `here` if `node` is this node.
-    pub(super) async fn query<T: DeserializeOwned>(
-        &self,
-        node: NodeId,
-        query: FleetQuery,
-        here: impl Future<Output = Result<T, GroupError>>,
-    ) -> Result<T, QueryError> {
-        if node == self.client.inner().local.id() {
-            return Ok(here.await?);
-        }
-        response(&mut self.open_query(node, query).await?).await
-    }
-
     async fn open_query(&self, node: NodeId, query: FleetQuery) -> Result<FrameStream, QueryError> {
         let member = self.client.inner().local.state().members().membership.get_node(&node).cloned();
         let member = member.ok_or_else(|| unreachable("the node is no member of the cluster"))?;
@@ -289,6 +243,71 @@ impl Queries {
             )?;
         send(&stream, &query)?;
         Ok(stream)
+    }
+}
+
+impl Query for table::Status {
+    type Response = FleetStatus;
+
+    fn to_wire(self) -> FleetQuery {
+        FleetQuery::Status
+    }
+
+    async fn answer(self, client: &TimedClient) -> Result<Self::Response, GroupError> {
+        client.status().await
+    }
+}
+
+impl Query for table::Stopped {
+    type Response = Vec<GroupId>;
+
+    fn to_wire(self) -> FleetQuery {
+        FleetQuery::Stopped
+    }
+
+    async fn answer(self, client: &TimedClient) -> Result<Self::Response, GroupError> {
+        client.ask(DriverRequest::Stopped).await
+    }
+}
+
+impl Query for table::Balance {
+    type Response = BalanceReport;
+
+    fn to_wire(self) -> FleetQuery {
+        FleetQuery::Balance
+    }
+
+    async fn answer(self, client: &TimedClient) -> Result<Self::Response, GroupError> {
+        client.ask(DriverRequest::BalanceReport).await
+    }
+}
+
+impl Query for table::Replica {
+    type Response = GroupStatus;
+
+    fn to_wire(self) -> FleetQuery {
+        FleetQuery::Replica(self)
+    }
+
+    async fn answer(self, client: &TimedClient) -> Result<Self::Response, GroupError> {
+        client.replica_status(self.0).await
+    }
+}
+
+impl StateQuery for table::State {
+    type Head = AppliedSample;
+
+    fn to_wire(self) -> FleetQuery {
+        FleetQuery::State(self)
+    }
+
+    async fn answer(self, client: &TimedClient) -> Result<(Self::Head, StateBytes), GroupError> {
+        let SavedState { index, extras_bytes, bytes } = client.save_state(self.group).await?;
+        // A read of a sealed group continues with the next group of that id.
+        if client.plan_of(self.group, self.generation).is_none() {
+            return Err(GroupError::NotFound { group: self.group });
+        }
+        Ok((AppliedSample { index, extras_bytes }, bytes))
     }
 }
 
@@ -357,7 +376,7 @@ async fn receive_piece(stream: &mut FrameStream, left: u64) -> Result<Bytes, Que
     Ok(piece.into())
 }
 
-pub(super) async fn response<T: DeserializeOwned>(stream: &mut FrameStream) -> Result<T, QueryError> {
+async fn response<T: DeserializeOwned>(stream: &mut FrameStream) -> Result<T, QueryError> {
     let response: Result<T, GroupError> =
         serde_json::from_slice(&receive(stream).await?).map_err(unreachable)?;
     Ok(response?)

@@ -5,12 +5,13 @@ use quorate_grpc::FrameStream;
 use tokio::sync::Semaphore;
 
 use super::balance::Placer;
-use super::queries::{FleetQuery, Queries, QueryError, STATES_MAX, receive, send, send_state, unreachable};
+use super::queries::{Queries, QueryError, STATES_MAX, receive, send, send_state, unreachable};
 use super::recovery::survivors::Recovery;
 use crate::api::member::NodeId;
-use crate::cluster::peers::StreamPurpose;
+use crate::cluster::calls::StreamPurpose;
 use crate::fleet::client::timed::{TimedClient, WeakClient};
 use crate::fleet::model::error::GroupError;
+use crate::fleet::operations::queries::table::{self, FleetQuery, Query, StateQuery};
 use crate::fleet::runtime::driver::DriverRequest;
 
 /// Maximum queries that are answered at once.
@@ -35,7 +36,7 @@ impl QueryServer {
             state_queries: Semaphore::new(STATE_QUERIES_MAX),
             states: Semaphore::new(STATES_MAX),
         };
-        let mut streams = client.inner().peers.accept(StreamPurpose::Question);
+        let mut streams = client.inner().peers.accept(StreamPurpose::Query);
         client.inner().local.lifecycle().spawn(async move {
             let streams = stream::poll_fn(|cx| streams.poll_recv(cx));
             streams.for_each_concurrent(QUERIES_MAX, |(node, _, stream)| server.serve(node, stream)).await;
@@ -73,33 +74,21 @@ fn reads_state(query: FleetQuery) -> bool {
         | FleetQuery::Availability
         | FleetQuery::Replica(_) => false,
         // A report sends no state, but verifies the replica's whole snapshot.
-        FleetQuery::Report { .. } => true,
-        FleetQuery::State { .. } | FleetQuery::Rebuilt { .. } | FleetQuery::Remains { .. } => true,
+        FleetQuery::Report(_) => true,
+        FleetQuery::State(_) | FleetQuery::Rebuilt(_) | FleetQuery::Remains(_) => true,
     }
 }
 
 async fn respond(client: &TimedClient, query: FleetQuery, stream: FrameStream) -> Result<(), QueryError> {
     match query {
-        FleetQuery::Status => send(&stream, &client.status().await),
-        FleetQuery::Stopped => send(&stream, &client.ask(DriverRequest::Stopped).await),
-        FleetQuery::Balance => send(&stream, &client.ask(DriverRequest::BalanceReport).await),
-        FleetQuery::Availability => send(&stream, &Ok::<_, GroupError>(Placer::new(client).availability())),
-        FleetQuery::Replica(group) => send(&stream, &client.replica_status(group).await),
-        FleetQuery::Report { group, replica_id } => {
-            let report = Recovery::new(client).report_here(group, replica_id).await;
-            send(&stream, &report)
-        }
-        FleetQuery::Rebuilt { group, replica_id } => {
-            let rebuilt = Recovery::new(client).rebuilt_here(group, replica_id).await;
-            send_state(stream, rebuilt).await
-        }
-        FleetQuery::Remains { group, replica_id } => {
-            let remains = Recovery::new(client).remains_here(group, replica_id).await;
-            send_state(stream, remains.map(|bytes| ((), bytes))).await
-        }
-        FleetQuery::State { group, generation, .. } => {
-            let state = Queries::new(client).state_here(group, generation).await;
-            send_state(stream, state).await
-        }
+        FleetQuery::Status => send(&stream, &table::Status.answer(client).await),
+        FleetQuery::Stopped => send(&stream, &table::Stopped.answer(client).await),
+        FleetQuery::Balance => send(&stream, &table::Balance.answer(client).await),
+        FleetQuery::Availability => send(&stream, &table::Availability.answer(client).await),
+        FleetQuery::Replica(query) => send(&stream, &query.answer(client).await),
+        FleetQuery::Report(query) => send(&stream, &query.answer(client).await),
+        FleetQuery::Rebuilt(query) => send_state(stream, query.answer(client).await).await,
+        FleetQuery::Remains(query) => send_state(stream, query.answer(client).await).await,
+        FleetQuery::State(query) => send_state(stream, query.answer(client).await).await,
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::api::member::NodeId;
-use crate::cluster::peers::StreamPurpose;
+use crate::cluster::calls::StreamPurpose;
 use crate::fleet::client::timed::TimedClient;
 
 /// Maximum size of a [relayed](crate::fleet::Fleet::relay) request, in bytes.

@@ -56,15 +56,15 @@ impl Repair {
 
     /// Returns the pause until the next round.
     async fn round(&self, client: &TimedClient) -> Duration {
-        if let Damage::WatermarkLost = find_damage(client).await {
+        let Damage::Replicas(damaged) = find_damage(client).await else {
             if client.read_catalog().await.is_ok() {
                 client.confirm_catalog().await;
             }
             // Until the watermark is back, a new group on this node counts as damaged. So do not pause for long.
             return self.interval / 100;
-        }
+        };
 
-        renew_replicas(client).await;
+        renew_replicas(client, damaged).await;
         self.interval
     }
 }
@@ -78,8 +78,7 @@ async fn find_damage(client: &TimedClient) -> Damage {
 }
 
 /// Requests a new replica id for each damaged replica.
-async fn renew_replicas(client: &TimedClient) {
-    let Damage::Replicas(mut damaged) = find_damage(client).await else { return };
+async fn renew_replicas(client: &TimedClient, mut damaged: Vec<(GroupId, ReplicaId)>) {
     damaged.retain(|&(group, replica_id)| {
         let Some(plan) = client.catalog.plan(group) else { return false };
         // A sole replica has nothing to be rebuilt from.

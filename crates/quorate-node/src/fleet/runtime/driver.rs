@@ -52,6 +52,7 @@ use super::scheduling::{PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers, se
 use super::snapshot_files::InterruptedSpace;
 use super::window::SharedWindow;
 use crate::api::error::StopReason;
+use crate::cluster::health::HealthCondition;
 use crate::fleet::model::catalog::Catalog;
 use crate::fleet::model::entry::{Key, ProposalId, ReplicaId};
 use crate::fleet::model::reports::BalanceReport;
@@ -59,7 +60,6 @@ use crate::fleet::model::signal::Signal;
 use crate::fleet::model::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall, ReplicaRequest};
 use crate::fleet::store::replica_state::EXPIRY_INTERVAL;
-use crate::leadership::eligibility::HealthCondition;
 use crate::leadership::eligibility::stalls::STUCK_LOG_TIMEOUTS;
 use crate::node::untyped::UntypedNode;
 use crate::state::records::raft_types::KnownMembers;

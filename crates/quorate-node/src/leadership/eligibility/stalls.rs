@@ -8,9 +8,10 @@ use quorate::async_runtime::WatchReceiver as _;
 use quorate_host::Host;
 use tokio::time::sleep;
 
-use super::{Eligibility, HealthCondition};
+use super::Eligibility;
 use crate::api::member::NodeId;
 use crate::cluster::calls;
+use crate::cluster::health::HealthCondition;
 use crate::state::records::quorums::Quorums;
 
 const INTERVAL: Duration = Duration::from_millis(200);

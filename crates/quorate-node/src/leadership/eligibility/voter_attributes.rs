@@ -6,7 +6,10 @@ use std::collections::BTreeMap;
 use quorate::membership::VoterAttributes;
 
 use crate::api::member::NodeId;
-use crate::leadership::eligibility::{Eligibility, HealthCondition, HealthConditions, HealthGrade};
+use crate::cluster::health::HealthCondition;
+use crate::cluster::health::HealthConditions;
+use crate::cluster::health::HealthGrade;
+use crate::leadership::eligibility::Eligibility;
 use crate::state::records::settings::ClusterSettings;
 
 /// The voter attributes of these members. Unhealthy members rank below all healthy ones, regardless of the configured priority.

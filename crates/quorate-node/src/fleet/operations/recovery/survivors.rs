@@ -27,7 +27,8 @@ use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{GroupId, GroupStatus, HealthProblem};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall};
 use crate::fleet::operations::backup_writer::{BackupWriter, SavedGroup};
-use crate::fleet::operations::queries::{FleetQuery, Queries, QueryError, STATES_MAX, SilentNodes, response};
+use crate::fleet::operations::queries::table::{self, FleetQuery, Query, StateQuery};
+use crate::fleet::operations::queries::{Queries, QueryError, STATES_MAX, SilentNodes};
 use crate::fleet::runtime::driver::DriverRequest;
 use crate::state::application::error::StateError;
 use crate::storage::group_backup_file::BackupTrailer;
@@ -400,14 +401,7 @@ impl Recovery {
         group: GroupId,
         replica_id: ReplicaId,
     ) -> Result<ReplicaReport, QueryError> {
-        if node == self.client.inner().local.id() {
-            return Ok(self.report_here(group, replica_id).await?);
-        }
-        self.queries
-            .repeat_query(node, FleetQuery::Report { group, replica_id }, |mut stream| async move {
-                response(&mut stream).await
-            })
-            .await
+        self.queries.query_with_retries(node, table::Report(table::Survivor { group, replica_id })).await
     }
 
     /// A snapshot of the state that a node builds from all that it stores for a replica.
@@ -417,9 +411,7 @@ impl Recovery {
         group: GroupId,
         replica_id: ReplicaId,
     ) -> Result<(Rebuilt, StateBytes), QueryError> {
-        self.queries
-            .fetch(node, FleetQuery::Rebuilt { group, replica_id }, self.rebuilt_here(group, replica_id))
-            .await
+        self.queries.fetch(node, table::Rebuilt(table::Survivor { group, replica_id })).await
     }
 
     /// The encoded [`Remains`](merge::Remains) of a replica on a node.
@@ -429,18 +421,13 @@ impl Recovery {
         group: GroupId,
         replica_id: ReplicaId,
     ) -> Result<StateBytes, QueryError> {
-        let here = self.remains_here(group, replica_id).map_ok(|bytes| ((), bytes));
-        Ok(self.queries.fetch(node, FleetQuery::Remains { group, replica_id }, here).await?.1)
+        Ok(self.queries.fetch(node, table::Remains(table::Survivor { group, replica_id })).await?.1)
     }
 
     // --- The side that responds.
 
     /// Reports on a replica that this node hosts.
-    pub(crate) async fn report_here(
-        &self,
-        group: GroupId,
-        replica_id: ReplicaId,
-    ) -> Result<ReplicaReport, GroupError> {
+    async fn report_here(&self, group: GroupId, replica_id: ReplicaId) -> Result<ReplicaReport, GroupError> {
         let (plan, stored) = self.stored_replica(group, replica_id).await?;
         let status = self.client.request(|caller| DriverRequest::GroupStatus(replica_id.since, caller)).await;
         if self.client.requests.is_closed() {
@@ -473,7 +460,7 @@ impl Recovery {
     }
 
     /// Builds the state of a replica that this node hosts.
-    pub(crate) async fn rebuilt_here(
+    async fn rebuilt_here(
         &self,
         group: GroupId,
         replica_id: ReplicaId,
@@ -483,11 +470,7 @@ impl Recovery {
     }
 
     /// The encoded [`Remains`](merge::Remains) of a replica that this node hosts.
-    pub(crate) async fn remains_here(
-        &self,
-        group: GroupId,
-        replica_id: ReplicaId,
-    ) -> Result<StateBytes, GroupError> {
+    async fn remains_here(&self, group: GroupId, replica_id: ReplicaId) -> Result<StateBytes, GroupError> {
         let (_, stored) = self.stored_replica(group, replica_id).await?;
         self.client
             .on_blocking_thread(group, move || {
@@ -572,6 +555,43 @@ fn has_winner(reports: &BTreeMap<ReplicaId, ReplicaReport>, is_silent: impl Fn(&
 /// Whether the voters that count can elect a leader. Without a voter set, nothing proves that they cannot.
 fn is_quorum(voters: &[BTreeSet<ReplicaId>], counts: impl Fn(&ReplicaId) -> bool) -> bool {
     voters.is_empty() || Membership::new(voters.to_vec(), []).is_quorum(Quorum::Election, counts)
+}
+
+impl Query for table::Report {
+    type Response = ReplicaReport;
+
+    fn to_wire(self) -> FleetQuery {
+        FleetQuery::Report(self)
+    }
+
+    async fn answer(self, client: &TimedClient) -> Result<Self::Response, GroupError> {
+        Recovery::new(client).report_here(self.0.group, self.0.replica_id).await
+    }
+}
+
+impl StateQuery for table::Rebuilt {
+    type Head = Rebuilt;
+
+    fn to_wire(self) -> FleetQuery {
+        FleetQuery::Rebuilt(self)
+    }
+
+    async fn answer(self, client: &TimedClient) -> Result<(Self::Head, StateBytes), GroupError> {
+        Recovery::new(client).rebuilt_here(self.0.group, self.0.replica_id).await
+    }
+}
+
+impl StateQuery for table::Remains {
+    type Head = ();
+
+    fn to_wire(self) -> FleetQuery {
+        FleetQuery::Remains(self)
+    }
+
+    async fn answer(self, client: &TimedClient) -> Result<(Self::Head, StateBytes), GroupError> {
+        let remains = Recovery::new(client).remains_here(self.0.group, self.0.replica_id).await?;
+        Ok(((), remains))
+    }
 }
 
 #[cfg(test)]
