@@ -22,6 +22,10 @@ const STATES_PERCENT: u64 = 50;
 /// The copies count for its alarm, but not for refusals: during an installation they are part of the process already.
 const PROCESS_PERCENT: u64 = 90;
 
+/// States below this share of the memory may always grow, in percent. A process does not shrink after deletions, so refusals by its
+/// size would otherwise outlast the deletion of all data.
+const SMALL_STATES_PERCENT: u64 = 5;
+
 /// The memory of all states of a node, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 struct StatesUsage {
@@ -95,7 +99,7 @@ impl Memory {
             Some(
                 "the state has reached its share of the memory; delete data, add memory, or keep the state on disk",
             )
-        } else if total > 0 && resident > percent * PROCESS_PERCENT {
+        } else if total > percent * SMALL_STATES_PERCENT && resident > percent * PROCESS_PERCENT {
             Some(
                 "the process has nearly used up its memory; add memory, or restart this node to compact its memory",
             )
@@ -180,5 +184,6 @@ mod tests {
     fn a_process_at_its_limit_lets_no_state_grow() {
         assert!(is_full(&[100], 950) && !is_full(&[200], 850));
         assert!(!is_full(&[], 950), "refusals would not help");
+        assert!(!is_full(&[1], 950), "deletions end the refusals");
     }
 }
