@@ -20,7 +20,7 @@ use crate::sectors::SegmentFile;
 use crate::segment::{
     Fill, SegmentReader, make_spare, parse_segment_name, publish, seal, segment_name, spare_name,
 };
-use crate::state::{LogBuffer, Segment, crc_of_block};
+use crate::state::{LogBuffer, MARK_MAX, Segment, crc_of_block};
 use crate::tear::{Tear, examine};
 use crate::vote::{StoredVote, VoteFiles};
 use crate::writer::Writer;
@@ -612,6 +612,10 @@ fn read_log_id(
     record: &RecordHeader,
 ) -> Result<Bytes, LogError> {
     match reader.payload(position, record)? {
+        // Each new segment repeats the id, and could not hold a larger one.
+        Some(id) if id.len() > MARK_MAX => {
+            Err(LogError::corrupt(name, position, format!("a log id has {} bytes", id.len())))
+        }
         Some(id) => Ok(Bytes::copy_from_slice(id)),
         None => Err(LogError::corrupt(name, position, damaged(record))),
     }

@@ -290,3 +290,10 @@ fn a_tagged_outcome_keeps_its_bytes() {
     let outcome = CallOutcome::Tagged(Bytes::from_static(&[3, 7]));
     assert_eq!(postcard::to_stdvec(&outcome).unwrap(), [11, 2, 3, 7]);
 }
+
+#[test]
+fn a_proposal_with_its_timeout_keeps_its_bytes() {
+    let within = std::time::Duration::new(2, 3);
+    let call = LeaderCall::ProposeWithin { proposal: Bytes::from_static(&[9]), frees_space: true, within };
+    assert_eq!(extend(Vec::new(), &call), [3, 1, 9, 1, 2, 3]);
+}

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use self::stalls::{APPLY_STALL_TIMEOUTS, APPLY_SUSPECT_TIMEOUTS};
 use crate::api::member::NodeId;
 use crate::cluster::calls;
-use crate::cluster::health::{HealthCondition, HealthConditions, HealthGrade};
+use crate::cluster::health::{HealthCondition, HealthConditions};
 use crate::cluster::history_store::HistoryStore;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::PeerCallError;

@@ -11,6 +11,7 @@ use super::extras::GroupExtras;
 use super::types::GroupId;
 use crate::api::member::NodeId;
 use crate::state::application::command::{LogCommand, decode, decode_first};
+use crate::state::application::error::StateError;
 
 /// The version of labels, entries and snapshots of groups.
 pub(crate) const FORMAT: u8 = 1;
@@ -172,17 +173,20 @@ impl GroupProposal {
         bytes.into()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        match decode_first(bytes)? {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, StateError> {
+        match decode_first(bytes).map_err(StateError::unreadable)? {
             (proposal, [] | [FORMAT_EXTRAS]) => Ok(proposal),
-            (_, [found, ..]) => Err(other_format(*found, FORMAT_EXTRAS)),
+            (_, [found, ..]) => Err(StateError::wrong_program(other_format(*found, FORMAT_EXTRAS))),
         }
     }
 }
 
-/// Appends `value` in postcard. It must contain no sequence of unknown length: postcard would fail, and the result would be empty.
+/// Appends `value` in postcard. It must contain no sequence of unknown length: postcard cannot encode that.
 pub(crate) fn extend(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, bytes).unwrap_or_default()
+    let encoded = postcard::to_extend(value, bytes);
+    // Only a wrong type can fail, and no value. Empty bytes in its place would reach the disk, for example as a vote.
+    assert!(encoded.is_ok(), "postcard encodes the types of a fleet");
+    encoded.unwrap_or_default()
 }
 
 /// Checks the version at the beginning, and returns it with the rest.

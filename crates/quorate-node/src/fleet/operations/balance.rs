@@ -27,7 +27,7 @@ use crate::fleet::model::catalog::locations::may_be_hidden;
 use crate::fleet::model::catalog::shares::Shares;
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{GroupId, Placement};
-use crate::fleet::operations::queries::table::{self, FleetQuery, Query, StateQuery};
+use crate::fleet::operations::queries::table::{self, FleetQuery, Query};
 
 /// Maximum time for which the placement of a group counts before that group is created.
 const CHOSEN_MAX: Duration = Duration::from_secs(60);

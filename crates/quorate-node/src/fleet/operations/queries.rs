@@ -22,7 +22,6 @@ use tokio::time::{Instant, timeout};
 use self::table::{FleetQuery, Query, StateQuery};
 use crate::api::member::NodeId;
 use crate::fleet::client::timed::TimedClient;
-use crate::fleet::model::entry::ReplicaId;
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::SavedState;
 use crate::fleet::model::reports::BalanceReport;

@@ -4,15 +4,11 @@ use futures_util::{StreamExt as _, stream};
 use quorate_grpc::FrameStream;
 use tokio::sync::Semaphore;
 
-use super::balance::Placer;
-use super::queries::{Queries, QueryError, STATES_MAX, receive, send, send_state, unreachable};
-use super::recovery::survivors::Recovery;
+use super::queries::{QueryError, STATES_MAX, receive, send, send_state, unreachable};
 use crate::api::member::NodeId;
 use crate::cluster::calls::StreamPurpose;
 use crate::fleet::client::timed::{TimedClient, WeakClient};
-use crate::fleet::model::error::GroupError;
 use crate::fleet::operations::queries::table::{self, FleetQuery, Query, StateQuery};
-use crate::fleet::runtime::driver::DriverRequest;
 
 /// Maximum queries that are answered at once.
 const QUERIES_MAX: usize = STATE_QUERIES_MAX + 64;

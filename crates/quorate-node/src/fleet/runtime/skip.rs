@@ -17,6 +17,8 @@ use crate::state::application::state_machine::StateMachine;
 use crate::state::checks::audit::Audited as _;
 
 /// Adds the remedy to the `error` with which a state has failed to apply one of these entries, if that one can be skipped. Blocks.
+///
+/// Nothing may follow the remedy. A status carries only text between nodes, so `operations/skip.rs` recognizes the entry by this ending.
 pub(crate) fn with_remedy(
     error: StateError,
     group: GroupId,

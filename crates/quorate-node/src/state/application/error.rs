@@ -2,6 +2,9 @@
 //!
 //! An error gets its [kind](StateErrorKind) once, where the application, its storage engine or the log is called. Later layers may add to
 //! its text, and decide only by its kind. There is no conversion from a `String` or an `io::Error`, so a `?` cannot change the kind.
+//!
+//! The traits of the library and the transport return `io::Error`, so syncs and copies of a store pass the engine's own error on, and the
+//! code that decides classifies it.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -37,7 +40,8 @@ pub(crate) enum StateErrorKind {
     Panicked,
     /// The state holds a value that no snapshot can store.
     Unsavable,
-    /// The application's storage engine has failed. That says nothing about a command: on other members, it may succeed.
+    /// The application's storage engine has failed, or has panicked outside a command. That says nothing about a command: on other
+    /// members, it may succeed.
     Engine,
     /// A file of the node has failed: its log, a snapshot, or a temporary file. The application is not at fault.
     File,

@@ -50,7 +50,8 @@ const LAYOUTS: [Layout; 5] = [
 
 /// Whether a snapshot has failed because of its temporary file, which the caller must not blame on the state machine.
 pub(crate) fn is_scratch_error(error: &io::Error) -> bool {
-    StateError::within(error).is_some_and(|error| !error.is_of_program())
+    StateError::within(error)
+        .is_some_and(|error| matches!(error.kind(), StateErrorKind::NoSpace | StateErrorKind::File))
 }
 
 /// The error for a state that this program does not read.

@@ -44,7 +44,7 @@ impl ClientSessions {
         self.recount();
     }
 
-    /// Checks the invariants after the reply to `id` was recorded.
+    /// Checks the invariants after the reply to `id` was recorded. All other changes count the replies again.
     fn check(&self, id: RequestId) {
         assert!(self.response(id).is_some(), "C1: an applied request is in the table");
         if self.len() > CHECKED_SESSIONS_MAX {

@@ -1,5 +1,5 @@
 //! Encodes the Raft metadata of a state on disk as rows: the applied position, the members, the sessions of clients, and the idempotency
-//! keys. The application stores them in the transaction of their batch; `DiskState::apply` says why.
+//! keys. The application stores them in the transaction of their batch; `CurrentStore::apply` says why.
 //!
 //! Each batch of commands adds a row with the position after it, and with the sessions that it changed. So a small command
 //! writes little, however many sessions there are. When most sessions in the rows are outdated, a batch also copies the live sessions of
@@ -100,6 +100,10 @@ impl MetadataRows {
         while (self.weight.saturating_add(sessions.len()) >= weight_max || self.bytes > bytes_max)
             && let Some(oldest) = self.rows.pop_front()
         {
+            debug_assert!(
+                self.weight >= oldest.weight() && self.bytes >= oldest.bytes,
+                "each row is counted"
+            );
             self.weight = self.weight.saturating_sub(oldest.weight());
             self.bytes = self.bytes.saturating_sub(oldest.bytes);
             let is_latest = |(client, session): &SessionKey| {

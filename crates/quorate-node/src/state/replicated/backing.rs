@@ -1,4 +1,5 @@
-//! The three kinds of the main group's state. [`Backing`] is the only code that matches on the kind of a running state.
+//! The three kinds of the main group's state. [`Backing`] chooses among them for each step. Other components only ask
+//! it whether there is a state, and whether that is on disk, to plan their own work.
 //!
 //! | kind | an entry is applied | a snapshot is | a received snapshot becomes |
 //! |---|---|---|---|

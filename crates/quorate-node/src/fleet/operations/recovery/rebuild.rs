@@ -408,13 +408,13 @@ mod tests {
     use crate::fleet::model::entry::{GroupProposal, extend};
     use crate::state::application::command::LogCommand;
 
-    /// Recovers a log that adds 5 and then 1, after `change` has edited the second command.
-    fn recover(change: impl FnOnce(&mut LogCommand)) -> Result<u64, StateErrorKind> {
+    /// Recovers a log that adds 5 and then 1, after `change` has edited the second command. Its proposal ends with `format`.
+    fn recover(format: &[u8], change: impl FnOnce(&mut LogCommand)) -> Result<u64, StateErrorKind> {
         let second = add(1, (1, 2, 1), 1);
         let (header, proposal) = EntryHeader::of(&second).unwrap();
         let mut proposal = GroupProposal::decode(proposal).unwrap();
         change(&mut proposal.command);
-        let log = [add(0, (1, 1, 1), 5), header.entry(&extend(Vec::new(), &proposal))];
+        let log = [add(0, (1, 1, 1), 5), header.entry(&[&extend(Vec::new(), &proposal), format].concat())];
 
         let initial_members = machine().header().members.clone();
         let replay =
@@ -428,8 +428,9 @@ mod tests {
 
     #[test]
     fn a_recovery_drops_an_unreadable_command_but_not_that_of_a_newer_program() {
-        assert_eq!(recover(|_| {}), Ok(6));
-        assert_eq!(recover(|command| command.payload = Bytes::from_static(&[0xff])), Ok(5));
-        assert_eq!(recover(|command| command.version = 1), Err(StateErrorKind::WrongProgram));
+        assert_eq!(recover(&[], |_| {}), Ok(6));
+        assert_eq!(recover(&[9], |_| {}), Err(StateErrorKind::WrongProgram));
+        assert_eq!(recover(&[], |command| command.payload = Bytes::from_static(&[0xff])), Ok(5));
+        assert_eq!(recover(&[], |command| command.version = 1), Err(StateErrorKind::WrongProgram));
     }
 }

@@ -182,7 +182,7 @@ impl FleetDriver {
         // The space for a large one is checked when its file is created.
         let bytes = length.min(SMALL_BYTES_MAX);
         let is_small = length <= SMALL_BYTES_MAX;
-        let replica = self.replicas.get(&key).filter(|replica| !replica.is_installing());
+        let replica = self.replicas.get(&key).filter(|replica| !replica.refuses_snapshots());
         let group = replica.ok_or(ReplicaResponse::Refused)?.group;
         if !is_small && !self.make_slot(key) {
             return Err(ReplicaResponse::Refused);

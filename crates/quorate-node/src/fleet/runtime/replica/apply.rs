@@ -169,5 +169,5 @@ pub(super) fn apply_up_to(
         applied.map_err(|error| with_remedy(error, group, machine, &entries))?;
         next += entries.len() as u64;
     }
-    Ok(machine.try_publish()?)
+    machine.try_publish()
 }

@@ -110,11 +110,16 @@ impl GroupReplica {
             return None;
         }
         let effective = self.core.effective_membership();
-        let followed = self.followed.iter().find(|followed| followed.members_at == effective.log_id)?;
+        let followed = self.followed.iter().find(|followed| followed.members_at == effective.log_id);
+        debug_assert!(
+            followed.is_some() || self.failure.is_some(),
+            "each membership in the log has its plan"
+        );
+
         Some(GroupMembership {
             voters: effective.membership.configs().to_vec(),
             learners: effective.membership.learners().clone(),
-            plan: followed.revision,
+            plan: followed?.revision,
         })
     }
 

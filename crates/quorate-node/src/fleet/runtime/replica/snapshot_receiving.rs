@@ -45,7 +45,7 @@ impl Receiving {
 
 impl GroupReplica {
     /// A load counts too: only its end shows whether the state is disputed, and must be saved before a snapshot replaces it.
-    pub(crate) fn is_installing(&self) -> bool {
+    pub(crate) fn refuses_snapshots(&self) -> bool {
         !matches!(self.receiving, Receiving::Idle) || self.is_loading()
     }
 

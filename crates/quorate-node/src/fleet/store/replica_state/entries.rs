@@ -101,7 +101,7 @@ impl<'a> Change<'a> {
                 None
             }
             EntryKind::Command { .. } => {
-                let proposal = GroupProposal::decode(proposal).map_err(StateError::unreadable)?;
+                let proposal = GroupProposal::decode(proposal)?;
                 if let Some(rows) = &mut self.rows {
                     rows.touch(&proposal);
                 }

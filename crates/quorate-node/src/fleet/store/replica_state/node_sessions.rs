@@ -20,7 +20,6 @@ type SessionMap = BTreeMap<u64, NodeSession>;
 /// | N1 | A node has a session or one tombstone, never both. |
 /// | N2 | A request that was just applied is in its session, so that its next copy is not applied. |
 /// | N3 | Each request removes the other outcomes below the floor of its session. |
-/// | N4 | A tombstone refuses each request that its session has applied. |
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "SessionMap", into = "SessionMap")]
 pub(super) struct NodeSessions {
@@ -140,10 +139,7 @@ impl NodeSession {
         while floor < u64::MAX && self.outcomes.contains_key(&floor) {
             floor += 1;
         }
-        let applied: Box<[u64]> = self.outcomes.range(floor..).map(|(number, _)| *number).collect();
-
-        let is_refused = |number: &u64| *number < floor || applied.binary_search(number).is_ok();
-        debug_assert!(self.outcomes.keys().all(is_refused), "N4: a tombstone refuses the applied requests");
+        let applied = self.outcomes.range(floor..).map(|(number, _)| *number).collect();
         SessionTombstone { node, start: self.start, floor, applied }
     }
 }

@@ -59,10 +59,8 @@ impl SlotStore {
         guard: Arc<SlotGuard>,
         group: GroupId,
         shown: Option<AnyState>,
-    ) -> Result<(Arc<Self>, Typed), StateError> {
-        let (store, typed) = slots
-            .call(|engine| Ok(engine.store(guard.clone(), group, shown)))
-            .map_err(StateError::of_engine)?;
+    ) -> io::Result<(Arc<Self>, Typed)> {
+        let (store, typed) = slots.call(|engine| Ok(engine.store(guard.clone(), group, shown)))?;
         Ok((Arc::new(Self { store, guard, damage: Arc::default(), is_shown: OnceLock::new() }), typed))
     }
 
@@ -88,7 +86,9 @@ impl SlotStore {
 impl DiskReplica {
     /// An empty state in a new slot. Does not block.
     pub(super) fn new(slots: &Arc<Slots>, group: GroupId) -> Result<(Self, Typed), StateError> {
-        let (current, typed) = SlotStore::open(slots, slots.create(), group, None)?;
+        // This does no I/O, so the disk is not at fault.
+        let (current, typed) =
+            SlotStore::open(slots, slots.create(), group, None).map_err(StateError::panicked)?;
         let disk = Self {
             slots: slots.clone(),
             group,
@@ -206,7 +206,8 @@ impl DiskReplica {
     }
 
     fn open(&self, guard: Arc<SlotGuard>) -> Result<Arc<SlotStore>, StateError> {
-        Ok(SlotStore::open(&self.slots, guard, self.group, Some(self.shown.clone()))?.0)
+        let opened = SlotStore::open(&self.slots, guard, self.group, Some(self.shown.clone()));
+        opened.map(|(store, _)| store).map_err(StateError::of_engine)
     }
 }
 
