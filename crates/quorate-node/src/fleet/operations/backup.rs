@@ -8,12 +8,11 @@ pub(crate) mod import;
 pub(crate) mod ordered_reads;
 pub(crate) mod restore;
 
-use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{BoxStream, StreamExt as _};
+use futures_util::stream::BoxStream;
 
 use self::ordered_reads::OrderedReads;
 use super::backup_writer::{BackupWriter, SavedGroup, file_header, store};

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryFutureExt as _};
+use futures_util::StreamExt as _;
 use quorate::rt::nonpoison::Mutex;
 use quorate_grpc::{CallError, FrameStream, PacedSender, TransportError};
 use serde::de::DeserializeOwned;

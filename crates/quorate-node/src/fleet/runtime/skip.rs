@@ -13,7 +13,6 @@ use crate::fleet::model::entry::{EntryHeader, EntryKind, GroupProposal, Key};
 use crate::fleet::model::types::GroupId;
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::error::StateError;
-use crate::state::application::state_machine::StateMachine;
 use crate::state::checks::audit::Audited as _;
 
 /// Adds the remedy to the `error` with which a state has failed to apply one of these entries, if that one can be skipped. Blocks.

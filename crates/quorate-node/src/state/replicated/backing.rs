@@ -28,7 +28,6 @@ use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, LogCommand, invalid};
 use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
 use crate::state::application::store::UntypedStoreOpener;
-use crate::state::checks::audit::Audited as _;
 use crate::state::checks::damage::StateDamage;
 use crate::state::records::header::FrozenState;
 use crate::state::records::idempotency::IdempotencyTable;

@@ -3,7 +3,7 @@
 //! Memberships, cluster settings and replicated metadata only change the applied position. A command of the application reaches the
 //! state machine unless it is a duplicate, expired or refused. After an entry has failed, no later one is applied.
 
-use std::io::{self};
+use std::io;
 
 use quorate::vote::RaftLeaderIdExt as _;
 
@@ -14,7 +14,7 @@ use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, i
 use crate::state::application::disk_state_machine::ApplyCommand;
 use crate::state::application::erased::ApplyPoint;
 use crate::state::application::error::StateError;
-use crate::state::checks::audit::{Applying, Audited};
+use crate::state::checks::audit::Applying;
 use crate::state::records::client_sessions::{known_reply, record_reply, reply_to_duplicate};
 use crate::state::records::idempotency::IdempotencyTable;
 use crate::state::records::raft_types::{EntryPayload, NodeTypes};

@@ -5,7 +5,7 @@
 
 mod transfer;
 
-use std::io::{self, Read};
+use std::io;
 use std::sync::{Arc, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
@@ -23,7 +23,6 @@ use crate::state::application::disk_state_machine::NoSpaceYet;
 use crate::state::application::erased::WriteSnapshot;
 use crate::state::application::error::StateError;
 use crate::state::application::stream::ViewStream;
-use crate::state::checks::audit::Audited as _;
 use crate::state::records::header::{FrozenState, read_header};
 use crate::state::records::raft_types::{AppliedPosition, LogId, NodeConfig, NodeTypes, SnapshotOf};
 use crate::state::replicated::ReplicatedState;
@@ -461,7 +460,7 @@ impl<C: NodeTypes, D: Directory> SnapshotFile<C, D> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
+    use std::io::{Read as _, Write as _};
 
     use quorate_grpc::{SnapshotFiles, SnapshotSink, SnapshotSource as _};
     use quorate_log::sim_disk::SimDisk;

@@ -9,7 +9,7 @@
 //! The applied position is read from the Raft metadata in the store. That in the marker is only a lower bound, as of the last sync.
 
 use std::collections::BTreeSet;
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,7 +21,7 @@ use crate::api::member::Uid;
 use crate::api::time::Time;
 use crate::state::application::command::{LogCommand, SessionReply, invalid};
 use crate::state::application::disk_state_machine::{
-    ApplyCommand, DiskStateMachine, Failed, NoSpaceYet, RaftMetadataChanges, io_error,
+    ApplyCommand, Failed, NoSpaceYet, RaftMetadataChanges, io_error,
 };
 use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
 use crate::state::application::store::{

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::TryFutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use quorate_core::Membership;
 use quorate_core::quorum::Quorum;

@@ -5,7 +5,7 @@
 //! bytes into a new store.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::state::application::disk_state_machine::{ApplyCommand, Failed, NoSpac
 use crate::state::application::erased::UntypedStateMachine;
 use crate::state::application::store::stopped;
 use crate::state::application::stream::ViewStream;
-use crate::state::checks::audit::{Applying, Audited as _};
+use crate::state::checks::audit::Applying;
 use crate::state::records::header::FrozenState;
 use crate::state::records::raft_metadata::MetadataRows;
 use crate::state::records::raft_types::{AppliedPosition, EntryPayload, LogId, NodeTypes, entry_size};

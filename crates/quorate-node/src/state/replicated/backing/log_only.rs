@@ -5,7 +5,6 @@ use std::io::{self, BufReader, Read};
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply};
 use crate::state::application::erased::{ApplyPoint, UntypedStateMachine, WriteSnapshot};
 use crate::state::application::error::StateError;
-use crate::state::application::store::UntypedStoreOpener;
 use crate::state::records::idempotency::IdempotencyTable;
 use crate::state::records::raft_types::{LogId, NodeTypes};
 use crate::state::replicated::ReplicatedState;

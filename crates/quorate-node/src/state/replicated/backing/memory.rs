@@ -9,7 +9,6 @@ use quorate_log::{Directory, SnapshotSizes, SnapshotWriter};
 
 use crate::state::application::command::ApplyReply;
 use crate::state::application::disk_state_machine::ApplyCommand;
-use crate::state::application::erased::UntypedStateMachine;
 use crate::state::checks::audit::{Applying, Audited as _};
 use crate::state::records::header::FrozenState;
 use crate::state::records::raft_types::{LogId, NodeTypes};

@@ -1,6 +1,6 @@
 //! Sends and receives the snapshots of the main group: implements the transport's [`SnapshotFiles`].
 
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::marker::PhantomData;
 use std::sync::Arc;
 
