@@ -101,7 +101,7 @@ impl Memory {
             )
         } else if total > percent * SMALL_STATES_PERCENT && resident > percent * PROCESS_PERCENT {
             Some(
-                "the process has nearly used up its memory; add memory, or restart this node to compact its memory",
+                "the process has nearly used up its memory; delete data, add memory, or restart this node to compact its memory",
             )
         } else {
             None
@@ -184,6 +184,6 @@ mod tests {
     fn a_process_at_its_limit_lets_no_state_grow() {
         assert!(is_full(&[100], 950) && !is_full(&[200], 850));
         assert!(!is_full(&[], 950), "refusals would not help");
-        assert!(!is_full(&[1], 950), "deletions end the refusals");
+        assert!(is_full(&[51], 950) && !is_full(&[50], 950), "deletions end the refusals");
     }
 }

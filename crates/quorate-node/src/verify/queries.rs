@@ -307,3 +307,21 @@ impl Verifier {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_queries_have_their_released_json() {
+        let refill = RefillQuery { group: None, donors: vec![2] };
+        for (query, json) in [
+            (SummaryQuery.to_wire(), r#""summary""#),
+            (ChecksumsQuery(vec![5]).to_wire(), r#"{"checksums":[5]}"#),
+            (DigestQuery { end: 5 }.to_wire(), r#"{"digest":{"end":5}}"#),
+            (refill.to_wire(), r#"{"refill":{"group":null,"donors":[2]}}"#),
+        ] {
+            assert_eq!(serde_json::to_string(&query).unwrap(), json);
+        }
+    }
+}

@@ -176,7 +176,7 @@ impl GroupProposal {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, StateError> {
         match decode_first(bytes).map_err(StateError::unreadable)? {
             (proposal, [] | [FORMAT_EXTRAS]) => Ok(proposal),
-            (_, [found, ..]) => Err(StateError::wrong_program(other_format(*found, FORMAT_EXTRAS))),
+            (_, [found, ..]) => Err(other_format(*found, FORMAT_EXTRAS)),
         }
     }
 }
@@ -184,17 +184,20 @@ impl GroupProposal {
 /// Appends `value` in postcard. It must contain no sequence of unknown length: postcard cannot encode that.
 pub(crate) fn extend(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     let encoded = postcard::to_extend(value, bytes);
-    // Only a wrong type can fail, and no value. Empty bytes in its place would reach the disk, for example as a vote.
+    // No value of the types in entries, snapshots and messages fails.
+    // Empty bytes in its place would reach the disk, for example as a vote.
     assert!(encoded.is_ok(), "postcard encodes the types of a fleet");
     encoded.unwrap_or_default()
 }
 
 /// Checks the version at the beginning, and returns it with the rest.
-pub(crate) fn split_format(bytes: &[u8], newest: u8) -> Result<(u8, &[u8]), String> {
-    let (&found, rest) = bytes.split_first().ok_or("it is empty")?;
+pub(crate) fn split_format(bytes: &[u8], newest: u8) -> Result<(u8, &[u8]), StateError> {
+    let (&found, rest) = bytes.split_first().ok_or_else(|| StateError::unreadable("it is empty"))?;
     if (FORMAT..=newest).contains(&found) { Ok((found, rest)) } else { Err(other_format(found, newest)) }
 }
 
-fn other_format(found: u8, newest: u8) -> String {
-    format!("it has format {found}, this version reads {newest}; run the version that wrote it")
+fn other_format(found: u8, newest: u8) -> StateError {
+    StateError::wrong_program(format!(
+        "it has format {found}, this version reads {newest}; run the version that wrote it"
+    ))
 }

@@ -348,7 +348,8 @@ impl ReplicaState {
 impl SnapshotPosition {
     /// Decodes the beginning of a snapshot. Does not block.
     pub(crate) fn of(part: &[u8]) -> Result<Self, StateError> {
-        let decoded = split_format(part, FORMAT_EXTRAS).and_then(|(_, bytes)| decode_first(bytes));
+        let (_, bytes) = split_format(part, FORMAT_EXTRAS).map_err(|error| error.context(UNREAD))?;
+        let decoded = decode_first(bytes);
         decoded.map(|(position, _)| position).map_err(|cause| StateError::unreadable(cause).context(UNREAD))
     }
 }
@@ -370,11 +371,12 @@ impl ReplicaHeader {
 
     /// Splits a snapshot into its header and the application's state.
     pub(crate) fn of(snapshot: &[u8]) -> Result<(Self, &[u8]), StateError> {
-        let split = split_format(snapshot, FORMAT_EXTRAS).and_then(|(format, bytes)| match format {
+        let (format, bytes) = split_format(snapshot, FORMAT_EXTRAS).map_err(|error| error.context(UNREAD))?;
+        let split = match format {
             FORMAT => decode_first(bytes),
             _ => decode_first(bytes)
                 .map(|((header, extras), state)| (Self { extras: Some(extras), ..header }, state)),
-        });
+        };
         split.map_err(|cause| StateError::unreadable(cause).context(UNREAD))
     }
 

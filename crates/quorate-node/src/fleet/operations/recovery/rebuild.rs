@@ -114,7 +114,7 @@ impl StateReplay {
     }
 }
 
-/// Whether a recovery gives up the rest of the log at an entry that fails with this error. Otherwise the recovery itself fails.
+/// Whether a recovery gives up a snapshot, or the rest of a log, that fails with this error. Otherwise the recovery itself fails.
 fn ends_recovered_state(error: &StateError) -> bool {
     use StateErrorKind::*;
     match error.kind() {
@@ -386,10 +386,14 @@ impl StoredReplica {
     }
 }
 
-/// `None` if the header cannot be decoded.
+/// `None` if no program can decode the header.
 fn header_of(snapshot: &StateBytes) -> Result<Option<ReplicaHeader>, StateError> {
     let read = ReplicaHeader::read(&mut snapshot.clone()).map_err(StateError::of_file)?;
-    Ok(read.ok().map(|(header, _)| header))
+    match read {
+        Ok((header, _)) => Ok(Some(header)),
+        Err(error) if ends_recovered_state(&error) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 /// Whether damage to the shared log may have destroyed the last entries (the vote is empty), or the whole replica (it has no label).
@@ -432,5 +436,12 @@ mod tests {
         assert_eq!(recover(&[9], |_| {}), Err(StateErrorKind::WrongProgram));
         assert_eq!(recover(&[], |command| command.payload = Bytes::from_static(&[0xff])), Ok(5));
         assert_eq!(recover(&[], |command| command.version = 1), Err(StateErrorKind::WrongProgram));
+    }
+
+    #[test]
+    fn a_snapshot_of_a_newer_format_is_no_damage() {
+        let read = |bytes| header_of(&Bytes::from_static(bytes).into()).map_err(|error| error.kind());
+        assert_eq!(read(&[1]), Ok(None));
+        assert_eq!(read(&[9]), Err(StateErrorKind::WrongProgram));
     }
 }

@@ -142,7 +142,7 @@ impl Recovery {
         let mut best: Option<(Rebuilt, StateBytes)> = None;
         let reached =
             |best: &Option<(Rebuilt, StateBytes)>| best.as_ref().and_then(|(rebuilt, _)| rebuilt.last);
-        // The newest replica may fail to apply an entry that another one has applied, for example with an older program.
+        // The newest replica may fail to apply an entry that another one has applied, for example if only its program panics.
         for &SurvivingReplica { host, replica_id, ref log, .. } in &survivors {
             if reached(&best) >= log.last {
                 break;
