@@ -38,7 +38,9 @@ impl Eligibility {
             // The next election needs to know whose disk works.
             let lacks_leader =
                 self.local.cluster_id().is_some() && self.leadership.confirmed(&metrics).is_none();
-            if has_written || lacks_leader {
+            // A node with a full disk only looks idle: it refuses the writes that would reveal a hang.
+            let is_full = self.space.is_full() || self.marks.lock().has(HealthCondition::DiskFull);
+            if has_written || lacks_leader || is_full {
                 self.probes.wake();
             }
             let stuck = self.leadership.stalled(&metrics, STUCK_LOG_TIMEOUTS);
