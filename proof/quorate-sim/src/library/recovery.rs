@@ -71,6 +71,14 @@ impl<C: Types> Swarm<C> {
         self.cluster.watch.committed_end() == 0
     }
 
+    /// Random timeouts end a split vote quickly only if they differ by more than it takes to save a vote (thesis §9.2). Otherwise two
+    /// candidates drift apart over many rounds (seed 9650942744191).
+    fn leader_timeouts_max(&self) -> u64 {
+        let config = &self.cluster.config;
+        let spread_ns = (config.election_timeout_max - config.election_timeout_min) * MS;
+        if spread_ns < self.settings.disk_ns { 3 * LEADER_TIMEOUTS_MAX } else { LEADER_TIMEOUTS_MAX }
+    }
+
     /// I18: after faults end, at least for a majority, the cluster recovers by itself.
     pub fn recover(&mut self) {
         self.retire_damaged();
@@ -114,7 +122,7 @@ impl<C: Types> Swarm<C> {
         let timeout = times * self.cluster.config.election_timeout_max;
         // Restarted nodes first wait as long as a leader that they knew could still count on them.
         let leads = reached.clone();
-        self.wait("leader", LEADER_TIMEOUTS_MAX * timeout, &core, |swarm, _| {
+        self.wait("leader", self.leader_timeouts_max() * timeout, &core, |swarm, _| {
             swarm.cluster.leader(&leads).is_some()
         });
         let heard = self.write_one(reached);
