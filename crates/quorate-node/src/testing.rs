@@ -34,6 +34,7 @@ pub use crate::{
     state::records::raft_types::{AppliedPosition, KnownMembers, NodeTypes},
     state::replicated::ReplicatedState,
     state::replicated::apply::NodeApplier,
+    state::replicated::backing::log_only::LogOnly,
     state::replicated::snapshots::{DurableSnapshot, NodeSnapshots, SnapshotFile},
     state::replicated::stores::StoreFolders,
 };

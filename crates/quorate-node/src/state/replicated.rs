@@ -113,7 +113,7 @@ impl<C: NodeTypes> Audited for ReplicatedState<C> {
 }
 
 impl<C: NodeTypes> ReplicatedState<C> {
-    /// A state in memory that has applied nothing.
+    /// A state in memory, or a log-only one, that has applied nothing.
     pub fn new(application: Arc<dyn UntypedStateMachine>) -> Arc<Self> {
         Self::with_sessions(application, Sessions::default())
     }
@@ -123,13 +123,13 @@ impl<C: NodeTypes> ReplicatedState<C> {
         application: Arc<dyn UntypedStateMachine>,
         sessions: Sessions<SessionReply>,
     ) -> Arc<Self> {
-        Self::at(AppliedPosition::default(), application, Backing::Memory, sessions)
+        let backing = if application.holds_state() { Backing::Memory } else { Backing::LogOnly };
+        Self::at(AppliedPosition::default(), application, backing, sessions)
     }
 
     /// The state of a log-only member whose program reads commands up to this version.
     pub fn log_only(command_version: u32) -> Arc<Self> {
-        let application = Arc::new(LogOnly { command_version });
-        Self::at(AppliedPosition::default(), application, Backing::LogOnly, Sessions::default())
+        Self::new(Arc::new(LogOnly { command_version }))
     }
 
     /// A state in a storage engine on disk, which is marked as complete.

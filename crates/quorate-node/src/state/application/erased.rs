@@ -184,6 +184,11 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
 
     /// See [`StateMachine::restored`].
     fn restored(&self, _index: u64) {}
+
+    /// False on a log-only member. Only the constructor of a replicated state asks this, to choose its kind.
+    fn holds_state(&self) -> bool {
+        true
+    }
 }
 
 /// The state of an application, which callers read while commands are applied.

@@ -10,9 +10,9 @@ use crate::state::records::raft_types::{LogId, NodeTypes};
 use crate::state::replicated::ReplicatedState;
 
 /// Takes the place of the application. Commands have no effect on it, and snapshots hold nothing of it.
-pub(crate) struct LogOnly {
+pub struct LogOnly {
     /// The newest command version that the program reads. Members with a state must be able to run it.
-    pub(crate) command_version: u32,
+    pub command_version: u32,
 }
 
 impl LogOnly {
@@ -42,6 +42,10 @@ impl LogOnly {
 impl UntypedStateMachine for LogOnly {
     fn command_version(&self) -> u32 {
         self.command_version
+    }
+
+    fn holds_state(&self) -> bool {
+        false
     }
 
     fn check(&self, _command: &LogCommand) -> Result<(), String> {
