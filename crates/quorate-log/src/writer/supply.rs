@@ -212,7 +212,7 @@ impl<D: Directory> SegmentSupply<D> {
         self.failure.clone()
     }
 
-    /// Whether the supply must react to a change of the free space, of which nothing notifies it.
+    /// Whether the supply must poll the free space. No event reports a change of it.
     pub(super) fn needs_polling(&self) -> bool {
         self.is_short || self.failure.is_some() || self.pool.len() > 0
     }
