@@ -95,9 +95,16 @@ impl Probes {
 
     /// The folders whose disks hang.
     pub fn hanging(&self) -> Vec<ProbedFolder> {
+        let mut hanging = self.taking(self.stall_max);
+        hanging.extend(*self.reported.lock());
+        hanging
+    }
+
+    /// The folders whose last or running sync has taken at least this long.
+    pub fn taking(&self, time: Duration) -> Vec<ProbedFolder> {
         let (folders, now) = (self.folders.lock(), self.host.0.uptime());
-        let hanging = folders.iter().filter(|(_, syncs)| syncs.lock().duration(now) >= self.stall_max);
-        hanging.map(|(folder, _)| *folder).chain(*self.reported.lock()).collect()
+        let found = folders.iter().filter(|(_, syncs)| syncs.lock().duration(now) >= time);
+        found.map(|(folder, _)| *folder).collect()
     }
 
     /// The folders whose disks are slow.

@@ -36,8 +36,10 @@ pub(crate) enum HealthCondition {
     CannotWin,
     /// Committed entries wait, and its state applies none.
     ApplyStalls,
-    /// Its states must not grow. That holds under any leader, so this one condition is no reason to transfer leadership.
+    /// Its states must not grow. That holds under any leader, so it is no reason to transfer leadership.
     MemoryFull,
+    /// It would lose the election after a transfer. It leads well enough once it is elected, so it need not give leadership away.
+    SlowVotes,
     /// A reason of a later version.
     #[serde(other)]
     Other,
@@ -87,7 +89,7 @@ impl HealthConditions {
             | HealthCondition::BrokenLink
             | HealthCondition::CannotWin
             | HealthCondition::Other => HealthGrade::Impaired,
-            HealthCondition::MemoryFull => HealthGrade::Healthy,
+            HealthCondition::MemoryFull | HealthCondition::SlowVotes => HealthGrade::Healthy,
         };
         self.0.iter().map(grade).min().unwrap_or(HealthGrade::Healthy)
     }
@@ -126,6 +128,7 @@ impl fmt::Display for HealthConditions {
             HealthCondition::ApplyStalls => "its state stands still",
             HealthCondition::DiskFull => "its disk is full",
             HealthCondition::MemoryFull => "its memory is full",
+            HealthCondition::SlowVotes => "its disk is slow",
             HealthCondition::Diverged => "its state differs from that of the majority",
             HealthCondition::ReplayMismatch => "its state differs from its own past",
             HealthCondition::UnsupportedRelease => "it runs a release that is no longer supported",

@@ -130,6 +130,7 @@ impl Eligibility {
     pub(crate) fn reported(&self, has_broken_link: bool) -> HealthConditions {
         let mut conditions = self.own();
         conditions.set(HealthCondition::MemoryFull, self.space.memory.is_full());
+        conditions.set(HealthCondition::SlowVotes, self.slow_folders().iter().any(|it| it.is_for_votes));
         conditions.set(HealthCondition::BrokenLink, has_broken_link);
         conditions.set(HealthCondition::ApplyStalls, self.apply_stalls_for(APPLY_SUSPECT_TIMEOUTS));
         conditions.set(

@@ -308,12 +308,9 @@ impl LeadershipTransfer {
         let settings = &self.local.state().members().settings;
         successors.sort_by_cached_key(|id| {
             let matched = progress.matched.get(id).copied();
-            Reverse((
-                self.eligibility.conditions_of(*id).grade(),
-                has_caught_up(id),
-                settings.of(*id).priority,
-                matched,
-            ))
+            let conditions = self.eligibility.conditions_of(*id);
+            let is_quick = !conditions.has(HealthCondition::SlowVotes);
+            Reverse((conditions.grade(), has_caught_up(id), is_quick, settings.of(*id).priority, matched))
         });
         successors
     }

@@ -14,7 +14,7 @@ use crate::server::world::{BULK_PER_TIMEOUT, World};
 
 /// Time for one write.
 const WRITE_TIMEOUTS: u32 = 3;
-/// Time for which a leader is observed beside a preferred voter that is in no working quorum.
+/// Time for which a leader is observed beside a preferred voter that is unfit.
 const PREFERRED_TIMEOUTS: u32 = 20;
 
 /// The latest writes through one node.
@@ -78,14 +78,14 @@ impl World {
             }
             let streak = due.iter().filter_map(|number| Some(writers.get(number)?.streak)).min();
             let mut is_done = streak.is_none_or(|streak| streak >= STREAK);
-            if streak > Some(0) && self.prefers_other_than(&working) {
+            if streak > Some(0) && self.prefers_unfit(&working) {
                 let term =
                     reports.iter().filter(|it| it.leads()).filter_map(|it| it.number("/node/term")).max();
                 is_done &= term.map_or(is_late, |term| {
                     now - *terms.entry(term).or_insert(now) >= timeout * PREFERRED_TIMEOUTS
                 });
                 if terms.len() > 2 {
-                    fail!(HandsOver, "a preferred voter is in no working quorum, and terms begin: {terms:?}");
+                    fail!(HandsOver, "a preferred voter is unfit, and terms begin: {terms:?}");
                 }
             }
             // A node with a full disk stays ready, so that deletions arrive.
@@ -120,8 +120,11 @@ impl World {
         self.election_max().max(self.faults.borrow().longest_sync())
     }
 
-    fn prefers_other_than(&mut self, machines: &BTreeSet<u8>) -> bool {
-        self.awake().iter().any(|number| self.machine(*number).priority > 0 && !machines.contains(number))
+    /// Whether a preferred voter is in no working quorum, or stores its vote too slowly to win after a transfer.
+    fn prefers_unfit(&mut self, working: &BTreeSet<u8>) -> bool {
+        let (faults, election_max) = (self.faults.borrow().clone(), self.election_max());
+        let is_fit = |number: u8| working.contains(&number) && faults.of(number).sync_time < election_max;
+        self.awake().into_iter().any(|number| self.machine(number).priority > 0 && !is_fit(number))
     }
 
     /// The machines whose nodes run, are undamaged, and certainly vote.

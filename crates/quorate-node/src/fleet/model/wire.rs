@@ -149,8 +149,8 @@ impl LinkResponse {
     /// Precedes each [`CoalescedHeartbeat`](Self::CoalescedHeartbeat) of a node whose disk is full. No request has the number 0.
     pub(crate) const DISK_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::NO_SPACE };
 
-    /// The same for a node that loads states, for a disk that hangs, and for a full memory.
-    pub(crate) const LOADING: Self = Self::Replica { number: 0, response: ReplicaResponse::Received };
+    /// The same for a node that wants no leadership transfers, for a disk that hangs, and for a full memory.
+    pub(crate) const DECLINES_TRANSFERS: Self = Self::Replica { number: 0, response: ReplicaResponse::Received };
     pub(crate) const DISK_HANGS: Self = Self::Replica { number: 0, response: ReplicaResponse::Refused };
     pub(crate) const MEMORY_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::Conflict };
 

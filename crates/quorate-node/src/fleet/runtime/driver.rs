@@ -755,6 +755,7 @@ impl FleetDriver {
         let disk_hangs = hanging.iter().any(|folder| folder.path == GROUPS);
         let is_stalled = self.disk_waits_since.is_some_and(|since| disk_hangs || *now >= since + stuck_after);
         links.own_disk_hangs = is_stalled || !hanging.is_empty();
+        links.own_disk_is_slow = inner.eligibility.slow_folders().iter().any(|folder| folder.path == GROUPS);
 
         if self.context.is_stalled != is_stalled {
             self.context.is_stalled = is_stalled;

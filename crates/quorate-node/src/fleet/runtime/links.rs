@@ -80,6 +80,7 @@ pub(crate) struct Links {
     numbers: u64,
     pub(crate) messages_sent: u64,
     pub(crate) own_disk_hangs: bool,
+    pub(crate) own_disk_is_slow: bool,
     pub(crate) own_memory_is_full: bool,
     faults: LinkFaults,
     unreachable: Arc<UnreachableNodes>,
@@ -91,8 +92,8 @@ pub(crate) struct NodeHealth {
     pub(crate) is_full: bool,
     pub(crate) lacks_memory: bool,
     pub(crate) hangs: bool,
-    /// It loads states after its start.
-    pub(crate) is_loading: bool,
+    /// It loads states after its start, or its disk is too slow to win the election after a transfer.
+    pub(crate) declines_transfers: bool,
 }
 
 /// The state of the [`Link`] to one node.
@@ -215,6 +216,7 @@ impl Links {
             numbers: 0,
             messages_sent: 0,
             own_disk_hangs: false,
+            own_disk_is_slow: false,
             own_memory_is_full: false,
             faults: LinkFaults::default(),
             unreachable,
@@ -577,8 +579,8 @@ impl Links {
         if self.own_memory_is_full {
             self.respond(stream, &LinkResponse::MEMORY_FULL);
         }
-        if is_loading {
-            self.respond(stream, &LinkResponse::LOADING);
+        if is_loading || self.own_disk_is_slow {
+            self.respond(stream, &LinkResponse::DECLINES_TRANSFERS);
         }
         if is_full {
             self.respond(stream, &LinkResponse::DISK_FULL);
@@ -616,7 +618,7 @@ impl Link {
             reconnected: None,
             silent_ticks: 0,
             // It may have restarted.
-            health: NodeHealth { is_loading: true, ..NodeHealth::default() },
+            health: NodeHealth { declines_transfers: true, ..NodeHealth::default() },
             reported: NodeHealth::default(),
             pending: BTreeMap::new(),
             forwarded: None,

@@ -6,6 +6,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quorate::async_runtime::WatchReceiver as _;
 use quorate_host::Host;
+use quorate_host::probe::ProbedFolder;
 use tokio::time::sleep;
 
 use super::Eligibility;
@@ -40,7 +41,9 @@ impl Eligibility {
                 self.local.cluster_id().is_some() && self.leadership.confirmed(&metrics).is_none();
             // A node with a full disk only looks idle: it refuses the writes that would reveal a hang.
             let is_full = self.space.is_full() || self.marks.lock().has(HealthCondition::DiskFull);
-            if has_written || lacks_leader || is_full {
+            // One slow sync must not cost an idle node its priority for minutes.
+            let was_slow = !self.slow_folders().is_empty();
+            if has_written || lacks_leader || is_full || was_slow {
                 self.probes.wake();
             }
             let stuck = self.leadership.stalled(&metrics, STUCK_LOG_TIMEOUTS);
@@ -50,6 +53,14 @@ impl Eligibility {
             let waits = applied < committed && !state.is_halted() && !state.is_installing();
             self.unapplied.lock().sample(waits.then_some(applied));
         }
+    }
+
+    /// The folders whose syncs are too slow for a leadership transfer to this node.
+    ///
+    /// The target of a transfer requests votes only when its own vote is durable. If that takes longer than an election timeout, another
+    /// voter campaigns first, and wins. The new leader would transfer to the same preferred voter again, and writes would pause each time.
+    pub(crate) fn slow_folders(&self) -> Vec<ProbedFolder> {
+        self.probes.taking(self.local.timeouts().election_min)
     }
 
     /// Whether the state has applied none of its committed entries for this number of election timeouts.

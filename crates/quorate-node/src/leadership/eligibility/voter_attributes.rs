@@ -26,6 +26,7 @@ fn voter_attributes(
         let priority = match conditions.grade() {
             HealthGrade::Unable => 0,
             HealthGrade::Impaired => 1,
+            HealthGrade::Healthy if conditions.has(HealthCondition::SlowVotes) => healthy_min,
             HealthGrade::Healthy => u32::from(settings.of(*id).priority).saturating_add(healthy_min),
         };
         (*id, VoterAttributes { log_only: conditions.has(HealthCondition::LogOnly), priority })
@@ -74,6 +75,7 @@ mod tests {
             all.map(|(_, attributes)| (attributes.log_only, attributes.priority)).collect::<Vec<_>>()
         };
         assert_eq!(ranks(None), [(false, 2), (false, 0), (true, 0)]);
+        assert_eq!(ranks(Some(HealthCondition::SlowVotes)), [(false, 0), (false, 0), (true, 0)]);
         assert_eq!(ranks(Some(HealthCondition::DiskFull)), [(false, 1), (false, 2), (true, 0)]);
         assert_eq!(ranks(Some(HealthCondition::LogHangs)), [(false, 0), (false, 2), (true, 0)]);
     }
