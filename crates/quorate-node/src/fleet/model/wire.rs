@@ -150,7 +150,8 @@ impl LinkResponse {
     pub(crate) const DISK_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::NO_SPACE };
 
     /// The same for a node that wants no leadership transfers, for a disk that hangs, and for a full memory.
-    pub(crate) const DECLINES_TRANSFERS: Self = Self::Replica { number: 0, response: ReplicaResponse::Received };
+    pub(crate) const DECLINES_TRANSFERS: Self =
+        Self::Replica { number: 0, response: ReplicaResponse::Received };
     pub(crate) const DISK_HANGS: Self = Self::Replica { number: 0, response: ReplicaResponse::Refused };
     pub(crate) const MEMORY_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::Conflict };
 

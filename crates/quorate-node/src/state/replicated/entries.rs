@@ -126,7 +126,9 @@ impl<C: NodeTypes> ReplicatedState<C> {
             return invalid(format!("log entry {entry} needs a damaged part of the state: {cause}"));
         }
 
-        let advice = match cause.downcast_ref().map(io::Error::kind) {
+        // `ENOSYS` of a disk has the same kind, but another program would not help.
+        let own_error = cause.downcast_ref::<io::Error>().filter(|error| error.raw_os_error().is_none());
+        let advice = match own_error.map(io::Error::kind) {
             Some(io::ErrorKind::Unsupported) => "start the node with a program that supports this state",
             _ => "check its disk, and start the node again",
         };
