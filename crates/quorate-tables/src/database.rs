@@ -13,7 +13,6 @@ mod view;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_host::fs;
 use quorate_node::fleet::Slot;
@@ -23,7 +22,7 @@ use self::directory::Directory;
 pub(crate) use self::range::SlotRows;
 pub(crate) use self::view::SlotView;
 use crate::engine::scheduler::Scheduler;
-use crate::engine::{self, Layout, is_lack_of_space};
+use crate::engine::{self, Layout};
 pub(crate) use crate::engine::{Row, Slice};
 
 const MIB: usize = 1024 * 1024;
@@ -40,13 +39,6 @@ const SIMULATED_WAITING_BYTES_MAX: usize = MIB;
 /// The node keeps [space](Database::spare_bytes) for these changes, so another program must have taken it. The log then accepts only
 /// few commands, but each of them may change many rows.
 const FULL_BYTES_MAX: usize = 4 * WAITING_BYTES_MAX;
-
-/// Tombstones may take one part in this many of the free space before they are merged. Their merge needs as much again, and also a
-/// copy of some files below them.
-const TOMBSTONE_PARTS: u64 = 4;
-
-/// Size of the tombstones that never wait for a merge, in bytes. Otherwise each deletion would wait on a disk without any free space.
-const TOMBSTONE_BYTES_MIN: u64 = MIB as u64;
 
 /// Names that only the folders of other engines have: fjall's, and that of the key-value server.
 const FOREIGN_FILES: [&str; 2] = ["version", "blobs"];
@@ -149,7 +141,7 @@ impl Database {
         if commit.changes.rows.is_empty() {
             return Ok(());
         }
-        self.admit_tombstones(commit.changes.tombstone_bytes())?;
+        self.0.admit_tombstones(commit.changes.tombstone_bytes())?;
 
         let mut state = self.0.admit(bytes)?;
         if state.is_full && state.bytes() >= FULL_BYTES_MAX {
@@ -178,24 +170,6 @@ impl Database {
             }
         }
         self.commit(view)
-    }
-
-    /// Waits for the merges if further tombstones would take the space that those need.
-    ///
-    /// A full node accepts only deletions, and does not limit them. Each one adds a tombstone, and frees nothing until a merge brings
-    /// that to its row. If deletions outran the merges, the tombstones would fill the disk, and no merge could ever begin again.
-    fn admit_tombstones(&self, bytes: u64) -> io::Result<()> {
-        let files = &self.0.backend;
-        let unmerged = files.tombstone_bytes.load(Relaxed).saturating_add(bytes);
-        if bytes > 0 && unmerged > TOMBSTONE_BYTES_MIN && unmerged > files.store.free()? / TOMBSTONE_PARTS {
-            match self.0.catch_up() {
-                Err(error) if !is_lack_of_space(&error) => return Err(error),
-                // Without space, the changes stay in memory.
-                _ => files.tombstone_bytes.store(0, Relaxed),
-            }
-        }
-        files.tombstone_bytes.fetch_add(bytes, Relaxed);
-        Ok(())
     }
 
     fn has_space_for(&self, bytes: u64) -> io::Result<bool> {

@@ -192,6 +192,7 @@ impl WriteBuffer {
     /// The first error of the files.
     pub(super) fn add(&self, applied: AppliedBatch) -> io::Result<()> {
         let bytes = applied.size();
+        self.shared.admit_tombstones(applied.tombstone_bytes())?;
         let mut state = self.shared.admit(bytes)?;
         let AppliedBatch { changes, raft_metadata, has_new_tokens, summary, .. } = applied;
         for change in changes {
@@ -413,6 +414,12 @@ impl ExistingKey {
 }
 
 impl AppliedBatch {
+    /// The size of the deleted keys, in bytes.
+    fn tombstone_bytes(&self) -> u64 {
+        let deleted = self.changes.iter().filter(|change| change.value.is_none());
+        deleted.map(|change| change.key.len() as u64).sum()
+    }
+
     /// The size that this counts, in bytes.
     fn size(&self) -> usize {
         let changes = self.changes.iter().map(|change| {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{io, iter, mem};
 
 use imbl::OrdMap;
@@ -106,8 +106,6 @@ pub(super) struct SlotFiles {
     destroyed: Mutex<Vec<SlotRecord>>,
     /// Whether the files are to be searched for damage.
     pub(super) is_suspect: AtomicBool,
-    /// Size of the tombstones that were committed since a commit last waited for the merges, in bytes.
-    pub(super) tombstone_bytes: AtomicU64,
 }
 
 impl Changes {
@@ -204,7 +202,6 @@ impl SlotFiles {
             durable: Mutex::new(directory),
             destroyed: Mutex::default(),
             is_suspect: AtomicBool::new(false),
-            tombstone_bytes: AtomicU64::new(0),
         }
     }
 

@@ -8,6 +8,7 @@
 
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -35,6 +36,13 @@ const MERGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a merge that found no space: a multiple of the time that it took, up to a maximum.
 const MERGE_PAUSE_TIMES: u32 = 10;
 const MERGE_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// Tombstones may take one part in this many of the free space before they are merged. Their merge needs as much again, and also a
+/// copy of some files below them.
+const TOMBSTONE_PARTS: u64 = 4;
+
+/// Size of the tombstones that never wait for a merge, in bytes. Otherwise each deletion would wait on a disk without any free space.
+const TOMBSTONE_BYTES_MIN: u64 = 1024 * 1024;
 
 /// What the changes are, and how they become rows. Functions that get the [`Memory`](Self::Memory) run under the lock.
 pub trait Backend: Send + Sync + 'static {
@@ -85,6 +93,8 @@ pub struct Shared<B: Backend> {
     state: Mutex<BufferState<B::Memory>>,
     /// Signalled when there is something to write, and when it is written.
     changed: Condvar,
+    /// Size of the tombstones that were admitted since a batch last waited for the merges, in bytes.
+    tombstone_bytes: AtomicU64,
     pub backend: B,
     pub has_threads: bool,
 }
@@ -137,7 +147,13 @@ impl<B: Backend> Scheduler<B> {
             is_closed: false,
         };
         let has_threads = Host::default().has_threads();
-        let shared = Shared { state: Mutex::new(state), changed: Condvar::new(), backend, has_threads };
+        let shared = Shared {
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+            tombstone_bytes: AtomicU64::new(0),
+            backend,
+            has_threads,
+        };
         let mut scheduler = Self { shared: Arc::new(shared), threads: Vec::new() };
         if has_threads {
             scheduler.spawn("state-writer", Shared::write_next)?;
@@ -194,6 +210,28 @@ impl<B: Backend> Shared<B> {
             let is_little = state.bytes() < state.bytes_max / WRITTEN_PARTS;
             state.is_full || is_little || state.bytes().saturating_add(bytes) <= state.bytes_max
         })
+    }
+
+    /// Waits for the merges if further tombstones of this size would take the space that those need. Call it before [`admit`](Self::admit).
+    ///
+    /// A full node accepts only deletions, and does not limit them. Each one adds a tombstone, and frees nothing until a merge brings
+    /// that to its row. If deletions outran the merges, the tombstones would fill the disk, and no merge could ever begin again.
+    ///
+    /// # Errors
+    ///
+    /// The first error of the files.
+    pub fn admit_tombstones(&self, bytes: u64) -> io::Result<()> {
+        let unmerged = self.tombstone_bytes.load(Relaxed).saturating_add(bytes);
+        let is_much = bytes > 0 && unmerged > TOMBSTONE_BYTES_MIN;
+        if is_much && unmerged > self.backend.store().free()? / TOMBSTONE_PARTS {
+            match self.catch_up() {
+                Err(error) if !is_lack_of_space(&error) => return Err(error),
+                // Without space, the changes stay in memory.
+                _ => self.tombstone_bytes.store(0, Relaxed),
+            }
+        }
+        self.tombstone_bytes.fetch_add(bytes, Relaxed);
+        Ok(())
     }
 
     /// Counts a batch of this size that was added to the memory.
