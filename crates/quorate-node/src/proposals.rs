@@ -1,5 +1,6 @@
 //! Proposals that are applied at most once. This is the caller's side: it sends each command to the present leader until its result is
-//! known, or the time is over. [`forward`] carries commands to another node; [`append`] is the leader's side.
+//! known, or the time is over. [`forward`] carries commands to another node; [`append`] is the leader's side, and
+//! [`gather`] joins its own callers into batches.
 //!
 //! A retry alone would apply commands twice. A follower forwards "add 1", the leader replicates it, and crashes before it responds. The
 //! follower cannot know whether the entry has survived, and sends the command to the next leader, whose log then has it twice. So the
@@ -11,15 +12,17 @@
 mod append;
 mod checks;
 mod forward;
+mod gather;
 mod group_stamps;
 mod keyed;
 pub(crate) mod timers;
 
 use std::slice;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate::rt::nonpoison::Mutex;
 use quorate::sessions;
 use quorate::sessions::RequestId;
 use tokio::time::timeout;
@@ -28,6 +31,7 @@ use tracing::Span;
 use self::append::LeaderId;
 use self::checks::check_each;
 use self::forward::Forwarder;
+use self::gather::SharedBatch;
 use crate::api::builder::GroupLimits;
 use crate::api::error::{NotAccepted, OutcomeUnknown, ProposeError, Unanswered};
 use crate::api::leadership_watch::Leader;
@@ -71,6 +75,8 @@ pub(crate) struct Proposals {
     space: Arc<Space>,
     peers: Arc<Peers>,
     forwarder: Forwarder,
+    /// The batch that single commands join. Its task owns it, so that its callers notice if that task never runs.
+    newest_batch: Mutex<Weak<SharedBatch>>,
     pub(crate) command_bytes_max: usize,
     /// The proposals of local callers, until they are answered.
     in_flight: Arc<ProposalsInFlight>,
@@ -107,6 +113,7 @@ impl Proposals {
             time,
             space,
             forwarder: Forwarder::new(peers.clone()),
+            newest_batch: Mutex::default(),
             peers,
             command_bytes_max: limits.command_bytes,
             in_flight: ProposalsInFlight::new(limits.in_flight, limits.in_flight_bytes),
@@ -138,7 +145,7 @@ impl Proposals {
 
     /// Proposes a command, and returns the encoded response. `id` is given by remote clients.
     pub(crate) async fn propose(
-        &self,
+        self: &Arc<Self>,
         command: LogCommand,
         id: Option<RequestId>,
         within: Duration,
@@ -151,7 +158,7 @@ impl Proposals {
         // A leader writes to its own log. Any other node sends the command to the leader.
         if proposal.is_open()
             && self.local.raft().is_leader()
-            && let Ok(result) = self.propose_here(proposal.command.clone(), None, within).await
+            && let Ok(result) = self.propose_together(&proposal.command, within).await
         {
             proposal.settle(result);
         }
@@ -186,7 +193,7 @@ impl Proposals {
 
     /// Replaces the replicated metadata if it has this revision. Returns whether it has this content then.
     pub(crate) async fn set_metadata(
-        &self,
+        self: &Arc<Self>,
         replaced: u64,
         bytes: Bytes,
         within: Duration,
@@ -262,7 +269,8 @@ impl Proposals {
     /// Brings a command that is still open to the leader, and returns its result.
     async fn finish(&self, attempts: &mut RequestAttempts, mut proposal: Proposal<'_>) -> Proposed {
         if proposal.is_open() {
-            self.propose_until_settled(attempts, vec![&mut proposal]).await;
+            // A large future, which a leader rarely needs.
+            Box::pin(self.propose_until_settled(attempts, vec![&mut proposal])).await;
         }
         self.end(proposal, attempts.elapsed())
     }

@@ -21,7 +21,7 @@ use quorate::ReadPolicy;
 use quorate::errors::{LinearizableReadError, RaftError};
 use quorate::raft::linearizable_read::{Linearizer, ReadLogId};
 use quorate::rt::nonpoison::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::api::builder::REQUEST_MAX;
 use crate::api::error::{NotAccepted, ReadError, Unanswered};
@@ -75,23 +75,37 @@ impl Reads {
         }
 
         let begun = Instant::now();
-        let result = self.catch_up(within).await;
+        let result = self.catch_up_from(begun, within).await;
         self.meter.record(begun.elapsed(), &result);
         result
     }
 
     /// As [`wait_linearizable`](Self::wait_linearizable), but also on a log-only node, and not counted in the metrics.
     pub(crate) async fn catch_up(&self, within: Duration) -> Result<(), ReadError> {
-        let begun = Instant::now();
+        self.catch_up_from(Instant::now(), within).await
+    }
+
+    /// Most readers only wait for the round of another. The other steps are boxed, so that the future of each reader stays small.
+    async fn catch_up_from(&self, begun: Instant, within: Duration) -> Result<(), ReadError> {
         let deadline = begun + within.min(REQUEST_MAX);
         let wanted = self.index_before(deadline, within).await?;
+        if !self.local.state().has_applied(&wanted) {
+            Box::pin(self.apply_before(wanted, deadline, within)).await?;
+        }
+        self.note_read(begun);
+        Ok(())
+    }
 
+    /// Waits until an entry is applied, or the deadline passes. `within` is the timeout that an error reports.
+    async fn apply_before(
+        &self,
+        wanted: LogId,
+        deadline: Instant,
+        within: Duration,
+    ) -> Result<(), ReadError> {
         tokio::select! {
             biased;
-            () = self.wait_applied(wanted) => {
-                self.note_read(begun);
-                Ok(())
-            }
+            () = self.wait_applied(wanted) => Ok(()),
             reason = self.local.lifecycle().stopping() => Err(ReadError::Stopped(reason)),
             () = sleep(time_until(deadline)) => {
                 // Small calls may pass a link on which the entries are stuck.
@@ -107,7 +121,8 @@ impl Reads {
     /// Joins rounds until one gets a read index, or the deadline passes. `within` is the timeout that an error reports.
     async fn index_before(&self, deadline: Instant, within: Duration) -> Result<LogId, ReadError> {
         loop {
-            match timeout(time_until(deadline) + GRACE, self.index(time_until(deadline))).await {
+            let round = self.rounds.share(|| Box::pin(self.index_of_leader(time_until(deadline))));
+            match timeout_at(deadline + GRACE, round).await {
                 Ok(Ok(wanted)) => return Ok(wanted),
                 // Another reader of the round may have sent the request with a shorter timeout.
                 Ok(Err(Unanswered::NotAccepted(

@@ -1,5 +1,6 @@
 //! The caller's side of proposals with an idempotency key. [`idempotency`](crate::state::records::idempotency) decides which are applied.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -14,7 +15,7 @@ use crate::state::records::idempotency::KeyedRequest;
 impl Proposals {
     /// Proposes the commands of one request with a key. If the first fails, the others are not proposed.
     pub(crate) async fn propose_with_key(
-        &self,
+        self: &Arc<Self>,
         key: IdempotencyKey,
         digest: u64,
         commands: Vec<LogCommand>,

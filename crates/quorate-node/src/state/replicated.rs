@@ -312,6 +312,11 @@ impl<C: NodeTypes> ReplicatedState<C> {
         let _ = self.applied.subscribe().wait_for(|applied| applied.as_ref() >= Some(entry)).await;
     }
 
+    /// Whether [`wait_applied`](Self::wait_applied) would return at once.
+    pub(crate) fn has_applied(&self, entry: &LogId<C>) -> bool {
+        self.applied.borrow().as_ref() >= Some(entry)
+    }
+
     /// Waits until the entry at this index is applied. Cancellation safe.
     pub(crate) async fn wait_applied_index(&self, index: u64) {
         let is_applied =

@@ -93,6 +93,11 @@ impl ApplyWindow {
         self.first.try_lock().ok().and_then(|_first| self.take(size, within))
     }
 
+    /// Whether a caller waits for capacity.
+    pub(crate) fn has_queue(&self) -> bool {
+        self.first.try_lock().is_err()
+    }
+
     fn take(self: &Arc<Self>, mut size: BatchSize, within: Duration) -> Option<WindowSlot> {
         let mut usage = self.usage.lock();
         let (used, free) = (usage.used, usage.commands_max(within).saturating_sub(usage.used.commands));
